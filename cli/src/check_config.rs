@@ -37,7 +37,7 @@ pub(crate) enum CheckConfigError {
 pub(crate) fn run(args: CheckConfigArgs) -> Result<ExitCode, CheckConfigError> {
     let config = match load_config([vec!["kontiki".into()], args.flags].concat()) {
         Loaded::Serve(config) => config,
-        Loaded::Failed(failure, _) => return Err(CheckConfigError::Invalid(failure.error().to_owned())),
+        Loaded::Failed(failure, _) => return Err(CheckConfigError::Invalid(failure.cause())),
         Loaded::EarlyExit(exit) => return Ok(exit.print()),
         Loaded::Help => {
             let _ = print_line(server::config::flags::help_text());
@@ -47,7 +47,7 @@ pub(crate) fn run(args: CheckConfigArgs) -> Result<ExitCode, CheckConfigError> {
     let log = Logger::open(&Options::for_terminal()).map_err(CheckConfigError::Log)?;
     let checked = dry_run(&config, &log);
     log.flush();
-    let state = checked.map_err(|failure| CheckConfigError::Invalid(failure.error().to_owned()))?;
+    let state = checked.map_err(|failure| CheckConfigError::Invalid(failure.cause()))?;
     // The exit status is the result, whether or not anything reads the text.
     let _ = print_line(summary(&config, &state));
     Ok(ExitCode::SUCCESS)

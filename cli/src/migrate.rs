@@ -54,7 +54,7 @@ pub(crate) fn run(Command::Check(args): Command) -> Result<ExitCode, LogError> {
             check_migration(&config, &log, &mut report);
             log.flush();
         }
-        Loaded::Failed(failure, _) => report(CheckResult::failed("Flags", failure.error())),
+        Loaded::Failed(failure, _) => report(CheckResult::failed("Flags", failure.cause())),
         Loaded::EarlyExit(exit) if exit.code == 0 => return Ok(exit.print()),
         // The first line names the flag that was rejected, and the usage follows.
         Loaded::EarlyExit(exit) => {

@@ -88,6 +88,7 @@
 pub mod apply;
 pub mod auth;
 pub mod command;
+pub mod deletion;
 pub mod disk;
 pub mod error;
 pub mod lease;
@@ -100,6 +101,7 @@ pub mod replica;
 pub mod request;
 pub mod request_type;
 pub mod response;
+pub mod salvage;
 pub mod sched;
 pub mod seeded;
 pub mod snapshot;

@@ -6,11 +6,13 @@
 //!
 //! ```text
 //! index.db is corrupt at page 7, offset 28672: ...     the error that revealed the damage
+//! found at startup                                     present if the error came from opening the files
 //! last history segment 0000000000000003 5c1f0a9e       its number, and the CRC-32 of those 16 digits
 //! ```
 //!
-//! The second line is added when the directory is next opened. History files with higher numbers belong to
-//! snapshots that were received since then.
+//! The last line is added when the directory is next opened, and again if an operator has put back history
+//! files with higher numbers. A replacement writes its history in the next range of
+//! [`REPLACEMENT_SEGMENT_GAP`] numbers.
 //!
 //! When a snapshot has replaced the damaged files, the marker is renamed to a [`FileName::Repaired`] file.
 //! These files count the recent repairs, so that a disk that keeps corrupting data is not repaired for ever.
@@ -18,9 +20,13 @@
 
 use bytes::Bytes;
 
+use crate::deletion::{self, Evidence};
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op, Outcome};
+use crate::mvcc::history::REPLACEMENT_SEGMENT_GAP;
 
 const MARKER: FileName = FileName::Quarantine;
+
+const FOUND_AT_STARTUP: &str = "found at startup";
 
 const SEGMENT_PREFIX: &str = "last history segment ";
 
@@ -34,6 +40,10 @@ pub(crate) struct Marker {
     pub reason: String,
     /// The highest number of a quarantined history segment.
     pub last_segment: u64,
+    /// Whether opening the files revealed the damage, so that opening them also shows whether it is gone.
+    pub was_found_at_startup: bool,
+    /// The history segments of a replacement that has been given up.
+    unfinished_segments: Vec<u64>,
 }
 
 /// Durably quarantines the index and the history, unless they already are. `reason` describes the damage.
@@ -42,12 +52,21 @@ pub(crate) struct Marker {
 ///
 /// Returns an error if the marker cannot be created.
 pub fn begin(disk: &mut dyn Disk, reason: &str) -> Result<(), DiskError> {
+    create(disk, reason.replace('\n', " ") + "\n")
+}
+
+/// Works like [`begin`], for damage that opening the files has revealed.
+pub(crate) fn begin_at_startup(disk: &mut dyn Disk, reason: &str) -> Result<(), DiskError> {
+    create(disk, format!("{}\n{FOUND_AT_STARTUP}\n", reason.replace('\n', " ")))
+}
+
+fn create(disk: &mut dyn Disk, text: String) -> Result<(), DiskError> {
     match disk.run(Op::Create { file: MARKER, len: 0 }) {
         Err(error) if error.kind == std::io::ErrorKind::AlreadyExists => return Ok(()),
         created => created?,
     };
     // The reason is only information for the operator, so a full disk must not prevent the repair.
-    let _ = write_durably(disk, 0, reason.replace('\n', " ") + "\n");
+    let _ = write_durably(disk, 0, text);
     Ok(())
 }
 
@@ -60,8 +79,22 @@ pub fn is_active(disk: &mut dyn Disk) -> Result<bool, DiskError> {
     Ok(file_len(disk, MARKER)?.is_some())
 }
 
-/// Reads and completes the marker, and deletes the history files of interrupted snapshot transfers.
-pub(crate) fn resume(disk: &mut dyn Disk) -> Result<Marker, DiskError> {
+/// Returns whether a snapshot transfer or a rebuild has begun to write a replacement for the quarantined
+/// files.
+pub(crate) fn has_replacement(disk: &mut dyn Disk) -> Result<bool, DiskError> {
+    Ok(disk.list()?.iter().any(|(file, _)| matches!(file, FileName::Incoming | FileName::NewIndex)))
+}
+
+/// Reads and completes the marker.
+///
+/// `had_replacement` says that [`has_replacement`] was true for a replacement that has since been given up.
+/// `checkpoint_segment` is the last history segment that the quarantined index refers to, or 0 if that is
+/// unknown. The number stays reserved even if the file is missing, because an operator may put it back.
+pub(crate) fn resume(
+    disk: &mut dyn Disk,
+    had_replacement: bool,
+    checkpoint_segment: u64,
+) -> Result<Marker, DiskError> {
     let len = file_len(disk, MARKER)?.unwrap_or(0);
     let bytes = disk::read(disk, MARKER, 0, len.min(MARKER_BYTES_MAX) as usize).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
@@ -70,30 +103,54 @@ pub(crate) fn resume(disk: &mut dyn Disk) -> Result<Marker, DiskError> {
     let segments: Vec<u64> = (disk.list()?.into_iter())
         .filter_map(|(file, _)| if let FileName::History(segment) = file { Some(segment) } else { None })
         .collect();
-    let Some(last_segment) = text.lines().find_map(parse_segment_line) else {
-        let last_segment = segments.last().copied().unwrap_or(0);
+    let was_found_at_startup = text.lines().any(|line| line == FOUND_AT_STARTUP);
+    let recorded = text.lines().rev().find_map(parse_segment_line);
+    let range_of = |segment: u64| segment / REPLACEMENT_SEGMENT_GAP;
+    let unfinished_range = recorded
+        .map(|recorded| range_of(recorded) + 1)
+        .filter(|range| had_replacement && *range > range_of(checkpoint_segment));
+    let (unfinished_segments, kept): (Vec<u64>, Vec<u64>) =
+        segments.into_iter().partition(|segment| Some(range_of(*segment)) == unfinished_range);
+    let last_segment = kept.into_iter().chain(recorded).fold(checkpoint_segment, u64::max);
+    if recorded != Some(last_segment) {
         write_durably(disk, len, format!("\n{}\n", segment_line(last_segment)))?;
-        return Ok(Marker { reason, last_segment });
-    };
-    for segment in segments.into_iter().filter(|segment| *segment > last_segment) {
-        disk.run(Op::Remove { file: FileName::History(segment) })?;
     }
-    Ok(Marker { reason, last_segment })
+    remove_if_present(disk, FileName::NewIndex, Evidence::UnfinishedCopy)?;
+    Ok(Marker { reason, last_segment, was_found_at_startup, unfinished_segments })
 }
 
-/// Ends the quarantine without a repair, because no other member could supply a snapshot.
+/// Deletes the history of a replacement that has been given up. The caller has made sure that the store
+/// cannot be opened with these files, which rules out that an operator has put them back.
+pub(crate) fn discard_unfinished(disk: &mut dyn Disk, marker: &Marker) -> Result<(), DiskError> {
+    for segment in &marker.unfinished_segments {
+        disk.run(deletion::remove(FileName::History(*segment), Evidence::UnfinishedCopy))?;
+    }
+    Ok(())
+}
+
+/// Ends the quarantine without a repair, and leaves the index and the history as they are.
 pub(crate) fn cancel(disk: &mut dyn Disk) -> Result<(), DiskError> {
-    remove_if_present(disk, FileName::NewIndex)?;
-    remove_if_present(disk, MARKER)
+    remove_if_present(disk, MARKER, Evidence::NoUserData)
 }
 
 /// Replaces the quarantined index with the one that was built through a [`StagedIndex`], and ends the
 /// quarantine. After a crash, the marker still exists and the caller builds the index again.
 pub(crate) fn finish(disk: &mut dyn Disk) -> Result<(), DiskError> {
-    remove_if_present(disk, FileName::Index)?;
+    remove_if_present(disk, FileName::Index, Evidence::VerifiedSnapshot)?;
     disk.run(Op::Rename { from: FileName::NewIndex, to: FileName::Index })?;
     let to = next_record(disk)?;
     disk.run(Op::Rename { from: MARKER, to }).map(drop)
+}
+
+/// Gives the new index its final name if a crash has interrupted [`finish`] after it deleted the old one.
+/// Without a spool file, the new index is then the only one.
+pub(crate) fn keep_only_index(disk: &mut dyn Disk) -> Result<(), DiskError> {
+    let files = disk.list()?;
+    let has = |name| files.iter().any(|(file, _)| *file == name);
+    if has(FileName::NewIndex) && !has(FileName::Index) && !has(FileName::Incoming) {
+        disk.run(Op::Rename { from: FileName::NewIndex, to: FileName::Index })?;
+    }
+    Ok(())
 }
 
 /// Counts a repair that failed because the received snapshot was corrupt when it was read back.
@@ -133,9 +190,9 @@ fn file_len(disk: &mut dyn Disk, file: FileName) -> Result<Option<u64>, DiskErro
     Ok(disk.list()?.into_iter().find(|(name, _)| *name == file).map(|(_, len)| len))
 }
 
-fn remove_if_present(disk: &mut dyn Disk, file: FileName) -> Result<(), DiskError> {
+fn remove_if_present(disk: &mut dyn Disk, file: FileName, evidence: Evidence) -> Result<(), DiskError> {
     match file_len(disk, file)? {
-        Some(_) => disk.run(Op::Remove { file }).map(drop),
+        Some(_) => disk.run(deletion::remove(file, evidence)).map(drop),
         None => Ok(()),
     }
 }
@@ -147,7 +204,7 @@ pub(crate) struct StagedIndex<'a>(&'a mut dyn Disk);
 impl<'a> StagedIndex<'a> {
     /// Deletes the new index of any earlier attempt.
     pub fn new(disk: &'a mut dyn Disk) -> Result<StagedIndex<'a>, DiskError> {
-        remove_if_present(disk, FileName::NewIndex)?;
+        remove_if_present(disk, FileName::NewIndex, Evidence::UnfinishedCopy)?;
         Ok(StagedIndex(disk))
     }
 }
@@ -188,17 +245,44 @@ mod tests {
         disk.content(FileName::History(segment)).is_some()
     }
 
+    /// Resumes the quarantine, deletes what is unfinished, and returns the last quarantined segment.
+    fn clean_up(disk: &mut MemDisk, had_replacement: bool, checkpoint_segment: u64) -> u64 {
+        let marker = resume(disk, had_replacement, checkpoint_segment).unwrap();
+        discard_unfinished(disk, &marker).unwrap();
+        marker.last_segment
+    }
+
     #[test]
-    fn only_history_files_that_arrived_during_the_quarantine_are_deleted() {
-        let mut disk = MemDisk::new();
+    fn only_history_files_of_an_unfinished_replacement_are_deleted() {
+        let (mut disk, replacement) = (MemDisk::new(), 4 + REPLACEMENT_SEGMENT_GAP);
         disk.put(FileName::History(3), vec![1]);
         begin(&mut disk, "first error").unwrap();
         begin(&mut disk, "second error").unwrap();
-        let marker = Marker { reason: "first error".into(), last_segment: 3 };
-        assert_eq!(resume(&mut disk).unwrap(), marker);
-        disk.put(FileName::History(4), vec![1]);
-        assert_eq!(resume(&mut disk).unwrap(), marker);
-        assert!(has_segment(&disk, 3) && !has_segment(&disk, 4));
+        let marker = resume(&mut disk, true, 0).unwrap();
+        assert_eq!(
+            (&*marker.reason, marker.last_segment, marker.was_found_at_startup),
+            ("first error", 3, false)
+        );
+        disk.put(FileName::History(replacement), vec![1]);
+        assert_eq!(clean_up(&mut disk, true, 0), 3);
+        assert!(has_segment(&disk, 3) && !has_segment(&disk, replacement));
+    }
+
+    #[test]
+    fn history_file_that_an_operator_has_put_back_is_kept() {
+        // The second member has had a snapshot before, and its index was moved away and put back too.
+        for (segment, checkpoint_segment) in
+            [(4, 0), (4 + REPLACEMENT_SEGMENT_GAP, 5 + REPLACEMENT_SEGMENT_GAP)]
+        {
+            for had_replacement in [false, true] {
+                let mut disk = MemDisk::new();
+                begin_at_startup(&mut disk, "a history file is missing").unwrap();
+                assert!(resume(&mut disk, false, 0).unwrap().was_found_at_startup);
+                disk.put(FileName::History(segment), vec![1]);
+                let last = clean_up(&mut disk, had_replacement, checkpoint_segment);
+                assert!(last == segment.max(checkpoint_segment) && has_segment(&disk, segment));
+            }
+        }
     }
 
     #[test]
@@ -206,11 +290,11 @@ mod tests {
         let mut intact = MemDisk::new();
         intact.put(FileName::History(3), vec![1]);
         begin(&mut intact, "error").unwrap();
-        resume(&mut intact).unwrap();
+        resume(&mut intact, true, 0).unwrap();
         for bit in 0..8 * intact.content(MARKER).unwrap().len() as u64 {
             let mut disk = intact.clone();
             disk.flip_bit(MARKER, bit / 8, (bit % 8) as u8);
-            assert_eq!(resume(&mut disk).unwrap().last_segment, 3, "bit {bit}");
+            assert_eq!(clean_up(&mut disk, true, 0), 3, "bit {bit}");
             assert!(has_segment(&disk, 3), "bit {bit}");
         }
     }

@@ -129,4 +129,29 @@ raft::seeded_bugs! {
     LeakClosedConnection,
     /// When clients hold too much memory, the service layer ends the calls of any connection, not the largest.
     ShrinkAnyConnection,
+    /// An empty member votes and campaigns although a peer shows that the cluster was restored or imported.
+    IgnoreRestoredPeer,
+    /// An imported member has no founding.
+    ImportWithoutFounding,
+    /// A member whose index is lost does not know its founding.
+    ForgetFounding,
+    /// Clusters that are restored from the same snapshot at different times keep the same founding.
+    ReuseRestoredFounding,
+    /// A member that is imported with a log that has diverged is taken for one that is behind.
+    IgnoreSettledIndex,
+    /// A cluster member whose index is missing or outdated deletes its history and discards its WAL.
+    DiscardFilesWithoutIndex,
+    /// The cut of a damaged WAL stays in effect after the missing segment has come back.
+    KeepWalCut,
+    /// An unreadable WAL block is an error instead of damage.
+    FailOnUnreadableWal,
+    /// A member serves clients after a repair without comparing its hash with the leader's.
+    ServeUnverifiedRepair,
+    /// An unverified leader waits for the hash of a peer to which it does not send the snapshot that it
+    /// needs.
+    AwaitHashOfLaggingPeer,
+    /// The leader sends a snapshot again at once although it does not fit on the recipient's disk.
+    ResendOversizedSnapshot,
+    /// An export gives up at the first damaged record.
+    ExportWithoutSalvage,
 }

@@ -184,7 +184,7 @@ impl Raft {
 
     /// Returns whether leader stickiness applies: this member has had contact with its leader within the
     /// minimum election timeout, and therefore ignores vote requests (thesis §4.2.3).
-    pub(crate) fn has_active_leader(&self) -> bool {
+    pub fn has_active_leader(&self) -> bool {
         self.config.check_quorum
             && self.leader.is_some()
             && self.election_elapsed < self.config.election_ticks

@@ -75,6 +75,8 @@ pub struct Raft {
     pub(crate) term_reports: TermReports,
     /// Set if the state machine is lost and must be replaced by a snapshot.
     pub(crate) lost_state: Option<LostState>,
+    /// The term whose leader has sent this recovering member its log from the first entry on.
+    pub(crate) log_start_confirmed_in: Option<Term>,
     /// The last entry written by [`Raft::bootstrap`]. These entries are identical on all initial members, so
     /// they are committed as soon as they are durable.
     bootstrap_index: LogIndex,
@@ -150,6 +152,7 @@ impl Raft {
             recovering,
             term_reports: TermReports::new(),
             lost_state: None,
+            log_start_confirmed_in: None,
             bootstrap_index: LogIndex(0),
             hard_state_position: LogPosition(0),
             outbox: Outbox::default(),
@@ -375,6 +378,12 @@ impl Raft {
     /// compacted one.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term(index)
+    }
+
+    /// Returns whether the entry at `index` was appended by a leader, and not by a bootstrap or a restore.
+    /// The result is false if [`term_at`](Self::term_at) does not know the entry.
+    pub fn is_from_leader(&self, index: LogIndex) -> bool {
+        self.term_at(index).is_some_and(|term| term > BOOTSTRAP_TERM)
     }
 
     /// Returns whether this member is the leader and has committed an entry in its term. Only then does its

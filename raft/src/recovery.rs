@@ -18,6 +18,11 @@
 //! The member may not know the membership at first. It learns it from the leader's log or snapshot, and asks
 //! each voter as it appears.
 //!
+//! An emptied member may have bootstrapped before it learnt of its loss. A cluster that was restored from a
+//! snapshot has the same indexes and terms at the start of its log, but there they stand for the restored
+//! state. Such a member therefore trusts its bootstrap entries only if the leader sends its log from the
+//! first entry on. A leader that cannot do that sends a snapshot.
+//!
 //! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
 //! normal builds (see `raft::seeded`).
 
@@ -27,6 +32,7 @@ use crate::confchange::{ConfChange, ConfChangeOp};
 use crate::message::Payload;
 use crate::quorum;
 use crate::raft::Raft;
+use crate::restore::BOOTSTRAP_TERM;
 use crate::seeded::{self, Bug};
 use crate::types::{Entry, EntryKind, LogIndex, MemberId, Term};
 
@@ -145,6 +151,24 @@ impl Raft {
             self.report_data_loss();
         }
         false
+    }
+
+    /// Returns whether an `Append` that follows `prev_index` must be rejected, because it would rely on
+    /// bootstrap entries that the leader's log may never have had.
+    pub(crate) fn doubts_log_start(&mut self, prev_index: LogIndex) -> bool {
+        if !self.has_unknown_loss() || seeded::is(Bug::TrustBootstrapEntries) {
+            return false;
+        }
+        if prev_index == LogIndex(0) {
+            self.log_start_confirmed_in = Some(self.term);
+        }
+        let (first, last) = (self.log.first_index(), self.log.last_index());
+        // The bootstrap entries may have been compacted. A restored member then looks the same, and gets a
+        // snapshot that it does not need.
+        self.log_start_confirmed_in != Some(self.term)
+            && self.term > BOOTSTRAP_TERM
+            && self.log.last_term() == BOOTSTRAP_TERM
+            && self.log.range(first, last).all(|entry| entry.kind == EntryKind::ConfChange)
     }
 
     /// Ends recovery if this member can no longer be missing a committed entry that it once acknowledged. Its

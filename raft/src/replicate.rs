@@ -150,6 +150,11 @@ impl Raft {
         leader_commit: LogIndex,
         round: ReadRound,
     ) {
+        if self.doubts_log_start(prev_index) {
+            let (hint_index, hint_term) = (LogIndex(0), Term(0));
+            self.reply_append(from, AppendOutcome::Rejected { prev_index, hint_index, hint_term }, round);
+            return;
+        }
         if prev_index < self.log.commit() {
             // The message is late or a duplicate. Committed entries are known to match the leader's log.
             self.reply_append(from, AppendOutcome::Matched { index: self.log.commit() }, round);

@@ -107,4 +107,7 @@ seeded_bugs! {
     CountRemovedMember,
     /// The leader proposes a membership change while an earlier one is unapplied.
     OverlapConfChanges,
+    /// An emptied member takes its own bootstrap entries for the restored state at the start of the leader's
+    /// log.
+    TrustBootstrapEntries,
 }

@@ -146,15 +146,15 @@ impl<S> ThreadContext<S> {
     }
 
     /// Logs an unrecoverable storage error and exits the process, so that nothing more is acknowledged.
-    /// If the error shows damage that other members can repair, the member restarts instead.
+    /// If the error shows damage, the member restarts instead to repair it.
     pub fn exit_fatal(&self, fatal: &Fatal) -> ! {
         if fatal.is_damage() {
             self.damage.handle(&self.log, fatal, self.is_draining.get());
         }
         if matches!(fatal, Fatal::TooOld(_) | Fatal::Index(PagerError::Full)) {
-            self.log.fatal("cannot apply the log of the cluster", &[("error", &fatal.to_string())]);
+            self.log.exit("cannot apply the log of the cluster", &[("error", &fatal.to_string())]);
         }
-        self.log.fatal(
+        self.log.exit(
             "exiting after an unrecoverable error in the data directory; no request was acknowledged \
              after the error. Check the disk, then restart the member",
             &[("error", &fatal.to_string())],

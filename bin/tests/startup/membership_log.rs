@@ -84,13 +84,31 @@ fn only_the_member_whose_connection_is_rejected_logs_a_cluster_id_mismatch() {
     assert_texts(a, &[CONNECTED]);
     assert_texts(b, &[CONNECTED]);
 
-    // The new cluster has only one member, which therefore opens no connection.
-    let mut a = ready(site.launch('a', "new", "a", &[]));
+    // The new cluster has only one member, which therefore opens no connection. Without the flag, it would
+    // stop when a member of its old cluster connects.
+    let mut a = ready(site.launch('a', "new", "a", &["--force-new-cluster"]));
     let mut b = site.launch('b', "b", "ab", &[]);
     b.wait_for(OTHER_CLUSTER);
     a.wait_for("the peer belongs to another cluster");
     assert_texts(a, &[]);
     assert_texts(b, &[OTHER_CLUSTER]);
+}
+
+#[test]
+fn empty_member_listens_for_an_earlier_cluster_only_if_other_hosts_can_reach_it() {
+    const LISTENING: &str = "listening for the members of an earlier cluster";
+    let site = Site::new();
+    assert!(!ready(site.launch('a', "local", "a", &[])).stop().contains(LISTENING));
+
+    // Nothing connects to this address, which is reserved for documentation.
+    let url = "http://192.0.2.1:2380";
+    let flags = [format!("--initial-advertise-peer-urls={url}"), format!("--initial-cluster=a={url}")];
+    let launch = || ready(site.launch('a', "reachable", "a", &[&flags[0], &flags[1]]));
+    let a = launch();
+    a.put().unwrap();
+    let log = a.stop();
+    assert!(log.split_once("ready to serve client requests").unwrap().0.contains(LISTENING), "{log}");
+    assert!(!launch().stop().contains(LISTENING), "a member that has data must not wait");
 }
 
 #[test]

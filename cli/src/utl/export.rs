@@ -4,12 +4,17 @@
 //! final name only when it is complete and durable.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
-use engine::offline::export::{ExportError, ExportOptions, Exported, export};
+use engine::deletion::{self, Evidence};
+use engine::disk::DiskError;
+use engine::disk::file::FileDisk;
+use engine::offline::export::{ExportError, ExportOptions, Exported, export_with_scratch};
+use engine::salvage::LossReport;
+use engine::wal::with_data_dir;
 use server::datadir::DataDirError;
 
 use super::member::{DirArgs, StoppedMember, progress_printer};
@@ -20,6 +25,9 @@ Example:
   kontiki utl snapshot export /var/lib/kontiki/data backup.db
   etcdutl snapshot restore backup.db --data-dir /var/lib/etcd";
 
+/// The number of lost keys and revisions that are printed. The loss report lists all of them.
+const PRINTED_DETAILS_MAX: usize = 20;
+
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     #[command(flatten)]
@@ -28,7 +36,7 @@ pub(crate) struct ExportArgs {
     /// Snapshot file to create or replace, outside the member's directories
     file: PathBuf,
 
-    /// If the WAL is damaged, export the entries before the damage; acknowledged writes may be missing
+    /// If files are damaged, export everything that can be read, and list what is lost in FILE.lost
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -46,13 +54,25 @@ pub(crate) enum ExportToolError {
          before the damage."
     )]
     WalLoss(String),
-    #[error("{error}\nNothing was exported. To list all damage, run: kontiki utl verify {dirs}")]
-    Damaged { error: Box<ExportError>, dirs: String },
+    #[error(
+        "{0}\nNothing was exported. Export another member, or add --accept-data-loss to export everything \
+         that can be read and to list what is lost."
+    )]
+    Damaged(String),
+    #[error(
+        "{0}\nNothing was exported, because no data is left in this directory. Export another member, or \
+         restore a backup."
+    )]
+    NothingLeft(String),
+    #[error("cannot create a scratch directory next to the snapshot file: {0}")]
+    Scratch(#[from] DiskError),
+    #[error("{0}\nNothing was exported.")]
+    Failed(Box<ExportError>),
 }
 
 /// Exports the snapshot and returns the report to print.
 pub(super) fn run(args: &ExportArgs) -> Result<String, ExportToolError> {
-    let StoppedMember { dir, mut disk, config, nonce } = StoppedMember::open(&args.dirs)?;
+    let StoppedMember { dir, mut disk, config, nonce, .. } = StoppedMember::open(&args.dirs)?;
     let write_error = |error| ExportToolError::Write(args.file.clone(), error);
     let parent = args.file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let parent = parent.canonicalize().map_err(write_error)?;
@@ -64,15 +84,34 @@ pub(super) fn run(args: &ExportArgs) -> Result<String, ExportToolError> {
     let mut temporary = tempfile::Builder::new().suffix(".part").tempfile_in(&parent).map_err(write_error)?;
     let storage_version = server::version::SNAPSHOT_FILE_VERSION.into();
     let options = ExportOptions { storage_version, accept_data_loss: args.accept_data_loss, nonce };
-    let exported =
-        export(config, &mut disk, &options, Instant::now(), &mut temporary, &mut progress_printer());
+    let scratch_dir = tempfile::Builder::new().suffix(".part").tempdir_in(&parent).map_err(write_error)?;
+    let (scratch, now) = (&mut FileDisk::open(scratch_dir.path())?, Instant::now());
+    let exported = export_with_scratch(
+        config,
+        &mut disk,
+        scratch,
+        &options,
+        now,
+        &mut temporary,
+        &mut progress_printer(),
+    );
+    let with_dirs = |message: &str| with_data_dir(message, &args.dirs.data_dir, args.dirs.wal_dir.as_deref());
     let exported = exported.map_err(|error| match error {
-        ExportError::WalLoss(loss) => ExportToolError::WalLoss(loss),
+        ExportError::WalLoss(loss) => ExportToolError::WalLoss(with_dirs(&loss)),
+        ExportError::Damaged(damage) if args.accept_data_loss => ExportToolError::NothingLeft(damage),
+        ExportError::Damaged(damage) => ExportToolError::Damaged(with_dirs(&damage)),
         ExportError::Write(error) => write_error(error),
-        error => ExportToolError::Damaged { error: Box::new(error), dirs: args.dirs.to_string() },
+        error => ExportToolError::Failed(Box::new(error)),
     })?;
     temporary.as_file().sync_all().map_err(write_error)?;
+    // A snapshot that lacks keys must never exist without the list of these keys.
+    let report_path = args.file.with_added_extension("lost");
+    let loss = exported.salvaged.as_ref().map(|loss| report_loss(loss, &report_path, &parent)).transpose()?;
     temporary.persist(&args.file).map_err(|error| write_error(error.error))?;
+    if exported.salvaged.as_ref().is_none_or(|loss| *loss == LossReport::default()) && report_path.is_file() {
+        // The report describes the snapshot that has just been replaced.
+        deletion::remove_file(&report_path, Evidence::NoUserData).map_err(write_error)?;
+    }
     File::open(&parent).and_then(|parent| parent.sync_all()).map_err(write_error)?;
 
     let Exported { revision, bytes, last_entry, applied_entries, uncommitted_entries, .. } = exported;
@@ -91,5 +130,29 @@ pub(super) fn run(args: &ExportArgs) -> Result<String, ExportToolError> {
         report += "The WAL is damaged after that entry. Later writes are MISSING from the snapshot, even \
                    if they were acknowledged.\n";
     }
-    Ok(report)
+    Ok(report + &loss.unwrap_or_default())
+}
+
+/// Writes `loss` to the file `path` in the directory `parent`. Returns the text to print.
+fn report_loss(loss: &LossReport, path: &Path, parent: &Path) -> Result<String, ExportToolError> {
+    if *loss == LossReport::default() {
+        return Ok("The index or the history is damaged, but the salvage has lost nothing.\n".into());
+    }
+    let write = || -> io::Result<()> {
+        let mut file = BufWriter::new(tempfile::Builder::new().suffix(".part").tempfile_in(parent)?);
+        loss.summary().into_iter().chain(loss.details()).try_for_each(|line| writeln!(file, "{line}"))?;
+        file.into_inner()?.persist(path)?.sync_all()
+    };
+    write().map_err(|error| ExportToolError::Write(path.to_owned(), error))?;
+    let mut lines =
+        vec!["The index or the history is damaged, so the snapshot was salvaged from what is left.".into()];
+    let has_all_keys =
+        loss.lost_keys.is_empty() && loss.unconfirmed_keys.is_empty() && loss.unnamed_keys == 0;
+    if has_all_keys && !loss.is_checkpoint_lost && !loss.is_replay_uncertain {
+        lines.push("Every key has the value that it had at that entry.".into());
+    }
+    lines.extend(loss.summary());
+    lines.extend(loss.details().take(PRINTED_DETAILS_MAX).map(|line| format!("  {line}")));
+    lines.push(format!("The complete report is in {}.\n", path.display()));
+    Ok(lines.join("\n"))
 }

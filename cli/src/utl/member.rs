@@ -43,18 +43,23 @@ pub(super) struct StoppedMember {
     pub disk: FileDisk,
     pub config: replica::Config,
     pub nonce: u64,
+    /// The problem with the identity file, if there is one. It keeps the server from starting, but loses no
+    /// data.
+    pub lost_identity: Option<DataDirError>,
 }
 
 impl StoppedMember {
     /// Opens the member even if its WAL directory is empty. The tools then report the WAL as lost, and can
     /// still check and export the checkpoint.
     pub fn open(dirs: &DirArgs) -> Result<StoppedMember, DataDirError> {
-        let dir = DataDir::open_with_lost_wal(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?;
+        let (dir, lost_identity) =
+            DataDir::open_for_reading(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?;
         let nonce = u64::from_le_bytes(server::lifecycle::random());
         let mut config = replica::Config::new(dir.identity().cluster_id, dir.identity().member_id, nonce);
         config.initial_members = dir.identity().initial_members.clone();
         config.has_served = true;
-        Ok(StoppedMember { disk: FileDisk::read_only(dir.path(), dir.wal_dir()), dir, config, nonce })
+        let disk = FileDisk::read_only(dir.path(), dir.wal_dir());
+        Ok(StoppedMember { disk, dir, config, nonce, lost_identity })
     }
 }
 

@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args, value_parser};
+use engine::deletion::{self, Evidence};
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
 use engine::snapshot::bbolt::read::{self, Database};
@@ -102,7 +103,7 @@ pub(crate) enum RestoreError {
     /// The server's flag parser rejected a value with the given message.
     #[error("{0}")]
     InvalidFlag(String),
-    #[error("{}", .0.error())]
+    #[error("{}", .0.cause())]
     InvalidConfig(StartupError),
     #[error("cannot read {0}: {1}")]
     ReadFile(PathBuf, io::Error),
@@ -156,6 +157,7 @@ impl NewMember {
         let target = RestoreTarget {
             identity: wal::Identity { cluster: identity.cluster_id, member: identity.member_id },
             initial_members: identity.initial_members.clone(),
+            wal: wal::Config::default(),
         };
         // Reading the snapshot may have taken long enough for a server to start there.
         check_destination_is_unused(&config)?;
@@ -193,7 +195,7 @@ fn remove_on_failure<T>(
     };
     if is_ours {
         for dir in config.wal_dir.iter().chain([&member_dir(&config.data_dir)]) {
-            let _ = fs::remove_dir_all(dir);
+            let _ = deletion::remove_directory(dir, Evidence::UnfinishedCopy);
         }
         if !had_data_dir {
             let _ = fs::remove_dir(&config.data_dir);

@@ -29,7 +29,7 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     if dirs.data_dir.is_file() {
         return Err(VerifyError::NotADirectory(dirs.data_dir.clone()));
     }
-    let StoppedMember { dir, mut disk, config, nonce } = StoppedMember::open(dirs)?;
+    let StoppedMember { dir, mut disk, config, nonce, lost_identity } = StoppedMember::open(dirs)?;
     let (member, cluster) = (config.member, config.cluster);
     let report = verify(config, &mut disk, nonce, Instant::now(), &mut progress_printer())?;
     let checkpoint =
@@ -49,7 +49,7 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     if report.omitted_problems > 0 {
         lines.push(format!("The same files have {} more problems.", report.omitted_problems));
     }
-    let is_refounded = dir.is_refounded();
+    let is_refounded = server::datadir::is_refounded(dir.path());
     lines.push(if is_refounded {
         format!(
             "This member lost its data and founded a new cluster, but its old cluster still exists. Do not \
@@ -58,10 +58,13 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
              --initial-cluster.",
             dir.path().display()
         )
+    } else if let Some(problem) = &lost_identity {
+        format!("DAMAGED {problem}:\n  kontiki utl snapshot export {dirs} rescued.db")
     } else {
         next_step(&report, member, dirs)
     });
-    Ok(ToolReport { text: lines.join("\n") + "\n", is_damaged: is_refounded || !report.problems.is_empty() })
+    let is_damaged = is_refounded || lost_identity.is_some() || !report.problems.is_empty();
+    Ok(ToolReport { text: lines.join("\n") + "\n", is_damaged })
 }
 
 /// Returns the verdict and the next command to run.
@@ -69,7 +72,7 @@ fn next_step(report: &VerifyReport, member: u64, dirs: &DirArgs) -> String {
     let data_dir = dirs.data_dir.display();
     let start = format!("with its usual flags:\n  kontiki --data-dir {data_dir} ...");
     let export = format!("  kontiki utl snapshot export --accept-data-loss {dirs} rescued.db");
-    let restore = "  kontiki utl snapshot restore BACKUP --data-dir NEW_DIR ...";
+    let restore = "  kontiki utl snapshot restore rescued.db --data-dir NEW_DIR ...";
     match (report.severity(), report.voters) {
         (None, _) => format!("The data directory is intact. Start the member {start}"),
         (Some(Severity::Tolerated), _) => format!(
@@ -86,16 +89,19 @@ fn next_step(report: &VerifyReport, member: u64, dirs: &DirArgs) -> String {
         ),
         (Some(Severity::StoreDamage), Some(Voters::Single)) => {
             format!(
-                "The data directory is damaged, and this member has the only copy. Restore a backup:\n\
-                 {restore}"
+                "The data directory is damaged, and this member has the only copy. If it does not repair \
+                 itself when it starts, restore a backup, or save everything that can be read and restore \
+                 that:\n{export}\n{restore}"
             )
         }
         (Some(Severity::StoreDamage), Some(Voters::Multiple)) => format!(
-            "The data directory is damaged. If no other member is intact, restore a backup:\n{restore}\n\
+            "The data directory is damaged. If no other member is intact, restore a backup, or save \
+             everything that can be read and restore that:\n{export}\n{restore}\n\
              Otherwise the member repairs itself from its cluster. Start it {start}"
         ),
         (Some(Severity::StoreDamage), None) => format!(
-            "The data directory is damaged. If no other member is intact, restore a backup:\n{restore}\n\
+            "The data directory is damaged. If no other member is intact, restore a backup, or save \
+             everything that can be read and restore that:\n{export}\n{restore}\n\
              Otherwise replace this member with a new one, starting with:\n  etcdctl member remove {member:x}"
         ),
     }

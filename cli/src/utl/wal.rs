@@ -54,6 +54,12 @@ pub(crate) enum WalToolError {
     NotConfirmed,
     #[error("{0} already exists and may be the only copy of an earlier WAL; move it elsewhere first")]
     BackupExists(PathBuf),
+    #[error(
+        "index.db is missing, empty or an older copy, so the history may hold writes that the WAL lacks, and a \
+         cut would discard them. Put the current file back, or save all that can be read with \
+         `kontiki utl snapshot export --accept-data-loss {0} rescued.db`"
+    )]
+    NoIndex(DirArgs),
     #[error("cannot create the backup of the WAL: {0}")]
     CreateBackup(DiskError),
     #[error("cannot read the index: {0}")]
@@ -106,6 +112,11 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     let dir = DataDir::open_with_lost_wal(path, wal_dir, LOCK_WAIT)?;
     let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
     let applied = read_applied(&mut disk)?;
+    let report = inspect::check(&mut disk, applied.index)?;
+    if report.result == inspect::CheckResult::IndexBehind || open::has_history_without_index(&mut disk)? {
+        let dirs = DirArgs { data_dir: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned) };
+        return Err(WalToolError::NoIndex(dirs));
+    }
     let backup = dir.path().join("log.bak");
     if backup.exists() {
         return Err(WalToolError::BackupExists(backup));
@@ -116,7 +127,6 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     config.initial_members = initial_members.clone();
     // A single member has to accept the loss. A member of a larger cluster recovers from its peers instead.
     let voters = find_voters(&config, &mut disk)?;
-    let report = inspect::check(&mut disk, applied.index)?;
     let mut copy = FileDisk::with_wal_dir(&backup, backup.join("log")).map_err(WalToolError::CreateBackup)?;
     let identity = Identity { cluster: cluster_id, member: member_id };
     inspect::cut(&mut disk, &mut copy, identity, applied, voters, config.wal, nonce)?;

@@ -12,13 +12,13 @@
 //! and [`MemDisk::complete`] keep several operations in flight and complete them in an order that the caller
 //! chooses. All random choices come from a generator that the caller passes in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind};
 
 use bytes::Bytes;
 
 use super::pcg::Pcg;
-use super::{Disk, DiskError, Durability, FileName, Op, Outcome, Output, Token};
+use super::{BLOCK_SIZE, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Token};
 
 /// The number of bytes that are written atomically during a power failure.
 const SECTOR: usize = 512;
@@ -60,6 +60,8 @@ struct MemFile {
     /// The contents that are guaranteed to survive a power failure.
     stable: Vec<u8>,
     unsynced: Vec<UnsyncedWrite>,
+    /// The numbers of the blocks whose reads fail until they are overwritten.
+    unreadable: BTreeSet<usize>,
 }
 
 impl MemFile {
@@ -151,6 +153,22 @@ impl MemDisk {
         }
     }
 
+    /// Makes every read of the block at `offset` fail as with `EIO`, until the block is overwritten.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the file does not exist.
+    pub fn make_unreadable(&mut self, file: FileName, offset: u64) {
+        let file = self.files.get_mut(&file).unwrap_or_else(|| panic!("{file} does not exist"));
+        file.unreadable.insert(offset as usize / BLOCK_SIZE);
+    }
+
+    /// Returns the number of bytes that can still be written, or `None` if the capacity is unlimited.
+    pub fn free_bytes(&self) -> Option<u64> {
+        let used = || self.files.values().map(|file| file.visible.len() as u64).sum();
+        self.capacity.map(|capacity| capacity.saturating_sub(used()))
+    }
+
     /// Returns the contents of `file` as reads observe them, or `None` if it does not exist.
     pub fn content(&self, file: FileName) -> Option<&[u8]> {
         self.files.get(&file).map(|file| file.visible.as_slice())
@@ -158,7 +176,7 @@ impl MemDisk {
 
     /// Creates or replaces `file` with `content`, which is durable immediately.
     pub fn put(&mut self, file: FileName, content: Vec<u8>) {
-        self.files.insert(file, MemFile { stable: content.clone(), visible: content, unsynced: Vec::new() });
+        self.files.insert(file, MemFile { stable: content.clone(), visible: content, ..MemFile::default() });
     }
 
     /// Submits an operation. It has no effect until it completes, except that a crash may apply parts of it.
@@ -271,8 +289,15 @@ impl MemDisk {
             Op::Read { file, offset, len, min_len: enough } => {
                 // The contract allows a read to omit the readahead, so exercise both cases.
                 let len = if self.clock.is_multiple_of(2) { len } else { enough };
-                let content = &self.file(file)?.visible;
+                let MemFile { visible: content, unreadable, .. } = &*self.file(file)?;
                 let from = effective_offset(offset) as usize;
+                let blocks = from / BLOCK_SIZE..from.saturating_add(len).div_ceil(BLOCK_SIZE);
+                if unreadable.range(blocks).next().is_some() {
+                    return Err(error(
+                        ErrorKind::InvalidData,
+                        format!("read {len} bytes at {offset} of {file}"),
+                    ));
+                }
                 match content.get(from..from.saturating_add(len)) {
                     Some(bytes) => Ok(Output::Data(Bytes::copy_from_slice(bytes))),
                     None => Err(error(
@@ -317,6 +342,8 @@ impl MemDisk {
         let file = self.file(name)?;
         let offset = offset as usize;
         store(&mut file.visible, offset, &data);
+        let overwritten = offset.div_ceil(BLOCK_SIZE)..end as usize / BLOCK_SIZE;
+        file.unreadable.retain(|block| !overwritten.contains(block));
         match durability {
             Durability::Synced => file.make_stable(offset, &data, clock),
             Durability::Cached | Durability::DropBehind => {
@@ -348,11 +375,8 @@ impl MemDisk {
     }
 
     fn check_capacity(&self, additional_bytes: u64, context: impl Fn() -> String) -> Result<(), DiskError> {
-        let used: u64 = self.files.values().map(|file| file.visible.len() as u64).sum();
-        match self.capacity {
-            Some(capacity) if used + additional_bytes > capacity && additional_bytes > 0 => {
-                Err(error(ErrorKind::StorageFull, context()))
-            }
+        match self.free_bytes() {
+            Some(free) if additional_bytes > free => Err(error(ErrorKind::StorageFull, context())),
             _ => Ok(()),
         }
     }

@@ -30,6 +30,7 @@
 //! - [`nowait`] reads from the page cache without blocking, and [`mapped`] maps parts of it into memory.
 //! - [`mem`] is an in-memory disk with fault injection for tests and the simulator. Its random choices come
 //!   from [`pcg`].
+//! - [`lenient`] turns the unreadable blocks of another disk into corrupt ones.
 //! - [`overlay`] keeps all changes to another disk in memory, for the offline tools.
 //! - [`record`] records the operations of a real server so that tests can reconstruct the effect of a power
 //!   failure.
@@ -44,6 +45,7 @@ use bytes::Bytes;
 pub use limiter::{IoLimiter, IoPriority};
 
 pub mod file;
+pub mod lenient;
 mod limiter;
 pub mod mapped;
 pub mod mem;
@@ -82,6 +84,18 @@ pub enum FileName {
     Repaired(u64),
     /// `wal.manifest`, which records the WAL segments that are in use. It is not in the WAL directory.
     WalManifest,
+    /// A copy of the manifest from before the WAL was cut, with the number of the first segment after the
+    /// cut.
+    WalManifestCopy(u64),
+    /// The marker that the member has been repaired, and has not compared its hash with a peer's since.
+    UnverifiedRepair,
+    /// An empty file whose name records the founding of the member's log.
+    Founding {
+        /// The identifier of the founding.
+        id: u64,
+        /// Whether the log starts from a restored or imported store.
+        is_restored: bool,
+    },
 }
 
 impl FileName {
@@ -101,6 +115,10 @@ impl FileName {
             FileName::NewIndex => "index.new".into(),
             FileName::Repaired(n) => format!("repaired.{n:016x}").into(),
             FileName::WalManifest => "wal.manifest".into(),
+            FileName::WalManifestCopy(n) => format!("wal.manifest.{n:016x}").into(),
+            FileName::UnverifiedRepair => "repair.unverified".into(),
+            FileName::Founding { id, is_restored: false } => format!("founding.{id:016x}").into(),
+            FileName::Founding { id, is_restored: true } => format!("restored-founding.{id:016x}").into(),
         }
     }
 
@@ -114,6 +132,7 @@ impl FileName {
             "quarantine" => return Some(FileName::Quarantine),
             "index.new" => return Some(FileName::NewIndex),
             "wal.manifest" => return Some(FileName::WalManifest),
+            "repair.unverified" => return Some(FileName::UnverifiedRepair),
             _ => {}
         }
         let number = |digits: &str| {
@@ -121,8 +140,13 @@ impl FileName {
                 digits.len() == 16 && digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
             canonical.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
         };
-        if let Some(digits) = text.strip_prefix("repaired.") {
-            return number(digits).map(FileName::Repaired);
+        match text.rsplit_once('.')? {
+            ("repaired", digits) => return number(digits).map(FileName::Repaired),
+            ("wal.manifest", digits) => return number(digits).map(FileName::WalManifestCopy),
+            (name @ ("founding" | "restored-founding"), digits) => {
+                return number(digits).map(|id| FileName::Founding { id, is_restored: name != "founding" });
+            }
+            _ => {}
         }
         let (directory, file) = text.split_once('/')?;
         let (digits, extension) = file.split_once('.')?;
@@ -216,7 +240,7 @@ pub enum Op {
         /// The new name, which must not be in use.
         to: FileName,
     },
-    /// Deletes a file and syncs the directory.
+    /// Deletes a file and syncs the directory. Only [`crate::deletion::remove`] may create this operation.
     Remove {
         /// The file to delete.
         file: FileName,
@@ -272,8 +296,8 @@ pub enum Owner {
     Incoming,
     /// The scrub. A backend should serve its reads from the device, without using or filling the page cache.
     Scrub,
-    /// The component that deletes old [`FileName::Repaired`] files.
-    Repair,
+    /// The component that keeps small files such as [`FileName::Founding`] up to date.
+    Marker,
 }
 
 /// Identifies an operation in flight, so that its completion can be matched to it.
@@ -413,6 +437,10 @@ mod tests {
             FileName::NewIndex,
             FileName::Repaired(2),
             FileName::WalManifest,
+            FileName::WalManifestCopy(3),
+            FileName::UnverifiedRepair,
+            FileName::Founding { id: 9, is_restored: false },
+            FileName::Founding { id: 9, is_restored: true },
         ] {
             assert_eq!(FileName::parse(&name.path()), Some(name));
         }

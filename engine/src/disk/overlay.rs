@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 
+use super::lenient::LenientDisk;
 use super::{BLOCK_SIZE, Disk, DiskError, FileName, Op, Outcome, Output};
 
 const BLOCK_BYTES: u64 = BLOCK_SIZE as u64;
@@ -44,7 +45,13 @@ impl OverlayFile {
     fn read(&self, base: &mut dyn Disk, range: Range<u64>) -> Result<Vec<u8>, DiskError> {
         let mut bytes = Vec::new();
         if let Some((name, len)) = self.origin.filter(|(_, len)| range.start < *len) {
-            bytes = super::read(base, name, range.start, (range.end.min(len) - range.start) as usize)?.into();
+            let mut lenient = LenientDisk::new(base);
+            let len = (range.end.min(len) - range.start) as usize;
+            bytes = super::read(&mut lenient, name, range.start, len)?.into();
+            // A write makes an unreadable block readable again, as it does on a real disk.
+            if lenient.unreadable().iter().any(|(_, at)| !self.blocks.contains_key(&(at / BLOCK_BYTES))) {
+                bytes = super::read(base, name, range.start, len)?.into();
+            }
         }
         bytes.resize((range.end - range.start) as usize, 0);
         for (number, block) in self.blocks.range(block_numbers(&range)) {

@@ -1,15 +1,16 @@
 //! The replicated attributes of the cluster as a whole: its version and its founding.
 //!
 //! Cluster and member IDs are hashes of the flags, so two unrelated Raft logs can have the same IDs. A
-//! *founding* is the event that starts a log: a bootstrap, a restore or `--force-new-cluster`. Its identifier
-//! tells such logs apart.
+//! *founding* is the event that starts a log: a bootstrap, a restore, an import or `--force-new-cluster`. Its
+//! identifier tells such logs apart.
 //!
 //! ```text
 //!  offset  size
 //!       0     4  cluster version
-//!       4     1  origin: 0 no founding is recorded, 1 bootstrap, 2 restore, 3 --force-new-cluster
+//!       4     1  origin: 0 no founding is recorded, 1 bootstrap, 2 restore or import, 3 --force-new-cluster
 //!       5     8  founding identifier, or 0
-//!      13     8  for origin 3, the identifier of the founding that was replaced, or 0
+//!      13     8  for origin 2, the index of the entry that settled the identifier; for origin 3, the identifier
+//!                of the founding that was replaced; otherwise 0
 //! ```
 //! Integers are little endian. Every release must be able to decode this, because it is how a release learns
 //! that it is too old. Later versions may append fields, and the decoder ignores them.
@@ -27,6 +28,10 @@ const RESTORE: u8 = 2;
 const FORCED: u8 = 3;
 
 /// Identifies one founding of a cluster.
+///
+/// Members that are restored or imported separately can agree only on a hash of their source, which is the
+/// same each time that source is used. They start with a *provisional* identifier, which has the hash in its
+/// upper 32 bits and zero in its lower ones. Their first leader *settles* it by filling in a random number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundingId(NonZeroU64);
 
@@ -34,6 +39,32 @@ impl FoundingId {
     /// Makes an identifier from a random number or a hash. Zero, which means "unknown", is replaced.
     pub fn new(number: u64) -> FoundingId {
         FoundingId(NonZeroU64::new(number).unwrap_or(NonZeroU64::MAX))
+    }
+
+    /// Makes a provisional identifier from the `hash` of a snapshot or of etcd's cluster ID.
+    pub fn provisional(hash: u32) -> FoundingId {
+        FoundingId::new(u64::from(hash.max(1)) << 32)
+    }
+
+    /// Returns whether the identifier has yet to be settled.
+    pub fn is_provisional(self) -> bool {
+        self == self.to_provisional()
+    }
+
+    /// Returns the provisional identifier from which this one can have been settled.
+    pub fn to_provisional(self) -> FoundingId {
+        FoundingId::provisional((self.0.get() >> 32) as u32)
+    }
+
+    /// Returns this identifier with its lower half taken from `random`. The result is not provisional.
+    pub fn settle(self, random: FoundingId) -> FoundingId {
+        FoundingId(self.to_provisional().0 | u64::from((random.0.get() as u32).max(1)))
+    }
+
+    /// Returns whether two members with these identifiers can have a common log. That is so if the
+    /// identifiers are equal, or if one is the provisional form of the other.
+    pub fn is_related_to(self, other: FoundingId) -> bool {
+        self == other || self == other.to_provisional() || self.to_provisional() == other
     }
 
     /// Returns the number that represents `id` on disk and between members, which is zero for `None`.
@@ -58,8 +89,13 @@ impl fmt::Display for FoundingId {
 pub enum Origin {
     /// Members started with empty data directories. This is the only origin that can be an accident.
     Bootstrap,
-    /// Members were restored from a snapshot.
-    Restore,
+    /// Members were restored from a snapshot or imported from etcd, so their log does not start from an empty
+    /// store.
+    Restore {
+        /// The index of the entry that settled the [identifier](FoundingId), or 0 if that is not known or has
+        /// not happened.
+        settled_index: u64,
+    },
     /// A member was started with `--force-new-cluster`.
     Forced {
         /// The founding that the member belonged to before, if it knew it.
@@ -74,6 +110,13 @@ pub struct Founding {
     pub id: FoundingId,
     /// How the cluster was founded.
     pub origin: Origin,
+}
+
+impl Founding {
+    /// Returns whether the log starts from a restored or imported store.
+    pub fn is_restored(self) -> bool {
+        matches!(self.origin, Origin::Restore { .. })
+    }
 }
 
 /// The attributes of the cluster as of an applied log entry.
@@ -92,28 +135,31 @@ impl ClusterAttributes {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let (origin, replaced) = match self.founding.map(|founding| founding.origin) {
-            None => (NO_FOUNDING, None),
-            Some(Origin::Bootstrap) => (BOOTSTRAP, None),
-            Some(Origin::Restore) => (RESTORE, None),
-            Some(Origin::Forced { replaced }) => (FORCED, replaced),
+        let (origin, detail) = match self.founding.map(|founding| founding.origin) {
+            None => (NO_FOUNDING, 0),
+            Some(Origin::Bootstrap) => (BOOTSTRAP, 0),
+            Some(Origin::Restore { settled_index }) => (RESTORE, settled_index),
+            Some(Origin::Forced { replaced }) => (FORCED, FoundingId::encode(replaced)),
         };
         out.put_u32_le(self.version.0);
         out.put_u8(origin);
         out.put_u64_le(FoundingId::encode(self.founding_id()));
-        out.put_u64_le(FoundingId::encode(replaced));
+        out.put_u64_le(detail);
     }
 
     /// Decodes the output of [`ClusterAttributes::encode`]. Returns `None` if it is malformed.
     pub(super) fn parse(mut bytes: &[u8]) -> Option<ClusterAttributes> {
         let (version, origin) = (ClusterVersion(bytes.try_get_u32_le().ok()?), bytes.try_get_u8().ok()?);
         let id = FoundingId::decode(bytes.try_get_u64_le().ok()?);
-        let replaced = FoundingId::decode(bytes.try_get_u64_le().ok()?);
-        let founding = match (origin, id, replaced) {
-            (NO_FOUNDING, None, None) => None,
-            (BOOTSTRAP, Some(id), None) => Some(Founding { id, origin: Origin::Bootstrap }),
-            (RESTORE, Some(id), None) => Some(Founding { id, origin: Origin::Restore }),
-            (FORCED, Some(id), _) => Some(Founding { id, origin: Origin::Forced { replaced } }),
+        let founding = match (origin, id, bytes.try_get_u64_le().ok()?) {
+            (NO_FOUNDING, None, 0) => None,
+            (BOOTSTRAP, Some(id), 0) => Some(Founding { id, origin: Origin::Bootstrap }),
+            (RESTORE, Some(id), settled_index) => {
+                Some(Founding { id, origin: Origin::Restore { settled_index } })
+            }
+            (FORCED, Some(id), replaced) => {
+                Some(Founding { id, origin: Origin::Forced { replaced: FoundingId::decode(replaced) } })
+            }
             _ => return None,
         };
         (version >= ClusterVersion::INITIAL).then_some(ClusterAttributes { version, founding })
@@ -123,6 +169,15 @@ impl ClusterAttributes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn settled_identifiers_are_related_to_their_source_but_not_to_each_other() {
+        let [source, other] = [0, 9].map(FoundingId::provisional);
+        let [first, second] = [1 << 32, 2].map(|random| source.settle(FoundingId::new(random)));
+        assert!(source.is_provisional() && !first.is_provisional() && !second.is_provisional());
+        assert!(first.is_related_to(source) && source.is_related_to(second) && first.is_related_to(first));
+        assert!(!first.is_related_to(second) && !first.is_related_to(other) && !source.is_related_to(other));
+    }
 
     #[test]
     fn encoding_is_stable_and_later_fields_are_ignored() {

@@ -4,46 +4,48 @@
 //! does. The commit index in the WAL lags behind, so stopping there could lose acknowledged writes. The
 //! result of applying is held in memory.
 //!
+//! If the checkpoint is damaged and the operator accepts a loss, the export tries to start from another state
+//! from which the WAL continues. As a last resort, it exports a [salvaged](crate::salvage) store.
+//!
 //! Changes of the membership are not applied, because a restore replaces the members in any case.
 
 use std::io;
 use std::time::Instant;
 
-use super::pages::PageCache;
-use super::{OnProgress, StageProgress};
-use crate::apply::ApplyTask;
+use raft::ConfState;
+
+use super::store::OfflineStore;
+use super::{OnProgress, StageProgress, salvaged};
+use crate::auth::Auth;
+use crate::deletion::{self, Evidence};
+use crate::disk::mem::MemDisk;
 use crate::disk::overlay::OverlayDisk;
-use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
-use crate::mvcc::CacheMiss;
-use crate::mvcc::index::IndexView;
-use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
-use crate::mvcc::view::View;
-use crate::pager::page::{Miss, Page, PageNo, ReadPages};
-use crate::pager::{self, LoadStatus};
+use crate::disk::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
+use crate::pager::page::PAGE_SIZE;
+use crate::pager::{self, layout};
 use crate::quarantine;
-use crate::replica::maintenance::checkpoint_meta::{self, CheckpointMeta};
+use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use crate::replica::open::{self, OpenedReplica};
-use crate::replica::{Config, Fatal, WritableStore};
+use crate::replica::{Config, Fatal};
+use crate::salvage::{self, LossReport, Salvage};
+use crate::seeded::{self, Bug};
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::leases;
+use crate::snapshot::transfer::install;
 use crate::types::Revision;
 use crate::wal::recover::{RecoverError, Voters};
-use crate::wal::{self, Entry, EntryId, inspect};
+use crate::wal::{self, EntryId, inspect};
 
 /// The memory budget for chunks of the history, in bytes.
 const HISTORY_CACHE_BYTES: usize = 16 << 20;
-
-/// The number of bytes that are collected for one write to the output.
-const WRITE_BYTES: usize = 1 << 20;
 
 /// The settings of an export.
 #[derive(Clone, Debug)]
 pub struct ExportOptions {
     /// The etcd storage version to declare in the file, such as `3.6.0`.
     pub storage_version: String,
-    /// Whether to export the entries before the damage if the WAL has lost acknowledged entries.
+    /// Whether to export what can be read if the WAL, the index or the history is damaged.
     pub accept_data_loss: bool,
     /// A random number, as for [`open::open`].
     pub nonce: u64,
@@ -62,8 +64,10 @@ pub struct Exported {
     pub applied_entries: u64,
     /// How many of those entries the member did not know to be committed.
     pub uncommitted_entries: u64,
-    /// A description of the data loss, if [`ExportOptions::accept_data_loss`] was needed.
+    /// A description of the damage to the WAL, if entries after `last_entry` may be lost.
     pub accepted_loss: Option<String>,
+    /// The data that the file lacks up to `last_entry`, if the index or the history had to be salvaged.
+    pub salvaged: Option<LossReport>,
     /// Messages about problems that startup tolerates.
     pub warnings: Vec<String>,
 }
@@ -75,96 +79,285 @@ pub enum ExportError {
     /// exports the rest.
     #[error("{0}")]
     WalLoss(String),
-    /// The data directory cannot be opened.
+    /// The files are damaged, as the text describes. [`ExportOptions::accept_data_loss`] salvages them, and
+    /// then this error means that nothing is left to salvage.
+    #[error("{0}")]
+    Damaged(String),
+    /// The data directory cannot be opened, for a reason other than damage.
     #[error(transparent)]
-    Open(#[from] open::Error),
-    /// Stored data is corrupt or cannot be read.
+    Open(open::Error),
+    /// Stored data cannot be read, for a reason that a salvage does not overcome.
     #[error(transparent)]
-    Read(#[from] Fatal),
+    Read(Fatal),
+    /// The salvaged store cannot be built.
+    #[error("cannot build the salvaged store: {0}")]
+    Salvage(install::Error),
     /// The output cannot be written.
     #[error(transparent)]
     Write(#[from] io::Error),
 }
 
-impl From<RecoverError> for ExportError {
-    fn from(error: RecoverError) -> ExportError {
-        ExportError::Open(open::Error::Wal(error))
+impl From<open::Error> for ExportError {
+    fn from(error: open::Error) -> ExportError {
+        let is_damage = match &error {
+            open::Error::Wal(error) => error.is_damage(),
+            error => error.is_damage() || matches!(error, open::Error::Raft(_)),
+        };
+        if is_damage { ExportError::Damaged(error.to_string()) } else { ExportError::Open(error) }
     }
 }
 
-/// Writes a snapshot of the member on `disk` to `out`, including the final SHA-256. `disk` is only read.
+impl From<Fatal> for ExportError {
+    fn from(error: Fatal) -> ExportError {
+        if error.is_damage() { ExportError::Damaged(error.to_string()) } else { ExportError::Read(error) }
+    }
+}
+
+impl From<RecoverError> for ExportError {
+    fn from(error: RecoverError) -> ExportError {
+        open::Error::Wal(error).into()
+    }
+}
+
+impl From<DiskError> for ExportError {
+    fn from(error: DiskError) -> ExportError {
+        ExportError::Open(open::Error::Index(pager::PagerError::Disk(error)))
+    }
+}
+
+/// Writes a snapshot of the member on `disk` to `out`, including the final SHA-256. `disk` is only read. A
+/// salvaged store is built in memory; see [`export_with_scratch`] for large stores.
 ///
 /// # Errors
 ///
-/// Returns an [`ExportError`] if data that the snapshot needs is damaged, or if writing fails. `out` then
-/// holds an incomplete file.
+/// Returns an [`ExportError`] if data that the snapshot needs is damaged and no loss is accepted, or if
+/// writing fails. `out` then holds an incomplete file.
 pub fn export(
-    mut config: Config,
+    config: Config,
     disk: &mut dyn Disk,
     options: &ExportOptions,
     now: Instant,
     out: &mut dyn io::Write,
     on_progress: OnProgress<'_>,
 ) -> Result<Exported, ExportError> {
-    on_progress(StageProgress { stage: "reading the WAL", done: 0, total: 0 });
-    (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
-    let mut disk = OverlayDisk::new(disk).map_err(RecoverError::Disk)?;
-    let identity = wal::Identity { cluster: config.cluster, member: config.member };
-    let (opened, accepted_loss) = open_member(config, &mut disk, options, now)?;
-    let (checkpoint, conf_state) = (opened.replica.published(), opened.replica.raft().conf_state().clone());
-    let mut warnings = opened.warnings.clone();
-    if quarantine::is_active(&mut disk) == Ok(true) {
-        warnings.push("the data is quarantined, and may lack recent writes; prefer another member".into());
-    }
-    let log = wal::recover(&mut disk, identity, checkpoint, Voters::Multiple)?;
-    let mut member = OfflineStore { store: opened.into_store(), disk, loader: pager::Loader::new() };
-    let (last_entry, total) = (log.last(), log.entries.len() as u64);
-    for (done, entry) in (0..).zip(log.entries) {
-        on_progress(StageProgress { stage: "applying the WAL", done, total });
-        member.apply(entry)?;
-    }
-    let (_, state) = member.retry(WritableStore::publish)?;
-    let metadata = SnapshotMetadata {
-        applied: last_entry,
-        conf_state,
-        compacted: state.compacted,
-        leases: member.retry(|store| leases::read_all(&store.view()))?,
-        alarms: member.store.alarms().collect(),
-        members: member.store.members().members().cloned().collect(),
-        auth: member.store.auth().clone(),
-        storage_version: options.storage_version.clone(),
-    };
-    let bytes = member.write_image(Image::new(metadata, state.revision), out, on_progress)?;
-    Ok(Exported {
-        revision: state.revision,
-        bytes,
-        last_entry,
-        applied_entries: total,
-        uncommitted_entries: last_entry.index.saturating_sub(log.hard_state.commit),
-        accepted_loss,
-        warnings,
-    })
+    export_with_scratch(config, disk, &mut MemDisk::new(), options, now, out, on_progress)
 }
 
-/// Opens the member as the server would. Also returns a description of the data loss that was accepted.
+/// Works like [`export`], but builds a salvaged store on `scratch`, which must be empty.
+///
+/// # Errors
+///
+/// Returns the errors of [`export`].
+pub fn export_with_scratch(
+    mut config: Config,
+    disk: &mut dyn Disk,
+    scratch: &mut dyn Disk,
+    options: &ExportOptions,
+    now: Instant,
+    out: &mut dyn io::Write,
+    on_progress: OnProgress<'_>,
+) -> Result<Exported, ExportError> {
+    (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
+    let mut exporter = Exporter { config, options, now, out, on_progress };
+    let damage = match exporter.export_from(Start::Checkpoint, disk) {
+        Err(ExportError::Damaged(damage))
+            if options.accept_data_loss && !seeded::is(Bug::ExportWithoutSalvage) =>
+        {
+            damage
+        }
+        outcome => return outcome,
+    };
+    for start in [Start::ReceivedSnapshot, Start::PreviousCheckpoint, Start::EmptyStore] {
+        match exporter.export_from(start, disk) {
+            Ok(mut exported) => {
+                exported.warnings = vec![format!("{damage}; the export did not need the damaged data")];
+                return Ok(exported);
+            }
+            Err(error @ (ExportError::Write(_) | ExportError::Read(_))) => return Err(error),
+            Err(_) => {}
+        }
+    }
+    exporter.export_salvaged(disk, scratch, damage)
+}
+
+/// The state to which an export applies the WAL. All but the first are used only if the WAL is complete from
+/// there on, so they lose nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Start {
+    /// The state with which the server would start.
+    Checkpoint,
+    /// A Raft snapshot that cannot be installed in the damaged index.
+    ReceivedSnapshot,
+    /// The older of the two checkpoints.
+    PreviousCheckpoint,
+    /// The store of a new cluster.
+    EmptyStore,
+}
+
+impl Start {
+    /// Changes the files in the overlay so that the member starts from this state. Returns `false` if it does
+    /// not exist.
+    fn select(self, disk: &mut OverlayDisk<'_>) -> Result<bool, DiskError> {
+        let mut files = disk.list()?.into_iter().map(|(file, _)| file);
+        match self {
+            Start::Checkpoint => {}
+            Start::ReceivedSnapshot if !files.any(|file| file == FileName::Incoming) => return Ok(false),
+            Start::ReceivedSnapshot => quarantine::begin(disk, "export")?,
+            Start::PreviousCheckpoint => {
+                let Some((slot, _)) = salvage::newest_checkpoint(disk)? else { return Ok(false) };
+                let (offset, data) = (layout::offset_of(slot), vec![0; PAGE_SIZE].into());
+                disk.run(Op::Write { file: FileName::Index, offset, data, durability: Durability::Cached })?;
+            }
+            Start::EmptyStore => {
+                for file in files.filter(|file| matches!(file, FileName::Index | FileName::History(_))) {
+                    disk.run(deletion::remove(file, Evidence::Operator))?;
+                }
+            }
+        }
+        Ok(true)
+    }
+}
+
+struct Exporter<'a> {
+    config: Config,
+    options: &'a ExportOptions,
+    now: Instant,
+    out: &'a mut dyn io::Write,
+    on_progress: OnProgress<'a>,
+}
+
+/// The WAL entries that have been applied to a store.
+struct Applied {
+    last: EntryId,
+    count: u64,
+    /// The highest index that the member knew to be committed.
+    commit: u64,
+}
+
+impl Exporter<'_> {
+    fn identity(&self) -> wal::Identity {
+        wal::Identity { cluster: self.config.cluster, member: self.config.member }
+    }
+
+    fn export_from(&mut self, start: Start, disk: &mut dyn Disk) -> Result<Exported, ExportError> {
+        let newest = salvage::newest_checkpoint(disk)?.map_or(0, |(_, checkpoint)| checkpoint.applied.index);
+        let mut disk = OverlayDisk::new(disk)?;
+        if !start.select(&mut disk)? {
+            return Err(ExportError::Damaged(format!("there is no {start:?}")));
+        }
+        (self.on_progress)(StageProgress { stage: "reading the WAL", done: 0, total: 0 });
+        let (opened, accepted_loss) =
+            open_member(self.config.clone(), &mut disk, self.options.nonce, self.now)?;
+        if let Some(loss) =
+            accepted_loss.clone().filter(|_| !self.options.accept_data_loss || start != Start::Checkpoint)
+        {
+            return Err(ExportError::WalLoss(loss));
+        }
+        let (checkpoint, conf_state) =
+            (opened.replica.published(), opened.replica.raft().conf_state().clone());
+        let mut warnings = opened.warnings.clone();
+        warnings.extend(quarantine_warning(&mut disk));
+        let log = wal::recover(&mut disk, self.identity(), checkpoint, Voters::Multiple)?;
+        let applied =
+            Applied { last: log.last(), count: log.entries.len() as u64, commit: log.hard_state.commit };
+        if applied.last.index < newest {
+            return Err(ExportError::Damaged(
+                "the newest checkpoint is unusable, and the WAL ends before it".into(),
+            ));
+        }
+        let mut member = OfflineStore::new(opened.into_store(), disk);
+        member.apply_all(log.entries, self.on_progress)?;
+        let auth = member.store.auth().clone();
+        Ok(Exported { accepted_loss, warnings, ..self.write(member, &applied, conf_state, auth)? })
+    }
+
+    fn export_salvaged(
+        &mut self,
+        disk: &mut dyn Disk,
+        scratch: &mut dyn Disk,
+        damage: String,
+    ) -> Result<Exported, ExportError> {
+        let mut salvage = Salvage::read(disk, self.identity(), self.on_progress)?;
+        if salvage.is_empty() {
+            return Err(ExportError::Damaged(damage));
+        }
+        salvage
+            .write(disk, Some(scratch), &self.config, 1, self.on_progress)
+            .map_err(ExportError::Salvage)?;
+        let mut scratch = OverlayDisk::new(scratch)?;
+        let store = open::open_checkpoint(&self.config, &mut scratch).map_err(ExportError::Open)?;
+        let mut member = OfflineStore::new(store, scratch);
+        let log = &salvage.log;
+        let applied = Applied { last: log.last(), count: log.entries.len() as u64, commit: log.commit };
+        let accepted_loss = (!log.is_complete).then(|| WAL_LOSS.to_owned());
+        let auth =
+            salvaged::replay(&mut member, &mut salvage, self.on_progress).map_err(ExportError::Read)?;
+        let exported = self.write(member, &applied, salvage.members.conf_state, auth)?;
+        let warnings = [damage].into_iter().chain(quarantine_warning(disk)).collect();
+        Ok(Exported { accepted_loss, salvaged: Some(salvage.loss), warnings, ..exported })
+    }
+
+    /// Writes the published version of the store.
+    fn write(
+        &mut self,
+        mut member: OfflineStore<'_>,
+        applied: &Applied,
+        conf_state: ConfState,
+        auth: Auth,
+    ) -> Result<Exported, ExportError> {
+        let (_, state) = member.store.published();
+        let metadata = SnapshotMetadata {
+            applied: applied.last,
+            conf_state,
+            compacted: state.compacted,
+            leases: member.retry(|store| leases::read_all(&store.view()))?,
+            alarms: member.store.alarms().collect(),
+            members: member.store.members().members().cloned().collect(),
+            auth,
+            storage_version: self.options.storage_version.clone(),
+        };
+        Ok(Exported {
+            revision: state.revision,
+            bytes: member.write_image(Image::new(metadata, state.revision), self.out, self.on_progress)?,
+            last_entry: applied.last,
+            applied_entries: applied.count,
+            uncommitted_entries: applied.last.index.saturating_sub(applied.commit).min(applied.count),
+            accepted_loss: None,
+            salvaged: None,
+            warnings: Vec::new(),
+        })
+    }
+}
+
+const WAL_LOSS: &str = "the WAL has lost entries that this member acknowledged";
+
+fn quarantine_warning(disk: &mut dyn Disk) -> Option<String> {
+    let warning = "the data is quarantined, and may lack recent writes; prefer another member";
+    (quarantine::is_active(disk) == Ok(true)).then(|| warning.into())
+}
+
+/// Opens the member as the server would, after cutting a corrupt WAL. Also returns a description of the
+/// entries that the WAL has lost, if any.
 fn open_member(
     config: Config,
     disk: &mut OverlayDisk<'_>,
-    options: &ExportOptions,
+    nonce: u64,
     now: Instant,
 ) -> Result<(OpenedReplica, Option<String>), ExportError> {
-    let (loss, opened) = match open::open(config.clone(), disk, None, options.nonce, now) {
-        Ok(opened) if !opened.replica.raft().is_recovering() => return Ok((opened, None)),
-        Ok(opened) => ("the WAL has lost entries that this member acknowledged".to_owned(), opened),
-        Err(error) => {
-            // The error is the WAL's alone if the member opens once the WAL has been cut.
-            let Some(opened) = open_after_cut(config, disk, options.nonce, now) else {
-                return Err(error.into());
-            };
-            (error.to_string(), opened)
+    // Without an index, the history may hold more than what is left of the WAL, and a cut would discard it.
+    let may_cut = open::has_history_without_index(disk) == Ok(false);
+    match open::open(config.clone(), disk, None, nonce, now) {
+        Ok(opened) => {
+            let loss = opened.replica.raft().is_recovering().then(|| WAL_LOSS.to_owned());
+            Ok((opened, loss))
         }
-    };
-    if options.accept_data_loss { Ok((opened, Some(loss))) } else { Err(ExportError::WalLoss(loss)) }
+        Err(error) if error.is_damage() || !may_cut => Err(error.into()),
+        // The error is the WAL's alone if the member opens once the WAL has been cut.
+        Err(error) => match open_after_cut(config, disk, nonce, now) {
+            Some(opened) => Ok((opened, Some(error.to_string()))),
+            None => Err(error.into()),
+        },
+    }
 }
 
 /// Cuts the WAL in the overlay after its last intact block, and opens the member. Returns `None` on any
@@ -194,124 +387,5 @@ impl Disk for NoBackup {
 
     fn run(&mut self, _: Op) -> Outcome {
         Ok(Output::Done)
-    }
-}
-
-/// A store whose cache misses are resolved with blocking reads.
-struct OfflineStore<'a> {
-    store: WritableStore,
-    disk: OverlayDisk<'a>,
-    loader: pager::Loader,
-}
-
-/// The pages that the store has in memory, which include all modified ones, and a cache of the others.
-struct LayeredPages<'a>(&'a pager::Writer, &'a PageCache);
-
-impl ReadPages for LayeredPages<'_> {
-    fn page(&self, no: PageNo) -> Result<&Page, Miss> {
-        self.0.page(no).or_else(|_| self.1.page(no))
-    }
-}
-
-impl OfflineStore<'_> {
-    fn apply(&mut self, entry: Entry) -> Result<(), Fatal> {
-        if entry.kind != checkpoint_meta::NORMAL || entry.data.is_empty() {
-            return Ok(());
-        }
-        let mut task = ApplyTask::new(entry.data).map_err(|_| Fatal::UndecodableEntry(entry.index))?;
-        task.limit_response(0);
-        while let Progress::More = self.retry(|store| task.advance(store, &mut { Budget::SLICE }))? {}
-        self.run_history_io()
-    }
-
-    /// Calls `step` until it has no cache miss.
-    fn retry<T>(
-        &mut self,
-        mut step: impl FnMut(&mut WritableStore) -> Result<T, CacheMiss>,
-    ) -> Result<T, Fatal> {
-        loop {
-            match step(&mut self.store) {
-                Ok(value) => return Ok(value),
-                Err(miss) => self.load(miss)?,
-            }
-        }
-    }
-
-    fn load(&mut self, miss: CacheMiss) -> Result<(), Fatal> {
-        match miss {
-            CacheMiss::Corrupt(description) => Err(Fatal::Corrupt(description)),
-            CacheMiss::Page(no) => {
-                match self.loader.load(self.store.pages_mut(), &mut self.disk, no).map_err(Fatal::Index)? {
-                    LoadStatus::Ready => Ok(()),
-                    _ => {
-                        Err(Fatal::Corrupt(format!("index.db refers to page {}, which does not exist", no.0)))
-                    }
-                }
-            }
-            miss => {
-                self.store.history_mut().fetch(&miss);
-                self.run_history_io()
-            }
-        }
-    }
-
-    fn run_history_io(&mut self) -> Result<(), Fatal> {
-        let history = self.store.history_mut();
-        while let Some((token, op)) = history.poll_disk() {
-            history.on_completed(token, self.disk.run(op)).map_err(Fatal::History)?;
-        }
-        history.take_skipped_loads();
-        Ok(())
-    }
-
-    /// Calls `step` with a view of the store until it is done.
-    fn scan(
-        &mut self,
-        cache: &mut PageCache,
-        mut step: impl FnMut(&View<'_, LayeredPages<'_>>, &mut Budget) -> Result<Progress<()>, CacheMiss>,
-    ) -> Result<(), Fatal> {
-        loop {
-            let (root, state) = self.store.published();
-            let pages = LayeredPages(self.store.pages(), cache);
-            let (index, history) = (IndexView::new(&pages, root), self.store.history().records());
-            let mut budget = Budget::SLICE;
-            let view = View { index, history, revision: state.revision, compacted: state.compacted };
-            let outcome = step(&view, &mut budget);
-            if budget.0 < Budget::SLICE.0 {
-                cache.trim();
-            }
-            match outcome {
-                Ok(Progress::Done(())) => return Ok(()),
-                Ok(Progress::More) => {}
-                Err(CacheMiss::Page(no)) => cache.load(&mut self.disk, no).map_err(Fatal::Index)?,
-                Err(miss) => self.load(miss)?,
-            }
-        }
-    }
-
-    /// Writes `image` and its digest to `out`, and returns the number of bytes written.
-    fn write_image(
-        &mut self,
-        mut image: Image,
-        out: &mut dyn io::Write,
-        on_progress: OnProgress<'_>,
-    ) -> Result<u64, ExportError> {
-        let mut cache = PageCache::default();
-        let total = self.store.history().records().last_seq().0;
-        self.scan(&mut cache, |view, budget| {
-            on_progress(StageProgress { stage: "reading the keys", done: image.records_visited(), total });
-            image.count(view, budget)
-        })?;
-        let (mut done, total) = (0, image.encoded_len());
-        while done < total {
-            on_progress(StageProgress { stage: "writing the snapshot", done, total });
-            self.scan(&mut cache, |view, budget| image.write(view, budget, WRITE_BYTES))?;
-            out.write_all(image.buffered())?;
-            done += image.buffered().len() as u64;
-            image.consume(image.buffered().len());
-        }
-        let digest = image.digest();
-        out.write_all(&digest)?;
-        Ok(total + digest.len() as u64)
     }
 }

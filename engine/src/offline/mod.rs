@@ -9,6 +9,8 @@
 
 pub mod export;
 mod pages;
+mod salvaged;
+mod store;
 pub mod verify;
 mod versions;
 

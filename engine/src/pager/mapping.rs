@@ -42,13 +42,14 @@ pub fn is_coherent(scratch: &File) -> io::Result<bool> {
 #[cfg(all(test, not(miri)))]
 mod tests {
     use super::*;
+    use crate::deletion::{self, Evidence};
 
     #[test]
     fn temporary_directory_supports_coherent_mappings() {
         let path = std::env::temp_dir().join(format!("kontiki-coherent-{}", std::process::id()));
         let options = File::options().read(true).write(true).create(true).truncate(true).clone();
         let file = options.open(&path).unwrap();
-        std::fs::remove_file(&path).unwrap();
+        deletion::remove_file(&path, Evidence::NoUserData).unwrap();
         assert!(is_coherent(&file).unwrap());
     }
 }

@@ -20,6 +20,7 @@ use super::page::{PAGE_SIZE, Page, PageNo};
 use super::space::AddressSpace;
 use super::writer::Writer;
 use super::{Limits, PagerError};
+use crate::disk::lenient::LenientDisk;
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
 
 use bytes::Bytes;
@@ -322,6 +323,8 @@ fn read_page(disk: &mut dyn Disk, file_len: u64, no: PageNo) -> Result<Box<Page>
     if offset_of(no) + PAGE_SIZE as u64 > file_len {
         return Err(PagerError::Corrupt { page: no, reason: PageError::Unwritten });
     }
+    // An unreadable page counts as corrupt, so that the other checkpoint can be used.
+    let disk = &mut LenientDisk::new(disk);
     let data = disk::read(disk, FileName::Index, offset_of(no), PAGE_SIZE).map_err(PagerError::Disk)?;
     let mut page = Box::new([0; PAGE_SIZE]);
     page.copy_from_slice(&data);

@@ -65,7 +65,7 @@ impl Replica {
             term: self.raft.term().0,
             leader: self.raft.leader().map(|leader| leader.0),
             is_learner: self.is_learner(),
-            is_quarantined: self.is_quarantined(),
+            is_repairing: self.is_quarantined() || (self.is_verifying_repair() && !self.raft.is_recovering()),
             is_unverified: self.is_unverified(),
             urgent_compaction: self.maintenance.reclaim.urgent_compaction(),
         }
@@ -158,6 +158,12 @@ impl Replica {
     /// Returns whether this member has accepted a Raft snapshot that its store does not contain yet.
     pub fn is_installing_snapshot(&self) -> bool {
         self.snapshot_receiver.is_installing()
+    }
+
+    /// Reports the free space on the disk of the history and the index, in bytes. A snapshot that needs more
+    /// is refused. `None` means that the space is unknown or unlimited. The driver calls this regularly.
+    pub fn report_free_space(&mut self, free_bytes: Option<u64>) {
+        self.snapshot_receiver.set_free_bytes(free_bytes);
     }
 
     /// Returns the direction and the other member's ID of each snapshot transfer in progress.

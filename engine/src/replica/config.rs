@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use raft::{LogIndex, MemberId};
+use raft::MemberId;
 
 use super::maintenance::corruption_check::CheckSchedule;
 use crate::membership::attributes::Founding;
@@ -158,11 +158,6 @@ impl Config {
     /// Returns whether this member is the only initial member of its cluster.
     pub(super) fn is_sole_initial_member(&self) -> bool {
         self.initial_members.len() == 1
-    }
-
-    /// Returns whether a log that ends at `last` has more than the entries that add the initial members.
-    pub(super) fn is_log_in_use(&self, last: LogIndex) -> bool {
-        last.0 > self.initial_members.len() as u64
     }
 
     /// Returns the TTL to which a shorter lease is raised, in seconds.

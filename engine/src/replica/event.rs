@@ -56,8 +56,8 @@ pub enum InternalCall {
     LeaseCheckpoint,
     /// The activation of this member's NOSPACE alarm.
     NoSpaceAlarm,
-    /// A read index for the verification of an imported store.
-    ImportCheck,
+    /// A read index for the verification of an imported or repaired store.
+    Verification,
     /// A peer's lease request that has to wait, or a leadership check, numbered by the lease forwarder.
     LeaseForwarder(u64),
 }

@@ -21,8 +21,8 @@ use crate::disk::Disk;
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::attributes::{Founding, Origin};
-use crate::pager;
 use crate::wal::CUT_ADVICE;
+use crate::{pager, quarantine};
 
 /// The limit on simulated time. The replica's clock is advanced artificially, so this time is never waited
 /// for.
@@ -105,6 +105,8 @@ pub fn force_new_cluster(
     }
     driver.replica.stop();
     driver.run_until(deadline, Replica::is_stopped)?;
+    // No other member is left that could repair quarantined files, and they have proved usable.
+    quarantine::cancel(driver.disk).map_err(|error| Error::Open(open::Error::Quarantine(error)))?;
     Ok(removed)
 }
 

@@ -32,12 +32,14 @@ impl Replica {
         if let Some((token, op)) = self.snapshot_receiver.poll_disk() {
             return Some(Work::Disk(token, op));
         }
+        if let Some((token, op)) = self.markers.poll_disk() {
+            return Some(Work::Disk(token, op));
+        }
         if self.snapshot_receiver.is_installing() {
             return None;
         }
         if !self.is_quarantined()
-            && let Some((token, op)) =
-                self.maintenance.scrubber.poll_disk().or_else(|| self.repair.poll_disk(self.next_tick))
+            && let Some((token, op)) = self.maintenance.scrubber.poll_disk()
         {
             return Some(Work::Disk(token, op));
         }
@@ -92,7 +94,7 @@ impl Replica {
             Owner::Checkpoint => unreachable!("checkpoint operations are completed by the checkpoint job"),
             Owner::Reserve => self.maintenance.reserve.on_disk(self.next_tick, outcome)?,
             Owner::Scrub => self.maintenance.scrubber.on_disk(outcome, &self.store)?,
-            Owner::Repair => {}
+            Owner::Marker => self.markers.on_disk(),
             Owner::Incoming => self.snapshot_receiver.on_disk(self.next_tick, outcome, &mut self.outbox)?,
         }
         Ok(())
@@ -179,11 +181,11 @@ impl Replica {
                     self.views.reply(request, Err(error), self.store.history());
                 }
                 Event::Applied { call: Internal(InternalCall::Detached), .. } => {}
-                Event::Resume { call: Internal(InternalCall::ImportCheck) } => {
-                    self.maintenance.import_check.on_read(true)
+                Event::Resume { call: Internal(InternalCall::Verification) } => {
+                    self.maintenance.verification.on_read(true)
                 }
-                Event::Failed { call: Internal(InternalCall::ImportCheck), .. } => {
-                    self.maintenance.import_check.on_read(false)
+                Event::Failed { call: Internal(InternalCall::Verification), .. } => {
+                    self.maintenance.verification.on_read(false)
                 }
                 Event::Applied { call, .. } | Event::Resume { call } => self.lease_forwarder.wake(call),
                 Event::Failed { call, .. } => self.lease_forwarder.on_failed(call),
@@ -249,19 +251,18 @@ impl Replica {
                 }
                 self.step_hash(from, request_id, body);
             }
-            Message::Snapshot { request_id, body: SnapshotBody::Chunk { meta, bytes }, .. } => {
-                let Replica { snapshot_receiver, raft, store, outbox, next_tick, .. } = self;
+            Message::Snapshot {
+                request_id, body: SnapshotBody::Chunk { meta, size_bytes, bytes }, ..
+            } => {
+                let Replica { snapshot_receiver, raft, store, outbox, .. } = self;
                 raft.check_term_increase(meta.term)?;
-                if snapshot_receiver.accepts(*next_tick, from, &meta) {
-                    snapshot_receiver.on_chunk(
-                        now,
-                        (request_id, meta),
-                        &bytes,
-                        raft,
-                        store.history(),
-                        outbox,
-                    );
+                if snapshot_receiver.accepts(from, &meta) {
+                    let transfer = (request_id, meta, size_bytes);
+                    snapshot_receiver.on_chunk(now, transfer, &bytes, raft, store.history(), outbox);
                 }
+            }
+            Message::Snapshot { request_id, body: SnapshotBody::NoSpace(shortage), .. } => {
+                self.snapshot_sender.on_no_space(now, MemberId(from), request_id, shortage, &mut self.raft);
             }
             Message::Snapshot { body: SnapshotBody::Request, .. } => {
                 if self.raft.matched(MemberId(from)).is_some() {
@@ -297,18 +298,18 @@ impl Replica {
     }
 
     fn step_hash(&mut self, from: u64, request_id: u64, body: HashBody) {
-        let Maintenance { corruption_checker, hasher, import_check, .. } = &mut self.maintenance;
+        let Maintenance { corruption_checker, hasher, verification, .. } = &mut self.maintenance;
         match body {
             // An unverified store replaces itself if it differs, so its hash must not raise an alarm or stop
             // a peer that is starting.
-            HashBody::Request(_) if !import_check.is_verified() => {
+            HashBody::Request(_) if !verification.is_verified() => {
                 return self.outbox.send_hash(from, request_id, HashBody::Response(None));
             }
             // The peer repeats its request until this member has applied the index that the ID names.
             HashBody::CURRENT_REVISION if index_request_id(self.applies.published().index) < request_id => {
                 return;
             }
-            HashBody::Response(hash) => import_check.on_response(from, request_id, hash),
+            HashBody::Response(hash) => verification.on_response(from, request_id, hash),
             HashBody::Request(_) => {}
         }
         corruption_checker.on_message(from, request_id, body, &self.store, hasher, &mut self.outbox);

@@ -69,14 +69,28 @@ pub enum SnapshotBody {
     Chunk {
         /// Raft's snapshot message, which the recipient passes to its Raft once it has every chunk.
         meta: raft::Message,
+        /// The estimated disk space that the whole snapshot needs, in bytes, or 0 if it is not known.
+        size_bytes: u64,
         /// An encoded [`SnapshotChunk`](crate::snapshot::transfer::SnapshotChunk).
         bytes: Bytes,
     },
     /// Acknowledges the header and all records before this sequence number. Zero means that the recipient
     /// does not have the header.
     Ack(Seq),
+    /// Ends the transfer, because the snapshot does not fit on the recipient's disk.
+    NoSpace(SpaceShortage),
     /// Asks the leader for a snapshot, because the sender's index or history is damaged.
     Request,
+}
+
+/// The disk space that a snapshot needs, and the space that its recipient has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SpaceShortage {
+    /// The estimated size of the snapshot, in bytes. It is not zero.
+    pub needed_bytes: u64,
+    /// The free space before the transfer, in bytes. It exceeds `needed_bytes` if the disk has filled up
+    /// during a transfer all the same.
+    pub free_bytes: u64,
 }
 
 /// The content of a membership message.
@@ -125,8 +139,7 @@ impl MembershipBody {
 pub enum HashBody {
     /// Requests the recipient's hash at this revision. The recipient responds once it has computed the hash.
     Request(Revision),
-    /// The requested hash, or `None` if the revision has been compacted or the sender's imported store is
-    /// unverified.
+    /// The requested hash, or `None` if the revision has been compacted or the sender's store is unverified.
     Response(Option<KvHash>),
 }
 

@@ -48,6 +48,7 @@
 //! | `lease` | lease expiry, and forwarding of lease requests to the leader |
 //! | `snapshot` | sending and receiving of Raft snapshots |
 //! | `repair` | requests for the snapshot that replaces a damaged index or history |
+//! | `markers` | small files that record the founding and the progress of a repair |
 //! | [`maintenance`] | checkpoints, reclaim, hashes, disk space and memory trimming |
 //! | [`view`] | read access for frontend threads |
 //! | [`open`], [`force_new_cluster`] | startup and disaster recovery |
@@ -55,7 +56,7 @@
 //! # Errors
 //!
 //! Every [`Fatal`] error must end the process. A WAL that has failed once is never written again, and no
-//! response is ever built from corrupt data. If [`Fatal::is_damage`] is true and there are other voters, the
+//! response is ever built from corrupt data. If [`Fatal::is_damage`] is true, the
 //! driver calls [`crate::quarantine::begin`] and reopens the replica with [`open::open_or_repair`] instead.
 
 mod api;
@@ -70,6 +71,7 @@ mod io;
 mod lease;
 mod log;
 pub mod maintenance;
+pub(crate) mod markers;
 pub mod message;
 pub mod open;
 mod pending;
@@ -105,6 +107,7 @@ use maintenance::Maintenance;
 use maintenance::checkpoint::{CheckpointStatus, WriteTotals};
 use maintenance::corruption_check::CheckOutcome;
 use maintenance::reclaim::{self, ReclaimInput};
+use markers::{MarkedState, Markers};
 use message::Outbox;
 use propose::Proposals;
 use read_index::Reads;
@@ -147,6 +150,7 @@ pub struct Replica {
     snapshot_sender: SnapshotSender,
     snapshot_receiver: SnapshotReceiver,
     repair: Repair,
+    markers: Markers,
     maintenance: Maintenance,
     scheduler: Scheduler,
     views: ViewPublisher,
@@ -209,7 +213,7 @@ impl Replica {
         maintenance.hasher.advance(scheduler, store, loader, events)?;
         maintenance.scrubber.poll(now, scheduler, store, !maintenance.checkpointer.is_idle());
         self.advance_corruption_check(now)?;
-        self.advance_import_check(now)?;
+        self.advance_verification(now)?;
         self.advance_checkpoint(now)?;
         // Applying may have given Raft more to write, and may have reached the index that a read waits for.
         self.drain_raft();
@@ -247,7 +251,7 @@ impl Replica {
             (!self.stopping && self.leases.has_writes_due())
                 || self.leases.lessor().is_promoting()
                 || self.lease_forwarder.has_work()
-                || self.maintenance.import_check.has_work()
+                || self.maintenance.verification.has_work()
                 || self.can_apply()
                 || self.loader.has_work(&self.store),
         )
@@ -269,6 +273,10 @@ impl Replica {
             self.raft.tick();
         }
         self.cluster.recovery.on_tick(now, &self.raft);
+        if self.raft.leader().is_some() {
+            self.log.wal_mut().release_cut_segments();
+        }
+        self.update_markers(now);
         self.expire_proposals(now);
         self.cluster.local_member.probe_membership(now, &self.raft, &mut self.outbox);
         self.reads.retry(now, &mut self.raft);
@@ -303,6 +311,7 @@ impl Replica {
     fn drain_raft(&mut self) {
         if self.raft.has_unknown_loss() {
             self.log.record_unknown_loss();
+            self.maintenance.verification.require();
         }
         while let Some(append) = self.raft.poll_append() {
             if append.snapshot.is_some() {
@@ -319,6 +328,17 @@ impl Replica {
             self.reads.confirm(state);
         }
         self.queue_committed();
+    }
+
+    fn update_markers(&mut self, now: Instant) {
+        let state = MarkedState {
+            founding: self.founding(),
+            is_repair_unverified: self.maintenance.verification.is_pending_after_repair(),
+            // Accepting a snapshot ends Raft's recovery before the snapshot is installed.
+            is_recovering: self.log.wal().recovery_target().is_some(),
+            is_quarantined: self.is_quarantined(),
+        };
+        self.markers.update(now, state);
     }
 
     fn queue_committed(&mut self) {
@@ -380,6 +400,7 @@ impl Replica {
             && conf_index <= published.index
             && !self.snapshot_receiver.is_installing()
             && !self.is_quarantined();
+        self.snapshot_sender.set_store_unverified(self.maintenance.verification.is_pending_after_repair());
         let Replica { snapshot_sender, scheduler, raft, store, loader, outbox, .. } = self;
         snapshot_sender.collect_requests(raft);
         if may_begin {
@@ -446,16 +467,16 @@ impl Replica {
 
     /// Continues the hashes that peers have requested and this member's own corruption check.
     fn advance_corruption_check(&mut self, now: Instant) -> Result<(), Fatal> {
-        let Maintenance { corruption_checker, hasher, import_check, .. } = &mut self.maintenance;
+        let Maintenance { corruption_checker, hasher, verification, .. } = &mut self.maintenance;
         corruption_checker.advance_hash(
             &mut self.scheduler,
             &mut self.store,
             &mut self.loader,
             &mut self.outbox,
         )?;
-        // The verification of an imported store uses the one local hash that can be computed at a time.
+        // The verification of the store uses the one local hash that can be computed at a time.
         let (is_leader, liveness) =
-            (self.raft.is_leader() && import_check.is_verified(), &self.cluster.liveness);
+            (self.raft.is_leader() && verification.is_verified(), &self.cluster.liveness);
         match corruption_checker.poll(now, is_leader, &self.store, hasher, liveness, &mut self.outbox) {
             None => {}
             Some(CheckOutcome::InitialCheckPassed(call)) => self.events.push_back(Event::Resume { call }),

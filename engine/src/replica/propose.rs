@@ -465,7 +465,7 @@ impl Replica {
         // A handshake tells a published member with an unused log that it has lost its data. A member that
         // takes part in handshakes therefore publishes only when its log is durably in use.
         let may_publish =
-            self.config.is_log_in_use(self.raft.durable_index()) || self.config.founding.is_none();
+            self.raft.is_from_leader(self.raft.durable_index()) || self.config.founding.is_none();
         let (local_member, conf_changes) = (&mut self.cluster.local_member, &self.cluster.conf_changes);
         let can_publish = may_publish && self.raft.leader().is_some() && !conf_changes.is_publishing();
         if can_publish && let Some(change) = local_member.poll_publish(now, self.store.members()) {

@@ -6,6 +6,7 @@ use super::frame::{self, Frame, SegmentStart};
 use super::recover::RecoverError;
 use super::{EntryId, Identity};
 use crate::disk::Disk;
+use crate::disk::lenient::LenientDisk;
 
 /// Returns the oldest entry after which the WAL holds an unbroken Raft log. It can be passed to
 /// [`super::recover()`] in place of a checkpoint's applied entry.
@@ -18,6 +19,7 @@ use crate::disk::Disk;
 ///
 /// Returns an error if a read fails, or if the WAL belongs to another member or has an unsupported format.
 pub fn oldest_boundary(disk: &mut dyn Disk, identity: Identity) -> Result<EntryId, RecoverError> {
+    let disk = &mut LenientDisk::new(disk);
     // With the highest possible applied index, the chain restarts after every gap.
     let accepted = follow(&fast_scan(disk, identity, 0, &|| ())?, u64::MAX).accepted;
     // The consecutive entries that the frames have named so far, and that are still part of the log.

@@ -29,7 +29,7 @@ pub(super) struct Chain {
     pub lost_segment: Option<LostSegment>,
     /// Whether the end of the WAL is lost. No block then shows how many entries and which votes are missing.
     pub is_end_lost: bool,
-    /// Whether `corruption` is explained by an index that is older than the start of the WAL.
+    /// Whether the index has gone back in time, and the WAL lacks entries that a later checkpoint had.
     pub is_index_behind: bool,
     /// Messages for the operator about problems that recovery can tolerate.
     pub warnings: Vec<String>,
@@ -53,7 +53,9 @@ pub(super) fn follow(scan: &FullScan, applied: u64) -> Chain {
     let in_gap = scan.lost_segments.iter().find(|lost| lost.segment >= first_segment);
     let in_gap = in_gap.or(scan.lost_segments.last());
     chain.is_end_lost = lost_end.is_some();
-    chain.is_index_behind = chain.corruption.is_some() && is_index_behind(scan, last, end, applied);
+    let last_index = last.map_or(0, |last| last.header.last_index).max(applied);
+    chain.is_index_behind = (chain.corruption.is_some() && is_index_behind(scan, last, end, applied))
+        || scan.manifest.as_ref().is_some_and(|manifest| manifest.checkpoint > last_index);
     chain.lost_segment = chain.corruption.and(in_gap.copied()).or(lost_end);
     if chain.corruption.is_none() && !chain.is_end_lost {
         let harmless = scan.lost_segments.iter();
@@ -88,9 +90,29 @@ fn find_lost_end(scan: &FullScan, end: Option<&ValidBlock>, applied: u64) -> Opt
             return later_lost;
         }
     }
+    if let Some(lost) =
+        end.filter(|_| !has_flag(flags::CLEAN_SHUTDOWN)).and_then(|end| find_unreadable(scan, end))
+    {
+        return Some(lost);
+    }
     // A checkpoint contains only entries that were durable in the WAL, except with `--unsafe-no-fsync`.
     let is_behind = end.is_some_and(|end| end.header.last_index < applied) && !has_flag(flags::NO_FSYNC);
     is_behind.then(|| ends_early(segment))
+}
+
+/// Returns the unreadable place at which the block after `end` may have been. A power failure leaves readable
+/// data, so such a block must not pass for a torn write.
+fn find_unreadable(scan: &FullScan, end: &ValidBlock) -> Option<LostSegment> {
+    let is_next_corrupt =
+        scan.corrupt_blocks.iter().any(|corrupt| (corrupt.file, corrupt.offset) == (end.file(), end.end()));
+    scan.unreadable.iter().find_map(|&(file, offset)| {
+        let FileName::Wal(segment) = file else { return None };
+        let may_hold_next = match segment == end.segment {
+            true => offset == end.end() || (offset > end.end() && is_next_corrupt),
+            false => segment > end.segment && offset == 0,
+        };
+        may_hold_next.then_some(LostSegment { segment, damage: SegmentDamage::Unreadable { offset } })
+    })
 }
 
 /// Returns whether the entries that the WAL lacks were deleted deliberately, which means that the index has

@@ -1,5 +1,7 @@
 //! The errors that prevent a WAL from being recovered or opened. Their messages are meant for operators.
 
+use std::path::Path;
+
 use super::frame::MalformedFrame;
 use super::layout::FORMAT;
 use super::manifest::LostSegment;
@@ -10,10 +12,11 @@ use crate::disk::{DiskError, FileName};
 pub(crate) const CUT_ADVICE: &str =
     "accept the loss with `kontiki utl wal cut --accept-data-loss DIR`, where DIR is the data directory";
 
-/// Puts `data_dir` in place of the placeholder in the advice that `message` may contain. The WAL itself does
-/// not know its path.
-pub fn with_data_dir(message: &str, data_dir: &std::path::Path) -> String {
-    let command = format!("kontiki utl wal cut --accept-data-loss {}", data_dir.display());
+/// Puts `data_dir` and the value of `--wal-dir` in place of the placeholder in the advice that `message` may
+/// contain. The WAL itself does not know its path.
+pub fn with_data_dir(message: &str, data_dir: &Path, wal_dir: Option<&Path>) -> String {
+    let flag = wal_dir.map_or(String::new(), |dir| format!("--wal-dir {} ", dir.display()));
+    let command = format!("kontiki utl wal cut --accept-data-loss {flag}{}", data_dir.display());
     message.replace(CUT_ADVICE, &format!("accept the loss with `{command}`"))
 }
 
@@ -93,8 +96,8 @@ pub enum RecoverError {
     /// The index lacks entries that the WAL has already deleted, and this member has the only copy.
     #[error(
         "index.db is missing, empty or an older copy: it contains the entries up to {applied}, and the WAL \
-         no longer holds those that follow; put the current index.db back, or restore a backup with \
-         `kontiki utl snapshot restore`"
+         no longer holds those that follow; put the current index.db back, or run \
+         `kontiki utl snapshot export --accept-data-loss` to save what the history and the WAL hold"
     )]
     IndexBehind {
         /// The index of the last entry in the checkpoint, or 0 if there is no checkpoint.
@@ -181,4 +184,15 @@ pub enum ReplayError {
         /// The last entry of the Raft log before it.
         previous: EntryId,
     },
+}
+
+impl RecoverError {
+    /// Returns whether the WAL has lost data or does not continue from the checkpoint. The other errors mean
+    /// that it belongs to another member or release, or that the disk is unusable.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            RecoverError::Disk(error) => error.is_damage(),
+            error => !matches!(error, RecoverError::Format { .. } | RecoverError::WrongIdentity { .. }),
+        }
+    }
 }

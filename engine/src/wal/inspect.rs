@@ -15,8 +15,9 @@ use super::frame::{self, Frame};
 use super::layout::{HEADER_BYTES, flags};
 use super::manifest::LostSegment;
 use super::recover::{LossPolicy, RecoverError, Recovered, Voters, recover_with_policy};
-use super::scan::{CorruptBlock, FullScan, ValidBlock, full_scan};
+use super::scan::{CorruptBlock, FullScan, ValidBlock, full_scan, scan_heads};
 use super::{EntryId, Identity, open};
+use crate::disk::lenient::LenientDisk;
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
 
 /// A summary of one WAL segment.
@@ -105,6 +106,11 @@ pub struct Report {
     pub result: CheckResult,
 }
 
+/// Returns the cluster and the member that the WAL belongs to, or `None` if its files do not show that.
+pub fn identity(disk: &mut dyn Disk) -> Option<Identity> {
+    scan_heads(&mut LenientDisk::new(disk), None).ok()?.0.identity
+}
+
 /// Reads the entire WAL and reports on its condition, without modifying it.
 ///
 /// `applied` is the index of the last entry in the checkpoint. Corruption at or below it is only a warning.
@@ -115,7 +121,9 @@ pub struct Report {
 /// Returns an error if a read fails, or if a segment is too large, has an unsupported format, or belongs to a
 /// different member than the others. Corruption is described in the report and is not an error.
 pub fn check(disk: &mut dyn Disk, applied: u64) -> Result<Report, RecoverError> {
-    let scan = full_scan(disk, None)?;
+    let disk = &mut LenientDisk::new(disk);
+    let mut scan = full_scan(disk, None)?;
+    scan.unreadable = disk.unreadable().clone();
     let chain = follow(&scan, applied);
     let mut segments = Vec::with_capacity(scan.segments.len());
     for &(number, len) in &scan.segments {
@@ -317,7 +325,7 @@ pub fn cut(
     config: Config,
     nonce: u64,
 ) -> Result<Recovered, CutError> {
-    copy(disk, backup)?;
+    copy(&mut LenientDisk::new(disk), backup)?;
     let policy = match voters {
         Voters::Single => LossPolicy::Accept,
         Voters::Multiple => LossPolicy::Recover,

@@ -9,10 +9,10 @@
 //!  ┌───────┬────────┬───────┬─────────┬────────┬─────────────┬───────────────┬─────────────────┬──────────┐
 //!  │ magic │ format │ flags │ cluster │ member │ incarnation │ durable block │ durable segment │ released │
 //!  └───────┴────────┴───────┴─────────┴────────┴─────────────┴───────────────┴─────────────────┴──────────┘
-//!  64      68                                              508   512      4096
-//!  ┌───────┬───────────────────────────────────────┬───────┬─────┬────────┐
-//!  │ count │ per segment: number (8), length (4)   │ zeroes│ CRC │ zeroes │
-//!  └───────┴───────────────────────────────────────┴───────┴─────┴────────┘
+//!  64      68                                      500          508   512      4096
+//!  ┌───────┬───────────────────────────────────────┬────────────┬─────┬────────┐
+//!  │ count │ per segment: number (8), length (4)   │ checkpoint │ CRC │ zeroes │
+//!  └───────┴───────────────────────────────────────┴────────────┴─────┴────────┘
 //! ```
 //!
 //! All integers are little-endian, and the CRC-32 covers the bytes before it. The record fits in one sector,
@@ -33,6 +33,7 @@ const MAGIC: [u8; 8] = *b"KontiMan";
 const FORMAT: u32 = 1;
 const RECORD_BYTES: usize = 512;
 const CRC_AT: usize = RECORD_BYTES - size_of::<u32>();
+const CHECKPOINT_AT: usize = CRC_AT - size_of::<u64>();
 const FLAG_LOSS_ACCEPTED: u32 = 1;
 
 /// The maximum number of segments that a manifest lists. If more are in use, the newest are listed. The loss
@@ -57,6 +58,8 @@ pub(super) struct Manifest {
     pub durable_segment: u64,
     /// The WAL may have deleted the entries up to this index, because a checkpoint contains them.
     pub released: u64,
+    /// A checkpoint with the entries up to this index has been durable, so the history holds them.
+    pub checkpoint: u64,
     /// Whether an operator has cut the WAL and accepted the loss of acknowledged entries.
     pub loss_accepted: bool,
     /// The number and length in bytes of each segment that is in use or ready for use, in ascending order.
@@ -72,23 +75,33 @@ impl Manifest {
             durable_block: 0,
             durable_segment: 0,
             released: 0,
+            checkpoint: 0,
             loss_accepted: false,
             segments: Vec::new(),
         }
     }
 
-    /// Reads the manifest, given the directory listing `files`. Returns `None` if it is missing or invalid.
-    pub fn read(disk: &mut dyn Disk, files: &[(FileName, u64)]) -> Result<Option<Manifest>, DiskError> {
-        if !files.iter().any(|&(file, len)| file == FileName::WalManifest && len >= RECORD_BYTES as u64) {
+    /// Reads the manifest or its copy from `file`, given the directory listing `files`. Returns `None` if it
+    /// is missing or invalid.
+    pub fn read(
+        disk: &mut dyn Disk,
+        files: &[(FileName, u64)],
+        file: FileName,
+    ) -> Result<Option<Manifest>, DiskError> {
+        if !files.iter().any(|&(name, len)| name == file && len >= RECORD_BYTES as u64) {
             return Ok(None);
         }
-        Ok(Manifest::decode(&disk::read(disk, FileName::WalManifest, 0, RECORD_BYTES)?))
+        Ok(Manifest::decode(&disk::read(disk, file, 0, RECORD_BYTES)?))
     }
 
     /// Returns the operation that durably replaces the contents of the manifest file.
     pub fn write(&self) -> Op {
-        let data = self.encode();
-        Op::Write { file: FileName::WalManifest, offset: 0, data, durability: Durability::Synced }
+        self.write_to(FileName::WalManifest)
+    }
+
+    /// Returns the operation that durably writes the manifest to `file`.
+    pub fn write_to(&self, file: FileName) -> Op {
+        Op::Write { file, offset: 0, data: self.encode(), durability: Durability::Synced }
     }
 
     /// Returns whether the segment with the given number is listed.
@@ -134,8 +147,9 @@ impl Manifest {
             out.put_u64_le(number);
             out.put_u32_le(u32::try_from(len).expect("a segment is smaller than 4 GiB"));
         }
-        assert!(out.len() <= CRC_AT, "a manifest of {} bytes does not fit in a sector", out.len());
-        out.resize(CRC_AT, 0);
+        assert!(out.len() <= CHECKPOINT_AT, "a manifest of {} bytes does not fit in a sector", out.len());
+        out.resize(CHECKPOINT_AT, 0);
+        out.put_u64_le(self.checkpoint);
         out.put_u32_le(crc32fast::hash(&out));
         out.resize(BLOCK_SIZE, 0);
         out.into()
@@ -154,6 +168,7 @@ impl Manifest {
             durable_block: fields.get_u64_le(),
             durable_segment: fields.get_u64_le(),
             released: fields.get_u64_le(),
+            checkpoint: (&record[CHECKPOINT_AT..]).get_u64_le(),
             segments: Vec::new(),
         };
         let count = Some(fields.get_u32_le() as usize).filter(|&count| count <= SEGMENTS_MAX)?;
@@ -209,6 +224,11 @@ pub enum SegmentDamage {
     Zeroed,
     /// The file lacks blocks that were durable, because it is an older copy or because they are corrupt.
     EndsEarly,
+    /// The device cannot read the place at which the WAL would continue.
+    Unreadable {
+        /// The offset of the unreadable block in the file, in bytes.
+        offset: u64,
+    },
 }
 
 impl fmt::Display for LostSegment {
@@ -221,6 +241,7 @@ impl fmt::Display for LostSegment {
                 write!(f, "is truncated to {len} of its {expected} bytes")
             }
             SegmentDamage::Zeroed => write!(f, "has been overwritten with zeroes"),
+            SegmentDamage::Unreadable { offset } => write!(f, "cannot be read at offset {offset}"),
             SegmentDamage::EndsEarly => {
                 write!(f, "ends too early (it is an older copy, or its end is corrupt)")
             }
@@ -239,6 +260,7 @@ mod tests {
             durable_block: 77,
             durable_segment: 2,
             released: 40,
+            checkpoint: 77,
             loss_accepted: true,
             segments: (1..=segments).map(|number| (number, number << 16)).collect(),
         }

@@ -55,6 +55,7 @@ mod replay;
 mod scan;
 mod segment;
 mod tail;
+mod undo;
 pub mod writer;
 
 /// The cluster and member that a WAL belongs to. Every block header records them.
@@ -114,4 +115,5 @@ pub use error::with_data_dir;
 pub use manifest::{LostSegment, SegmentDamage};
 pub use open::open;
 pub use recover::{Recovered, recover};
+pub use undo::{save_manifest, undo_cut};
 pub use writer::{WalFailure, Writer};

@@ -16,6 +16,7 @@ use super::recover::{RecoverError, Recovered, RecoveryStatus};
 use super::segment::{ReusableFiles, Segment, SegmentAllocator, Spare};
 use super::tail::{Tail, WriterId};
 use super::writer::Writer;
+use crate::deletion::{self, Evidence};
 use crate::disk::{BLOCK_SIZE, Disk, Durability, FileName, Op};
 
 /// Opens the WAL for writing, given the result of [`super::recover()`].
@@ -106,7 +107,7 @@ fn usable_spares(
         if is_aligned && (config.min_segment_bytes()..=config.segment_bytes).contains(&spare.len) {
             usable.push(spare);
         } else {
-            disk.run(Op::Remove { file: FileName::WalSpare(spare.number) })?;
+            disk.run(deletion::remove(FileName::WalSpare(spare.number), Evidence::NoUserData))?;
         }
     }
     Ok(usable)
@@ -132,10 +133,7 @@ fn fresh_segment(
     config: &Config,
     files: &mut ReusableFiles,
 ) -> Result<Segment, RecoverError> {
-    let numbers = recovered.segments.iter().chain(&recovered.unused).map(|segment| segment.number);
-    // The number of a lost segment is not used again, because the manifest still describes that segment.
-    let listed = recovered.manifest.iter().flat_map(|manifest| &manifest.segments);
-    let number = numbers.chain(listed.map(|&(number, _)| number)).max().map_or(1, |highest| highest + 1);
+    let number = recovered.next_segment();
     let spare_number = recovered.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(1);
     let long_enough = |segment: &Segment| segment.is_reusable(config.min_segment_bytes());
     let small_spare =
@@ -161,7 +159,7 @@ fn fresh_segment(
             disk.run(manifest.write())?;
         }
         let spare = Spare { number: spare_number, len: segment.len };
-        disk.run(Op::Rename { from: FileName::Wal(segment.number), to: FileName::WalSpare(spare.number) })?;
+        disk.run(deletion::recycle(segment.number, spare.number, Evidence::RaftLog))?;
         spare
     } else {
         let spare = Spare { number: spare_number, len: config.segment_bytes_first };

@@ -34,6 +34,7 @@ use super::replay::{Replay, Replayed};
 use super::scan::{Body, FullScan, ValidBlock, read_heads};
 use super::segment::{Segment, Spare};
 use super::{Entry, EntryId, HardState, Identity};
+use crate::disk::lenient::LenientDisk;
 use crate::disk::{Disk, FileName, Op};
 use crate::seeded::{self, Bug};
 
@@ -102,7 +103,8 @@ pub struct Recovered {
     /// The segments to retain, oldest first: those with accepted blocks, and any that precede them.
     pub segments: Vec<Segment>,
     /// Later segments that hold no accepted block, because they were prepared but never written or were cut
-    /// off. They are recycled before any other segment once the new head block is durable.
+    /// off. They are recycled before any other segment once the new head block is durable and, after a loss,
+    /// once there is a leader.
     pub unused: Vec<Segment>,
     /// The preallocated spare files.
     pub spares: Vec<Spare>,
@@ -115,6 +117,11 @@ pub struct Recovered {
     pub is_commit_lost: bool,
     /// Whether the member was already recovering with [`UNKNOWN_TARGET`] when it stopped.
     pub had_unknown_loss: bool,
+    /// Whether this recovery has found blocks to be missing, as opposed to an earlier one.
+    pub is_loss_new: bool,
+    /// Whether the index has gone back in time, and the WAL has deleted or lost entries that a later
+    /// checkpoint had. The history may still hold them.
+    pub is_index_behind: bool,
     /// Whether acknowledged data may be lost, whatever the policy made of that.
     pub(super) found_loss: bool,
     /// The manifest, unless it has to be rebuilt.
@@ -138,6 +145,14 @@ impl Recovered {
         self.status == RecoveryStatus::Recovering { recovery_target: UNKNOWN_TARGET }
     }
 
+    /// Returns the number of the next segment. The number of a lost segment is not used again, because the
+    /// manifest still describes that segment.
+    pub(super) fn next_segment(&self) -> u64 {
+        let found = self.segments.iter().chain(&self.unused).map(|segment| segment.number);
+        let listed = self.manifest.iter().flat_map(|manifest| &manifest.segments);
+        found.chain(listed.map(|&(number, _)| number)).max().map_or(1, |highest| highest + 1)
+    }
+
     /// Returns the last entry of the Raft log, which is `boundary` if `entries` is empty.
     pub fn last(&self) -> EntryId {
         self.entries.last().map_or(self.boundary, Entry::id)
@@ -152,7 +167,7 @@ impl Recovered {
 /// Returns an error if a read fails, or if a segment is too large or has an unsupported format.
 pub fn identity(disk: &mut dyn Disk) -> Result<Option<Identity>, RecoverError> {
     let scan = FullScan::from_files(disk.list()?);
-    let heads = read_heads(disk, &scan.segments)?;
+    let heads = read_heads(&mut LenientDisk::new(disk), &scan.segments)?;
     Ok(heads.into_iter().flatten().next().map(|head| head.header.identity))
 }
 
@@ -225,7 +240,12 @@ pub(super) fn recover_with_policy(
     policy: LossPolicy,
     on_unapplied: &dyn Fn(),
 ) -> Result<Recovered, RecoverError> {
-    let scan = fast_scan(disk, identity, applied.index, on_unapplied)?;
+    if seeded::is(Bug::FailOnUnreadableWal) {
+        fast_scan(disk, identity, applied.index, on_unapplied)?;
+    }
+    let disk = &mut LenientDisk::new(disk);
+    let mut scan = fast_scan(disk, identity, applied.index, on_unapplied)?;
+    scan.unreadable = disk.unreadable().clone();
     let Chain { accepted, corruption, lost_segment, is_end_lost, is_index_behind, mut warnings } =
         follow(&scan, applied.index);
     let mut replay = Replay::new(applied);
@@ -320,6 +340,8 @@ pub(super) fn recover_with_policy(
         surviving_conf_state: newest_head_conf_state(&scan).filter(|_| loss),
         is_commit_lost: highest_commit(&scan, newest) > replayed.last.index,
         had_unknown_loss: recovery_target == Some(UNKNOWN_TARGET),
+        is_loss_new: loss,
+        is_index_behind,
         found_loss: loss || replayed.recovery_target.is_some(),
         spares: scan.spares,
         manifest: scan.manifest,

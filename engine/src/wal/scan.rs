@@ -120,6 +120,9 @@ pub(super) struct FullScan {
     /// The valid blocks that a later incarnation cut off.
     pub superseded: Vec<ValidBlock>,
     pub corrupt_blocks: Vec<CorruptBlock>,
+    /// The file and offset of each block that the device could not read. The caller of the scan fills this
+    /// in.
+    pub unreadable: BTreeSet<(FileName, u64)>,
     /// The locations of blocks that have correct checksums and the expected identity, but an unknown nonce
     /// and an incarnation later than any known one. Either their segment's head block and its copy were lost,
     /// or they are client data that imitates a block.
@@ -242,7 +245,7 @@ pub(super) fn scan_heads(
     identity: Option<Identity>,
 ) -> Result<(FullScan, Vec<Option<ValidBlock>>), RecoverError> {
     let files = disk.list()?;
-    let manifest = Manifest::read(disk, &files)?;
+    let manifest = Manifest::read(disk, &files, FileName::WalManifest)?;
     let mut scan = FullScan::from_files(files);
     let heads = read_heads(disk, &scan.segments)?;
     let first_identity = heads.iter().flatten().next().map(|head| head.header.identity);

@@ -21,7 +21,8 @@ use std::collections::VecDeque;
 use super::config::{self, Config};
 use super::layout::HEAD_BLOCK_BYTES;
 use super::manifest::{self, Manifest};
-use super::recover::Recovered;
+use super::recover::{Recovered, RecoveryStatus};
+use crate::deletion::{self, Evidence};
 use crate::disk::{DiskError, FileName, Op};
 use crate::seeded::{self, Bug};
 
@@ -80,6 +81,9 @@ pub(super) struct SegmentAllocator {
     /// Segments in which recovery accepted no block. They are recycled before any other, because the oldest
     /// segment of the WAL must be part of the chain.
     unused: VecDeque<Segment>,
+    /// Whether no segment may be recycled, because the WAL has lost entries and no leader is known to have
+    /// them.
+    keeps_all_segments: bool,
     /// The segments before the active one, oldest first.
     retained: VecDeque<Segment>,
     next_segment_number: u64,
@@ -146,6 +150,12 @@ impl SegmentAllocator {
             durable_block: recovered.next_block,
             durable_segment: active.number,
             released: released.min(recovered.boundary.index),
+            // The evidence against an older copy of the index must outlast the quarantine of that copy.
+            checkpoint: recovered
+                .manifest
+                .as_ref()
+                .filter(|_| recovered.is_index_behind)
+                .map_or(recovered.boundary.index, |manifest| manifest.checkpoint),
             loss_accepted: recovered.loss_accepted,
             segments: retained.iter().chain([&active]).map(|segment| (segment.number, segment.len)).collect(),
         };
@@ -160,6 +170,7 @@ impl SegmentAllocator {
             next_spare_number: files.spares.iter().map(|spare| spare.number + 1).max().unwrap_or(1),
             spares: files.spares.into(),
             unused: files.unused.into(),
+            keeps_all_segments: recovered.status != RecoveryStatus::Intact && !recovered.fresh,
             retained: retained.clone().into(),
             next_segment_number: active.number + 1,
             checkpoint: recovered.boundary.index,
@@ -195,6 +206,11 @@ impl SegmentAllocator {
     /// Notes that the member has recovered, so that an operator's acceptance does not cover a later loss.
     pub fn on_recovered(&mut self) {
         self.is_manifest_due |= std::mem::take(&mut self.manifest.loss_accepted);
+    }
+
+    /// Allows segments to be recycled again after a loss.
+    pub fn release_cut_segments(&mut self) {
+        self.keeps_all_segments = false;
     }
 
     /// Returns whether a write of the manifest is waiting to start.
@@ -248,7 +264,7 @@ impl SegmentAllocator {
         if self.in_flight.is_some() {
             return None;
         }
-        let (file_op, op) = self.next_op(may_recycle)?;
+        let (file_op, op) = self.next_op(may_recycle && !self.keeps_all_segments)?;
         self.in_flight = Some(file_op);
         Some(op)
     }
@@ -267,7 +283,7 @@ impl SegmentAllocator {
             && let Some(spare) = self.spares.pop_front()
         {
             if spare.len < self.min_segment_bytes {
-                return Some((FileOp::Discard, Op::Remove { file: FileName::WalSpare(spare.number) }));
+                return Some((FileOp::Discard, remove_spare(spare)));
             }
             return Some((FileOp::Stamp(spare), manifest::write_stamp(spare.number)));
         }
@@ -281,19 +297,18 @@ impl SegmentAllocator {
         if self.cycle_bytes.is_none() {
             let surplus = self.preallocated_bytes().saturating_sub(self.preallocation_target());
             if let Some(spare) = self.spares.pop_front_if(|spare| spare.len <= surplus) {
-                return Some((FileOp::Discard, Op::Remove { file: FileName::WalSpare(spare.number) }));
+                return Some((FileOp::Discard, remove_spare(spare)));
             }
         }
         if let Some(free) = free {
-            let file = FileName::Wal(free.number);
+            let evidence = if self.unused.is_empty() { Evidence::Checkpoint } else { Evidence::RaftLog };
             if self.preallocated_bytes() >= self.recycle_limit(free)
                 || !free.is_reusable(self.min_segment_bytes)
             {
-                return Some((FileOp::Remove, Op::Remove { file }));
+                return Some((FileOp::Remove, deletion::remove(FileName::Wal(free.number), evidence)));
             }
             let spare = self.new_spare(free.len);
-            let to = FileName::WalSpare(spare.number);
-            return Some((FileOp::Recycle(spare), Op::Rename { from: file, to }));
+            return Some((FileOp::Recycle(spare), deletion::recycle(free.number, spare.number, evidence)));
         }
         if self.preallocated_bytes() < self.preallocation_target() && !self.disk_full {
             let spare = self.new_spare(self.len_to_create());
@@ -315,7 +330,8 @@ impl SegmentAllocator {
     /// Returns the next segment that can be recycled or deleted.
     fn free_segment(&self, may_recycle: bool) -> Option<Segment> {
         let released = |segment: &&Segment| may_recycle && segment.max_index <= self.releasable;
-        self.unused.front().or_else(|| self.retained.front().filter(released)).copied()
+        let unused = self.unused.front().filter(|_| !self.keeps_all_segments);
+        unused.or_else(|| self.retained.front().filter(released)).copied()
     }
 
     fn forget_free_segment(&mut self) {
@@ -364,7 +380,7 @@ impl SegmentAllocator {
         let earlier_bytes = self.cycle_bytes.map_or(0, |bytes| bytes - bytes.div_ceil(CYCLE_DECAY_DIVISOR));
         self.cycle_bytes = (!low_on_space).then(|| self.retained_bytes().max(earlier_bytes));
         self.releasable = if seeded::is(Bug::ReleaseWalEarly) { upto } else { self.checkpoint };
-        self.checkpoint = upto;
+        (self.checkpoint, self.manifest.checkpoint) = (upto, upto);
         self.manifest.released = self.manifest.released.max(self.releasable);
         self.refresh_manifest();
         self.retry_space();
@@ -443,6 +459,10 @@ impl SegmentAllocator {
         self.next_spare_number += 1;
         Spare { number, len }
     }
+}
+
+fn remove_spare(spare: Spare) -> Op {
+    deletion::remove(FileName::WalSpare(spare.number), Evidence::NoUserData)
 }
 
 fn is_full(error: &DiskError) -> bool {

@@ -86,6 +86,7 @@ fn frame_len(frame: &[u8]) -> usize {
 pub fn seeds() -> Vec<Vec<u8>> {
     let version = "3.6.16".to_owned();
     let hello = peer::Hello {
+        dialled_url: String::new(),
         cluster: 1,
         from: 2,
         to: 3,
@@ -94,7 +95,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         state: Default::default(),
         peer_urls: vec!["http://b:2380".to_owned()],
     };
-    let welcome = peer::HelloResponse::Accepted { version, supported_version: Default::default() };
+    let welcome = peer::HelloResponse::Accepted { version, state: Default::default() };
     let rejected = peer::HelloResponse::Rejected { reason: peer::HandshakeError::Cluster { theirs: 5 } };
     let mut seeds = vec![[&[0], &hello.encode()[..]].concat()];
     seeds.extend([welcome, rejected].map(|reply| [&[1], &reply.encode()[..]].concat()));

@@ -7,7 +7,9 @@
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
 use engine::mvcc::hash::KvHash;
-use engine::replica::message::{HashBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody};
+use engine::replica::message::{
+    HashBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
+};
 use engine::types::{LeaseId, Revision, Seq};
 use raft::{
     AppendOutcome, ConfChange, ConfState, Entry, EntryKind, LogIndex, MemberId, Payload, ReadRound,
@@ -81,11 +83,20 @@ fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
         Body::TransferPiece => {
             let body = envelope.body_as_transfer_piece()?;
             let meta = raft(Payload::Snapshot { meta: snapshot(&body.snapshot()) });
-            transfer(body.number(), SnapshotBody::Chunk { meta, bytes: data.take_rest() })
+            transfer(
+                body.number(),
+                SnapshotBody::Chunk { meta, size_bytes: body.size_bytes(), bytes: data.take_rest() },
+            )
         }
         Body::TransferTaken => {
             let body = envelope.body_as_transfer_taken()?;
-            transfer(body.number(), SnapshotBody::Ack(Seq(body.next())))
+            let reply = match (body.needed_bytes(), body.free_bytes()) {
+                (0, _) => SnapshotBody::Ack(Seq(body.next())),
+                (needed_bytes, free_bytes) => {
+                    SnapshotBody::NoSpace(SpaceShortage { needed_bytes, free_bytes })
+                }
+            };
+            transfer(body.number(), reply)
         }
         Body::SnapshotRequest => {
             transfer(envelope.body_as_snapshot_request()?.number(), SnapshotBody::Request)

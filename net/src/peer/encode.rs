@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use engine::mvcc::hash::KvHash;
-use engine::replica::message::{HashBody, LeaseBody, MembershipBody, Message, SnapshotBody};
+use engine::replica::message::{HashBody, LeaseBody, MembershipBody, Message, SnapshotBody, SpaceShortage};
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
 use raft::{AppendOutcome, EntryKind, MemberId, Payload, SnapshotMeta, Term};
 
@@ -187,7 +187,7 @@ fn transfer(
     body: &SnapshotBody,
 ) -> (Body<'static>, Term) {
     match body {
-        SnapshotBody::Chunk { meta, bytes } => {
+        SnapshotBody::Chunk { meta, size_bytes, bytes } => {
             assert_eq!(
                 (meta.from, meta.to),
                 (MemberId(from_to.0), MemberId(from_to.1)),
@@ -196,14 +196,23 @@ fn transfer(
             let Payload::Snapshot { meta: state } = &meta.payload else {
                 panic!("snapshot chunk metadata must be a snapshot message, not {:?}", meta.payload)
             };
-            let snapshot = Some(snapshot(builder, state));
-            let (body_type, body, _) = body!(builder, TransferPiece, TransferPieceArgs { number, snapshot });
+            let (snapshot, size_bytes) = (Some(snapshot(builder, state)), *size_bytes);
+            let (body_type, body, _) =
+                body!(builder, TransferPiece, TransferPieceArgs { number, snapshot, size_bytes });
             ((body_type, body, Data::One(bytes.clone())), meta.term)
         }
         SnapshotBody::Request => (body!(builder, SnapshotRequest, SnapshotRequestArgs { number }), Term(0)),
         SnapshotBody::Ack(next) => {
-            (body!(builder, TransferTaken, TransferTakenArgs { number, next: next.0 }), Term(0))
+            let (next, needed_bytes, free_bytes) = (next.0, 0, 0);
+            (
+                body!(builder, TransferTaken, TransferTakenArgs { number, next, needed_bytes, free_bytes }),
+                Term(0),
+            )
         }
+        &SnapshotBody::NoSpace(SpaceShortage { needed_bytes, free_bytes }) => (
+            body!(builder, TransferTaken, TransferTakenArgs { number, next: 0, needed_bytes, free_bytes }),
+            Term(0),
+        ),
     }
 }
 

@@ -3079,7 +3079,8 @@ impl ::core::fmt::Debug for MemberRemoved<'_> {
 pub enum TransferPieceOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Carries one chunk of a Raft snapshot in the data section.
+/// Carries one chunk of a Raft snapshot in the data section. `size_bytes` is the estimated size of the whole
+/// snapshot, or 0.
 pub struct TransferPiece<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -3095,6 +3096,7 @@ impl<'a> ::flatbuffers::Follow<'a> for TransferPiece<'a> {
 impl<'a> TransferPiece<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_SNAPSHOT: ::flatbuffers::VOffsetT = 6;
+  pub const VT_SIZE_BYTES: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3106,6 +3108,7 @@ impl<'a> TransferPiece<'a> {
     args: &'args TransferPieceArgs<'args>
   ) -> ::flatbuffers::WIPOffset<TransferPiece<'bldr>> {
     let mut builder = TransferPieceBuilder::new(_fbb);
+    builder.add_size_bytes(args.size_bytes);
     builder.add_number(args.number);
     if let Some(x) = args.snapshot { builder.add_snapshot(x); }
     builder.finish()
@@ -3126,6 +3129,13 @@ impl<'a> TransferPiece<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Snapshot>>(TransferPiece::VT_SNAPSHOT, None).unwrap()}
   }
+  #[inline]
+  pub fn size_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TransferPiece::VT_SIZE_BYTES, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TransferPiece<'_> {
@@ -3136,6 +3146,7 @@ impl ::flatbuffers::Verifiable for TransferPiece<'_> {
     v.visit_table(pos)?
      .visit_field::<u64>("number", Self::VT_NUMBER, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<Snapshot>>("snapshot", Self::VT_SNAPSHOT, true)?
+     .visit_field::<u64>("size_bytes", Self::VT_SIZE_BYTES, false)?
      .finish();
     Ok(())
   }
@@ -3143,6 +3154,7 @@ impl ::flatbuffers::Verifiable for TransferPiece<'_> {
 pub struct TransferPieceArgs<'a> {
     pub number: u64,
     pub snapshot: Option<::flatbuffers::WIPOffset<Snapshot<'a>>>,
+    pub size_bytes: u64,
 }
 impl<'a> Default for TransferPieceArgs<'a> {
   #[inline]
@@ -3150,6 +3162,7 @@ impl<'a> Default for TransferPieceArgs<'a> {
     TransferPieceArgs {
       number: 0,
       snapshot: None, // required field
+      size_bytes: 0,
     }
   }
 }
@@ -3166,6 +3179,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TransferPieceBuilder<'a, 'b, 
   #[inline]
   pub fn add_snapshot(&mut self, snapshot: ::flatbuffers::WIPOffset<Snapshot<'b >>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Snapshot>>(TransferPiece::VT_SNAPSHOT, snapshot);
+  }
+  #[inline]
+  pub fn add_size_bytes(&mut self, size_bytes: u64) {
+    self.fbb_.push_slot::<u64>(TransferPiece::VT_SIZE_BYTES, size_bytes, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TransferPieceBuilder<'a, 'b, A> {
@@ -3188,12 +3205,15 @@ impl ::core::fmt::Debug for TransferPiece<'_> {
     let mut ds = f.debug_struct("TransferPiece");
       ds.field("number", &self.number());
       ds.field("snapshot", &self.snapshot());
+      ds.field("size_bytes", &self.size_bytes());
       ds.finish()
   }
 }
 pub enum TransferTakenOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
+/// Acknowledges the records before `next`. If `needed_bytes` is not 0, it ends the transfer instead, because the
+/// recipient has only `free_bytes` of disk space.
 pub struct TransferTaken<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -3209,6 +3229,8 @@ impl<'a> ::flatbuffers::Follow<'a> for TransferTaken<'a> {
 impl<'a> TransferTaken<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_NEXT: ::flatbuffers::VOffsetT = 6;
+  pub const VT_NEEDED_BYTES: ::flatbuffers::VOffsetT = 8;
+  pub const VT_FREE_BYTES: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3220,6 +3242,8 @@ impl<'a> TransferTaken<'a> {
     args: &'args TransferTakenArgs
   ) -> ::flatbuffers::WIPOffset<TransferTaken<'bldr>> {
     let mut builder = TransferTakenBuilder::new(_fbb);
+    builder.add_free_bytes(args.free_bytes);
+    builder.add_needed_bytes(args.needed_bytes);
     builder.add_next(args.next);
     builder.add_number(args.number);
     builder.finish()
@@ -3240,6 +3264,20 @@ impl<'a> TransferTaken<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(TransferTaken::VT_NEXT, Some(0)).unwrap()}
   }
+  #[inline]
+  pub fn needed_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TransferTaken::VT_NEEDED_BYTES, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn free_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TransferTaken::VT_FREE_BYTES, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TransferTaken<'_> {
@@ -3250,6 +3288,8 @@ impl ::flatbuffers::Verifiable for TransferTaken<'_> {
     v.visit_table(pos)?
      .visit_field::<u64>("number", Self::VT_NUMBER, false)?
      .visit_field::<u64>("next", Self::VT_NEXT, false)?
+     .visit_field::<u64>("needed_bytes", Self::VT_NEEDED_BYTES, false)?
+     .visit_field::<u64>("free_bytes", Self::VT_FREE_BYTES, false)?
      .finish();
     Ok(())
   }
@@ -3257,6 +3297,8 @@ impl ::flatbuffers::Verifiable for TransferTaken<'_> {
 pub struct TransferTakenArgs {
     pub number: u64,
     pub next: u64,
+    pub needed_bytes: u64,
+    pub free_bytes: u64,
 }
 impl<'a> Default for TransferTakenArgs {
   #[inline]
@@ -3264,6 +3306,8 @@ impl<'a> Default for TransferTakenArgs {
     TransferTakenArgs {
       number: 0,
       next: 0,
+      needed_bytes: 0,
+      free_bytes: 0,
     }
   }
 }
@@ -3280,6 +3324,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TransferTakenBuilder<'a, 'b, 
   #[inline]
   pub fn add_next(&mut self, next: u64) {
     self.fbb_.push_slot::<u64>(TransferTaken::VT_NEXT, next, 0);
+  }
+  #[inline]
+  pub fn add_needed_bytes(&mut self, needed_bytes: u64) {
+    self.fbb_.push_slot::<u64>(TransferTaken::VT_NEEDED_BYTES, needed_bytes, 0);
+  }
+  #[inline]
+  pub fn add_free_bytes(&mut self, free_bytes: u64) {
+    self.fbb_.push_slot::<u64>(TransferTaken::VT_FREE_BYTES, free_bytes, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TransferTakenBuilder<'a, 'b, A> {
@@ -3301,6 +3353,8 @@ impl ::core::fmt::Debug for TransferTaken<'_> {
     let mut ds = f.debug_struct("TransferTaken");
       ds.field("number", &self.number());
       ds.field("next", &self.next());
+      ds.field("needed_bytes", &self.needed_bytes());
+      ds.field("free_bytes", &self.free_bytes());
       ds.finish()
   }
 }

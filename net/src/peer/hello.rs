@@ -13,13 +13,16 @@
 //!                  hello:    cluster ID (8), from (8), to (8), supported cluster version (4),
 //!                            lane (1; 0 is urgent, 1 is bulk), version (string),
 //!                            number of peer URLs (1), each peer URL (string),
-//!                            cluster version (4), founding identifier (8; 0 if unknown),
-//!                            flags (1; 1: the listener has run, 2: the dialer speaks for its cluster)
-//!                  response: kind (1), number (8), text (string)
+//!                            state, dialled URL (string), founding index (8)
+//!                  response: kind (1), number (8), text (string), and for kind 0: state, founding index (8)
+//!                  state:    cluster version (4), founding identifier (8; 0 if unknown),
+//!                            flags (1; 1: the receiver has run, 2: the sender speaks for its cluster,
+//!                            4: the sender was restored or imported)
 //!       -     4  CRC-32C of all preceding bytes
 //! ```
 //!
-//! Later versions may append fields to a body, so a decoder ignores trailing bytes in it.
+//! Later versions may append fields to a body, so a decoder ignores trailing bytes in it. Earlier versions
+//! omit the dialled URL, the founding index, and the state in the response.
 //!
 //! | Kind | Response | Number | Text |
 //! |---|---|---|---|
@@ -56,9 +59,10 @@ const TEXT_LEN_MAX: usize = 1024;
 /// Maximum number of peer URLs in a hello.
 const URLS_MAX: usize = 16;
 
-// The flags of a hello.
+// The flags of a member's state.
 const RECEIVER_HAS_RUN: u8 = 1;
 const SPEAKS_FOR_CLUSTER: u8 = 2;
+const IS_RESTORED: u8 = 4;
 
 /// The first message on a peer connection, sent by the dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +82,9 @@ pub struct Hello {
     /// The dialer's peer URLs, of which the first 16 are sent. A joining member needs them to reply to
     /// members that it does not know yet.
     pub peer_urls: Vec<String>,
+    /// The peer URL at which the dialer's membership lists the listener, or an empty string if it is not
+    /// known.
+    pub dialled_url: String,
 }
 
 /// The listener's response to a [`Hello`].
@@ -87,8 +94,8 @@ pub enum HelloResponse {
     Accepted {
         /// The etcd version that the listener reports.
         version: String,
-        /// The highest cluster version that the listener supports.
-        supported_version: ClusterVersion,
+        /// The listener's versions and founding, and what it knows about the dialer.
+        state: PeerState,
     },
     /// The listener rejects the connection and closes it.
     Rejected {
@@ -134,7 +141,8 @@ pub enum HandshakeError {
     #[error(
         "the peer has the same cluster ID but belongs to another founding of the cluster ({theirs}), so the \
          two logs are unrelated: one side was bootstrapped again, restored from another snapshot, or started \
-         with --force-new-cluster. Compare the sides with `etcdctl endpoint status`, then stop the members \
+         with --force-new-cluster. Compare the sides with `etcdctl endpoint status`, or with \
+         `kontiki utl verify` once they are stopped, then stop the members \
          whose data you do not need and move their data directories away"
     )]
     Founding {
@@ -170,13 +178,9 @@ impl Hello {
             let urls = &self.peer_urls[..self.peer_urls.len().min(URLS_MAX)];
             body.put_u8(urls.len() as u8);
             urls.iter().for_each(|url| put_text(body, url));
-            body.put_u32_le(self.state.cluster_version.0);
-            body.put_u64_le(FoundingId::encode(self.state.founding));
-            let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-            body.put_u8(
-                flag(self.state.receiver_has_run, RECEIVER_HAS_RUN)
-                    | flag(self.state.speaks_for_cluster, SPEAKS_FOR_CLUSTER),
-            );
+            put_state(body, &self.state);
+            put_text(body, &self.dialled_url);
+            body.put_u64_le(self.state.founding_index);
         })
     }
 }
@@ -204,16 +208,9 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
         if peer_urls.len() > URLS_MAX {
             return None;
         }
-        let cluster_version = ClusterVersion(u32::from_le_bytes(body.take()?));
-        let (founding, [flags]) = (FoundingId::decode(body.read_u64()?), body.take()?);
-        let state = PeerState {
-            supported_version,
-            cluster_version,
-            founding,
-            receiver_has_run: flags & RECEIVER_HAS_RUN != 0,
-            speaks_for_cluster: flags & SPEAKS_FOR_CLUSTER != 0,
-        };
-        Some(Hello { cluster, from, to, lane, version, state, peer_urls })
+        let (state, dialled_url) = (body.state()?, body.text().unwrap_or_default());
+        let state = PeerState { supported_version, founding_index: body.read_u64().unwrap_or(0), ..state };
+        Some(Hello { cluster, from, to, lane, version, state, peer_urls, dialled_url })
     })();
     hello.map(|hello| Some((hello, len))).ok_or(Malformed::Handshake)
 }
@@ -222,8 +219,8 @@ impl HelloResponse {
     /// Encodes the response, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, number, text) = match self {
-            HelloResponse::Accepted { version, supported_version } => {
-                (0, u64::from(supported_version.0), version.as_str())
+            HelloResponse::Accepted { version, state } => {
+                (0, u64::from(state.supported_version.0), version.as_str())
             }
             HelloResponse::Rejected { reason } => match reason {
                 HandshakeError::Cluster { theirs } => (1, *theirs, ""),
@@ -239,6 +236,10 @@ impl HelloResponse {
             body.put_u8(kind);
             body.put_u64_le(number);
             put_text(body, text);
+            if let HelloResponse::Accepted { state, .. } = self {
+                put_state(body, state);
+                body.put_u64_le(state.founding_index);
+            }
         })
     }
 }
@@ -256,10 +257,11 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
         let ([kind], number, text) = (body.take()?, body.read_u64()?, body.text()?);
         let reason = match kind {
             0 => {
-                return Some(HelloResponse::Accepted {
-                    version: text,
-                    supported_version: ClusterVersion(u32::try_from(number).ok()?),
-                });
+                let supported_version = ClusterVersion(u32::try_from(number).ok()?);
+                let state = body.state().unwrap_or_default();
+                let state =
+                    PeerState { supported_version, founding_index: body.read_u64().unwrap_or(0), ..state };
+                return Some(HelloResponse::Accepted { version: text, state });
             }
             1 => HandshakeError::Cluster { theirs: number },
             2 => HandshakeError::Member { theirs: number },
@@ -307,6 +309,19 @@ fn decode_frame(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, Malformed> {
     Ok(Some((&bytes[HEAD_LEN..body_end], body_end + CRC_LEN)))
 }
 
+/// Appends every field of `state` except the supported version and the founding index, which have their own
+/// places in each message.
+fn put_state(body: &mut Vec<u8>, state: &PeerState) {
+    body.put_u32_le(state.cluster_version.0);
+    body.put_u64_le(FoundingId::encode(state.founding));
+    let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+    body.put_u8(
+        flag(state.receiver_has_run, RECEIVER_HAS_RUN)
+            | flag(state.speaks_for_cluster, SPEAKS_FOR_CLUSTER)
+            | flag(state.is_restored, IS_RESTORED),
+    );
+}
+
 fn put_text(body: &mut Vec<u8>, text: &str) {
     let text = &text[..text.floor_char_boundary(TEXT_LEN_MAX)];
     body.put_u16_le(text.len() as u16);
@@ -333,6 +348,21 @@ impl BodyReader<'_> {
         self.0 = rest;
         String::from_utf8(text.to_vec()).ok()
     }
+
+    /// Reads the fields that [`put_state`] writes.
+    fn state(&mut self) -> Option<PeerState> {
+        let cluster_version = ClusterVersion(u32::from_le_bytes(self.take()?));
+        let (founding, [flags]) = (FoundingId::decode(self.read_u64()?), self.take()?);
+        Some(PeerState {
+            supported_version: ClusterVersion::default(),
+            cluster_version,
+            founding,
+            founding_index: 0,
+            is_restored: flags & IS_RESTORED != 0,
+            receiver_has_run: flags & RECEIVER_HAS_RUN != 0,
+            speaks_for_cluster: flags & SPEAKS_FOR_CLUSTER != 0,
+        })
+    }
 }
 
 #[cfg(test)]
@@ -346,10 +376,13 @@ mod tests {
             supported_version: ClusterVersion(5),
             cluster_version: ClusterVersion(4),
             founding: Some(FoundingId::new(0xf)),
+            founding_index: 9,
+            is_restored: true,
             receiver_has_run: true,
             speaks_for_cluster: false,
         };
-        Hello { cluster: 0xc1, from: 0xa, to: 0xb, lane: Lane::Bulk, version, state, peer_urls }
+        let dialled_url = "http://b:1".to_owned();
+        Hello { cluster: 0xc1, from: 0xa, to: 0xb, lane: Lane::Bulk, version, state, peer_urls, dialled_url }
     }
 
     fn responses() -> Vec<HelloResponse> {
@@ -362,8 +395,7 @@ mod tests {
             HandshakeError::Format { theirs: 2 },
             HandshakeError::Other("a reason from a later version".into()),
         ];
-        let mut responses =
-            vec![HelloResponse::Accepted { version: "3.6.16".into(), supported_version: ClusterVersion(7) }];
+        let mut responses = vec![HelloResponse::Accepted { version: "3.6.16".into(), state: hello().state }];
         responses.extend(errors.map(|reason| HelloResponse::Rejected { reason }));
         responses
     }
@@ -382,11 +414,12 @@ mod tests {
         }
     }
 
-    /// The encoding of format 2 must never change, because members of different versions need it to tell each
+    /// The fields of format 2 must never change, because members of different versions need them to tell each
     /// other why they are incompatible.
     #[test]
     fn format_2_encoding_is_stable() {
-        let expected = b"\0kontiki\x02\0\x3f\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x003.6.16\x01\x0a\0http://a:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x01";
+        let expected = b"\0kontiki\x02\0\x53\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
+                         3.6.16\x01\x0a\0http://a:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x05\x0a\0http://b:1\x09\0\0\0\0\0\0\0";
         let bytes = hello().encode();
         let (content, crc) = bytes.split_at(bytes.len() - CRC_LEN);
         assert_eq!(content.escape_ascii().to_string(), expected.escape_ascii().to_string());
@@ -426,6 +459,19 @@ mod tests {
             bytes.extend_from_slice(b"a future field");
         });
         assert_eq!(decode_hello(&longer), Ok(Some((hello(), longer.len()))));
+    }
+
+    #[test]
+    fn fields_that_earlier_versions_omit_have_defaults() {
+        let without_end = |frame: Vec<u8>, len: usize| {
+            encode_frame(|body| body.extend_from_slice(&frame[HEAD_LEN..frame.len() - CRC_LEN - len]))
+        };
+        let (decoded, _) = decode_hello(&without_end(hello().encode(), 20)).unwrap().unwrap();
+        let state = PeerState { founding_index: 0, ..hello().state };
+        assert_eq!(decoded, Hello { dialled_url: String::new(), state, ..hello() });
+        let (decoded, _) = decode_hello_response(&without_end(responses()[0].encode(), 21)).unwrap().unwrap();
+        let state = PeerState { supported_version: ClusterVersion(5), ..PeerState::default() };
+        assert_eq!(decoded, HelloResponse::Accepted { version: "3.6.16".into(), state });
     }
 
     #[test]

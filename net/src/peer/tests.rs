@@ -6,7 +6,9 @@
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
 use engine::mvcc::hash::KvHash;
-use engine::replica::message::{HashBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody};
+use engine::replica::message::{
+    HashBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
+};
 use engine::types::{LeaseId, Revision, Seq};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -167,9 +169,12 @@ fn any_message() -> impl Strategy<Value = Message> {
         (term(), snapshot(), data()).prop_map(|(term, state, bytes)| {
             let payload = Payload::Snapshot { meta: state };
             let meta = raft::Message { from: MemberId(0), to: MemberId(0), term, payload };
-            SnapshotBody::Chunk { meta, bytes }
+            SnapshotBody::Chunk { meta, size_bytes: 1000 * bytes.len() as u64, bytes }
         }),
         any::<u64>().prop_map(|next| SnapshotBody::Ack(Seq(next))),
+        (1..u64::MAX, any::<u64>()).prop_map(|(needed_bytes, free_bytes)| SnapshotBody::NoSpace(
+            SpaceShortage { needed_bytes, free_bytes }
+        )),
         Just(SnapshotBody::Request),
     ];
     (any::<u64>(), any::<u64>(), any::<u64>()).prop_flat_map(move |(from, to, number)| {
@@ -335,8 +340,11 @@ fn one_of_each() -> Vec<Message> {
     let (from, to, number) = (1, 2, 0x1234);
     let times = LeaseTimes { granted_ttl: 60, remaining_ttl: -1 };
     let kv_hash = KvHash { hash: 9, compacted: Revision(-1), revision: Revision(5) };
-    let chunk =
-        SnapshotBody::Chunk { meta: raft(Payload::Snapshot { meta }), bytes: Bytes::from_static(b"piece") };
+    let chunk = SnapshotBody::Chunk {
+        meta: raft(Payload::Snapshot { meta }),
+        size_bytes: 0,
+        bytes: Bytes::from_static(b"piece"),
+    };
     let mut all: Vec<Message> = payloads.map(|payload| Message::Raft(raft(payload))).into();
     all.extend([
         Message::Lease {

@@ -7,9 +7,9 @@ use super::identity::IdentityError;
 
 /// The advice for a lost identity file. Starting with an empty directory is not offered, because a single
 /// member would then begin a new cluster.
-const IDENTITY_ADVICE: &str = "copy the file from a backup of this member's directory; without one, replace \
-    the member with `etcdctl member remove` and `etcdctl member add`, or run `kontiki utl snapshot restore` \
-    if it is the only member";
+const IDENTITY_ADVICE: &str = "copy the file from a backup of this member's directory; without one, move the \
+    directory `member` away and start the member with --initial-cluster-state=existing if its cluster has a \
+    quorum, and otherwise save its data with `kontiki utl snapshot export` and restore that file";
 
 /// The reason why a data directory cannot be used.
 ///
@@ -93,7 +93,7 @@ pub enum DataDirError {
     UnknownFiles(PathBuf, Vec<String>),
     /// The directory has no identity file, but contains the listed files of a member.
     #[error(
-        "data directory {} has no identity file but still contains {}; {IDENTITY_ADVICE}",
+        "directory {} has no identity file but still contains {}; {IDENTITY_ADVICE}",
         .0.display(),
         .1.join(", ")
     )]
@@ -107,6 +107,11 @@ pub enum DataDirError {
     /// The identity file at the given path is invalid.
     #[error("cannot read identity file {0}: {1}; {IDENTITY_ADVICE}")]
     Identity(PathBuf, IdentityError),
+    /// The identity file at the given path cannot be read.
+    #[error(
+        "cannot read identity file {0}: {1}; check its permissions. If the disk is damaged, {IDENTITY_ADVICE}"
+    )]
+    IdentityUnreadable(PathBuf, io::Error),
     /// Another process has locked the data directory or the WAL directory. Its ID is given if it is known.
     #[error(
         "directory {} is in use by {}; stop that process or use a different directory",
@@ -120,17 +125,30 @@ pub enum DataDirError {
          server uses it, and start again"
     )]
     InitializedConcurrently(PathBuf),
-    /// The directory is initialized, but the WAL directory in the second field contains no segment.
+    /// The given data directory is initialized, but the WAL directory in the second field contains no
+    /// segment.
     #[error(
         "data directory {0} belongs to a member, but its WAL was not found in {1}; mount the volume that \
-         holds the WAL, or set --wal-dir to its directory, which is {0}/log after a restore without \
-         --wal-dir. If the WAL is lost, create {1} and run `kontiki utl wal cut --accept-data-loss {0}` \
-         with the server's --wal-dir"
+         holds the WAL, or set --wal-dir to its directory, which is {0}/member/log after a restore \
+         without --wal-dir. If the WAL is lost, create {1} and run \
+         `kontiki utl wal cut --accept-data-loss {0}` with the server's --wal-dir"
     )]
     WalMissing(PathBuf, PathBuf),
     /// A file operation failed. The fields are the path, the operation and the system's error.
     #[error("cannot {1} {0}: {2}")]
     Io(PathBuf, &'static str, io::Error),
+}
+
+impl DataDirError {
+    /// Returns whether the identity file of a member is missing or damaged.
+    pub(super) fn is_lost_identity(&self) -> bool {
+        match self {
+            DataDirError::Identity(_, error) => !matches!(error, IdentityError::Format(_)),
+            error => {
+                matches!(error, DataDirError::IdentityMissing(..) | DataDirError::IdentityUnreadable(..))
+            }
+        }
+    }
 }
 
 fn describe_process(pid: Option<u32>) -> String {

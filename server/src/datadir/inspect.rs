@@ -149,7 +149,7 @@ fn member_state(member: &Path, wal_dir: Option<&Path>) -> Result<DirState, DataD
     let has = |name: &str| member.join(name).symlink_metadata().is_ok();
     if has(IDENTITY) {
         let file = member.join(IDENTITY);
-        let bytes = fs::read(&file).map_err(|error| DataDirError::Io(file.clone(), "read", error))?;
+        let bytes = fs::read(&file).map_err(|error| DataDirError::IdentityUnreadable(file.clone(), error))?;
         let identity = Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file, error))?;
         return Ok(DirState::Initialized(identity));
     } else if has(RESTORING) {

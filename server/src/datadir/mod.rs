@@ -17,6 +17,7 @@
 //!     index.new        the index that replaces a quarantined one, while it is being built
 //!     repaired.NUMBER  the record of a recent repair
 //!     reserve          preallocated space that is released when the disk is full
+//!     founding.*       the founding of the log, and other markers (see `engine::disk::FileName`)
 //!     identity.import  the identity file during an import from etcd or its rollback (see `import`)
 //!     snap.etcd/, wal/ etcd's files, which an import keeps
 //!     rollback-open    exists while an imported member can be given back to etcd
@@ -58,12 +59,14 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use engine::deletion::{self, Evidence};
 use engine::disk::FileName;
-use engine::disk::file::free_bytes;
+use engine::disk::file::{FileDisk, free_bytes};
 use engine::disk::record::Recorder;
 pub use error::DataDirError;
 pub use identity::{Identity, IdentityError};
 pub use inspect::{DirState, Inspection, check_no_member_below, inspect};
+pub use refounded::is_refounded;
 
 const MEMBER: &str = "member";
 const GUARD: &str = "snap";
@@ -129,7 +132,7 @@ pub struct DataDir {
     /// The identity file and the WAL directory, kept open for their locks. The first lock belongs to the
     /// inode, so it survives the rename in [`DataDir::commit`]. The second excludes other members that are
     /// given the same `--wal-dir`.
-    _locks: [File; 2],
+    _locks: Vec<File>,
 }
 
 impl DataDir {
@@ -163,14 +166,15 @@ impl DataDir {
         // be removed.
         if path.join(IDENTITY).exists() || path.join(IDENTITY_IMPORT).exists() {
             // If this file stayed and the identity were lost, the data would pass for an unfinished start.
-            fs::remove_file(&new).map_err(|error| DataDirError::Io(new, "remove", error))?;
+            deletion::remove_file(&new, Evidence::NoUserData)
+                .map_err(|error| DataDirError::Io(new, "remove", error))?;
             return Err(DataDirError::InitializedConcurrently(path.to_owned()));
         }
         sync_dir(path)?;
         make_dir(&wal)?;
         let wal_lock = lock_dir(&wal, Duration::ZERO)?;
         inspect::check_wal_is_unused(path, &wal)?;
-        clear_unfinished(path, &wal)?;
+        clear_unfinished(path, &wal, Evidence::UnfinishedCopy)?;
         let write = |file: &mut File, bytes: &[u8]| {
             file.set_len(0)?;
             file.write_all(bytes)?;
@@ -180,7 +184,7 @@ impl DataDir {
         stamp::renew(path, &wal)?;
         make_dir(&path.join(HISTORY))?;
         sync_dir(path)?;
-        Ok(DataDir { path: path.to_owned(), wal, identity, _locks: [file, wal_lock] })
+        Ok(DataDir { path: path.to_owned(), wal, identity, _locks: vec![file, wal_lock] })
     }
 
     /// Durably marks the directory as initialized, which is step 3 of the first start. Tests can pass a
@@ -228,6 +232,32 @@ impl DataDir {
         DataDir::open_if(data_dir, wal_dir, wait, |wal| Ok(wal.is_dir()))
     }
 
+    /// Like [`DataDir::open_with_lost_wal`], for a tool that only reads. If the identity file is missing or
+    /// damaged, the IDs are taken from the WAL, and the problem with the file is returned as well.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`DataDir::open`].
+    pub fn open_for_reading(
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        wait: Duration,
+    ) -> Result<(DataDir, Option<DataDirError>), DataDirError> {
+        let Some(problem) = inspect(data_dir, wal_dir).err().filter(DataDirError::is_lost_identity) else {
+            return Ok((DataDir::open_with_lost_wal(data_dir, wal_dir, wait)?, None));
+        };
+        let path = member_dir(data_dir);
+        let wal = wal_path(&path, wal_dir);
+        let Some(ids) = engine::wal::inspect::identity(&mut FileDisk::read_only(&path, &wal)) else {
+            return Err(problem);
+        };
+        let wal_lock = lock_dir(&wal, wait)?;
+        stamp::check(&path, &wal)?;
+        let identity =
+            Identity { cluster_id: ids.cluster, member_id: ids.member, initial_members: Vec::new() };
+        Ok((DataDir { path, wal, identity, _locks: vec![wal_lock] }, Some(problem)))
+    }
+
     /// Opens the data directory if `is_wal` accepts its WAL directory.
     fn open_if(
         data_dir: &Path,
@@ -250,11 +280,11 @@ impl DataDir {
             Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file_path.clone(), error))?;
         let wal = wal_path(path, wal_dir);
         if !is_wal(&wal)? {
-            return Err(DataDirError::WalMissing(path.to_owned(), wal));
+            return Err(DataDirError::WalMissing(data_dir.to_owned(), wal));
         }
         let wal_lock = lock_dir(&wal, wait)?;
         stamp::check(path, &wal)?;
-        Ok(DataDir { path: path.to_owned(), wal, identity, _locks: [file, wal_lock] })
+        Ok(DataDir { path: path.to_owned(), wal, identity, _locks: vec![file, wal_lock] })
     }
 
     /// Creates the file that keeps etcd from starting on this directory again, if it has been deleted.
@@ -273,7 +303,7 @@ impl DataDir {
     /// Returns [`DataDirError::Io`] if the file cannot be removed or the directory cannot be synced.
     pub fn release_reserve(&self) -> Result<bool, DataDirError> {
         let file = self.path.join(RESERVE);
-        match fs::remove_file(&file) {
+        match deletion::remove_file(&file, Evidence::NoUserData) {
             Ok(()) => sync_dir(&self.path).map(|()| true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(DataDirError::Io(file, "remove", error)),
@@ -284,8 +314,14 @@ impl DataDir {
     /// free for its index, so that an attempt is not worthwhile.
     pub fn has_space_for_snapshot(&self) -> bool {
         const FREE_BYTES_MIN: u64 = 1 << 20;
-        let free = || File::open(&self.path).and_then(|dir| free_bytes(&dir));
-        !self.path.join(FileName::Incoming.path()).exists() || free().is_ok_and(|free| free >= FREE_BYTES_MIN)
+        !self.path.join(FileName::Incoming.path()).exists()
+            || self.free_bytes().is_some_and(|free| free >= FREE_BYTES_MIN)
+    }
+
+    /// Returns the free space on the disk of the index and the history in bytes, or `None` if it cannot be
+    /// found.
+    pub fn free_bytes(&self) -> Option<u64> {
+        File::open(&self.path).and_then(|dir| free_bytes(&dir)).ok()
     }
 
     /// Returns the identity of the member.
@@ -336,12 +372,13 @@ fn is_wal_file(name: &str) -> bool {
 
 /// Durably removes the engine's files of an interrupted first start. Other files stay, because the WAL
 /// directory may be shared with them.
-fn clear_unfinished(member: &Path, wal: &Path) -> Result<(), DataDirError> {
+fn clear_unfinished(member: &Path, wal: &Path, evidence: Evidence) -> Result<(), DataDirError> {
     for (dir, prefix) in [(member, ""), (&member.join(HISTORY), HISTORY), (wal, WAL)] {
         let mut names = list(dir)?;
         names.retain(|name| FileName::parse(&Path::new(prefix).join(name)).is_some());
         for leftover in names.iter().map(|name| dir.join(name)) {
-            fs::remove_file(&leftover).map_err(|error| DataDirError::Io(leftover, "remove", error))?;
+            deletion::remove_file(&leftover, evidence)
+                .map_err(|error| DataDirError::Io(leftover, "remove", error))?;
         }
         if !names.is_empty() {
             sync_dir(dir)?;

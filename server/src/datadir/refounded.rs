@@ -3,19 +3,22 @@
 //! Such a member learns the truth only when a member of its old cluster connects to it. Without the marker,
 //! it would serve its unrelated data again for a moment after every restart.
 
+use std::path::Path;
 use std::{fs, io};
+
+use engine::deletion::{self, Evidence};
 
 use super::{DataDir, DataDirError, sync_dir};
 
 const REFOUNDED: &str = "refounded";
 
-impl DataDir {
-    /// Returns whether [`DataDir::set_refounded`] has marked the directory.
-    pub fn is_refounded(&self) -> bool {
-        self.path.join(REFOUNDED).exists()
-    }
+/// Returns whether [`DataDir::set_refounded`] has marked the member directory `member`.
+pub fn is_refounded(member: &Path) -> bool {
+    member.join(REFOUNDED).exists()
+}
 
-    /// Durably records whether the member has founded a second cluster with the IDs of its old one.
+impl DataDir {
+    /// Durably records whether the member has founded a second cluster beside its old one.
     ///
     /// # Errors
     ///
@@ -24,7 +27,7 @@ impl DataDir {
         let marker = self.path.join(REFOUNDED);
         let (operation, outcome) = match is_refounded {
             true => ("create", fs::write(&marker, [])),
-            false => ("remove", fs::remove_file(&marker)),
+            false => ("remove", deletion::remove_file(&marker, Evidence::NoUserData)),
         };
         match outcome {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !is_refounded => Ok(()),

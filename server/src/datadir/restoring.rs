@@ -8,6 +8,8 @@
 use std::fs;
 use std::path::Path;
 
+use engine::deletion::{self, Evidence};
+
 use super::{DataDir, DataDirError, Identity, RESTORING, guard, make_dir, member_dir, sync_dir};
 
 impl DataDir {
@@ -39,7 +41,8 @@ impl DataDir {
     pub fn end_restoring(mut self) -> Result<(), DataDirError> {
         self.commit(None)?;
         let marker = self.path.join(RESTORING);
-        fs::remove_file(&marker).map_err(|error| DataDirError::Io(marker, "remove", error))?;
+        deletion::remove_file(&marker, Evidence::NoUserData)
+            .map_err(|error| DataDirError::Io(marker, "remove", error))?;
         sync_dir(&self.path)
     }
 }

@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use engine::deletion::{self, Evidence};
+
 use super::{DataDirError, list, sync_dir};
 
 const SUFFIX: &str = ".stamp";
@@ -29,7 +31,8 @@ pub(super) fn renew(member: &Path, wal: &Path) -> Result<(), DataDirError> {
     let name = format!("{:016x}{SUFFIX}", u64::from_le_bytes(crate::lifecycle::random()));
     for dir in [member, wal] {
         for old in read(dir)?.into_iter().map(|old| dir.join(old)) {
-            fs::remove_file(&old).map_err(|error| DataDirError::Io(old, "remove", error))?;
+            deletion::remove_file(&old, Evidence::NoUserData)
+                .map_err(|error| DataDirError::Io(old, "remove", error))?;
         }
         let path = dir.join(&name);
         fs::write(&path, []).map_err(|error| DataDirError::Io(path, "create", error))?;

@@ -340,7 +340,7 @@ fn errors_about_the_identity_file_name_the_next_command() {
     let invalid = DataDirError::Identity(member.join(IDENTITY), Identity::decode(b"").unwrap_err());
     for error in [invalid, DataDirError::IdentityMissing(member, vec![INDEX.to_owned()])] {
         let message = error.to_string();
-        assert!(message.contains("`etcdctl member remove`"), "{message}");
-        assert!(message.contains("`kontiki utl snapshot restore`"), "{message}");
+        assert!(message.contains("--initial-cluster-state=existing"), "{message}");
+        assert!(message.contains("`kontiki utl snapshot export`"), "{message}");
     }
 }

@@ -31,7 +31,7 @@ use crate::telemetry::logging::{Logger, Output};
 pub fn dry_run(config: &Config, log: &Logger) -> Result<DirState, StartupError> {
     tuning::probe::limits::prepare();
     config.deferred_logs.iter().for_each(|message| message.log(log));
-    check(config, log).map_err(|error| error.into_startup_error(&config.data_dir))
+    check(config, log).map_err(|error| error.into_startup_error(config))
 }
 
 fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {

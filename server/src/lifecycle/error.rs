@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use engine::disk::DiskError;
 use engine::membership::version::TooOld;
@@ -10,6 +10,7 @@ use engine::pager::CannotLock;
 use engine::replica::open;
 use tuning::ProbeError;
 
+use crate::config::Config;
 use crate::config::flags::StartupError;
 
 /// An error from another module whose message already names the object and the cause.
@@ -75,8 +76,8 @@ pub(super) enum RunError {
         "this member lost its data and founded a new cluster in {0}, or that directory is a copy from a \
          time when it was the only voter, but its old cluster still exists. To rejoin the old cluster, run \
          `mv -T {0} {0}.refounded`, and start the member with --initial-cluster-state=existing and an \
-         --initial-cluster that lists all members. To keep the new cluster instead, stop the old members for \
-         good and start this one once with --force-new-cluster"
+         --initial-cluster that lists all members. To keep the new cluster instead, start this member once \
+         with --force-new-cluster"
     )]
     Refounded(PathBuf),
 }
@@ -88,13 +89,17 @@ impl RunError {
 
     /// Returns the log messages for the error. An error that etcd reports with the same text also has etcd's
     /// message, which is `discovery failed`. Every other error has the message `failed to start`.
-    pub fn into_startup_error(self, data_dir: &Path) -> StartupError {
+    pub fn into_startup_error(self, config: &Config) -> StartupError {
         match self {
             RunError::Bootstrap(failure) => failure,
             RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()),
             // The data may be the last copy, and deleting it is never the remedy.
-            _ => StartupError::own(engine::wal::with_data_dir(&self.to_string(), data_dir))
-                .without_fatal_level(),
+            _ => StartupError::own(engine::wal::with_data_dir(
+                &self.to_string(),
+                &config.data_dir,
+                config.wal_dir.as_deref(),
+            ))
+            .without_fatal_level(),
         }
     }
 }

@@ -101,7 +101,7 @@ pub fn run(config: Config) -> ExitCode {
         }
         Err(error) => error,
     };
-    error.into_startup_error(&config.data_dir).log(&log);
+    error.into_startup_error(&config).log(&log);
     log.flush();
     ExitCode::FAILURE
 }

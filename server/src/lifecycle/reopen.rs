@@ -116,7 +116,7 @@ impl Reopener {
         );
         self.log.flush();
         let error = reexec().to_string();
-        self.log.fatal("cannot restart the process. Start the member again", &[("error", &error)])
+        self.log.exit("cannot restart the process. Start the member again", &[("error", &error)])
     }
 
     /// Opens the data directory on the calling thread, and logs the findings.
@@ -131,10 +131,10 @@ impl Reopener {
         let opener = ReplicaOpener { settings, dir, data_dir, blocking_io, use_mmap: *use_mmap, log };
         let OpenedReplica { replica, warnings, damage, .. } =
             opener.run(false, None).unwrap_or_else(|error| {
-                log.fatal(
+                log.exit(
                 "cannot reopen the data directory to install the received Raft snapshot. Correct the cause, \
                  then start the member again",
-                &[("error", &engine::wal::with_data_dir(&error.to_string(), data_dir))],
+                &[("error", &engine::wal::with_data_dir(&error.to_string(), data_dir, Some(dir.wal_dir())))],
             )
             });
         warnings.iter().for_each(|warning| log.warn(warning, &[]));

@@ -3,12 +3,14 @@
 //! [`serve`] is the main task of the replica thread. It lists the phases in order.
 
 use std::cell::Cell;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
 use engine::replica::handshake::StopReason;
+use net::gocompat::url::{Scheme, Url};
 use net::http::endpoints::{Port, Traffic};
 use net::jwt::Jwt;
 use tuning::probe::limits::{DescriptorBudget, open_files};
@@ -31,8 +33,8 @@ use crate::context::LoopState;
 use crate::damage::DamageHandler;
 use crate::http::StatusSource;
 use crate::runtime::Runtime;
-use crate::tasks::maintenance;
 use crate::tasks::rolling_switch::{RollbackGuard, wait_for_verification};
+use crate::tasks::{free_space, maintenance};
 use crate::telemetry::logging::{Logger, Value};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::repairs::{self, RepairKind};
@@ -55,7 +57,7 @@ pub(super) async fn serve(
     let Prepared { credentials, listeners, existing_members, dir, backend, storage } = prepared;
     let dir = Arc::new(dir);
     let (runtime, identity) = (backend.runtime, dir.identity());
-    let is_quarantined = storage.opened.replica.is_quarantined();
+    let is_repairing = storage.opened.replica.status().is_repairing;
     let is_unverified = storage.opened.replica.is_unverified();
     let thread_count = backend.profile.threads.value;
     let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
@@ -70,17 +72,12 @@ pub(super) async fn serve(
         jwt: credentials.jwt,
         usage: Arc::default(),
         metrics: Arc::new(Metrics::new(identity.member_id, config.etcd_version, gates)),
-        damage: Arc::new(DamageHandler::new(
-            config.data_dir.clone(),
-            Box::new(move || blocking_io.disk()),
-            reexec,
-        )),
+        damage: Arc::new(DamageHandler::new(Box::new(move || blocking_io.disk()), reexec)),
         status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
         clients_max: descriptors.clients / thread_count as u64,
     };
-    template.damage.observe(&storage.opened.replica);
-    if storage.opened.was_repaired {
-        repairs::report_completion(log, &template.metrics, RepairKind::Store);
+    if storage.opened.was_repaired && !is_repairing {
+        repairs::count(&template.metrics, RepairKind::Store);
     }
     if let Some(damage) = &storage.opened.damage {
         log.error("the index and the history are quarantined", &[("error", damage)]);
@@ -114,6 +111,7 @@ pub(super) async fn serve(
     let context = Rc::clone(replica.context());
     runtime.spawn_local(maintenance::run(context, config.auto_compaction));
     runtime.spawn_local(reopener.run(Rc::clone(&replica)));
+    runtime.spawn_local(free_space::report(Rc::clone(replica.context()), Arc::clone(&dir)));
     if is_unverified {
         runtime.spawn_local(wait_for_verification(Rc::clone(replica.context()), Arc::clone(&dir)));
     }
@@ -138,7 +136,7 @@ pub(super) async fn serve(
     }
     if config.initial_corrupt_check
         && !storage.opened.is_new
-        && !is_quarantined
+        && !is_repairing
         && !is_unverified
         && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
     {
@@ -164,7 +162,7 @@ pub(super) async fn serve(
         log.info("serving metrics", &[("address", &metrics.address)]);
     }
     let addresses = [(traffic, client_addresses), (Traffic::Http, http_addresses)];
-    runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses));
+    runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses, is_reachable(config)));
 
     let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
     if let ExitReason::Incompatible(StopReason::Refounded { .. }) = reason
@@ -318,9 +316,22 @@ async fn check_for_corruption(
     }
 }
 
+/// Returns whether members on other hosts could dial this member at one of its peer URLs.
+fn is_reachable(config: &Config) -> bool {
+    let is_loopback =
+        |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    let is_local =
+        |url: &Url| matches!(url.scheme(), Scheme::Unix | Scheme::Unixs) || is_loopback(url.host());
+    !config.initial_advertise_peer_urls.iter().all(is_local)
+}
+
 /// Waits until the member has caught up with the cluster, then logs that it is ready and notifies systemd.
-async fn announce_when_ready(replica: Rc<ReplicaThread>, addresses: [(Traffic, Vec<ListenAddress>); 2]) {
-    replica.readiness.catch_up().await;
+async fn announce_when_ready(
+    replica: Rc<ReplicaThread>,
+    addresses: [(Traffic, Vec<ListenAddress>); 2],
+    is_reachable: bool,
+) {
+    replica.readiness.catch_up(is_reachable).await;
     let log = &replica.context().log;
     log.announce("ready to serve client requests", &[]);
     for (traffic, addresses) in &addresses {

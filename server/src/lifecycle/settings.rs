@@ -43,7 +43,9 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
         replica::Config::new(identity.cluster_id, identity.member_id, u64::from_le_bytes(random()));
     settings.initial_members = identity.initial_members.clone();
     let id = FoundingId::new(u64::from_le_bytes(random()));
-    settings.founding = Some(Founding { id, origin: Origin::Bootstrap });
+    // The flag declares that a new cluster is intended, so the members of an earlier one cannot stop it.
+    let origin = if config.force_new_cluster { Origin::Forced { replaced: None } } else { Origin::Bootstrap };
+    settings.founding = Some(Founding { id, origin });
     settings.name = config.name.clone();
     settings.client_urls = url_strings(&config.advertise_client_urls);
     settings.strict_reconfig = config.strict_reconfig_check;
@@ -133,6 +135,7 @@ pub(super) fn transport_config(
         initial_members: [identity.initial_members.clone(), existing_members].concat(),
         etcd_version: config.etcd_version,
         ack_timeout: 2 * config.election_timeout,
+        authenticates_peers: config.peer_tls.requires_client_cert(),
     }
 }
 

@@ -80,7 +80,7 @@ pub(super) async fn shut_down(
             log.warn("this release is too old for the cluster; shutting down", &[])
         }
         ExitReason::Incompatible(StopReason::Refounded { peer }) => log.warn(
-            "a member of an earlier cluster with the same ID has connected; shutting down",
+            "a member of an earlier cluster has connected; shutting down",
             &[("remote-peer-id", &format!("{peer:x}"))],
         ),
         ExitReason::Removed => {

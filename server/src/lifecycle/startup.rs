@@ -113,9 +113,6 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let metrics = bind(&config.listen_metrics_urls, config)?;
     let listeners = Listeners { client, client_http, peer, metrics };
     let mut dir = lock_data_dir(config, new_identity)?;
-    if dir.is_refounded() && !config.force_new_cluster {
-        return Err(RunError::Refounded(dir.path().to_owned()));
-    }
     let first_start = match existing_members.iter().any(|member| member.id == dir.identity().member_id) {
         _ if is_initialized => None,
         true => Some(FirstStart::AfterDataLoss),
@@ -144,6 +141,10 @@ pub(super) fn inspect_data_dir(config: &Config, log: &Logger) -> Result<DirState
     for file in &inspection.unknown_files {
         let (name, dir) = (file.to_string(), config.data_dir.display().to_string());
         log.warn("found invalid file under data directory", &[("filename", &name), ("data-dir", &dir)]);
+    }
+    let member = datadir::member_dir(&config.data_dir);
+    if datadir::is_refounded(&member) && !config.force_new_cluster {
+        return Err(RunError::Refounded(member));
     }
     Ok(inspection.state)
 }

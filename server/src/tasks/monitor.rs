@@ -5,12 +5,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use engine::replica::Replica;
+use engine::replica::{Direction, EndedTransfer, Replica};
 
 use crate::context::ThreadContext;
 use crate::telemetry::cluster_events::ClusterEventLog;
+use crate::telemetry::rate_limit::LogRateLimiter;
 use crate::telemetry::repairs::RepairLog;
 use crate::telemetry::status::ReplicaStatus;
+
+/// Maximum number of peers for which a lack of disk space is logged per minute.
+const SHORTAGES_MAX: usize = 8;
 
 /// Logs changes of the replica's state, and provides its [`ReplicaStatus`].
 pub(crate) struct ReplicaMonitor {
@@ -21,6 +25,8 @@ pub(crate) struct ReplicaMonitor {
     replaced: RefCell<Option<ReplicaStatus>>,
     /// Whether it has been logged that the current replica could not lock its index in memory.
     has_logged_lock_failure: Cell<bool>,
+    /// Limits the warnings about snapshots that do not fit, by peer.
+    shortages: RefCell<LogRateLimiter<u64>>,
 }
 
 impl ReplicaMonitor {
@@ -33,6 +39,7 @@ impl ReplicaMonitor {
             repairs: RefCell::new(repairs),
             replaced: RefCell::default(),
             has_logged_lock_failure: Cell::new(false),
+            shortages: RefCell::new(LogRateLimiter::new(SHORTAGES_MAX)),
         }
     }
 
@@ -43,6 +50,7 @@ impl ReplicaMonitor {
         replica.lessor_mut().take_ttls().into_iter().for_each(|ttl| metrics.lease_ttl.observe(ttl as f64));
         while let Some(transfer) = replica.poll_ended_transfer() {
             metrics.peers.on_transfer_ended(now, &transfer);
+            self.report_shortage(now, &transfer);
         }
         let has_lock_failed = replica.store().pages().has_lock_failed();
         if !self.has_logged_lock_failure.replace(has_lock_failed) && has_lock_failed {
@@ -52,10 +60,34 @@ impl ReplicaMonitor {
                 &[],
             );
         }
-        self.context.damage.observe(replica);
         self.repairs.borrow_mut().observe(now, replica);
         if self.events.borrow_mut().observe(now, replica) {
             metrics.shared.leader_changes.inc();
+        }
+    }
+
+    /// Logs that `transfer` has failed for lack of disk space, if it has.
+    fn report_shortage(&self, now: Instant, transfer: &EndedTransfer) {
+        let Some(shortage) = transfer.shortage else { return };
+        let message = match transfer.direction {
+            Direction::Send => {
+                "a snapshot does not fit on the disk of a member, which cannot catch up until disk space is freed there"
+            }
+            Direction::Receive => {
+                "the leader's snapshot does not fit on this disk, so this member cannot catch up. \
+                 Free disk space, or compact the keyspace"
+            }
+        };
+        if self.shortages.borrow_mut().check(now, transfer.peer).is_some() {
+            let peer = format!("{:x}", transfer.peer);
+            self.context.log.warn(
+                message,
+                &[
+                    ("remote-peer-id", &peer),
+                    ("needed-bytes", &shortage.needed_bytes),
+                    ("free-bytes", &shortage.free_bytes),
+                ],
+            );
         }
     }
 

@@ -17,6 +17,9 @@ use crate::context::ThreadContext;
 /// if the cause is a full disk, a client has to connect and delete data.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a member listens for the members of an earlier cluster, which dial it at least once a second.
+const EARLIER_CLUSTER_WAIT: Duration = Duration::from_secs(2);
+
 /// Delay between two checks while catching up.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -33,12 +36,29 @@ impl Readiness {
 
     /// Waits until everything that was committed before startup has been applied, and then until the
     /// membership lists this member's client URLs, from which clients take their endpoints.
-    pub async fn catch_up(&self) {
+    ///
+    /// An empty member that `is_reachable` from other hosts and has founded a cluster alone first gives the
+    /// members of an earlier cluster time to stop it.
+    pub async fn catch_up(&self, is_reachable: bool) {
         let runtime = self.context.runtime;
-        // A quarantined or unverified member catches up when it has been repaired or verified.
-        let is_unusable = || self.context.state.borrow().store.status().rejection().is_some();
-        while is_unusable() || self.context.linearizable_read().await.is_err() {
+        // A quarantined or unverified member catches up when it has been repaired and verified. A handshake
+        // can reveal the need for that during the read.
+        let is_unusable = || {
+            let replica = &self.context.state.borrow().store;
+            replica.status().rejection().is_some() || replica.stop_reason().is_some()
+        };
+        while is_unusable() || self.context.linearizable_read().await.is_err() || is_unusable() {
             self.context.next_tick().await;
+        }
+        // The member knows that it is alone only once it has applied its log.
+        if is_reachable && self.context.state.borrow().store.may_be_refounded() {
+            self.context
+                .log
+                .info("listening for the members of an earlier cluster before serving an empty store", &[]);
+            runtime.sleep(EARLIER_CLUSTER_WAIT).await;
+            while is_unusable() {
+                self.context.next_tick().await;
+            }
         }
         let started_at = Instant::now();
         while !self.context.state.borrow().store.is_registered() && started_at.elapsed() < PUBLISH_TIMEOUT {
@@ -48,10 +68,13 @@ impl Readiness {
     }
 
     /// Returns whether client connections may be accepted. A member that has been removed, is quarantined
-    /// or is unverified cannot catch up, but it accepts connections so that clients get an error instead of
-    /// waiting.
+    /// or has an unverified import cannot catch up, but it accepts connections so that clients get an error
+    /// instead of waiting.
     pub fn may_serve_clients(&self) -> bool {
         let replica = &self.context.state.borrow().store;
-        self.has_caught_up.get() || replica.is_removed() || replica.status().rejection().is_some()
+        self.has_caught_up.get()
+            || replica.is_removed()
+            || replica.is_quarantined()
+            || replica.is_unverified()
     }
 }

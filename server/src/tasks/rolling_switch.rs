@@ -40,7 +40,7 @@ impl RollbackGuard {
             && let Some(dir) = self.dir.take()
         {
             if let Err(error) = dir.close_rollback() {
-                log.fatal(
+                log.exit(
                     "cannot record that rollback to etcd is closed. Check the disk, then restart the member",
                     &[("error", &error.to_string())],
                 );

@@ -32,6 +32,16 @@ pub(crate) fn log_data_loss(log: &Logger, local_id: u64, peer: Option<u64>) {
     );
 }
 
+/// Logs that the member `local_id` has started empty, although the member `peer` was restored or imported.
+pub(crate) fn log_missing_restore(log: &Logger, local_id: u64, peer: u64) {
+    log.warn(
+        "this member started empty, but another was restored from a snapshot or imported from etcd; it does not \
+         vote until a leader has sent it that data. If fewer than a majority of the members have the data, stop \
+         this member, move its data directory away, and restore the same snapshot on it",
+        &[("local-member-id", &format!("{local_id:x}")), ("remote-peer-id", &format!("{peer:x}"))],
+    );
+}
+
 /// The most recently observed cluster state, from which changes are logged.
 #[derive(Debug)]
 pub(crate) struct ClusterEventLog {

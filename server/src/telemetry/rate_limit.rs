@@ -121,13 +121,14 @@ fn remedy(reason: &str) -> &'static str {
         }
         UNKNOWN_PROTOCOL => "check that the client is not using TLS on a plaintext port, or another protocol",
         OTHER_CLUSTER => {
-            "compare the two members with `etcdctl member list`; if this member lost its data and founded a \
-             new cluster, stop it, move its data directory away, and start it with \
-             --initial-cluster-state=existing and all members in --initial-cluster; otherwise stop the peer"
+            "find out which of the two members has the data that you want, with `etcdctl endpoint status` or, \
+             once it is stopped, `kontiki utl verify`; stop the other one, move its data directory away, and \
+             restore the same snapshot on it or start it with --initial-cluster-state=existing"
         }
         OTHER_FOUNDING => {
-            "two clusters have the same ID; compare them with `etcdctl endpoint status`, then stop the \
-             members whose data you do not need and move their data directories away"
+            "two clusters have the same ID; compare them with `etcdctl endpoint status`, or with \
+             `kontiki utl verify` once they are stopped, then stop the members whose \
+             data you do not need and move their data directories away"
         }
         MALFORMED_PEER_MESSAGE => {
             "upgrade the older of the two members; if both run the same version, \

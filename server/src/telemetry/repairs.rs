@@ -15,6 +15,13 @@ use super::metrics::Metrics;
 /// The time between two reminders that a repair has not completed.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
+const UNVERIFIED: &str =
+    "this member has its data again, and serves once it has compared it with another member's";
+
+const UNVERIFIED_ADVICE: &str = "The comparison needs a quorum of members that are up to date. Start the members that \
+    are down. If they are gone for good, restart the member with the highest revision with --force-new-cluster, \
+    and add the others again with empty data directories";
+
 /// The data that a repair restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RepairKind {
@@ -32,13 +39,6 @@ impl RepairKind {
         match self {
             RepairKind::Wal => "wal",
             RepairKind::Store => "store",
-        }
-    }
-
-    fn is_in_progress(self, replica: &Replica) -> bool {
-        match self {
-            RepairKind::Store => replica.is_quarantined(),
-            RepairKind::Wal => replica.raft().is_recovering(),
         }
     }
 
@@ -107,30 +107,39 @@ impl RepairLog {
     /// Reports the repairs that have started or completed since the previous call.
     pub fn observe(&mut self, now: Instant, replica: &Replica) {
         self.observe_scrub(replica);
-        for kind in RepairKind::ALL {
-            self.update(now, kind, kind.is_in_progress(replica));
-        }
+        // A repair lasts until its result is verified. After a restart, its kind is no longer known.
+        let is_verifying = replica.is_verifying_repair();
+        let is_open = |kind: RepairKind| self.in_progress[kind as usize].is_some();
+        let wal = replica.raft().is_recovering() || (is_verifying && is_open(RepairKind::Wal));
+        let store = replica.is_quarantined() || (is_verifying && (is_open(RepairKind::Store) || !wal));
+        let has_data = !replica.raft().is_recovering() && !replica.is_quarantined();
+        self.update(now, RepairKind::Wal, wal, has_data);
+        self.update(now, RepairKind::Store, store, has_data);
     }
 
-    fn update(&mut self, now: Instant, kind: RepairKind, is_in_progress: bool) {
+    /// Reports a change of the repair `kind`. If the member `has_data`, only its verification remains.
+    fn update(&mut self, now: Instant, kind: RepairKind, is_in_progress: bool, has_data: bool) {
+        let (reason, advice) =
+            if has_data { (UNVERIFIED, UNVERIFIED_ADVICE) } else { (kind.description(), kind.advice()) };
         let (repair, label) = (&mut self.in_progress[kind as usize], kind.label());
         match (repair.as_mut(), is_in_progress) {
             (None, true) => {
                 *repair = Some(Repair { started_at: now, logged_at: now });
                 self.metrics.repair_in_progress.with_label_values(&[label]).set(1.0);
-                self.log
-                    .warn("repair from peers started", &[("kind", &label), ("reason", &kind.description())]);
+                self.log.warn("repair from peers started", &[("kind", &label), ("reason", &reason)]);
             }
             (Some(repair), true) if now >= repair.logged_at + REMINDER_INTERVAL => {
                 repair.logged_at = now;
                 self.log.warn(
                     "repair from peers has not completed yet",
-                    &[("kind", &label), ("waited", &(now - repair.started_at)), ("advice", &kind.advice())],
+                    &[("kind", &label), ("waited", &(now - repair.started_at)), ("advice", &advice)],
                 );
             }
             (Some(_), false) => {
                 *repair = None;
-                report_completion(&self.log, &self.metrics, kind);
+                self.metrics.repair_in_progress.with_label_values(&[label]).set(0.0);
+                count(&self.metrics, kind);
+                self.log.info("repair from peers completed", &[("kind", &label)]);
             }
             (Some(_), true) | (None, false) => {}
         }
@@ -147,9 +156,7 @@ impl RepairLog {
     }
 }
 
-/// Logs and counts a completed repair.
-pub(crate) fn report_completion(log: &Logger, metrics: &Metrics, kind: RepairKind) {
-    metrics.repair_in_progress.with_label_values(&[kind.label()]).set(0.0);
+/// Counts a completed repair.
+pub(crate) fn count(metrics: &Metrics, kind: RepairKind) {
     metrics.repairs.with_label_values(&[kind.label()]).inc();
-    log.info("repair from peers completed", &[("kind", &kind.label())]);
 }

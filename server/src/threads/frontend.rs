@@ -79,7 +79,7 @@ impl FrontendThread {
         context.wake();
         for (listener, role) in listeners {
             let listener = runtime.listen(listener).unwrap_or_else(|error| {
-                context.log.fatal("frontend thread cannot use a listening socket", &[("error", &error)])
+                context.log.exit("frontend thread cannot use a listening socket", &[("error", &error)])
             });
             runtime.spawn_local(conn::accept(Rc::clone(&handler), listener, tls_acceptor.clone(), role));
         }

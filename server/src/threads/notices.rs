@@ -13,17 +13,25 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
              until every other voter has reported its term and it has caught up with the leader",
             &[],
         ),
-        Notice::StillRecovering { awaited_voters } if awaited_voters.is_empty() => log.warn(
-            "still recovering from data loss; waiting to catch up with a leader. If `etcdctl endpoint status \
-             --cluster` shows no leader, start the other voters. If the intact voters are not a majority, as \
-             in a cluster of two, restart one of them with --force-new-cluster and add the others again",
-            &[],
-        ),
-        Notice::StillRecovering { awaited_voters } => log.warn(
-            "still recovering from data loss; waiting for voters to report their term. Start them, or run \
-             `etcdctl member remove` for any that is gone for good",
-            &[("awaited-member-ids", &awaited_voters.iter().map(hex).collect::<Vec<_>>().join(","))],
-        ),
+        Notice::StillRecovering { awaited_voters, has_quorum } => {
+            let message = match (has_quorum, awaited_voters.is_empty()) {
+                (true, true) => "still recovering from data loss; waiting to catch up with the leader",
+                (true, false) => {
+                    "still recovering from data loss; waiting for voters to report their term. Start them, or run \
+                     `etcdctl member remove` for any that is gone for good"
+                }
+                (false, _) => {
+                    "still recovering from data loss; waiting for a quorum of intact voters. Start those \
+                     that are down. If a majority of the voters has lost its data or is gone for good, restart one \
+                     intact member with --force-new-cluster, and add the others again with empty data \
+                     directories. To go back to a snapshot instead, stop all members and restore it on all of them"
+                }
+            };
+            log.warn(
+                message,
+                &[("awaited-member-ids", &awaited_voters.iter().map(hex).collect::<Vec<_>>().join(","))],
+            );
+        }
         Notice::Recovered => {
             log.info("recovered from data loss; this member counts toward a quorum again", &[])
         }

@@ -10,7 +10,7 @@ use engine::replica::handshake::{PeerState, Refusal};
 use engine::replica::message::Message;
 
 use crate::context::ThreadContext;
-use crate::telemetry::cluster_events::log_data_loss;
+use crate::telemetry::cluster_events::{log_data_loss, log_missing_restore};
 use crate::transport::{PeerSink, Piggyback, Transport};
 
 /// The transport of the replica thread, which delivers messages directly to the replica.
@@ -31,13 +31,24 @@ impl PeerSink for ThreadContext<Replica> {
         self.state.borrow_mut().store.check_peer(member, state)
     }
 
+    fn is_of_other_founding(&self, state: &PeerState) -> bool {
+        self.state.borrow().store.is_of_other_founding(state)
+    }
+
+    fn on_other_cluster(&self, member: u64, state: &PeerState) -> bool {
+        self.state.borrow_mut().store.check_other_cluster(member, state)
+    }
+
     fn on_handshake(&self, member: u64, state: &PeerState) {
         let replica = &mut self.state.borrow_mut().store;
         if replica.reveals_data_loss(state) {
-            log_data_loss(&self.log, replica.member(), Some(member));
+            match state.receiver_has_run {
+                true => log_data_loss(&self.log, replica.member(), Some(member)),
+                false => log_missing_restore(&self.log, replica.member(), member),
+            }
             if let Err(error) = replica.report_data_loss() {
                 self.log
-                    .fatal("cannot recover the lost data of this member", &[("error", &error.to_string())]);
+                    .exit("cannot recover the lost data of this member", &[("error", &error.to_string())]);
             }
         }
         self.wake();
@@ -91,7 +102,9 @@ impl PeerSender {
 
     /// Sends the messages that `replica` has produced, except for those that can be deferred.
     pub fn send_messages(&self, now: Instant, replica: &mut Replica) {
-        self.transport.update_peers(replica.members(), replica.membership_change_count());
+        self.transport.update_peers(replica.members(), replica.membership_change_count(), |state| {
+            replica.is_of_other_founding(state)
+        });
         let mut has_queued = false;
         while let Some(message) = replica.poll_message() {
             if let Some(message) = self.piggyback.borrow_mut().offer(now, message) {

@@ -36,7 +36,7 @@ pub(crate) async fn spawn_frontend_when_ready(replica: Rc<ReplicaThread>, deps: 
         context.runtime.sleep(READY_POLL_INTERVAL).await;
     };
     if let Err(error) = spawn_frontend(&replica, view, deps) {
-        context.log.fatal("cannot start a frontend thread", &[("error", &error)]);
+        context.log.exit("cannot start a frontend thread", &[("error", &error)]);
     }
 }
 
@@ -48,7 +48,7 @@ fn spawn_frontend(replica: &ReplicaThread, view: ReadView, deps: FrontendDeps) -
     let (runtime, log) = (deps.settings.runtime, deps.settings.log.clone());
     std::thread::Builder::new().name("frontend".into()).spawn(move || {
         if let Err(error) = runtime.run_frontend(FrontendThread::serve(deps, view, signals, handle)) {
-            log.fatal("cannot start the executor of a frontend thread", &[("error", &error)]);
+            log.exit("cannot start the executor of a frontend thread", &[("error", &error)]);
         }
     })?;
     let context = Rc::clone(replica.context());

@@ -16,8 +16,8 @@ pub(super) struct LocalPeer {
 }
 
 impl LocalPeer {
-    /// Returns the first message of a connection to member `to`.
-    pub fn hello(&self, to: u64, lane: Lane, state: PeerState) -> Hello {
+    /// Returns the first message of a connection to member `to`, which was dialled at `url`.
+    pub fn hello(&self, to: u64, url: &str, lane: Lane, state: PeerState) -> Hello {
         Hello {
             cluster: self.cluster_id,
             from: self.member_id,
@@ -26,6 +26,7 @@ impl LocalPeer {
             version: self.etcd_version.release().to_owned(),
             state,
             peer_urls: self.peer_urls.borrow().clone(),
+            dialled_url: url.to_owned(),
         }
     }
 

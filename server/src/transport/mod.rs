@@ -72,6 +72,8 @@ pub(crate) struct TransportConfig {
     pub ack_timeout: Duration,
     /// The etcd version that this member reports in the handshake.
     pub etcd_version: EtcdVersion,
+    /// Whether the peer listeners that use TLS verify client certificates.
+    pub authenticates_peers: bool,
 }
 
 /// The parts of the replica thread that the transport uses.
@@ -91,6 +93,7 @@ pub(crate) struct TransportDeps<P> {
 pub(crate) struct Transport<P> {
     local: Rc<LocalPeer>,
     sink: Rc<P>,
+    authenticates_peers: bool,
     connector: Rc<PeerConnector<P>>,
     receiver: PeerReceiver<P>,
     outbound: RefCell<BTreeMap<u64, Lanes>>,
@@ -130,8 +133,15 @@ impl Lanes {
 impl<P: PeerSink> Transport<P> {
     /// Creates the transport. The first call of [`Transport::update_peers`] opens the connections.
     pub fn new(config: TransportConfig, deps: TransportDeps<P>) -> Transport<P> {
-        let TransportConfig { cluster_id, member_id, peer_urls, initial_members, ack_timeout, etcd_version } =
-            config;
+        let TransportConfig {
+            cluster_id,
+            member_id,
+            peer_urls,
+            initial_members,
+            ack_timeout,
+            etcd_version,
+            authenticates_peers,
+        } = config;
         let TransportDeps { runtime, log, metrics, read_buffer, tls, sink } = deps;
         let local =
             Rc::new(LocalPeer { cluster_id, member_id, etcd_version, peer_urls: RefCell::new(peer_urls) });
@@ -157,6 +167,7 @@ impl<P: PeerSink> Transport<P> {
             }),
             local,
             sink,
+            authenticates_peers,
             outbound: RefCell::default(),
             announced: RefCell::new(others.map(|member| (member.id, member.peer_urls)).collect()),
             has_new_announcements: Cell::new(true),
@@ -170,8 +181,14 @@ impl<P: PeerSink> Transport<P> {
     /// Opens connections to new peers, updates their URLs, and closes connections to former peers.
     ///
     /// `changes` is the replica's count of membership changes. The call does nothing if neither that count
-    /// nor the announced URLs have changed.
-    pub fn update_peers(&self, members: &ClusterMembers, changes: u64) {
+    /// nor the announced URLs have changed. A connection is opened again if `is_unrelated` now holds for the
+    /// state that the peer sent in its handshake.
+    pub fn update_peers(
+        &self,
+        members: &ClusterMembers,
+        changes: u64,
+        is_unrelated: impl Fn(&PeerState) -> bool,
+    ) {
         if self.membership_changes.replace(changes) == changes && !self.has_new_announcements.take() {
             return;
         }
@@ -182,7 +199,10 @@ impl<P: PeerSink> Transport<P> {
         let mut peers = merge_urls(members, &mut self.announced.borrow_mut());
         peers.remove(&self.local.member_id);
         let mut outbound = self.outbound.borrow_mut();
-        for (_, lanes) in outbound.extract_if(.., |id, _| !peers.contains_key(id)) {
+        let is_stale = |lanes: &Lanes| {
+            lanes.both().into_iter().filter_map(OutboundConn::peer_state).any(|state| is_unrelated(&state))
+        };
+        for (_, lanes) in outbound.extract_if(.., |id, lanes| !peers.contains_key(id) || is_stale(lanes)) {
             lanes.both().into_iter().for_each(OutboundConn::close);
         }
         for (id, urls) in &peers {
@@ -234,19 +254,20 @@ impl<P: PeerSink> Transport<P> {
         remote: Option<SocketAddr>,
         head: &[u8],
     ) -> io::Result<()> {
+        let is_trusted = !self.authenticates_peers || stream.peer_certificate().is_some();
         let mut conn = self.receiver.accept(stream, remote, head);
         let Some(hello) = conn.read_hello().await? else { return Ok(()) };
         let runtime = self.receiver.runtime;
         let ready =
             runtime.timeout(HELLO_TIMEOUT, wait_for_handshake_state(runtime, &*self.sink, hello.from));
-        let PeerState { supported_version, founding, .. } = ready.await.ok_or(io::ErrorKind::TimedOut)?;
-        if let Err(reason) = self.validate_hello(&hello) {
+        let state = ready.await.ok_or(io::ErrorKind::TimedOut)?;
+        if let Err(reason) = self.validate_hello(&hello, is_trusted) {
             if matches!(reason, HandshakeError::Founding { .. }) {
                 self.receiver.rejections.record(OTHER_FOUNDING, remote);
             } else if matches!(reason, HandshakeError::Cluster { .. }) {
                 self.receiver.rejections.record(OTHER_CLUSTER, remote);
             } else if matches!(reason, HandshakeError::Member { .. }) {
-                self.log_id_mismatch(&hello, founding);
+                self.log_id_mismatch(&hello, state.founding);
             }
             return conn.reply(HelloResponse::Rejected { reason }).await;
         }
@@ -254,7 +275,7 @@ impl<P: PeerSink> Transport<P> {
         self.record_peer(&hello);
         self.sink.on_handshake(hello.from, &hello.state);
         let version = self.local.etcd_version.release().to_owned();
-        conn.reply(HelloResponse::Accepted { version, supported_version }).await?;
+        conn.reply(HelloResponse::Accepted { version, state }).await?;
         if remote.is_none_or(|remote| remote.ip().is_loopback()) {
             // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
             // the one that handles the disk's interrupts, so pinning would make them compete for it.
@@ -267,7 +288,17 @@ impl<P: PeerSink> Transport<P> {
         futures_lite::future::or(disconnected, conn.receive_messages(&hello)).await
     }
 
-    fn validate_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
+    /// Checks the handshake of a peer. One that `is_trusted` has presented a certificate, or needs none.
+    fn validate_hello(&self, hello: &Hello, is_trusted: bool) -> Result<(), HandshakeError> {
+        // A peer that has dialled another URL has merely reached an address that was reassigned.
+        if hello.cluster != self.local.cluster_id
+            && is_trusted
+            && self.local.peer_urls.borrow().contains(&hello.dialled_url)
+            && self.sink.on_other_cluster(hello.from, &hello.state)
+        {
+            // The peer holds the good data, so it must not log a cluster ID mismatch.
+            return Err(handshake_error(Refusal::MustStop(StopReason::Refounded { peer: hello.from })));
+        }
         self.local.validate_hello(hello)?;
         self.sink.check_peer(hello.from, &hello.state).map_err(handshake_error)
     }
@@ -279,7 +310,7 @@ impl<P: PeerSink> Transport<P> {
     /// cluster. Neither does a peer that expected another current member: it has dialled an outdated address.
     fn log_id_mismatch(&self, hello: &Hello, founding: Option<FoundingId>) {
         let is_other_founding =
-            founding.zip(hello.state.founding).is_some_and(|(ours, theirs)| ours != theirs);
+            founding.zip(hello.state.founding).is_some_and(|(ours, theirs)| !ours.is_related_to(theirs));
         let is_peer = |id| self.outbound.borrow().contains_key(&id);
         if is_peer(hello.from)
             && !is_peer(hello.to)
@@ -319,6 +350,11 @@ fn handshake_error(refusal: Refusal) -> HandshakeError {
         Refusal::Removed => return HandshakeError::Removed,
         Refusal::PeerTooOld(cluster) => return HandshakeError::TooOld { cluster },
         Refusal::OtherFounding(theirs) => return HandshakeError::Founding { theirs },
+        Refusal::RestoredPeer => {
+            "this member was restored or imported, but the peer started empty and has already founded a cluster \
+             with other empty members. Stop those members, move their data directories away, and restore the same \
+             snapshot on them"
+        }
         Refusal::UnknownPeer => {
             "the peer does not list this member; either the peer has not caught up yet, or it has lost its \
              data or belongs to another founding of the cluster"

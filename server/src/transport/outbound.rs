@@ -15,6 +15,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
+use engine::replica::handshake::PeerState;
 use futures_io::{AsyncRead, AsyncWrite};
 use net::dial::{self, Address};
 use net::gocompat::url::{Scheme, Url};
@@ -97,6 +98,8 @@ pub(super) struct OutboundConn {
     queue: RefCell<SendBuffer>,
     /// The socket, from the end of the handshake until the connection is lost.
     stream: RefCell<Option<Stream>>,
+    /// The state that the peer sent in the last handshake.
+    peer_state: Cell<PeerState>,
     /// Notified when a flush could not send everything, or when the lane is closed.
     needs_attention: LocalNotify,
     /// Notified to end the backoff early.
@@ -123,6 +126,11 @@ impl OutboundConn {
     pub fn close(&self) {
         self.is_closed.set(true);
         self.needs_attention.notify();
+    }
+
+    /// Returns the state that the peer sent in the handshake, if the lane is connected.
+    pub fn peer_state(&self) -> Option<PeerState> {
+        self.is_connected().then(|| self.peer_state.get())
     }
 
     fn is_connected(&self) -> bool {
@@ -243,6 +251,7 @@ impl<P: PeerSink> PeerConnector<P> {
             urls: RefCell::default(),
             queue: RefCell::default(),
             stream: RefCell::default(),
+            peer_state: Cell::default(),
             needs_attention: LocalNotify::default(),
             retry: LocalNotify::default(),
             is_closed: Cell::new(false),
@@ -320,7 +329,7 @@ impl<P: PeerSink> PeerConnector<P> {
         if url.scheme().is_secure() {
             stream = self.tls.connect(stream, url.host()).await?;
         }
-        match self.handshake(&mut stream, conn).await {
+        match self.handshake(&mut stream, conn, &url).await {
             Ok(()) => Ok(stream),
             // Another host may have taken over the address, so a rejection says nothing about this member.
             Err(error) if is_stale => Err(io::Error::other(format!("at the last known address: {error}"))),
@@ -339,9 +348,9 @@ impl<P: PeerSink> PeerConnector<P> {
     }
 
     /// Sends this member's hello and waits for the peer to accept it.
-    async fn handshake(&self, stream: &mut Stream, conn: &OutboundConn) -> io::Result<()> {
+    async fn handshake(&self, stream: &mut Stream, conn: &OutboundConn, url: &Url) -> io::Result<()> {
         let state = wait_for_handshake_state(self.runtime, &*self.sink, conn.to).await;
-        stream.send(&self.local.hello(conn.to, conn.lane, state).encode()).await?;
+        stream.send(&self.local.hello(conn.to, url.as_str(), conn.lane, state).encode()).await?;
         let mut response = Vec::new();
         loop {
             let mut chunk = [0; 512];
@@ -355,7 +364,16 @@ impl<P: PeerSink> PeerConnector<P> {
             response.extend_from_slice(&chunk[..len]);
             match decode_hello_response(&response).map_err(|error| io::Error::other(error.to_string()))? {
                 None => {}
-                Some((HelloResponse::Accepted { .. }, _)) => return Ok(()),
+                // The replica that began this handshake may have been replaced.
+                Some(_) if conn.is_closed.get() => return Err(io::ErrorKind::ConnectionAborted.into()),
+                Some((HelloResponse::Accepted { state, .. }, _)) => {
+                    if let Some(theirs) = state.founding.filter(|_| self.sink.is_of_other_founding(&state)) {
+                        return Err(io::Error::other(HandshakeError::Founding { theirs }));
+                    }
+                    conn.peer_state.set(state);
+                    self.sink.on_handshake(conn.to, &state);
+                    return Ok(());
+                }
                 Some((HelloResponse::Rejected { reason }, _)) => {
                     match reason {
                         HandshakeError::Removed => self.sink.on_local_member_removed(),

@@ -45,8 +45,16 @@ pub(crate) trait PeerSink: 'static {
     /// outcome can change while the connection is open.
     fn check_peer(&self, member: u64, state: &PeerState) -> Result<(), Refusal>;
 
-    /// Reports that the handshake of `member` was accepted, before any of its messages is delivered. It may
-    /// have announced new URLs, which take effect at the next call of `update_peers`.
+    /// Returns whether the member that answered a handshake with `state` has an unrelated log.
+    fn is_of_other_founding(&self, state: &PeerState) -> bool;
+
+    /// Reports that `member` of another cluster has dialled one of this member's peer URLs and sent `state`.
+    /// Returns whether this member stops for that reason.
+    fn on_other_cluster(&self, member: u64, state: &PeerState) -> bool;
+
+    /// Reports that a handshake with `member` has succeeded in either direction, before the connection
+    /// carries any message. The member may have announced new URLs, which take effect at the next call of
+    /// `update_peers`.
     fn on_handshake(&self, member: u64, state: &PeerState);
 
     /// Reports that `member` has opened its urgent connection to this member, and the highest cluster version

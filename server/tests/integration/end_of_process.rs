@@ -1,4 +1,4 @@
-//! Tests how the process exits after a signal or a fatal log message, as its parent sees it.
+//! Tests how the process exits after a signal or a last log message, as its parent sees it.
 //!
 //! Each test runs this test binary again as a child process. An environment variable selects the child's
 //! behaviour.
@@ -18,7 +18,7 @@ const ROLE: &str = "KONTIKI_TEST_ROLE";
 ///
 /// | role | behaviour |
 /// |---|---|
-/// | `fatal` | logs 100 messages and then a fatal one |
+/// | `fails` | logs 100 messages and exits with an error |
 /// | `panics` | panics on a second thread |
 /// | `starting` | waits for a signal without enabling graceful shutdown |
 /// | `exits` | waits for a signal and then terminates with it |
@@ -26,10 +26,10 @@ const ROLE: &str = "KONTIKI_TEST_ROLE";
 #[test]
 fn child() {
     let Ok(role) = std::env::var(ROLE) else { return };
-    if role == "fatal" {
+    if role == "fails" {
         let log = Logger::open(&Options::default()).unwrap();
         (0..100).for_each(|n| log.info("before", &[("n", &n)]));
-        log.fatal("discovery failed", &[("error", &"no")]);
+        log.exit("discovery failed", &[("error", &"no")]);
     }
     if role == "panics" {
         setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }).unwrap();
@@ -119,23 +119,23 @@ fn second_signal_terminates_immediately() {
 }
 
 #[test]
-fn fatal_message_is_written_before_the_process_exits() {
-    let output = child_as("fatal").output().unwrap();
+fn last_message_is_written_before_the_process_exits() {
+    let output = child_as("fails").output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8(output.stderr).unwrap();
     let lines: Vec<&str> = stderr.lines().filter(|line| line.starts_with('{')).collect();
     assert_eq!(lines.len(), 101);
     assert!(
-        lines[100].contains("\"level\":\"fatal\"") && lines[100].ends_with("\"error\":\"no\"}"),
+        lines[100].contains("\"level\":\"error\"") && lines[100].ends_with("\"error\":\"no\"}"),
         "{}",
         lines[100]
     );
 }
 
 #[test]
-fn panic_is_logged_as_a_fatal_message_and_aborts_the_process() {
+fn panic_is_logged_as_an_error_and_aborts_the_process() {
     let output = child_as("panics").output().unwrap();
     assert_eq!(output.status.signal(), Some(6));
     let message: serde_json::Value = serde_json::from_slice(&output.stderr).unwrap();
-    assert_eq!((&message["level"], &message["error"]), (&"fatal".into(), &"on purpose".into()));
+    assert_eq!((&message["level"], &message["error"]), (&"error".into(), &"on purpose".into()));
 }

@@ -180,7 +180,7 @@ impl WatchClients {
 /// Returns whether a member accepts new `Watch` calls. As in etcd, a learner does not.
 pub fn serves_watchers(replica: &Replica) -> bool {
     let status = engine::replica::view::ReadStore::status(replica);
-    !status.is_learner && !status.is_quarantined
+    !status.is_learner && !status.is_repairing
 }
 
 /// Encodes a request of a `Watch` stream.

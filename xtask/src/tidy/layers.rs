@@ -57,7 +57,7 @@ struct Boundary {
     remedy: &'static str,
 }
 
-const BOUNDARIES: [Boundary; 5] = [
+const BOUNDARIES: [Boundary; 6] = [
     Boundary {
         inside: &["raft/src/"],
         except: &[],
@@ -87,6 +87,23 @@ const BOUNDARIES: [Boundary; 5] = [
         except: &["engine/src/pager/", "engine/src/disk/mapped.rs"],
         words: &["memmap2"],
         remedy: "only the pager and disk::mapped map memory; use the bytes that they return",
+    },
+    Boundary {
+        inside: &[
+            "engine/src/",
+            "server/src/datadir/",
+            "server/src/lifecycle/",
+            "server/src/damage.rs",
+            "cli/src/",
+        ],
+        except: &[
+            "engine/src/deletion.rs",
+            "engine/src/disk/",
+            "engine/src/quarantine.rs",
+            "server/src/lifecycle/listeners.rs",
+        ],
+        words: &["fs::remove_file", "remove_dir_all", " Op::Remove", "(Op::Remove"],
+        remedy: "a deletion needs evidence that a better copy exists; use `engine::deletion`",
     },
 ];
 

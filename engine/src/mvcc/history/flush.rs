@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
+use crate::deletion::{self, Evidence};
 use crate::disk::{DiskError, Durability, FileName, Op, Outcome, Owner, Token};
 use crate::types::Seq;
 
@@ -108,7 +109,9 @@ impl WriteQueue {
                 Op::Write { file: FileName::History(segment), offset, data, durability: Durability::Cached }
             }
             SegmentOp::Sync { segment } => Op::Sync { file: FileName::History(segment) },
-            SegmentOp::Remove { segment } => Op::Remove { file: FileName::History(segment) },
+            SegmentOp::Remove { segment } => {
+                deletion::remove(FileName::History(segment), Evidence::Compaction)
+            }
         };
         self.in_flight.insert(id, segment_op);
         Some((Token { owner: Owner::History, id }, op))

@@ -60,6 +60,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::deletion::{self, Evidence};
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token};
 use crate::mvcc::CacheMiss;
 use crate::types::{Revision, Seq};
@@ -110,6 +111,9 @@ impl Default for Config {
 /// A disk returns this much in the same time as a single record, and records that were written together are
 /// often read together. The read-ahead is skipped if the record is found in the page cache.
 const READ_AHEAD_BYTES: usize = 16 << 10;
+
+/// The distance between the segment numbers of a history and those of the history that replaces it.
+pub(crate) const REPLACEMENT_SEGMENT_GAP: u64 = 1 << 32;
 
 /// The end of the history at a checkpoint. It is stored in the checkpoint's meta page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -267,7 +271,7 @@ impl History {
         for (file, _) in disk.list().map_err(HistoryError::Disk)? {
             let FileName::History(segment) = file else { continue };
             if active_segment != Some(segment) && !self.segments.contains(segment) {
-                disk.run(Op::Remove { file }).map_err(HistoryError::Disk)?;
+                disk.run(deletion::remove(file, Evidence::RaftLog)).map_err(HistoryError::Disk)?;
             }
         }
         Ok(())
@@ -284,7 +288,7 @@ impl History {
     /// The new segment numbers start 2^32 above the current ones, so they cannot collide with segments that
     /// this history creates in the meantime.
     pub fn begin_import(&self) -> HistoryImporter {
-        HistoryImporter::new(self.config, self.next_segment + (1 << 32), Durability::DropBehind)
+        HistoryImporter::new(self.config, self.next_segment + REPLACEMENT_SEGMENT_GAP, Durability::DropBehind)
     }
 
     /// Returns the read-only part of the history.

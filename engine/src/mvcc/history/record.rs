@@ -210,6 +210,18 @@ impl<'a> Record<'a> {
         Ok(record)
     }
 
+    /// Returns the length in the header at the start of `bytes`, if that header is plausible. This does not
+    /// compute the checksum, so it is cheap enough for a search through damaged data.
+    pub fn claimed_len(bytes: &[u8]) -> Option<usize> {
+        let header = bytes.get(..HEADER_LEN)?;
+        let (len, flags) = (u32_at(header, LENGTH) as usize, u32_at(header, FLAGS));
+        let is_plausible = (HEADER_LEN..=bytes.len()).contains(&len)
+            && flags & !KNOWN_FLAGS == 0
+            && (flags & FIRST != 0) == (u32_at(header, SUB) == 0)
+            && u64_at(header, PREV) < u64_at(header, SEQ);
+        is_plausible.then_some(len)
+    }
+
     /// Returns record `seq` if it is stored intact at `offset` in `chunk`, which may have come from a disk.
     pub fn verified(chunk: &'a [u8], offset: usize, seq: Seq) -> Option<Record<'a>> {
         Record::parse(chunk.get(offset..)?).ok().filter(|record| record.seq() == seq)

@@ -26,7 +26,7 @@
 //! - [`read`], [`cursor`], [`write`](mod@write), `merge` and [`bulk`] implement the tree operations on raw
 //!   byte keys.
 //! - [`table`] divides the key space into tables, and [`entry`] encodes the values of the key table.
-//! - [`check`] verifies a whole tree.
+//! - [`check`] verifies a whole tree, and [`lenient`] reads what is left of a damaged one.
 //!
 //! # Sources
 //!
@@ -46,6 +46,7 @@ pub mod cursor;
 pub mod entry;
 mod items;
 pub mod layout;
+pub mod lenient;
 mod merge;
 mod node;
 mod overflow;

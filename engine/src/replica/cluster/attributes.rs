@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use raft::Raft;
+use raft::{LogIndex, Raft};
 
 use crate::membership::attributes::{ClusterAttributes, Founding, Origin};
 use crate::membership::change::MemberProposal;
 use crate::membership::version::ClusterVersion;
 use crate::membership::{ClusterMembers, MemberChange};
 use crate::replica::Config;
+use crate::seeded::{self, Bug};
 
 /// Proposes the changes of the [`ClusterAttributes`] that are due.
 #[derive(Debug)]
@@ -49,8 +50,10 @@ impl AttributeProposer {
             return false;
         }
         let current = members.attributes();
-        let attributes =
-            ClusterAttributes { version: self.next_version(members), founding: self.next_founding(current) };
+        let attributes = ClusterAttributes {
+            version: self.next_version(members),
+            founding: self.next_founding(current, raft.last_index().next()),
+        };
         if attributes == current || !raft.accepts_conf_changes() || members.get(self.local_id).is_none() {
             return false;
         }
@@ -70,12 +73,21 @@ impl AttributeProposer {
         supported.fold(self.local_version, ClusterVersion::min).max(current)
     }
 
-    fn next_founding(&self, current: ClusterAttributes) -> Option<Founding> {
-        match self.founding {
-            Some(Founding { id, origin: Origin::Forced { .. } }) if current.founding_id() != Some(id) => {
+    /// Returns the founding to record in the entry at `index`.
+    fn next_founding(&self, current: ClusterAttributes, index: LogIndex) -> Option<Founding> {
+        match (self.founding, current.founding) {
+            (Some(Founding { id, origin: Origin::Forced { .. } }), _)
+                if current.founding_id() != Some(id) =>
+            {
                 Some(Founding { id, origin: Origin::Forced { replaced: current.founding_id() } })
             }
-            proposed => current.founding.or(proposed),
+            (Some(proposed), Some(Founding { id, origin: Origin::Restore { .. } }))
+                if id.is_provisional() =>
+            {
+                let random = if seeded::is(Bug::ReuseRestoredFounding) { id } else { proposed.id };
+                Some(Founding { id: id.settle(random), origin: Origin::Restore { settled_index: index.0 } })
+            }
+            (proposed, current) => current.or(proposed),
         }
     }
 }

@@ -24,6 +24,9 @@ pub enum Notice {
         /// The voters that have to report their term. If there are none, the member is waiting for a leader
         /// or is catching up with it.
         awaited_voters: Vec<u64>,
+        /// Whether there is a leader, and the voters that are not awaited can form a quorum without this
+        /// member. Only then can a membership change remove an awaited voter.
+        has_quorum: bool,
     },
     /// This member has finished recovering.
     Recovered,
@@ -53,8 +56,10 @@ pub struct NoOtherVoter;
 /// The recoveries in progress, and the notices that the driver has not taken yet.
 #[derive(Debug, Default)]
 pub struct RecoveryMonitor {
-    /// While this member recovers from an unknown loss, the time of the last notice about it.
+    /// While this member is recovering, the time at which that began or was last reported.
     reported_at: Option<Instant>,
+    /// Whether the loss was an unknown one at the last tick.
+    had_unknown_loss: bool,
     recovering_followers: BTreeSet<u64>,
     term_rejected_at: Option<Instant>,
     rejected_term_count: u64,
@@ -65,17 +70,17 @@ impl RecoveryMonitor {
     /// Observes this member's own state. The replica calls this on every tick.
     pub fn on_tick(&mut self, now: Instant, raft: &Raft) {
         self.recovering_followers.retain(|follower| raft.matched(raft::MemberId(*follower)).is_some());
-        let notice = match (self.reported_at, raft.has_unknown_loss()) {
-            (None, true) => Notice::DataLost,
-            (Some(at), true) if now >= at + REPEAT_INTERVAL => {
-                let awaited_voters = raft.awaited_voters().iter().map(|voter| voter.0).collect();
-                Notice::StillRecovering { awaited_voters }
-            }
-            (Some(_), false) => Notice::Recovered,
+        let had_unknown_loss = std::mem::replace(&mut self.had_unknown_loss, raft.has_unknown_loss());
+        let notice = match (self.reported_at, raft.is_recovering()) {
+            _ if raft.has_unknown_loss() && !had_unknown_loss => Some(Notice::DataLost),
+            // A loss of known extent was reported when the WAL was opened.
+            (None, true) => None,
+            (Some(at), true) if now >= at + REPEAT_INTERVAL => Some(still_recovering(raft)),
+            (Some(_), false) => Some(Notice::Recovered),
             _ => return,
         };
-        self.reported_at = raft.has_unknown_loss().then_some(now);
-        self.push(notice);
+        self.reported_at = raft.is_recovering().then_some(now);
+        notice.into_iter().for_each(|notice| self.push(notice));
     }
 
     /// Records on the leader whether `follower` is recovering, after a message from it.
@@ -114,6 +119,14 @@ impl RecoveryMonitor {
     }
 }
 
+fn still_recovering(raft: &Raft) -> Notice {
+    let awaited_voters: Vec<u64> = raft.awaited_voters().iter().map(|voter| voter.0).collect();
+    // A leader stays in office as long as a majority responds, even if that majority includes this member.
+    let voter_count = raft.conf_state().voters.len();
+    let is_enough = awaited_voters.is_empty() || 2 * (awaited_voters.len() + 1) < voter_count;
+    Notice::StillRecovering { awaited_voters, has_quorum: raft.has_active_leader() && is_enough }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -131,7 +144,7 @@ mod tests {
             monitor.on_tick(clock.at(millis), &raft);
         }
         monitor.on_tick(clock.at(20_000), &follower());
-        let waiting = Notice::StillRecovering { awaited_voters: vec![2, 3] };
+        let waiting = Notice::StillRecovering { awaited_voters: vec![2, 3], has_quorum: false };
         assert_eq!(take_notices(&mut monitor), [Notice::DataLost, waiting, Notice::Recovered]);
     }
 

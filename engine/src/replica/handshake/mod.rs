@@ -1,19 +1,21 @@
 //! Decides whether two members with the same cluster ID may exchange messages.
 //!
-//! The member that opens a connection sends its [`PeerState`] in the handshake, and the other member checks
-//! it with [`Replica::check_peer`] before it reads any message. The check compares the foundings and the
-//! versions of the two members. `docs/internals/cluster-identity.md` gives the reasons for each rule.
+//! Both ends of a connection send their [`PeerState`] in the handshake. The listener checks the dialer's with
+//! [`Replica::check_peer`] before it reads any message, and the dialer checks the listener's with
+//! [`Replica::is_of_other_founding`] before it sends any. The checks compare the foundings and the versions
+//! of the two members. `docs/internals/cluster-identity.md` gives the reasons for each rule.
 //!
 //! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use super::Replica;
 pub use super::cluster::local_member::StopReason;
 use crate::membership::ClusterMembers;
-use crate::membership::attributes::{FoundingId, Origin};
+use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::membership::version::{ClusterVersion, VersionSupport};
 use crate::mvcc::store::StoreState;
+use crate::seeded::{self, Bug};
 
-/// The state that a member sends to a peer when it connects to that peer.
+/// The state that a member sends to a peer in a handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerState {
     /// The highest cluster version that the sender's release supports.
@@ -22,10 +24,16 @@ pub struct PeerState {
     pub cluster_version: ClusterVersion,
     /// The identifier of the sender's founding, if the sender has learnt it.
     pub founding: Option<FoundingId>,
+    /// The index of the sender's last applied entry if its identifier is provisional. Otherwise it is the
+    /// index of the entry that settled the identifier, or 0.
+    pub founding_index: u64,
+    /// Whether the sender's log starts from a restored or imported store, which only a snapshot can transfer.
+    pub is_restored: bool,
     /// Whether the sender's log shows that the receiver has published, and so has run before.
     pub receiver_has_run: bool,
-    /// Whether the sender speaks for its cluster, because it knows a leader or is the only voter besides the
-    /// receiver. Otherwise it may be a leftover of a cluster that no longer exists.
+    /// Whether the sender speaks for its cluster, because it is the leader or the only voter besides the
+    /// receiver. Otherwise it may have an outdated membership, or be a leftover of a cluster that no longer
+    /// exists.
     pub speaks_for_cluster: bool,
 }
 
@@ -38,6 +46,8 @@ pub enum Refusal {
     PeerTooOld(ClusterVersion),
     /// The peer belongs to another founding than this member's, which is given.
     OtherFounding(FoundingId),
+    /// The peer's log starts from a restored or imported store, and this member's log from an empty one.
+    RestoredPeer,
     /// The peer is not a member, and either it knows no founding or this member is the only voter.
     UnknownPeer,
     /// The peer has shown that this member must stop.
@@ -48,6 +58,10 @@ pub enum Refusal {
 struct PeerCheck<'a> {
     versions: VersionSupport,
     members: &'a ClusterMembers,
+    /// The founding, which a quarantined member knows even if `members` is empty.
+    founding: Option<Founding>,
+    /// The member's own [`PeerState::founding_index`].
+    founding_index: u64,
     /// Whether the member was bootstrapped with an `--initial-cluster` that names only itself.
     is_sole_initial_member: bool,
     /// Whether no key has ever been written.
@@ -62,17 +76,23 @@ impl PeerCheck<'_> {
     fn check(&self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
         let attributes = self.members.attributes();
         let is_removed = self.members.is_removed(peer);
-        match (attributes.founding, state.founding) {
-            (Some(ours), Some(theirs)) if ours.id != theirs => {
+        match (self.founding, state.founding) {
+            (Some(ours), Some(theirs)) if self.is_unrelated(state) => {
                 return Err(match ours.origin {
-                    Origin::Forced { replaced } if replaced == Some(theirs) && is_removed => Refusal::Removed,
+                    Origin::Forced { replaced: Some(replaced) }
+                        if [replaced, replaced.to_provisional()].contains(&theirs) && is_removed =>
+                    {
+                        Refusal::Removed
+                    }
                     Origin::Bootstrap if self.is_refounded(state) => {
                         Refusal::MustStop(StopReason::Refounded { peer })
                     }
                     _ => Refusal::OtherFounding(ours.id),
                 });
             }
-            (Some(_), None) if !is_removed && self.members.get(peer).is_none() => {
+            (Some(_), None)
+                if !is_removed && !self.members.is_empty() && self.members.get(peer).is_none() =>
+            {
                 return Err(Refusal::UnknownPeer);
             }
             _ => {}
@@ -84,6 +104,24 @@ impl PeerCheck<'_> {
             return Err(Refusal::PeerTooOld(attributes.version));
         }
         self.versions.check(state.cluster_version).map_err(|old| Refusal::MustStop(StopReason::TooOld(old)))
+    }
+
+    /// Returns whether the foundings show that this member and the peer that sent `state` have different
+    /// logs.
+    fn is_unrelated(&self, state: &PeerState) -> bool {
+        let Some((ours, theirs)) = self.founding.map(|founding| founding.id).zip(state.founding) else {
+            return false;
+        };
+        // A member that had followed the same log that far would have settled its identifier too.
+        let has_passed = |applied: u64, settled: u64| {
+            settled != 0 && applied >= settled && !seeded::is(Bug::IgnoreSettledIndex)
+        };
+        !ours.is_related_to(theirs)
+            || match (ours.is_provisional(), theirs.is_provisional()) {
+                (true, false) => has_passed(self.founding_index, state.founding_index),
+                (false, true) => has_passed(state.founding_index, self.founding_index),
+                _ => false,
+            }
     }
 
     /// Returns whether a peer of another founding proves that this member was bootstrapped by accident.
@@ -109,18 +147,22 @@ impl Replica {
         let is_unfounded = attributes.founding.is_none() && self.config.founding.is_some();
         let founds_alone =
             self.config.is_sole_initial_member() && self.raft.conf_state().members().count() == 1;
-        if is_unfounded && (founds_alone || !self.applies.is_empty()) {
+        let is_provisional = attributes.founding_id().is_some_and(FoundingId::is_provisional);
+        if (is_unfounded && founds_alone) || ((is_unfounded || is_provisional) && !self.applies.is_empty()) {
             return None;
         }
+        let founding = self.founding();
         let is_only_other_voter =
             members.voters().all(|voter| [self.config.member, peer].contains(&voter.id));
         Some(PeerState {
             supported_version: self.config.versions.latest,
             cluster_version: attributes.version,
-            founding: attributes.founding_id(),
+            founding: founding.map(|founding| founding.id),
+            founding_index: self.founding_index(),
+            is_restored: founding.is_some_and(Founding::is_restored),
             receiver_has_run: members.get(peer).is_some_and(|member| member.has_published())
                 || self.cluster.published_in_wal.contains(&peer),
-            speaks_for_cluster: self.raft.leader().is_some() || is_only_other_voter,
+            speaks_for_cluster: self.is_caught_up_leader() || is_only_other_voter,
         })
     }
 
@@ -132,17 +174,92 @@ impl Replica {
     /// Returns the reason why no message from `peer` may be accepted. After [`Refusal::MustStop`],
     /// [`Replica::stop_reason`] returns the reason.
     pub fn check_peer(&mut self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
-        let check = PeerCheck {
-            versions: self.config.versions,
-            members: self.members(),
-            is_sole_initial_member: self.config.is_sole_initial_member(),
-            is_store_unused: self.store.revision() == StoreState::INITIAL.revision,
-        };
-        let outcome = check.check(peer, state).and_then(|()| self.check_sole_voter(peer, state));
+        if self.conflicts_with_restored(state) {
+            return Err(Refusal::RestoredPeer);
+        }
+        let outcome = self.peer_check().check(peer, state).and_then(|()| self.check_sole_voter(peer, state));
         if let Err(Refusal::MustStop(reason)) = outcome {
             self.cluster.local_member.request_stop(reason);
         }
         outcome
+    }
+
+    /// Returns whether the peer that sent `state` has a log that is unrelated to this member's, so that no
+    /// message may be sent to it. The driver repeats the check on open connections when the membership has
+    /// changed, because this member may have learnt its founding since the handshake.
+    pub fn is_of_other_founding(&self, state: &PeerState) -> bool {
+        self.peer_check().is_unrelated(state) || self.conflicts_with_restored(state)
+    }
+
+    /// Checks the handshake of a member of another cluster that has dialled one of this member's own peer
+    /// URLs. Returns whether this member must stop, because it has replaced a member of that cluster with an
+    /// empty cluster of its own. The driver must have authenticated the peer if that is configured.
+    pub fn check_other_cluster(&mut self, peer: u64, state: &PeerState) -> bool {
+        let check = self.peer_check();
+        let is_bootstrapped = check.founding.is_some_and(|founding| founding.origin == Origin::Bootstrap);
+        let must_stop = is_bootstrapped && check.is_refounded(state);
+        if must_stop {
+            self.cluster.local_member.request_stop(StopReason::Refounded { peer });
+        }
+        must_stop
+    }
+
+    /// Returns whether this member has founded a cluster alone and holds no data, so that any member of an
+    /// earlier cluster would stop it.
+    pub fn may_be_refounded(&self) -> bool {
+        let check = self.peer_check();
+        check.founding.is_none_or(|founding| founding.origin == Origin::Bootstrap)
+            && check.is_refounded(&PeerState { receiver_has_run: true, ..PeerState::default() })
+    }
+
+    /// Returns the founding of this member's log, if it is known.
+    pub fn founding(&self) -> Option<Founding> {
+        let recorded = self.markers.founding().filter(|_| !seeded::is(Bug::ForgetFounding));
+        let Some(stored) = self.members().attributes().founding else { return recorded };
+        // After a restart, the entry that settles the identifier may not have been applied again.
+        Some(recorded.filter(|recorded| recorded.id.to_provisional() == stored.id).unwrap_or(stored))
+    }
+
+    fn founding_index(&self) -> u64 {
+        match self.founding() {
+            // The applied index of a quarantined member is not that of its founding.
+            Some(Founding { id, .. }) if id.is_provisional() && !self.is_quarantined() => {
+                self.applies.published().index
+            }
+            Some(Founding { origin: Origin::Restore { settled_index }, .. }) => settled_index,
+            _ => 0,
+        }
+    }
+
+    fn peer_check(&self) -> PeerCheck<'_> {
+        PeerCheck {
+            versions: self.config.versions,
+            members: self.members(),
+            founding: self.founding(),
+            founding_index: self.founding_index(),
+            is_sole_initial_member: self.config.is_sole_initial_member(),
+            is_store_unused: self.store.revision() == StoreState::INITIAL.revision,
+        }
+    }
+
+    /// Returns whether `state` is that of a restored or imported peer, whereas this member knows no founding
+    /// and its log starts from an empty store.
+    fn is_empty_beside_restored(&self, state: &PeerState) -> bool {
+        // A checkpoint may have compacted the start of the log. An initial member that was restored would
+        // know its founding, so one that knows none has bootstrapped.
+        let has_bootstrapped = !self.config.initial_members.is_empty() && !self.is_installing_snapshot();
+        state.is_restored
+            && self.founding().is_none()
+            && !self.is_quarantined()
+            && (self.raft.first_index().0 == 1 || has_bootstrapped)
+            && self.raft.last_index().0 > 0
+            && !seeded::is(Bug::IgnoreRestoredPeer)
+    }
+
+    /// Returns whether this member has already followed another empty member, whose founding it has yet to
+    /// learn.
+    fn conflicts_with_restored(&self, state: &PeerState) -> bool {
+        self.is_empty_beside_restored(state) && self.raft.is_from_leader(self.raft.last_index())
     }
 
     /// Keeps a member that is the only voter apart from a peer of its own founding that it does not list.
@@ -155,28 +272,32 @@ impl Replica {
         let is_sole_voter = self.raft.conf_state().voters == [self.config.raft_id()]
             && !self.raft.is_recovering()
             && !self.is_quarantined();
-        let has_same_founding =
-            state.founding.is_some() && state.founding == members.attributes().founding_id();
-        if !is_sole_voter || !has_same_founding || members.get(peer).is_some() {
+        let Some((ours, theirs)) = members.attributes().founding_id().zip(state.founding) else {
+            return Ok(());
+        };
+        if !is_sole_voter || !ours.is_related_to(theirs) || members.get(peer).is_some() {
             return Ok(());
         }
+        let has_common_log = ours == theirs && !ours.is_provisional();
         // Until this member has caught up, it may be about to replay the entry that adds the peer.
-        if self.is_caught_up_leader() && state.receiver_has_run && state.speaks_for_cluster {
+        if has_common_log && self.is_caught_up_leader() && state.receiver_has_run && state.speaks_for_cluster
+        {
             return Err(Refusal::MustStop(StopReason::Refounded { peer }));
         }
         Err(Refusal::UnknownPeer)
     }
 
-    /// Returns whether an accepted handshake proves that this member has lost its data: the peer knows that
-    /// the member has published, but its log has never been used. The driver must then call
-    /// [`Replica::report_data_loss`] before it delivers any message from that peer.
+    /// Returns whether an accepted handshake, in either direction, proves that this member lacks data that it
+    /// should have. Its log has never been used, but the peer knows that it has published, or the peer was
+    /// restored or imported while this member has bootstrapped. The driver must then call
+    /// [`Replica::report_data_loss`] before it exchanges any message with that peer.
     ///
     /// A first start is never mistaken for this, because a member publishes only once its log is durably in
     /// use.
     pub fn reveals_data_loss(&self, state: &PeerState) -> bool {
-        state.receiver_has_run
-            && !self.config.is_log_in_use(self.raft.last_index())
-            && !self.raft.is_recovering()
+        let has_lost_log = state.receiver_has_run && !self.raft.is_recovering();
+        let lacks_store = self.is_empty_beside_restored(state) && !self.raft.has_unknown_loss();
+        (has_lost_log || lacks_store) && !self.raft.is_from_leader(self.raft.last_index())
     }
 
     /// Reports that a peer has rejected this member's handshake because the cluster is at version `cluster`.

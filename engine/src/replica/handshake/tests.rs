@@ -41,8 +41,16 @@ fn founding(id: u64, origin: Origin) -> Option<Founding> {
 fn check(origin: Origin, others: &[Row], is_store_unused: bool, state: PeerState) -> Result<(), Refusal> {
     let cluster = Row::Cluster(ClusterAttributes { version: V1, founding: founding(7, origin) });
     let members = ClusterMembers::from_rows([&[cluster, Row::Member(member(1))], others].concat());
-    PeerCheck { versions: OLD, members: &members, is_sole_initial_member: true, is_store_unused }
-        .check(2, &state)
+    let founding = members.attributes().founding;
+    PeerCheck {
+        versions: OLD,
+        members: &members,
+        founding,
+        founding_index: 0,
+        is_sole_initial_member: true,
+        is_store_unused,
+    }
+    .check(2, &state)
 }
 
 fn peer_of(founding: u64) -> PeerState {
@@ -62,7 +70,7 @@ fn only_a_single_bootstrapped_member_is_stopped_by_another_founding() {
         check(Origin::Bootstrap, &[], true, PeerState { receiver_has_run: false, ..peer_of(8) }),
         refuse
     );
-    for origin in [Origin::Restore, Origin::Forced { replaced: None }] {
+    for origin in [Origin::Restore { settled_index: 0 }, Origin::Forced { replaced: None }] {
         assert_eq!(check(origin, &[], true, peer_of(8)), refuse);
     }
     // Neither a removal nor a version means anything across foundings.

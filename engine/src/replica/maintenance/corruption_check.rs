@@ -138,6 +138,11 @@ impl CorruptionChecker {
         self.blocked = false;
     }
 
+    /// Returns whether this member is comparing hashes.
+    pub fn is_checking(&self) -> bool {
+        self.in_progress.is_some()
+    }
+
     /// Returns whether a slice of hashing can run now.
     pub fn has_work(&self) -> bool {
         !self.tasks.is_empty() && !self.blocked

@@ -9,6 +9,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::deletion::{self, Evidence};
 use crate::disk::{DiskError, FileName, Op, Outcome, Owner, Token};
 use crate::mvcc::history::HistoryError;
 use crate::replica::Fatal;
@@ -97,7 +98,7 @@ impl DiskReserve {
         let file = FileName::Reserve;
         let (state, op) = match self.state {
             FileState::ToCreate => (FileState::Creating, Op::Create { file, len: self.size_bytes }),
-            FileState::ToDelete => (FileState::Deleting, Op::Remove { file }),
+            FileState::ToDelete => (FileState::Deleting, deletion::remove(file, Evidence::NoUserData)),
             _ => return None,
         };
         self.state = state;

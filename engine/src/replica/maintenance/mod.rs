@@ -5,7 +5,7 @@
 //! | `checkpoint`, [`checkpoint_meta`] | make the index durable, so that old WAL segments can be released |
 //! | `reclaim` | free the data that compactions have made obsolete |
 //! | `compaction_hash`, [`corruption_check`] | compute hashes, and compare them between members |
-//! | `import_check` | verify a store that was imported from etcd |
+//! | `verification` | verify a store that was imported from etcd or repaired |
 //! | `disk_space`, `disk_reserve`, `quota` | handle a full disk and an exceeded storage quota |
 //! | `scrub` | read the history and the index from the disk to find damage |
 //! | `trim_memory` | return unused memory to the operating system |
@@ -21,11 +21,11 @@ pub(super) mod compaction_hash;
 pub mod corruption_check;
 pub(super) mod disk_reserve;
 pub(super) mod disk_space;
-mod import_check;
 pub(super) mod quota;
 pub(super) mod reclaim;
 pub(super) mod scrub;
 pub(super) mod trim_memory;
+mod verification;
 
 use std::time::Instant;
 
@@ -37,11 +37,11 @@ use compaction_hash::CompactionHasher;
 use corruption_check::CorruptionChecker;
 use disk_reserve::DiskReserve;
 use disk_space::DiskSpaceMonitor;
-use import_check::ImportCheck;
 use quota::StorageQuota;
 use reclaim::ReclaimTask;
 use scrub::Scrubber;
 use trim_memory::MemoryTrimmer;
+use verification::Verification;
 
 /// The maintenance components of one replica.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub(super) struct Maintenance {
     pub reclaim: ReclaimTask,
     pub hasher: CompactionHasher,
     pub corruption_checker: CorruptionChecker,
-    pub import_check: ImportCheck,
+    pub verification: Verification,
     pub disk_space: DiskSpaceMonitor,
     pub reserve: DiskReserve,
     pub quota: StorageQuota,
@@ -73,7 +73,7 @@ impl Maintenance {
             reclaim: ReclaimTask::new(config.reclaim_bytes_per_second),
             hasher: CompactionHasher::default(),
             corruption_checker: CorruptionChecker::new(config, nonce),
-            import_check: ImportCheck::new(config.is_unverified),
+            verification: Verification::new(config.is_unverified),
             disk_space: DiskSpaceMonitor::new(config),
             reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, checkpointed.index > 0),
             quota: StorageQuota::new(config.quota_bytes),

@@ -30,6 +30,7 @@ use super::lease::forward::LeaseForwarder;
 use super::log::RaftLog;
 use super::maintenance::Maintenance;
 use super::maintenance::checkpoint_meta::{self, CheckpointMeta, IndexedConfState};
+use super::markers::Markers;
 use super::message::Outbox;
 use super::propose::Proposals;
 use super::read_index::Reads;
@@ -40,7 +41,8 @@ use super::view::ViewPublisher;
 use super::{Config, NoOtherVoter, Replica, WritableStore};
 use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
-use crate::disk::{Disk, DiskError, FileName, Op};
+use crate::deletion::{self, Evidence};
+use crate::disk::{Disk, DiskError, FileName};
 use crate::lease::record::{self, Lease};
 use crate::membership::record::{CLUSTER_KEY, Row};
 use crate::membership::version::TooOld;
@@ -159,7 +161,7 @@ pub struct OpenedReplica {
     pub replayed: u64,
     /// The error that revealed the damage, if the member's data is quarantined.
     pub damage: Option<String>,
-    /// Whether a Raft snapshot has just replaced quarantined data.
+    /// Whether a Raft snapshot or a rebuilt store has just replaced quarantined data.
     pub was_repaired: bool,
 }
 
@@ -228,8 +230,7 @@ pub(super) fn open_with_policy(
         }),
     );
     if config.has_served && pager::is_blank(disk).map_err(Error::Index)? {
-        // Opening would initialize the index, so first make sure that its contents can be recovered.
-        recover(&config, disk, EntryId::default(), None, &|| ())?;
+        check_wal_replaces_store(&config, disk)?;
         warnings.push("index.db is missing, empty or zeroed, and is rebuilt from the Raft log".into());
     }
     let mut opened = pager::open(disk, mapping, config.index_limits).map_err(Error::Index)?;
@@ -285,6 +286,41 @@ pub(super) fn open_with_policy(
     Ok(OpenedReplica { warnings, discarded, ..start(config, disk, state, nonce, now)? })
 }
 
+/// Returns whether the index is missing or blank although there is a history. Cutting the WAL would then
+/// destroy the evidence that the history holds more than the WAL.
+///
+/// # Errors
+///
+/// Returns an error if the index cannot be read.
+pub fn has_history_without_index(disk: &mut dyn Disk) -> Result<bool, PagerError> {
+    let files = disk.list().map_err(PagerError::Disk)?;
+    Ok(files.iter().any(|(file, _)| matches!(file, FileName::History(_))) && pager::is_blank(disk)?)
+}
+
+/// Checks that the WAL holds every entry, because opening a blank index initializes it and deletes the
+/// history.
+fn check_wal_replaces_store(config: &Config, disk: &mut dyn Disk) -> Result<(), Error> {
+    let is_last_copy =
+        has_history_without_index(disk).map_err(Error::Index)? && !seeded::is(Bug::DiscardFilesWithoutIndex);
+    match recover(config, disk, EntryId::default(), None, &|| ()) {
+        // An earlier start or a cut may already have recorded that the WAL lacks entries.
+        Ok(wal)
+            if !is_last_copy
+                || (wal.status == RecoveryStatus::Intact && !wal.fresh && !wal.loss_accepted) =>
+        {
+            return Ok(());
+        }
+        Ok(_) => {}
+        Err(error) if error.is_damage() => return Err(error),
+        // The advice for a damaged WAL is to cut it, which does not apply here.
+        Err(Error::Wal(error)) if is_last_copy && error.is_damage() => {}
+        Err(error) => return Err(error),
+    }
+    Err(Error::Corrupt(
+        "index.db is missing, empty or zeroed, and the WAL does not hold all entries of the history".into(),
+    ))
+}
+
 /// The parts of a replica that have been restored from the data directory.
 struct RestoredState {
     recovered: Recovered,
@@ -306,9 +342,13 @@ fn start(
 ) -> Result<OpenedReplica, Error> {
     let RestoredState { recovered, mut raft, conf_index, store, loader, leases } = state;
     let applied = recovered.boundary;
+    if raft.is_recovering() {
+        wal::save_manifest(disk, &recovered).map_err(|error| Error::Wal(error.into()))?;
+    }
     let files = disk.list().map_err(|error| Error::History(history::HistoryError::Disk(error)))?;
     let has_reserve = files.iter().any(|(file, _)| *file == FileName::Reserve);
-    let repairs = quarantine::records(disk).map_err(Error::Quarantine)?;
+    let markers = Markers::new(&files, now);
+    let is_repaired = markers.has_unverified_repair() || raft.has_lost_state() || raft.is_recovering();
     let wal = wal::open(disk, &recovered, config.wal, nonce).map_err(Error::Wal)?;
     if raft.conf_state().voters == [MemberId(config.member)] {
         // No other member can be the leader, so there is no need to wait for an election timeout.
@@ -329,7 +369,8 @@ fn start(
         lease_forwarder: LeaseForwarder::new(&config, nonce),
         snapshot_sender: SnapshotSender::new(nonce),
         snapshot_receiver: SnapshotReceiver::new(config.member),
-        repair: Repair::new(&config, repairs, now),
+        repair: Repair::new(&config),
+        markers,
         maintenance: Maintenance::new(&config, applied, has_reserve, nonce, now),
         scheduler: Scheduler::new(config.scheduling),
         views: ViewPublisher::default(),
@@ -340,6 +381,15 @@ fn start(
         stopping: false,
         config,
     };
+    if is_repaired {
+        replica.maintenance.verification.require();
+    }
+    replica.update_markers(now);
+    while let Some((_, op)) = replica.markers.poll_disk() {
+        // A full disk must not keep the member from starting.
+        let _ = disk.run(op);
+        replica.markers.on_disk();
+    }
     // Handshakes can begin before the first iteration, and must see that there are entries to replay.
     replica.queue_committed();
     Ok(OpenedReplica {
@@ -359,7 +409,7 @@ fn remove_short_reserve(disk: &mut dyn Disk, expected: u64) -> Result<(), Error>
     let disk_error = |error| Error::History(history::HistoryError::Disk(error));
     if disk.list().map_err(disk_error)?.iter().any(|&(file, len)| file == FileName::Reserve && len < expected)
     {
-        disk.run(Op::Remove { file: FileName::Reserve }).map_err(disk_error)?;
+        disk.run(deletion::remove(FileName::Reserve, Evidence::NoUserData)).map_err(disk_error)?;
     }
     Ok(())
 }
@@ -380,7 +430,16 @@ fn recover(
     let read = |disk: &mut dyn Disk, voters| {
         wal::recover::recover_and_notify(disk, identity, applied, voters, on_unapplied).map_err(Error::Wal)
     };
+    let is_cut_undone =
+        !seeded::is(Bug::KeepWalCut) && wal::undo_cut(disk, identity, applied).map_err(Error::Wal)?;
     let mut recovered = read(disk, Voters::Multiple)?;
+    if recovered.is_index_behind && !seeded::is(Bug::DiscardFilesWithoutIndex) {
+        // The WAL is intact and must be kept. It is the index that needs a repair.
+        return Err(Error::Wal(RecoverError::IndexBehind { applied: applied.index }));
+    }
+    if is_cut_undone {
+        recovered.warnings.push("the lost part of the WAL is back, so this member needs no repair".into());
+    }
     let is_missing = recovered.fresh && !config.has_lost_data && (applied.index > 0 || config.has_served);
     if newest_voters(config, &recovered, members.cloned())? == Voters::Single {
         return match recovered.status {
@@ -572,6 +631,13 @@ pub(super) fn create_store(
     let history =
         History::open(config.history, Vec::new(), start, Vec::new(), disk).map_err(Error::History)?;
     Ok(Store::new(index, history, StoreState::INITIAL, BTreeSet::new(), Reclaim::default()))
+}
+
+/// Opens the store at the newest checkpoint on `disk` without looking at the WAL, for an offline tool.
+pub(crate) fn open_checkpoint(config: &Config, disk: &mut dyn Disk) -> Result<WritableStore, Error> {
+    let opened = pager::open(disk, None, config.index_limits).map_err(Error::Index)?;
+    let checkpoint = CheckpointMeta::from_index(&opened).map_err(Error::Mismatch)?;
+    Ok(open_store(config, disk, opened.writer, checkpoint)?.store)
 }
 
 /// Opens the store at `checkpoint` and reads its metadata tables.

@@ -1,7 +1,8 @@
-//! Opens a member whose index or history is damaged, so that it can be repaired from its peers.
+//! Opens a member whose index or history is damaged, so that it can be repaired.
 //!
-//! The damaged files are [quarantined](crate::quarantine). The replica is built from the WAL alone, with an
-//! empty store that is never written to the disk.
+//! The damaged files are [quarantined](crate::quarantine). If there are other voters, the replica is built
+//! from the WAL alone, with an empty store that is never written to the disk. The only voter can only
+//! [salvage](crate::salvage) its own files, and does so only if that loses nothing.
 
 use std::fs::File;
 use std::time::Instant;
@@ -10,25 +11,32 @@ use raft::LogIndex;
 
 use super::{Error, OpenedReplica, RestoredState, newest_conf, open, open_raft, start};
 use crate::disk::mem::MemDisk;
+use crate::disk::overlay::OverlayDisk;
 use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
 use crate::membership::ClusterMembers;
 use crate::membership::record::Row;
+use crate::mvcc::history;
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
+use crate::pager;
+use crate::quarantine::{self, Marker, StagedIndex};
 use crate::replica::Config;
 use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
+use crate::salvage::{self, Salvage};
 use crate::snapshot::transfer::install;
 use crate::wal::recover::Voters;
 use crate::wal::{self, Recovered};
-use crate::{pager, quarantine};
 
-/// Works like [`open`], but if the index or the history is damaged and there are other voters, quarantines
-/// both and returns a replica that fetches a snapshot. See [`OpenedReplica::damage`].
+/// Works like [`open`], but repairs a damaged index or history.
+///
+/// If there are other voters, both are quarantined, and the replica fetches a snapshot; see
+/// [`OpenedReplica::damage`]. The only voter rebuilds its store if the damage affects nothing that it still
+/// needs.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`open`]. One for which [`Error::is_damage`] is true means that no other member can
-/// repair the damage. Returns [`Error::TooManyRepairs`] if the damage keeps recurring.
+/// Returns the errors of [`open`]. One for which [`Error::is_damage`] is true means that nothing can repair
+/// the damage. Returns [`Error::TooManyRepairs`] if the damage keeps recurring.
 pub fn open_or_repair(
     config: Config,
     disk: &mut dyn Disk,
@@ -36,29 +44,86 @@ pub fn open_or_repair(
     nonce: u64,
     now: Instant,
 ) -> Result<OpenedReplica, Error> {
-    let mut was_repaired = false;
-    if quarantine::is_active(disk).map_err(Error::Quarantine)? {
-        let discarded;
-        (was_repaired, discarded) = install_replacement(&config, disk)?;
-        if !was_repaired {
-            if let Some(recovered) = recover_for_repair(&config, disk)? {
-                return open_quarantined(config, disk, recovered, discarded, nonce, now);
+    // The error with which this call has found damage.
+    let mut found: Option<Error> = None;
+    loop {
+        let mut warning = None;
+        let mut was_repaired = false;
+        if quarantine::is_active(disk).map_err(Error::Quarantine)? {
+            quarantine::keep_only_index(disk).map_err(Error::Quarantine)?;
+            let had_replacement = quarantine::has_replacement(disk).map_err(Error::Quarantine)?;
+            let discarded;
+            (was_repaired, discarded) = install_replacement(&config, disk)?;
+            if !was_repaired {
+                let marker = resume_quarantine(disk, had_replacement).map_err(Error::Quarantine)?;
+                let is_gone =
+                    found.is_none() && marker.was_found_at_startup && can_open(&config, disk, nonce, now);
+                if !is_gone {
+                    quarantine::discard_unfinished(disk, &marker).map_err(Error::Quarantine)?;
+                }
+                if is_gone {
+                    quarantine::cancel(disk).map_err(Error::Quarantine)?;
+                    warning =
+                        Some(format!("ended the quarantine, because this error is gone: {}", marker.reason));
+                } else if let Some(recovered) = recover_for_repair(&config, disk)? {
+                    check_repair_count(&config, disk, &marker)?;
+                    return open_quarantined(config, disk, marker, recovered, discarded, nonce, now);
+                } else if rebuild(&config, disk, &marker)? {
+                    was_repaired = true;
+                    warning = Some(format!("rebuilt the store without losing any data: {}", marker.reason));
+                } else {
+                    quarantine::cancel(disk).map_err(Error::Quarantine)?;
+                    return Err(found.unwrap_or(Error::Corrupt(marker.reason)));
+                }
             }
-            // The other voters were removed, as by `--force-new-cluster`. This is now the only copy.
-            quarantine::cancel(disk).map_err(Error::Quarantine)?;
+        }
+        match open(config.clone(), disk, mapping, nonce, now) {
+            // The damage may have prevented the installation of a snapshot, which can then serve as the
+            // replacement. Each repair leaves a record, and their number is limited, so this loop ends.
+            Err(damage) if damage.is_damage() => {
+                quarantine::begin_at_startup(disk, &damage.to_string()).map_err(Error::Quarantine)?;
+                found = Some(damage);
+            }
+            opened => {
+                let mut opened = opened?;
+                opened.warnings.extend(warning);
+                return Ok(OpenedReplica { was_repaired, ..opened });
+            }
         }
     }
-    let damage = match open(config.clone(), disk, mapping, nonce, now) {
-        Err(error) if error.is_damage() => error,
-        opened => return opened.map(|opened| OpenedReplica { was_repaired, ..opened }),
-    };
-    if recover_for_repair(&config, disk)?.is_none() {
-        return Err(damage);
+}
+
+fn resume_quarantine(disk: &mut dyn Disk, had_replacement: bool) -> Result<Marker, DiskError> {
+    let checkpoint = salvage::newest_checkpoint(disk)?;
+    quarantine::resume(disk, had_replacement, checkpoint.map_or(0, |(_, checkpoint)| checkpoint.mark.segment))
+}
+
+/// Returns whether the member could be opened, without changing a file.
+fn can_open(config: &Config, disk: &mut dyn Disk, nonce: u64, now: Instant) -> bool {
+    OverlayDisk::new(disk).is_ok_and(|mut trial| open(config.clone(), &mut trial, None, nonce, now).is_ok())
+}
+
+fn check_repair_count(config: &Config, disk: &mut dyn Disk, marker: &Marker) -> Result<(), Error> {
+    let repairs = quarantine::records(disk).map_err(Error::Quarantine)?.len();
+    match repairs >= config.repairs_max {
+        true => Err(Error::TooManyRepairs { reason: marker.reason.clone(), repairs }),
+        false => Ok(()),
     }
-    quarantine::begin(disk, &damage.to_string()).map_err(Error::Quarantine)?;
-    // The damage may have prevented the installation of a snapshot, which can now be installed as the
-    // replacement. There is at most one snapshot, so this recursion ends.
-    open_or_repair(config, disk, mapping, nonce, now)
+}
+
+/// Replaces the quarantined store of the only voter with a copy of its readable parts, provided that these
+/// are all that the member needs. Returns whether it did.
+fn rebuild(config: &Config, disk: &mut dyn Disk, marker: &Marker) -> Result<bool, Error> {
+    let identity = wal::Identity { cluster: config.cluster, member: config.member };
+    let Some(salvage) = Salvage::without_loss(disk, identity).map_err(Error::Quarantine)? else {
+        return Ok(false);
+    };
+    check_repair_count(config, disk, marker)?;
+    let mut staged = StagedIndex::new(disk).map_err(Error::Quarantine)?;
+    let first_segment = marker.last_segment + history::REPLACEMENT_SEGMENT_GAP;
+    salvage.write(&mut staged, None, config, first_segment, &mut |_| {}).map_err(Error::Snapshot)?;
+    quarantine::finish(disk).map_err(Error::Quarantine)?;
+    Ok(true)
 }
 
 /// Installs the received snapshot in place of the quarantined data, if there is one. Returns whether it was
@@ -78,12 +143,12 @@ fn install_replacement(
     }
 }
 
-/// Recovers the WAL without relying on the index. Returns `None` if the member cannot be repaired, because
-/// there is no other voter or no WAL that holds its vote.
+/// Recovers the WAL without relying on the index. Returns `None` if there is no other voter to
+/// repair the member.
 fn recover_for_repair(config: &Config, disk: &mut dyn Disk) -> Result<Option<Recovered>, Error> {
     let recovered = recover_without_index(config, disk)?;
     let has_other_voters = super::newest_voters(config, &recovered, None)? == Voters::Multiple;
-    Ok((has_other_voters && (!recovered.fresh || config.has_lost_data)).then_some(recovered))
+    Ok(has_other_voters.then_some(recovered))
 }
 
 /// Returns whether there are other voters, as [`open_or_repair`] decides it when the index is damaged.
@@ -101,7 +166,7 @@ fn recover_without_index(config: &Config, disk: &mut dyn Disk) -> Result<Recover
     let oldest = wal::oldest_boundary(disk, identity).map_err(Error::Wal)?;
     let boundary = checkpoint.map_or(oldest, |meta| meta.applied.max(oldest));
     let mut recovered = wal::recover(disk, identity, boundary, Voters::Multiple).map_err(Error::Wal)?;
-    if config.has_lost_data {
+    if config.has_lost_data || recovered.fresh {
         recovered.mark_unknown_loss();
     }
     Ok(recovered)
@@ -110,16 +175,12 @@ fn recover_without_index(config: &Config, disk: &mut dyn Disk) -> Result<Recover
 fn open_quarantined(
     mut config: Config,
     disk: &mut dyn Disk,
+    marker: Marker,
     recovered: Recovered,
     discarded: Option<install::Error>,
     nonce: u64,
     now: Instant,
 ) -> Result<OpenedReplica, Error> {
-    let marker = quarantine::resume(disk).map_err(Error::Quarantine)?;
-    let repairs = quarantine::records(disk).map_err(Error::Quarantine)?.len();
-    if repairs >= config.repairs_max {
-        return Err(Error::TooManyRepairs { reason: marker.reason, repairs });
-    }
     config.raft.nonce = nonce;
     let newest = newest_conf(&recovered, None)?;
     let (mut raft, conf_index) = open_raft(&config, &recovered, recovered.boundary, newest)?;

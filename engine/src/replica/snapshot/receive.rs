@@ -24,18 +24,32 @@ use bytes::Bytes;
 use raft::{LogPosition, Raft};
 
 use super::transfers::{Direction, EndedTransfer, EndedTransfers};
+use crate::deletion::{self, Evidence};
 use crate::disk::{FileName, Op, Outcome, Owner, Token};
 use crate::mvcc::history::History;
 use crate::pager::PagerError;
 use crate::replica::Fatal;
-use crate::replica::message::{Outbox, SnapshotBody};
+use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::SnapshotChunk;
 use crate::snapshot::transfer::spool::{Spool, Stage};
 use crate::types::Seq;
 
-/// How long chunks are ignored after a spool has filled the disk. This leaves the remaining space to the WAL.
-const DISK_FULL_PAUSE: Duration = Duration::from_secs(5);
+/// How long snapshots are refused after the first one has filled the disk, unless space is freed. This leaves
+/// the remaining space to the WAL. The time doubles with each further failure.
+const DISK_FULL_PAUSE_MIN: Duration = Duration::from_secs(5);
+
+/// The longest time for which snapshots are refused after one has filled the disk.
+const DISK_FULL_PAUSE_MAX: Duration = Duration::from_secs(320);
+
+/// The time after a snapshot has filled the disk although it seemed to fit.
+#[derive(Clone, Copy, Debug)]
+struct Pause {
+    duration: Duration,
+    until: Instant,
+    /// The free space that was not enough, in bytes.
+    free_bytes: u64,
+}
 
 /// The snapshot that this member is receiving, if any.
 #[derive(Debug, Default)]
@@ -43,13 +57,16 @@ pub struct SnapshotReceiver {
     local_id: u64,
     spool: Option<Spool>,
     /// The files of abandoned spools. They are deleted before the next spool writes anything, since it reuses
-    /// their names.
+    /// their names. The spool file goes last, because it shows that the history files belong to a transfer.
     files_to_delete: Vec<FileName>,
     /// The disk operation in flight. There is at most one.
     in_flight: Option<Operation>,
     last_token_id: u64,
-    /// Chunks are ignored until this time because the disk was full.
-    paused_until: Option<Instant>,
+    /// The free space on the disk in bytes, if the driver has reported it.
+    free_bytes: Option<u64>,
+    /// The needed and the free space when the current transfer began.
+    space: Option<SpaceShortage>,
+    pause: Option<Pause>,
     /// The WAL position of the snapshot mark, once Raft has accepted the snapshot.
     mark: Option<LogPosition>,
     /// The sender and the start time of the transfer, until Raft has accepted the snapshot.
@@ -115,11 +132,29 @@ impl SnapshotReceiver {
     }
 
     /// Returns whether a chunk that `from` sent together with `raft_message` should be processed.
-    pub fn accepts(&self, now: Instant, from: u64, raft_message: &raft::Message) -> bool {
-        raft_message.from.0 == from
-            && raft_message.to.0 == self.local_id
-            && !self.is_installing()
-            && self.paused_until.is_none_or(|until| now >= until)
+    pub fn accepts(&self, from: u64, raft_message: &raft::Message) -> bool {
+        raft_message.from.0 == from && raft_message.to.0 == self.local_id && !self.is_installing()
+    }
+
+    /// Records the free space on the disk, in bytes. `None` means that it is unknown or unlimited.
+    pub fn set_free_bytes(&mut self, free_bytes: Option<u64>) {
+        self.free_bytes = free_bytes;
+    }
+
+    /// Returns whether a snapshot of `size_bytes` bytes is worth receiving.
+    fn has_space(&self, now: Instant, size_bytes: u64) -> bool {
+        let free_bytes = self.free_bytes.unwrap_or(u64::MAX);
+        // The WAL's files come and go, so only a large gain is a reason to try again early.
+        let has_gained = |pause: Pause| free_bytes.saturating_sub(pause.free_bytes) > size_bytes / 2;
+        size_bytes <= free_bytes && self.pause.is_none_or(|pause| now >= pause.until || has_gained(pause))
+    }
+
+    /// Abandons the current transfer, and tells its sender that the snapshot does not fit.
+    fn refuse(&mut self, (from, transfer_id): (u64, u64), outbox: &mut Outbox) {
+        let shortage = self.space.expect("the space was recorded when the transfer began");
+        outbox.send_snapshot(from, transfer_id, SnapshotBody::NoSpace(shortage));
+        self.end(Err(Some(shortage)));
+        self.abandon();
     }
 
     /// Handles a chunk that [`SnapshotReceiver::accepts`] has allowed. The header of a new transfer replaces
@@ -127,7 +162,7 @@ impl SnapshotReceiver {
     pub fn on_chunk(
         &mut self,
         now: Instant,
-        (transfer_id, raft_message): (u64, raft::Message),
+        (transfer_id, raft_message, size_bytes): (u64, raft::Message, u64),
         bytes: &Bytes,
         raft: &mut Raft,
         history: &History,
@@ -158,6 +193,11 @@ impl SnapshotReceiver {
             _ => {
                 self.abandon();
                 self.receiving = Some((from, now));
+                let free_bytes = self.free_bytes.unwrap_or(u64::MAX);
+                self.space = Some(SpaceShortage { needed_bytes: size_bytes.max(1), free_bytes });
+                if !self.has_space(now, size_bytes) {
+                    return self.refuse((from, transfer_id), outbox);
+                }
                 self.spool.insert(Spool::new(raft_message, transfer_id, history.begin_import()))
             }
         };
@@ -193,8 +233,11 @@ impl SnapshotReceiver {
             }
             return None;
         }
-        let snapshot_conf_index = spool.header.as_ref().expect("a complete spool has a header").members.index;
-        if snapshot_conf_index < conf_index {
+        let header = spool.header.as_ref().expect("a complete spool has a header");
+        // Imported members record their configuration at different indexes, so the snapshot's own index of
+        // the configuration may be the lower one although no change lies between the two.
+        let snapshot_conf_index = header.members.index.max(conf_index);
+        if header.applied.index < conf_index {
             // A member must never return to an older configuration. The leader will send a newer snapshot.
             self.abandon();
             return None;
@@ -214,7 +257,7 @@ impl SnapshotReceiver {
         // the snapshot, and Raft would reject them.
         let spool = self.spool.as_ref().expect("a snapshot that is being installed has a spool");
         outbox.send_snapshot(spool.meta.from.0, spool.transfer_id, SnapshotBody::Ack(spool.next()));
-        self.end(true);
+        self.end(Ok(()));
         true
     }
 
@@ -224,7 +267,7 @@ impl SnapshotReceiver {
             return None;
         }
         let (operation, op) = match self.files_to_delete.pop() {
-            Some(file) => (Operation::Cleanup, Op::Remove { file }),
+            Some(file) => (Operation::Cleanup, deletion::remove(file, Evidence::UnfinishedCopy)),
             None => (Operation::Spool, self.spool.as_ref()?.pending_op()?.clone()),
         };
         self.in_flight = Some(operation);
@@ -243,10 +286,14 @@ impl SnapshotReceiver {
                     outbox.send_snapshot(spool.meta.from.0, spool.transfer_id, SnapshotBody::Ack(next));
                 }
             }
-            // The leader sends the snapshot again, or times out and begins a new transfer.
             (Operation::Spool, Err(error)) if error.is_full() && !self.is_installing() => {
-                self.paused_until = Some(now + DISK_FULL_PAUSE);
-                self.abandon();
+                let spool = self.spool.as_ref().expect("the operation belongs to the current spool");
+                let transfer = (spool.meta.from.0, spool.transfer_id);
+                let doubled = self.pause.map(|pause| DISK_FULL_PAUSE_MAX.min(2 * pause.duration));
+                let duration = doubled.unwrap_or(DISK_FULL_PAUSE_MIN);
+                let free_bytes = self.space.map_or(0, |space| space.free_bytes);
+                self.pause = Some(Pause { duration, until: now + duration, free_bytes });
+                self.refuse(transfer, outbox);
             }
             (Operation::Cleanup, Ok(_)) => {}
             // The abandoned spool never created this file, or its last write found the disk full.
@@ -257,16 +304,18 @@ impl SnapshotReceiver {
     }
 
     /// Records the outcome of the transfer in progress, if there is one.
-    fn end(&mut self, is_success: bool) {
+    fn end(&mut self, outcome: Result<(), Option<SpaceShortage>>) {
         if let Some((peer, started_at)) = self.receiving.take() {
-            self.ended.push(EndedTransfer { direction: Direction::Receive, peer, started_at, is_success });
+            let (direction, is_success, shortage) =
+                (Direction::Receive, outcome.is_ok(), outcome.err().flatten());
+            self.ended.push(EndedTransfer { direction, peer, started_at, is_success, shortage });
         }
     }
 
     /// Discards the current spool, if there is one, and schedules the deletion of its files.
     fn abandon(&mut self) {
         assert_eq!(self.mark, None, "a snapshot that Raft has accepted cannot be abandoned");
-        self.end(false);
+        self.end(Err(None));
         self.files_to_delete.extend(self.spool.take().iter().flat_map(Spool::files));
         self.in_flight = self.in_flight.and(Some(Operation::Cleanup));
     }
@@ -275,17 +324,53 @@ impl SnapshotReceiver {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::fixtures::{Clock, disk_full, snapshot_message};
+    use crate::replica::message::Message;
+    use crate::replica::tests::fixtures::{
+        Clock, disk_full, follower, snapshot_header, snapshot_message, take_messages,
+    };
+
+    /// Offers the header of a snapshot of 1000 bytes, and returns whether the receiver has begun to store it.
+    fn offer(receiver: &mut SnapshotReceiver, now: Instant, outbox: &mut Outbox) -> bool {
+        let (mut raft, mut message) = (follower(), snapshot_message(2, 1, 100));
+        message.term = raft.term();
+        let mut header = snapshot_header(100);
+        if let raft::Payload::Snapshot { meta } = &message.payload {
+            header.applied.term = meta.term.0;
+        }
+        let (bytes, history) =
+            (SnapshotChunk::Header(Box::new(header)).encode(), History::new(<_>::default()));
+        receiver.on_chunk(now, (7, message, 1000), &bytes, &mut raft, &history, outbox);
+        receiver.sender().is_some()
+    }
 
     #[test]
-    fn chunks_are_ignored_for_five_seconds_after_the_disk_was_full() {
-        let (clock, message) = (Clock::new(), snapshot_message(2, 1, 100));
-        let mut receiver = SnapshotReceiver { in_flight: Some(Operation::Spool), ..SnapshotReceiver::new(1) };
-        assert!(receiver.accepts(clock.at(0), 2, &message));
-        assert!(!receiver.accepts(clock.at(0), 3, &message), "the Raft message names another sender");
-        receiver.on_disk(clock.at(0), disk_full(), &mut Outbox::new(1)).unwrap();
-        assert!(!receiver.accepts(clock.at(4999), 2, &message));
-        assert!(receiver.accepts(clock.at(5000), 2, &message));
+    fn snapshot_that_does_not_fit_is_refused_before_anything_is_written() {
+        let (now, mut receiver, mut outbox) = (Clock::new().at(0), SnapshotReceiver::new(1), Outbox::new(1));
+        assert!(!receiver.accepts(3, &snapshot_message(2, 1, 100)), "the Raft message names another sender");
+        receiver.set_free_bytes(Some(999));
+        assert!(!offer(&mut receiver, now, &mut outbox) && receiver.poll_disk().is_none());
+        let shortage = SpaceShortage { needed_bytes: 1000, free_bytes: 999 };
+        let refusal =
+            Message::Snapshot { from: 1, to: 2, request_id: 7, body: SnapshotBody::NoSpace(shortage) };
+        assert_eq!(take_messages(&mut outbox), [refusal]);
+        assert_eq!(receiver.poll_ended().unwrap().shortage, Some(shortage));
+        receiver.set_free_bytes(Some(1000));
+        assert!(offer(&mut receiver, now, &mut outbox));
+    }
+
+    #[test]
+    fn pause_after_a_full_disk_doubles_and_ends_when_space_is_freed() {
+        let (clock, mut receiver, mut outbox) = (Clock::new(), SnapshotReceiver::new(1), Outbox::new(1));
+        receiver.set_free_bytes(Some(1100));
+        for (start, pause) in [(0, 5_000), (5_000, 10_000), (15_000, 20_000)] {
+            assert!(offer(&mut receiver, clock.at(start), &mut outbox));
+            while receiver.poll_disk().is_some() {
+                receiver.on_disk(clock.at(start), disk_full(), &mut outbox).unwrap();
+            }
+            assert!(!offer(&mut receiver, clock.at(start + pause - 1), &mut outbox));
+        }
+        receiver.set_free_bytes(Some(2000));
+        assert!(offer(&mut receiver, clock.at(15_001), &mut outbox));
     }
 
     #[test]
@@ -295,7 +380,13 @@ mod tests {
         assert_eq!(receiver.sender(), Some(2));
         receiver.abandon();
         receiver.abandon();
-        let failed = EndedTransfer { direction: Direction::Receive, peer: 2, started_at, is_success: false };
+        let failed = EndedTransfer {
+            direction: Direction::Receive,
+            peer: 2,
+            started_at,
+            is_success: false,
+            shortage: None,
+        };
         assert_eq!((receiver.poll_ended(), receiver.poll_ended()), (Some(failed), None));
         assert_eq!(receiver.sender(), None);
     }

@@ -17,9 +17,10 @@ use super::transfers::{Direction, EndedTransfer, EndedTransfers};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::ALIGN;
 use crate::mvcc::index::table::Table;
+use crate::pager::page::PAGE_SIZE;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
-use crate::replica::message::{Outbox, SnapshotBody};
+use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};
 use crate::seeded::{self, Bug};
@@ -48,6 +49,10 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// index, which takes several minutes for a hundred million records.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
 
+/// How long the leader waits before it offers another snapshot to a member that had no space for the last
+/// one.
+const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Maximum number of concurrent transfers.
 const TRANSFERS_MAX: usize = 2;
 
@@ -59,6 +64,10 @@ pub struct SnapshotSender {
     /// The members of `requested` that asked for the snapshot themselves, to replace a damaged store.
     damaged: BTreeSet<MemberId>,
     transfers: BTreeMap<MemberId, OutgoingTransfer>,
+    /// The members that had no space for their last snapshot, and when they may be offered the next one.
+    postponed: BTreeMap<MemberId, Instant>,
+    /// Whether this member's store has been repaired and not yet verified.
+    is_store_unverified: bool,
     last_transfer_id: u64,
     /// The snapshots that were delivered and may still be being installed.
     delivered: Vec<DeliveredSnapshot>,
@@ -137,6 +146,18 @@ impl SnapshotSender {
         self.transfers.values_mut().for_each(|transfer| transfer.blocked = false);
     }
 
+    /// Records whether this member's store has been repaired and not yet verified. Such a store must not
+    /// replace an intact one, so it is sent only to members that have asked for it. They verify it
+    /// themselves.
+    pub fn set_store_unverified(&mut self, is_unverified: bool) {
+        self.is_store_unverified = is_unverified;
+    }
+
+    /// Returns whether `peer` cannot catch up until this member's store has been verified.
+    pub fn is_withheld_from(&self, peer: MemberId) -> bool {
+        self.is_store_unverified && self.requested.contains(&peer) && !self.damaged.contains(&peer)
+    }
+
     /// Takes from Raft the followers that need a snapshot.
     pub fn collect_requests(&mut self, raft: &mut Raft) {
         self.requested.extend(std::iter::from_fn(|| raft.poll_snapshot_request()));
@@ -164,8 +185,11 @@ impl SnapshotSender {
         loader: &mut CacheLoader,
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
+        self.postponed.retain(|_, until| now < *until);
         for to in std::mem::take(&mut self.requested) {
-            if self.transfers.len() >= TRANSFERS_MAX && !self.transfers.contains_key(&to) {
+            let is_busy = self.transfers.len() >= TRANSFERS_MAX && !self.transfers.contains_key(&to);
+            let is_withheld = self.is_store_unverified && !self.damaged.contains(&to);
+            if is_busy || is_withheld || self.postponed.contains_key(&to) {
                 self.requested.push(to);
                 continue;
             }
@@ -209,20 +233,22 @@ impl SnapshotSender {
         } else {
             return self.abort(to, raft);
         };
-        self.end(to, false);
+        self.end(to, Err(None));
         self.last_transfer_id += 1;
         self.transfers.insert(to, OutgoingTransfer::new(now, self.last_transfer_id, raft_message, header));
     }
 
     /// Removes the transfer to `to`, if there is one, and records its outcome.
-    fn end(&mut self, to: MemberId, is_success: bool) {
+    fn end(&mut self, to: MemberId, outcome: Result<(), Option<SpaceShortage>>) {
         if let Some(OutgoingTransfer { started_at, .. }) = self.transfers.remove(&to) {
-            self.ended.push(EndedTransfer { direction: Direction::Send, peer: to.0, started_at, is_success });
+            let (direction, is_success, shortage) =
+                (Direction::Send, outcome.is_ok(), outcome.err().flatten());
+            self.ended.push(EndedTransfer { direction, peer: to.0, started_at, is_success, shortage });
         }
     }
 
     fn abort(&mut self, to: MemberId, raft: &mut Raft) {
-        self.end(to, false);
+        self.end(to, Err(None));
         raft.snapshot_status(to, None);
     }
 
@@ -258,7 +284,8 @@ impl SnapshotSender {
                     transfer.sent_at = now;
                     let bytes = chunk.encode();
                     scheduler.charge_bytes(Task::RaftSnapshot, bytes.len());
-                    let body = SnapshotBody::Chunk { meta: transfer.raft_message.clone(), bytes };
+                    let (meta, size_bytes) = (transfer.raft_message.clone(), estimate_size(store));
+                    let body = SnapshotBody::Chunk { meta, size_bytes, bytes };
                     outbox.send_snapshot(to.0, transfer.id, body);
                 }
                 Err(miss) => {
@@ -277,6 +304,24 @@ impl SnapshotSender {
         }
         scheduler.set_backlog(Task::RaftSnapshot, self.transfers.values().any(OutgoingTransfer::can_send));
         Ok(())
+    }
+
+    /// Handles a follower's report that the snapshot does not fit on its disk.
+    pub fn on_no_space(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        transfer_id: u64,
+        shortage: SpaceShortage,
+        raft: &mut Raft,
+    ) {
+        if self.transfers.get(&from).is_some_and(|transfer| transfer.id == transfer_id) {
+            self.end(from, Err(Some(shortage)));
+            raft.snapshot_status(from, None);
+            if !seeded::is(Bug::ResendOversizedSnapshot) {
+                self.postponed.insert(from, now + NO_SPACE_RETRY_INTERVAL);
+            }
+        }
     }
 
     /// Handles a follower's acknowledgement of everything before the position `next`.
@@ -304,7 +349,7 @@ impl SnapshotSender {
         transfer.in_flight.retain(|start| *start >= transfer.acked);
         if next > transfer.header.last_seq {
             let index = LogIndex(transfer.header.applied.index);
-            self.end(from, true);
+            self.end(from, Ok(()));
             self.delivered.push(DeliveredSnapshot { to: from, at: now, index });
             raft.snapshot_status(from, Some(index));
         }
@@ -381,6 +426,12 @@ impl OutgoingTransfer {
             _ => Ok(SnapshotChunk::Records { start, end, bytes: bytes.into() }),
         }
     }
+}
+
+/// Returns the disk space that a copy of the store needs without its obsolete records, in bytes.
+fn estimate_size(store: &WritableStore) -> u64 {
+    let index_bytes = u64::from(store.pages().usage().live) * PAGE_SIZE as u64;
+    index_bytes + store.history().size() - store.history().obsolete_bytes()
 }
 
 /// Builds the header for a snapshot of the published version, which includes the entries up to `applied`.

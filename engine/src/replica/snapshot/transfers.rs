@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
+use crate::replica::message::SpaceShortage;
+
 /// Maximum number of ended transfers that wait for the driver. Further ones are dropped.
 const ENDED_MAX: usize = 64;
 
@@ -26,6 +28,8 @@ pub struct EndedTransfer {
     pub started_at: Instant,
     /// Whether the recipient has stored and accepted the whole snapshot.
     pub is_success: bool,
+    /// The lack of space on the recipient's disk, if the transfer failed for that reason.
+    pub shortage: Option<SpaceShortage>,
 }
 
 /// The ended transfers that the driver has not taken yet, oldest first.

@@ -31,8 +31,9 @@ pub struct MemberStatus {
     pub leader: Option<u64>,
     /// Whether this member is a learner.
     pub is_learner: bool,
-    /// Whether the member's data is damaged. If so, every client request must be rejected.
-    pub is_quarantined: bool,
+    /// Whether the member's data is damaged, or has been repaired and is not verified yet. If so, every
+    /// client request must be rejected.
+    pub is_repairing: bool,
     /// Whether the member's data was imported from etcd and is not verified yet. If so, every client request
     /// must be rejected.
     pub is_unverified: bool,
@@ -47,7 +48,7 @@ impl MemberStatus {
         if self.is_unverified {
             return Some(ApiError::Switching);
         }
-        self.is_quarantined.then_some(ApiError::Repairing)
+        self.is_repairing.then_some(ApiError::Repairing)
     }
 }
 

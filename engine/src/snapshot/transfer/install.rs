@@ -13,7 +13,8 @@ use std::ops::Range;
 use super::build::StoreBuilder;
 use super::chunk::{PREFIX_LEN, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
-use crate::disk::{self, Disk, DiskError, FileName, Op};
+use crate::deletion::{self, Evidence};
+use crate::disk::{self, Disk, DiskError, FileName};
 use crate::pager::{self, PagerError};
 use crate::quarantine::{self, StagedIndex};
 use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
@@ -96,7 +97,7 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
 ///
 /// Returns [`Error::Disk`] if the file cannot be removed.
 pub fn discard(disk: &mut dyn Disk) -> Result<(), Error> {
-    disk.run(Op::Remove { file: FileName::Incoming })?;
+    disk.run(deletion::remove(FileName::Incoming, Evidence::UnfinishedCopy))?;
     Ok(())
 }
 

@@ -99,9 +99,9 @@ impl Spool {
         self.next
     }
 
-    /// Returns the files that the spool has created or is about to create.
+    /// Returns the files that the spool has created or is about to create, starting with the spool file.
     pub fn files(&self) -> impl Iterator<Item = FileName> {
-        self.history.files().chain([FILE])
+        [FILE].into_iter().chain(self.history.files())
     }
 
     /// Accepts `chunk` if it is the next expected one, and ignores it otherwise.

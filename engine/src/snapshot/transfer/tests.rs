@@ -1,5 +1,7 @@
 //! Tests that receive and install Raft snapshots on an in-memory disk.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use raft::{LogIndex, MemberId, SnapshotMeta, Term};
 
@@ -75,10 +77,8 @@ fn receive(seq: impl Fn(u64) -> u64) -> (Spool, MemDisk) {
 #[test]
 fn installation_needs_no_space_for_a_second_copy() {
     let (spool, mut disk) = receive(|at| at);
-    assert!(
-        spool.files().eq(disk.list().unwrap().into_iter().map(|(file, _)| file)),
-        "the spool must list every file that it created"
-    );
+    let created: BTreeSet<_> = disk.list().unwrap().into_iter().map(|(file, _)| file).collect();
+    assert_eq!(BTreeSet::from_iter(spool.files()), created, "the spool must list every file that it created");
     disk.set_capacity(Some(RECORDS * VALUE.len() as u64 * 11 / 10));
     assert_eq!(install(&mut disk, LIMITS), Ok(Some(APPLIED.index)));
     assert!(disk.content(FileName::Incoming).is_none());
@@ -115,7 +115,7 @@ fn misordered_records_missing_files_and_corrupt_hints_are_not_installed() {
 #[test]
 fn value_corrupted_before_installation_is_detected_when_read() {
     let (spool, mut disk) = receive(|at| at);
-    flip_bit(&mut disk, spool.files().next().unwrap());
+    flip_bit(&mut disk, spool.files().nth(1).unwrap());
     let mut rest = Bytes::copy_from_slice(disk.content(FileName::Incoming).unwrap());
     let next =
         || SnapshotChunk::decode(&rest.split_to(PREFIX_LEN + SnapshotChunk::body_len(rest.first_chunk()?)));

@@ -397,6 +397,12 @@ impl Writer {
         self.allocator.release(upto, low_on_space);
     }
 
+    /// Reports that there is a leader, whose log holds every committed entry. A WAL that has lost entries
+    /// keeps all its segments until then, because the blocks after the gap may be the only copies.
+    pub fn release_cut_segments(&mut self) {
+        self.allocator.release_cut_segments();
+    }
+
     /// Returns whether preallocation has stopped because the disk is full. The space that is already
     /// preallocated still accepts writes, so the caller has time to raise an alarm.
     pub fn needs_space(&self) -> bool {

@@ -134,6 +134,7 @@ mod tests {
             );
             assert_eq!(failure.error_log.level, Level::Fatal);
             assert_eq!(failure.error_log.fields, [("environment-variable", "ETCD_NAME".into())]);
+            assert!(failure.cause().ends_with("disable flag)): ETCD_NAME"));
         }
     }
 

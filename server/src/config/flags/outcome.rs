@@ -159,6 +159,18 @@ impl StartupError {
         }
     }
 
+    /// Returns the cause for a person: the `error` field, or else the last message with its other fields.
+    pub fn cause(&self) -> String {
+        if !self.error().is_empty() {
+            return self.error().to_owned();
+        }
+        let values = self.error_log.fields.iter().map(|(_, value)| match value {
+            LogField::Text(text) => text.clone(),
+            LogField::List(texts) => texts.join(", "),
+        });
+        [self.error_log.msg.clone()].into_iter().chain(values).collect::<Vec<_>>().join(": ")
+    }
+
     /// Logs all the messages. The caller then flushes the log and exits with status 1.
     pub fn log(&self, log: &Logger) {
         self.deferred_logs.iter().for_each(|entry| entry.log(log));

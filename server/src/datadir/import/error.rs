@@ -84,7 +84,7 @@ pub enum ImportError {
     /// The file system has too little free space.
     #[error(
         "cannot import etcd's data: the import needs about {} MiB in {}, but only {} MiB are free; free \
-         some space, or shrink the database with `etcdutl defrag`",
+         some space, or shrink the database with `etcdctl defrag`",
         needed_bytes >> 20,
         path.display(),
         free_bytes >> 20

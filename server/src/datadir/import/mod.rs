@@ -30,8 +30,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use engine::deletion::{self, Evidence};
 use engine::disk::file::{FileDisk, free_bytes};
 use engine::disk::{Disk, DiskError};
+use engine::membership::attributes::ClusterAttributes;
+use engine::membership::record::Row;
 use engine::replica::maintenance::checkpoint_meta::IndexedConfState;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan};
@@ -159,7 +162,7 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
 
     let _wal_lock = lock_dir(&paths.etcd_wal, wait)?;
     inspect::check_wal_is_unused(&paths.member, &paths.wal)?;
-    remove_own_files(paths)?;
+    remove_own_files(paths, Evidence::UnfinishedCopy)?;
     check_import_space(paths, &source, database.size_bytes())?;
 
     progress.begin("checking etcd's database", database.size_bytes());
@@ -170,7 +173,7 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
     progress.begin("converting etcd's database", database.size_bytes());
     write_own_files(paths, &source, &plan).inspect_err(|_| {
         // The first error is the one to report. The next start removes whatever is left.
-        let _ = remove_own_files(paths);
+        let _ = remove_own_files(paths, Evidence::UnfinishedCopy);
     })
 }
 
@@ -244,7 +247,12 @@ fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -
     stamp::renew(member, wal)?;
     let mut disk = FileDisk::with_wal_dir(member, wal)?;
     let members = IndexedConfState { conf_state: source.conf_state.clone(), index: source.applied.index };
-    restore::build_store(plan, &source.member_rows, source.applied, &members, &mut disk)?;
+    let last = source.entries.last().map_or(source.applied, |entry| entry.id());
+    let founding =
+        restore::import_founding(plan, cluster_id, last).map_err(|error| source.database.error(error))?;
+    let attributes = ClusterAttributes { founding: Some(founding), ..ClusterAttributes::default() };
+    let rows = [&[Row::Cluster(attributes)], source.member_rows.as_slice()].concat();
+    restore::build_store(plan, &rows, source.applied, &members, &mut disk)?;
     write_wal(source, &members, &mut disk)?;
     create_file(member, ROLLBACK_OPEN, &[])?;
     create_file(member, UNVERIFIED, &[])?;
@@ -279,14 +287,14 @@ fn write_wal(
 
 /// Removes Kontiki's files from a directory that etcd owns. `identity.import` goes last, because it shows
 /// that the others may be removed.
-fn remove_own_files(paths: &Paths) -> Result<(), DataDirError> {
+fn remove_own_files(paths: &Paths, evidence: Evidence) -> Result<(), DataDirError> {
     let Paths { member, wal, .. } = paths;
     if !member.join(IDENTITY_IMPORT).exists() {
         return Ok(());
     }
-    clear_unfinished(member, wal)?;
+    clear_unfinished(member, wal, evidence)?;
     for dir in [wal, member] {
-        stamp::read(dir)?.iter().try_for_each(|name| remove_file(dir, name))?;
+        stamp::read(dir)?.iter().try_for_each(|name| remove_file(dir, name, Evidence::NoUserData))?;
     }
     for dir in [member.join(HISTORY), member.join(WAL)] {
         // A directory that is a mount point or holds other files stays, and does no harm.
@@ -294,7 +302,7 @@ fn remove_own_files(paths: &Paths) -> Result<(), DataDirError> {
     }
     [ROLLBACK_OPEN, UNVERIFIED, ETCD_SNAP, IDENTITY_IMPORT]
         .iter()
-        .try_for_each(|name| remove_file(member, name))
+        .try_for_each(|name| remove_file(member, name, Evidence::NoUserData))
 }
 
 /// Deletes Kontiki's state and gives `data_dir` back to etcd, as it was before the import. If the call is
@@ -337,7 +345,7 @@ pub fn roll_back(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Res
         exchange_guard(member)?;
     }
     sync_dir(member)?;
-    Ok(remove_own_files(&paths)?)
+    Ok(remove_own_files(&paths, Evidence::Operator)?)
 }
 
 impl DataDir {
@@ -353,7 +361,7 @@ impl DataDir {
     ///
     /// Returns [`DataDirError::Io`] if a file operation fails.
     pub fn close_rollback(&self) -> Result<(), DataDirError> {
-        remove_file(&self.path, ROLLBACK_OPEN)
+        remove_file(&self.path, ROLLBACK_OPEN, Evidence::NoUserData)
     }
 
     /// Returns whether the store was imported from etcd and has not been compared with the cluster's.
@@ -367,7 +375,7 @@ impl DataDir {
     ///
     /// Returns [`DataDirError::Io`] if a file operation fails.
     pub fn mark_verified(&self) -> Result<(), DataDirError> {
-        remove_file(&self.path, UNVERIFIED)
+        remove_file(&self.path, UNVERIFIED, Evidence::NoUserData)
     }
 
     /// Deletes the files of etcd that the import has kept.
@@ -391,14 +399,18 @@ impl DataDir {
                 inspect::is_etcd_segment(name.strip_suffix(".broken").unwrap_or(name))
                     || ["0.tmp", "1.tmp"].contains(&name.as_str())
             };
-            list(dir)?.iter().filter(is_etcd_file).try_for_each(|name| remove_file(dir, name))?;
+            list(dir)?
+                .iter()
+                .filter(is_etcd_file)
+                .try_for_each(|name| remove_file(dir, name, Evidence::Operator))?;
         }
         if default_wal.canonicalize().ok() != self.wal.canonicalize().ok() {
             // A directory that is a mount point or holds other files stays, and does no harm.
             let _ = fs::remove_dir(default_wal);
         }
         // This directory goes last, because startup accepts etcd's segments only beside it.
-        fs::remove_dir_all(&snap).map_err(|error| DataDirError::Io(snap, "remove", error))?;
+        deletion::remove_directory(&snap, Evidence::Operator)
+            .map_err(|error| DataDirError::Io(snap, "remove", error))?;
         Ok(sync_dir(&self.path)?)
     }
 }
@@ -427,8 +439,8 @@ fn create_file(dir: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirErr
 
 /// Durably removes the file `name` from `dir`. The directory is synced even if the file is already gone,
 /// because an earlier process may have stopped before its sync.
-fn remove_file(dir: &Path, name: &str) -> Result<(), DataDirError> {
-    match fs::remove_file(dir.join(name)) {
+fn remove_file(dir: &Path, name: &str, evidence: Evidence) -> Result<(), DataDirError> {
+    match deletion::remove_file(&dir.join(name), evidence) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(DataDirError::Io(dir.join(name), "remove", error))
         }

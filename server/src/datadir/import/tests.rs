@@ -666,7 +666,9 @@ fn interrupted_import_or_rollback_can_be_completed_in_either_direction() {
             last_index = 6;
         }
         if undone_steps >= 3 {
-            [ETCD_SNAP, ROLLBACK_OPEN].iter().for_each(|name| remove_file(&member, name).unwrap());
+            [ETCD_SNAP, ROLLBACK_OPEN]
+                .iter()
+                .for_each(|name| remove_file(&member, name, Evidence::NoUserData).unwrap());
             [INDEX, IDENTITY_IMPORT].iter().for_each(|name| dir.write(name, b""));
         }
         assert_eq!(inspect(dir.0.path(), None).unwrap().state, DirState::Etcd);

@@ -70,7 +70,9 @@ fn check_directory(config: &Config) -> CheckResult {
             return CheckResult::passed(SUBJECT, format!("{dir} holds an etcd member"));
         }
         Ok(DirState::Etcd) => format!("the import of {dir} was interrupted; start Kontiki to complete it"),
-        Ok(DirState::Initialized(_)) => format!("{dir} already holds a Kontiki member"),
+        Ok(DirState::Initialized(_)) => {
+            format!("{dir} already holds a Kontiki member; run this check on the nodes that still have etcd")
+        }
         Ok(DirState::Fresh | DirState::Unfinished) => {
             match datadir::check_no_member_below(&config.data_dir) {
                 Err(DataDirError::MemberBelow(_, below)) => {
@@ -87,7 +89,7 @@ fn check_directory(config: &Config) -> CheckResult {
 fn check_flags(config: &Config, log: &Logger) -> CheckResult {
     const SUBJECT: &str = "Flags";
     if let Err(failure) = dry_run(config, log) {
-        return CheckResult::failed(SUBJECT, failure.error());
+        return CheckResult::failed(SUBJECT, failure.cause());
     }
     if config.force_new_cluster {
         return CheckResult::failed(

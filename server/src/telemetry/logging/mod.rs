@@ -157,15 +157,17 @@ impl Logger {
         self.log(Level::Error, msg, fields);
     }
 
-    /// Logs at fatal level, flushes the log and exits the process with status 1.
+    /// Logs an error whatever the log level is, flushes the log and exits the process with status 1.
+    ///
+    /// The level is not fatal, because start scripts such as Bitnami's delete the data after a fatal message.
     #[track_caller]
-    pub fn fatal(&self, msg: &str, fields: &[(&str, &dyn Value)]) -> ! {
-        self.log(Level::Fatal, msg, fields);
+    pub fn exit(&self, msg: &str, fields: &[(&str, &dyn Value)]) -> ! {
+        self.push(Event { level: Level::Error, logger: self.name, caller: Location::caller(), msg, fields });
         self.flush();
         std::process::exit(1)
     }
 
-    /// Makes a panic on any thread log a fatal message and abort the process. If the log does not accept the
+    /// Makes a panic on any thread log an error and abort the process. If the log does not accept the
     /// message in time, the panic is printed to standard error instead.
     pub fn report_panics(&self) {
         let (log, print) = (self.clone(), std::panic::take_hook());
@@ -182,11 +184,14 @@ impl Logger {
             }
             // The first flush makes room in the queue.
             let is_logged = log.flush_within(FLUSH_WAIT) && {
-                log.log(
-                    Level::Fatal,
-                    "the server panicked; start it again, and report this as a bug",
-                    &fields,
-                );
+                let msg = "the server panicked; start it again, and report this as a bug";
+                log.push(Event {
+                    level: Level::Error,
+                    logger: log.name,
+                    caller: Location::caller(),
+                    msg,
+                    fields: &fields,
+                });
                 log.flush_within(FLUSH_WAIT)
             };
             if !is_logged {

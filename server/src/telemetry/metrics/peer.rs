@@ -36,6 +36,9 @@ pub(crate) struct PeerMetrics {
 
 impl PeerMetrics {
     pub(super) fn new(shared: Arc<Metrics>) -> PeerMetrics {
+        for direction in ["send", "receive"] {
+            shared.snapshots_without_space.with_label_values(&[direction]);
+        }
         PeerMetrics {
             shared,
             traffic: SeriesCache::default(),
@@ -95,6 +98,10 @@ impl PeerMetrics {
         };
         // The gauge must also exist after a transfer that no scrape has seen in progress.
         self.in_flight(transfer.direction, transfer.peer);
+        if transfer.shortage.is_some() {
+            let direction = if transfer.direction == Direction::Send { "send" } else { "receive" };
+            shared.snapshots_without_space.with_label_values(&[direction]).inc();
+        }
         if !transfer.is_success {
             return failures.with_label_values(&labels).inc();
         }
@@ -179,7 +186,13 @@ mod tests {
         let (metrics, started_at) = (PeerMetrics::new(Arc::default()), Instant::now());
         metrics.set_transfers(&[(Direction::Send, 0xb)]);
         for is_success in [false, true] {
-            let transfer = EndedTransfer { direction: Direction::Send, peer: 0xb, started_at, is_success };
+            let transfer = EndedTransfer {
+                direction: Direction::Send,
+                peer: 0xb,
+                started_at,
+                is_success,
+                shortage: None,
+            };
             metrics.on_transfer_ended(started_at + Duration::from_secs(2), &transfer);
         }
         metrics.set_transfers(&[(Direction::Receive, 0xc)]);

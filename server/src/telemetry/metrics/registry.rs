@@ -355,6 +355,9 @@ metrics! {
             "Number of repairs from other members that have completed, by the kind of data that was lost.";
         repair_in_progress: GaugeVec(labels: &["kind"]), "kontiki_repair_in_progress",
             "1 while this member is fetching lost data of this kind from the other members, otherwise 0.";
+        snapshots_without_space: IntCounterVec(labels: &["direction"]), "kontiki_snapshots_without_space_total",
+            "Number of Raft snapshots that this member could not send or receive, because they did not fit on the \
+             recipient's disk.";
         scrub_verified_bytes: IntCounter, "kontiki_scrub_verified_bytes_total",
             "Number of bytes of the index and the history that the scrub has read from disk and verified.";
         scrub_progress: OptionalGauge, "kontiki_scrub_progress_ratio",

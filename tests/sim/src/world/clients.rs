@@ -223,7 +223,11 @@ impl World {
         let is_explained = |error| match error {
             ApiError::Reopening => may_be_interrupted,
             // A suspended frontend thread keeps the view of the damaged store until the repaired one is ready.
-            ApiError::Repairing => self.has_corrupt_node() || may_be_interrupted && self.has_repaired_store(),
+            ApiError::Repairing => {
+                self.has_corrupt_node()
+                    || self.data_loss.has_unverified_repair
+                    || may_be_interrupted && self.has_repaired_store()
+            }
             ApiError::NotSupportedForLearner => self.membership.enabled,
             // Enabling auth or changing a user invalidates the requests that were admitted before.
             ApiError::UserEmpty | ApiError::AuthOldRevision => self.administrator.may_have_enabled_auth,

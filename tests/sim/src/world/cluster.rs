@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use engine::disk::FileName;
 use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
 use engine::replica::CallId;
@@ -183,6 +184,7 @@ impl World {
         loop {
             let is_idle = self.is_idle() && !self.network.has_writes_in_flight();
             if is_idle && self.is_converged() && self.membership_disagreement().is_none() {
+                self.data_loss.has_unverified_repair = false;
                 return Ok(());
             }
             if self.now > until {
@@ -214,7 +216,8 @@ impl World {
         }
     }
 
-    /// Returns whether every member has published the leader's whole log and has no work left.
+    /// Returns whether every member has published the leader's whole log, has verified any repair, and has no
+    /// work left.
     fn is_converged(&self) -> bool {
         let Some(leader) = self.leader().filter(|leader| !self.is_quarantined(*leader)) else { return false };
         let leader = self.nodes[leader].process.as_ref().expect("the leader is running").replica.raft();
@@ -226,6 +229,8 @@ impl World {
                     && process.replica.published().index == leader.last_index().0
                     && !raft.is_recovering()
                     && !process.replica.is_quarantined()
+                    && !process.replica.is_verifying_repair()
+                    && node.disk.content(FileName::UnverifiedRepair).is_none()
                     && process.threads.iter().all(|thread| !thread.dispatcher.is_suspended())
                     && !process.replica.has_more_work()
             })

@@ -31,6 +31,8 @@ pub(super) struct DataLoss {
     victim: Option<(usize, Duration)>,
     /// The wiped node, until it has opened its empty disk successfully.
     unopened: Option<usize>,
+    /// Whether a member has started with an unverified repair since the cluster last converged.
+    pub has_unverified_repair: bool,
 }
 
 impl DataLoss {

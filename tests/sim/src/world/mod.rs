@@ -435,6 +435,7 @@ impl World {
         }
         self.trace.record(format_args!("open: {} replayed, {:?}\n", opened.replayed, opened.warnings));
         self.data_loss.on_opened(self.selected);
+        self.data_loss.has_unverified_repair |= opened.replica.is_verifying_repair();
         Ok(opened.replica)
     }
 

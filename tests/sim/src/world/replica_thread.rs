@@ -26,7 +26,7 @@ const BCRYPT_COST: u32 = 4;
 impl World {
     /// Runs the timers of the selected node's replica and connections, and schedules the next tick.
     pub(super) fn on_timer(&mut self) {
-        let now = self.now();
+        let (now, free_bytes) = (self.now(), self.disk().free_bytes());
         let process = self.process();
         if process.timer.take().is_some_and(|timer| timer > now) {
             // An earlier timer was scheduled in the meantime and has replaced this one.
@@ -36,6 +36,7 @@ impl World {
         let next = if process.is_closed() {
             now + CLOSED_TICK_INTERVAL
         } else {
+            process.replica.report_free_space(free_bytes);
             process.replica.handle_timeout(now)
         };
         self.tick_frontends();

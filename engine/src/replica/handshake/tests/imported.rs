@@ -86,7 +86,7 @@ fn differing_store_is_damage_whether_its_member_follows_or_leads() {
                     if cluster.replica(3).raft.is_leader() {
                         break;
                     }
-                    cluster.replica(3).maintenance.import_check.on_read(false);
+                    cluster.replica(3).maintenance.verification.on_read(false);
                     let before = cluster.now;
                     cluster.run_until(|cluster| cluster.now > before);
                 }

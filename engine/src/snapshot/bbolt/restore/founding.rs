@@ -1,13 +1,15 @@
-//! Derives the founding identifier of a restored cluster.
+//! Derives the provisional founding identifier of a restored or imported cluster.
 //!
 //! The members of a cluster are restored separately, so they cannot agree on a random number. They agree on a
 //! hash instead, which differs if they are given different snapshots or different flags.
 
 use sha1::{Digest, Sha1};
 
+use super::{BOOTSTRAP_TERM, RestorePlan};
 use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::mvcc::store::StoreState;
 use crate::snapshot::bbolt::read::{Database, Error};
+use crate::wal::EntryId;
 
 /// The buckets whose rows a restore keeps.
 const BUCKETS: [&str; 6] = ["key", "lease", "alarm", "auth", "authUsers", "authRoles"];
@@ -22,11 +24,39 @@ pub(super) fn derive(database: &Database<'_>, cluster_id: u64, state: StoreState
     for bucket in BUCKETS {
         hash.update(bucket);
         database.for_each_row(bucket, |key, value| {
+            // `etcdutl` records a bump as an empty row, which `state` already covers.
+            if value.is_empty() && bucket == "key" {
+                return Ok(());
+            }
             // Hashing a checksum of each row is much faster than hashing the row.
             hash.update(crc32c::crc32c_append(crc32c::crc32c(key), value).to_le_bytes());
             Ok::<(), Error>(())
         })?;
     }
+    Ok(from_hash(hash))
+}
+
+/// Returns the founding of a member of the etcd cluster `cluster_id` that is imported with the store in
+/// `plan` and a log that ends at `last`.
+///
+/// Members that have followed a leader share a log, so the cluster ID is enough. Members that `etcdutl` has
+/// restored and that have never had a leader may hold different snapshots under the same ID. They get the
+/// founding that Kontiki's own restore would give them.
+///
+/// # Errors
+///
+/// Returns an error if the database cannot be read.
+pub fn of_import(plan: &RestorePlan<'_>, cluster_id: u64, last: EntryId) -> Result<Founding, Error> {
+    if last.term == BOOTSTRAP_TERM && !plan.is_empty() {
+        return derive(plan.database, cluster_id, plan.state);
+    }
+    Ok(from_hash(Sha1::new_with_prefix("import").chain_update(cluster_id.to_le_bytes())))
+}
+
+fn from_hash(hash: Sha1) -> Founding {
     let prefix = *hash.finalize().first_chunk().expect("a SHA-1 digest has 20 bytes");
-    Ok(Founding { id: FoundingId::new(u64::from_be_bytes(prefix)), origin: Origin::Restore })
+    Founding {
+        id: FoundingId::provisional(u32::from_be_bytes(prefix)),
+        origin: Origin::Restore { settled_index: 0 },
+    }
 }

@@ -15,7 +15,7 @@ mod plan;
 use raft::{ConfState, MemberId};
 
 use super::read;
-use crate::disk::{Disk, Durability};
+use crate::disk::{Disk, Durability, Op};
 use crate::membership::attributes::ClusterAttributes;
 use crate::membership::record::Row;
 use crate::mvcc::history::import::HistoryImporter;
@@ -25,12 +25,14 @@ use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
 use crate::pager;
 use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
+use crate::replica::markers;
 use crate::snapshot::transfer::build::StoreBuilder;
 use crate::snapshot::transfer::hint::Hint;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Member, Revision, Seq};
 use crate::wal::recover::{RecoverError, Voters};
 use crate::wal::{self, EntryId, Identity};
+pub use founding::of_import as import_founding;
 use plan::KeyRow;
 pub use plan::RestorePlan;
 
@@ -44,6 +46,8 @@ pub struct RestoreTarget {
     pub identity: Identity,
     /// The initial members of the new cluster, including this member.
     pub initial_members: Vec<Member>,
+    /// The sizes of the new WAL's files.
+    pub wal: wal::Config,
 }
 
 /// An error restoring a snapshot file.
@@ -84,17 +88,19 @@ pub fn restore(
     nonce: u64,
 ) -> Result<StoreState, Error> {
     let state = plan.state;
-    let founding = Some(founding::derive(plan.database, target.identity.cluster, state)?);
-    let mut member_rows = vec![Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() })];
+    let founding = founding::derive(plan.database, target.identity.cluster, state)?;
+    let attributes = ClusterAttributes { founding: Some(founding), ..ClusterAttributes::default() };
+    let mut member_rows = vec![Row::Cluster(attributes)];
     member_rows.extend(target.initial_members.iter().cloned().map(Row::Member));
     let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
     let voters = target.initial_members.iter().map(|initial_member| MemberId(initial_member.id));
     let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
     build_store(plan, &member_rows, applied, &members, disk)?;
+    disk.run(Op::Create { file: markers::founding_file(founding), len: 0 }).map_err(install::Error::from)?;
     // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
     let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
     log.hard_state.term = BOOTSTRAP_TERM;
-    wal::open(disk, &log, wal::Config::default(), nonce).map_err(Error::Wal)?;
+    wal::open(disk, &log, target.wal, nonce).map_err(Error::Wal)?;
     Ok(state)
 }
 

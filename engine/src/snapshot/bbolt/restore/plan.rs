@@ -85,6 +85,11 @@ impl<'a> RestorePlan<'a> {
         &self.warnings
     }
 
+    /// Returns whether the file holds nothing that a new cluster lacks.
+    pub(super) fn is_empty(&self) -> bool {
+        self.state.revision == Revision::INITIAL && self.table_rows.is_empty()
+    }
+
     /// Calls `visit` for each version of a key that is to be restored, in revision order.
     pub(super) fn for_each_version<E: From<Error>>(
         &self,

@@ -33,7 +33,11 @@ const CLUSTER: u64 = 0xc1;
 fn restore_target(count: u64) -> RestoreTarget {
     let initial_members =
         (1..=count).map(|id| Member { id, name: format!("m{id}"), ..Member::default() }).collect();
-    RestoreTarget { identity: Identity { cluster: CLUSTER, member: 1 }, initial_members }
+    RestoreTarget {
+        identity: Identity { cluster: CLUSTER, member: 1 },
+        initial_members,
+        wal: wal::Config::default(),
+    }
 }
 
 /// Restores a file to an in-memory disk, without checking its hash.

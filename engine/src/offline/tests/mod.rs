@@ -1,6 +1,8 @@
 //! Tests that damage the files of a member, and compare the results of the offline tools with what the member
 //! then serves.
 
+mod salvage;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
@@ -159,18 +161,22 @@ fn run_export(disk: &mut MemDisk, accept_data_loss: bool) -> Result<(Exported, V
 
 /// Restores a snapshot file and returns the hash that the new member serves.
 fn restored_hash(file: &[u8]) -> (Revision, u32) {
+    Member::start(restore_file(file), 4).hash()
+}
+
+fn restore_file(file: &[u8]) -> MemDisk {
     let read = |buffer: &mut [u8], at: u64| -> io::Result<()> {
         buffer.copy_from_slice(&file[at as usize..][..buffer.len()]);
         Ok(())
     };
     let database = Database::open(&read, file.len() as u64, false).unwrap();
     let identity = Identity { cluster: 0xc1, member: 1 };
-    let target = RestoreTarget { identity, initial_members: config().initial_members };
+    let target = RestoreTarget { identity, initial_members: config().initial_members, wal: config().wal };
     let mut disk = MemDisk::new();
     let state = restore(&RestorePlan::new(&database, 0).unwrap(), &target, &mut disk, 1 << 40).unwrap();
     assert_eq!(status(&database).unwrap().revision, state.revision.0);
     assert_eq!(run_verify(&mut disk).problems, []);
-    Member::start(disk, 4).hash()
+    disk
 }
 
 fn contents(disk: &mut MemDisk) -> Vec<(FileName, Vec<u8>)> {
@@ -248,6 +254,13 @@ fn whatever_passes_is_served_and_exported_correctly() {
 /// Flips a bit in the value that [`Member::write_keys`] writes in its put number `n`, in the last file of the
 /// given kind that holds it. Returns that file.
 fn flip_value(disk: &mut MemDisk, n: u8, is_kind: fn(&FileName) -> bool) -> FileName {
+    let (file, at) = find_value(disk, n, is_kind);
+    disk.flip_bit(file, at, 0);
+    file
+}
+
+/// Returns the file and the offset of the byte that [`flip_value`] changes.
+fn find_value(disk: &mut MemDisk, n: u8, is_kind: fn(&FileName) -> bool) -> (FileName, u64) {
     let find = |(file, bytes): (FileName, Vec<u8>)| {
         bytes
             .windows(500)
@@ -256,8 +269,7 @@ fn flip_value(disk: &mut MemDisk, n: u8, is_kind: fn(&FileName) -> bool) -> File
             .map(|at| (file, at))
     };
     let (file, at) = contents(disk).into_iter().rev().find_map(find).unwrap();
-    disk.flip_bit(file, at as u64 + 9, 0);
-    file
+    (file, at as u64 + 9)
 }
 
 #[test]

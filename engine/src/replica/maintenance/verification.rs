@@ -1,7 +1,8 @@
-//! Verifies the store of a member that was imported from etcd, before the member serves clients.
+//! Verifies the store of a member that was imported from etcd or repaired, before the member serves clients.
 //!
 //! Members are imported at different log indexes, so etcd may have applied an entry on one member and Kontiki
-//! on another. If the two decide it differently, the stores differ although the logs are equal. An
+//! on another. If the two decide it differently, the stores differ although the logs are equal. A repair also
+//! relies on equal log positions meaning equal data, in a directory that has just proved unreliable. Such an
 //! *unverified* member therefore compares its store with that of a verified one:
 //!
 //! 1. It waits for a read index, and notes its applied index, revision and compaction revision.
@@ -14,27 +15,31 @@
 //! of a common revision would not show.
 //!
 //! A follower or a learner asks the leader. An unverified leader asks all of its peers, because an earlier
-//! leader may have served from its own store. If no peer that is up is verified, the leader's store becomes
-//! the reference for the cluster.
+//! leader may have served from its own store. If a majority of the voters is unverified and no peer that is
+//! up is verified, the leader's store becomes the reference for the cluster. A peer that needs a snapshot in order
+//! to catch up has no hash to compare, and counts as down.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use raft::Term;
+use raft::{MemberId, Term};
 
 use super::corruption_check::{HashState, index_request_id};
 use crate::mvcc::hash::KvHash;
 use crate::replica::message::HashBody;
 use crate::replica::{Caller, Fatal, InternalCall, ReadStart, Replica};
+use crate::seeded::{self, Bug};
 use crate::types::Revision;
 
 /// How long a hash request may go without a hash before it is sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The progress of an imported member's verification.
+/// The progress of a member's verification.
 #[derive(Debug)]
-pub(in crate::replica) struct ImportCheck {
+pub(in crate::replica) struct Verification {
     step: Step,
+    /// Whether the store was unverified because of an import when the member was opened.
+    is_import: bool,
     /// The number of local hashes that were begun, which distinguishes their requests.
     local_hash_count: u64,
 }
@@ -66,10 +71,22 @@ struct HashRequest {
     response: Option<KvHash>,
 }
 
-impl ImportCheck {
-    pub fn new(is_unverified: bool) -> ImportCheck {
+impl Verification {
+    pub fn new(is_unverified: bool) -> Verification {
         let step = if is_unverified { Step::AwaitingLeader } else { Step::Verified };
-        ImportCheck { step, local_hash_count: 0 }
+        Verification { step, is_import: is_unverified, local_hash_count: 0 }
+    }
+
+    /// Starts the verification again, because the member is being repaired.
+    pub fn require(&mut self) {
+        if !seeded::is(Bug::ServeUnverifiedRepair) {
+            self.is_import &= !self.is_verified();
+            self.step = Step::AwaitingLeader;
+        }
+    }
+
+    pub fn is_pending_after_repair(&self) -> bool {
+        !self.is_verified() && !self.is_import
     }
 
     pub fn is_verified(&self) -> bool {
@@ -101,21 +118,23 @@ impl ImportCheck {
 }
 
 impl Replica {
-    /// Continues the verification of an imported store.
+    /// Continues the verification of the store.
     ///
     /// # Errors
     ///
     /// Returns [`Fatal::Corrupt`] if the store differs from a verified member's, so that it is replaced like
     /// a damaged one.
-    pub(in crate::replica) fn advance_import_check(&mut self, now: Instant) -> Result<(), Fatal> {
-        if !self.is_unverified() {
+    pub(in crate::replica) fn advance_verification(&mut self, now: Instant) -> Result<(), Fatal> {
+        // A corruption check uses the one local hash that can be computed at a time.
+        let super::Maintenance { verification, corruption_checker, .. } = &self.maintenance;
+        if verification.is_verified() || self.raft.is_recovering() || corruption_checker.is_checking() {
             return Ok(());
         }
         let state = self.store.published().1;
         let revisions = (state.revision, state.compacted);
-        let step = std::mem::replace(&mut self.maintenance.import_check.step, Step::AwaitingLeader);
-        self.maintenance.import_check.step = match step {
-            Step::AwaitingLeader if self.raft.leader().is_some() => self.read_for_import_check(now, None),
+        let step = std::mem::replace(&mut self.maintenance.verification.step, Step::AwaitingLeader);
+        self.maintenance.verification.step = match step {
+            Step::AwaitingLeader if self.raft.leader().is_some() => self.read_for_verification(now, None),
             Step::CaughtUp(None) if !self.has_other_voters() => Step::Verified,
             Step::CaughtUp(None) => {
                 let request = HashRequest {
@@ -131,13 +150,13 @@ impl Replica {
             }
             Step::Asking(HashRequest { response: Some(theirs), revisions, .. }) => {
                 check_order(revisions, (theirs.revision, theirs.compacted))?;
-                self.read_for_import_check(now, Some(theirs))
+                self.read_for_verification(now, Some(theirs))
             }
             Step::Asking(request) if request.term != self.raft.term() => Step::AwaitingLeader,
             Step::Asking(request) => self.ask_for_hash(now, request),
             Step::CaughtUp(Some(theirs)) => {
                 check_order((theirs.revision, theirs.compacted), revisions)?;
-                self.maintenance.import_check.local_hash_count += 1;
+                self.maintenance.verification.local_hash_count += 1;
                 self.compare_with(theirs)?
             }
             Step::Hashing(theirs) => self.compare_with(theirs)?,
@@ -146,8 +165,8 @@ impl Replica {
         Ok(())
     }
 
-    fn read_for_import_check(&mut self, now: Instant, theirs: Option<KvHash>) -> Step {
-        let caller = Caller::Internal(InternalCall::ImportCheck);
+    fn read_for_verification(&mut self, now: Instant, theirs: Option<KvHash>) -> Step {
+        let caller = Caller::Internal(InternalCall::Verification);
         match self.begin_read(now, caller) {
             ReadStart::Ready => Step::CaughtUp(theirs),
             ReadStart::Waiting => Step::Reading(theirs),
@@ -162,11 +181,17 @@ impl Replica {
             let is_early = now < request.started_at + self.config.election_timeout();
             let liveness = &self.cluster.liveness;
             peers = self.raft.conf_state().members().map(|member| member.0).collect();
-            peers.retain(|peer| {
-                let is_up = !liveness.is_down(now, *peer) || (is_early && liveness.is_connected(*peer));
-                is_up && !request.unverified_peers.contains(peer)
-            });
-            if peers.is_empty() {
+            peers.retain(|peer| *peer != self.config.member && !request.unverified_peers.contains(peer));
+            let is_up =
+                |peer: &u64| !liveness.is_down(now, *peer) || (is_early && liveness.is_connected(*peer));
+            let can_respond = |peer: &u64| {
+                let is_stuck = self.snapshot_sender.is_withheld_from(MemberId(*peer));
+                is_up(peer) && (!is_stuck || seeded::is(Bug::AwaitHashOfLaggingPeer))
+            };
+            // A leader that has lost contact with its quorum has learnt nothing about the other stores.
+            let voters = &self.raft.conf_state().voters;
+            let unverified_count = voters.iter().filter(|voter| !peers.contains(&voter.0)).count();
+            if !peers.iter().any(can_respond) && 2 * unverified_count > voters.len() {
                 return Step::Verified;
             }
         }
@@ -180,8 +205,8 @@ impl Replica {
     }
 
     fn compare_with(&mut self, theirs: KvHash) -> Result<Step, Fatal> {
-        let super::Maintenance { corruption_checker, hasher, import_check, .. } = &mut self.maintenance;
-        let (member, id) = (self.config.member, index_request_id(import_check.local_hash_count));
+        let super::Maintenance { corruption_checker, hasher, verification, .. } = &mut self.maintenance;
+        let (member, id) = (self.config.member, index_request_id(verification.local_hash_count));
         match corruption_checker.request_hash(member, id, theirs.revision, &self.store, hasher) {
             HashState::Pending => Ok(Step::Hashing(theirs)),
             HashState::Ready(ours) if ours == theirs => Ok(Step::Verified),
@@ -196,7 +221,12 @@ impl Replica {
     /// Returns whether this member was imported from etcd and has not verified its store yet. The driver must
     /// not serve clients from it.
     pub fn is_unverified(&self) -> bool {
-        !self.maintenance.import_check.is_verified()
+        !self.maintenance.verification.is_verified() && self.maintenance.verification.is_import
+    }
+
+    /// Returns whether this member is being repaired, or has not compared its store with a peer's since a repair.
+    pub fn is_verifying_repair(&self) -> bool {
+        self.maintenance.verification.is_pending_after_repair()
     }
 
     /// Returns how many more voters must connect to this member before they can form a quorum.
@@ -221,5 +251,5 @@ fn check_order(earlier: (Revision, Revision), later: (Revision, Revision)) -> Re
 }
 
 fn mismatch(detail: &str) -> Fatal {
-    Fatal::Corrupt(format!("the data imported from etcd differs from that of another member: {detail}"))
+    Fatal::Corrupt(format!("the imported or repaired data differs from that of another member: {detail}"))
 }

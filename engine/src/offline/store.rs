@@ -1,0 +1,161 @@
+//! Applies entries to the store of a stopped member and reads it, without a replica.
+
+use std::io;
+
+use super::export::ExportError;
+use super::pages::PageCache;
+use super::{OnProgress, StageProgress};
+use crate::apply::ApplyTask;
+use crate::disk::Disk;
+use crate::disk::overlay::OverlayDisk;
+use crate::mvcc::CacheMiss;
+use crate::mvcc::index::IndexView;
+use crate::mvcc::range::Progress;
+use crate::mvcc::scan::Budget;
+use crate::mvcc::view::View;
+use crate::pager::page::{Miss, Page, PageNo, ReadPages};
+use crate::pager::{self, LoadStatus};
+use crate::replica::maintenance::checkpoint_meta;
+use crate::replica::{Fatal, WritableStore};
+use crate::snapshot::bbolt::image::Image;
+use crate::wal::Entry;
+
+/// The number of bytes that are collected for one write to the output.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// A store whose cache misses are resolved with blocking reads.
+pub(super) struct OfflineStore<'a> {
+    pub store: WritableStore,
+    disk: OverlayDisk<'a>,
+    loader: pager::Loader,
+}
+
+/// The pages that the store has in memory, which include all modified ones, and a cache of the others.
+struct LayeredPages<'a>(&'a pager::Writer, &'a PageCache);
+
+impl ReadPages for LayeredPages<'_> {
+    fn page(&self, no: PageNo) -> Result<&Page, Miss> {
+        self.0.page(no).or_else(|_| self.1.page(no))
+    }
+}
+
+impl<'a> OfflineStore<'a> {
+    /// Wraps `store`, whose files are on `disk`.
+    pub fn new(store: WritableStore, disk: OverlayDisk<'a>) -> OfflineStore<'a> {
+        OfflineStore { store, disk, loader: pager::Loader::new() }
+    }
+
+    /// Applies `entries`, except for changes of the membership, and publishes the result.
+    pub fn apply_all(&mut self, entries: Vec<Entry>, on_progress: OnProgress<'_>) -> Result<(), Fatal> {
+        let total = entries.len() as u64;
+        for (done, entry) in (0..).zip(entries) {
+            on_progress(StageProgress { stage: "applying the WAL", done, total });
+            self.apply(entry)?;
+        }
+        self.retry(WritableStore::publish).map(drop)
+    }
+
+    fn apply(&mut self, entry: Entry) -> Result<(), Fatal> {
+        if entry.kind != checkpoint_meta::NORMAL || entry.data.is_empty() {
+            return Ok(());
+        }
+        let mut task = ApplyTask::new(entry.data).map_err(|_| Fatal::UndecodableEntry(entry.index))?;
+        task.limit_response(0);
+        while let Progress::More = self.retry(|store| task.advance(store, &mut { Budget::SLICE }))? {}
+        self.run_history_io()
+    }
+
+    /// Calls `step` until it has no cache miss.
+    pub fn retry<T>(
+        &mut self,
+        mut step: impl FnMut(&mut WritableStore) -> Result<T, CacheMiss>,
+    ) -> Result<T, Fatal> {
+        loop {
+            match step(&mut self.store) {
+                Ok(value) => return Ok(value),
+                Err(miss) => self.load(miss)?,
+            }
+        }
+    }
+
+    fn load(&mut self, miss: CacheMiss) -> Result<(), Fatal> {
+        match miss {
+            CacheMiss::Corrupt(description) => Err(Fatal::Corrupt(description)),
+            CacheMiss::Page(no) => {
+                match self.loader.load(self.store.pages_mut(), &mut self.disk, no).map_err(Fatal::Index)? {
+                    LoadStatus::Ready => Ok(()),
+                    _ => {
+                        Err(Fatal::Corrupt(format!("index.db refers to page {}, which does not exist", no.0)))
+                    }
+                }
+            }
+            miss => {
+                self.store.history_mut().fetch(&miss);
+                self.run_history_io()
+            }
+        }
+    }
+
+    fn run_history_io(&mut self) -> Result<(), Fatal> {
+        let history = self.store.history_mut();
+        while let Some((token, op)) = history.poll_disk() {
+            history.on_completed(token, self.disk.run(op)).map_err(Fatal::History)?;
+        }
+        history.take_skipped_loads();
+        Ok(())
+    }
+
+    /// Calls `step` with a view of the store until it is done.
+    fn scan(
+        &mut self,
+        cache: &mut PageCache,
+        mut step: impl FnMut(&View<'_, LayeredPages<'_>>, &mut Budget) -> Result<Progress<()>, CacheMiss>,
+    ) -> Result<(), Fatal> {
+        loop {
+            let (root, state) = self.store.published();
+            let pages = LayeredPages(self.store.pages(), cache);
+            let (index, history) = (IndexView::new(&pages, root), self.store.history().records());
+            let mut budget = Budget::SLICE;
+            let view = View { index, history, revision: state.revision, compacted: state.compacted };
+            let outcome = step(&view, &mut budget);
+            if budget.0 < Budget::SLICE.0 {
+                cache.trim();
+            }
+            match outcome {
+                Ok(Progress::Done(())) => return Ok(()),
+                Ok(Progress::More) => {}
+                Err(CacheMiss::Page(no)) => cache.load(&mut self.disk, no).map_err(Fatal::Index)?,
+                Err(miss) => self.load(miss)?,
+            }
+        }
+    }
+
+    /// Writes `image` and its digest to `out`, and returns the number of bytes written. Everything that the
+    /// image needs is read once before the first write, so damage leaves `out` untouched.
+    pub fn write_image(
+        &mut self,
+        mut image: Image,
+        out: &mut dyn io::Write,
+        on_progress: OnProgress<'_>,
+    ) -> Result<u64, ExportError> {
+        let mut cache = PageCache::default();
+        let total = self.store.history().records().last_seq().0;
+        self.scan(&mut cache, |view, budget| {
+            on_progress(StageProgress { stage: "reading the keys", done: image.records_visited(), total });
+            image.count(view, budget)
+        })?;
+        let (mut done, total) = (0, image.encoded_len());
+        while done < total {
+            on_progress(StageProgress { stage: "writing the snapshot", done, total });
+            // The caller must not try again with the same output, so this is not reported as damage.
+            self.scan(&mut cache, |view, budget| image.write(view, budget, WRITE_BYTES))
+                .map_err(ExportError::Read)?;
+            out.write_all(image.buffered())?;
+            done += image.buffered().len() as u64;
+            image.consume(image.buffered().len());
+        }
+        let digest = image.digest();
+        out.write_all(&digest)?;
+        Ok(total + digest.len() as u64)
+    }
+}

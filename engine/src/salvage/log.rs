@@ -1,0 +1,199 @@
+//! Reads the WAL entries that follow the salvaged store, and describes what they do.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use super::history::{Version, content_checksum};
+use crate::auth::{Auth, AuthRequest, Principal};
+use crate::command::{self, Command};
+use crate::disk::overlay::OverlayDisk;
+use crate::disk::{Disk, DiskError};
+use crate::replica::maintenance::checkpoint_meta;
+use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, Txn, Write};
+use crate::types::{LeaseId, Revision};
+use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
+use crate::wal::{self, Entry, EntryId, Identity};
+
+/// The number of entries that are compared with the history to confirm one position in the WAL.
+const ALIGNMENT_ENTRIES_MAX: usize = 1024;
+
+/// The consecutive entries that can be read from the WAL.
+#[derive(Default)]
+pub(crate) struct LogRemains {
+    /// The entry that precedes `entries`.
+    pub boundary: EntryId,
+    pub entries: Vec<Entry>,
+    /// The highest index that the member knew to be committed.
+    pub commit: u64,
+    /// Whether no acknowledged entry after `entries` is lost.
+    pub is_complete: bool,
+}
+
+impl LogRemains {
+    /// Reads the entries after `applied`, or from the oldest readable one if it is `None`. Returns `None` if
+    /// the WAL has moved on and no longer holds the entries that follow `applied`.
+    pub fn read(
+        disk: &mut dyn Disk,
+        identity: Identity,
+        applied: Option<EntryId>,
+    ) -> Result<Option<LogRemains>, DiskError> {
+        let disk = &mut OverlayDisk::new(disk)?;
+        let boundary = applied.map_or_else(|| wal::oldest_boundary(disk, identity), Ok);
+        match boundary.and_then(|boundary| wal::recover(disk, identity, boundary, Voters::Multiple)) {
+            Ok(log) if log.is_index_behind => Ok(None),
+            Ok(log) => Ok(Some(LogRemains {
+                boundary: log.boundary,
+                commit: log.hard_state.commit,
+                is_complete: log.status == RecoveryStatus::Intact && !log.fresh && !log.is_commit_lost,
+                entries: log.entries,
+            })),
+            Err(RecoverError::Gap { .. } | RecoverError::IndexBehind { .. }) => Ok(None),
+            Err(RecoverError::Disk(error)) => Err(error),
+            Err(_) => Ok(Some(LogRemains { boundary: applied.unwrap_or_default(), ..LogRemains::default() })),
+        }
+    }
+
+    /// Returns the last entry.
+    pub fn last(&self) -> EntryId {
+        self.entries.last().map_or(self.boundary, Entry::id)
+    }
+
+    /// Iterates over the descriptions of the entries.
+    pub(super) fn effects(&self) -> impl Iterator<Item = Effects<'_>> {
+        self.entries.iter().map(Effects::of)
+    }
+
+    /// Drops the entries whose results are among `versions`, which must be the complete transactions at the
+    /// end of the history. Returns whether exactly one position fits. If none does, all entries are kept.
+    ///
+    /// Only a checkpoint relates revisions to entries. Without one, the two are compared by content.
+    pub(super) fn align(&mut self, versions: &[Version]) -> bool {
+        let effects: Vec<Effects<'_>> = self.effects().collect();
+        let fit = |end: usize| Some((matching_transactions(&effects[..end], versions)?, end));
+        let fits: Vec<(usize, usize)> = (1..=effects.len()).filter_map(fit).collect();
+        // Among equally good positions the first is safest, because it skips no write.
+        let Some(&(_, best)) = fits.iter().rev().max_by_key(|(matched, _)| *matched) else { return false };
+        let is_unique = effects[fits[0].1..fits[fits.len() - 1].1].iter().all(|entry| entry.puts.is_empty());
+        self.boundary = self.entries[best - 1].id();
+        self.entries.drain(..best);
+        is_unique
+    }
+
+    /// Returns the highest revision at which an entry compacts the store, which has `revision` and `auth`
+    /// before the first entry. The search ends at an entry that could make an earlier compaction matter or a
+    /// later one fail.
+    pub(super) fn compaction(&self, mut revision: Revision, auth: &Auth) -> Option<Revision> {
+        let mut highest = None;
+        for entry in self.effects().take_while(|entry| !entry.affects_compaction) {
+            revision.0 += i64::from(entry.may_write());
+            let succeeds = |(at, principal): &(Revision, Principal<'_>)| {
+                *at <= revision && auth.check_admin(*principal).is_ok()
+            };
+            highest = highest.max(entry.compaction.filter(succeeds).map(|(at, _)| at));
+        }
+        highest
+    }
+}
+
+/// Returns the number of entries whose puts are found at the end of `versions`, if the last entry wrote the
+/// last transaction and the history confirms most of the entries before it. Deletes alone confirm nothing,
+/// because any lease revocation may explain them.
+fn matching_transactions(entries: &[Effects<'_>], versions: &[Version]) -> Option<usize> {
+    let mut transactions = versions.chunk_by(|a, b| a.main == b.main).rev().peekable();
+    let (mut matched, mut failed) = (0, 0);
+    for (distance, entry) in entries.iter().rev().take(ALIGNMENT_ENTRIES_MAX).enumerate() {
+        let Some(transaction) = transactions.peek() else { break };
+        if entry.may_have_written(&transaction[0])
+            && entry.may_have_written(&transaction[transaction.len() - 1])
+        {
+            matched += usize::from(!transaction[0].is_tombstone);
+            transactions.next();
+        } else if distance == 0 || entry.is_unconditional_put {
+            return None;
+        } else {
+            failed += usize::from(!entry.puts.is_empty());
+        }
+    }
+    (matched > failed).then_some(matched)
+}
+
+/// The keys and leases that an entry may read and write, in any branch of its transaction.
+#[derive(Default)]
+pub(super) struct Effects<'a> {
+    /// The puts, each with its [`content_checksum`].
+    pub puts: Vec<(Put<'a>, u32)>,
+    pub deletes: Vec<KeyRange<'a>>,
+    pub compares: Vec<Compare<'a>>,
+    pub granted: Option<LeaseId>,
+    pub revoked: Option<LeaseId>,
+    compaction: Option<(Revision, Principal<'a>)>,
+    /// Whether the entry is a put that does not depend on any key or lease.
+    is_unconditional_put: bool,
+    /// Whether the entry reads at an explicit revision, raises an alarm or may withdraw the right to compact.
+    affects_compaction: bool,
+}
+
+impl<'a> Effects<'a> {
+    fn of(entry: &'a Entry) -> Effects<'a> {
+        let mut effects = Effects::default();
+        let command = command::decode(&entry.data).ok().filter(|_| entry.kind == checkpoint_meta::NORMAL);
+        let Some(Command { principal, write, .. }) = command else { return effects };
+        match write {
+            Write::Put(put) => {
+                effects.is_unconditional_put =
+                    put.lease == LeaseId::NONE && !put.ignore_value && !put.ignore_lease;
+                effects.add_op(&Op::Put(put));
+            }
+            Write::DeleteRange(delete) => effects.deletes.push(delete.keys),
+            Write::Txn(txn) => effects.add_txn(&txn),
+            Write::Compact(compact) => effects.compaction = Some((Revision(compact.revision), principal)),
+            Write::LeaseGrant(grant) => effects.granted = Some(grant.id),
+            Write::LeaseRevoke(id) => effects.revoked = Some(id),
+            Write::Alarm(alarm) => effects.affects_compaction = alarm.action == AlarmAction::Activate,
+            Write::LeaseCheckpoint(_) | Write::Auth(AuthRequest::Authenticate(..)) => {}
+            Write::Auth(_) => effects.affects_compaction = true,
+        }
+        effects
+    }
+
+    fn add_txn(&mut self, txn: &Txn<'a>) {
+        self.compares.extend(&txn.compare);
+        txn.success.iter().chain(&txn.failure).for_each(|op| self.add_op(op));
+    }
+
+    fn add_op(&mut self, op: &Op<'a>) {
+        match op {
+            Op::Put(put) => self.puts.push((*put, content_checksum(put.key, put.value))),
+            Op::DeleteRange(delete) => self.deletes.push(delete.keys),
+            Op::Txn(txn) => self.add_txn(txn),
+            Op::Range(range) => self.affects_compaction |= range.revision != 0,
+            Op::Unset => {}
+        }
+    }
+
+    fn may_write(&self) -> bool {
+        !self.puts.is_empty() || !self.deletes.is_empty() || self.revoked.is_some()
+    }
+
+    fn may_have_written(&self, version: &Version) -> bool {
+        if version.is_tombstone {
+            return self.revoked.is_some() || self.deletes.iter().any(|keys| keys.contains(&version.key));
+        }
+        let is_same = |(put, checksum): &(Put<'_>, u32)| put.ignore_value || *checksum == version.checksum;
+        self.puts.iter().any(|put| *put.0.key == *version.key && is_same(put))
+    }
+
+    /// Iterates over the ranges whose keys decide whether the entry creates a revision, and what it writes.
+    pub fn conditions(&self) -> impl Iterator<Item = KeyRange<'a>> {
+        self.compares.iter().map(|compare| compare.keys).chain(self.deletes.iter().copied())
+    }
+}
+
+/// Iterates over those of `keys` that lie in `range`.
+pub(super) fn keys_in<'a>(
+    keys: &'a BTreeSet<Vec<u8>>,
+    range: KeyRange<'a>,
+) -> impl Iterator<Item = &'a Vec<u8>> {
+    let from = keys.range::<[u8], _>((Bound::Included(range.key), Bound::Unbounded));
+    from.take_while(move |key| range.contains(key))
+}

@@ -1,0 +1,230 @@
+//! Builds a new store from the readable parts of a damaged one.
+//!
+//! The index knows the newest version of every key but has no values. The history has the values, but does
+//! not know whether it is complete. Salvage reads what is left of both, lets each fill the gaps of the other,
+//! and describes the rest in a [`LossReport`]. It never modifies the damaged files.
+//!
+//! An [export](crate::offline::export) salvages whatever it can. The only voter of a cluster
+//! [repairs](crate::replica::open::open_or_repair) itself in this way only if nothing is lost.
+//! `docs/internals/salvage.md` describes the design.
+
+mod history;
+mod index;
+mod log;
+mod report;
+mod select;
+mod write;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft::{ConfState, MemberId};
+
+use crate::auth::{self, Auth};
+use crate::disk::{Disk, DiskError};
+use crate::lease::record::{self as lease, Lease};
+use crate::mvcc::index::entry::KeyEntry;
+use crate::mvcc::index::table::Table;
+use crate::mvcc::store::{self, StoreState};
+use crate::offline::OnProgress;
+use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
+use crate::request::{CompareTarget, KeyRange};
+use crate::types::{LeaseId, Revision};
+use crate::wal::Identity;
+use history::{HistoryRemains, Version};
+use index::IndexRemains;
+pub(crate) use index::newest_checkpoint;
+use log::{LogRemains, keys_in};
+pub use report::LossReport;
+use select::CurrentKeys;
+
+/// The tables that only the index holds. All others can be derived from the history.
+const METADATA_TABLES: [Table; 6] =
+    [Table::Auth, Table::Alarm, Table::Bump, Table::Lease, Table::Member, Table::Misc];
+
+/// The TTL in seconds of a lease whose row is lost. It gives the owner time to notice the restore.
+const RECREATED_LEASE_TTL: i64 = 3600;
+
+/// The value that stands in for a lost one while the WAL is applied. It never reaches a snapshot.
+pub(crate) const PLACEHOLDER: &[u8] = b"\0the value of this key was lost before a salvage\0";
+
+/// The contents of a store that can be built from a damaged data directory. The values are not in memory.
+pub(crate) struct Salvage {
+    /// The records of the new store.
+    versions: Vec<Version>,
+    /// The lost keys that WAL entries depend on. They exist in the new store, with the value [`PLACEHOLDER`],
+    /// so that these entries have the same results and revisions as they first had.
+    pub placeholders: BTreeMap<Vec<u8>, KeyEntry>,
+    /// The rows of the metadata tables.
+    rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
+    state: StoreState,
+    /// The compaction revision that hides all damage. It may be above the revision of the new store.
+    pub required_compaction: Revision,
+    /// The Raft configuration.
+    pub members: IndexedConfState,
+    /// The WAL entries that follow the new store.
+    pub log: LogRemains,
+    /// Whether authentication is disabled in the new store only because lost users and roles would make
+    /// entries fail. It must be enabled again once they have been applied.
+    pub suspends_auth: bool,
+    /// The data that the new store lacks, before the entries are applied.
+    pub loss: LossReport,
+}
+
+impl Salvage {
+    /// Reads the data directory on `disk`. Damage is not an error, but any other failure of the disk is.
+    pub fn read(
+        disk: &mut dyn Disk,
+        identity: Identity,
+        on_progress: OnProgress<'_>,
+    ) -> Result<Salvage, DiskError> {
+        let index = IndexRemains::read(disk)?;
+        let following =
+            index.checkpoint.map(|checkpoint| LogRemains::read(disk, identity, Some(checkpoint.applied)));
+        let following = following.transpose()?.flatten();
+        // A checkpoint from which the WAL does not continue is an old copy, and the history knows more.
+        let checkpoint = index.checkpoint.filter(|_| following.is_some());
+        let mut log = match following {
+            Some(log) => log,
+            None => LogRemains::read(disk, identity, None)?.unwrap_or_default(),
+        };
+        let history = HistoryRemains::read(disk, &index, checkpoint, on_progress)?;
+        let mut before = index.checkpoint.map_or(StoreState::INITIAL, |checkpoint| checkpoint.state);
+        before.revision =
+            before.revision.max(history.versions.last().map_or(Revision::INITIAL, |last| last.main));
+        let keys = CurrentKeys::find(&index, &history, checkpoint.is_some());
+        let required_compaction = select::required_compaction(&history, &keys, before);
+        let state = StoreState { compacted: required_compaction.min(before.revision), ..before };
+        let lost_revisions = select::lost_revisions(&history, before);
+        let complete_after = lost_revisions.last().map_or(before.compacted, |range| *range.end());
+        let complete = history.versions.partition_point(|version| version.main <= complete_after);
+        let is_aligned = checkpoint.is_some() || log.align(&history.versions[complete..]);
+        let is_damaged = |table: &Table| checkpoint.is_none() || !index.is_complete(*table);
+        let members = index.row(Table::Misc, store::MEMBERS_ROW).and_then(IndexedConfState::decode);
+        let alone =
+            || IndexedConfState { conf_state: ConfState::new([MemberId(identity.member)], []), index: 0 };
+        let mut salvage = Salvage {
+            versions: select::needed_versions(history, &keys, state.compacted),
+            placeholders: BTreeMap::new(),
+            rows: Vec::new(),
+            state,
+            required_compaction,
+            members: members.unwrap_or_else(alone),
+            log,
+            suspends_auth: false,
+            loss: LossReport {
+                lost_keys: keys.lost.iter().map(|(key, entry)| (key.clone(), entry.modified)).collect(),
+                unconfirmed_keys: keys.unconfirmed,
+                unnamed_keys: keys.unnamed,
+                lost_revisions,
+                compacted: (required_compaction > before.compacted).then_some(state.compacted),
+                damaged_tables: METADATA_TABLES.into_iter().filter(is_damaged).collect(),
+                is_checkpoint_lost: checkpoint.is_none(),
+                is_replay_uncertain: !is_aligned,
+                ..LossReport::default()
+            },
+        };
+        salvage.copy_metadata(&index);
+        salvage.recreate_leases(&index, keys.leases);
+        salvage.prepare_replay(&keys.lost);
+        Ok(salvage)
+    }
+
+    /// Works like [`Salvage::read`], but returns `None` unless the new store has everything that a client can
+    /// still read once the WAL has been applied.
+    pub fn without_loss(disk: &mut dyn Disk, identity: Identity) -> Result<Option<Salvage>, DiskError> {
+        if newest_checkpoint(disk)?.is_none() {
+            return Ok(None);
+        }
+        let salvage = Salvage::read(disk, identity, &mut |_| {})?;
+        let Salvage { log, loss, state, required_compaction, .. } = &salvage;
+        let auth_rows = salvage.rows.iter().filter(|(table, ..)| *table == Table::Auth);
+        let auth = Auth::from_rows(
+            auth_rows.filter_map(|(_, key, value)| auth::record::parse_row(key, value)).collect(),
+        );
+        let is_history_needed =
+            loss.compacted.is_some() && log.compaction(state.revision, &auth) < Some(*required_compaction);
+        let other_loss = LossReport { lost_revisions: Vec::new(), compacted: None, ..loss.clone() };
+        let is_lossless = log.is_complete && !is_history_needed && other_loss == LossReport::default();
+        Ok(is_lossless.then_some(salvage))
+    }
+
+    /// Returns whether nothing at all could be read.
+    pub fn is_empty(&self) -> bool {
+        self.loss.is_checkpoint_lost
+            && self.state.revision == Revision::INITIAL
+            && self.log.entries.is_empty()
+    }
+
+    fn copy_metadata(&mut self, index: &IndexRemains) {
+        let is_auth_damaged = self.loss.damaged_tables.contains(&Table::Auth);
+        for table in METADATA_TABLES {
+            // The builder of the new index writes the rows of `Misc`.
+            let is_replaced = table == Table::Misc
+                || (table == Table::Auth && is_auth_damaged)
+                || (table == Table::Bump && self.loss.is_checkpoint_lost);
+            let rows = index.rows(table).filter(|_| !is_replaced);
+            self.rows.extend(rows.map(|(key, value)| (table, key.to_vec(), value.to_vec())));
+        }
+        if is_auth_damaged {
+            let rows: Vec<_> = index
+                .rows(Table::Auth)
+                .filter_map(|(key, value)| auth::record::parse_row(key, value))
+                .collect();
+            let was_disabled = rows.iter().any(|row| matches!(row, auth::record::AuthRow::State(false, _)));
+            let auth = Auth { enabled: false, ..Auth::from_rows(rows) };
+            self.suspends_auth = !was_disabled;
+            self.rows.extend(auth.rows().into_iter().map(|(key, value)| (Table::Auth, key, value)));
+        }
+    }
+
+    /// Adds the leases that keys or WAL entries use, but whose rows are lost.
+    fn recreate_leases(&mut self, index: &IndexRemains, mut used: BTreeSet<LeaseId>) {
+        let mut granted = BTreeSet::from([LeaseId::NONE]);
+        for entry in self.log.effects() {
+            granted.extend(entry.granted);
+            let may_have_existed = |id: &LeaseId| {
+                self.loss.is_checkpoint_lost || index.may_have_lost(Table::Lease, &lease::row(*id))
+            };
+            let named = entry.puts.iter().map(|(put, _)| put.lease);
+            used.extend(named.filter(|id| !granted.contains(id)).filter(may_have_existed));
+        }
+        used.retain(|id| index.row(Table::Lease, &lease::row(*id)).is_none());
+        let row = Lease { ttl: RECREATED_LEASE_TTL, remaining: 0 }.encode();
+        self.rows.extend(used.iter().map(|id| (Table::Lease, lease::row(*id).to_vec(), row.to_vec())));
+        self.loss.recreated_leases = used;
+    }
+
+    /// Chooses the placeholders, and finds out whether an entry depends on something that is not known.
+    fn prepare_replay(&mut self, lost: &BTreeMap<Vec<u8>, KeyEntry>) {
+        let (loss, names) = (&mut self.loss, lost.keys().cloned().collect());
+        let mut revoked = BTreeSet::new();
+        for entry in self.log.effects() {
+            revoked.extend(entry.revoked);
+            let written = entry.puts.iter().map(|(put, _)| KeyRange::new(put.key, b""));
+            for key in entry.conditions().chain(written).flat_map(|range| keys_in(&names, range)) {
+                self.placeholders.insert(key.clone(), lost[key]);
+            }
+            let compares_lost_value = entry.compares.iter().any(|compare| {
+                matches!(compare.target, CompareTarget::Value(_))
+                    && keys_in(&names, compare.keys).next().is_some()
+            });
+            let is_unknown =
+                |range| loss.unnamed_keys > 0 || keys_in(&loss.unconfirmed_keys, range).next().is_some();
+            let depends_on_unknown = entry.conditions().any(is_unknown);
+            loss.is_replay_uncertain |= compares_lost_value || depends_on_unknown;
+        }
+        let attached = lost.iter().filter(|(_, entry)| revoked.contains(&entry.lease));
+        self.placeholders.extend(attached.map(|(key, entry)| (key.clone(), *entry)));
+    }
+
+    /// Returns the revision of the new store.
+    pub fn revision(&self) -> Revision {
+        self.state.revision
+    }
+
+    /// Returns the keys to which a WAL entry may give their previous value again.
+    pub fn keys_with_reused_values(&self) -> BTreeSet<Vec<u8>> {
+        let puts = self.log.effects().flat_map(|entry| entry.puts);
+        puts.filter(|(put, _)| put.ignore_value).map(|(put, _)| put.key.to_vec()).collect()
+    }
+}
