@@ -129,6 +129,7 @@ pub fn quick(server: Server) -> Vec<Check> {
         check("simulator/directed", program("sim", &["--directed", "0..20"])),
         check("simulator/disk-faults", program("sim", &["--disk-faults", "0..60"])),
         check("simulator/recovery", program("sim", &["--recovery", "0..300"])),
+        check("simulator/operator", program("sim", &["--operator", "0..600"])),
     ]
 }
 
@@ -156,6 +157,7 @@ pub fn release() -> Vec<Check> {
     checks.extend(compatibility_checks(server));
     checks.extend([
         check("simulator/cluster", program("sim", &["--cluster", "0..300"])),
+        check("simulator/operator-long", program("sim", &["--operator", "0..20000"])),
         check("simulator/campaigns", program("sim", &["--faults"])),
         check("simulator/seeded-bugs", [xtask(&["sim", "--bugs"])]),
         server.check("power-cut", [xtask(&["power-cut", "--server", &server.path()])]),

@@ -9,6 +9,7 @@ use raft::seeded::Bug as RaftBug;
 use crate::cluster;
 use crate::directed::{self, Scenario};
 use crate::faults;
+use crate::operator;
 use crate::outcome::Summary;
 use crate::seeds;
 
@@ -44,6 +45,23 @@ const DATA_LOSS_BUGS: &[SeededBug] = &[
     SeededBug::Raft(RaftBug::RecoverWithoutReports),
     SeededBug::Raft(RaftBug::IgnoreLostEntries),
     SeededBug::Engine(Bug::RepairDropsEntries),
+];
+
+/// Bugs that only have an effect after an operator's mistake or a read error.
+const OPERATOR_BUGS: &[SeededBug] = &[
+    SeededBug::Raft(RaftBug::TrustBootstrapEntries),
+    SeededBug::Engine(Bug::IgnoreRestoredPeer),
+    SeededBug::Engine(Bug::ImportWithoutFounding),
+    SeededBug::Engine(Bug::ForgetFounding),
+    SeededBug::Engine(Bug::ReuseRestoredFounding),
+    SeededBug::Engine(Bug::IgnoreSettledIndex),
+    SeededBug::Engine(Bug::DiscardFilesWithoutIndex),
+    SeededBug::Engine(Bug::KeepWalCut),
+    SeededBug::Engine(Bug::FailOnUnreadableWal),
+    SeededBug::Engine(Bug::ServeUnverifiedRepair),
+    SeededBug::Engine(Bug::AwaitHashOfLaggingPeer),
+    SeededBug::Engine(Bug::ResendOversizedSnapshot),
+    SeededBug::Engine(Bug::ExportWithoutSalvage),
 ];
 
 /// The bugs that random faults rarely expose, each with the directed scenario that does.
@@ -85,7 +103,9 @@ impl SeededBug {
     /// Returns whether the bug only has an effect in a cluster of several members.
     pub fn needs_cluster(self) -> bool {
         match self {
-            SeededBug::Engine(bug) => CLUSTER_ONLY_BUGS.contains(&bug) || self.scenario().is_some(),
+            SeededBug::Engine(bug) => {
+                CLUSTER_ONLY_BUGS.contains(&bug) || OPERATOR_BUGS.contains(&self) || self.scenario().is_some()
+            }
             SeededBug::Raft(_) => true,
         }
     }
@@ -128,6 +148,13 @@ impl Detection {
 /// Maps a phrase of a failure message to the name of the check that produces it. The first match wins.
 const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("panicked", "assertion"),
+    ("the last copy of", "the last copy survives"),
+    ("has not listed a loss", "an export lists its losses"),
+    ("cannot be exported", "every directory can be exported"),
+    ("at the same applied index", "equal indexes have equal hashes"),
+    ("the data of its founding", "members serve the data of their founding"),
+    ("an intact store was quarantined", "intact stores are kept"),
+    ("that does not fit", "snapshots back off"),
     ("client memory exceeds", "client memory is limited"),
     ("all clients have gone", "client memory is released"),
     ("an ordinary client was refused", "hostile clients harm only themselves"),
@@ -180,11 +207,14 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 /// Enables `bug` and tries up to [`SEEDS_MAX`] seeds. Returns the first failure, or `None` if all runs pass.
 ///
 /// A bug that has a directed scenario is tested with a few seeds of that scenario. A bug that needs a data
-/// loss is tested with recovery runs, and one that needs a cluster with cluster runs. Any other bug is tested
-/// with single-member runs, and every tenth seed also tries some crash points, bit flips and lost files.
+/// loss is tested with recovery runs, one that needs an operator with operator runs, and one that needs a
+/// cluster with cluster runs. Any other bug is tested with single-member runs, and every tenth seed also
+/// tries some crash points, bit flips and lost files.
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     let try_seed = if DATA_LOSS_BUGS.contains(&bug) {
         try_recovery_seed
+    } else if OPERATOR_BUGS.contains(&bug) {
+        try_operator_seed
     } else if bug.needs_cluster() {
         try_cluster_seed
     } else {
@@ -211,6 +241,11 @@ fn try_directed_seed(scenario: Scenario, seed: u64) -> Option<Detection> {
 fn try_recovery_seed(seed: u64) -> Option<Detection> {
     let message = cluster::recovery::run(seed).err()?;
     Some(Detection { case: format!("recovery {seed}"), message })
+}
+
+fn try_operator_seed(seed: u64) -> Option<Detection> {
+    let message = operator::run(seed).err()?;
+    Some(Detection { case: format!("operator {seed}"), message })
 }
 
 fn try_cluster_seed(seed: u64) -> Option<Detection> {

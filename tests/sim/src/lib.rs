@@ -30,6 +30,7 @@
 //! - [`seeds`] restarts and crashes a single member.
 //! - [`cluster`] runs three or five members under network, process and disk faults.
 //! - [`directed`] steers a cluster into situations that random faults rarely produce.
+//! - [`operator`] restores, imports and wipes members. It has its own event loop and checks.
 //! - [`faults`] injects one kind of fault at many points of a single member's run.
 //! - `bugs` checks that deliberately seeded bugs are detected. It needs the `seeded-bugs` feature.
 //!
@@ -71,6 +72,7 @@ pub mod leader_stickiness;
 pub mod memory_checker;
 pub mod model;
 pub mod network;
+pub mod operator;
 pub mod outcome;
 pub mod parallel;
 pub mod scheduler_checker;

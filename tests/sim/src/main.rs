@@ -8,12 +8,12 @@ use clap::Parser;
 use sim::cluster::{self, recovery};
 use sim::coverage::{Coverage, CoveragePoint};
 use sim::directed::{self, Progress, Scenario};
-use sim::faults;
 use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
 use sim::trace::abbreviate;
 use sim::world::{RunError, World};
+use sim::{faults, operator};
 
 /// The single-member seeds that are run when no option is given.
 const DEFAULT_SEEDS: Range<u64> = 0..200;
@@ -21,7 +21,7 @@ const DEFAULT_SEEDS: Range<u64> = 0..200;
 /// A range of at least this many cluster seeds fails unless it reaches every coverage point.
 const COVERAGE_SEEDS_MIN: u64 = 1000;
 
-/// A range of recovery seeds prints its progress after this many.
+/// A range of recovery or operator seeds prints its progress after this many.
 const PROGRESS_SEEDS: u64 = 1000;
 
 /// The maximum number of failures that are printed for each fault scenario.
@@ -57,6 +57,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     recovery: Option<SeedSelection>,
 
+    /// Run seeds in which an operator restores, imports and wipes members, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    operator: Option<SeedSelection>,
+
     /// Run every directed scenario with a range of seeds, or run one scenario and print its trace
     #[arg(long, value_name = "A..B|NAME:N", value_parser = parse_directed_selection)]
     directed: Option<DirectedSelection>,
@@ -73,7 +79,7 @@ struct Args {
     bugs: Option<Option<String>>,
 }
 
-/// The value of `--cluster`, `--disk-faults` or `--recovery`.
+/// The value of `--cluster`, `--disk-faults`, `--recovery` or `--operator`.
 #[derive(Clone, Debug)]
 enum SeedSelection {
     /// Run this seed once and print its trace.
@@ -101,6 +107,8 @@ fn main() -> ExitCode {
             print_trace(recovery::world(seed), seed, |world| recovery::run_in(world, seed))
         }
         Args { recovery: Some(SeedSelection::Many(seeds)), .. } => run_recoveries(seeds),
+        Args { operator: Some(SeedSelection::One(seed)), .. } => print_operator_trace(seed),
+        Args { operator: Some(SeedSelection::Many(seeds)), .. } => run_operators(seeds),
         Args { directed: Some(DirectedSelection::One(scenario, seed)), .. } => {
             print_trace(directed::world(seed), seed, |world| {
                 scenario.run_in(world).map(|progress| println!("sim: {progress}"))
@@ -210,6 +218,43 @@ fn run_recoveries(seeds: Range<u64>) -> bool {
     }
     let failed: u64 = by_fault.iter().map(|outcomes| outcomes.failed).sum();
     println!("sim: ran {} recovery seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    failed == 0
+}
+
+/// Runs one operator seed and prints its trace and any failure. Returns whether it passed.
+fn print_operator_trace(seed: u64) -> bool {
+    let mut site = operator::Site::new(seed);
+    site.trace.lines = Some(Vec::new());
+    let outcome = operator::run_in(&mut site);
+    site.trace.lines.iter().flatten().for_each(|line| print!("{line}"));
+    println!("trace {:016x}", site.trace.hash());
+    outcome.map_err(|error| println!("operator {seed}: {error}")).is_ok()
+}
+
+/// Runs a range of operator seeds, and prints the failures and the outcomes of each mistake. Returns whether
+/// all runs passed.
+fn run_operators(seeds: Range<u64>) -> bool {
+    let (start, mut episodes, mut failed) = (Instant::now(), Vec::new(), 0);
+    run_all(seeds.clone(), operator::run, |seed, result| {
+        match result {
+            Ok(passed) => episodes.extend(passed),
+            Err(error) => {
+                println!("operator {seed}: {error}");
+                failed += 1;
+            }
+        }
+        if (seed + 1 - seeds.start).is_multiple_of(PROGRESS_SEEDS) {
+            println!("sim: reached seed {seed} after {:.1?}", start.elapsed());
+        }
+    });
+    println!("| mistake | healed by itself | needed the way out |\n|---|---|---|");
+    for (mistake, operator::Mistake { name, .. }) in operator::MISTAKES.iter().enumerate() {
+        let count = |has_healed| {
+            episodes.iter().filter(|episode| **episode == operator::Episode { mistake, has_healed }).count()
+        };
+        println!("| {name} | {} | {} |", count(true), count(false));
+    }
+    println!("sim: ran {} operator seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
     failed == 0
 }
 

@@ -1,6 +1,6 @@
 //! Runs random scenarios and the fault campaigns, with fewer cases than `cargo xtask sim`.
 //!
-//! These tests take several minutes of CPU time, so a plain `cargo test` skips them. CI runs them with
+//! A plain `cargo test` skips these tests, because they take several minutes of CPU time. CI runs them with
 //! `cargo test --workspace --test long_runs`.
 
 use sim::cluster;

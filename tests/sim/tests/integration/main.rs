@@ -7,6 +7,7 @@ mod data_loss;
 mod directed;
 mod disks;
 mod members;
+mod operator;
 mod random_runs;
 mod recovering;
 mod repair;

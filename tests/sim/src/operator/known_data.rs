@@ -1,0 +1,121 @@
+//! Records what each founding's store must contain, and compares members and exported files with that record.
+
+use std::collections::BTreeMap;
+
+use engine::membership::attributes::FoundingId;
+use engine::mvcc::hash::KvHash;
+use engine::mvcc::wire::KeyValue;
+
+/// The number of keys that the workload writes.
+pub(super) const KEY_COUNT: u8 = 12;
+
+/// One put of the workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Version {
+    /// The only byte of the key.
+    pub key: u8,
+    /// The number of the put, which is unique in the run and determines the value.
+    pub number: u64,
+}
+
+impl Version {
+    pub fn value(self) -> Vec<u8> {
+        self.number.to_le_bytes().repeat(1 + (self.number * 37 % 90) as usize)
+    }
+
+    /// Returns the put that wrote `kv`, or an error if no put has written such a value.
+    pub fn of(kv: &KeyValue<'_>) -> Result<Version, String> {
+        let number = kv.value.first_chunk().map(|number| u64::from(u32::from_le_bytes(*number)));
+        let version = kv.key.first().zip(number).map(|(&key, number)| Version { key, number });
+        version
+            .filter(|version| version.value() == kv.value)
+            .ok_or_else(|| format!("no client has written {kv:?}"))
+    }
+}
+
+/// The current version of every key of a store.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Contents {
+    pub revision: i64,
+    /// The versions by their revisions.
+    pub versions: BTreeMap<i64, Version>,
+}
+
+/// The known part of the history of one founding.
+#[derive(Clone, Debug, Default)]
+pub(super) struct KnownData {
+    /// The revision of the store with which the founding began.
+    first_revision: i64,
+    /// The puts that were restored, acknowledged or served, by their revisions.
+    versions: BTreeMap<i64, Version>,
+    /// The hash that was first served at each applied index.
+    hashes: BTreeMap<u64, KvHash>,
+}
+
+impl KnownData {
+    /// Creates the known data of a founding that begins with `contents`.
+    pub fn starting_from(contents: &Contents) -> KnownData {
+        let versions = contents.versions.clone();
+        KnownData { first_revision: contents.revision, versions, hashes: BTreeMap::new() }
+    }
+
+    /// Returns the highest revision that a client has seen.
+    pub fn last_revision(&self) -> i64 {
+        self.versions.last_key_value().map_or(0, |(revision, _)| *revision).max(self.first_revision)
+    }
+
+    /// Records that a client has seen `version` at `revision`.
+    pub fn record(&mut self, revision: i64, version: Version) -> Result<(), String> {
+        match *self.versions.entry(revision).or_insert(version) {
+            known if known == version => Ok(()),
+            known => Err(format!("the data of its founding has {known:?} at {revision}, not {version:?}")),
+        }
+    }
+
+    /// Checks the store of a member that serves clients at the applied index `index`, and records it.
+    pub fn observe(&mut self, index: u64, hash: KvHash, contents: &Contents) -> Result<(), String> {
+        let known = *self.hashes.entry(index).or_insert(hash);
+        if known != hash {
+            return Err(format!("at the same applied index {index}, it has {hash:?} and another {known:?}"));
+        }
+        self.check(contents, contents.revision.max(self.first_revision))?;
+        contents.versions.iter().try_for_each(|(revision, version)| self.record(*revision, *version))
+    }
+
+    /// Returns a copy without the puts of `keys`.
+    pub fn without(&self, keys: &[u8]) -> KnownData {
+        let mut known = self.clone();
+        known.versions.retain(|_, version| !keys.contains(&version.key));
+        known
+    }
+
+    /// Checks that `contents` includes the effect of every known put up to `revision`, and contradicts none.
+    pub fn check(&self, contents: &Contents, revision: i64) -> Result<(), String> {
+        for (at, put) in self.versions.range(..=revision) {
+            if !contents.versions.range(at..).any(|(_, version)| version.key == put.key) {
+                return Err(format!("the data of its founding has {put:?} at {at}, unlike {contents:?}"));
+            }
+        }
+        let differs = |(at, version): &(&i64, &Version)| self.versions.get(at).is_some_and(|v| v != *version);
+        match contents.versions.iter().find(differs) {
+            Some((at, version)) => Err(format!("the data of its founding has no {version:?} at {at}")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The known data of all foundings of a run.
+#[derive(Debug, Default)]
+pub(super) struct KnownFoundings(BTreeMap<u64, KnownData>);
+
+impl KnownFoundings {
+    /// Returns the known data of `founding`. That of a founding that was not seen before begins with the data
+    /// of its provisional form, or else with an empty store.
+    pub fn of(&mut self, founding: FoundingId) -> &mut KnownData {
+        let [key, source] = [founding, founding.to_provisional()].map(|id| FoundingId::encode(Some(id)));
+        if !self.0.contains_key(&key) {
+            self.0.insert(key, self.0.get(&source).cloned().unwrap_or_default());
+        }
+        self.0.get_mut(&key).expect("the entry exists")
+    }
+}

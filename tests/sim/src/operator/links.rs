@@ -1,0 +1,188 @@
+//! The peer connections of a [`Site`], with the handshake that the server's transport performs.
+//!
+//! A connection carries messages in one direction, from the *dialer* to the *listener*. Each stage of its
+//! handshake takes at least one step, so either end may change between the moment at which it describes
+//! itself and the moment at which the other end checks that description.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use engine::replica::Replica;
+use engine::replica::handshake::{PeerState, Refusal};
+use engine::replica::message::Message;
+
+use super::host::id_of;
+use super::site::Site;
+
+/// The time after a rejected handshake until the dialer tries again.
+const REDIAL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The connection from one host to another.
+#[derive(Debug, Default)]
+pub(super) struct Link {
+    stage: Stage,
+    messages: VecDeque<Message>,
+    redial_at: Option<Instant>,
+    /// Whether the network prevents this connection.
+    pub is_cut: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Stage {
+    #[default]
+    Closed,
+    /// The dialer has sent its state.
+    Dialled(PeerState),
+    /// The listener has accepted the dialer, and has answered with its own state.
+    Answered {
+        dialer: PeerState,
+        listener: PeerState,
+    },
+    Open {
+        dialer: PeerState,
+        listener: PeerState,
+    },
+}
+
+impl Link {
+    pub fn has_messages(&self) -> bool {
+        !self.messages.is_empty()
+    }
+
+    /// Returns whether a handshake or a message is in flight.
+    pub fn is_busy(&self) -> bool {
+        matches!(self.stage, Stage::Dialled(_) | Stage::Answered { .. }) || self.has_messages()
+    }
+}
+
+impl Site {
+    /// Closes the connection from `from` to `to`, and drops its messages.
+    pub(super) fn close(&mut self, from: usize, to: usize) {
+        let link = &mut self.links[from][to];
+        link.messages.clear();
+        if let Stage::Answered { .. } | Stage::Open { .. } = std::mem::take(&mut link.stage)
+            && let Some(listener) = self.hosts[to].replica_mut()
+        {
+            listener.on_disconnected(id_of(from));
+        }
+    }
+
+    /// Closes the connections of the running host `from` to peers that have turned out to be of another
+    /// founding.
+    pub(super) fn close_outdated(&mut self, from: usize) {
+        for to in 0..self.hosts.len() {
+            if let Stage::Open { listener, .. } = &self.links[from][to].stage
+                && self.hosts[from].replica().expect("it runs").is_of_other_founding(listener)
+            {
+                self.close(from, to);
+            }
+        }
+    }
+
+    /// Sends `message` from the running host `from`, if its connection is open and the network does not lose
+    /// it.
+    pub(super) fn send(&mut self, from: usize, message: Message) {
+        let Some(to) = (0..self.hosts.len()).find(|to| id_of(*to) == message.to()) else { return };
+        if !matches!(self.links[from][to].stage, Stage::Open { .. }) {
+            if !message.is_urgent() {
+                self.hosts[from].process.as_mut().expect("it runs").replica.on_unreachable(message.to());
+            }
+        } else if self.lost_one_in == 0 || !self.rng.one_in(self.lost_one_in) {
+            self.links[from][to].messages.push_back(message);
+        }
+    }
+
+    /// Takes the next step of the handshake from `from` to `to`, or delivers that connection's messages.
+    pub(super) fn advance_link(&mut self, from: usize, to: usize) -> Result<(), String> {
+        let (link, now) = (&self.links[from][to], self.now);
+        let (Some(dialer), Some(listener)) = (self.hosts[from].replica(), self.hosts[to].replica()) else {
+            return Ok(());
+        };
+        if link.is_cut || link.is_busy() && self.rng.one_in(4) {
+            return Ok(());
+        }
+        // Between its first election and the entry that settles its founding, a cluster that was restored a
+        // second time cannot be told from a part of the first one that lags behind.
+        let is_ambiguous = |old: &Replica, new: &Replica| {
+            self.restored_again.is_some_and(|id| old.founding().is_some_and(|founding| founding.id == id))
+                && new.founding().is_some_and(|founding| founding.id.is_provisional())
+                && new.raft().is_from_leader(new.raft().last_index())
+                && !new.raft().is_recovering()
+        };
+        if is_ambiguous(dialer, listener) || is_ambiguous(listener, dialer) {
+            return Ok(());
+        }
+        match link.stage {
+            Stage::Closed if link.redial_at.is_some_and(|at| now < at) => {}
+            Stage::Closed => {
+                // A member also dials the peers that have announced their URLs to it.
+                let is_known = dialer.members().get(id_of(to)).is_some()
+                    || dialer.raft().conf_state().members().any(|member| member.0 == id_of(to))
+                    || matches!(self.links[to][from].stage, Stage::Open { .. });
+                if is_known && let Some(state) = dialer.handshake_state(id_of(to)) {
+                    self.links[from][to].stage = Stage::Dialled(state);
+                }
+            }
+            Stage::Dialled(dialer) => {
+                let Some(listener) = listener.handshake_state(id_of(from)) else { return Ok(()) };
+                if self.is_accepted(from, to, &dialer) && self.on_handshake(to, from, &dialer)? {
+                    let replica = self.hosts[to].replica_mut().expect("it runs");
+                    replica.on_connected(now, id_of(from));
+                    replica.on_peer_version(id_of(from), dialer.supported_version);
+                    self.links[from][to].stage = Stage::Answered { dialer, listener };
+                }
+            }
+            Stage::Answered { listener, .. } if dialer.is_of_other_founding(&listener) => {
+                self.reject(from, to)
+            }
+            Stage::Answered { dialer, listener } => {
+                if self.on_handshake(from, to, &listener)? {
+                    self.links[from][to].stage = Stage::Open { dialer, listener };
+                }
+            }
+            Stage::Open { dialer, .. } => {
+                while let Some(message) = self.links[from][to].messages.pop_front()
+                    && self.is_accepted(from, to, &dialer)
+                {
+                    self.log_message(&message);
+                    // The replica may reject a stale message. That is not a failure.
+                    let _ = self.hosts[to].replica_mut().expect("it runs").step(now, message);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the listener check the dialer's `state`, and closes the connection if it refuses.
+    fn is_accepted(&mut self, from: usize, to: usize, state: &PeerState) -> bool {
+        let Err(refusal) = self.hosts[to].replica_mut().expect("it runs").check_peer(id_of(from), state)
+        else {
+            return true;
+        };
+        self.log(to, format_args!("refuses host {from}: {refusal:?}"));
+        if refusal == Refusal::Removed {
+            self.hosts[from].replica_mut().expect("it runs").mark_removed();
+        }
+        self.reject(from, to);
+        false
+    }
+
+    fn reject(&mut self, from: usize, to: usize) {
+        self.close(from, to);
+        self.links[from][to].redial_at = Some(self.now + REDIAL_INTERVAL);
+    }
+
+    /// Lets `host` learn of a loss of its data from the `state` of `peer`. Returns whether it keeps running.
+    fn on_handshake(&mut self, host: usize, peer: usize, state: &PeerState) -> Result<bool, String> {
+        let replica = self.hosts[host].replica_mut().expect("it runs");
+        if replica.reveals_data_loss(state) {
+            let outcome = replica.report_data_loss();
+            self.log(host, format_args!("learns from host {peer} that it lacks data"));
+            if let Err(error) = outcome {
+                self.stop(host);
+                return self.accept_refusal(host, &error).map(|()| false);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,202 @@
+//! The offline commands of the operator: export, restore, import and `--force-new-cluster`.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use engine::disk::Disk;
+use engine::disk::mem::MemDisk;
+use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
+use engine::membership::record::Row;
+use engine::mvcc::wire::KeyValue;
+use engine::offline::export::{ExportOptions, export};
+use engine::replica::force_new_cluster::force_new_cluster;
+use engine::replica::maintenance::checkpoint_meta::IndexedConfState;
+use engine::seeded::{self, Bug};
+use engine::snapshot::bbolt::read::Database;
+use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
+use engine::types::Member;
+use engine::wal::recover::Voters;
+use engine::wal::{self, Entry, EntryId, HardState, Identity};
+use raft::{ConfState, MemberId};
+
+use super::host::{Directory, id_of, member_of};
+use super::known_data::{Contents, KnownData, Version};
+use super::site::Site;
+
+/// A snapshot file.
+pub(super) struct Backup {
+    file: Vec<u8>,
+    /// The last entry that the file includes.
+    pub last_entry: EntryId,
+    pub contents: Contents,
+    /// The keys that the export has listed as lost or unconfirmed, or `None` if it has reported a loss of
+    /// unknown keys.
+    pub doubtful_keys: Option<Vec<u8>>,
+}
+
+impl Backup {
+    /// Calls `use_plan` with the plan for restoring the file.
+    fn with_plan<T>(&self, use_plan: impl FnOnce(&RestorePlan<'_>) -> T) -> Result<T, String> {
+        with_database(&self.file, |database| {
+            let plan = RestorePlan::new(database, 0);
+            Ok(use_plan(&plan.map_err(|error| format!("an exported file cannot be restored: {error}"))?))
+        })
+    }
+}
+
+fn with_database<T>(file: &[u8], read: impl FnOnce(&Database<'_>) -> Result<T, String>) -> Result<T, String> {
+    let read_at = |buffer: &mut [u8], at: u64| -> io::Result<()> {
+        buffer.copy_from_slice(&file[at as usize..][..buffer.len()]);
+        Ok(())
+    };
+    read(&Database::open(&read_at, file.len() as u64, true).expect("an exported file can be opened"))
+}
+
+/// Returns the newest version of each key in a snapshot file.
+fn read_versions(database: &Database<'_>) -> Result<BTreeMap<i64, Version>, String> {
+    let mut newest = BTreeMap::new();
+    for row in database.rows("key").expect("an exported file can be read").values() {
+        let kv = KeyValue::parse(row).ok_or("an exported row is malformed")?;
+        // A salvage may delete a key whose value is lost.
+        newest.insert(kv.key.to_vec(), (kv.version > 0).then(|| (kv.mod_revision, Version::of(&kv))));
+    }
+    newest.into_values().flatten().map(|(revision, version)| Ok((revision, version?))).collect()
+}
+
+/// The state of etcd's Raft log on a member that is imported.
+pub(super) struct EtcdLog {
+    /// The last entry that the member's database includes.
+    pub applied: EntryId,
+    /// The entries after that one.
+    pub entries: Vec<Entry>,
+}
+
+impl Site {
+    fn identity(&mut self, host: usize) -> Identity {
+        Identity { cluster: self.config(host).cluster, member: id_of(host) }
+    }
+
+    fn initial_members(&self) -> Vec<Member> {
+        self.members.iter().copied().map(member_of).collect()
+    }
+
+    /// Exports a copy of the directory of `host`, and accepts any loss of data. With `puts_back`, the copy
+    /// includes the file that was set aside.
+    pub(super) fn export(&mut self, host: usize, puts_back: bool) -> Result<Backup, String> {
+        let (config, mut directory) = (self.config(host), self.hosts[host].directory.clone());
+        if puts_back {
+            directory.put_back();
+        }
+        let options =
+            ExportOptions { storage_version: "3.6.0".into(), accept_data_loss: true, nonce: self.nonce() };
+        let mut file = Vec::new();
+        let exported = export(config, &mut directory.disk, &options, self.now, &mut file, &mut |_| {});
+        self.log(host, format_args!("is exported: {exported:?}"));
+        let exported = exported.map_err(|error| format!("host {host} cannot be exported: {error}"))?;
+        let versions = with_database(&file, read_versions)?;
+        let contents = Contents { revision: exported.revision.0, versions };
+        let loss = exported.salvaged.unwrap_or_default();
+        let is_vague = loss.is_checkpoint_lost || loss.is_replay_uncertain || loss.unnamed_keys > 0;
+        let listed = loss.lost_keys.keys().chain(&loss.unconfirmed_keys).flatten().copied().collect();
+        let doubtful_keys = (!is_vague && exported.accepted_loss.is_none()).then_some(listed);
+        Ok(Backup { file, last_entry: exported.last_entry, contents, doubtful_keys })
+    }
+
+    /// Stops `host` and gives it `directory`.
+    pub(super) fn replace_directory(&mut self, host: usize, directory: Directory, how: &str) {
+        self.stop(host);
+        self.log(host, format_args!("{how}"));
+        self.hosts[host].directory = directory;
+    }
+
+    /// Returns the founding of members that are imported from `backup` with a log that ends at `last`, and
+    /// begins its known data.
+    pub(super) fn found(&mut self, backup: &Backup, last: EntryId) -> Result<FoundingId, String> {
+        let cluster = self.identity(0).cluster;
+        let founding = backup.with_plan(|plan| restore::import_founding(plan, cluster, last))?;
+        let id = founding.expect("an exported file can be read").id;
+        *self.foundings.of(id) = KnownData::starting_from(&backup.contents);
+        Ok(id)
+    }
+
+    /// Returns the log position at which a restored member starts.
+    pub(super) fn restored_position(&self) -> EntryId {
+        EntryId { index: self.members.len() as u64, term: 1 }
+    }
+
+    /// Replaces the directory of `host` as `kontiki utl snapshot restore` does.
+    pub(super) fn restore(&mut self, host: usize, backup: &Backup) -> Result<(), String> {
+        let (identity, initial_members) = (self.identity(host), self.initial_members());
+        let target = RestoreTarget { identity, initial_members, wal: self.config(host).wal };
+        let (mut disk, nonce) = (MemDisk::new(), self.nonce());
+        backup.with_plan(|plan| restore::restore(plan, &target, &mut disk, nonce))?.expect("the disk works");
+        let directory = Directory { disk, initial_members: Some(target.initial_members), ..<_>::default() };
+        self.replace_directory(host, directory, &format!("restores revision {}", backup.contents.revision));
+        Ok(())
+    }
+
+    /// Writes the index and the history of `backup` to a new disk, as a checkpoint at the entry `applied`.
+    pub(super) fn build_store(
+        &self,
+        backup: &Backup,
+        founding: Option<Founding>,
+        members: Vec<Member>,
+        applied: EntryId,
+    ) -> Result<(MemDisk, IndexedConfState), String> {
+        let conf_state = ConfState::new(members.iter().map(|member| MemberId(member.id)), []);
+        let conf = IndexedConfState { conf_state, index: applied.index };
+        let mut rows = vec![Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() })];
+        rows.extend(members.into_iter().map(Row::Member));
+        let mut disk = MemDisk::new();
+        let built = backup.with_plan(|plan| restore::build_store(plan, &rows, applied, &conf, &mut disk))?;
+        built.expect("the disk works");
+        Ok((disk, conf))
+    }
+
+    /// Replaces the directory of `host` as the server does when it imports an etcd member whose database is
+    /// `backup`.
+    pub(super) fn import(&mut self, host: usize, backup: &Backup, log: &EtcdLog) -> Result<(), String> {
+        let (identity, config, nonce) = (self.identity(host), self.config(host), self.nonce());
+        let last = log.entries.last().map_or(log.applied, Entry::id);
+        let founding = backup.with_plan(|plan| restore::import_founding(plan, identity.cluster, last))?;
+        let founding = founding.ok().filter(|_| !seeded::is(Bug::ImportWithoutFounding));
+        let mut members = self.initial_members();
+        for (member, host) in members.iter_mut().zip(&self.members).filter(|_| last.term > 1) {
+            member.client_urls = vec![format!("http://client:{host}")];
+        }
+        let (mut disk, conf) = self.build_store(backup, founding, members, log.applied)?;
+        let mut empty =
+            wal::recover(&mut disk, identity, log.applied, Voters::Single).expect("no WAL exists");
+        empty.hard_state = HardState { term: last.term, vote: None, commit: log.applied.index };
+        empty.conf_state = Some(conf.encode());
+        let mut writer = wal::open(&mut disk, &empty, config.wal, nonce).expect("the disk works");
+        writer.push_entries(1, &log.entries);
+        writer.push_hard_state(2, empty.hard_state);
+        writer.push_shutdown(3);
+        while let Some((token, op)) = writer.poll(true) {
+            writer.on_completed(token, disk.run(op)).expect("the disk works");
+        }
+        let directory =
+            Directory { disk, initial_members: Some(Vec::new()), is_unverified: true, ..<_>::default() };
+        self.replace_directory(host, directory, &format!("imports {:?} to {last:?}", log.applied));
+        Ok(())
+    }
+
+    /// Returns the entries after `applied` in the WAL of `host`, or none if it has discarded some of them.
+    pub(super) fn entries_after(&mut self, host: usize, applied: EntryId) -> Vec<Entry> {
+        let (identity, mut disk) = (self.identity(host), self.hosts[host].directory.disk.clone());
+        wal::recover(&mut disk, identity, applied, Voters::Single).map_or(Vec::new(), |log| log.entries)
+    }
+
+    /// Runs `--force-new-cluster` on `host`, whose store has at least `contents`. Returns the new founding.
+    pub(super) fn force(&mut self, host: usize, contents: &Contents) -> Result<FoundingId, String> {
+        self.stop(host);
+        self.log(host, format_args!("forces a new cluster"));
+        let (config, nonce) = (self.config(host), self.nonce());
+        let founding = config.founding.expect("the server always proposes a founding").id;
+        force_new_cluster(config, &mut self.hosts[host].directory.disk, nonce, self.now)
+            .map_err(|error| format!("the way out does not work on host {host}: {error}"))?;
+        *self.foundings.of(founding) = KnownData::starting_from(contents);
+        Ok(founding)
+    }
+}
