@@ -12,7 +12,7 @@ use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::scratch::Scratch;
-use kontiki_tests::harness::server::Process;
+use kontiki_tests::harness::server::{Binary, Process};
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
 use crate::subject;
@@ -24,7 +24,7 @@ const HAS_RUN_BEFORE: &str = "this member has run before but its data is gone";
 const REFOUNDED: &str = "lost its data and founded a new cluster";
 
 /// Logged by a member whose peer belongs to an unrelated cluster with the same ID.
-const OTHER_FOUNDING: &str = "belongs to another founding of the cluster";
+pub const OTHER_FOUNDING: &str = "belongs to another founding of the cluster";
 
 /// Empties a follower and then the leader, whose successor needs the vote of the repaired follower.
 #[test]
@@ -116,6 +116,142 @@ fn refounded_first_member_stops() -> Result<()> {
     expect_repair(&mut cluster, 0, "old")
 }
 
+/// Empties a member that has joined, and starts it with the flags that `kubeadm upgrade` leaves behind. They
+/// give its new cluster another ID than the old one.
+#[test]
+fn refounded_joined_member_stops_unless_it_is_forced() -> Result<()> {
+    let (binary, scratch) = (&subject::kontiki()?, Scratch::new("lost-member")?);
+    let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 1)?;
+    (0..2).try_for_each(|_| cluster.add(None))?;
+    put(cluster.clients()[0], "old")?;
+    let alone = format!("--initial-cluster=m1=http://{}", cluster.members()[1].addrs.peer);
+    let upgraded = binary.clone().with_flags(&[&alone, "--initial-cluster-state=new"]);
+    wipe(&mut cluster, 1)?;
+    launch_with(&mut cluster, 1, &upgraded)?;
+    expect_refounded_exit(&mut cluster, 1)?;
+    assert_eq!(
+        count(&mut cluster, 0, "cluster ID mismatch"),
+        0,
+        "start scripts delete the data after this text"
+    );
+
+    // Its message gives two ways out. The first is to keep the new cluster.
+    launch_with(&mut cluster, 1, &upgraded.clone().with_flags(&["--force-new-cluster"]))?;
+    cluster.wait_ready(1)?;
+    assert_logs(&mut cluster, 0, "cluster ID mismatch");
+    put(cluster.clients()[1], "new")?;
+
+    wipe(&mut cluster, 1)?;
+    cluster.set_initial_cluster(1, "existing");
+    launch_with(&mut cluster, 1, binary)?;
+    expect_repair(&mut cluster, 1, "old")
+}
+
+/// With one of three members emptied and another gone, no membership change can be committed.
+#[test]
+#[ignore = "waits for a reminder in the log"]
+fn advice_for_an_emptied_member_without_a_quorum_works() -> Result<()> {
+    let (binary, scratch) = (&subject::kontiki()?, Scratch::new("lost-member")?);
+    let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
+    put(cluster.clients()[0], "old")?;
+    // The intact member is the leader, and stays in office if the emptied one responds soon enough.
+    for _ in 0..20 {
+        let leader = cluster.wait_leader()?;
+        if leader != 0 {
+            cluster.stop(leader)?;
+            cluster.launch(leader)?;
+            cluster.wait_ready(leader)?;
+        }
+    }
+    (1..3).try_for_each(|index| wipe(&mut cluster, index))?;
+    cluster.launch(1)?;
+    assert_logs(&mut cluster, 1, "restart one intact member with --force-new-cluster");
+    assert_eq!(count(&mut cluster, 1, "member remove"), 0);
+
+    cluster.stop(0)?;
+    launch_with(&mut cluster, 0, &binary.clone().with_flags(&["--force-new-cluster"]))?;
+    cluster.wait_ready(0)?;
+    cluster.use_binary(binary.clone());
+    std::fs::create_dir(cluster.members()[2].dir().join("data"))?;
+    cluster.kill(1)?;
+    for member in [cluster.remove(2)?, cluster.remove(1)?] {
+        cluster.add(Some(member))?;
+    }
+    assert!(has_key(cluster.clients()[2], "old")?);
+    Ok(())
+}
+
+/// A repaired member does not overwrite a peer that is behind, if the only member that could confirm its data
+/// is gone.
+#[test]
+#[ignore = "waits for a reminder in the log"]
+fn advice_for_a_repaired_member_that_cannot_be_verified_works() -> Result<()> {
+    let binary = &subject::kontiki()?.with_flags(&["--snapshot-count=10", "--snapshot-catchup-entries=5"]);
+    let scratch = Scratch::new("lost-member")?;
+    let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
+    cluster.stop(2)?;
+    cluster.wait_leader()?;
+    (0..30).try_for_each(|key| put(cluster.clients()[0], &key.to_string()))?;
+    (0..2).try_for_each(|index| cluster.stop(index))?;
+    std::fs::write(cluster.members()[0].dir().join("data/member/repair.unverified"), [])?;
+    [0, 2].into_iter().try_for_each(|index| cluster.launch(index))?;
+    assert_logs(&mut cluster, 0, "repair from peers started");
+    assert_logs(&mut cluster, 0, "elected leader");
+    let advice = "restart the member with the highest revision with --force-new-cluster";
+    assert!(process(&mut cluster, 0).wait_for_line(advice, 2 * HANG_TIMEOUT));
+
+    cluster.stop(0)?;
+    launch_with(&mut cluster, 0, &binary.clone().with_flags(&["--force-new-cluster"]))?;
+    cluster.wait_ready(0)?;
+    assert!(has_key(cluster.clients()[0], "29")?);
+    Ok(())
+}
+
+/// With one of five members emptied and another gone, the repair completes when that one is removed.
+#[test]
+#[ignore = "waits for a reminder in the log"]
+fn advice_for_an_emptied_member_with_a_leader_works() -> Result<()> {
+    let scratch = Scratch::new("lost-member")?;
+    let mut cluster = Cluster::start(&subject::kontiki()?, Network::Loopback, scratch.path(), 5)?;
+    put(cluster.clients()[0], "old")?;
+    cluster.kill(4)?;
+    wipe(&mut cluster, 3)?;
+    cluster.launch(3)?;
+    assert_logs(&mut cluster, 3, "`etcdctl member remove`");
+
+    cluster.remove(4)?;
+    expect_repair(&mut cluster, 3, "old")?;
+    cluster.kill(2)?;
+    cluster.retry_on_leader("three members cannot commit", |client| client.put(b"new", b"").ok()?.ok())?;
+    Ok(())
+}
+
+/// Starts an emptied member on a file system that has room for its WAL, but not for the leader's snapshot.
+#[test]
+#[ignore = "needs user namespaces"]
+fn snapshot_that_does_not_fit_is_reported_and_arrives_when_space_is_freed() -> Result<()> {
+    let binary = &subject::kontiki()?.with_flags(&["--snapshot-count=10", "--snapshot-catchup-entries=5"]);
+    let scratch = Scratch::new("lost-member")?;
+    let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), 3)?;
+    let mut client = Client::open(cluster.clients()[0])?;
+    for key in 0..100u8 {
+        expect_ok(client.put(&[key], &[key; 1 << 20]))?;
+    }
+    // The restart writes a checkpoint, after which the log is no longer available.
+    (0..3).try_for_each(|index| cluster.stop(index))?;
+    (0..2).try_for_each(|index| cluster.launch(index))?;
+    let leader = cluster.wait_leader()?;
+    let dir = cluster.members()[2].dir().display().to_string();
+    let script = r#"mount -t tmpfs -o size=400m none "$0" && fallocate -l 290m "$0/filler" && exec "$@""#;
+    let wrapper = ["unshare", "--map-root-user", "--mount", "sh", "-c", script, &dir].map(str::to_owned);
+    cluster.launch_with_wrapper(2, &wrapper)?;
+    assert_logs(&mut cluster, 2, "the leader's snapshot does not fit on this disk");
+    assert_logs(&mut cluster, leader, "a snapshot does not fit on the disk of a member");
+
+    std::fs::remove_file(format!("/proc/{}/root{dir}/filler", process(&mut cluster, 2).id()))?;
+    expect_repair(&mut cluster, 2, "a")
+}
+
 /// Bootstraps two of three members again while the third is down, and then starts the third.
 #[test]
 fn stale_member_does_not_stop_or_join_a_new_cluster() -> Result<()> {
@@ -140,9 +276,14 @@ fn stale_member_does_not_stop_or_join_a_new_cluster() -> Result<()> {
 }
 
 /// Kills a member and deletes its data directory.
-fn wipe(cluster: &mut Cluster, index: usize) -> Result<()> {
+pub fn wipe(cluster: &mut Cluster, index: usize) -> Result<()> {
     cluster.kill(index)?;
     Ok(std::fs::remove_dir_all(cluster.members()[index].dir().join("data"))?)
+}
+
+fn launch_with(cluster: &mut Cluster, index: usize, binary: &Binary) -> Result<()> {
+    cluster.use_binary(binary.clone());
+    Ok(cluster.launch(index)?)
 }
 
 fn process(cluster: &mut Cluster, index: usize) -> &mut Process {
@@ -150,12 +291,12 @@ fn process(cluster: &mut Cluster, index: usize) -> &mut Process {
 }
 
 /// Counts the log lines of the member's current process that contain `text`.
-fn count(cluster: &mut Cluster, index: usize, text: &str) -> usize {
+pub fn count(cluster: &mut Cluster, index: usize, text: &str) -> usize {
     process(cluster, index).lines().iter().filter(|line| line.contains(text)).count()
 }
 
 #[track_caller]
-fn assert_logs(cluster: &mut Cluster, index: usize, text: &str) {
+pub fn assert_logs(cluster: &mut Cluster, index: usize, text: &str) {
     let process = process(cluster, index);
     assert!(
         process.wait_for_line(text, HANG_TIMEOUT),
@@ -179,11 +320,11 @@ fn expect_refounded_exit(cluster: &mut Cluster, index: usize) -> Result<()> {
     Ok(())
 }
 
-fn put(address: SocketAddr, key: &str) -> Result<()> {
+pub fn put(address: SocketAddr, key: &str) -> Result<()> {
     expect_ok(Client::open(address)?.put(key.as_bytes(), b"value"))?;
     Ok(())
 }
 
-fn has_key(address: SocketAddr, key: &str) -> Result<bool> {
+pub fn has_key(address: SocketAddr, key: &str) -> Result<bool> {
     Ok(!expect_ok(Client::open(address)?.range(&get(key)))?.kvs.is_empty())
 }

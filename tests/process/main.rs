@@ -60,6 +60,7 @@ mod race;
 mod reclaim;
 mod reopen;
 mod resource_limits;
+mod restored;
 mod restrictions;
 mod rounds;
 mod snapshot;

@@ -157,6 +157,133 @@ fn directory_of_a_killed_server_is_verified_and_exported_unless_it_is_damaged() 
     Ok(())
 }
 
+/// One flipped bit in an overwritten value, and then one in a current value, lose only what the export lists.
+#[test]
+fn damaged_history_of_the_only_member_is_salvaged() -> Result<()> {
+    let (binary, scratch) = (&subject::kontiki()?, Scratch::new("snapshot")?);
+    let file = &scratch.path().join("rescued.db");
+    let export = |site: &Site, flags: &[&str]| -> Result<(Option<i32>, String)> {
+        let (data_dir, file) = (site.data_dir().display().to_string(), file.display().to_string());
+        let exit = binary
+            .run(&[&["utl", "snapshot", "export", &data_dir, &file], flags].concat(), RESTORE_TIMEOUT)?;
+        Ok((exit.status.code(), format!("{:?}", exit.output)))
+    };
+    let values = |server: &Server| -> Result<Vec<String>> {
+        let found = expect_ok(Client::open(server.client())?.range(&range("\0", "\0")))?;
+        Ok(found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()).collect())
+    };
+    let flip = |site: &Site, value: &[u8]| -> Result<()> {
+        for segment in std::fs::read_dir(site.member_dir().join("history"))? {
+            let path = segment?.path();
+            let mut bytes = std::fs::read(&path)?;
+            if let Some(at) = bytes.windows(value.len()).position(|window| window == value) {
+                bytes[at] ^= 1;
+                return Ok(std::fs::write(path, bytes)?);
+            }
+        }
+        anyhow::bail!("the history does not contain {}", value.escape_ascii())
+    };
+    let server = Server::start(binary, &[])?;
+    let mut client = Client::open(server.client())?;
+    for (key, value) in [("key", "obsolete"), ("key", "current"), ("other", "precious")] {
+        expect_ok(client.put(key.as_bytes(), value.as_bytes()))?;
+    }
+    drop(client);
+    let (_, site) = server.terminate()?;
+    flip(&site, b"obsolete")?;
+    let (code, output) = export(&site, &[])?;
+    assert!(code == Some(1) && output.contains("add --accept-data-loss"), "{output}");
+    let (code, output) = export(&site, &["--accept-data-loss"])?;
+    assert_eq!(code, Some(0), "{output}");
+    let restored = restore(binary, binary, &["utl"], file, &[])?;
+    assert_eq!(values(&restored)?, ["current", "precious"]);
+
+    // The WAL of a restored member does not contain the values, so the export cannot take them from there.
+    let (_, site) = restored.terminate()?;
+    flip(&site, b"current")?;
+    let before = modification_times(&site.data_dir())?;
+    let (code, output) = export(&site, &["--accept-data-loss"])?;
+    assert!(code == Some(0) && output.contains("MISSING"), "{output}");
+    assert_eq!(modification_times(&site.data_dir())?, before, "the export modified the directory");
+    let report = std::fs::read_to_string(file.with_added_extension("lost"))?;
+    assert!(report.contains("lost key \"key\", written at revision 3\nlost revision 3\n"), "{report}");
+    assert_eq!(values(&restore(binary, binary, &["utl"], file, &[])?)?, ["precious"]);
+    Ok(())
+}
+
+/// The server refuses to start without its identity file or its WAL, and the commands that it suggests work.
+#[test]
+fn advice_for_a_lost_identity_file_or_wal_directory_works() -> Result<()> {
+    let (binary, scratch) = (&subject::kontiki()?, Scratch::new("snapshot")?);
+    let file = &scratch.path().join("rescued.db");
+    let run = |args: &[&str]| -> Result<()> {
+        let exit = binary.run(args, RESTORE_TIMEOUT)?;
+        assert!(exit.status.success(), "{exit:?}");
+        Ok(())
+    };
+    let has_key = |server: &Server| -> Result<bool> {
+        Ok(expect_ok(Client::open(server.client())?.range(&range("key", "")))?.count == 1)
+    };
+    let server = Server::start(binary, &[])?;
+    expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
+    let (_, site) = server.terminate()?;
+    let (data_dir, identity) = (site.data_dir().display().to_string(), site.member_dir().join("identity"));
+    let intact = std::fs::read(&identity)?;
+    for is_missing in [false, true] {
+        if is_missing {
+            std::fs::remove_file(&identity)?
+        } else {
+            std::fs::write(&identity, &intact[1..])?
+        }
+        run(&["utl", "snapshot", "export", &data_dir, &file.display().to_string()])?;
+        assert!(has_key(&restore(binary, binary, &["utl"], file, &[])?)?);
+    }
+
+    std::fs::write(&identity, intact)?;
+    let wal = site.member_dir().join("log");
+    std::fs::remove_dir_all(&wal)?;
+    let refusal = binary.run(&["utl", "verify", &data_dir], RESTORE_TIMEOUT)?.output.join("\n");
+    let command = refusal.split('`').find_map(|part| part.strip_prefix("kontiki ")).expect(&refusal);
+    std::fs::create_dir(wal)?;
+    run(&command.split(' ').collect::<Vec<_>>())?;
+    assert!(has_key(&Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?)?);
+    Ok(())
+}
+
+/// The history is the last copy of the data, so neither the server nor a cut of the WAL may discard it.
+#[test]
+fn history_is_kept_and_exported_if_the_index_and_the_wal_are_lost() -> Result<()> {
+    let (binary, scratch) = (&subject::kontiki()?, Scratch::new("snapshot")?);
+    let start = |site| Server::start_at(binary, site, &[]);
+    let run =
+        |args: &[&str]| binary.run(&[&["utl"], args, &["--accept-data-loss"]].concat(), RESTORE_TIMEOUT);
+    for is_index_missing in [true, false] {
+        let (_, site) = Server::start(binary, &[])?.terminate()?;
+        let (index, wal) = (site.member_dir().join("index.db"), site.member_dir().join("log"));
+        let older_index = std::fs::read(&index)?;
+        let server = start(site).map_err(|(error, _)| error)?;
+        expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
+        let (_, site) = server.terminate()?;
+        if is_index_missing {
+            std::fs::remove_file(index)?
+        } else {
+            std::fs::write(index, older_index)?
+        }
+        std::fs::remove_dir_all(&wal)?;
+        std::fs::create_dir(wal)?;
+
+        let Err((refusal, site)) = start(site) else { anyhow::bail!("the server started") };
+        let refusal = refusal.to_string();
+        assert!(refusal.contains("snapshot export") && !refusal.contains("wal cut"), "{refusal}");
+        let (data_dir, file) = (site.data_dir().display().to_string(), &scratch.path().join("rescued.db"));
+        assert!(!run(&["wal", "cut", &data_dir])?.status.success());
+        assert!(run(&["snapshot", "export", &data_dir, &file.display().to_string()])?.status.success());
+        let restored = restore(binary, binary, &["utl"], file, &[])?;
+        assert_eq!(expect_ok(Client::open(restored.client())?.range(&range("key", "")))?.count, 1);
+    }
+    Ok(())
+}
+
 /// Returns `path` and everything below it, with the times of their last modification.
 fn modification_times(path: &Path) -> std::io::Result<BTreeMap<PathBuf, SystemTime>> {
     let mut times = BTreeMap::from([(path.to_owned(), path.symlink_metadata()?.modified()?)]);

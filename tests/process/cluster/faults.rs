@@ -336,10 +336,10 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<()> {
     disk.fail()?;
     let process = cluster.members()[index].process().expect("the member is running");
     let code = process.wait(EXIT_TIMEOUT)?.and_then(|status| status.code());
-    let is_logged = process.wait_for_line(r#""level":"fatal""#, EXIT_TIMEOUT);
+    let is_logged = process.wait_for_line("exiting after an unrecoverable error", EXIT_TIMEOUT);
     assert!(
         code == Some(1) && is_logged,
-        "expected a fatal error, got exit code {code:?}: {:?}",
+        "expected an error, got exit code {code:?}: {:?}",
         process.lines().last()
     );
     let mut repaired = Ok(());

@@ -16,8 +16,10 @@ use super::members::Members;
 use super::table::{Cell, Damage, Moment, Outcome, Part, Role};
 use super::template::Template;
 
+const DAMAGE_FOUND: &str = "found damaged data";
 const REPAIR_STARTED: &str = "repair from peers started";
 const REPAIR_COMPLETED: &str = "repair from peers completed";
+const REBUILT: &str = "rebuilt the store without losing any data";
 const BUS_ERROR: &str = "exiting after SIGBUS";
 /// The ways in which a command begins in an error message.
 const COMMANDS: [&str; 2] = ["`kontiki ", "`etcdctl "];
@@ -74,11 +76,10 @@ impl<'a> Experiment<'a> {
             let is_prepared = |image: Image| files::locate(&image, cell.part).is_some();
             wait_until(WAIT_TIMEOUT, || Image::capture(&dir).is_ok_and(is_prepared));
         }
-        // Computing a hash reads the history, so a member that is damaged while it runs must not do that.
-        let hash = match cell.moment {
-            Moment::Stopped => Some(self.data.hash(self.members.client(self.damaged))?),
-            Moment::Read | Moment::Scrub => None,
-        };
+        // Computing a hash reads the history, so a member whose history is damaged while it runs must not do
+        // that.
+        let may_read = cell.moment == Moment::Stopped || matches!(cell.part, Part::Index | Part::IndexTree);
+        let hash = may_read.then(|| self.data.hash(self.members.client(self.damaged))).transpose()?;
         if self.has_term_changed(self.damaged) {
             return Ok(Verdict::Disturbed("there was an election before the damage"));
         }
@@ -110,7 +111,7 @@ impl<'a> Experiment<'a> {
         }
         let hash = match self.intact.first() {
             Some(&member) => self.data.hash(self.members.client(member))?,
-            // A single member that is damaged while it runs must fail before it gets as far as the hash.
+            // A single member whose history is damaged while it runs must fail before it gets to the hash.
             None => hash.unwrap_or_default(),
         };
         let mut outcome = self.observe(hash);
@@ -191,7 +192,7 @@ impl<'a> Experiment<'a> {
 
     fn wait_for_scrub(&mut self) {
         let found = wait_until(WAIT_TIMEOUT, || {
-            self.has_logged(REPAIR_STARTED) || !self.members.process(self.damaged).is_running()
+            self.has_logged(DAMAGE_FOUND) || !self.members.process(self.damaged).is_running()
         });
         assert!(found.is_some(), "the scrub did not find the damage");
     }
@@ -229,6 +230,10 @@ impl<'a> Experiment<'a> {
             repairs.is_some()
         });
         let repairs = repairs.expect("a repair should complete");
+        if self.intact.is_empty() {
+            assert_eq!(repairs > 0.0, self.has_logged(REBUILT), "the metrics and the log disagree");
+            return repairs > 0.0;
+        }
         let process = self.members.process(self.damaged);
         let is_logged = repairs > 0.0 && process.wait_for_line(REPAIR_COMPLETED, WAIT_TIMEOUT);
         let is_consistent = is_logged == (repairs > 0.0) && is_logged == self.has_logged(REPAIR_STARTED);
@@ -245,7 +250,7 @@ impl<'a> Experiment<'a> {
         is_exported.then(|| names.map(|name| samples(name).filter_map(value).sum()))
     }
 
-    /// Returns the error in the damaged member's fatal log line.
+    /// Returns the error with which the damaged member has exited.
     fn fatal_message(&mut self) -> Option<String> {
         self.members.process(self.damaged).lines().iter().find_map(|line| {
             if line.contains(BUS_ERROR) {
@@ -253,8 +258,8 @@ impl<'a> Experiment<'a> {
             }
             let fields: serde_json::Value = serde_json::from_str(line).ok()?;
             let text = |name: &str| fields[name].as_str().unwrap_or_default().to_owned();
-            (fields["level"] == "fatal" || fields["msg"] == "failed to start")
-                .then(|| [text("error"), text("advice")].join(" "))
+            assert_ne!(fields["level"], "fatal", "start scripts delete the data after this line: {line}");
+            (text("msg").starts_with("exiting") || text("msg") == "failed to start").then(|| text("error"))
         })
     }
 

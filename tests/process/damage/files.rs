@@ -46,6 +46,7 @@ impl FileKind {
             ("", "reserve", "") => FileKind::Unique(Part::Reserve),
             ("", "wal", "manifest") => FileKind::Unique(Part::WalManifest),
             ("", "index", "db") => FileKind::Unique(Part::Index),
+            ("", "founding", _) => FileKind::Unique(Part::Founding),
             ("", _, "stamp") => FileKind::Unique(Part::Stamp),
             ("log", _, "stamp") => FileKind::Unique(Part::WalStamp),
             ("log", _, "log") => FileKind::WalSegment,
@@ -108,9 +109,13 @@ pub(super) fn locate(image: &Image, part: Part) -> Option<Location> {
     let is_unused = |file: &Contents| file.block(1).is_some_and(|block| block.starts_with(STAMP_MAGIC));
     let index = || image.file(INDEX.as_ref());
     match part {
-        Part::Identity | Part::Guard | Part::Stamp | Part::WalStamp | Part::Reserve | Part::WalManifest => {
-            files(FileKind::Unique(part)).next().map(|(path, _)| Location::file(path, 20))
-        }
+        Part::Identity
+        | Part::Founding
+        | Part::Guard
+        | Part::Stamp
+        | Part::WalStamp
+        | Part::Reserve
+        | Part::WalManifest => files(FileKind::Unique(part)).next().map(|(path, _)| Location::file(path, 20)),
         Part::WalObsolete => with_values(FileKind::WalSegment, Phase::Checkpointed).next(),
         Part::WalNeeded => with_values(FileKind::WalSegment, Phase::Recent).next(),
         Part::WalActive => {

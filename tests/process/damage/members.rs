@@ -22,6 +22,10 @@ use super::WAIT_TIMEOUT;
 /// Short timeouts, because many cells wait for an election.
 const FLAGS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
 
+fn peer_url(member: usize) -> String {
+    format!("unix://localhost:{}", member + 1)
+}
+
 /// The members of a cluster, identified by their number. Dropping the value kills them.
 pub(super) struct Members {
     binary: Binary,
@@ -54,20 +58,50 @@ impl Members {
         self.scratch.path().join(format!("m{member}/member"))
     }
 
-    /// Starts a process for `member` with the additional `flags`, and does not wait for it.
-    pub fn launch(&mut self, member: usize, flags: &[&str]) -> io::Result<()> {
-        let peer_url = |member: usize| format!("unix://localhost:{}", member + 1);
+    /// Returns the flags that both the server and a restore need.
+    fn identity_flags(&self, member: usize) -> Vec<String> {
         let initial: Vec<_> =
             (0..self.count()).map(|other| format!("m{other}={}", peer_url(other))).collect();
-        let mut args = vec![
+        vec![
             format!("--name=m{member}"),
             format!("--data-dir=m{member}"),
+            format!("--initial-advertise-peer-urls={}", peer_url(member)),
+            format!("--initial-cluster={}", initial.join(",")),
+        ]
+    }
+
+    /// Exports the data of the first member, which must be the only one that has any, and restores all
+    /// members from that snapshot.
+    pub fn restore_all_from_first(&self) -> io::Result<()> {
+        let run = |args: &[&str]| {
+            let exit = self.binary.run(&[&["utl", "snapshot"], args].concat(), WAIT_TIMEOUT)?;
+            assert!(exit.status.success(), "{exit:?}");
+            io::Result::Ok(())
+        };
+        run(&["export", "m0", "snapshot.db"])?;
+        std::fs::remove_dir_all(self.scratch.path().join("m0"))?;
+        (0..self.count()).try_for_each(|member| {
+            let flags = self.identity_flags(member);
+            run(&["restore", "snapshot.db"]
+                .into_iter()
+                .chain(flags.iter().map(String::as_str))
+                .collect::<Vec<_>>())
+        })
+    }
+
+    /// Returns the log of the member's most recent process.
+    pub fn log(&self, member: usize) -> Vec<String> {
+        self.processes[member].as_ref().map(Process::lines).unwrap_or_default()
+    }
+
+    /// Starts a process for `member` with the additional `flags`, and does not wait for it.
+    pub fn launch(&mut self, member: usize, flags: &[&str]) -> io::Result<()> {
+        let mut args = self.identity_flags(member);
+        args.extend([
             format!("--listen-client-urls=http://{}", self.client(member)),
             format!("--advertise-client-urls=http://{}", self.client(member)),
             format!("--listen-peer-urls={}", peer_url(member)),
-            format!("--initial-advertise-peer-urls={}", peer_url(member)),
-            format!("--initial-cluster={}", initial.join(",")),
-        ];
+        ]);
         args.extend(FLAGS.iter().chain(flags).map(|&flag| flag.to_owned()));
         self.processes[member] = Some(self.binary.spawn(args.iter().chain(&self.binary.flags))?);
         Ok(())

@@ -7,9 +7,12 @@
 //! Each test selects some cells of one role, builds one `template` for them, and runs an `experiment` for
 //! each on a copy. The cells of a test run concurrently, because they spend most of their time waiting.
 //!
+//! `clusters` has a smaller table for two damaged members and for restored clusters.
+//!
 //! Files that exist only during a snapshot transfer, a restore or a repair are not covered. The tests only
 //! ever damage the files of a Kontiki server that they have started themselves.
 
+mod clusters;
 mod data;
 mod experiment;
 mod files;
@@ -84,11 +87,11 @@ cell_tests! {
     leader_handles_damage_to_the_index: Leader, "index";
 
     #[ignore = "slow"]
-    single_member_handles_damage_to_other_files: Single, "identity,guard,stamp,reserve,member-dir";
+    single_member_handles_damage_to_other_files: Single, "identity,founding,guard,stamp,reserve,member-dir";
     #[ignore = "slow"]
-    follower_handles_damage_to_other_files: Follower, "identity,guard,stamp,reserve,member-dir";
+    follower_handles_damage_to_other_files: Follower, "identity,founding,guard,stamp,reserve,member-dir";
     #[ignore = "slow"]
-    leader_handles_damage_to_other_files: Leader, "identity,guard,stamp,reserve,member-dir";
+    leader_handles_damage_to_other_files: Leader, "identity,founding,guard,stamp,reserve,member-dir";
 }
 
 #[test]

@@ -4,6 +4,8 @@
 
 use std::fmt;
 
+use kontiki_tests::harness::scratch::workspace;
+
 use Damage::{Empty, Flipped, Missing, Older, Truncated, Zeroed};
 use Outcome::{Refuses, Repairs, Serves, Undetected};
 
@@ -11,6 +13,7 @@ use Outcome::{Refuses, Repairs, Serves, Undetected};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     Identity,
+    Founding,
     Guard,
     Stamp,
     WalStamp,
@@ -43,9 +46,10 @@ pub(super) enum Part {
 
 impl Part {
     /// Returns the name of the part in the names of cells, and its description in the documentation.
-    fn names(self) -> (&'static str, &'static str) {
+    pub fn names(self) -> (&'static str, &'static str) {
         match self {
             Part::Identity => ("identity", "`identity`"),
+            Part::Founding => ("founding", "`founding.*`"),
             Part::Guard => ("guard", "`snap`"),
             Part::Stamp => ("stamp", "`*.stamp`"),
             Part::WalStamp => ("wal-stamp", "`log/*.stamp`"),
@@ -87,7 +91,7 @@ pub(super) enum Damage {
 }
 
 impl Damage {
-    fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Missing => "missing",
             Empty => "empty",
@@ -145,7 +149,7 @@ impl Moment {
 pub(super) enum Outcome {
     /// It serves every acknowledged write, and reports no repair.
     Serves,
-    /// It reports a repair from its peers, and then serves every acknowledged write.
+    /// It reports a repair from its peers or from its own files, and then serves every acknowledged write.
     Repairs,
     /// It exits with an error that names the damaged part and the next command.
     Refuses,
@@ -179,6 +183,7 @@ const ALL: &[Damage] = &[Missing, Empty, Truncated, Zeroed, Flipped, Older];
 
 const WHILE_STOPPED: &[Row] = &[
     (Part::Identity, ALL_BUT_OLDER, NEEDS_OPERATOR),
+    (Part::Founding, &[Missing], HARMLESS),
     (Part::Guard, ALL_BUT_OLDER, HARMLESS),
     (Part::Stamp, &[Missing], HARMLESS),
     (Part::WalStamp, &[Missing], HARMLESS),
@@ -193,11 +198,12 @@ const WHILE_STOPPED: &[Row] = &[
     (Part::WalSpare, ALL_BUT_OLDER, HARMLESS),
     (Part::HistoryOld, ALL_BUT_OLDER, NEEDS_PEERS),
     (Part::HistoryNewest, ALL, NEEDS_PEERS),
-    (Part::Index, &[Missing, Empty, Truncated, Zeroed, Older], NEEDS_PEERS),
+    (Part::Index, &[Missing, Empty, Zeroed, Older], NEEDS_PEERS),
+    (Part::Index, &[Truncated], [Repairs; 3]),
     (Part::IndexMeta, &[Zeroed, Flipped, Older], HARMLESS),
     (Part::IndexOldMeta, &[Zeroed, Flipped, Older], HARMLESS),
     (Part::IndexBitmap, &[Zeroed, Flipped], HARMLESS),
-    (Part::IndexTree, &[Zeroed, Flipped], NEEDS_PEERS),
+    (Part::IndexTree, &[Zeroed, Flipped], [Repairs; 3]),
     (Part::WalDir, &[Missing], NEEDS_OPERATOR),
     (Part::WalDir, &[Empty, Older], NEEDS_PEERS),
     (Part::HistoryDir, &[Missing, Empty, Older], NEEDS_PEERS),
@@ -208,14 +214,14 @@ const WHILE_STOPPED: &[Row] = &[
 const FOUND_BY_READ: &[Row] = &[
     (Part::HistoryOld, &[Truncated, Flipped], NEEDS_PEERS),
     (Part::HistoryNewest, &[Truncated, Flipped], NEEDS_PEERS),
-    (Part::Index, &[Truncated], NEEDS_PEERS),
+    (Part::Index, &[Truncated], [Repairs; 3]),
 ];
 
 const FOUND_BY_SCRUB: &[Row] = &[
     (Part::HistoryOld, &[Truncated, Flipped], NEEDS_PEERS),
     (Part::HistoryNewest, &[Truncated, Flipped], NEEDS_PEERS),
-    (Part::Index, &[Truncated], NEEDS_PEERS),
-    (Part::IndexTree, &[Flipped], NEEDS_PEERS),
+    (Part::Index, &[Truncated], [Repairs; 3]),
+    (Part::IndexTree, &[Flipped], [Repairs; 3]),
 ];
 
 const TABLES: [(Moment, &[Row]); 3] =
@@ -267,12 +273,31 @@ pub(super) fn cells() -> Vec<Cell> {
     cells
 }
 
+/// Checks that the reference page shows each of the named `tables`, or updates it if `UPDATE_DOCS` is set.
+pub(super) fn check_reference(tables: &[(&str, String)]) {
+    let path = workspace().join("docs/reference/damage.md");
+    let page = std::fs::read_to_string(&path).unwrap();
+    let mut updated = page.clone();
+    for (name, table) in tables {
+        let marker = format!("<!-- generated table: {name} -->\n");
+        let start = updated.find(&marker).expect(&marker) + marker.len();
+        let end = start + updated[start..].find("<!-- end -->").unwrap();
+        updated.replace_range(start..end, &format!("\n{table}\n"));
+    }
+    if page != updated {
+        assert!(
+            std::env::var_os("UPDATE_DOCS").is_some(),
+            "run: UPDATE_DOCS=1 cargo xtask process -j1 damage_reference"
+        );
+        std::fs::write(&path, updated).unwrap();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use kontiki_tests::harness::scratch::workspace;
 
     fn markdown(rows: &[Row]) -> String {
         let mut text =
@@ -286,20 +311,7 @@ mod tests {
 
     #[test]
     fn damage_reference_shows_the_expected_outcomes() {
-        let path = workspace().join("docs/reference/damage.md");
-        let page = std::fs::read_to_string(&path).unwrap();
-        let mut updated = page.clone();
-        for (moment, rows) in TABLES {
-            let marker = format!("<!-- generated table: {} -->\n", moment.name());
-            let start = updated.find(&marker).expect(&marker) + marker.len();
-            let end = start + updated[start..].find("<!-- end -->").unwrap();
-            updated.replace_range(start..end, &format!("\n{}\n", markdown(rows)));
-        }
-        if std::env::var_os("UPDATE_DOCS").is_some() {
-            std::fs::write(&path, updated).unwrap();
-        } else {
-            assert!(page == updated, "run: UPDATE_DOCS=1 cargo xtask process damage_reference");
-        }
+        check_reference(&TABLES.map(|(moment, rows)| (moment.name(), markdown(rows))));
     }
 
     #[test]
