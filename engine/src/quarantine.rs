@@ -12,7 +12,7 @@
 //!
 //! The last line is added when the directory is next opened, and again if an operator has put back history
 //! files with higher numbers. A replacement writes its history in the next range of
-//! [`REPLACEMENT_SEGMENT_GAP`] numbers.
+//! `REPLACEMENT_SEGMENT_GAP` numbers.
 //!
 //! When a snapshot has replaced the damaged files, the marker is renamed to a [`FileName::Repaired`] file.
 //! These files count the recent repairs, so that a disk that keeps corrupting data is not repaired for ever.
