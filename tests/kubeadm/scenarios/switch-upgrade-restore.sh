@@ -72,7 +72,8 @@ upgrade() {
     on "$node" systemctl restart kubelet
     check "upgrade: the manifest has the new tag" on "$node" grep "image: .*:$KONTIKI_NEXT_TAG" "$MANIFEST"
     require "upgrade: all nodes serve" eventually all_serve "${NODES[@]}"
-    check "upgrade: the member serves a new certificate" serves_new_certificate "$node" "$serial"
+    # A new kubelet restarts the containers, which may happen after the nodes have been seen to serve.
+    check "upgrade: the member serves a new certificate" eventually serves_new_certificate "$node" "$serial"
   done
   check "upgrade: no acknowledged write is lost" no_write_is_lost
   check "upgrade: the members have equal hashes" hashes_are_equal 3
