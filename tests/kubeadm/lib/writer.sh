@@ -22,6 +22,8 @@ no_write_is_lost() {
   eventually acknowledged_more_than $(($(acknowledged_count) + 9))
   on hub systemctl stop writer
   acknowledged=$(on hub cat "$ACKNOWLEDGED")
+  # An API server that has just been restarted rejects requests until it has loaded the roles.
+  eventually kubectl get configmaps -o name
   stored=$(kubectl get configmaps -o name | cut -d/ -f2 | sort)
   lost=$(cut -d' ' -f1 <<<"$acknowledged" | sort | comm -23 - <(echo "$stored"))
   pause_seconds=$(awk 'NR > 1 { print $2 - previous } { previous = $2 }' <<<"$acknowledged" | sort -n | tail -n 1)
