@@ -434,7 +434,7 @@ fn recover(
         !seeded::is(Bug::KeepWalCut) && wal::undo_cut(disk, identity, applied).map_err(Error::Wal)?;
     let mut recovered = read(disk, Voters::Multiple)?;
     if recovered.is_index_behind && !seeded::is(Bug::DiscardFilesWithoutIndex) {
-        // The WAL is intact and must be kept. It is the index that needs a repair.
+        // The WAL and the history must be kept. It is the index that needs a repair.
         return Err(Error::Wal(RecoverError::IndexBehind { applied: applied.index }));
     }
     if is_cut_undone {
