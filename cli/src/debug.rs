@@ -15,10 +15,10 @@ use client::{Client, Connection, Endpoint, block_on};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::join_all;
-use net::http::status::{CONFIG_PATH, DATA_PATH};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, StatusRequest, StatusResponse};
 use serde_json::{Value, json};
 use server::telemetry::logging::redact_urls;
+use service::http::status::{CONFIG_PATH, DATA_PATH};
 
 use crate::cluster::{advertised_endpoints, http_failure};
 use crate::connection::{ConnectionArgs, ConnectionError};

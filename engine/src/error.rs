@@ -3,7 +3,7 @@
 //! Clients match on the message. Go's clientv3 rebuilds its typed errors from it, so any difference breaks
 //! `errors.Is`. The differential tests compare every error with a running etcd.
 
-/// A gRPC status code.
+/// The kind of an error, with the name and the number of the gRPC status code that etcd gives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 #[allow(missing_docs)] // The variants are the standard ones of google.golang.org/grpc/codes.

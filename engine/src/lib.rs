@@ -1,7 +1,7 @@
 //! The storage and replication engine of Kontiki, an etcd v3 compatible server.
 //!
 //! This crate turns a client's write into a durable, replicated and queryable state change. It contains
-//! everything between the Raft state machine (the `raft` crate) and the network protocol (the `net` crate).
+//! everything between the Raft state machine (the `raft` crate) and the etcd API (the `service` crate).
 //! It does not depend on gRPC, HTTP or sockets.
 //!
 //! The components are sans-IO state machines: they take the current time, bytes and I/O completions as input,

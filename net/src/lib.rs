@@ -1,20 +1,15 @@
-//! The network protocols of Kontiki: everything between the bytes on a socket and the requests that the
-//! `engine` crate executes.
+//! The network protocols of Kontiki: everything between the bytes on a socket and a gRPC call.
 //!
-//! The protocol code is sans-IO. It takes received bytes and the current time, and returns events and bytes
-//! to send. Threads, event loops and timers belong to the `server` crate. Only [`listen`] and [`dial`] create
-//! network sockets.
+//! The crate depends on no other crate of the workspace, so clients can use it as well as the server. Its code is
+//! sans-IO. It takes received bytes and the current time, and returns events and bytes to send. Sockets, threads,
+//! event loops and timers belong to the `server` crate, and the handlers of the calls to the `service` crate.
 //!
 //! # The path of a client request
 //!
-//! 1. [`listen`] creates the listening socket, and [`tls`] builds the rustls configuration for it.
-//! 2. [`http::sniff`] decides from the first bytes whether a connection uses HTTP/2, HTTP/1.1 or the peer
-//!    protocol.
-//! 3. [`h2`] turns bytes into HTTP/2 streams, using [`hpack`] for header compression.
-//! 4. [`grpc`] turns streams into calls and messages.
-//! 5. [`service`] holds all connections of one thread. It authenticates each call (using [`jwt`] for signed
-//!    tokens), passes it to the engine, and writes the response.
-//! 6. [`api`] converts between etcd's protobuf messages, defined in [`pb`], and the engine's types.
+//! 1. [`tls`] builds the rustls configuration of a listener.
+//! 2. [`h2`] turns bytes into HTTP/2 streams, using [`hpack`] for header compression.
+//! 3. [`grpc`] turns streams into calls and messages.
+//! 4. [`pb`] defines etcd's protobuf messages.
 //!
 //! # Example
 //!
@@ -41,26 +36,15 @@
 //!
 //! # Other modules
 //!
-//! - [`http`] serves the health, version and metrics endpoints and the JSON gateway.
-//! - [`concurrency`] implements etcd's Lock and Election services as a client of the local server.
-//! - [`peer`] encodes the messages that cluster members exchange, and [`dial`] opens the connections that
-//!   carry them.
+//! - [`status`] defines the report that the status page and the subcommands read.
 //! - [`usage`] finds the busiest clients and key prefixes.
 //! - [`gocompat`] reproduces Go's syntax and error texts where they are visible to etcd's users.
 
-pub mod api;
-pub mod concurrency;
-pub mod dial;
 pub mod gocompat;
 pub mod grpc;
 pub mod h2;
 pub mod hpack;
-pub mod http;
-pub mod jwt;
-pub mod listen;
 pub mod pb;
-pub mod peer;
-pub mod service;
-mod slot_key;
+pub mod status;
 pub mod tls;
 pub mod usage;

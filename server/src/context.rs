@@ -14,7 +14,7 @@ use std::time::Instant;
 use engine::pager::PagerError;
 use engine::replica::Fatal;
 use net::grpc::{LocalCall, Status};
-use net::service::{Dispatcher, LocalCaller, MemberCall};
+use service::dispatcher::{Dispatcher, LocalCaller, MemberCall};
 use tokio::sync::Notify;
 
 use crate::damage::DamageHandler;

@@ -1,6 +1,6 @@
 //! The Kontiki server: everything that owns a thread, a socket, a file or a clock.
 //!
-//! The `raft`, `engine` and `net` crates are state machines that do no I/O. This crate feeds them network
+//! The `raft`, `engine`, `net` and `service` crates are state machines that do no I/O. This crate feeds them network
 //! input, disk completions and the time, and carries out the work that they return. [`run`] starts a member
 //! from a [`Config`]. [`DataDir`] gives the offline tools access to a data directory.
 //!

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use client::Client;
 use futures_util::future::join_all;
-use net::http::status::BackupReport;
+use net::status::BackupReport;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 

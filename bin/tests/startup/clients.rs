@@ -20,7 +20,7 @@ fn log_in(server: &Server) -> String {
 #[test]
 fn jwt_needs_only_the_private_key() {
     // The first key in this file is an RSA key.
-    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../net/tests/fixtures/jwt/keys.pem");
+    let key = concat!(env!("CARGO_MANIFEST_DIR"), "/../service/tests/fixtures/jwt/keys.pem");
     let server = start(&[&format!("--auth-token=jwt,priv-key={key},sign-method=RS256,ttl=10m,other=1")]);
     assert!(server.log.contains(r#""msg":"unknown JWT options","keys":["other"]"#), "{}", server.log);
     let response = log_in(&server);

@@ -14,9 +14,10 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use client::Client;
 use futures_util::future::join_all;
-use net::http::status::{DATA_PATH, StatusReport};
 use net::usage::{Measure, UsageReport};
+use screen::Screen;
 use serde::Serialize;
+use service::http::status::{DATA_PATH, StatusReport};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
@@ -24,7 +25,6 @@ use crate::cluster::{CommandError, http_failure};
 use crate::connection::ConnectionArgs;
 use crate::output::{Format, OutputArgs, print_line, printable};
 use crate::status::{MemberReport, NoStatus, Survey, survey};
-use screen::Screen;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

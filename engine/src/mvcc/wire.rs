@@ -1,6 +1,6 @@
 //! Encodes and decodes `mvccpb.KeyValue`, the only protobuf message that the store writes itself.
 //!
-//! All other protobuf handling is in the `net` crate. This message is here because etcd hashes and exports
+//! All other protobuf handling is in `net` and `service`. This message is here because etcd hashes and exports
 //! the stored bytes, which makes the encoding part of the data format. The encoding must be canonical: fields
 //! in ascending order, zero and empty fields omitted, and varints in their shortest form.
 

@@ -3,11 +3,11 @@
 use engine::auth::Principal;
 use engine::command::{self, RequestId};
 use engine::request::Write;
-use net::api::kv::{self, KvMethod, KvRequest};
 use net::pb::etcdserverpb as pb;
 use net::pb::etcdserverpb::compare::TargetUnion;
 use net::pb::etcdserverpb::request_op::Request;
 use prost::Message;
+use service::api::kv::{self, KvMethod, KvRequest};
 
 /// The default value of `--max-txn-ops`.
 const OPS_MAX: usize = 128;

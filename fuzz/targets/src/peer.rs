@@ -1,10 +1,10 @@
 //! Fuzzes the decoders of the peer protocol, which members use to communicate with each other.
 
 use bytes::BytesMut;
-use net::peer::{self, Lane};
+use peer::{self, Lane};
 
 /// One frame of each kind, recorded from version 1 of the protocol.
-const FRAMES: &[u8] = include_bytes!("../../../net/tests/fixtures/peer-v1");
+const FRAMES: &[u8] = include_bytes!("../../../peer/tests/fixtures/peer-v1");
 
 /// The size of a frame header. Its first eight bytes hold the lengths of the two sections that follow it.
 const HEAD_LEN: usize = 16;

@@ -13,6 +13,6 @@
 pub mod duration;
 pub mod os_error;
 pub mod query;
-pub(crate) mod quote;
+pub mod quote;
 pub mod tls_errors;
 pub mod url;

@@ -2,7 +2,7 @@
 
 /// Returns `bytes` in double quotes, with backslash escapes. Bytes that are not valid UTF-8 are written as
 /// `\xNN`.
-pub(crate) fn quote(bytes: &[u8]) -> String {
+pub fn quote(bytes: &[u8]) -> String {
     let mut quoted = String::with_capacity(bytes.len() + 2);
     quoted.push('"');
     for chunk in bytes.utf8_chunks() {

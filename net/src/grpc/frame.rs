@@ -61,7 +61,7 @@ pub(super) fn check_len(len: usize, message_len_max: usize) -> Result<(), Status
 }
 
 /// Fails with grpc-go's error if a response message of `len` bytes exceeds [`SENT_LEN_MAX`].
-pub(crate) fn check_sent_len(len: u64) -> Result<(), Status> {
+pub fn check_sent_len(len: u64) -> Result<(), Status> {
     if len > SENT_LEN_MAX {
         let text = format!("grpc: trying to send message larger than max ({len} vs. {SENT_LEN_MAX})");
         return Err(Status::new(Code::ResourceExhausted, text));

@@ -36,7 +36,7 @@ fn go_text(error: &std::io::Error) -> &'static str {
 }
 
 /// Compresses `message` and appends the result to `out`.
-pub(crate) fn deflate(message: &[u8], out: &mut Vec<u8>) {
+pub fn deflate(message: &[u8], out: &mut Vec<u8>) {
     let mut encoder = GzEncoder::new(out, Compression::default());
     encoder.write_all(message).and_then(|()| encoder.try_finish()).expect("writing to a Vec cannot fail");
 }

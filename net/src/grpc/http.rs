@@ -2,7 +2,7 @@
 //! `/metrics` or the JSON gateway on a TLS port.
 //!
 //! This module only collects the headers and the body of each request. The caller responds using
-//! [`crate::http`], as it does for HTTP/1.1.
+//! `service::http`, as it does for HTTP/1.1.
 
 use super::call::CallId;
 use crate::h2::{Connection, Reason, abuse::MEMORY_FULL};

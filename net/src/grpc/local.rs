@@ -18,8 +18,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Instant;
 
-use engine::error::ApiError;
-
 use super::call::{Call, CallId, CallPhase};
 use super::frame::{self, PREFIX_LEN};
 use super::metadata::{Metadata, MethodId, MethodKind};
@@ -619,6 +617,6 @@ impl LocalServer {
 
 impl Drop for LocalServer {
     fn drop(&mut self) {
-        self.finish(&Status::new(Code::Unavailable, ApiError::Stopped.text()));
+        self.finish(&Status::new(Code::Unavailable, "etcdserver: server stopped"));
     }
 }

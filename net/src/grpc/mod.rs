@@ -73,7 +73,7 @@
 pub mod call;
 mod deadline;
 pub mod frame;
-pub(crate) mod gzip;
+pub mod gzip;
 pub mod http;
 pub mod local;
 pub mod metadata;

@@ -1,13 +1,11 @@
 //! The protobuf messages of etcd's API.
 //!
-//! `prost` generates types for all messages from the definitions in `proto/`. The most frequent requests
-//! bypass those types: [`hot`] decodes them without copying, directly into the engine's request types. Apart
-//! from `hot`, only [`crate::api`] converts between the two.
+//! `prost` generates types for all messages from the definitions in `proto/`.
 //!
 //! [`wire`] implements the protobuf wire format, and [`reverse`] writes nested messages from back to front.
-//! `api` uses both to encode responses that contain stored records.
+//! The `service` crate uses them to decode the most frequent requests without copying, and to encode responses
+//! that contain stored records.
 
-pub mod hot;
 pub mod reverse;
 pub mod wire;
 

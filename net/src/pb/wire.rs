@@ -12,7 +12,8 @@ pub const VARINT_LEN_MAX: usize = 10;
 
 const VARINT: u8 = 0;
 const FIXED64: u8 = 1;
-pub(crate) const LEN: u8 = 2;
+/// The wire type of strings, bytes and nested messages.
+pub const LEN: u8 = 2;
 const GROUP_START: u8 = 3;
 const GROUP_END: u8 = 4;
 const FIXED32: u8 = 5;

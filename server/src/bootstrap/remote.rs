@@ -7,8 +7,8 @@ use std::time::Duration;
 use client::HttpResponse;
 use engine::types::Member;
 use net::gocompat::url::Url;
-use net::http::peer::SERVER;
 use serde::Deserialize;
+use service::http::peer::SERVER;
 
 use super::error::{ClusterInfoError, InvalidUrl, PeerRequestError};
 use crate::telemetry::logging::Logger;

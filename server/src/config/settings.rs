@@ -7,8 +7,8 @@ use std::time::Duration;
 use client::{Credentials, Endpoint};
 use engine::replica::maintenance::corruption_check::CheckSchedule;
 use net::gocompat::url::Url;
-use net::http::status::FlagReport;
 use net::tls::protocol::Protocol;
+use service::http::status::FlagReport;
 use tuning::profile::{IoBackendKind, WalSync};
 
 use super::flags::{DeferredLog, Gate, StartupError};

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use net::http::endpoints::{Port, Traffic};
-use net::http::sniff::{LINE_LEN_MAX, Protocol, sniff};
-use net::service::ConnKind;
+use service::dispatcher::ConnKind;
+use service::http::endpoints::{Port, Traffic};
+use service::http::sniff::{LINE_LEN_MAX, Protocol, sniff};
 
 use super::connections::Opening;
 use super::handler::{ConnectionHandler, SniffedConn};

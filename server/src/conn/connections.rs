@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use engine::replica::Fatal;
 use engine::replica::view::{ReadStore, StoreHandle};
 use net::h2::abuse::MEMORY_FULL_ALL;
-use net::service::{ConnId, ConnKind};
+use service::dispatcher::{ConnId, ConnKind};
 
 use super::flush::Flusher;
 use super::http1::Http1Timeouts;

@@ -6,9 +6,9 @@ use std::rc::Rc;
 
 use engine::replica::view::StoreHandle;
 use net::grpc::HttpRequest;
-use net::http::endpoints::Port;
-use net::http::sniff::Protocol;
-use net::service::ConnId;
+use service::dispatcher::ConnId;
+use service::http::endpoints::Port;
+use service::http::sniff::Protocol;
 
 use super::connections::Connections;
 use super::http1::Http1Deadline;

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_lite::future;
-use net::http::endpoints::Port;
-use net::http::io as http_io;
-use net::http::serve::{self, RequestPhase};
-use net::http::timeouts::Http1Timer;
+use service::http::endpoints::Port;
+use service::http::io as http_io;
+use service::http::serve::{self, RequestPhase};
+use service::http::timeouts::Http1Timer;
 
 use crate::runtime::{LocalNotify, Stream};
 
@@ -196,7 +196,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimedStream<S> {
 
 #[cfg(test)]
 mod tests {
-    use net::http::timeouts::SNIFF_TIME_MAX;
+    use service::http::timeouts::SNIFF_TIME_MAX;
 
     use super::*;
 

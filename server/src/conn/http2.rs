@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use engine::replica::view::{ReadStore, StoreHandle};
-use net::http::endpoints::Port;
-use net::service::ConnKind;
+use service::dispatcher::ConnKind;
+use service::http::endpoints::Port;
 
 use super::handler::ConnectionHandler;
 use super::slow_start;

@@ -1,7 +1,7 @@
 //! The services that a listener offers to connections with and without TLS.
 
 use net::gocompat::url::Url;
-use net::http::endpoints::Port;
+use service::http::endpoints::Port;
 
 /// Whether the connections to a listener use TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

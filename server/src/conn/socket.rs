@@ -12,7 +12,7 @@ use std::time::Instant;
 use engine::replica::Fatal;
 use engine::replica::view::StoreHandle;
 use futures_io::{AsyncRead, AsyncWrite};
-use net::service::ConnId;
+use service::dispatcher::ConnId;
 
 use crate::context::LoopState;
 use crate::runtime::{LocalNotify, Stream};

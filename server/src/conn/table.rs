@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 use std::time::Instant;
 
-use net::service::ConnId;
+use service::dispatcher::ConnId;
 
 use super::socket::Http2Socket;
 

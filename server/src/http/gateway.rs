@@ -1,6 +1,6 @@
 //! Provides the JSON gateway with local gRPC calls and with background threads.
 //!
-//! The gateway (`net::http::gateway`) serves etcd's API as JSON over HTTP, under `/v3/`. It translates each
+//! The gateway (`service::http::gateway`) serves etcd's API as JSON over HTTP, under `/v3/`. It translates each
 //! request into a gRPC call, but cannot reach the dispatcher or start a thread itself. [`GatewayHost`] does both
 //! for it. The call goes to the dispatcher of the thread that received the HTTP request.
 
@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use net::grpc::{LocalCall, Status};
-use net::service::LocalCaller;
+use service::dispatcher::LocalCaller;
 
 use crate::conn::ConnectionHandler;
 use crate::runtime::{BlockingPool, JobKind};
@@ -44,7 +44,7 @@ impl<H> Clone for GatewayHost<H> {
     }
 }
 
-impl<H: ConnectionHandler> net::http::gateway::Host for GatewayHost<H> {
+impl<H: ConnectionHandler> service::http::gateway::Host for GatewayHost<H> {
     fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
         let dispatcher = &mut self.handler.connections().context.state.borrow_mut().dispatcher;
         dispatcher.call_local_from(Instant::now(), path, caller, self.remote)

@@ -8,10 +8,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use net::grpc::{CallId, HttpRequest};
-use net::http::endpoints::{Port, Request, Response};
-use net::http::gateway::{GatewayResponse, JsonStream};
-use net::http::serve;
-use net::service::ConnId;
+use service::dispatcher::ConnId;
+use service::http::endpoints::{Port, Request, Response};
+use service::http::gateway::{GatewayResponse, JsonStream};
+use service::http::serve;
 
 use super::gateway::GatewayHost;
 use super::probes::{HealthProbes, ReplicaQueries};

@@ -1,6 +1,6 @@
 //! The server side of the HTTP endpoints: health checks, `/metrics`, `/version`, `/status` and the JSON gateway.
 //!
-//! `net::http` parses and routes the requests and formats the responses. It reaches the running server
+//! `service::http` parses and routes the requests and formats the responses. It reaches the running server
 //! through traits, which `probes`, `status` and `gateway` implement. `http2` serves requests that arrive on HTTP/2
 //! connections. HTTP/1 connections are driven by `conn::http1`.
 

@@ -10,10 +10,10 @@ use std::time::Instant;
 use engine::error::ApiError;
 use engine::replica::view::StoreHandle;
 use engine::request::AlarmKind;
-use net::http::endpoints::{Cluster, Probe, Versions};
-use net::http::serve;
-use net::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
-use net::service::RootCheck;
+use service::dispatcher::RootCheck;
+use service::http::endpoints::{Cluster, Probe, Versions};
+use service::http::serve;
+use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
 
 use super::gateway::GatewayHost;
 use super::status::StatusSource;

@@ -1,4 +1,4 @@
-//! Assembles the reports of the status endpoints (`net::http::status`).
+//! Assembles the reports of the status endpoints (`service::http::status`).
 //!
 //! A report is assembled on demand from one `ReplicaStatus` and from the metrics registry, so it adds nothing
 //! to the cost of other requests.
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use engine::replica::Direction;
 use engine::types::Member;
-use net::http::status::{
+use net::usage::UsageReport;
+use service::http::status::{
     AlarmReport, BackupReport, FlagReport, MemberReport, RaftReport, ReceivedBackup, ScrubReport,
     StatusReport, StoreReport,
 };
-use net::usage::UsageReport;
 use tuning::profile::IoBackendKind;
 
 use crate::config::Config;

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use net::gocompat::url::{Scheme, Url};
-use net::listen::Listener;
 
 use super::error::RunError;
 use crate::config::Config;
 use crate::conn::Schemes;
 use crate::runtime::Runtime;
+use crate::runtime::listen::Listener;
 
 /// How long to retry an address that is in use. After a process is killed, the kernel keeps its sockets open
 /// until the last operation on its io_uring has finished, which can be slow on an overloaded host.

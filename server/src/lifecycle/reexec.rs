@@ -14,9 +14,9 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::OnceLock;
 
-use net::listen::close_on_exec;
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use crate::runtime::listen::close_on_exec;
 use crate::runtime::reset_affinity;
 
 /// The environment variable that marks a process started by [`reexec`], so that one-time actions such as

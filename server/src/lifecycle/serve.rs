@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use engine::error::ApiError;
 use engine::replica::handshake::StopReason;
 use net::gocompat::url::{Scheme, Url};
-use net::http::endpoints::{Port, Traffic};
-use net::jwt::Jwt;
+use service::http::endpoints::{Port, Traffic};
+use service::jwt::Jwt;
 use tuning::probe::limits::{DescriptorBudget, open_files};
 
 use super::error::RunError;
@@ -176,7 +176,7 @@ pub(super) async fn serve(
 
 /// The values from which the settings of each event-loop thread are built.
 struct ThreadTemplate<'a> {
-    client_memory: Arc<net::service::ClientMemory>,
+    client_memory: Arc<service::dispatcher::ClientMemory>,
     config: &'a Config,
     log: &'a Logger,
     runtime: Runtime,

@@ -7,9 +7,10 @@ use engine::membership::attributes::{Founding, FoundingId, Origin};
 use engine::types::Member;
 use engine::{replica, wal};
 use net::gocompat::url::Url;
-use net::http::access::AccessPolicy;
-use net::jwt::Jwt;
-use net::{grpc, service};
+use net::grpc;
+use service::dispatcher;
+use service::http::access::AccessPolicy;
+use service::jwt::Jwt;
 
 use crate::config::{AllowList, Config};
 use crate::datadir::Identity;
@@ -74,9 +75,9 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
 }
 
 /// Creates the limit on the memory held for clients. It leaves room for a few requests of the maximum size.
-pub(super) fn client_memory(config: &Config) -> service::ClientMemory {
+pub(super) fn client_memory(config: &Config) -> dispatcher::ClientMemory {
     let bytes_min = request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES).saturating_mul(4);
-    service::ClientMemory::new(
+    dispatcher::ClientMemory::new(
         usize::try_from(config.client_memory_bytes).unwrap_or(usize::MAX).max(bytes_min),
     )
 }
@@ -84,9 +85,9 @@ pub(super) fn client_memory(config: &Config) -> service::ClientMemory {
 pub(super) fn dispatcher_config(
     config: &Config,
     jwt: Option<Arc<Jwt>>,
-    client_memory: Arc<service::ClientMemory>,
-) -> service::Config {
-    service::Config {
+    client_memory: Arc<dispatcher::ClientMemory>,
+) -> dispatcher::Config {
+    dispatcher::Config {
         grpc: grpc::Config {
             http: net::h2::Config {
                 max_concurrent_streams: config.max_concurrent_streams,
@@ -96,7 +97,7 @@ pub(super) fn dispatcher_config(
                 serves_http: false,
             },
             message_len_max: request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES),
-            route: service::lookup,
+            route: dispatcher::lookup,
         },
         txn_ops_max: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
         range_chunk_bytes: config.max_request_bytes,

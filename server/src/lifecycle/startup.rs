@@ -10,7 +10,7 @@ use engine::pager::check_smallest_index_lockable;
 use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
-use net::jwt::{Jwt, SignError};
+use service::jwt::{Jwt, SignError};
 
 use super::error::RunError;
 use super::host_limits;

@@ -6,12 +6,12 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
-use net::dial::StdStream;
-use net::listen::StdListener;
 use tokio::runtime::LocalOptions;
 
 use super::blocking;
 use super::stream::{Listener, Stream};
+use crate::runtime::dial::StdStream;
+use crate::runtime::listen::StdListener;
 
 /// Number of task polls after which tokio checks the sockets even though more tasks are ready.
 ///

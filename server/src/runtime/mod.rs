@@ -10,7 +10,9 @@
 
 mod affinity;
 mod blocking;
+pub(crate) mod dial;
 mod epoll;
+pub(crate) mod listen;
 mod notify;
 mod stream;
 mod system;
@@ -148,7 +150,7 @@ impl Runtime {
     /// # Errors
     ///
     /// Fails if the socket cannot be registered with epoll.
-    pub fn listen(self, socket: net::listen::Listener) -> io::Result<Listener> {
+    pub fn listen(self, socket: listen::Listener) -> io::Result<Listener> {
         match self {
             Runtime::Uring => Ok(Listener::Uring(uring::Socket::new(socket.into_socket()))),
             Runtime::Epoll => epoll::listen(socket.into_std()?),
@@ -161,7 +163,7 @@ impl Runtime {
     /// # Errors
     ///
     /// Fails if the socket cannot be registered with epoll.
-    pub fn dial(self, socket: net::dial::OutboundSocket) -> io::Result<Stream> {
+    pub fn dial(self, socket: dial::OutboundSocket) -> io::Result<Stream> {
         match self {
             Runtime::Uring => Ok(Stream::Uring(uring::Socket::new(socket.into_socket()))),
             Runtime::Epoll => epoll::dial(socket.into_std()?),

@@ -8,12 +8,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_io::{AsyncRead, AsyncWrite};
-use net::{dial, listen};
 use socket2::SockRef;
 use tokio::io::{AsyncWrite as _, ReadBuf};
 
 use super::tls_stream::TlsStream;
 use super::uring;
+use crate::runtime::dial;
+use crate::runtime::listen;
 
 /// A listening socket.
 #[derive(Debug)]

@@ -2,8 +2,8 @@
 
 use std::time::{Instant, SystemTime};
 
-use net::service::WallClock;
 use rustix::rand::{GetRandomFlags, getrandom};
+use service::dispatcher::WallClock;
 
 /// Returns the current Unix time paired with the monotonic time. A time before 1970 is reported as 0.
 pub(crate) fn wall_clock() -> WallClock {

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
-use net::concurrency;
 use net::grpc::{LocalCall, Status};
-use net::service::{ConcurrencyCall, Dispatcher, LocalCaller, PasswordJob};
+use service::concurrency;
+use service::dispatcher::{ConcurrencyCall, Dispatcher, LocalCaller, PasswordJob};
 
 use crate::context::{LoopState, ThreadContext};
 use crate::runtime::{BlockingPool, JobKind, random};

@@ -25,11 +25,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use net::api::kv::KvMethod;
-use net::api::route::{Method, ROUTES, RpcKind};
 use net::grpc::Code;
 use net::grpc::stats::CompletedCall;
 use net::usage::CallOrigin;
+use service::api::kv::KvMethod;
+use service::api::route::{Method, ROUTES, RpcKind};
 
 use super::logging::{Logger, Value};
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use engine::replica::{Direction, Replica, ScrubStatus};
 use engine::request::AlarmKind;
 use engine::types::{Member, Revision};
-use net::service::Dispatcher;
+use service::dispatcher::Dispatcher;
 
 /// The state of the member at one moment.
 ///

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use engine::sched::Wakeup;
 use futures_lite::future::yield_now;
-use net::api::request_key;
-use net::service::{self, Dispatcher};
+use service::api::request_key;
+use service::dispatcher::{self, Dispatcher};
 
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;
@@ -28,7 +28,7 @@ pub(super) const TICK_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// The settings that every event-loop thread needs. They can be sent to a new thread.
 pub(crate) struct ThreadSettings {
     pub runtime: Runtime,
-    pub dispatcher: service::Config,
+    pub dispatcher: dispatcher::Config,
     pub log: Logger,
     /// The metrics registry of the process.
     pub metrics: Arc<Metrics>,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use engine::replica::{Fatal, Replica};
-use net::service::{ConnId, Dispatcher, ForwardedRequest, ForwardedResponse};
+use service::dispatcher::{ConnId, Dispatcher, ForwardedRequest, ForwardedResponse};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::batch_queue::{BatchQueue, batch_queues};

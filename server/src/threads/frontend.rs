@@ -34,7 +34,7 @@ const METRICS_FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct FrontendDeps {
     pub settings: ThreadSettings,
     /// This thread's duplicates of the client listening sockets, each with the traffic that it serves.
-    pub listeners: Vec<(net::listen::Listener, conn::ListenerRole)>,
+    pub listeners: Vec<(crate::runtime::listen::Listener, conn::ListenerRole)>,
     pub balancer: AcceptBalancer,
     /// The certificates and TLS configuration for the listeners that use TLS.
     pub tls: Option<(TlsFiles, TlsConfigs)>,

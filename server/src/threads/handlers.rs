@@ -12,9 +12,9 @@ use std::time::Instant;
 use engine::replica::Replica;
 use engine::replica::view::ReadView;
 use net::grpc::HttpRequest;
-use net::http::endpoints::Port;
-use net::http::sniff::Protocol;
-use net::service::ConnId;
+use service::dispatcher::ConnId;
+use service::http::endpoints::Port;
+use service::http::sniff::Protocol;
 
 use super::forward::ReplicaHandle;
 use super::peers::ReplicaTransport;

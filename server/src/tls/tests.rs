@@ -6,12 +6,12 @@ use std::pin::Pin;
 
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_lite::future;
-use net::listen;
 use net::tls::protocol::{Protocol, TlsOptions};
 use tuning::profile::{self, IoBackendKind};
 
 use super::*;
 use crate::config::{SelfSignedCert, TlsInfo};
+use crate::runtime::listen;
 use crate::runtime::{Listener, Stream};
 use crate::telemetry::logging::Options;
 
@@ -44,9 +44,12 @@ fn listen_on_loopback(runtime: Runtime) -> (Listener, SocketAddr) {
 
 async fn connect(runtime: Runtime, server: SocketAddr) -> Stream {
     match runtime {
-        Runtime::Uring => {
-            runtime.dial(net::dial::dial(&net::dial::Address::Tcp(server), Duration::ZERO).unwrap()).unwrap()
-        }
+        Runtime::Uring => runtime
+            .dial(
+                crate::runtime::dial::dial(&crate::runtime::dial::Address::Tcp(server), Duration::ZERO)
+                    .unwrap(),
+            )
+            .unwrap(),
         Runtime::Epoll => Stream::Epoll(tokio::net::TcpStream::connect(server).await.unwrap()),
     }
 }

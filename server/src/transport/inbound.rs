@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
 use futures_io::AsyncRead;
-use net::peer::hello::FORMAT;
-use net::peer::{self, HandshakeError, Hello, HelloResponse, Lane, Malformed, decode_hello};
+use peer::hello::FORMAT;
+use peer::{self, HandshakeError, Hello, HelloResponse, Lane, Malformed, decode_hello};
 
 use super::sink::PeerSink;
 use crate::runtime::{Runtime, Stream};

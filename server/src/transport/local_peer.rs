@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use engine::replica::handshake::PeerState;
-use net::peer::{HandshakeError, Hello, Lane};
+use peer::{HandshakeError, Hello, Lane};
 
 use crate::version::EtcdVersion;
 

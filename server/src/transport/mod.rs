@@ -30,12 +30,16 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use dns_cache::DnsCache;
 use engine::membership::ClusterMembers;
 use engine::membership::attributes::FoundingId;
 use engine::replica::handshake::{PeerState, Refusal, StopReason};
 use engine::replica::message::Message;
 use engine::types::Member;
-use net::peer::{self, HandshakeError, Hello, HelloResponse, Lane};
+use inbound::{HELLO_TIMEOUT, InboundConns, PeerReceiver};
+use local_peer::LocalPeer;
+use outbound::{OutboundConn, PeerConnector};
+use peer::{self, HandshakeError, Hello, HelloResponse, Lane};
 use tokio::sync::Notify;
 
 use crate::runtime::{Runtime, Stream, reset_affinity};
@@ -44,10 +48,6 @@ use crate::telemetry::metrics::PeerMetrics;
 use crate::telemetry::rate_limit::{LogRateLimiter, OTHER_CLUSTER, OTHER_FOUNDING, RejectionLog};
 use crate::tls::TlsConnector;
 use crate::version::EtcdVersion;
-use dns_cache::DnsCache;
-use inbound::{HELLO_TIMEOUT, InboundConns, PeerReceiver};
-use local_peer::LocalPeer;
-use outbound::{OutboundConn, PeerConnector};
 pub(crate) use piggyback::Piggyback;
 pub(crate) use sink::PeerSink;
 use sink::wait_for_handshake_state;

@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes, BytesMut};
 use engine::replica::handshake::PeerState;
 use futures_io::{AsyncRead, AsyncWrite};
-use net::dial::{self, Address};
 use net::gocompat::url::{Scheme, Url};
-use net::peer::{HandshakeError, HelloResponse, Lane, decode_hello_response};
+use peer::{HandshakeError, HelloResponse, Lane, decode_hello_response};
 
 use super::dns_cache::DnsCache;
 use super::local_peer::LocalPeer;
 use super::sink::{PeerSink, wait_for_handshake_state};
+use crate::runtime::dial::{self, Address};
 use crate::runtime::{LocalNotify, Runtime, Stream};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{PeerMetrics, PeerSeries};

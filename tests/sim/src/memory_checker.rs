@@ -3,7 +3,7 @@
 //! Each thread enforces the limit by itself, from figures that the other threads publish late. The limit
 //! therefore has some slack, which [`check_limit`] states exactly.
 
-use net::service::Usage;
+use service::dispatcher::Usage;
 
 use crate::service_thread::ServiceThread;
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use engine::replica::Fatal;
 use engine::replica::view::ReadStore;
-use net::service::{self, ConnId, ConnKind, Dispatcher};
+use service::dispatcher::{self, ConnId, ConnKind, Dispatcher};
 
 use crate::connection::Connection;
 use crate::scheduler_checker::SchedulerChecker;
@@ -63,7 +63,7 @@ pub struct ServiceThread {
 
 impl ServiceThread {
     /// Creates a thread without connections.
-    pub fn new(config: service::Config) -> ServiceThread {
+    pub fn new(config: dispatcher::Config) -> ServiceThread {
         ServiceThread {
             dispatcher: Dispatcher::new(config),
             sockets: BTreeMap::new(),

@@ -11,20 +11,22 @@ struct Layer {
     may_use: &'static [&'static str],
 }
 
-const LAYERS: [Layer; 12] = [
+const LAYERS: [Layer; 14] = [
     Layer { folder: "raft", may_use: &[] },
     Layer { folder: "tuning", may_use: &[] },
     Layer { folder: "tests/http2", may_use: &[] },
     Layer { folder: "engine", may_use: &["raft"] },
-    Layer { folder: "net", may_use: &["engine", "raft"] },
+    Layer { folder: "net", may_use: &[] },
+    Layer { folder: "peer", may_use: &["engine", "raft"] },
+    Layer { folder: "service", may_use: &["peer", "net", "engine", "raft"] },
     Layer { folder: "client", may_use: &["net"] },
     Layer { folder: "benches/load", may_use: &["net"] },
-    Layer { folder: "tests/sim", may_use: &["test-client", "net", "engine", "raft"] },
-    Layer { folder: "server", may_use: &["client", "net", "engine", "raft", "tuning"] },
+    Layer { folder: "tests/sim", may_use: &["test-client", "service", "net", "engine", "raft"] },
+    Layer { folder: "server", may_use: &["client", "service", "peer", "net", "engine", "raft", "tuning"] },
     Layer { folder: "backup", may_use: &["client", "net", "engine", "raft"] },
     Layer {
         folder: "cli",
-        may_use: &["server", "backup", "client", "load", "net", "engine", "raft", "tuning"],
+        may_use: &["server", "backup", "client", "load", "service", "net", "engine", "raft", "tuning"],
     },
     Layer { folder: "bin", may_use: &["cli", "server"] },
 ];
@@ -37,8 +39,8 @@ const IO_MODULES: [&str; 11] = [
     "engine/src/disk/nowait.rs",
     "engine/src/disk/thread.rs",
     "engine/src/disk/zeroes.rs",
-    "net/src/listen.rs",
-    "net/src/dial.rs",
+    "server/src/runtime/listen.rs",
+    "server/src/runtime/dial.rs",
     "server/src/runtime/uring/mod.rs",
     "server/src/runtime/blocking.rs",
     "server/src/runtime/epoll.rs",
@@ -71,19 +73,35 @@ const BOUNDARIES: [Boundary; 6] = [
         remedy: "the engine is sans-IO; pass in the time and I/O completions from the server",
     },
     Boundary {
-        inside: &["net/src/"],
+        inside: &["net/src/", "peer/src/", "service/src/"],
         except: &[],
         words: &["std::net", "std::fs", "Instant::now", "SystemTime::now", "socket2"],
         remedy: "the protocol code is sans-IO; pass in the time and the bytes from the server",
     },
     Boundary {
-        inside: &["raft/src/", "engine/src/", "net/src/", "server/src/", "cli/src/"],
+        inside: &[
+            "raft/src/",
+            "engine/src/",
+            "net/src/",
+            "peer/src/",
+            "service/src/",
+            "server/src/",
+            "cli/src/",
+        ],
         except: &[],
         words: &["glommio::", "use glommio", "tokio::net", "tokio::runtime", "tokio::task"],
         remedy: "this code must run on both I/O backends; use the server's `runtime` module",
     },
     Boundary {
-        inside: &["raft/src/", "engine/src/", "net/src/", "server/src/", "cli/src/"],
+        inside: &[
+            "raft/src/",
+            "engine/src/",
+            "net/src/",
+            "peer/src/",
+            "service/src/",
+            "server/src/",
+            "cli/src/",
+        ],
         except: &["engine/src/pager/", "engine/src/disk/mapped.rs"],
         words: &["memmap2"],
         remedy: "only the pager and disk::mapped map memory; use the bytes that they return",
@@ -130,7 +148,7 @@ fn check_manifest(file: &File) -> Vec<Finding> {
     ours.filter(|name| !layer.may_use.contains(&name.trim_start_matches("kontiki-")))
         .map(|name| {
             finding(format!(
-                "{} may not use {name}: dependencies go bin -> cli -> server -> net -> engine -> raft; \
+                "{} may not use {name}: dependencies go bin -> cli -> server -> service -> engine -> raft; \
                  move the code to a lower crate or pass the value in",
                 layer.folder
             ))
@@ -182,7 +200,7 @@ mod tests {
         let bad = messages("raft/Cargo.toml", "[dependencies]\nkontiki-engine = { path = \"../engine\" }");
         assert_eq!(bad.len(), 1);
         assert!(bad[0].starts_with("raft may not use kontiki-engine"), "{bad:?}");
-        assert_eq!(messages("net/Cargo.toml", "[dependencies]\nkontiki-engine.workspace = true"), [""; 0]);
+        assert_eq!(messages("peer/Cargo.toml", "[dependencies]\nkontiki-engine.workspace = true"), [""; 0]);
         assert_eq!(messages("tests/Cargo.toml", "[dependencies]\nkontiki.workspace = true"), [""; 0]);
     }
 
@@ -200,8 +218,8 @@ mod tests {
         check("server/src/version.rs", "let now = Instant::now();", 0);
         check("engine/src/pager/file.rs", "use memmap2::Mmap;", 0);
         check("net/src/h2/stream.rs", "let now = Instant::now();", 1);
-        check("net/src/service/tests/node.rs", "let now = Instant::now();", 0);
-        check("net/src/service/tests.rs", "let now = Instant::now();", 0);
+        check("service/src/dispatcher/tests/node.rs", "let now = Instant::now();", 0);
+        check("service/src/dispatcher/tests.rs", "let now = Instant::now();", 0);
     }
 
     #[test]

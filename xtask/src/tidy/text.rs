@@ -16,8 +16,8 @@ const UNSAFE_ALLOWED: [&str; 12] = [
     "engine/src/disk/writeback.rs",
     // The loom model shares cells between threads on purpose.
     "engine/tests/loom_publish.rs",
-    "net/src/listen.rs",
-    "net/src/dial.rs",
+    "server/src/runtime/listen.rs",
+    "server/src/runtime/dial.rs",
     "server/src/config/flags/yaml/events.rs",
     "server/src/lifecycle/bus_error.rs",
     "server/src/runtime/uring/ring.rs",
@@ -145,7 +145,7 @@ mod tests {
         let check = |path: &str, text: &str| assert_eq!(messages(path, text), [""; 0], "{path}");
         check("raft/src/a.rs", "//! A.\n// unsafe { in a comment }");
         check("engine/src/pager/page.rs", "//! A.\nlet a = unsafe { b() };");
-        check("net/src/listen.rs", "//! A.\nlet a = unsafe { b() };");
+        check("server/src/runtime/listen.rs", "//! A.\nlet a = unsafe { b() };");
         check("server/src/config/flags/mod.rs", "//! A.\nconst A: &str = \"--unsafe-no-fsync\";");
         check("docs/a.md", &format!("a{}b", MACHINE_PATHS[2]));
     }

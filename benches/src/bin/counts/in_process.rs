@@ -14,10 +14,10 @@ use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
 use engine::replica::{self, Replica, Work, open};
 use engine::sched::Wakeup;
 use load::{INDEXED_HEADER_BLOCK, first_header_block};
-use net::api::request_key;
-use net::api::version::EtcdVersion;
-use net::service::{self, ClientMemory, ConnId, ConnKind, Dispatcher};
 use net::{grpc, h2};
+use service::api::request_key;
+use service::api::version::EtcdVersion;
+use service::dispatcher::{self, ClientMemory, ConnId, ConnKind, Dispatcher};
 use test_client::Stream;
 use test_client::frame::{self, setting};
 use test_client::grpc::frame_message;
@@ -104,17 +104,17 @@ impl Member {
         config.wal.preallocated_bytes_min = 0;
         let (mut disk, now) = (CountingDisk::default(), Instant::now());
         let replica = open::open(config, &mut disk, None, 1 << 40, now).expect(NO_FAILURE).replica;
-        let dispatcher = Dispatcher::new(service::Config {
+        let dispatcher = Dispatcher::new(dispatcher::Config {
             grpc: grpc::Config {
                 http: h2::Config::default(),
                 message_len_max: 2 << 20,
-                route: service::lookup,
+                route: dispatcher::lookup,
             },
             txn_ops_max: 128,
             range_chunk_bytes: 1 << 20,
             etcd_version: EtcdVersion::NEWEST,
             quota_bytes: 2 << 30,
-            clock: service::WallClock { at: now, unix_seconds: 0 },
+            clock: dispatcher::WallClock { at: now, unix_seconds: 0 },
             watch: engine::watch::Config::default(),
             no_leader_timeout: Duration::from_secs(3),
             client_cert_auth: false,

@@ -1,6 +1,6 @@
 //! Removes secrets from arguments and environment variables before they are logged or served over HTTP.
 
-use net::http::status::FlagReport;
+use service::http::status::FlagReport;
 
 use super::kind::ValueKind;
 use super::table::{Flag, Support, all_flags};

@@ -17,10 +17,10 @@ use engine::replica::maintenance::checkpoint_meta::{CONF_CHANGE, NORMAL};
 use engine::request::{AlarmAction, LeaseCheckpoint, LeaseGrant, Write};
 use engine::types::{LeaseId, Member};
 use engine::wal::Entry;
-use net::api::{lease, maintenance};
-use net::pb::hot;
 use net::pb::wire::{Fields, Malformed};
 use serde::Deserialize;
+use service::api::hot;
+use service::api::{lease, maintenance};
 
 use super::fields::{bytes, bytes_list, integer};
 use super::wal::EtcdEntry;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use client::{Endpoint, HttpResponse};
 use engine::types::Member;
 use net::gocompat::url::Url;
-use net::http::peer::SERVER;
 use serde::Deserialize;
+use service::http::peer::SERVER;
 
 use super::report::{CheckResult, ReportCheck};
 use crate::config::Config;

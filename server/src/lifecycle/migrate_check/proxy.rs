@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use client::HttpResponse;
 use engine::types::Member;
 use net::gocompat::url::{Scheme, Url};
-use net::http::peer::SERVER;
+use service::http::peer::SERVER;
 
 use super::report::{CheckResult, ReportCheck};
 use crate::config::Config;

@@ -8,9 +8,9 @@ use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use net::api::route::ROUTES;
 use net::grpc::stats::{CODE_COUNT, MethodCounts};
 use prometheus::local::LocalHistogram;
+use service::api::route::ROUTES;
 
 use super::registry::Metrics;
 

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::sched::{Class, Scheduler};
-use net::api::route::{Method, ROUTES};
 use net::grpc::Code;
 use net::grpc::stats::CompletedCall;
-use net::service::Dispatcher;
 use prometheus::Gauge;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
+use service::api::route::{Method, ROUTES};
+use service::dispatcher::Dispatcher;
 
 use super::grpc::GrpcMetrics;
 use super::peer::PeerMetrics;

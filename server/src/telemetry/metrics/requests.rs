@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use engine::replica::AppliedCommand;
 use engine::request_type::RequestType;
-use net::api::kv::KvMethod;
-use net::api::route::{Method, ROUTES};
 use net::grpc::Code;
 use net::grpc::stats::{CallProgress, CompletedCall};
 use prometheus::Histogram;
 use prometheus::local::LocalHistogram;
+use service::api::kv::KvMethod;
+use service::api::route::{Method, ROUTES};
 
 use super::registry::Metrics;
 

@@ -1,8 +1,8 @@
 //! Reads from the registry the few metrics that the status report contains.
 
-use net::http::status::{HistogramReport, WatchReport};
 use prometheus::core::Collector;
 use prometheus::proto::Metric;
+use service::http::status::{HistogramReport, WatchReport};
 
 use super::registry::Metrics;
 use super::series::OptionalGauge;

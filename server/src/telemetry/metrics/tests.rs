@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::request::AlarmKind;
-use net::api::route::ROUTES;
 use net::grpc::stats::{CallTimings, CompletedCall};
 use net::grpc::{Code, MethodId};
+use service::api::route::ROUTES;
 
 use super::process::ProcessStats;
 use super::reference::ABSENT;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use engine::replica::view::ReadView;
 use engine::sched::Wakeup;
-use net::service::{Batch, ConnId, RequestBatch, ResponseBatch};
+use service::dispatcher::{Batch, ConnId, RequestBatch, ResponseBatch};
 
 use super::{Process, ProcessEvent, RunError, World};
 use crate::coverage::CoveragePoint;

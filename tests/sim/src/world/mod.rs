@@ -50,14 +50,19 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::{Duration, Instant};
 
+use administrator::Administrator;
+use attacks::HostileClients;
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, FileName, Op, Owner, Token};
 use engine::replica::view::ReadView;
 use engine::replica::{self, CheckpointJob, Fatal, Replica, Work};
 use engine::seeded::{self, Bug};
-use net::service::PasswordJob;
+use frontend::Frontend;
+use inspect::Inspection;
 use raft::MemberId;
+use reopen::ReopenStage;
+use service::dispatcher::PasswordJob;
 
 use crate::call::{FIRST_MEMBER_ID, Request};
 use crate::checker::Checker;
@@ -71,11 +76,6 @@ use crate::settings::Settings;
 use crate::trace::Trace;
 use crate::watch_clients::WatchClients;
 use crate::workload::Workload;
-use administrator::Administrator;
-use attacks::HostileClients;
-use frontend::Frontend;
-use inspect::Inspection;
-use reopen::ReopenStage;
 
 /// An error that ends a run, unless an injected fault explains it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,6 +1,6 @@
 //! The event loop of a simulated replica thread, and its timer.
 //!
-//! An iteration runs the steps that [`net::service`] defines for the server's event loop. The simulator does the
+//! An iteration runs the steps that [`service::dispatcher`] defines for the server's event loop. The simulator does the
 //! I/O between them, and then checks its invariants.
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.

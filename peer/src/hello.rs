@@ -1,0 +1,486 @@
+//! The peer handshake. The dialer identifies itself and the member that it expects to reach, and the listener
+//! accepts the connection or gives the reason for rejecting it.
+//!
+//! Both messages use the same framing. All integers are little-endian, and a string is a two-byte length
+//! followed by UTF-8 text.
+//!
+//! ```text
+//!  offset  size
+//!       0     8  magic "\0kontiki", which cannot be the start of HTTP or TLS
+//!       8     2  format number of the handshake and of all later frames, currently 2
+//!      10     2  length of the body
+//!      12     -  body (field sizes in parentheses)
+//!                  hello:    cluster ID (8), from (8), to (8), supported cluster version (4),
+//!                            lane (1; 0 is urgent, 1 is bulk), version (string),
+//!                            number of peer URLs (1), each peer URL (string),
+//!                            state, dialled URL (string), founding index (8)
+//!                  response: kind (1), number (8), text (string), and for kind 0: state, founding index (8)
+//!                  state:    cluster version (4), founding identifier (8; 0 if unknown),
+//!                            flags (1; 1: the receiver has run, 2: the sender speaks for its cluster,
+//!                            4: the sender was restored or imported)
+//!       -     4  CRC-32C of all preceding bytes
+//! ```
+//!
+//! Later versions may append fields to a body, so a decoder ignores trailing bytes in it. Earlier versions
+//! omit the dialled URL, the founding index, and the state in the response.
+//!
+//! | Kind | Response | Number | Text |
+//! |---|---|---|---|
+//! | 0 | accepted | listener's supported cluster version | listener's etcd version |
+//! | 1 | rejected: wrong cluster | listener's cluster ID | |
+//! | 2 | rejected: wrong member | listener's member ID | |
+//! | 3 | rejected: dialer was removed | | |
+//! | 4 | rejected: dialer is too old | cluster version | |
+//! | 5 | rejected: different format | listener's format number | |
+//! | 6 | rejected: different founding | listener's founding identifier | |
+//! | other | rejected | | the reason, for a dialer that does not know the kind |
+
+use bytes::BufMut;
+use engine::membership::attributes::FoundingId;
+use engine::membership::version::ClusterVersion;
+use engine::replica::handshake::PeerState;
+
+use super::{Lane, Malformed};
+
+/// The format number of the peer protocol that this version uses.
+pub const FORMAT: u16 = 2;
+
+/// The first bytes of a handshake, by which a listener tells this protocol from HTTP and TLS.
+pub const MAGIC: [u8; 8] = *b"\0kontiki";
+
+/// Length of the fields before the body, in bytes.
+const HEAD_LEN: usize = 12;
+
+/// Length of the checksum after the body, in bytes.
+const CRC_LEN: usize = 4;
+
+/// Maximum length of a string, in bytes. Longer strings are truncated when they are encoded.
+const TEXT_LEN_MAX: usize = 1024;
+
+/// Maximum number of peer URLs in a hello.
+const URLS_MAX: usize = 16;
+
+// The flags of a member's state.
+const RECEIVER_HAS_RUN: u8 = 1;
+const SPEAKS_FOR_CLUSTER: u8 = 2;
+const IS_RESTORED: u8 = 4;
+
+/// The first message on a peer connection, sent by the dialer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// The dialer's cluster ID.
+    pub cluster: u64,
+    /// The dialer's member ID.
+    pub from: u64,
+    /// The ID of the member that the dialer expects to reach.
+    pub to: u64,
+    /// The lane that this connection carries.
+    pub lane: Lane,
+    /// The etcd version that the dialer reports, such as `3.7.5`.
+    pub version: String,
+    /// The dialer's versions and founding, and what it knows about the listener.
+    pub state: PeerState,
+    /// The dialer's peer URLs, of which the first 16 are sent. A joining member needs them to reply to
+    /// members that it does not know yet.
+    pub peer_urls: Vec<String>,
+    /// The peer URL at which the dialer's membership lists the listener, or an empty string if it is not
+    /// known.
+    pub dialled_url: String,
+}
+
+/// The listener's response to a [`Hello`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HelloResponse {
+    /// The listener accepts the connection, and the dialer may send messages.
+    Accepted {
+        /// The etcd version that the listener reports.
+        version: String,
+        /// The listener's versions and founding, and what it knows about the dialer.
+        state: PeerState,
+    },
+    /// The listener rejects the connection and closes it.
+    Rejected {
+        /// The reason for the rejection.
+        reason: HandshakeError,
+    },
+}
+
+/// The reason why a listener rejects a dialer. The error text is written for the operator of the dialer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HandshakeError {
+    /// The listener belongs to a different cluster.
+    #[error(
+        "the peer belongs to cluster {theirs:x}: either the peer URL points to another cluster, or the two \
+         members were started with different values of --initial-cluster or --initial-cluster-token"
+    )]
+    Cluster {
+        /// The listener's cluster ID.
+        theirs: u64,
+    },
+    /// The listener is not the member that the dialer expected.
+    #[error(
+        "the peer has the unexpected member ID {theirs:x}: either the peer URL points to another member, or \
+         the peer's data directory was replaced"
+    )]
+    Member {
+        /// The listener's member ID.
+        theirs: u64,
+    },
+    /// The dialer has been removed from the cluster.
+    #[error(
+        "this member was removed from the cluster; to bring it back, add it again and start it with an \
+         empty data directory"
+    )]
+    Removed,
+    /// The dialer's version is too old for the cluster.
+    #[error("this member is too old for the cluster; upgrade it to support cluster version {cluster}")]
+    TooOld {
+        /// The version of the cluster.
+        cluster: ClusterVersion,
+    },
+    /// The listener has the same cluster ID, but belongs to another founding of the cluster.
+    #[error(
+        "the peer has the same cluster ID but belongs to another founding of the cluster ({theirs}), so the \
+         two logs are unrelated: one side was bootstrapped again, restored from another snapshot, or started \
+         with --force-new-cluster. Compare the sides with `etcdctl endpoint status`, or with \
+         `kontiki utl verify` once they are stopped, then stop the members \
+         whose data you do not need and move their data directories away"
+    )]
+    Founding {
+        /// The identifier of the listener's founding.
+        theirs: FoundingId,
+    },
+    /// The listener uses a different protocol format.
+    #[error(
+        "the peer uses protocol format {theirs}, but this member uses format {FORMAT}; upgrade the older one"
+    )]
+    Format {
+        /// The listener's format number.
+        theirs: u16,
+    },
+    /// A reason that a later version defines, with the text that the listener sent.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Hello {
+    /// Encodes the hello, including its framing and checksum.
+    pub fn encode(&self) -> Vec<u8> {
+        encode_frame(|body| {
+            body.put_u64_le(self.cluster);
+            body.put_u64_le(self.from);
+            body.put_u64_le(self.to);
+            body.put_u32_le(self.state.supported_version.0);
+            body.put_u8(match self.lane {
+                Lane::Urgent => 0,
+                Lane::Bulk => 1,
+            });
+            put_text(body, &self.version);
+            let urls = &self.peer_urls[..self.peer_urls.len().min(URLS_MAX)];
+            body.put_u8(urls.len() as u8);
+            urls.iter().for_each(|url| put_text(body, url));
+            put_state(body, &self.state);
+            put_text(body, &self.dialled_url);
+            body.put_u64_le(self.state.founding_index);
+        })
+    }
+}
+
+/// Decodes a hello from the start of `bytes`. Returns it with its encoded length, or `None` if it is
+/// incomplete.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the magic bytes, the format number, the checksum or the body is wrong.
+pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
+    let Some((body, len)) = decode_frame(bytes)? else { return Ok(None) };
+    let mut body = BodyReader(body);
+    let hello = (|| {
+        let (cluster, from, to) = (body.read_u64()?, body.read_u64()?, body.read_u64()?);
+        let supported_version = ClusterVersion(u32::from_le_bytes(body.take()?));
+        let lane = match body.take()? {
+            [0] => Lane::Urgent,
+            [1] => Lane::Bulk,
+            _ => return None,
+        };
+        let version = body.text()?;
+        let [urls] = body.take()?;
+        let peer_urls = (0..urls).map(|_| body.text()).collect::<Option<Vec<_>>>()?;
+        if peer_urls.len() > URLS_MAX {
+            return None;
+        }
+        let (state, dialled_url) = (body.state()?, body.text().unwrap_or_default());
+        let state = PeerState { supported_version, founding_index: body.read_u64().unwrap_or(0), ..state };
+        Some(Hello { cluster, from, to, lane, version, state, peer_urls, dialled_url })
+    })();
+    hello.map(|hello| Some((hello, len))).ok_or(Malformed::Handshake)
+}
+
+impl HelloResponse {
+    /// Encodes the response, including its framing and checksum.
+    pub fn encode(&self) -> Vec<u8> {
+        let (kind, number, text) = match self {
+            HelloResponse::Accepted { version, state } => {
+                (0, u64::from(state.supported_version.0), version.as_str())
+            }
+            HelloResponse::Rejected { reason } => match reason {
+                HandshakeError::Cluster { theirs } => (1, *theirs, ""),
+                HandshakeError::Member { theirs } => (2, *theirs, ""),
+                HandshakeError::Removed => (3, 0, ""),
+                HandshakeError::TooOld { cluster } => (4, u64::from(cluster.0), ""),
+                HandshakeError::Founding { theirs } => (6, FoundingId::encode(Some(*theirs)), ""),
+                HandshakeError::Format { theirs } => (5, u64::from(*theirs), ""),
+                HandshakeError::Other(reason_text) => (u8::MAX, 0, reason_text.as_str()),
+            },
+        };
+        encode_frame(|body| {
+            body.put_u8(kind);
+            body.put_u64_le(number);
+            put_text(body, text);
+            if let HelloResponse::Accepted { state, .. } = self {
+                put_state(body, state);
+                body.put_u64_le(state.founding_index);
+            }
+        })
+    }
+}
+
+/// Decodes the response to a hello from the start of `bytes`. Returns it with its encoded length, or `None`
+/// if it is incomplete.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the magic bytes, the format number, the checksum or the body is wrong.
+pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usize)>, Malformed> {
+    let Some((body, len)) = decode_frame(bytes)? else { return Ok(None) };
+    let mut body = BodyReader(body);
+    let response = (|| {
+        let ([kind], number, text) = (body.take()?, body.read_u64()?, body.text()?);
+        let reason = match kind {
+            0 => {
+                let supported_version = ClusterVersion(u32::try_from(number).ok()?);
+                let state = body.state().unwrap_or_default();
+                let state =
+                    PeerState { supported_version, founding_index: body.read_u64().unwrap_or(0), ..state };
+                return Some(HelloResponse::Accepted { version: text, state });
+            }
+            1 => HandshakeError::Cluster { theirs: number },
+            2 => HandshakeError::Member { theirs: number },
+            3 => HandshakeError::Removed,
+            4 => HandshakeError::TooOld { cluster: ClusterVersion(u32::try_from(number).ok()?) },
+            5 => HandshakeError::Format { theirs: u16::try_from(number).ok()? },
+            6 => HandshakeError::Founding { theirs: FoundingId::decode(number)? },
+            _ => HandshakeError::Other(text),
+        };
+        Some(HelloResponse::Rejected { reason })
+    })();
+    response.map(|response| Some((response, len))).ok_or(Malformed::Handshake)
+}
+
+/// Builds a handshake frame around the body that `fill` appends.
+fn encode_frame(fill: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut bytes = MAGIC.to_vec();
+    bytes.put_u16_le(FORMAT);
+    bytes.put_u16_le(0);
+    fill(&mut bytes);
+    let len = u16::try_from(bytes.len() - HEAD_LEN).expect("strings and URL lists are truncated to fit");
+    bytes[10..12].copy_from_slice(&len.to_le_bytes());
+    let crc = crc32c::crc32c(&bytes);
+    bytes.put_u32_le(crc);
+    bytes
+}
+
+/// Validates a handshake frame, and returns its body and its total length. Another protocol is detected at
+/// the first byte that differs from the magic.
+fn decode_frame(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, Malformed> {
+    let common = bytes.len().min(MAGIC.len());
+    if bytes[..common] != MAGIC[..common] {
+        return Err(Malformed::BadMagic);
+    }
+    let word = |at: usize| bytes.get(at..at + 2).map(|word| u16::from_le_bytes([word[0], word[1]]));
+    let (Some(format), Some(len)) = (word(8), word(10)) else { return Ok(None) };
+    if format != FORMAT {
+        return Err(Malformed::Format { theirs: format });
+    }
+    let body_end = HEAD_LEN + usize::from(len);
+    let Some(crc) = bytes.get(body_end..body_end + CRC_LEN) else { return Ok(None) };
+    if crc != crc32c::crc32c(&bytes[..body_end]).to_le_bytes() {
+        return Err(Malformed::Handshake);
+    }
+    Ok(Some((&bytes[HEAD_LEN..body_end], body_end + CRC_LEN)))
+}
+
+/// Appends every field of `state` except the supported version and the founding index, which have their own
+/// places in each message.
+fn put_state(body: &mut Vec<u8>, state: &PeerState) {
+    body.put_u32_le(state.cluster_version.0);
+    body.put_u64_le(FoundingId::encode(state.founding));
+    let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+    body.put_u8(
+        flag(state.receiver_has_run, RECEIVER_HAS_RUN)
+            | flag(state.speaks_for_cluster, SPEAKS_FOR_CLUSTER)
+            | flag(state.is_restored, IS_RESTORED),
+    );
+}
+
+fn put_text(body: &mut Vec<u8>, text: &str) {
+    let text = &text[..text.floor_char_boundary(TEXT_LEN_MAX)];
+    body.put_u16_le(text.len() as u16);
+    body.put_slice(text.as_bytes());
+}
+
+/// The unread part of a handshake body.
+struct BodyReader<'a>(&'a [u8]);
+
+impl BodyReader<'_> {
+    fn take<const LEN: usize>(&mut self) -> Option<[u8; LEN]> {
+        let (taken, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(*taken)
+    }
+
+    fn read_u64(&mut self) -> Option<u64> {
+        self.take().map(u64::from_le_bytes)
+    }
+
+    fn text(&mut self) -> Option<String> {
+        let len = usize::from(u16::from_le_bytes(self.take()?));
+        let (text, rest) = self.0.split_at_checked(len).filter(|_| len <= TEXT_LEN_MAX)?;
+        self.0 = rest;
+        String::from_utf8(text.to_vec()).ok()
+    }
+
+    /// Reads the fields that [`put_state`] writes.
+    fn state(&mut self) -> Option<PeerState> {
+        let cluster_version = ClusterVersion(u32::from_le_bytes(self.take()?));
+        let (founding, [flags]) = (FoundingId::decode(self.read_u64()?), self.take()?);
+        Some(PeerState {
+            supported_version: ClusterVersion::default(),
+            cluster_version,
+            founding,
+            founding_index: 0,
+            is_restored: flags & IS_RESTORED != 0,
+            receiver_has_run: flags & RECEIVER_HAS_RUN != 0,
+            speaks_for_cluster: flags & SPEAKS_FOR_CLUSTER != 0,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hello() -> Hello {
+        let version = "3.6.16".to_owned();
+        let peer_urls = vec!["http://a:1".to_owned()];
+        let state = PeerState {
+            supported_version: ClusterVersion(5),
+            cluster_version: ClusterVersion(4),
+            founding: Some(FoundingId::new(0xf)),
+            founding_index: 9,
+            is_restored: true,
+            receiver_has_run: true,
+            speaks_for_cluster: false,
+        };
+        let dialled_url = "http://b:1".to_owned();
+        Hello { cluster: 0xc1, from: 0xa, to: 0xb, lane: Lane::Bulk, version, state, peer_urls, dialled_url }
+    }
+
+    fn responses() -> Vec<HelloResponse> {
+        let errors = [
+            HandshakeError::Cluster { theirs: 0xc2 },
+            HandshakeError::Member { theirs: 0xd },
+            HandshakeError::Removed,
+            HandshakeError::TooOld { cluster: ClusterVersion(2) },
+            HandshakeError::Founding { theirs: FoundingId::new(0xf) },
+            HandshakeError::Format { theirs: 2 },
+            HandshakeError::Other("a reason from a later version".into()),
+        ];
+        let mut responses = vec![HelloResponse::Accepted { version: "3.6.16".into(), state: hello().state }];
+        responses.extend(errors.map(|reason| HelloResponse::Rejected { reason }));
+        responses
+    }
+
+    #[test]
+    fn handshake_round_trips_and_partial_input_waits() {
+        let bytes = hello().encode();
+        assert_eq!(decode_hello(&[&bytes[..], b"more"].concat()), Ok(Some((hello(), bytes.len()))));
+        for len in 0..bytes.len() {
+            assert_eq!(decode_hello(&bytes[..len]), Ok(None), "{len}");
+        }
+        for response in responses() {
+            let bytes = response.encode();
+            assert_eq!(decode_hello_response(&bytes), Ok(Some((response, bytes.len()))));
+            assert_eq!(decode_hello_response(&bytes[..bytes.len() - 1]), Ok(None));
+        }
+    }
+
+    /// The fields of format 2 must never change, because members of different versions need them to tell each
+    /// other why they are incompatible.
+    #[test]
+    fn format_2_encoding_is_stable() {
+        let expected = b"\0kontiki\x02\0\x53\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
+                         3.6.16\x01\x0a\0http://a:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x05\x0a\0http://b:1\x09\0\0\0\0\0\0\0";
+        let bytes = hello().encode();
+        let (content, crc) = bytes.split_at(bytes.len() - CRC_LEN);
+        assert_eq!(content.escape_ascii().to_string(), expected.escape_ascii().to_string());
+        assert_eq!(crc, crc32c::crc32c(expected).to_le_bytes());
+    }
+
+    #[test]
+    fn other_protocols_are_distinguished_from_corruption() {
+        for other_protocol in [&b"GET /members HTTP/1.1\r\n"[..], b"PRI * HTTP/2.0", b"\x16\x03\x01", b"\0k?"]
+        {
+            assert_eq!(
+                decode_hello(other_protocol),
+                Err(Malformed::BadMagic),
+                "{}",
+                other_protocol.escape_ascii()
+            );
+        }
+        let bytes = hello().encode();
+        let corrupted = |at: usize| {
+            let mut bytes = bytes.clone();
+            bytes[at] ^= 1;
+            decode_hello(&bytes)
+        };
+        assert_eq!(corrupted(8), Err(Malformed::Format { theirs: 3 }));
+        assert_eq!(decode_hello(b"\0kontiki\x01\0\x32\0"), Err(Malformed::Format { theirs: 1 }));
+        for at in HEAD_LEN..bytes.len() {
+            assert_eq!(corrupted(at), Err(Malformed::Handshake), "{at}");
+        }
+    }
+
+    #[test]
+    fn unknown_trailing_fields_are_ignored() {
+        let mut body = hello().encode();
+        body.truncate(body.len() - CRC_LEN);
+        let longer = encode_frame(|bytes| {
+            bytes.extend_from_slice(&body[HEAD_LEN..]);
+            bytes.extend_from_slice(b"a future field");
+        });
+        assert_eq!(decode_hello(&longer), Ok(Some((hello(), longer.len()))));
+    }
+
+    #[test]
+    fn fields_that_earlier_versions_omit_have_defaults() {
+        let without_end = |frame: Vec<u8>, len: usize| {
+            encode_frame(|body| body.extend_from_slice(&frame[HEAD_LEN..frame.len() - CRC_LEN - len]))
+        };
+        let (decoded, _) = decode_hello(&without_end(hello().encode(), 20)).unwrap().unwrap();
+        let state = PeerState { founding_index: 0, ..hello().state };
+        assert_eq!(decoded, Hello { dialled_url: String::new(), state, ..hello() });
+        let (decoded, _) = decode_hello_response(&without_end(responses()[0].encode(), 21)).unwrap().unwrap();
+        let state = PeerState { supported_version: ClusterVersion(5), ..PeerState::default() };
+        assert_eq!(decoded, HelloResponse::Accepted { version: "3.6.16".into(), state });
+    }
+
+    #[test]
+    fn every_rejection_has_a_descriptive_message() {
+        for response in responses() {
+            if let HelloResponse::Rejected { reason } = response {
+                assert!(reason.to_string().len() > 20, "{reason}");
+            }
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! Messages of the KV service.
+//!
+//! Decoded requests borrow from the message bytes. Responses are encoded in one of two ways. [`encode_small`]
+//! appends a small response in one pass without allocating, which covers the puts, compare-and-swaps and
+//! single-key reads that make up nearly all traffic. All other responses are encoded incrementally by an
+//! [`Encoder`](super::encoder::Encoder).
+
+use engine::error::ApiError;
+use engine::request::{Compact, DeleteRange, Op, Put, Range, SortOrder, SortTarget, Txn};
+use engine::response::{
+    DeleteResponse, KvList, Kvs, OpResponse, PrevKv, RangeResponse, Response, TxnResponse,
+};
+use engine::validate;
+use net::grpc::Code;
+use net::pb::wire::{Malformed, len_field_len, put_len_prefix, put_varint_field};
+
+use super::RpcError;
+use super::encoder::OMITTED_BYTES_MAX;
+use super::header::{Header, HeaderIds};
+use super::plan::field;
+use super::records::Records;
+use crate::api::hot;
+
+/// Maximum size in bytes of a record list or a previous value that [`encode_small`] accepts.
+pub const SMALL_RESPONSE_BYTES_MAX: u64 = 64 << 10;
+
+/// A decoded request of the KV service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KvRequest<'a> {
+    /// A `Range` or `RangeStream` request.
+    Range(Range<'a>),
+    /// A `Put` request.
+    Put(Put<'a>),
+    /// A `DeleteRange` request.
+    DeleteRange(DeleteRange<'a>),
+    /// A `Txn` request.
+    Txn(Txn<'a>),
+    /// A `Compact` request.
+    Compact(Compact),
+}
+
+/// A method of the KV service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum KvMethod {
+    /// Reads a range of keys.
+    Range,
+    /// Reads a range of keys as a stream of messages. etcd added this method in 3.7.
+    RangeStream,
+    /// Writes one key.
+    Put,
+    /// Deletes a range of keys.
+    DeleteRange,
+    /// Runs a transaction.
+    Txn,
+    /// Discards the history before a revision.
+    Compact,
+}
+
+/// Decodes a request of the KV service. `txn_ops_max` is `--max-txn-ops`.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if the message is not valid protobuf for this method.
+pub fn decode(method: KvMethod, message: &[u8], txn_ops_max: usize) -> Result<KvRequest<'_>, Malformed> {
+    match method {
+        KvMethod::Range | KvMethod::RangeStream => hot::decode_range(message).map(KvRequest::Range),
+        KvMethod::Put => hot::decode_put(message).map(KvRequest::Put),
+        KvMethod::DeleteRange => hot::decode_delete_range(message).map(KvRequest::DeleteRange),
+        KvMethod::Txn => hot::decode_txn(message, txn_ops_max).map(KvRequest::Txn),
+        KvMethod::Compact => hot::decode_compact(message).map(KvRequest::Compact),
+    }
+}
+
+impl KvRequest<'_> {
+    /// Runs the checks that need no stored state, in the same order as etcd. etcd runs them after its quota
+    /// check.
+    ///
+    /// # Errors
+    ///
+    /// Returns the [`ApiError`] of the first check that fails.
+    pub fn check(&self, txn_ops_max: usize) -> Result<(), ApiError> {
+        match self {
+            KvRequest::Range(range) => validate::check_range(range),
+            KvRequest::Put(put) => validate::check_put(put),
+            KvRequest::DeleteRange(delete) => validate::check_delete(delete),
+            KvRequest::Txn(txn) => validate::check_txn(txn, txn_ops_max),
+            KvRequest::Compact(_) => Ok(()),
+        }
+    }
+}
+
+/// Runs the additional checks of a `RangeStream` request, in the same order as etcd. Each chunk is sent as
+/// soon as it has been read, so only key order is supported.
+///
+/// # Errors
+///
+/// Returns an `UNIMPLEMENTED` error if the request has a custom sort order or a revision filter.
+pub fn check_range_stream(range: &Range<'_>) -> Result<(), RpcError> {
+    let reject = |text: &'static str| Err(RpcError::new(Code::Unimplemented, text));
+    match (range.order, range.target) {
+        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) if range.filter.is_disabled() => Ok(()),
+        (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) => {
+            reject("RangeStream does not support revision filters")
+        }
+        _ => reject("RangeStream does not support custom sort orders"),
+    }
+}
+
+/// The way in which a KV request is executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExecutionPath {
+    /// The request reads this member's store immediately.
+    Serializable,
+    /// The request reads this member's store after a read index has shown that it is up to date.
+    Linearizable,
+    /// The request is proposed to the Raft log.
+    Proposed,
+}
+
+impl KvRequest<'_> {
+    /// Classifies the request as etcd does.
+    ///
+    /// A transaction is a read if both branches contain only ranges. One with no operations is serializable,
+    /// and a nested transaction always makes it a write.
+    pub fn execution_path(&self) -> ExecutionPath {
+        match self {
+            KvRequest::Range(range) if range.serializable => ExecutionPath::Serializable,
+            KvRequest::Range(_) => ExecutionPath::Linearizable,
+            KvRequest::Txn(txn) => txn_execution_path(txn),
+            KvRequest::Put(_) | KvRequest::DeleteRange(_) | KvRequest::Compact(_) => ExecutionPath::Proposed,
+        }
+    }
+}
+
+fn txn_execution_path(txn: &Txn<'_>) -> ExecutionPath {
+    let mut path = ExecutionPath::Serializable;
+    for op in txn.success.iter().chain(&txn.failure) {
+        match op {
+            Op::Range(range) if range.serializable => {}
+            Op::Range(_) => path = ExecutionPath::Linearizable,
+            Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::Unset => return ExecutionPath::Proposed,
+        }
+    }
+    path
+}
+
+/// Appends the response of a put, a range, a delete or a transaction without nested ones to `out`, if it is
+/// small and its records are in memory. Otherwise returns `false` and leaves `out` unchanged.
+///
+/// # Panics
+///
+/// Panics if the records do not add up to the length that the index reported for their list.
+pub fn encode_small(
+    ids: HeaderIds,
+    response: &Response,
+    records: &(impl Records + ?Sized),
+    out: &mut Vec<u8>,
+) -> bool {
+    match response {
+        Response::Put(response) => put(ids.at(response.revision), response.prev, records, out),
+        Response::Range(RangeResponse { kvs: Kvs::List(list), revision, more, count, .. }) => {
+            range(ids.at(*revision), list, *more, *count, records, out)
+        }
+        Response::DeleteRange(response) => delete_range(ids.at(response.revision), response, records, out),
+        Response::Txn(response) => txn(ids.at(response.revision), response, records, out),
+        _ => false,
+    }
+}
+
+fn txn(header: Header, response: &TxnResponse, records: &(impl Records + ?Sized), out: &mut Vec<u8>) -> bool {
+    let start = out.len();
+    out.extend_from_slice(header.field().as_slice());
+    put_varint_field(out, field::TXN_SUCCEEDED, u64::from(response.succeeded));
+    for op in &response.ops {
+        if (out.len() - start) as u64 > SMALL_RESPONSE_BYTES_MAX || !txn_op(op, records, out) {
+            out.truncate(start);
+            return false;
+        }
+    }
+    true
+}
+
+/// Appends the response of one operation as an element of `TxnResponse.responses`, if it is small.
+fn txn_op(op: &OpResponse, records: &(impl Records + ?Sized), out: &mut Vec<u8>) -> bool {
+    let start = out.len();
+    let (number, is_encoded) = match op {
+        OpResponse::Range(RangeResponse { kvs: Kvs::List(list), revision, more, count, .. }) => {
+            (field::OP_RANGE, range(Header::nested(*revision), list, *more, *count, records, out))
+        }
+        OpResponse::Put(response) => {
+            (field::OP_PUT, put(Header::nested(response.revision), response.prev, records, out))
+        }
+        OpResponse::DeleteRange(response) => {
+            (field::OP_DELETE_RANGE, delete_range(Header::nested(response.revision), response, records, out))
+        }
+        OpResponse::Range(_) | OpResponse::Txn(_) => return false,
+    };
+    if is_encoded {
+        // The two length prefixes are known only now, so they are appended and then moved to the front.
+        let len = out.len() - start;
+        put_len_prefix(out, field::TXN_RESPONSES, len_field_len(len as u64));
+        put_len_prefix(out, number, len as u64);
+        out[start..].rotate_left(len);
+    }
+    is_encoded
+}
+
+fn put(header: Header, prev: Option<PrevKv>, records: &(impl Records + ?Sized), out: &mut Vec<u8>) -> bool {
+    if prev.is_some_and(|prev| u64::from(prev.wire_len) > SMALL_RESPONSE_BYTES_MAX) {
+        return false;
+    }
+    let Ok(prev) = prev.map(|prev| records.record(prev.seq)).transpose() else { return false };
+    out.extend_from_slice(header.field().as_slice());
+    if let Some(prev) = prev {
+        put_len_prefix(out, field::PUT_PREV_KV, prev.wire.len() as u64);
+        out.extend_from_slice(prev.wire);
+    }
+    true
+}
+
+fn range(
+    header: Header,
+    kvs: &KvList,
+    more: bool,
+    count: i64,
+    records: &(impl Records + ?Sized),
+    out: &mut Vec<u8>,
+) -> bool {
+    let encoded = head_and_list(field::RANGE_KVS, kvs, records, out, |out| {
+        out.extend_from_slice(header.field().as_slice());
+    });
+    if encoded {
+        put_varint_field(out, field::RANGE_MORE, u64::from(more));
+        put_varint_field(out, field::RANGE_COUNT, count as u64);
+    }
+    encoded
+}
+
+fn delete_range(
+    header: Header,
+    response: &DeleteResponse,
+    records: &(impl Records + ?Sized),
+    out: &mut Vec<u8>,
+) -> bool {
+    head_and_list(field::DELETE_PREV_KVS, &response.prev, records, out, |out| {
+        out.extend_from_slice(header.field().as_slice());
+        put_varint_field(out, field::DELETE_DELETED, response.deleted as u64);
+    })
+}
+
+/// Appends the fields that precede a record list, and then the list. Returns `false` and appends nothing if
+/// the list or its records are too long, or a record is not in memory.
+fn head_and_list(
+    number: u32,
+    list: &KvList,
+    records: &(impl Records + ?Sized),
+    out: &mut Vec<u8>,
+    put_before: impl FnOnce(&mut Vec<u8>),
+) -> bool {
+    if list.encoded_len > SMALL_RESPONSE_BYTES_MAX {
+        return false;
+    }
+    let start = out.len();
+    put_before(out);
+    let list_start = out.len();
+    let mut read_bytes = 0;
+    for record in records.batch(&list.seqs) {
+        read_bytes += record.map_or(0, |record| record.wire.len());
+        let (Ok(record), ..=OMITTED_BYTES_MAX) = (record, read_bytes) else {
+            out.truncate(start);
+            return false;
+        };
+        let (before, after) = record.parts(list.fields);
+        put_len_prefix(out, number, (before.len() + after.len()) as u64);
+        out.extend_from_slice(before);
+        out.extend_from_slice(after);
+    }
+    let encoded_len = (out.len() - list_start) as u64;
+    assert_eq!(
+        encoded_len, list.encoded_len,
+        "the length of a record list differs from what the index reported"
+    );
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::encoder::{Encoder, FillStatus};
+    use crate::api::testing::{HEADER_IDS, Store, any_draft};
+    use engine::response::{KvFields, PutResponse};
+    use engine::types::{Revision, Seq};
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn small_responses_match_prost(
+            draft in any_draft(), head in proptest::collection::vec(any::<u8>(), 0..9),
+        ) {
+            let mut store = Store::default();
+            let (response, expected) = draft.build(&mut store);
+            let mut out = head.clone();
+            if encode_small(HEADER_IDS, &response, &store, &mut out) {
+                prop_assert_eq!(&out, &[head, expected].concat());
+            } else {
+                let is_nested = |op: &OpResponse| matches!(op, OpResponse::Txn(_));
+                prop_assert!(matches!(response, Response::Txn(txn) if txn.ops.iter().any(is_nested)));
+                prop_assert_eq!(&out, &head);
+            }
+        }
+
+        #[test]
+        fn cache_miss_leaves_the_output_unchanged(draft in any_draft()) {
+            let mut store = Store::default();
+            let (response, expected) = draft.build(&mut store);
+            store.evict_all();
+            let mut out = b"before".to_vec();
+            let encoded = encode_small(HEADER_IDS, &response, &store, &mut out);
+            prop_assert_eq!(&out[6..], if encoded { &expected[..] } else { &[] });
+        }
+    }
+
+    #[test]
+    fn encode_small_declines_long_lists_and_values() {
+        let list =
+            KvList { seqs: vec![Seq(1)], encoded_len: SMALL_RESPONSE_BYTES_MAX + 1, fields: KvFields::All };
+        let response =
+            Response::DeleteRange(DeleteResponse { revision: Revision(2), deleted: 1, prev: list });
+        assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));
+        let prev = PrevKv { seq: Seq(1), wire_len: SMALL_RESPONSE_BYTES_MAX as u32 + 1 };
+        let response = Response::Put(PutResponse { revision: Revision(2), prev: Some(prev) });
+        assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));
+        let put = |_| OpResponse::Put(PutResponse { revision: Revision(2), prev: None });
+        let ops = (0..SMALL_RESPONSE_BYTES_MAX / 4).map(put).collect();
+        let response = Response::Txn(TxnResponse { revision: Revision(2), succeeded: true, ops });
+        assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));
+    }
+
+    #[test]
+    fn compaction_response_contains_only_a_header() {
+        let response = Response::Compact { revision: Revision(5) };
+        let mut encoder = Encoder::new(HEADER_IDS, response);
+        let mut out = Vec::new();
+        assert_eq!(encoder.fill(&Store::default(), &mut out, 1000), FillStatus::Done);
+        assert_eq!(out, HEADER_IDS.at(Revision(5)).field().as_slice());
+    }
+
+    #[test]
+    fn requests_are_classified_as_serializable_linearizable_or_proposed() {
+        let check = |method, message: &[u8], expected| {
+            assert_eq!(decode(method, message, 128).unwrap().execution_path(), expected, "{message:?}");
+        };
+        check(KvMethod::Range, b"", ExecutionPath::Linearizable);
+        check(KvMethod::Range, b"\x38\x01", ExecutionPath::Serializable);
+        for method in [KvMethod::Put, KvMethod::DeleteRange, KvMethod::Compact] {
+            check(method, b"", ExecutionPath::Proposed);
+        }
+        let (range, serializable) = (b"\x12\x02\x0a\0", b"\x12\x04\x0a\x02\x38\x01");
+        let in_failure = b"\x1a\x02\x0a\0";
+        let (put, nested) = (b"\x12\x02\x12\0", b"\x12\x02\x22\0");
+        check(KvMethod::Txn, b"", ExecutionPath::Serializable);
+        check(KvMethod::Txn, serializable, ExecutionPath::Serializable);
+        check(KvMethod::Txn, range, ExecutionPath::Linearizable);
+        check(KvMethod::Txn, &[&serializable[..], in_failure].concat(), ExecutionPath::Linearizable);
+        check(KvMethod::Txn, &[&range[..], put].concat(), ExecutionPath::Proposed);
+        check(KvMethod::Txn, nested, ExecutionPath::Proposed);
+    }
+
+    #[test]
+    fn requests_are_decoded_and_checked_by_their_method() {
+        let check = |method, message: &[u8], expected: Result<(), ApiError>| {
+            let request = decode(method, message, 128).unwrap();
+            assert_eq!(request.check(128), expected, "{request:?}");
+        };
+        check(KvMethod::Range, b"\x0a\x01a", Ok(()));
+        check(KvMethod::Range, b"\x0a\x01a\x28\x7f", Err(ApiError::InvalidSortOption));
+        check(KvMethod::Put, b"\x12\x01v", Err(ApiError::EmptyKey));
+        check(KvMethod::DeleteRange, b"", Err(ApiError::EmptyKey));
+        check(KvMethod::Txn, b"\x12\x00", Err(ApiError::KeyNotFound));
+        check(KvMethod::Txn, &b"\x12\0".repeat(1000), Err(ApiError::TooManyOps));
+        check(KvMethod::Compact, b"", Ok(()));
+    }
+}

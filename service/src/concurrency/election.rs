@@ -1,0 +1,131 @@
+//! The Election service. The candidate with the oldest key is the leader, and that key holds the leader's
+//! value.
+
+use net::pb;
+use net::pb::etcdserverpb::ResponseHeader;
+use net::pb::etcdserverpb::range_request::SortOrder;
+use net::pb::etcdserverpb::request_op::Request;
+use net::pb::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
+};
+
+use super::Host;
+use super::cancel::CancelToken;
+use super::error::ConcurrencyError;
+use super::lock::{create_revision_of, range_response_at};
+use super::session::{
+    Session, contender_key, delete, first_by_create_revision, get, if_create_revision, is_delete, key_prefix,
+    prefix_end, put,
+};
+
+impl<H: Host> Session<'_, H> {
+    /// Handles `Campaign`: creates the candidate's key, or updates its value if it exists, and returns once
+    /// the candidate is the leader.
+    pub async fn campaign(
+        &self,
+        message: &[u8],
+        cancel: &CancelToken,
+    ) -> Result<CampaignResponse, ConcurrencyError> {
+        let CampaignRequest { name, lease, value } = pb::decode(message)?;
+        let lease = self.lease(lease).await?;
+        let prefix = key_prefix(&name);
+        let key = contender_key(&prefix, lease);
+        let (create_key, read_key) =
+            (Request::RequestPut(put(&key, &value, lease)), Request::RequestRange(get(&key)));
+        let response = self.txn(&if_create_revision(&key, 0, vec![create_key], vec![read_key])).await?;
+        let leader = LeaderKey { name, key: key.into(), rev: create_revision_of(&response), lease };
+        let before = range_response_at(&response, 0).and_then(|range| range.kvs.first());
+        let has_other_value = before.is_some_and(|before| before.value != value);
+        // The stored value may be large, so it is not kept while the call waits.
+        drop(response.responses);
+        let waited = async {
+            if has_other_value {
+                self.put_leader_value(&leader, &value).await?;
+            }
+            self.wait_for_older(&prefix, leader.rev - 1).await
+        };
+        match cancel.run_until_cancelled(waited).await.unwrap_or(Err(ConcurrencyError::Cancelled)) {
+            Ok(()) => Ok(CampaignResponse { header: response.header, leader: Some(leader) }),
+            Err(error) => {
+                self.withdraw(&leader.key, leader.rev).await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Handles `Proclaim`: changes the leader's value without a new election.
+    pub async fn proclaim(&self, message: &[u8]) -> Result<ProclaimResponse, ConcurrencyError> {
+        let ProclaimRequest { leader, value } = pb::decode(message)?;
+        let mut leader = leader.ok_or(ConcurrencyError::MissingLeader)?;
+        // Without a lease, the key would never be deleted.
+        leader.lease = self.lease(leader.lease).await?;
+        let header = self.put_leader_value(&leader, &value).await?;
+        Ok(ProclaimResponse { header })
+    }
+
+    /// Writes `value` to the leader's key, provided that the key still has the leader's create revision.
+    async fn put_leader_value(
+        &self,
+        leader: &LeaderKey,
+        value: &[u8],
+    ) -> Result<Option<ResponseHeader>, ConcurrencyError> {
+        let update = Request::RequestPut(put(&leader.key, value, leader.lease));
+        let response =
+            self.txn(&if_create_revision(&leader.key, leader.rev, vec![update], Vec::new())).await?;
+        if response.succeeded { Ok(response.header) } else { Err(ConcurrencyError::NotLeader) }
+    }
+
+    /// Handles `Resign`: deletes the given leader key. Nothing changes if that key has already been deleted
+    /// or recreated.
+    pub async fn resign(&self, message: &[u8]) -> Result<ResignResponse, ConcurrencyError> {
+        let request: ResignRequest = pb::decode(message)?;
+        let leader = request.leader.ok_or(ConcurrencyError::MissingLeader)?;
+        let end = Request::RequestDeleteRange(delete(&leader.key));
+        let response = self.txn(&if_create_revision(&leader.key, leader.rev, vec![end], Vec::new())).await?;
+        Ok(ResignResponse { header: response.header })
+    }
+
+    /// Handles `Leader`: returns the current leader's key and value.
+    pub async fn leader(&self, message: &[u8]) -> Result<LeaderResponse, ConcurrencyError> {
+        let request: LeaderRequest = pb::decode(message)?;
+        let found =
+            self.range(&first_by_create_revision(&key_prefix(&request.name), SortOrder::Ascend)).await?;
+        let kv = found.kvs.into_iter().next().ok_or(ConcurrencyError::NoLeader)?;
+        Ok(LeaderResponse { header: found.header, kv: Some(kv) })
+    }
+
+    /// Handles `Observe`: sends the leader's key and value now and whenever they change. If leaders change in
+    /// quick succession, only the latest may be reported. It returns only on an error.
+    pub async fn observe(
+        &self,
+        message: &[u8],
+        mut send: impl FnMut(LeaderResponse),
+    ) -> Result<(), ConcurrencyError> {
+        let request: LeaderRequest = pb::decode(message)?;
+        let prefix = key_prefix(&request.name);
+        loop {
+            let found = self.range(&first_by_create_revision(&prefix, SortOrder::Ascend)).await?;
+            let revision =
+                |header: &Option<ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
+            let Some(kv) = found.kvs.into_iter().next() else {
+                // There is no leader. Wait for a candidate, which the next range will find.
+                let mut stream = self.watch(&prefix, &prefix_end(&prefix), revision(&found.header) + 1)?;
+                while stream.next().await?.events.iter().all(is_delete) {}
+                continue;
+            };
+            let mut stream = self.watch(&kv.key, &[], revision(&found.header) + 1)?;
+            send(LeaderResponse { header: found.header, kv: Some(kv) });
+            let mut is_leader = true;
+            while is_leader {
+                let response = stream.next().await?;
+                for event in response.events {
+                    is_leader &= !is_delete(&event);
+                    if is_leader {
+                        send(LeaderResponse { header: response.header, kv: event.kv });
+                    }
+                }
+            }
+        }
+    }
+}

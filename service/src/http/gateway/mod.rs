@@ -1,0 +1,342 @@
+//! The JSON gateway, compatible with etcd's grpc-gateway. Each `POST` under `/v3/` is translated into a gRPC
+//! call to the local server.
+//!
+//! The request body is read in full before the call starts, so the client of a streaming method must send all
+//! of its messages at once. A streamed response has one JSON object per line and lasts as long as the call
+//! does.
+//!
+//! The request body and large responses are charged to the call, so they count against the memory limit for
+//! clients. A request that is evicted gets HTTP 429, unless its response has already started.
+//!
+//! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
+//! `request.rs` for requests and `transcode.rs` for responses.
+//!
+//! [`websocket`] serves the same paths with streaming in both directions.
+
+mod json;
+mod paths;
+mod request;
+mod transcode;
+pub mod websocket;
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::Body;
+use json::Method;
+use net::grpc::{Code, LocalCall, Metadata, Status};
+
+use super::endpoints::Response;
+use crate::dispatcher::LocalCaller;
+
+/// The path prefix of the gateway.
+pub(super) const ROOT: &str = "/v3/";
+
+/// An older path prefix that etcd still serves.
+const OLD_ROOT: &str = "/v3beta/";
+
+/// Returns `path` without the gateway's prefix, or `None` if it is not a gateway path.
+pub fn path_of(path: &str) -> Option<&str> {
+    path.strip_prefix(ROOT).or_else(|| path.strip_prefix(OLD_ROOT))
+}
+
+/// The services that the gateway needs from the server process. Cloning must be cheap.
+pub trait Host: Clone + 'static {
+    /// Opens a call with [`Dispatcher::call_local`](crate::dispatcher::Dispatcher::call_local) on the current
+    /// thread.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of that method.
+    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status>;
+
+    /// Runs CPU-intensive `work` on a background thread, so that it does not block the event loop.
+    fn in_background<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T>;
+}
+
+/// Size in bytes above which a response is converted on a background thread. Conversion takes
+/// milliseconds per megabyte.
+const INLINE_LEN_MAX: usize = 16 << 10;
+
+/// A request whose conversion may need more than this many bytes is charged for them, and is converted on a
+/// background thread.
+const INLINE_MEMORY_BYTES_MAX: usize = 192 << 10;
+
+/// The response to a gateway request.
+pub enum GatewayResponse<H: Host> {
+    /// A response whose body is available in full.
+    Complete(Response),
+    /// A large response whose body is available in full, and the call to which that body is charged.
+    Large(Response, LocalCall),
+    /// The status and headers of a streamed response, and the source of its body.
+    Streamed(Response, Box<JsonStream<H>>),
+}
+
+/// Handles a gateway request by calling the corresponding gRPC method.
+///
+/// `path` is the result of [`path_of`]. `header` looks up a request header by its lowercase name, and `body`
+/// reads the complete request body and charges it to the given call. Failures are returned as HTTP error responses.
+pub async fn respond<'a, H: Host>(
+    method: &str,
+    path: &str,
+    header: impl Fn(&'static str) -> Option<&'a [u8]>,
+    body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
+    host: &H,
+) -> GatewayResponse<H> {
+    let Some(grpc_method) = Method::find(path) else {
+        return GatewayResponse::Complete(error_response(404, &Status::new(Code::NotFound, "Not Found")));
+    };
+    if method != "POST" {
+        return GatewayResponse::Complete(error_response(
+            501,
+            &Status::new(Code::Unimplemented, "Method Not Allowed"),
+        ));
+    }
+    let mut call = match start_call(&grpc_method, header, body, host).await {
+        Ok(call) => call,
+        Err(status) => return GatewayResponse::Complete(call_error_response(&status)),
+    };
+    if grpc_method.is_server_streaming() {
+        // Wait for the first message, so that a call that fails immediately gets an HTTP error status, as in
+        // etcd.
+        let first = match poll_fn(|context| call.poll_message(context)).await {
+            Some(Err(status)) => return GatewayResponse::Complete(stream_error_response(&status)),
+            first => first.and_then(Result::ok),
+        };
+        // etcd sends no content type for a stream without messages.
+        let head = if first.is_some() { success_response(String::new()) } else { Response::new(200, "") };
+        let lines = JsonStream {
+            call: Rc::new(call),
+            method: grpc_method,
+            first,
+            host: host.clone(),
+            converting: None,
+            has_failed: false,
+        };
+        return GatewayResponse::Streamed(head, Box::new(lines));
+    }
+    let text = match poll_fn(|context| call.poll_unary(context)).await {
+        Ok(message) => to_json(&call, &grpc_method, message, host).await,
+        Err(status) => Err(status),
+    };
+    match text {
+        Ok(text) if text.len() > INLINE_LEN_MAX => GatewayResponse::Large(success_response(text), call),
+        Ok(text) => GatewayResponse::Complete(success_response(text)),
+        Err(status) => GatewayResponse::Complete(call_error_response(&status)),
+    }
+}
+
+/// Converts a response to JSON. The text of a large one is measured first, so that it can be charged to `call`
+/// before it is allocated. The text stays charged.
+async fn to_json(
+    call: &LocalCall,
+    method: &Method,
+    message: Vec<u8>,
+    host: &impl Host,
+) -> Result<String, Status> {
+    if message.len() <= INLINE_LEN_MAX {
+        return Ok(method.response_to_json(&message, 2 * message.len()));
+    }
+    let (method, message_bytes) = (method.clone(), message.capacity());
+    call.charge(message_bytes);
+    let measure = host.in_background(move || (method.json_len(&message), method, message));
+    let (len, method, message) = unless_evicted(call, measure).await?;
+    call.charge(message_bytes + len);
+    let text =
+        unless_evicted(call, host.in_background(move || method.response_to_json(&message, len))).await?;
+    call.charge(len);
+    Ok(text)
+}
+
+async fn start_call<'a, H: Host>(
+    method: &Method,
+    header: impl Fn(&'static str) -> Option<&'a [u8]>,
+    body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
+    host: &H,
+) -> Result<LocalCall, Status> {
+    let metadata = Metadata::from_headers(|name| match name {
+        "authorization" => header(name).or_else(|| header("grpc-metadata-authorization")),
+        "token" => header("grpc-metadata-token"),
+        "hasleader" => header("grpc-metadata-hasleader"),
+        "user-agent" => header(name),
+        _ => None,
+    })?
+    .with_gateway_timeout(header("grpc-timeout").unwrap_or_default())?;
+    let call = host.call_local(method.path, LocalCaller::Client(metadata))?;
+    let text = body(&call).await?;
+    let memory_bytes = json::parse_memory_bytes(&text);
+    let messages = match memory_bytes > INLINE_MEMORY_BYTES_MAX {
+        true => {
+            let method = method.clone();
+            call.charge(memory_bytes + text.capacity() - text.len());
+            unless_evicted(&call, host.in_background(move || method.parse_request(&text))).await?
+        }
+        false => method.parse_request(&text),
+    };
+    let messages = messages.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
+    call.charge(0);
+    messages.into_iter().for_each(|message| call.send(message));
+    call.close_send();
+    Ok(call)
+}
+
+/// Runs `work` once the memory limit has admitted the call's charge. Drops it if the call is evicted first.
+async fn unless_evicted<T>(call: &LocalCall, work: impl Future<Output = T>) -> Result<T, Status> {
+    let mut work = pin!(work);
+    poll_fn(|context| {
+        ready!(call.poll_charged(context))?;
+        work.as_mut().poll(context).map(Ok)
+    })
+    .await
+}
+
+/// Reads a request body in full, and charges the received part to `call` while more is expected.
+///
+/// # Errors
+///
+/// Fails if the body exceeds `len_max` bytes, the call is evicted or the connection breaks.
+pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
+    mut body: B,
+    len_max: usize,
+    call: &LocalCall,
+) -> Result<Vec<u8>, Status> {
+    let mut text = Vec::new();
+    while !body.is_end_stream() {
+        call.charge(text.capacity());
+        let next = poll_fn(|context| Pin::new(&mut body).poll_frame(context));
+        let Some(frame) = unless_evicted(call, next).await? else { break };
+        let frame =
+            frame.map_err(|_| Status::new(Code::InvalidArgument, "failed to read the request body"))?;
+        text.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
+        text = check_body_len(text, len_max)?;
+    }
+    Ok(text)
+}
+
+/// Returns `text` unchanged, or etcd's "request is too large" error if it exceeds `len_max` bytes.
+pub(super) fn check_body_len(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, Status> {
+    match text.len() <= len_max {
+        true => Ok(text),
+        false => Err(Status::new(Code::ResourceExhausted, "etcdserver: request is too large")),
+    }
+}
+
+type Conversion = Pin<Box<dyn Future<Output = Result<String, Status>>>>;
+
+/// The body of a streamed response, with one line of JSON for each message of a server-streaming call.
+pub struct JsonStream<H: Host> {
+    /// The call, which is shared with `converting`.
+    call: Rc<LocalCall>,
+    method: Method,
+    /// The first message, which was received before the headers were sent and has not been returned yet.
+    first: Option<Vec<u8>>,
+    host: H,
+    /// The conversion of the next line, if one is in progress.
+    converting: Option<Conversion>,
+    /// Whether the stream has ended because a line could not be converted within the memory limit.
+    has_failed: bool,
+}
+
+impl<H: Host> JsonStream<H> {
+    /// Returns the call. A large line is charged to it until the next line is polled.
+    pub fn call(&self) -> &LocalCall {
+        &self.call
+    }
+
+    /// Polls for the next line, including its newline. If the call fails, the last line describes the error.
+    /// Returns `None` after the call has ended.
+    pub fn poll_line(&mut self, context: &mut Context<'_>) -> Poll<Option<String>> {
+        if self.has_failed {
+            return Poll::Ready(None);
+        }
+        loop {
+            if let Some(converting) = &mut self.converting {
+                let line = ready!(converting.as_mut().poll(context));
+                (self.converting, self.has_failed) = (None, line.is_err());
+                return Poll::Ready(Some(line.unwrap_or_else(|status| error_text(&self.method, &status))));
+            }
+            self.call.charge(0);
+            let next = match self.first.take() {
+                Some(first) => Some(Ok(first)),
+                None => {
+                    let call = Rc::get_mut(&mut self.call).expect("no conversion is in progress");
+                    ready!(call.poll_message(context))
+                }
+            };
+            let message = match next {
+                Some(Ok(message)) => message,
+                end => {
+                    return Poll::Ready(
+                        end.and_then(Result::err).map(|status| error_text(&self.method, &status)),
+                    );
+                }
+            };
+            let (call, method, host) = (Rc::clone(&self.call), self.method.clone(), self.host.clone());
+            self.converting = Some(Box::pin(async move { to_json(&call, &method, message, &host).await }));
+        }
+    }
+}
+
+/// Formats the error of a call of `method`, in the form that goes with the method's responses.
+fn error_text(method: &Method, status: &Status) -> String {
+    if method.is_server_streaming() { error_line(status) } else { status_json(status) }
+}
+
+/// Formats the last line of a stream that failed.
+fn error_line(status: &Status) -> String {
+    format!("{{\"error\":{}}}\n", status_json(status))
+}
+
+/// Builds the response for a streaming call that failed before its first message.
+fn stream_error_response(status: &Status) -> Response {
+    Response::new(http_status_of(status.code), error_line(status)).with("content-type", "application/json")
+}
+
+fn status_json(status: &Status) -> String {
+    format!(r#"{{"code":{},"message":{}}}"#, status.code as u8, serde_json::json!(status.message))
+}
+
+fn success_response(text: String) -> Response {
+    Response::new(200, text)
+        .with("content-type", "application/json")
+        .with("grpc-metadata-content-type", "application/grpc")
+}
+
+fn error_response(http_status: u16, status: &Status) -> Response {
+    Response::new(http_status, status_json(status)).with("content-type", "application/json")
+}
+
+fn call_error_response(status: &Status) -> Response {
+    let response = error_response(http_status_of(status.code), status);
+    match status.code {
+        Code::Unauthenticated => response.with("www-authenticate", status.message.clone()),
+        _ => response,
+    }
+}
+
+/// Maps a gRPC code to an HTTP status, like grpc-gateway's `HTTPStatusFromCode`.
+fn http_status_of(code: Code) -> u16 {
+    match code {
+        Code::Ok => 200,
+        Code::Canceled => 499,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+        Code::DeadlineExceeded => 504,
+        Code::NotFound => 404,
+        Code::AlreadyExists | Code::Aborted => 409,
+        Code::PermissionDenied => 403,
+        Code::Unauthenticated => 401,
+        Code::ResourceExhausted => 429,
+        Code::Unimplemented => 501,
+        Code::Unavailable => 503,
+        Code::Unknown | Code::Internal | Code::DataLoss => 500,
+    }
+}
+
+#[cfg(test)]
+mod tests;

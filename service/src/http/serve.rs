@@ -1,0 +1,610 @@
+//! Serves an HTTP/1.1 connection with `hyper`, and routes each request to the JSON gateway or to the other
+//! endpoints. The routing functions are also used for requests that arrive over HTTP/2.
+//!
+//! A connection can use any stream that implements hyper's I/O traits. It stays on one thread, so nothing
+//! needs to be `Send`. The caller enforces timeouts (see [`super::timeouts`]), because it owns the clock.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::future::{Future, poll_fn};
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use engine::error::ApiError;
+use hyper::Version;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::{ACCEPT_ENCODING, EXPECT, HOST, HeaderName, HeaderValue, ORIGIN};
+use hyper::http::request::Parts;
+use hyper::rt::{Read, Write};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use net::grpc::{Code, HttpRequest, LocalCall, Status, gzip};
+
+use super::access::AccessPolicy;
+use super::endpoints::{Port, Probe, Reply, Request, Response};
+use super::gateway::{self, GatewayResponse, Host, JsonStream, websocket};
+use super::io::Rewind;
+use super::path;
+use super::status::{self, StatusBackend, StatusRequest};
+
+/// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
+pub const HEAD_LEN_MAX: usize = 64 << 10;
+
+/// A response body is passed to `hyper` in parts of this many bytes. The rest stays charged to its call.
+const BODY_PART_LEN: usize = 64 << 10;
+
+/// The server behind the HTTP endpoints. It provides a [`Probe`], linearizable reads and the JSON gateway.
+pub trait HttpBackend {
+    /// The environment in which the JSON gateway runs.
+    type Host: Host;
+
+    /// Returns the state of the server for one request to `path`, or `None` if the server is stopping. This
+    /// may wait for another thread.
+    fn probe(&self, path: &str) -> impl Future<Output = Option<impl Probe>>;
+
+    /// Performs a linearizable read, subject to the server's request timeout.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the read, such as a timeout or a leader change.
+    fn linearizable_read(&self) -> impl Future<Output = Result<(), ApiError>>;
+
+    /// Called for every response outside the JSON gateway, to update the health check metrics.
+    fn on_response(&self, _path: &str, _status: u16) {}
+
+    /// Returns the maximum body size of a gateway request in bytes, or `None` if the gateway is disabled.
+    fn gateway_len_max(&self) -> Option<usize>;
+
+    /// Returns a handle to the environment of the JSON gateway.
+    fn host(&self) -> Self::Host;
+
+    /// Returns the member as the status endpoints see it.
+    fn status(&self) -> &impl StatusBackend;
+}
+
+/// The progress of a request, which [`serve`] reports so that the caller can apply the right timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestPhase {
+    /// The request line and headers have arrived.
+    Headers,
+    /// The request body is being read.
+    Body,
+    /// The request is complete and is waiting for its gRPC call, which may block indefinitely, for example on
+    /// a lock.
+    Call,
+    /// A streamed JSON response is being sent, or the connection is a WebSocket. It lasts as long as the call does.
+    Streaming,
+    /// An unused request body has been discarded, or a streamed response has produced its last line.
+    Responding,
+}
+
+/// Serves one connection until it closes, and reports the progress of each request to `on_phase`.
+///
+/// If the client disconnects, its request is cancelled and gets no response.
+///
+/// # Errors
+///
+/// Returns an error if a request is malformed or the stream fails.
+pub async fn serve<I, N>(
+    io: I,
+    port: &Port,
+    backend: &N,
+    on_phase: impl Fn(RequestPhase) + 'static,
+) -> io::Result<()>
+where
+    I: Read + Write + Unpin,
+    N: HttpBackend,
+{
+    let on_phase: Rc<dyn Fn(RequestPhase)> = Rc::new(on_phase);
+    let upgrade = Cell::new(None);
+    let service = service_fn(async |request| {
+        on_phase(RequestPhase::Headers);
+        let response = respond(request, port, backend, &on_phase, &upgrade).await;
+        if matches!(response.body(), HttpBody::Streamed { .. }) {
+            on_phase(RequestPhase::Streaming);
+        }
+        Ok::<_, Infallible>(response)
+    });
+    let mut connection = http1::Builder::new()
+        .header_read_timeout(None)
+        .max_buf_size(HEAD_LEN_MAX)
+        .title_case_headers(true)
+        .serve_connection(io, service);
+    (&mut connection).await.map_err(io::Error::other)?;
+    let Some((upgrade, len_max)) = upgrade.take() else { return Ok(()) };
+    let http1::Parts { io, read_buf, .. } = connection.into_parts();
+    // The box keeps the state of a WebSocket out of every other connection.
+    Box::pin(websocket::serve(Rewind::new(read_buf, io), upgrade, len_max, &backend.host())).await
+}
+
+/// Responds to one request. If it opens a WebSocket, `upgrade` receives the accepted handshake and the maximum
+/// size of a message in bytes.
+async fn respond<N: HttpBackend>(
+    request: hyper::Request<Incoming>,
+    port: &Port,
+    backend: &N,
+    on_phase: &Rc<dyn Fn(RequestPhase)>,
+    upgrade: &Cell<Option<(websocket::Upgrade, usize)>>,
+) -> hyper::Response<HttpBody<N::Host>> {
+    let (head, incoming) = request.into_parts();
+    if let Err(response) = check_head(&head) {
+        return closing_response(response, head.version);
+    }
+    let is_withheld = head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT);
+    let mut body = RequestBody { incoming, is_skippable: !is_withheld, has_ended: false };
+    let header = |name: HeaderName| head.headers.get(name).and_then(|value| value.to_str().ok());
+    let request = Request {
+        method: head.method.as_str(),
+        path: head.uri.path(),
+        query: head.uri.query().unwrap_or_default(),
+        // An absolute URI in the request line takes precedence over the `Host` header.
+        host: head.uri.authority().map(|host| host.as_str()).or_else(|| header(HOST)).unwrap_or_default(),
+        origin: header(ORIGIN).unwrap_or_default(),
+        accept_encoding: header(ACCEPT_ENCODING).unwrap_or_default(),
+    };
+    let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
+    if let Some(request) = StatusRequest::new(&request, port) {
+        let read_body = async || body.read_small(status::BODY_BYTES_MAX, &**on_phase).await;
+        // The box keeps the state of this rare request out of every connection.
+        let response = Box::pin(request.respond(header, read_body, backend.status(), &backend.host())).await;
+        return match body.skip_rest(&**on_phase).await {
+            true => to_hyper_response(response),
+            false => closing_response(response, head.version),
+        };
+    }
+    let Some((access, len_max)) = gateway_access(&request, port, backend.gateway_len_max()) else {
+        let is_reusable = body.skip_rest(&**on_phase).await;
+        let response = call_endpoint(&request, port, backend).await;
+        return if is_reusable {
+            to_hyper_response(response)
+        } else {
+            closing_response(response, head.version)
+        };
+    };
+    let request = Request { path: &path::decode(request.path), ..request };
+    if websocket::is_requested(&head.headers) {
+        let response = websocket::accept(&request, &head, access).map(|(response, accepted)| {
+            upgrade.set(Some((accepted, len_max)));
+            on_phase(RequestPhase::Streaming);
+            response
+        });
+        return to_hyper_response(response.unwrap_or_else(|rejection| rejection));
+    }
+    let read_body = async |call: &LocalCall| {
+        on_phase(RequestPhase::Body);
+        let read = body.read(len_max, call).await;
+        on_phase(RequestPhase::Call);
+        read
+    };
+    match call_gateway(&request, access, header, read_body, &backend.host()).await {
+        GatewayResponse::Complete(response) => match body.skip_rest(&**on_phase).await {
+            true => to_hyper_response(response),
+            false => closing_response(response, head.version),
+        },
+        GatewayResponse::Large(mut response, call) => {
+            let text = std::mem::take(&mut response.body);
+            let (head, _) = to_hyper_response::<N::Host>(response).into_parts();
+            let left = text.len();
+            call.store(text);
+            hyper::Response::from_parts(head, HttpBody::Large { call, left })
+        }
+        GatewayResponse::Streamed(response, lines) => {
+            let (mut parts, _) = to_hyper_response::<N::Host>(response).into_parts();
+            // HTTP/1.0 has no chunks, so its stream ends with the connection. This keeps `hyper` from promising
+            // otherwise.
+            parts.version = head.version;
+            hyper::Response::from_parts(
+                parts,
+                HttpBody::Streamed { lines, left: 0, on_phase: Rc::clone(on_phase) },
+            )
+        }
+    }
+}
+
+/// Applies the rules of HTTP/1.1 that Go's server enforces and `hyper` does not. The error is the response to send.
+fn check_head(head: &Parts) -> Result<(), Response> {
+    let bad_request = |text| Err(Response::new(400, text).with("content-type", "text/plain; charset=utf-8"));
+    let is_unsupported =
+        |expectation: &HeaderValue| !expectation.as_bytes().eq_ignore_ascii_case(b"100-continue");
+    match head.headers.get_all(HOST).iter().count() {
+        0 if head.version == Version::HTTP_11 => bad_request("400 Bad Request: missing required Host header"),
+        2.. => bad_request("400 Bad Request"),
+        _ if head.headers.get(EXPECT).is_some_and(is_unsupported) => Err(Response::new(417, "")),
+        _ => Ok(()),
+    }
+}
+
+/// The body of an HTTP/1 request. The connection can serve another request only after all of it has been received.
+struct RequestBody {
+    incoming: Incoming,
+    /// Whether the rest of the body can be received. That is not so while the client waits for `100 Continue`, or
+    /// after invalid framing.
+    is_skippable: bool,
+    has_ended: bool,
+}
+
+impl RequestBody {
+    /// Reads the body with [`gateway::read_body`].
+    async fn read(&mut self, len_max: usize, call: &LocalCall) -> Result<Vec<u8>, Status> {
+        let read = gateway::read_body(&mut self.incoming, len_max, call).await;
+        self.has_ended = read.is_ok();
+        self.is_skippable = !matches!(&read, Err(status) if status.code == Code::InvalidArgument);
+        read
+    }
+
+    /// Reads a body that is too small to be charged to a call. Returns `None` if it exceeds `len_max` bytes or the
+    /// connection breaks.
+    async fn read_small(&mut self, len_max: usize, on_phase: &dyn Fn(RequestPhase)) -> Option<Vec<u8>> {
+        on_phase(RequestPhase::Body);
+        let mut text = Vec::new();
+        while let Some(frame) = poll_fn(|context| Pin::new(&mut self.incoming).poll_frame(context)).await {
+            self.is_skippable = frame.is_ok();
+            let data = frame.ok()?.into_data().unwrap_or_default();
+            if text.len() + data.len() > len_max {
+                return None;
+            }
+            text.extend_from_slice(&data);
+        }
+        self.has_ended = true;
+        on_phase(RequestPhase::Responding);
+        Some(text)
+    }
+
+    /// Receives and discards what is left of the body, and returns whether the connection can be reused.
+    ///
+    /// Closing the connection instead would reset it while the client is still sending, and most clients then report
+    /// that failure in place of the response.
+    async fn skip_rest(&mut self, on_phase: &dyn Fn(RequestPhase)) -> bool {
+        self.has_ended |= self.incoming.is_end_stream();
+        if self.is_skippable && !self.has_ended {
+            on_phase(RequestPhase::Body);
+            let mut next = async || poll_fn(|context| Pin::new(&mut self.incoming).poll_frame(context)).await;
+            self.has_ended = loop {
+                match next().await {
+                    Some(Ok(_)) => {}
+                    end => break end.is_none(),
+                }
+            };
+            on_phase(RequestPhase::Responding);
+        }
+        self.has_ended
+    }
+}
+
+/// Converts a response after which the connection is closed. `version` is that of the request.
+fn closing_response<H: Host>(response: Response, version: Version) -> hyper::Response<HttpBody<H>> {
+    let mut response = to_hyper_response(response.with("connection", "close"));
+    *response.version_mut() = version;
+    response
+}
+
+/// Returns the access policy and the body size limit if the gateway is enabled and should handle this
+/// request.
+fn gateway_access<'a>(
+    request: &Request<'_>,
+    port: &'a Port,
+    len_max: Option<usize>,
+) -> Option<(&'a AccessPolicy, usize)> {
+    let Port::Client(access, _) = port else { return None };
+    let is_gateway_path =
+        path::clean(request.path).is_none() && gateway::path_of(&path::decode(request.path)).is_some();
+    let is_gateway_request = request.method != "OPTIONS" && is_gateway_path;
+    Some((access, len_max.filter(|_| is_gateway_request)?))
+}
+
+/// Applies the access policy to a gateway request, whose path has been decoded, and runs it. Used for both HTTP/1.1 and HTTP/2.
+async fn call_gateway<'a, H: Host>(
+    request: &Request<'_>,
+    access: &AccessPolicy,
+    header: impl Fn(&'static str) -> Option<&'a [u8]>,
+    body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
+    host: &H,
+) -> GatewayResponse<H> {
+    if let Err(response) = access.check_host(request.host) {
+        return GatewayResponse::Complete(response);
+    }
+    let cors = access.cors(request.origin);
+    let path = gateway::path_of(request.path).expect("the caller checked that this is a gateway path");
+    match gateway::respond(request.method, path, header, body, host).await {
+        GatewayResponse::Complete(response) => GatewayResponse::Complete(response.with_cors(cors)),
+        GatewayResponse::Large(response, call) => GatewayResponse::Large(response.with_cors(cors), call),
+        GatewayResponse::Streamed(head, lines) => GatewayResponse::Streamed(head.with_cors(cors), lines),
+    }
+}
+
+/// Handles a gateway request that arrived over HTTP/2. `len_max` is the maximum body size in bytes.
+///
+/// Returns `None` if the request is not for the gateway, or if `len_max` is `None` because the gateway is
+/// disabled.
+pub async fn call_gateway_http2<H: Host>(
+    http_request: &HttpRequest,
+    body: Vec<u8>,
+    port: &Port,
+    len_max: Option<usize>,
+    host: &H,
+) -> Option<GatewayResponse<H>> {
+    let request = Request::from_http2(http_request);
+    let (access, len_max) = gateway_access(&request, port, len_max)?;
+    let request = Request { path: &path::decode(request.path), ..request };
+    let header = |name| http_request.header(name);
+    let body = async |_: &LocalCall| gateway::check_body_len(body, len_max);
+    Some(call_gateway(&request, access, header, body, host).await)
+}
+
+/// Handles a request for a status endpoint that arrived over HTTP/2. Returns `None` for any other request.
+pub async fn call_status_http2(
+    http_request: &HttpRequest,
+    port: &Port,
+    backend: &impl HttpBackend,
+) -> Option<Response> {
+    let request = StatusRequest::new(&Request::from_http2(http_request), port)?;
+    let body =
+        async || (http_request.body.len() <= status::BODY_BYTES_MAX).then(|| http_request.body.clone());
+    let header = |name| http_request.header(name);
+    Some(Box::pin(request.respond(header, body, backend.status(), &backend.host())).await)
+}
+
+/// Handles a request that is not for the gateway or the status endpoints, performing a linearizable read if the
+/// endpoint needs one. Used for both HTTP/1.1 and HTTP/2.
+pub async fn call_endpoint(request: &Request<'_>, port: &Port, backend: &impl HttpBackend) -> Response {
+    let path = path::decode(request.path);
+    let mut response = match backend.probe(&path).await {
+        None => Response::text(503, &ApiError::Stopped.to_string()),
+        Some(probe) => match port.respond(request, &probe) {
+            Reply::Done(response) => response,
+            Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
+        },
+    };
+    backend.on_response(&path, response.status);
+    if path == "/metrics" && response.status == 200 && !response.body.is_empty() && request.prefers_gzip() {
+        let text = std::mem::take(&mut response.body);
+        let compress = move || {
+            let mut compressed = Vec::new();
+            gzip::deflate(&text, &mut compressed);
+            compressed
+        };
+        response.body = backend.host().in_background(compress).await;
+        response = response.with("content-encoding", "gzip");
+    }
+    response
+}
+
+fn to_hyper_response<H: Host>(response: Response) -> hyper::Response<HttpBody<H>> {
+    let mut builder = hyper::Response::builder().status(response.status);
+    for (name, value) in response.headers {
+        builder = builder.header(name, &*value);
+    }
+    // Two header values come from the request. The origin is echoed only if it equals an entry of `--cors`, and the
+    // target of a redirect is escaped.
+    builder.body(HttpBody::Complete(Bytes::from(response.body))).expect("response headers are always valid")
+}
+
+/// A response body in the form that `hyper` needs.
+enum HttpBody<H: Host> {
+    /// A body that is available in full.
+    Complete(Bytes),
+    /// A large JSON response, of which `left` bytes are still stored in its call.
+    Large { call: LocalCall, left: usize },
+    /// A streamed JSON response, sent one line at a time. `left` bytes of a long line are stored in its call.
+    Streamed { lines: Box<JsonStream<H>>, left: usize, on_phase: Rc<dyn Fn(RequestPhase)> },
+}
+
+/// Takes the next part of the `left` bytes that are stored in `call`. If the call has been evicted, the error
+/// makes `hyper` close the connection, so that the client cannot mistake the response for a complete one.
+fn take_part(call: &LocalCall, left: &mut usize) -> io::Result<Bytes> {
+    let part = call.take_stored(BODY_PART_LEN).map_err(|status| io::Error::other(status.message))?;
+    *left -= part.len();
+    Ok(Bytes::from(part))
+}
+
+impl<H: Host> Body for HttpBody<H> {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
+        let data = match &mut *self {
+            HttpBody::Complete(data) => Some(std::mem::take(data)).filter(|data| !data.is_empty()),
+            HttpBody::Large { left: 0, .. } => None,
+            HttpBody::Large { call, left } => Some(take_part(call, left)?),
+            HttpBody::Streamed { lines, left: left @ 1.., .. } => Some(take_part(lines.call(), left)?),
+            HttpBody::Streamed { lines, left, on_phase } => match ready!(lines.poll_line(context)) {
+                Some(line) if line.len() > BODY_PART_LEN => {
+                    *left = line.len();
+                    lines.call().store(line.into_bytes());
+                    Some(take_part(lines.call(), left)?)
+                }
+                Some(line) => Some(Bytes::from(line)),
+                None => {
+                    on_phase(RequestPhase::Responding);
+                    None
+                }
+            },
+        };
+        Poll::Ready(data.map(|data| Ok(Frame::data(data))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, HttpBody::Complete(data) if data.is_empty())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            HttpBody::Complete(data) => SizeHint::with_exact(data.len() as u64),
+            HttpBody::Large { left, .. } => SizeHint::with_exact(*left as u64),
+            HttpBody::Streamed { .. } => SizeHint::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::http::access::AccessPolicy;
+    use crate::http::endpoints::Traffic;
+    use crate::http::endpoints::tests::FakeProbe;
+    use crate::http::io::{Rewind, Stream};
+    use crate::http::status::tests::FakeStatus;
+    use futures_io::{AsyncRead, AsyncWrite};
+    use std::io;
+    use std::pin::pin;
+    use std::task::Waker;
+
+    /// A client that sends fixed bytes, returns `Pending` for `pending_reads` further reads, and then closes
+    /// the connection.
+    pub struct FakeClient<'a> {
+        sends: &'a [u8],
+        received: Vec<u8>,
+        pending_reads: u32,
+    }
+
+    impl AsyncRead for FakeClient<'_> {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            buffer: &mut [u8],
+        ) -> Poll<io::Result<usize>> {
+            if self.sends.is_empty() && self.pending_reads > 0 {
+                self.pending_reads -= 1;
+                return Poll::Pending;
+            }
+            Pin::new(&mut self.sends).poll_read(context, buffer)
+        }
+    }
+
+    impl AsyncWrite for FakeClient<'_> {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            Pin::new(&mut self.received).poll_write(context, bytes)
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_close(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    /// A placeholder host for tests that run without the gateway.
+    #[derive(Clone)]
+    pub struct NoGateway;
+
+    impl Host for NoGateway {
+        fn call_local(&self, _: &str, _: crate::dispatcher::LocalCaller) -> Result<LocalCall, Status> {
+            unreachable!("the gateway is disabled in these tests")
+        }
+
+        async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+            work()
+        }
+    }
+
+    /// A linearizable read yields once and then fails as if the leader had changed.
+    impl HttpBackend for FakeProbe {
+        type Host = NoGateway;
+
+        fn gateway_len_max(&self) -> Option<usize> {
+            None
+        }
+
+        fn host(&self) -> NoGateway {
+            NoGateway
+        }
+
+        fn status(&self) -> &impl StatusBackend {
+            &FakeStatus
+        }
+
+        async fn probe(&self, _: &str) -> Option<impl Probe> {
+            Some(self.clone())
+        }
+
+        async fn linearizable_read(&self) -> Result<(), ApiError> {
+            let mut has_yielded = false;
+            poll_fn(|context| {
+                context.waker().wake_by_ref();
+                if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+            Err(ApiError::LeaderChanged)
+        }
+    }
+
+    /// Sends `head` as already-read bytes and `rest` through the stream. Returns the server's output without
+    /// `Date` headers.
+    fn exchange(head: &str, rest: &str) -> String {
+        exchange_on(&Port::Client(AccessPolicy::default(), Traffic::Both), head, rest)
+    }
+
+    /// Works like [`exchange`] on the given `port`.
+    pub fn exchange_on(port: &Port, head: &str, rest: &str) -> String {
+        let mut client = FakeClient { sends: rest.as_bytes(), received: Vec::new(), pending_reads: 50 };
+        let backend = FakeProbe::default();
+        {
+            let io = Rewind::new(Bytes::copy_from_slice(head.as_bytes()), Stream(&mut client));
+            let mut connection = pin!(serve(io, port, &backend, |_| ()));
+            let mut context = Context::from_waker(Waker::noop());
+            let done = (0..100).any(|_| connection.as_mut().poll(&mut context).is_ready());
+            assert!(done, "the connection did not end");
+        }
+        let text = String::from_utf8(client.received).unwrap();
+        text.split_inclusive("\r\n").filter(|line| !line.starts_with("Date:")).collect()
+    }
+
+    #[test]
+    fn request_split_between_replayed_and_new_bytes_is_served() {
+        let get = "GET /livez?verbose HTTP/1.1\r\nHost: a\r\n\r\n";
+        for at in 1..get.len() {
+            let output = exchange(&get[..at], &get[at..]);
+            assert!(output.starts_with("HTTP/1.1 200 OK\r\n"), "{output}");
+            assert!(output.ends_with("\r\n\r\n[+]serializable_read ok\nok\n"), "{output}");
+            assert!(output.contains("Access-Control-Allow-Origin: *\r\n"), "{output}");
+        }
+    }
+
+    #[test]
+    fn connection_serves_pipelined_requests_and_waits_for_reads() {
+        let many = [
+            "GET /health HTTP/1.1\r\nHost: a\r\n\r\n",
+            "HEAD /version HTTP/1.1\r\nHost: a\r\n\r\n",
+            "POST /nope HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc",
+            "GET /version HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
+        ];
+        let output = exchange("", &many.concat());
+        let lines: Vec<&str> = output.lines().filter(|line| line.starts_with("HTTP/")).collect();
+        let expected = ["503 Service Unavailable", "405 Method Not Allowed", "404 Not Found", "200 OK"];
+        assert_eq!(lines, expected.map(|status| format!("HTTP/1.1 {status}")));
+        assert!(output.contains("RANGE ERROR:etcdserver: leader changed"), "{output}");
+        assert_eq!(
+            output.matches("Method Not Allowed\n").count(),
+            0,
+            "a response to HEAD must have no body: {output}"
+        );
+    }
+
+    #[test]
+    fn connection_is_reused_after_a_body_that_no_endpoint_reads() {
+        let len = 2 * HEAD_LEN_MAX;
+        let post = format!("POST /nope HTTP/1.1\r\nHost: a\r\nContent-Length: {len}\r\n\r\n");
+        let output = exchange(&post, &("x".repeat(len) + "GET /version HTTP/1.1\r\nHost: a\r\n\r\n"));
+        assert!(output.starts_with("HTTP/1.1 404") && output.contains("HTTP/1.1 200"), "{output}");
+    }
+
+    #[test]
+    fn malformed_and_oversized_requests_are_rejected() {
+        assert!(exchange("nonsense\r\n\r\n", "").starts_with("HTTP/1.1 400 Bad Request"));
+        let long = format!("GET / HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(2 * HEAD_LEN_MAX));
+        let output = exchange(&long, "");
+        assert!(output.starts_with("HTTP/1.1 431"), "{output}");
+    }
+}
