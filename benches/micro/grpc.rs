@@ -7,7 +7,7 @@ use std::time::Instant;
 use criterion::{BatchSize, Criterion, Throughput};
 use net::grpc::{Config, Event, Server};
 use net::h2;
-use service::dispatcher::lookup;
+use service::route::lookup;
 use test_client::Client;
 use test_client::grpc::frame_message;
 

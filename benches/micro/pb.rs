@@ -6,10 +6,10 @@ use std::hint::black_box;
 use criterion::Criterion;
 use engine::response::{KvFields, KvList, Kvs, PutResponse, RangeResponse, Response};
 use engine::types::{Revision, Seq};
-use service::api::header::HeaderIds;
-use service::api::hot;
-use service::api::kv::encode_small;
-use service::api::records::{RecordMiss, RecordRef, Records};
+use service::rpc::header::HeaderIds;
+use service::rpc::kv::encode_small;
+use service::rpc::kv::hot;
+use service::rpc::records::{RecordMiss, RecordRef, Records};
 
 const KEY: &[u8] = b"/registry/pods/default/web-0";
 const HEADER_IDS: HeaderIds =

@@ -14,7 +14,7 @@ use std::time::Instant;
 use engine::pager::PagerError;
 use engine::replica::Fatal;
 use net::grpc::{LocalCall, Status};
-use service::dispatcher::{Dispatcher, LocalCaller, MemberCall};
+use service::{Dispatcher, LocalCaller, MemberCall};
 use tokio::sync::Notify;
 
 use crate::damage::DamageHandler;
@@ -67,7 +67,7 @@ impl<S> ThreadContext<S> {
     /// Creates the context of the current thread.
     pub fn new(
         runtime: Runtime,
-        mut state: LoopState<S>,
+        state: LoopState<S>,
         log: Logger,
         metrics: ThreadMetrics,
         slow_requests: SlowRequestLog,
@@ -76,7 +76,7 @@ impl<S> ThreadContext<S> {
     ) -> Rc<ThreadContext<S>> {
         let work = Rc::new(LocalNotify::default());
         let local_work = Rc::clone(&work);
-        state.dispatcher.set_local_waker(move || local_work.notify());
+        state.dispatcher.connections().local().set_waker(move || local_work.notify());
         Rc::new(ThreadContext {
             runtime,
             state: RefCell::new(state),
@@ -106,12 +106,12 @@ impl<S> ThreadContext<S> {
     ///
     /// Returns `Unimplemented` if `path` names no method.
     pub fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
-        self.state.borrow_mut().dispatcher.call_local(Instant::now(), path, caller)
+        self.state.borrow_mut().dispatcher.connections_mut().call_local(Instant::now(), path, caller)
     }
 
     /// Starts a call that completes when this member could serve a linearizable read.
     pub fn linearizable_read(&self) -> MemberCall {
-        self.state.borrow_mut().dispatcher.linearizable_read(Instant::now())
+        MemberCall::linearizable_read(self.state.borrow_mut().dispatcher.connections_mut(), Instant::now())
     }
 
     /// Waits for [`ThreadContext::wake`]. Only the event loop may call this.

@@ -6,7 +6,7 @@
 
 use std::sync::OnceLock;
 
-pub use service::api::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
+pub use service::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 
 /// The release of Kontiki.
 pub const KONTIKI: &str = env!("CARGO_PKG_VERSION");

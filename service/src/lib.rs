@@ -3,23 +3,62 @@
 //!
 //! The code is sans-IO. It takes received bytes and the current time, and returns bytes to send. Sockets,
 //! threads, event loops and timers belong to the `server` crate, and the protocols to the `net` crate.
+//! `docs/internals/service.md` explains the design, and `docs/internals/glossary.md` defines the terms.
 //!
 //! # The path of a client request
 //!
 //! 1. [`http::sniff`] decides from the first bytes whether a connection uses HTTP/2, HTTP/1.1 or the peer
-//!    protocol.
-//! 2. [`dispatcher`] holds all connections of one thread. It authenticates each call (using [`jwt`] for signed
-//!    tokens), passes it to the engine, and writes the response.
-//! 3. [`api`] converts between etcd's protobuf messages, defined in [`net::pb`], and the engine's types.
+//!    protocol. [`http`] also serves the health, version and metrics endpoints and the JSON gateway.
+//! 2. The [`Dispatcher`] of the thread admits and authenticates each call, using [`jwt`] for signed tokens.
+//! 3. A handler in [`rpc`] decodes the request and returns an action, which the dispatcher carries out.
 //!
-//! # Other modules
+//! # The components of a dispatcher
 //!
-//! - [`http`] serves the health, version and metrics endpoints and the JSON gateway.
-//! - [`concurrency`] implements etcd's Lock and Election services as a client of the local server.
+//! Each component has private state and never calls the dispatcher.
+//!
+//! | Component | Responsibility |
+//! |---|---|
+//! | [`Connections`] | the protocol state, the output and the memory of each connection |
+//! | `Calls` | the state of every open call, and what it waits for |
+//! | `Reads` | scans, and the revisions that reads have pinned |
+//! | `Responder` | sending responses, in turns if they are large |
+//! | `Watches` | the watchers of all `Watch` streams |
+//! | `Authenticator` | turning credentials into users |
+//! | `Forwarder` | [forwarding](forward) from a frontend thread to the replica thread |
+//! | [`stats::Counters`] | counters for metrics |
 
-pub mod api;
-pub mod concurrency;
-pub mod dispatcher;
+mod authn;
+mod calls;
+mod config;
+mod connections;
+mod dispatcher;
+mod error;
+pub mod forward;
 pub mod http;
+mod ids;
 pub mod jwt;
-mod slot_key;
+mod leader_check;
+mod memory;
+mod open_calls;
+mod pins;
+mod reads;
+mod responder;
+mod response;
+pub mod route;
+pub mod rpc;
+pub mod stats;
+mod streams;
+mod turn;
+pub mod version;
+mod watch;
+
+pub use authn::passwords::{PasswordJob, PasswordResult};
+pub use authn::{Caller, RootCheck};
+pub use config::{Config, WallClock};
+pub use connections::{ConnKind, Connections, HttpConnection, LocalCaller, LocalCalls, MemberCall};
+pub use dispatcher::{ConcurrencyCall, Dispatcher};
+pub use error::RpcError;
+pub use ids::ConnId;
+pub use memory::ClientMemory;
+pub use pins::Pin;
+pub use turn::SYSTEM_CALL_BYTES;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use net::grpc::{CallId, Code, Config, Event, Server, Status};
 use net::h2;
 use net::h2::frame::Frame;
-use service::dispatcher::lookup;
+use service::route::lookup;
 use test_client::frame::{self, FrameKind, PREFACE, data, flag, raw, window_update};
 use test_client::hpack::Encoder;
 

@@ -7,7 +7,9 @@ use net::pb::etcdserverpb as pb;
 use net::pb::etcdserverpb::compare::TargetUnion;
 use net::pb::etcdserverpb::request_op::Request;
 use prost::Message;
-use service::api::kv::{self, KvMethod, KvRequest};
+use service::route::{KvMethod, Method};
+use service::rpc::kv::{self, hot};
+use service::rpc::{self, ReplicaRequest};
 
 /// The default value of `--max-txn-ops`.
 const OPS_MAX: usize = 128;
@@ -23,20 +25,18 @@ const METHODS: [KvMethod; 5] =
 /// Panics if a valid write does not survive the round trip through a log entry.
 pub fn target(data: &[u8]) {
     let Some((&method, message)) = data.split_first() else { return };
-    let Ok(request) = kv::decode(METHODS[usize::from(method) % METHODS.len()], message, OPS_MAX) else {
-        return;
+    let method = METHODS[usize::from(method) % METHODS.len()];
+    let write = match rpc::classify(Method::Kv(method), message, OPS_MAX) {
+        Err(_) => return,
+        Ok(rpc::Request::Read(read)) => return drop((read.is_serializable(), read.check(OPS_MAX))),
+        Ok(rpc::Request::ForReplica(ReplicaRequest::Txn { txn, .. })) => Ok(Write::Txn(txn)),
+        Ok(rpc::Request::ForReplica(ReplicaRequest::Encoded(..))) => match method {
+            KvMethod::Put => hot::decode_put(message).map(Write::Put),
+            KvMethod::DeleteRange => hot::decode_delete_range(message).map(Write::DeleteRange),
+            _ => hot::decode_compact(message).map(Write::Compact),
+        },
     };
-    let _ = request.execution_path();
-    if request.check(OPS_MAX).is_err() {
-        return;
-    }
-    let write = match request {
-        KvRequest::Put(put) => Write::Put(put),
-        KvRequest::DeleteRange(delete) => Write::DeleteRange(delete),
-        KvRequest::Txn(txn) => Write::Txn(txn),
-        KvRequest::Compact(compact) => Write::Compact(compact),
-        KvRequest::Range(_) => return,
-    };
+    let Some(write) = write.ok().filter(|write| kv::check_write(write, OPS_MAX).is_ok()) else { return };
     let mut entry = Vec::new();
     command::encode(&mut entry, RequestId(7), Principal::Anonymous, &write);
     let decoded = command::decode(&entry).expect("the log entry of a valid request cannot be decoded");

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use service::dispatcher::ConnKind;
+use service::ConnKind;
 use service::http::endpoints::{Port, Traffic};
 use service::http::sniff::{LINE_LEN_MAX, Protocol, sniff};
 

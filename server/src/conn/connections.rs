@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use engine::replica::Fatal;
 use engine::replica::view::{ReadStore, StoreHandle};
 use net::h2::abuse::MEMORY_FULL_ALL;
-use service::dispatcher::{ConnId, ConnKind};
+use service::{ConnId, ConnKind};
 
 use super::flush::Flusher;
 use super::http1::Http1Timeouts;
@@ -62,13 +62,12 @@ impl<S: StoreHandle> Connections<S> {
     /// Registers a new HTTP/2 connection with the dispatcher.
     pub(super) fn open(&self, stream: Stream, remote: Option<SocketAddr>, kind: ConnKind) -> Rc<Http2Socket> {
         let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
-        let id = dispatcher.accept(Instant::now(), kind);
-        dispatcher.set_remote(id, remote);
+        let id = dispatcher.connections_mut().accept(Instant::now(), kind, remote);
         if let Some(certificate) = stream.peer_certificate() {
-            dispatcher.set_client_cert(id, certificate);
+            dispatcher.connections_mut().set_client_cert(id, certificate);
         }
         if self.context.is_draining.get() {
-            dispatcher.shutdown_connection(Instant::now(), id);
+            dispatcher.connections_mut().shutdown(Instant::now(), id);
         }
         let socket = Rc::new(Http2Socket::new(id, stream, remote));
         self.table.borrow_mut().insert(Rc::clone(&socket));
@@ -82,12 +81,12 @@ impl<S: StoreHandle> Connections<S> {
 
     /// Returns the user that the client certificate of the HTTP/2 connection `conn` identifies.
     pub fn user(&self, conn: ConnId) -> Option<String> {
-        self.context.state.borrow().dispatcher.connection_user(conn).map(str::to_owned)
+        self.context.state.borrow().dispatcher.connections().user(conn).map(str::to_owned)
     }
 
     /// Returns the user that the client certificate of `stream` identifies.
     pub fn certificate_user(&self, stream: &Stream) -> Option<String> {
-        self.context.state.borrow().dispatcher.certificate_user(stream.peer_certificate()?)
+        self.context.state.borrow().dispatcher.connections().certificate_user(stream.peer_certificate()?)
     }
 
     /// Removes an HTTP/2 connection whose reading task has finished.
@@ -159,13 +158,13 @@ impl<S: StoreHandle> Connections<S> {
                 rejections.record(error.text, socket.remote);
                 socket.close_after_flush();
             }
-            if let Some(limit) = state.dispatcher.take_limit(socket.id) {
+            if let Some(limit) = state.dispatcher.connections_mut().take_limit(socket.id) {
                 rejections.record(limit, socket.remote);
             }
             self.context.wake();
         }
         state.dispatcher.handle_local_timeouts(now);
-        for remote in state.dispatcher.take_evicted_calls() {
+        for remote in state.dispatcher.connections_mut().take_evicted_calls() {
             rejections.record(MEMORY_FULL_ALL, remote);
         }
         drop((state, table));
@@ -176,7 +175,7 @@ impl<S: StoreHandle> Connections<S> {
     pub fn is_drained(&self) -> bool {
         let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
         (Rc::strong_count(&self.opening) == 1 || self.opening.get().elapsed() >= OPENING_GRACE_PERIOD)
-            && dispatcher.local_call_count() == 0
-            && self.table.borrow().ids().all(|conn| dispatcher.is_drained(conn))
+            && dispatcher.connections().local().count() == 0
+            && self.table.borrow().ids().all(|conn| dispatcher.connections_mut().is_drained(conn))
     }
 }

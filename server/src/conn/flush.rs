@@ -41,7 +41,7 @@ impl<S: StoreHandle> Flusher<S> {
     /// Closes the connections that the dispatcher has evicted to free memory, then flushes every connection
     /// with new output and updates its timer.
     pub fn flush(self: &Rc<Self>, state: &mut LoopState<S>, table: &mut ConnTable) -> Result<(), Fatal> {
-        while let Some(conn) = state.dispatcher.poll_evicted() {
+        while let Some(conn) = state.dispatcher.connections_mut().poll_evicted() {
             // A request of the JSON gateway is a local call, which has no socket of its own.
             let socket = table.get(conn);
             self.context
@@ -51,8 +51,8 @@ impl<S: StoreHandle> Flusher<S> {
                 socket.close_after_flush();
             }
         }
-        while let Some(conn) = state.dispatcher.poll_dirty() {
-            if let Some(due) = state.dispatcher.next_timeout(conn) {
+        while let Some(conn) = state.dispatcher.connections_mut().poll_dirty() {
+            if let Some(due) = state.dispatcher.connections_mut().next_timeout(conn) {
                 table.arm_timer(conn, due);
             }
             if let Some(socket) = table.get(conn).filter(|socket| !socket.is_blocked.get()) {
@@ -84,7 +84,7 @@ impl<S: StoreHandle> Flusher<S> {
             socket.is_blocked.set(true);
             self.context.runtime.spawn_local(Rc::clone(self).wait_until_writable(Rc::clone(socket)));
         } else if socket.is_closing()
-            || self.context.is_draining.get() && state.dispatcher.is_drained(socket.id)
+            || self.context.is_draining.get() && state.dispatcher.connections_mut().is_drained(socket.id)
         {
             socket.shutdown();
         }

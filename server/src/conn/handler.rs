@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use engine::replica::view::StoreHandle;
 use net::grpc::HttpRequest;
-use service::dispatcher::ConnId;
+use service::ConnId;
 use service::http::endpoints::Port;
 use service::http::sniff::Protocol;
 

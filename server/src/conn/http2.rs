@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use engine::replica::view::{ReadStore, StoreHandle};
-use service::dispatcher::ConnKind;
+use service::ConnKind;
 use service::http::endpoints::Port;
 
 use super::handler::ConnectionHandler;
@@ -129,11 +129,11 @@ impl<H: ConnectionHandler> Reader<H> {
         let handled = dispatcher.handle_input(now, socket.id, &mut input, &mut store.pin());
         // Usually all input was consumed, and this does not allocate.
         self.unconsumed = input.to_vec();
-        let wants_input = dispatcher.wants_input(socket.id);
-        if let Some(limit) = dispatcher.take_limit(socket.id) {
+        let wants_input = dispatcher.connections().wants_input(socket.id);
+        if let Some(limit) = dispatcher.connections_mut().take_limit(socket.id) {
             context.rejections.record(limit, socket.remote);
         }
-        while let Some(request) = dispatcher.poll_http_request(socket.id) {
+        while let Some(request) = dispatcher.connections_mut().http(socket.id).poll_request() {
             let served =
                 Rc::clone(&self.handler).serve_http_request(socket.id, Rc::clone(&self.port), request);
             context.runtime.spawn_local(served);

@@ -12,7 +12,7 @@ use std::time::Instant;
 use engine::replica::Fatal;
 use engine::replica::view::StoreHandle;
 use futures_io::{AsyncRead, AsyncWrite};
-use service::dispatcher::ConnId;
+use service::ConnId;
 
 use crate::context::LoopState;
 use crate::runtime::{LocalNotify, Stream};
@@ -82,7 +82,9 @@ impl Http2Socket {
             }
             let written = self.poll_write(context, output);
             match written {
-                Poll::Ready(Ok(sent)) => dispatcher.consume_output(Instant::now(), self.id, sent),
+                Poll::Ready(Ok(sent)) => {
+                    dispatcher.connections_mut().consume_output(Instant::now(), self.id, sent)
+                }
                 Poll::Ready(Err(_)) => {
                     self.shutdown();
                     return Ok(SendOutcome::Done);

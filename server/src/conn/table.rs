@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 use std::time::Instant;
 
-use service::dispatcher::ConnId;
+use service::ConnId;
 
 use super::socket::Http2Socket;
 

@@ -24,7 +24,7 @@ use engine::disk::{Durability, FileName, IoPriority, Op, Outcome, Output, Owner,
 use engine::pager::PagerError;
 use engine::replica::{CheckpointJob, Fatal, Replica, Urgency, Work};
 use engine::sched::Task;
-use service::dispatcher::SYSTEM_CALL_BYTES;
+use service::SYSTEM_CALL_BYTES;
 
 use crate::context::ThreadContext;
 use crate::runtime::{BlockingPool, JobKind};

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use net::grpc::{LocalCall, Status};
-use service::dispatcher::LocalCaller;
+use net::grpc::{LocalCall, Metadata, Status};
+use service::LocalCaller;
 
 use crate::conn::ConnectionHandler;
 use crate::runtime::{BlockingPool, JobKind};
@@ -45,9 +45,13 @@ impl<H> Clone for GatewayHost<H> {
 }
 
 impl<H: ConnectionHandler> service::http::gateway::Host for GatewayHost<H> {
-    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
+    fn call_local(&self, path: &str, metadata: Metadata) -> Result<LocalCall, Status> {
         let dispatcher = &mut self.handler.connections().context.state.borrow_mut().dispatcher;
-        dispatcher.call_local_from(Instant::now(), path, caller, self.remote)
+        dispatcher.connections_mut().call_local(
+            Instant::now(),
+            path,
+            LocalCaller::Client(metadata, self.remote),
+        )
     }
 
     async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {

@@ -8,10 +8,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use net::grpc::{CallId, HttpRequest};
-use service::dispatcher::ConnId;
 use service::http::endpoints::{Port, Request, Response};
 use service::http::gateway::{GatewayResponse, JsonStream};
 use service::http::serve;
+use service::{ConnId, HttpConnection};
 
 use super::gateway::GatewayHost;
 use super::probes::{HealthProbes, ReplicaQueries};
@@ -37,8 +37,7 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
     let host = &endpoints.host;
     let context = &*host.handler.connections().context;
     if let Some(response) = serve::call_status_http2(&request, port, endpoints).await {
-        context.state.borrow_mut().dispatcher.send_http_response(conn, &request, &response, &http_date());
-        return context.wake();
+        return send_response(context, conn, &request, &response);
     }
     let body = std::mem::take(&mut request.body);
     let mut call =
@@ -48,10 +47,10 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
             break response;
         }
         let dispatcher = &mut context.state.borrow_mut().dispatcher;
-        if dispatcher.push_http_body(conn, request.call, &[]).is_none() {
+        if dispatcher.connections_mut().http(conn).push_body(request.call, &[]).is_none() {
             // The client is gone. Returning cancels the call, so that it cannot acquire a lock for that
             // client.
-            return dispatcher.end_http_response(conn, request.call);
+            return dispatcher.connections_mut().http(conn).end_response(request.call);
         }
     };
     let response = match gateway_response {
@@ -62,8 +61,27 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
         Some(GatewayResponse::Complete(response) | GatewayResponse::Large(response, _)) => response,
         None => serve::call_endpoint(&Request::from_http2(&request), port, endpoints).await,
     };
-    context.state.borrow_mut().dispatcher.send_http_response(conn, &request, &response, &http_date());
+    send_response(context, conn, &request, &response);
+}
+
+/// Sends a complete response.
+fn send_response<S>(context: &ThreadContext<S>, conn: ConnId, request: &HttpRequest, response: &Response) {
+    let dispatcher = &mut context.state.borrow_mut().dispatcher;
+    let mut http = dispatcher.connections_mut().http(conn);
+    begin_response(&mut http, request.call, response, Some(response.body.len()));
+    if request.method != "HEAD" {
+        http.push_body(request.call, &response.body);
+    }
+    http.end_response(request.call);
     context.wake();
+}
+
+/// Sends the status and the headers of `head`. `len` is the length of the body, if that is known.
+fn begin_response(http: &mut HttpConnection<'_>, call: CallId, head: &Response, len: Option<usize>) {
+    let (len, date) = (len.map(|len| len.to_string()), http_date());
+    let headers = head.headers.iter().map(|(name, value)| (*name, value.as_bytes()));
+    let len = len.iter().map(|len| ("content-length", len.as_bytes()));
+    http.begin_response(call, head.status, headers.chain(len).chain([("date", date.as_bytes())]));
 }
 
 /// Sends a streamed JSON response, one line per message, until the stream ends or the client disconnects.
@@ -75,13 +93,14 @@ async fn stream_response<H: ConnectionHandler>(
     mut lines: Box<JsonStream<GatewayHost<H>>>,
 ) {
     // Returns the number of unsent bytes, or `None` if the client is gone.
-    let append = |bytes: &[u8]| context.state.borrow_mut().dispatcher.push_http_body(conn, call, bytes);
-    let date = http_date();
-    context.state.borrow_mut().dispatcher.begin_http_response(
-        conn,
+    let append = |bytes: &[u8]| {
+        context.state.borrow_mut().dispatcher.connections_mut().http(conn).push_body(call, bytes)
+    };
+    begin_response(
+        &mut context.state.borrow_mut().dispatcher.connections_mut().http(conn),
         call,
         &head,
-        &[("date", date.as_bytes())],
+        None,
     );
     loop {
         context.wake();
@@ -101,7 +120,7 @@ async fn stream_response<H: ConnectionHandler>(
             break;
         }
     }
-    context.state.borrow_mut().dispatcher.end_http_response(conn, call);
+    context.state.borrow_mut().dispatcher.connections_mut().http(conn).end_response(call);
     context.wake();
 }
 

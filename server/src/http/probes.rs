@@ -10,7 +10,7 @@ use std::time::Instant;
 use engine::error::ApiError;
 use engine::replica::view::StoreHandle;
 use engine::request::AlarmKind;
-use service::dispatcher::RootCheck;
+use service::RootCheck;
 use service::http::endpoints::{Cluster, Probe, Versions};
 use service::http::serve;
 use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
@@ -70,7 +70,8 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
     }
 
     fn versions(&self) -> Versions {
-        let etcd = self.server.host.handler.connections().context.state.borrow().dispatcher.etcd_version();
+        let etcd =
+            self.server.host.handler.connections().context.state.borrow().dispatcher.config().etcd_version;
         Versions {
             server: etcd.release().into(),
             cluster: Some(etcd.cluster().into()),

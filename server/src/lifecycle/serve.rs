@@ -176,7 +176,7 @@ pub(super) async fn serve(
 
 /// The values from which the settings of each event-loop thread are built.
 struct ThreadTemplate<'a> {
-    client_memory: Arc<service::dispatcher::ClientMemory>,
+    client_memory: Arc<service::ClientMemory>,
     config: &'a Config,
     log: &'a Logger,
     runtime: Runtime,

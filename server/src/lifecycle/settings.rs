@@ -8,7 +8,6 @@ use engine::types::Member;
 use engine::{replica, wal};
 use net::gocompat::url::Url;
 use net::grpc;
-use service::dispatcher;
 use service::http::access::AccessPolicy;
 use service::jwt::Jwt;
 
@@ -75,9 +74,9 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
 }
 
 /// Creates the limit on the memory held for clients. It leaves room for a few requests of the maximum size.
-pub(super) fn client_memory(config: &Config) -> dispatcher::ClientMemory {
+pub(super) fn client_memory(config: &Config) -> service::ClientMemory {
     let bytes_min = request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES).saturating_mul(4);
-    dispatcher::ClientMemory::new(
+    service::ClientMemory::new(
         usize::try_from(config.client_memory_bytes).unwrap_or(usize::MAX).max(bytes_min),
     )
 }
@@ -85,9 +84,9 @@ pub(super) fn client_memory(config: &Config) -> dispatcher::ClientMemory {
 pub(super) fn dispatcher_config(
     config: &Config,
     jwt: Option<Arc<Jwt>>,
-    client_memory: Arc<dispatcher::ClientMemory>,
-) -> dispatcher::Config {
-    dispatcher::Config {
+    client_memory: Arc<service::ClientMemory>,
+) -> service::Config {
+    service::Config {
         grpc: grpc::Config {
             http: net::h2::Config {
                 max_concurrent_streams: config.max_concurrent_streams,
@@ -97,7 +96,7 @@ pub(super) fn dispatcher_config(
                 serves_http: false,
             },
             message_len_max: request_bytes_max(config).saturating_add(REQUEST_OVERHEAD_BYTES),
-            route: dispatcher::lookup,
+            route: service::route::lookup,
         },
         txn_ops_max: usize::try_from(config.max_txn_ops).unwrap_or(usize::MAX),
         range_chunk_bytes: config.max_request_bytes,

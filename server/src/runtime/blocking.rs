@@ -112,6 +112,12 @@ impl BlockingPool {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
         BlockingSlot { kind, permit: slots.acquire_owned().await.expect("the semaphore is never closed") }
     }
+
+    /// Returns a slot of `kind` if one is free now.
+    pub fn try_reserve(kind: JobKind) -> Option<BlockingSlot> {
+        let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
+        Some(BlockingSlot { kind, permit: slots.try_acquire_owned().ok()? })
+    }
 }
 
 /// The right to run one job on the pool.

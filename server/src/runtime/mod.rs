@@ -27,7 +27,7 @@ use futures_lite::future;
 use tuning::profile::Profile;
 
 pub(crate) use affinity::{reset_affinity, run_off_replica_cpu};
-pub(crate) use blocking::{BlockingPool, FRONTEND_POOL_SIZE, JobKind, REPLICA_POOL_SIZE};
+pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, REPLICA_POOL_SIZE};
 pub(crate) use notify::LocalNotify;
 pub use stream::{Listener, Stream};
 pub use system::random;

@@ -3,7 +3,7 @@
 use std::time::{Instant, SystemTime};
 
 use rustix::rand::{GetRandomFlags, getrandom};
-use service::dispatcher::WallClock;
+use service::WallClock;
 
 /// Returns the current Unix time paired with the monotonic time. A time before 1970 is reported as 0.
 pub(crate) fn wall_clock() -> WallClock {

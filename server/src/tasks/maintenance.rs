@@ -30,7 +30,11 @@ pub(crate) async fn run(context: Rc<ThreadContext<Replica>>, config: AutoCompact
     loop {
         context.next_tick().await;
         if let Some(revision) = compactor.poll(Instant::now(), input(), &context.log) {
-            let call = context.state.borrow_mut().dispatcher.compact(Instant::now(), revision);
+            let call = service::MemberCall::compact(
+                context.state.borrow_mut().dispatcher.connections_mut(),
+                Instant::now(),
+                revision,
+            );
             let outcome = call.await;
             compactor.on_done(Instant::now(), outcome, &context.log);
         }

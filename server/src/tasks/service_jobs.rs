@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
 use net::grpc::{LocalCall, Status};
-use service::concurrency;
-use service::dispatcher::{ConcurrencyCall, Dispatcher, LocalCaller, PasswordJob};
+use service::rpc::concurrency;
+use service::{ConcurrencyCall, Dispatcher, PasswordJob};
 
 use crate::context::{LoopState, ThreadContext};
-use crate::runtime::{BlockingPool, JobKind, random};
+use crate::runtime::{BlockingPool, BlockingSlot, JobKind, random};
 
 /// Spawns a task for each job that the replica thread's dispatcher emits.
 pub(crate) struct ServiceJobs {
@@ -28,21 +28,20 @@ impl ServiceJobs {
 
     /// Starts all jobs that `dispatcher` has pending. The event loop calls this in every iteration.
     pub fn start_pending(self: &Rc<Self>, dispatcher: &mut Dispatcher) {
-        while let Some(job) = dispatcher.poll_password() {
-            self.context.runtime.spawn_local(Rc::clone(self).run_password_job(job));
+        // The jobs wait in the dispatcher, which decides their order. The end of a job starts an iteration.
+        while dispatcher.has_password_jobs()
+            && let Some(slot) = BlockingPool::try_reserve(JobKind::Password)
+            && let Some(job) = dispatcher.poll_password()
+        {
+            self.context.runtime.spawn_local(Rc::clone(self).run_password_job(slot, job));
         }
         while let Some(call) = dispatcher.poll_concurrency_call() {
             self.context.runtime.spawn_local(Rc::clone(self).run_concurrency_call(call));
         }
     }
 
-    async fn run_password_job(self: Rc<Self>, job: PasswordJob) {
+    async fn run_password_job(self: Rc<Self>, slot: BlockingSlot, job: PasswordJob) {
         let context = &*self.context;
-        let slot = BlockingPool::reserve(JobKind::Password).await;
-        // The call may have been cancelled while the job was waiting for a slot.
-        if !context.state.borrow_mut().dispatcher.is_password_job_needed(&job) {
-            return;
-        }
         let (cost, random_bytes) = (self.bcrypt_cost, random());
         let done = slot.run(context.runtime, move || job.run(cost, random_bytes)).await;
         let outcome = {
@@ -59,19 +58,25 @@ impl ServiceJobs {
     async fn run_concurrency_call(self: Rc<Self>, call: ConcurrencyCall) {
         let context = &*self.context;
         let send = |message: Vec<u8>| {
-            context.state.borrow_mut().dispatcher.send_concurrency_response(&call, &message);
+            context.state.borrow_mut().dispatcher.send_concurrency_response(&call, message);
             context.wake();
         };
-        let user = call.user.as_deref();
-        let outcome = concurrency::serve(call.method, &call.message, &*self, user, &call.cancel, send).await;
+        let host = CallHost { context, call: &call };
+        let outcome = concurrency::serve(call.method, &call.message, &host, &call.cancel, send).await;
         context.state.borrow_mut().dispatcher.end_concurrency_call(&call, outcome);
         context.wake();
     }
 }
 
-impl concurrency::Host for ServiceJobs {
-    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
-        self.context.call_local(path, caller)
+/// Makes the steps of one Lock or Election call.
+struct CallHost<'a> {
+    context: &'a ThreadContext<Replica>,
+    call: &'a ConcurrencyCall,
+}
+
+impl concurrency::Host for CallHost<'_> {
+    fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
+        self.context.call_local(path, self.call.step_caller())
     }
 
     async fn sleep(&self, duration: Duration) {

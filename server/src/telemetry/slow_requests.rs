@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 use net::grpc::Code;
 use net::grpc::stats::CompletedCall;
 use net::usage::CallOrigin;
-use service::api::kv::KvMethod;
-use service::api::route::{Method, ROUTES, RpcKind};
+use service::route::KvMethod;
+use service::route::{Method, ROUTES, RpcKind};
 
 use super::logging::{Logger, Value};
 

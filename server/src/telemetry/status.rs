@@ -7,7 +7,7 @@ use std::time::Instant;
 use engine::replica::{Direction, Replica, ScrubStatus};
 use engine::request::AlarmKind;
 use engine::types::{Member, Revision};
-use service::dispatcher::Dispatcher;
+use service::Dispatcher;
 
 /// The state of the member at one moment.
 ///
@@ -125,12 +125,12 @@ impl ReplicaStatus {
             compacted_keys: store.reclaim_state().stats().obsolete_records,
             db_size_bytes: replica.db_size(),
             db_size_in_use_bytes: replica.db_size_in_use(),
-            quota_bytes: Some(dispatcher.quota_bytes()).filter(|quota| *quota > 0),
+            quota_bytes: Some(dispatcher.config().quota_bytes).filter(|quota| *quota > 0),
             is_disk_full,
             scrub: replica.scrub_status(),
-            defragments_in_flight: dispatcher.pending_defragments(),
-            client_memory_bytes: dispatcher.client_memory().used_bytes(),
-            client_memory_limit_bytes: dispatcher.client_memory().limit_bytes(),
+            defragments_in_flight: dispatcher.stats().pending_defragments,
+            client_memory_bytes: dispatcher.config().client_memory.used_bytes(),
+            client_memory_limit_bytes: dispatcher.config().client_memory.limit_bytes(),
             leases_granted: leases.granted,
             leases_revoked: leases.revoked,
             leases_renewed: leases.renewed,

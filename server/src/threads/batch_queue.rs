@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use service::dispatcher::Batch;
+use service::forward::Batch;
 use tokio::sync::Notify;
 
 /// Maximum number of batches in each queue.

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use engine::sched::Wakeup;
 use futures_lite::future::yield_now;
-use service::api::request_key;
-use service::dispatcher::{self, Dispatcher};
+use service::Dispatcher;
+use service::rpc::request_key;
 
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;
@@ -28,7 +28,7 @@ pub(super) const TICK_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// The settings that every event-loop thread needs. They can be sent to a new thread.
 pub(crate) struct ThreadSettings {
     pub runtime: Runtime,
-    pub dispatcher: dispatcher::Config,
+    pub dispatcher: service::Config,
     pub log: Logger,
     /// The metrics registry of the process.
     pub metrics: Arc<Metrics>,
@@ -59,8 +59,8 @@ impl<S> EventLoop<S> {
         // Have the dispatcher keep completed calls for `record_completed_calls`.
         // The last iteration of a call also counts toward its duration, so the origin is kept well before it is slow.
         let SlowThresholds { apply, unary } = settings.slow_thresholds;
-        dispatcher.call_stats().enable_recording(apply.min(unary) / 4);
-        dispatcher.call_stats().usage.enable(request_key::find, settings.key_prefix_depth);
+        dispatcher.connections().call_stats().enable_recording(apply.min(unary) / 4);
+        dispatcher.connections().call_stats().usage.enable(request_key::find, settings.key_prefix_depth);
         let metrics = ThreadMetrics::new(settings.metrics, settings.has_extensive_metrics);
         let state = LoopState { store, dispatcher };
         let context = ThreadContext::new(
@@ -99,7 +99,9 @@ impl<S> EventLoop<S> {
     /// Shares this thread's busiest clients and prefixes with the other threads. The timer task calls this on every
     /// tick.
     pub fn publish_usage(&self, now: Instant) {
-        self.context.usage.publish(now, &self.context.state.borrow().dispatcher.call_stats().usage);
+        self.context
+            .usage
+            .publish(now, &self.context.state.borrow().dispatcher.connections().call_stats().usage);
     }
 
     /// Records the durations of the calls that have completed, and logs the slow ones. `started_at` is the
@@ -108,7 +110,7 @@ impl<S> EventLoop<S> {
         let ThreadContext { state, log, metrics, slow_requests, .. } = &*self.context;
         let now = Instant::now();
         slow_requests.on_iteration(now, now - started_at);
-        state.borrow().dispatcher.call_stats().drain_completed(|call, origin| {
+        state.borrow().dispatcher.connections().call_stats().drain_completed(|call, origin| {
             metrics.on_call_completed(now, call);
             if slow_requests.log(log, now, call, origin) {
                 metrics.slow_apply.inc();

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use engine::replica::{Fatal, Replica};
-use service::dispatcher::{ConnId, Dispatcher, ForwardedRequest, ForwardedResponse};
+use service::forward::{ForwardedRequest, ForwardedResponse};
+use service::{ConnId, Dispatcher};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::batch_queue::{BatchQueue, batch_queues};
@@ -87,7 +88,7 @@ impl FrontendQueues {
     ) -> (ReplicaHandle, ForwardReceiver) {
         let wake = Arc::new(Notify::new());
         let (frontend_end, replica_end) = batch_queues(wake_frontend, Arc::clone(&wake));
-        self.queues.borrow_mut().push((dispatcher.accept_frontend(), replica_end));
+        self.queues.borrow_mut().push((dispatcher.connections_mut().accept_frontend(), replica_end));
         let (sender, receiver) = mpsc::unbounded_channel();
         (
             ReplicaHandle { wake: Arc::clone(&wake), queries: sender, queue: RefCell::new(frontend_end) },
@@ -114,7 +115,7 @@ impl FrontendQueues {
     /// Sends the responses of `dispatcher`, as far as the queues have room.
     pub fn send_responses(&self, dispatcher: &mut Dispatcher) {
         for (frontend, queue) in self.queues.borrow_mut().iter_mut() {
-            queue.send(|batch| dispatcher.poll_responses(*frontend, batch));
+            queue.send(|batch| dispatcher.connections_mut().poll_responses(*frontend, batch));
         }
     }
 
@@ -122,8 +123,10 @@ impl FrontendQueues {
     pub fn prepare_to_sleep(&self, dispatcher: &mut Dispatcher) -> bool {
         let mut has_more = false;
         for (frontend, queue) in self.queues.borrow_mut().iter_mut() {
-            has_more |= queue
-                .prepare_to_sleep(dispatcher.wants_input(*frontend), dispatcher.has_responses(*frontend));
+            has_more |= queue.prepare_to_sleep(
+                dispatcher.connections().wants_input(*frontend),
+                dispatcher.connections().has_responses(*frontend),
+            );
         }
         has_more
     }

@@ -12,7 +12,7 @@ use std::time::Instant;
 use engine::replica::Replica;
 use engine::replica::view::ReadView;
 use net::grpc::HttpRequest;
-use service::dispatcher::ConnId;
+use service::ConnId;
 use service::http::endpoints::Port;
 use service::http::sniff::Protocol;
 

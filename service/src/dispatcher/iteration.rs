@@ -6,7 +6,7 @@
 //! 1. [`Dispatcher::advance_replica`]. The driver then sends the peer messages, so that the followers write
 //!    in parallel with this member.
 //! 2. [`Dispatcher::serve_replica`]. The driver then starts the replica's work and other jobs, and sends the
-//!    [`Dispatcher::output`] of every connection that [`Dispatcher::poll_dirty`] returns.
+//!    [`Dispatcher::output`] of every connection that [`poll_dirty`](crate::Connections::poll_dirty) returns.
 //! 3. [`Dispatcher::run_streams`], after which the driver sends output again. It repeats this step for as
 //!    long as [`Dispatcher::can_run_streams`], because a grant can be larger than a connection's buffer. Large
 //!    responses come last, so that they delay neither the WAL nor small responses.
@@ -16,18 +16,25 @@
 //! [`Dispatcher::finish_view_iteration`] the last. While the replica is being replaced,
 //! [`Dispatcher::serve_closed`] and [`Dispatcher::finish_iteration`] do.
 //!
-//! The driver passes the batches of [`forward`](super::forward) in before the first step, and collects them
+//! The driver passes the batches of [`forward`](crate::forward) in before the first step, and collects them
 //! whenever it sends output.
 //!
 //! All steps take their budgets from the [`Scheduler`] that the store owns.
 
 use std::time::Instant;
 
+use engine::error::ApiError;
 use engine::replica::view::{ReadStore, ReadView};
-use engine::replica::{Fatal, Replica};
+use engine::replica::{CallId, Fatal, Replica};
 use engine::sched::{Scheduler, Task, Wakeup};
+use engine::types::Revision;
 
 use super::Dispatcher;
+use crate::calls::{CallState, Wait};
+use crate::connections::Transport;
+use crate::ids::ConnId;
+use crate::reads::Reads;
+use crate::route::Method;
 
 impl Dispatcher {
     /// Begins an iteration on the replica thread: proposes new writes and applies committed ones.
@@ -36,7 +43,7 @@ impl Dispatcher {
     ///
     /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
-        self.begin_iteration(now, replica)?;
+        self.handle_local_input(now, replica)?;
         if replica.needs_oldest_pin() {
             replica.set_oldest_pin(self.oldest_pin(now));
         }
@@ -50,8 +57,7 @@ impl Dispatcher {
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
     pub fn serve_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         self.charge_partial_response(replica);
-        self.run_scans(now, replica)?;
-        self.run_watches(now, replica)?;
+        self.serve_reads(now, replica)?;
         while let Some(event) = replica.poll_event() {
             self.on_event(now, event, replica)?;
         }
@@ -71,7 +77,7 @@ impl Dispatcher {
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
     pub fn serve_closed(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         replica.scheduler().begin(now, 0);
-        self.begin_iteration(now, replica)
+        self.handle_local_input(now, replica)
     }
 
     /// Begins an iteration on a frontend thread: continues reads and watches on the latest version.
@@ -83,12 +89,11 @@ impl Dispatcher {
         // This thread writes no WAL, so it has no writes to yield to.
         view.scheduler().begin(now, 0);
         let mut pinned = view.pin();
-        self.begin_iteration(now, &mut pinned)?;
+        self.handle_local_input(now, &mut pinned)?;
         while let Some(event) = pinned.poll_event() {
             self.on_event(now, event, &mut pinned)?;
         }
-        self.run_scans(now, &mut pinned)?;
-        self.run_watches(now, &mut pinned)
+        self.serve_reads(now, &mut pinned)
     }
 
     /// Ends an iteration on a frontend thread. It tells the replica thread which revisions are still being
@@ -98,27 +103,157 @@ impl Dispatcher {
     pub fn finish_view_iteration(&mut self, now: Instant, view: &mut ReadView) -> Wakeup {
         let wakeup = self.finish_iteration(view.scheduler());
         view.set_watermark(self.oldest_pin(now));
-        let may_have_missed_update = view.set_wake_on_publish(self.watch_counts().0.watchers > 0);
+        let may_have_missed_update = view.set_wake_on_publish(self.open.watches.counts().watchers > 0);
         wakeup.or_now(may_have_missed_update || view.has_events())
     }
 
     /// Reports the dispatcher's backlog to the scheduler, and returns when the dispatcher or the scheduler
     /// needs the next iteration.
     pub fn finish_iteration(&mut self, scheduler: &mut Scheduler) -> Wakeup {
-        scheduler.set_waiting_calls(Task::Scan, self.scans.len());
-        scheduler.set_backlog(Task::WatchMatch, self.watches.has_more && !self.is_suspended);
-        self.send_queues.report_backlog(scheduler);
-        scheduler.next_wakeup().or_now(self.has_dirty() || self.local.has_pending_work())
+        scheduler.set_waiting_calls(Task::Scan, self.reads.ready_count());
+        scheduler.set_backlog(Task::WatchMatch, self.open.watches.has_more());
+        self.responder.report_backlog(scheduler);
+        scheduler.next_wakeup().or_now(self.open.connections.has_pending_work())
+    }
+
+    /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts the
+    /// responses that their clients have stopped reading.
+    pub fn oldest_pin(&mut self, now: Instant) -> Option<Revision> {
+        self.reads.oldest_pin(now, &mut self.open)
     }
 
     /// Returns whether scans, watch matching or local calls have work left, even if it must wait for a grant.
     pub fn has_pending_work(&self) -> bool {
-        !self.scans.is_empty() || self.watches.has_more || self.local.has_pending_work()
+        self.reads.ready_count() > 0
+            || self.open.watches.has_more()
+            || self.open.connections.local().has_pending_work()
     }
 
-    /// Sets the end time of the calls that complete in this iteration, and serves new local calls.
-    fn begin_iteration(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
-        self.call_stats.advance(now);
-        self.handle_local_input(now, store)
+    /// Returns whether [`Dispatcher::run_streams`] would give a turn to any call.
+    pub fn can_run_streams(&self, scheduler: &Scheduler) -> bool {
+        self.responder.can_run(scheduler)
+    }
+
+    /// Produces the output of local and forwarded calls, and gives turns to the waiting calls until the
+    /// scheduler's grants are used up. Their connections are then dirty.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if stored data that a response needs is corrupt.
+    pub fn run_streams(&mut self, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        self.responder.run(&mut self.open, store)
+    }
+
+    /// Serves the requests that local calls have sent, and cancels the calls that have been dropped. Every
+    /// iteration begins with this step, which also sets the end time of the calls that complete in it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if stored data that a call needs is corrupt.
+    pub fn handle_local_input(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        self.open.connections.call_stats().advance(now);
+        for _ in 0..self.open.connections.local().ready_count() {
+            let Some(conn) = self.open.connections.local_mut().poll_ready() else { break };
+            let Some(Transport::Local(server)) = self.open.connections.server(conn) else { continue };
+            if server.begin_turn() {
+                self.handle_input(now, conn, &mut &[][..], store)?
+                    .expect("only HTTP/2 connections have connection errors");
+            } else {
+                self.open.close(conn);
+            }
+        }
+        Ok(())
+    }
+
+    /// Continues the scans and the watches, and responds to the calls for which reclaim has finished.
+    fn serve_reads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        self.respond_to_reclaim_waiters(store);
+        if let Some(revision) = store.status().urgent_compaction {
+            self.reads.set_urgent_compaction(now, revision, &mut self.open);
+        }
+        while let Some((call_key, reply)) = self.reads.poll(now, &mut self.open, store)? {
+            self.counters.operations.count_read(&reply);
+            self.deliver(call_key, reply, store);
+        }
+        if !self.is_suspended {
+            self.open.watches.advance(now, store)?;
+            self.open.check_leader(now, self.config.no_leader_timeout, store);
+            // Another thread may have exceeded the limit while this one has the largest connection.
+            self.open.enforce_memory_limit();
+            self.open.wake_watches();
+        }
+        Ok(())
+    }
+
+    pub(super) fn respond_to_reclaim_waiters(&mut self, store: &mut impl ReadStore) {
+        for (call_key, reply) in Reads::take_reclaimed(&mut self.open.calls, store) {
+            self.deliver(call_key, reply, store);
+        }
+    }
+
+    /// Charges the response of a partly applied write to its call. If the call has ended, for example because
+    /// of the limit, the replica stops building the response. The write takes full effect in either case.
+    fn charge_partial_response(&mut self, replica: &mut Replica) {
+        let Some((call, bytes)) = replica.partial_response() else { return };
+        let Some(&Wait::Outcome(call_key, _)) = self.open.calls.find_wait(call) else { return };
+        self.open.with_call(call_key, |_, server| server.charge(call_key.call, bytes, true));
+        self.open.enforce_memory_limit();
+        if self.open.with_call(call_key, |_, _| ()).is_none() {
+            replica.drop_partial_response();
+        }
+    }
+
+    /// Stops using the store, which a Raft snapshot is about to replace, but keeps the connections open. Every
+    /// call that waits for the replica or refers to the store's records fails with [`ApiError::Reopening`]. The
+    /// caller must pass no further events from the old store.
+    ///
+    /// A *suspended* dispatcher reads nothing from the index or the history, and gives the replica no work. New
+    /// calls wait in the call table, where they are charged to their client and end at their deadline. Watch
+    /// streams stay open but send nothing. An open stream that asks for a new watcher is ended.
+    pub fn suspend(&mut self) {
+        self.open.interrupt(std::mem::replace(&mut self.is_suspended, true));
+        self.reads.clear();
+    }
+
+    /// Returns whether [`Dispatcher::suspend`] has been called and the dispatcher has not resumed since.
+    pub fn is_suspended(&self) -> bool {
+        self.is_suspended
+    }
+
+    /// Continues the watchers in the new `store`, and serves the calls that have waited. If the store is
+    /// quarantined or unverified, they all fail instead.
+    ///
+    /// Returns `false` if data must be loaded first. The load has been started, and the caller tries again.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if stored data that a call needs is corrupt.
+    pub fn resume(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<bool, Fatal> {
+        let is_waiting =
+            |state: &mut CallState| matches!(state, CallState::Suspended(_) | CallState::AwaitingAuth(_));
+        if let Some(error) = store.status().rejection() {
+            self.open.end_where(error, |state| is_waiting(state) || matches!(state, CallState::Watch(_)));
+        }
+        if let Err(miss) = self.open.watches.resume(store) {
+            return store.fetch(&miss, CallId::DETACHED).map(|()| false);
+        }
+        self.is_suspended = false;
+        for call_key in self.open.calls.select(is_waiting) {
+            self.resume_call(now, call_key, Ok(None), store)?;
+        }
+        Ok(true)
+    }
+
+    /// Starts a graceful shutdown of all client connections, and ends all `Watch` and `Health/Watch` streams,
+    /// which would otherwise stay open for ever. New streams of these methods are refused.
+    pub fn shutdown(&mut self, now: Instant) {
+        self.is_stopping = true;
+        self.open.end_where(ApiError::Stopped, |state| match state {
+            CallState::Watch(_) | CallState::HealthWatch => true,
+            CallState::AwaitingAuth(stream) => stream.method == Method::Watch,
+            _ => false,
+        });
+        let conns: Vec<ConnId> = self.open.connections.iter().map(|(conn, _)| conn).collect();
+        conns.into_iter().for_each(|conn| self.open.connections.shutdown(now, conn));
     }
 }

@@ -500,7 +500,7 @@ pub(crate) mod tests {
     pub struct NoGateway;
 
     impl Host for NoGateway {
-        fn call_local(&self, _: &str, _: crate::dispatcher::LocalCaller) -> Result<LocalCall, Status> {
+        fn call_local(&self, _: &str, _: net::grpc::Metadata) -> Result<LocalCall, Status> {
             unreachable!("the gateway is disabled in these tests")
         }
 

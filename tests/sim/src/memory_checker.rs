@@ -3,7 +3,7 @@
 //! Each thread enforces the limit by itself, from figures that the other threads publish late. The limit
 //! therefore has some slack, which [`check_limit`] states exactly.
 
-use service::dispatcher::Usage;
+use service::stats::Usage;
 
 use crate::service_thread::ServiceThread;
 
@@ -22,12 +22,12 @@ const PUBLICATION_STEPS: usize = 256;
 ///
 /// Returns a violation if one of these rules is broken.
 pub fn check_limit(threads: &[ServiceThread], current: usize) -> Result<(), String> {
-    let limit = threads[current].dispatcher.client_memory().limit_bytes();
+    let limit = threads[current].dispatcher.config().client_memory.limit_bytes();
     let step = limit / PUBLICATION_STEPS;
     let (mut total, mut own, mut own_largest, mut other_largest) = (0, 0, 0, None);
     for (index, thread) in threads.iter().enumerate() {
         for socket in thread.sockets.values() {
-            let bytes = thread.dispatcher.held_bytes(socket.conn);
+            let bytes = thread.dispatcher.connections().held_bytes(socket.conn);
             total += bytes;
             if index == current {
                 (own, own_largest) = (own + bytes, own_largest.max(bytes));

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use engine::replica::Fatal;
 use engine::replica::view::ReadStore;
-use service::dispatcher::{self, ConnId, ConnKind, Dispatcher};
+use service::{ConnId, ConnKind, Dispatcher};
 
 use crate::connection::Connection;
 use crate::scheduler_checker::SchedulerChecker;
@@ -63,7 +63,7 @@ pub struct ServiceThread {
 
 impl ServiceThread {
     /// Creates a thread without connections.
-    pub fn new(config: dispatcher::Config) -> ServiceThread {
+    pub fn new(config: service::Config) -> ServiceThread {
         ServiceThread {
             dispatcher: Dispatcher::new(config),
             sockets: BTreeMap::new(),
@@ -82,8 +82,8 @@ impl ServiceThread {
         connect: impl FnOnce() -> Connection,
     ) -> &mut Connection {
         let socket = self.sockets.entry(client).or_insert_with(|| {
-            let conn = self.dispatcher.accept(now, ConnKind::Grpc);
-            self.dispatcher.set_client_cert(conn, &ROOT_CERTIFICATE);
+            let conn = self.dispatcher.connections_mut().accept(now, ConnKind::Grpc, None);
+            self.dispatcher.connections_mut().set_client_cert(conn, &ROOT_CERTIFICATE);
             Socket { conn, client: connect(), may_be_interrupted: false }
         });
         &mut socket.client
@@ -110,7 +110,7 @@ impl ServiceThread {
         let mut failed = Vec::new();
         for (client, socket) in &mut self.sockets {
             let mut input = socket.client.sent();
-            if input.is_empty() || !self.dispatcher.wants_input(socket.conn) {
+            if input.is_empty() || !self.dispatcher.connections().wants_input(socket.conn) {
                 continue;
             }
             if let Err(error) = self.dispatcher.handle_input(now, socket.conn, &mut input, store)? {
@@ -144,14 +144,15 @@ impl ServiceThread {
         if self.dispatcher.is_suspended() || store.status().urgent_compaction.is_some() {
             self.sockets.values_mut().for_each(|socket| socket.may_be_interrupted = true);
         }
-        let dirty: Vec<ConnId> = std::iter::from_fn(|| self.dispatcher.poll_dirty()).collect();
+        let dirty: Vec<ConnId> =
+            std::iter::from_fn(|| self.dispatcher.connections_mut().poll_dirty()).collect();
         for conn in dirty {
             let Some(socket) = self.sockets.values_mut().find(|socket| socket.conn == conn) else { continue };
             while let accepted @ 1.. = socket.client.receive(self.dispatcher.output(conn, store)?) {
-                self.dispatcher.consume_output(now, conn, accepted);
+                self.dispatcher.connections_mut().consume_output(now, conn, accepted);
             }
         }
-        while let Some(conn) = self.dispatcher.poll_evicted() {
+        while let Some(conn) = self.dispatcher.connections_mut().poll_evicted() {
             if let Some((&client, _)) = self.sockets.iter().find(|(_, socket)| socket.conn == conn) {
                 self.close(client, "evicted to free memory");
             }
@@ -163,7 +164,7 @@ impl ServiceThread {
     pub fn handle_timeouts(&mut self, now: Instant) {
         let mut failed = Vec::new();
         for (client, socket) in &self.sockets {
-            if self.dispatcher.next_timeout(socket.conn).is_some_and(|due| due <= now)
+            if self.dispatcher.connections_mut().next_timeout(socket.conn).is_some_and(|due| due <= now)
                 && let Err(error) = self.dispatcher.handle_timeout(now, socket.conn)
             {
                 failed.push((*client, error.text));
@@ -175,6 +176,6 @@ impl ServiceThread {
     /// Returns whether a client has sent bytes that the dispatcher is ready to read.
     pub fn has_input(&mut self) -> bool {
         let mut unread = self.sockets.values().filter(|socket| !socket.client.sent().is_empty());
-        unread.any(|socket| self.dispatcher.wants_input(socket.conn))
+        unread.any(|socket| self.dispatcher.connections().wants_input(socket.conn))
     }
 }

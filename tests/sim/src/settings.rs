@@ -14,8 +14,8 @@ use engine::replica::maintenance::corruption_check::CheckSchedule;
 use engine::sched::{Class, Policy};
 use engine::{pager, wal, watch};
 use net::{grpc, h2};
-use service::api::version::EtcdVersion;
-use service::dispatcher::{self, ClientMemory, WallClock};
+use service::version::EtcdVersion;
+use service::{ClientMemory, WallClock};
 
 use crate::call::FIRST_MEMBER_ID;
 use crate::workload::OPS_MAX;
@@ -214,10 +214,14 @@ impl Settings {
     }
 
     /// Returns the configuration that the dispatchers of a process share. `now` is the time of its start.
-    pub fn service_config(&self, now: Instant, watch: watch::Config) -> dispatcher::Config {
+    pub fn service_config(&self, now: Instant, watch: watch::Config) -> service::Config {
         let http = h2::Config::default();
-        dispatcher::Config {
-            grpc: grpc::Config { http, message_len_max: 2 * REQUEST_BYTES_MAX, route: dispatcher::lookup },
+        service::Config {
+            grpc: grpc::Config {
+                http,
+                message_len_max: 2 * REQUEST_BYTES_MAX,
+                route: service::route::lookup,
+            },
             txn_ops_max: OPS_MAX,
             range_chunk_bytes: REQUEST_BYTES_MAX as u64,
             etcd_version: EtcdVersion::default(),

@@ -15,9 +15,9 @@ use engine::replica::{self, Replica, Work, open};
 use engine::sched::Wakeup;
 use load::{INDEXED_HEADER_BLOCK, first_header_block};
 use net::{grpc, h2};
-use service::api::request_key;
-use service::api::version::EtcdVersion;
-use service::dispatcher::{self, ClientMemory, ConnId, ConnKind, Dispatcher};
+use service::rpc::request_key;
+use service::version::EtcdVersion;
+use service::{ClientMemory, ConnId, ConnKind, Dispatcher};
 use test_client::Stream;
 use test_client::frame::{self, setting};
 use test_client::grpc::frame_message;
@@ -104,24 +104,24 @@ impl Member {
         config.wal.preallocated_bytes_min = 0;
         let (mut disk, now) = (CountingDisk::default(), Instant::now());
         let replica = open::open(config, &mut disk, None, 1 << 40, now).expect(NO_FAILURE).replica;
-        let dispatcher = Dispatcher::new(dispatcher::Config {
+        let dispatcher = Dispatcher::new(service::Config {
             grpc: grpc::Config {
                 http: h2::Config::default(),
                 message_len_max: 2 << 20,
-                route: dispatcher::lookup,
+                route: service::route::lookup,
             },
             txn_ops_max: 128,
             range_chunk_bytes: 1 << 20,
             etcd_version: EtcdVersion::NEWEST,
             quota_bytes: 2 << 30,
-            clock: dispatcher::WallClock { at: now, unix_seconds: 0 },
+            clock: service::WallClock { at: now, unix_seconds: 0 },
             watch: engine::watch::Config::default(),
             no_leader_timeout: Duration::from_secs(3),
             client_cert_auth: false,
             client_memory: Arc::new(ClientMemory::new(512 << 20)),
             jwt: None,
         });
-        dispatcher.call_stats().usage.enable(request_key::find, 2);
+        dispatcher.connections().call_stats().usage.enable(request_key::find, 2);
         Member { replica, dispatcher, disk, now, allocations: None }
     }
 
@@ -169,11 +169,11 @@ impl Member {
     }
 
     fn flush(&mut self, output: &mut Vec<u8>) {
-        while let Some(conn) = self.dispatcher.poll_dirty() {
+        while let Some(conn) = self.dispatcher.connections_mut().poll_dirty() {
             while let bytes @ [_, ..] = self.dispatcher.output(conn, &mut self.replica).expect(NO_FAILURE) {
                 output.extend_from_slice(bytes);
                 let len = bytes.len();
-                self.dispatcher.consume_output(self.now, conn, len);
+                self.dispatcher.connections_mut().consume_output(self.now, conn, len);
             }
         }
     }
@@ -210,7 +210,7 @@ struct Client {
 
 impl Client {
     fn connect(member: &mut Member, request: Request) -> io::Result<Client> {
-        let conn = member.dispatcher.accept(member.now, ConnKind::Grpc);
+        let conn = member.dispatcher.connections_mut().accept(member.now, ConnKind::Grpc, None);
         let settings = [(setting::HEADER_TABLE_SIZE, 0), (setting::INITIAL_WINDOW_SIZE, 1 << 30)];
         let mut client = Client { conn, http2: test_client::Client::new(&settings), request, sent: 0 };
         client.http2.grant(0, 1 << 30);

@@ -88,12 +88,9 @@ pub trait ReadStore {
     /// Returns the scheduler of the current thread's event loop.
     fn scheduler(&mut self) -> &mut Scheduler;
 
-    /// Returns the replica, for the calls that only the replica thread can serve.
-    ///
-    /// # Panics
-    ///
-    /// Panics on a frontend thread, which must forward such calls instead.
-    fn replica(&mut self) -> &mut Replica;
+    /// Returns the replica, for the calls that only the replica thread can serve. Returns `None` on a frontend
+    /// thread, which must forward such calls instead.
+    fn as_replica(&mut self) -> Option<&mut Replica>;
 }
 
 impl ReadStore for Replica {
@@ -127,8 +124,8 @@ impl ReadStore for Replica {
         Replica::scheduler(self)
     }
 
-    fn replica(&mut self) -> &mut Replica {
-        self
+    fn as_replica(&mut self) -> Option<&mut Replica> {
+        Some(self)
     }
 }
 
@@ -163,8 +160,8 @@ impl<B: ReadStore> ReadStore for &mut B {
         (**self).scheduler()
     }
 
-    fn replica(&mut self) -> &mut Replica {
-        (**self).replica()
+    fn as_replica(&mut self) -> Option<&mut Replica> {
+        (**self).as_replica()
     }
 }
 

@@ -247,7 +247,7 @@ impl<'a> ReadStore for ReadGuard<'a> {
         self.scheduler
     }
 
-    fn replica(&mut self) -> &mut Replica {
-        unreachable!("calls that need the replica must be forwarded to the replica thread")
+    fn as_replica(&mut self) -> Option<&mut Replica> {
+        None
     }
 }

@@ -19,8 +19,8 @@ use engine::types::{LeaseId, Member};
 use engine::wal::Entry;
 use net::pb::wire::{Fields, Malformed};
 use serde::Deserialize;
-use service::api::hot;
-use service::api::{lease, maintenance};
+use service::rpc::kv::hot;
+use service::rpc::{lease, maintenance};
 
 use super::fields::{bytes, bytes_list, integer};
 use super::wal::EtcdEntry;

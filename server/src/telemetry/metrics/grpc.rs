@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use net::grpc::stats::{CODE_COUNT, MethodCounts};
 use prometheus::local::LocalHistogram;
-use service::api::route::ROUTES;
+use service::route::ROUTES;
 
 use super::registry::Metrics;
 

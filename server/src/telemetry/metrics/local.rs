@@ -12,8 +12,9 @@ use net::grpc::Code;
 use net::grpc::stats::CompletedCall;
 use prometheus::Gauge;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
-use service::api::route::{Method, ROUTES};
-use service::dispatcher::Dispatcher;
+use service::Dispatcher;
+use service::route::{Method, ROUTES};
+use service::stats::Stats;
 
 use super::grpc::GrpcMetrics;
 use super::peer::PeerMetrics;
@@ -125,7 +126,7 @@ impl ThreadMetrics {
         let _guard = self.shared.lock();
         self.flush_local();
         let (shared, local) = (&self.shared, &self.dispatcher);
-        for row in dispatcher.client_versions().rows() {
+        for row in dispatcher.stats().counters.client_versions.rows() {
             for (kind, total) in [("unary", row.unary), ("stream", row.streams)] {
                 let series = local.client_requests.get([row.version.clone(), kind.to_owned()], |labels| {
                     (shared.client_requests.with_label_values(labels), Contribution::default())
@@ -133,19 +134,19 @@ impl ThreadMetrics {
                 series.1.update_counter(&series.0, total);
             }
         }
-        let (watches, events) = dispatcher.watch_counts();
+        let Stats { watches, watch_events: events, counters, open_reads, .. } = dispatcher.stats();
         local.watch_streams.update_gauge(&shared.watch_streams, watches.streams as u64);
         local.watchers.update_gauge(&shared.watchers, watches.watchers as u64);
         local.slow_watchers.update_gauge(&shared.slow_watchers, watches.unsynced as u64);
         local.pending_events.update_gauge(&shared.pending_events, watches.queued as u64);
         local.events.update_counter(&shared.events, events);
-        let operations = dispatcher.operation_counts();
+        let operations = counters.operations;
         local.ranges.update_counter(&shared.ranges, operations.ranges);
         local.puts.update_counter(&shared.puts, operations.puts);
         local.deletes.update_counter(&shared.deletes, operations.deletes);
         local.txns.update_counter(&shared.txns, operations.txns);
-        local.open_reads.update_gauge(&shared.open_reads, dispatcher.open_reads());
-        let stats = dispatcher.call_stats();
+        local.open_reads.update_gauge(&shared.open_reads, open_reads);
+        let stats = dispatcher.connections().call_stats();
         let (received, sent) = stats.bytes();
         local.received_bytes.update_counter(&shared.client_received_bytes, received);
         local.sent_bytes.update_counter(&shared.client_sent_bytes, sent);
@@ -188,7 +189,7 @@ impl ThreadMetrics {
         self.shared.set_replica_status(status);
         self.peers.set_members(status.member_id, status.members.iter().map(|member| member.id));
         self.peers.set_transfers(&status.snapshot_transfers);
-        let promotions = dispatcher.promotions();
+        let promotions = &dispatcher.stats().counters.promotions;
         set_total(&self.shared.promotions, promotions.successes);
         for (reason, total) in &promotions.failures {
             set_total(&self.shared.promotion_failures.with_label_values(&[reason]), *total);

@@ -13,8 +13,8 @@ use net::grpc::Code;
 use net::grpc::stats::{CallProgress, CompletedCall};
 use prometheus::Histogram;
 use prometheus::local::LocalHistogram;
-use service::api::kv::KvMethod;
-use service::api::route::{Method, ROUTES};
+use service::route::KvMethod;
+use service::route::{Method, ROUTES};
 
 use super::registry::Metrics;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use engine::request::AlarmKind;
 use net::grpc::stats::{CallTimings, CompletedCall};
 use net::grpc::{Code, MethodId};
-use service::api::route::ROUTES;
+use service::route::ROUTES;
 
 use super::process::ProcessStats;
 use super::reference::ABSENT;

@@ -30,7 +30,6 @@ use json::Method;
 use net::grpc::{Code, LocalCall, Metadata, Status};
 
 use super::endpoints::Response;
-use crate::dispatcher::LocalCaller;
 
 /// The path prefix of the gateway.
 pub(super) const ROOT: &str = "/v3/";
@@ -45,13 +44,13 @@ pub fn path_of(path: &str) -> Option<&str> {
 
 /// The services that the gateway needs from the server process. Cloning must be cheap.
 pub trait Host: Clone + 'static {
-    /// Opens a call with [`Dispatcher::call_local`](crate::dispatcher::Dispatcher::call_local) on the current
+    /// Opens a client's call with [`call_local`](crate::Connections::call_local) on the current
     /// thread.
     ///
     /// # Errors
     ///
     /// Returns the error of that method.
-    fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status>;
+    fn call_local(&self, path: &str, metadata: Metadata) -> Result<LocalCall, Status>;
 
     /// Runs CPU-intensive `work` on a background thread, so that it does not block the event loop.
     fn in_background<T: Send + 'static>(
@@ -168,7 +167,7 @@ async fn start_call<'a, H: Host>(
         _ => None,
     })?
     .with_gateway_timeout(header("grpc-timeout").unwrap_or_default())?;
-    let call = host.call_local(method.path, LocalCaller::Client(metadata))?;
+    let call = host.call_local(method.path, metadata)?;
     let text = body(&call).await?;
     let memory_bytes = json::parse_memory_bytes(&text);
     let messages = match memory_bytes > INLINE_MEMORY_BYTES_MAX {

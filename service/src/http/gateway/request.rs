@@ -12,7 +12,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::IgnoredAny;
 
-use crate::api::hot::TXN_DEPTH_MAX;
+use crate::rpc::kv::hot::TXN_DEPTH_MAX;
 
 /// Maximum nesting of messages. Each nested transaction takes two levels, and the innermost request a few more.
 const DEPTH_MAX: usize = 2 * TXN_DEPTH_MAX + 8;

@@ -9,7 +9,7 @@ use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, SerializeOptions, V
 use super::json::{Method, pool};
 use super::path_of;
 use super::paths::PATHS;
-use crate::api::hot::TXN_DEPTH_MAX;
+use crate::rpc::kv::hot::TXN_DEPTH_MAX;
 
 #[test]
 fn every_path_names_a_method() {

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use engine::replica::view::ReadView;
 use engine::sched::Wakeup;
-use service::dispatcher::{Batch, ConnId, RequestBatch, ResponseBatch};
+use service::ConnId;
+use service::forward::{Batch, RequestBatch, ResponseBatch};
 
 use super::{Process, ProcessEvent, RunError, World};
 use crate::coverage::CoveragePoint;
@@ -92,8 +93,8 @@ impl World {
             let Process { frontends, threads, .. } = self.process();
             let (Frontend { conn, requests, responses, .. }, dispatcher) =
                 (&mut frontends[index], &mut threads[0].dispatcher);
-            let has_sent = fill(responses, |batch| dispatcher.poll_responses(*conn, batch));
-            has_requests |= !requests.is_empty() && dispatcher.wants_input(*conn);
+            let has_sent = fill(responses, |batch| dispatcher.connections_mut().poll_responses(*conn, batch));
+            has_requests |= !requests.is_empty() && dispatcher.connections().wants_input(*conn);
             let thread = &mut threads[index + 1];
             let can_send = requests.len() < QUEUED_BATCHES_MAX && thread.dispatcher.has_requests();
             if has_sent || can_send || thread.has_input() {
@@ -131,7 +132,7 @@ impl World {
     pub(super) fn run_frontend_once(&mut self, index: usize) -> Result<bool, RunError> {
         let now = self.now();
         let Process { frontends, threads, .. } = self.process();
-        let was_blocked = threads[0].dispatcher.has_responses(frontends[index].conn);
+        let was_blocked = threads[0].dispatcher.connections().has_responses(frontends[index].conn);
         let (frontend, thread) = (&mut frontends[index], &mut threads[index + 1]);
         frontend.iteration_scheduled = false;
         thread.read_sockets(now, &mut frontend.read_view.pin())?;

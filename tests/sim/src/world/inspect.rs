@@ -180,7 +180,7 @@ impl World {
             let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
             let Process { threads, replica, .. } = process.as_mut().expect("the process runs");
             let is_quiet = threads.iter_mut().all(|thread| {
-                let (counts, _) = thread.dispatcher.watch_counts();
+                let counts = thread.dispatcher.stats().watches;
                 counts.unsynced == 0 && counts.queued == 0 && !thread.has_input()
             });
             if is_quiet || self.now > until {

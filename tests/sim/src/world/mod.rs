@@ -62,7 +62,7 @@ use frontend::Frontend;
 use inspect::Inspection;
 use raft::MemberId;
 use reopen::ReopenStage;
-use service::dispatcher::PasswordJob;
+use service::PasswordJob;
 
 use crate::call::{FIRST_MEMBER_ID, Request};
 use crate::checker::Checker;
@@ -389,7 +389,8 @@ impl World {
         let (mut threads, mut frontends) = (vec![ServiceThread::new(config.clone())], Vec::new());
         for _ in 0..self.settings.frontends {
             let read_view = replica.add_read_view()?.expect("a new replica has no apply in progress");
-            frontends.push(Frontend::new(read_view, threads[0].dispatcher.accept_frontend()));
+            frontends
+                .push(Frontend::new(read_view, threads[0].dispatcher.connections_mut().accept_frontend()));
             threads.push_mut(ServiceThread::new(config.clone())).dispatcher.start_forwarding();
         }
         node.incarnation += 1;

@@ -1,6 +1,6 @@
 //! The event loop of a simulated replica thread, and its timer.
 //!
-//! An iteration runs the steps that [`service::dispatcher`] defines for the server's event loop. The simulator does the
+//! An iteration runs the steps that [`service::Dispatcher`] defines for the server's event loop. The simulator does the
 //! I/O between them, and then checks its invariants.
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
@@ -149,11 +149,9 @@ impl World {
     fn start_password_job(&mut self) {
         let Process { threads, password_job: running @ None, .. } = self.process() else { return };
         let dispatcher = &mut threads[0].dispatcher;
-        while let Some(job) = dispatcher.poll_password() {
-            if dispatcher.is_password_job_needed(&job) {
-                *running = Some(job);
-                return self.schedule_in_process(PASSWORD_TIME, ProcessEvent::Password);
-            }
+        if let Some(job) = dispatcher.poll_password() {
+            *running = Some(job);
+            self.schedule_in_process(PASSWORD_TIME, ProcessEvent::Password);
         }
     }
 

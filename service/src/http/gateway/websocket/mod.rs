@@ -30,7 +30,6 @@ use tungstenite::{Error, Message};
 
 use super::json::{self, Method};
 use super::{Host, INLINE_MEMORY_BYTES_MAX, JsonStream, error_text, status_json, unless_evicted};
-use crate::dispatcher::LocalCaller;
 pub use handshake::{Upgrade, accept, is_requested};
 
 /// Maximum number of bytes per read from the socket.
@@ -74,7 +73,7 @@ fn open_call<H: Host>(upgrade: &Upgrade, host: &H) -> Result<JsonStream<H>, Stat
     let method = Method::find(&upgrade.path).ok_or_else(|| Status::new(Code::NotFound, "Not Found"))?;
     let metadata =
         Metadata::from_headers(|name| upgrade.authorization.as_deref().filter(|_| name == "authorization"))?;
-    let call = Rc::new(host.call_local(method.path, LocalCaller::Client(metadata))?);
+    let call = Rc::new(host.call_local(method.path, metadata)?);
     call.start();
     Ok(JsonStream { call, method, first: None, host: host.clone(), converting: None, has_failed: false })
 }

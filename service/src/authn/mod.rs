@@ -1,0 +1,212 @@
+//! Authentication: determines which user is making a call.
+//!
+//! When authentication is enabled, a call identifies its user with a token or with the client certificate of
+//! its connection. A token takes precedence. The result is a [`Caller`], which is passed to the
+//! handler, and `authorize` decides what that user may do.
+//!
+//! A simple token contains the index of the Raft entry that created it. If this member has not applied that
+//! entry yet, the call waits for a read index, after which every token that existed when the call arrived is
+//! known.
+
+mod authorize;
+pub mod passwords;
+
+use std::time::Instant;
+
+use engine::auth::Principal;
+use engine::error::ApiError;
+use engine::replica::TokenLookup;
+use engine::replica::view::ReadStore;
+use net::grpc::Metadata;
+
+use crate::config::Config;
+use crate::jwt::JwtVerifier;
+use crate::route::Method;
+
+/// The credentials that a call presents.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Credentials {
+    token: Option<String>,
+    /// Common name in the client certificate of the call's connection.
+    common_name: Option<String>,
+    /// Whether the member itself makes the call. Nothing that a client sends can set this.
+    is_member: bool,
+}
+
+/// The authenticated user of a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// The call has no credentials, or it needs none.
+    Anonymous,
+    /// The user's name, and the auth revision at which the user was authenticated.
+    User(String, u64),
+    /// The member itself, which has all permissions.
+    Member,
+}
+
+impl Caller {
+    /// Returns the name of the user, if the caller is one.
+    pub fn user_name(&self) -> Option<&str> {
+        match self {
+            Caller::User(name, _) => Some(name),
+            Caller::Anonymous | Caller::Member => None,
+        }
+    }
+
+    /// Returns the caller in the form that the engine's permission checks take.
+    pub fn principal(&self) -> Principal<'_> {
+        match self {
+            Caller::Anonymous => Principal::Anonymous,
+            Caller::User(name, revision) => Principal::User(name, *revision),
+            Caller::Member => Principal::Member,
+        }
+    }
+}
+
+/// The outcome of authenticating a call whose credentials were not rejected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AuthnResult {
+    /// The caller has been determined (it may be anonymous), or the call needs no authentication.
+    Resolved(Caller),
+    /// The token may have been issued by an entry that this member has not applied yet. The call must wait
+    /// for a read index and try again.
+    NeedsReadIndex,
+}
+
+/// The outcome of [`Dispatcher::check_root`](crate::Dispatcher::check_root) for credentials that were not rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RootCheck {
+    /// The caller has the root role, or authentication is disabled.
+    Allowed,
+    /// The token may have been issued by an entry that this member has not applied yet. The check must be
+    /// repeated after a linearizable read.
+    NeedsReadIndex,
+}
+
+impl Credentials {
+    /// Extracts the credentials of a call. `is_member` and `common_name` describe the call's connection.
+    #[inline]
+    pub fn from_call(is_member: bool, common_name: Option<&String>, metadata: &Metadata) -> Credentials {
+        let token = metadata.auth_token().map(|token| String::from_utf8_lossy(token).into_owned());
+        // A call that came through a gateway carries the gateway's certificate, not that of its user.
+        Credentials {
+            token,
+            common_name: common_name.filter(|_| !metadata.from_gateway()).cloned(),
+            is_member,
+        }
+    }
+
+    /// Returns the credentials of a request outside gRPC.
+    pub fn from_parts(token: Option<&[u8]>, common_name: Option<&str>) -> Credentials {
+        Credentials {
+            token: token.map(|token| String::from_utf8_lossy(token).into_owned()),
+            common_name: common_name.map(str::to_owned),
+            is_member: false,
+        }
+    }
+
+    /// Returns whether the member itself makes the call.
+    pub fn is_member(&self) -> bool {
+        self.is_member
+    }
+
+    /// Returns the bytes that a copy of the credentials holds on the heap.
+    pub fn memory_bytes(&self) -> usize {
+        self.token.iter().chain(&self.common_name).map(String::len).sum()
+    }
+}
+
+/// The users and simple tokens against which credentials are checked. Every [`ReadStore`] has them.
+pub trait Users {
+    /// Returns the auth revision, or `None` if authentication is disabled.
+    fn auth_revision(&self) -> Option<u64>;
+
+    /// Looks up a simple token; see [`ReadStore::lookup_token`].
+    fn find_token(&self, now: Instant, token: &str) -> Result<TokenLookup, ApiError>;
+}
+
+impl<S: ReadStore> Users for S {
+    fn auth_revision(&self) -> Option<u64> {
+        let auth = self.auth();
+        auth.enabled.then_some(auth.revision)
+    }
+
+    fn find_token(&self, now: Instant, token: &str) -> Result<TokenLookup, ApiError> {
+        self.lookup_token(now, token)
+    }
+}
+
+/// Turns the credentials of the calls of one thread into callers.
+#[derive(Debug)]
+pub struct Authenticator {
+    /// Verifies tokens if JWTs are enabled.
+    verifier: Option<JwtVerifier>,
+}
+
+impl Authenticator {
+    /// Creates an authenticator for the kind of token that `config` selects.
+    pub fn new(config: &Config) -> Authenticator {
+        Authenticator { verifier: config.jwt.clone().map(JwtVerifier::new) }
+    }
+
+    /// Authenticates a new call of `method`. The caller is anonymous if the call needs no authentication.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::InvalidAuthToken`] if the call has a token that is not valid.
+    #[inline]
+    pub fn authenticate(
+        &mut self,
+        now: Instant,
+        method: Method,
+        credentials: &Credentials,
+        config: &Config,
+        users: &impl Users,
+    ) -> Result<AuthnResult, ApiError> {
+        // Clients send their old token when they request a new one, so `Authenticate` must ignore it. Health
+        // checks need no credentials.
+        let needs_auth = !matches!(
+            method,
+            Method::Authenticate | Method::HealthCheck | Method::HealthList | Method::HealthWatch
+        );
+        let revision = match users.auth_revision() {
+            _ if credentials.is_member => return Ok(AuthnResult::Resolved(Caller::Member)),
+            Some(revision) if needs_auth => revision,
+            _ => return Ok(AuthnResult::Resolved(Caller::Anonymous)),
+        };
+        let name = match (&credentials.token, &mut self.verifier) {
+            (None, _) => credentials.common_name.clone(),
+            (Some(token), Some(verifier)) => {
+                let claims = verifier.verify(token, config.clock.unix_seconds(now));
+                let claims = claims.ok_or(ApiError::InvalidAuthToken)?;
+                return Ok(AuthnResult::Resolved(Caller::User(claims.username.clone(), claims.revision)));
+            }
+            (Some(token), None) => match users.find_token(now, token)? {
+                TokenLookup::User(name) => Some(name),
+                TokenLookup::NotYetApplied => return Ok(AuthnResult::NeedsReadIndex),
+            },
+        };
+        Ok(AuthnResult::Resolved(name.map_or(Caller::Anonymous, |name| Caller::User(name, revision))))
+    }
+
+    /// Authenticates a call again after it has waited, or for a further message of its request stream, because
+    /// its token may have been revoked since.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::InvalidAuthToken`] if the token is not valid. That includes an unknown token,
+    /// because every token that existed when the call arrived is known by now.
+    pub fn reauthenticate(
+        &mut self,
+        now: Instant,
+        method: Method,
+        credentials: &Credentials,
+        config: &Config,
+        users: &impl Users,
+    ) -> Result<Caller, ApiError> {
+        match self.authenticate(now, method, credentials, config, users)? {
+            AuthnResult::Resolved(caller) => Ok(caller),
+            AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! The call table, which owns everything that is held for open calls, and the table of their waits.
+//!
+//! A call has at most one [`CallState`]. A read that is answered at once, and a write that only waits to be
+//! applied, hold nothing and therefore never enter the call table.
+//!
+//! A [`Wait`] says how a call continues when the replica reports an event. It can outlive its call, so it holds
+//! no resources, and the code that continues a call first checks that it is still open. Other structures, such
+//! as the queue of scans, also refer to a call only by its key.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use engine::replica::CallId;
+use engine::response::Response;
+use engine::types::{Member, Revision};
+use slotmap::SlotMap;
+
+use crate::authn::Credentials;
+use crate::forward::ForwardedCall;
+use crate::ids::{CallKey, ConnId, Key};
+use crate::pins::Pin;
+use crate::response::StreamedResponse;
+use crate::route::Method;
+use crate::rpc::Stage;
+use crate::rpc::auth::OwnedAuthRequest;
+use crate::rpc::concurrency::cancel::CancelGuard;
+use crate::rpc::lease::keep_alive::KeepAlive;
+use crate::rpc::scan::ScanKind;
+use crate::watch::WatchCall;
+
+/// The stage that an open call has reached, with the resources that it holds there.
+#[derive(Debug)]
+pub enum CallState {
+    /// The request waits for a read index, a cache miss or the leader. Its handler then runs again.
+    Held(HeldRequest),
+    /// The request arrived while the store was being replaced, and has not been authenticated.
+    Suspended(HeldRequest),
+    /// An Auth request waits for its password to be hashed or verified.
+    Password(Box<OwnedAuthRequest>),
+    /// A scan is computing the response. The pin keeps the revision that it reads from being reclaimed.
+    Scanning { scan: ScanKind, _pin: Option<Pin> },
+    /// A streamed response is being sent.
+    Responding(Box<StreamedResponse>),
+    /// A `Defragment` call or a physical compaction waits for reclaim.
+    AwaitingReclaim(Box<ReclaimWaiter>),
+    /// A request stream waits for a read index, after which its token can be resolved.
+    AwaitingAuth(Box<StreamAwaitingAuth>),
+    /// An open `Watch` stream.
+    Watch(Box<WatchCall>),
+    /// An open `LeaseKeepAlive` stream.
+    KeepAlive(Box<KeepAlive>),
+    /// An open `Health/Watch` call.
+    HealthWatch,
+    /// A task of the event loop serves a Lock or Election call. Dropping the guard cancels the task.
+    Concurrency { task_bytes: usize, _guard: CancelGuard },
+    /// The replica thread serves the call.
+    Forwarded(ForwardedCall),
+}
+
+impl CallState {
+    /// Returns the name of the variant, for diagnostics.
+    fn name(&self) -> &'static str {
+        match self {
+            CallState::Held(_) => "Held",
+            CallState::Suspended(_) => "Suspended",
+            CallState::Password(_) => "Password",
+            CallState::Scanning { .. } => "Scanning",
+            CallState::Responding(_) => "Responding",
+            CallState::AwaitingReclaim(_) => "AwaitingReclaim",
+            CallState::AwaitingAuth(_) => "AwaitingAuth",
+            CallState::Watch(_) => "Watch",
+            CallState::KeepAlive(_) => "KeepAlive",
+            CallState::HealthWatch => "HealthWatch",
+            CallState::Concurrency { .. } => "Concurrency",
+            CallState::Forwarded(_) => "Forwarded",
+        }
+    }
+}
+
+/// A copy of a request whose handler must run later.
+#[derive(Debug)]
+pub struct HeldRequest {
+    pub method: Method,
+    pub message: Bytes,
+    /// The stage at which the handler runs.
+    pub stage: Stage,
+}
+
+/// A `Defragment` call or a physical compaction that completes when reclaim has finished.
+#[derive(Debug)]
+pub struct ReclaimWaiter {
+    /// The compaction revision up to which space must have been reclaimed.
+    pub compacted: Revision,
+    /// The response of a compaction, or `None` for `Defragment`.
+    pub response: Option<Response>,
+}
+
+/// A streaming call whose token cannot be resolved until a read index is reached, with its buffered messages.
+#[derive(Debug)]
+pub struct StreamAwaitingAuth {
+    pub method: Method,
+    pub credentials: Credentials,
+    pub messages: Vec<Vec<u8>>,
+    /// Memory used by `messages`, in bytes.
+    pub bytes: usize,
+    pub half_closed: bool,
+}
+
+/// How a call continues when the replica reports the event that it waits for.
+#[derive(Debug)]
+pub enum Wait {
+    /// The replica's outcome is the response. The call has no entry in the call table.
+    Outcome(CallKey, ReplyKind),
+    /// The call continues from its [`CallState`].
+    Resume(CallKey),
+}
+
+impl Wait {
+    /// Returns the call that is waiting.
+    pub fn call_key(&self) -> CallKey {
+        let (Wait::Outcome(call_key, _) | Wait::Resume(call_key)) = self;
+        *call_key
+    }
+}
+
+/// How the outcome of a request to the replica becomes a response.
+#[derive(Debug)]
+pub enum ReplyKind {
+    /// The outcome is sent as it is. If it has no content, the response is an empty message.
+    Plain,
+    /// The response of `MemberAdd` also includes the new member.
+    MemberAdd(Box<Member>),
+    /// The outcome of `MemberPromote` is also counted.
+    MemberPromote,
+    /// A physical compaction at this revision also waits for reclaim.
+    PhysicalCompaction(Revision),
+}
+
+/// The states and the waits of the open calls of one dispatcher.
+#[derive(Debug, Default)]
+pub struct Calls {
+    states: BTreeMap<(u64, u64), CallState>,
+    /// The key of a wait identifies its call to the replica.
+    waits: SlotMap<Key, Wait>,
+    /// Number of calls in [`CallState::Responding`]. The event loop reads it in every iteration.
+    responding: usize,
+    /// The calls in [`CallState::AwaitingReclaim`], which are checked in every iteration.
+    awaiting_reclaim: BTreeSet<(u64, u64)>,
+}
+
+impl Calls {
+    /// Sets the state of a call that has none.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the call already has a state.
+    pub fn insert(&mut self, call_key: CallKey, state: CallState) {
+        match state {
+            CallState::Responding(_) => self.responding += 1,
+            CallState::AwaitingReclaim(_) => drop(self.awaiting_reclaim.insert(call_key.map_key())),
+            _ => {}
+        }
+        let replaced = self.states.insert(call_key.map_key(), state);
+        assert!(replaced.is_none(), "call {call_key:?} already has a state");
+    }
+
+    /// Takes the state of a call in order to advance it. To end a call, use `OpenCalls::release`.
+    pub fn take(&mut self, call_key: CallKey) -> Option<CallState> {
+        let state = self.states.remove(&call_key.map_key())?;
+        match state {
+            CallState::Responding(_) => self.responding -= 1,
+            CallState::AwaitingReclaim(_) => drop(self.awaiting_reclaim.remove(&call_key.map_key())),
+            _ => {}
+        }
+        Some(state)
+    }
+
+    pub fn get(&self, call_key: CallKey) -> Option<&CallState> {
+        self.states.get(&call_key.map_key())
+    }
+
+    /// Returns the state of a call for an update that keeps its variant.
+    pub fn get_mut(&mut self, call_key: CallKey) -> Option<&mut CallState> {
+        self.states.get_mut(&call_key.map_key())
+    }
+
+    /// Returns the calls whose state satisfies `select`, which must keep the variant. It visits every call.
+    pub fn select(&mut self, mut select: impl FnMut(&mut CallState) -> bool) -> Vec<CallKey> {
+        let states = self.states.iter_mut();
+        states.filter_map(|(&key, state)| select(state).then(|| CallKey::from_map_key(key))).collect()
+    }
+
+    /// Returns the number of calls that have a state.
+    pub fn len(&self) -> usize {
+        self.states.len()
+    }
+
+    /// Returns the number of calls by the name of their state.
+    pub fn count_by_state(&self) -> BTreeMap<&'static str, usize> {
+        let mut counts = BTreeMap::new();
+        self.states.values().for_each(|state| *counts.entry(state.name()).or_default() += 1);
+        counts
+    }
+
+    /// Returns the number of streamed responses that are being sent.
+    pub fn responding(&self) -> usize {
+        self.responding
+    }
+
+    /// Returns the calls that wait for reclaim.
+    pub fn awaiting_reclaim(&self) -> impl Iterator<Item = (CallKey, &ReclaimWaiter)> {
+        self.awaiting_reclaim.iter().filter_map(|&key| match &self.states[&key] {
+            CallState::AwaitingReclaim(waiter) => Some((CallKey::from_map_key(key), &**waiter)),
+            _ => None,
+        })
+    }
+
+    /// Returns the calls of one connection that have a state.
+    pub fn calls_of(&self, conn: ConnId) -> Vec<CallKey> {
+        let conn_key = conn.0.to_u64();
+        let states = self.states.range((conn_key, 0)..=(conn_key, u64::MAX));
+        states.map(|(&key, _)| CallKey::from_map_key(key)).collect()
+    }
+
+    /// Registers `wait` and passes its ID to `start`. The wait is removed again if `start` fails.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `start`.
+    #[inline]
+    pub fn wait<E>(&mut self, wait: Wait, start: impl FnOnce(CallId) -> Result<(), E>) -> Result<(), E> {
+        let key = self.waits.insert(wait);
+        start(CallId(key.to_u64())).inspect_err(|_| drop(self.waits.remove(key)))
+    }
+
+    /// Lets a call wait to be resumed if `start` returns `true` for the ID of that wait, and returns that result.
+    #[inline]
+    pub fn wait_if(&mut self, call_key: CallKey, start: impl FnOnce(CallId) -> bool) -> bool {
+        self.wait(Wait::Resume(call_key), |id| if start(id) { Ok(()) } else { Err(()) }).is_ok()
+    }
+
+    /// Returns the wait with this ID, or `None` if it has ended.
+    pub fn find_wait(&self, id: CallId) -> Option<&Wait> {
+        self.waits.get(Key::from_u64(id.0))
+    }
+
+    /// Ends and returns the wait with this ID. Returns `None` if it has already ended.
+    pub fn end_wait(&mut self, id: CallId) -> Option<Wait> {
+        self.waits.remove(Key::from_u64(id.0))
+    }
+
+    /// Ends all waits, because their events will not come. Returns the calls that were waiting.
+    pub fn end_all_waits(&mut self) -> Vec<CallKey> {
+        self.waits.drain().map(|(_, wait)| wait.call_key()).collect()
+    }
+
+    /// Returns the number of waits.
+    pub fn wait_count(&self) -> usize {
+        self.waits.len()
+    }
+}

@@ -1,0 +1,55 @@
+//! The settings of a [`Dispatcher`](crate::Dispatcher), which its components and the handlers read.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use net::grpc;
+
+use crate::jwt::Jwt;
+use crate::memory::ClientMemory;
+use crate::version::EtcdVersion;
+
+/// A reading of the wall clock, paired with the monotonic time at which it was taken.
+///
+/// The dispatcher needs Unix time to derive the IDs of new members and to sign and check JWTs.
+#[derive(Clone, Copy, Debug)]
+pub struct WallClock {
+    /// Monotonic time of the reading.
+    pub at: Instant,
+    /// Seconds since the Unix epoch at that time.
+    pub unix_seconds: u64,
+}
+
+impl WallClock {
+    /// Returns the Unix time at `now`, assuming that the system clock has not been set since the reading.
+    pub(crate) fn unix_seconds(&self, now: Instant) -> u64 {
+        self.unix_seconds + now.saturating_duration_since(self.at).as_secs()
+    }
+}
+
+/// Settings of a [`Dispatcher`](crate::Dispatcher).
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// gRPC and HTTP/2 settings for every connection.
+    pub grpc: grpc::Config,
+    /// Maximum number of operations in a transaction (`--max-txn-ops`).
+    pub txn_ops_max: usize,
+    /// Target size in bytes of each message of a `RangeStream` response (`--max-request-bytes`).
+    pub range_chunk_bytes: u64,
+    /// The etcd version that the member reports and behaves as.
+    pub etcd_version: EtcdVersion,
+    /// The storage quota in bytes, or 0 if there is none.
+    pub quota_bytes: i64,
+    /// The latest reading of the wall clock.
+    pub clock: WallClock,
+    /// Settings of the watch engine.
+    pub watch: engine::watch::Config,
+    /// How long the member may be without a leader before it ends the streams that require one.
+    pub no_leader_timeout: Duration,
+    /// Whether the common name of a client certificate identifies the user (`--client-cert-auth`).
+    pub client_cert_auth: bool,
+    /// Signs and verifies JWTs. If `None`, simple tokens are used, which every member keeps in memory.
+    pub jwt: Option<Arc<Jwt>>,
+    /// The limit on the memory held for clients, which the dispatchers of all threads share.
+    pub client_memory: Arc<ClientMemory>,
+}

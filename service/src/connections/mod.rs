@@ -1,0 +1,405 @@
+//! The connections of one thread: their protocol state, their pending output and the memory that they hold.
+//!
+//! A *connection* is an HTTP/2 connection, a single [local call](LocalCaller), or a frontend thread as the
+//! replica thread sees it. This module knows nothing about the methods that are called on them.
+
+mod connection;
+mod http;
+mod local;
+mod member_call;
+mod transport;
+
+use core::net::SocketAddr;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use engine::seeded::{self, Bug};
+use net::grpc::local::{LOCAL_CALL_ID, LocalCall};
+use net::grpc::{self, Code, Status, metadata};
+use net::tls::names::CertNames;
+use net::usage::ClientInfo;
+use slotmap::SlotMap;
+
+use crate::config::Config;
+use crate::forward::{FrontendServer, ResponseBatch};
+use crate::ids::{ConnId, Key};
+use crate::memory::MemoryAccount;
+pub(crate) use connection::Connection;
+pub use http::HttpConnection;
+pub use local::{LocalCaller, LocalCalls};
+pub use member_call::MemberCall;
+pub(crate) use transport::Transport;
+
+/// The message of a call that is ended to free memory.
+const LIMIT_MESSAGE: &str = "etcdserver: clients hold too much memory, and this connection holds the most; \
+    reduce its watchers and concurrent requests, or raise --kontiki-client-memory-bytes; a write may still \
+    take effect";
+
+/// The kinds of request that an HTTP/2 connection may carry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnKind {
+    /// Only gRPC. On such a listener, non-gRPC HTTP requests must use HTTP/1.
+    Grpc,
+    /// Both gRPC and other HTTP requests. Used on TLS client listeners.
+    GrpcAndHttp,
+    /// Only non-gRPC HTTP requests. Used on TLS listeners that do not serve gRPC.
+    Http,
+}
+
+/// The connections of one [`Dispatcher`](crate::Dispatcher).
+///
+/// The event loop uses the public methods for everything that does not involve a call or the store. Methods that
+/// take a [`ConnId`] ignore that of a closed connection.
+#[derive(Debug)]
+pub struct Connections {
+    grpc: grpc::Config,
+    /// Whether the common name of a client certificate identifies the user.
+    client_cert_auth: bool,
+    /// The connections are boxed because each one is moved out of the table while it is being worked on.
+    conns: SlotMap<Key, Box<Connection>>,
+    /// HTTP/2 connections that may have output to send.
+    dirty: Vec<ConnId>,
+    local: LocalCalls,
+    memory: MemoryAccount,
+    /// HTTP/2 connections that were evicted and that the event loop has not taken yet.
+    evicted: VecDeque<ConnId>,
+    /// The client addresses of the local calls that were evicted since the last timer tick.
+    evicted_calls: Vec<Option<SocketAddr>>,
+    call_stats: Rc<grpc::CallStats>,
+}
+
+impl Connections {
+    pub(crate) fn new(config: &Config) -> Connections {
+        Connections {
+            grpc: config.grpc,
+            client_cert_auth: config.client_cert_auth,
+            conns: SlotMap::with_key(),
+            dirty: Vec::new(),
+            local: LocalCalls::default(),
+            memory: MemoryAccount::new(Arc::clone(&config.client_memory)),
+            evicted: VecDeque::new(),
+            evicted_calls: Vec::new(),
+            call_stats: Rc::default(),
+        }
+    }
+
+    /// Registers a newly accepted connection that has been identified as HTTP/2. `remote` is the address of its
+    /// client, or `None` for a Unix socket.
+    pub fn accept(&mut self, now: Instant, kind: ConnKind, remote: Option<SocketAddr>) -> ConnId {
+        let mut config = self.grpc;
+        config.http.serves_http = matches!(kind, ConnKind::GrpcAndHttp | ConnKind::Http);
+        if kind == ConnKind::Http {
+            config.route = |_, _| grpc::Lookup::UnknownService;
+        }
+        let mut server = grpc::Server::with_stats(config, now, Rc::clone(&self.call_stats));
+        server.update_client(|client| client.address = remote);
+        let connection = Connection { remote, ..Connection::new(Transport::Http2(server), false) };
+        ConnId(self.conns.insert(Box::new(connection)))
+    }
+
+    /// Registers a frontend thread with the replica thread, and returns the ID under which its batches are
+    /// exchanged. [`Dispatcher::close`](crate::Dispatcher::close) cancels all of its calls.
+    pub fn accept_frontend(&mut self) -> ConnId {
+        let server = Transport::Frontend(FrontendServer::new());
+        ConnId(self.conns.insert(Box::new(Connection::new(server, true))))
+    }
+
+    /// Opens a call of the method at `path`, such as `/etcdserverpb.KV/Range`, without a connection. The
+    /// caller sends the request through the result, and cancels the call by dropping it.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Unimplemented` if there is no such method.
+    pub fn call_local(&mut self, now: Instant, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
+        self.open_local(now, path, caller).map(|(_, call)| call)
+    }
+
+    /// Does the work of [`Connections::call_local`], and also returns the call's entry in the table.
+    pub(crate) fn open_local(
+        &mut self,
+        now: Instant,
+        path: &str,
+        caller: LocalCaller,
+    ) -> Result<(ConnId, LocalCall), Status> {
+        let is_member = matches!(caller, LocalCaller::Member);
+        let method = metadata::lookup_path(path, self.grpc.route)?;
+        let (metadata, remote, user, is_internal, stats) = match caller {
+            LocalCaller::Client(metadata, remote) => {
+                (metadata, remote, None, false, Rc::clone(&self.call_stats))
+            }
+            LocalCaller::Delegated(user) => (grpc::Metadata::default(), None, user, true, Rc::default()),
+            LocalCaller::Member => (grpc::Metadata::default(), None, None, true, Rc::default()),
+        };
+        let mut opened = None;
+        let key = self.conns.insert_with_key(|key| {
+            let (ready, key, len_max) = (self.local.ready_calls(), key.to_u64(), self.grpc.message_len_max);
+            let (server, call) =
+                grpc::local::LocalServer::open(now, method, metadata, len_max, stats, ready, key);
+            self.local.on_opened(key, server.deadline(), is_member);
+            opened = Some(call);
+            let mut server = Transport::Local(server);
+            if let Some(origin) = server.origin(LOCAL_CALL_ID) {
+                Rc::make_mut(&mut origin.client).address = remote;
+            }
+            Box::new(Connection {
+                common_name: user,
+                is_member,
+                remote,
+                ..Connection::new(server, is_internal)
+            })
+        });
+        Ok((ConnId(key), opened.expect("the slot map has called the closure")))
+    }
+
+    /// Returns the local calls, through which the event loop installs its waker and counts them.
+    pub fn local(&self) -> &LocalCalls {
+        &self.local
+    }
+
+    pub(crate) fn local_mut(&mut self) -> &mut LocalCalls {
+        &mut self.local
+    }
+
+    /// Records the DER-encoded certificate that the client presented in the TLS handshake.
+    ///
+    /// The certificate must already have been verified. If client certificate authentication is enabled, its
+    /// common name identifies the user of calls that carry no token.
+    pub fn set_client_cert(&mut self, conn: ConnId, certificate: &[u8]) {
+        let Some(connection) = self.conns.get_mut(conn.0) else { return };
+        let common_name = CertNames::of(certificate).common_name;
+        if let Some(server) = connection.server.http2() {
+            server.update_client(|client| client.certificate_name = ClientInfo::name(common_name.as_bytes()));
+        }
+        connection.common_name = self.client_cert_auth.then_some(common_name);
+    }
+
+    /// Returns the user that a verified, DER-encoded client certificate identifies, or `None` if client
+    /// certificate authentication is disabled.
+    pub fn certificate_user(&self, certificate: &[u8]) -> Option<String> {
+        self.client_cert_auth.then(|| CertNames::of(certificate).common_name)
+    }
+
+    /// Returns the user that [`Connections::set_client_cert`] has recorded for `conn`.
+    pub fn user(&self, conn: ConnId) -> Option<&str> {
+        self.conns.get(conn.0)?.common_name.as_deref()
+    }
+
+    /// Returns the gRPC statistics of all client connections. A forwarded call is counted on its frontend
+    /// thread.
+    pub fn call_stats(&self) -> &grpc::CallStats {
+        &self.call_stats
+    }
+
+    /// Returns the means to serve the HTTP requests of `conn` that are not gRPC calls.
+    pub fn http(&mut self, conn: ConnId) -> HttpConnection<'_> {
+        HttpConnection { connections: self, conn }
+    }
+
+    /// Returns and clears the name of the limit in [`abuse`](net::h2::abuse) that the connection has
+    /// exceeded since the previous call, if any.
+    pub fn take_limit(&mut self, conn: ConnId) -> Option<&'static str> {
+        self.http2(conn)?.take_limit()
+    }
+
+    /// Returns whether the connection accepts more input before its pending output has been sent.
+    pub fn wants_input(&self, conn: ConnId) -> bool {
+        self.conns.get(conn.0).is_some_and(|connection| connection.server.wants_input())
+    }
+
+    /// Returns the time at which [`Dispatcher::handle_timeout`](crate::Dispatcher::handle_timeout) must next be
+    /// called for the connection.
+    pub fn next_timeout(&mut self, conn: ConnId) -> Option<Instant> {
+        self.http2(conn)?.next_timeout()
+    }
+
+    /// Returns the next connection that may have output to send. A connection is returned once, and again
+    /// only after further activity on it.
+    pub fn poll_dirty(&mut self) -> Option<ConnId> {
+        let conn = self.dirty.pop()?;
+        if let Some(connection) = self.conns.get_mut(conn.0) {
+            connection.is_dirty = false;
+        }
+        Some(conn)
+    }
+
+    /// Returns the next local call or frontend thread that may be able to continue a streamed response.
+    pub(crate) fn poll_dirty_local(&mut self) -> Option<ConnId> {
+        loop {
+            let conn = self.local.dirty.pop_front()?;
+            if let Some(connection) = self.conns.get_mut(conn.0) {
+                connection.is_dirty = false;
+                return Some(conn);
+            }
+        }
+    }
+
+    /// Returns whether a connection may have output to send, or a local call has input.
+    pub(crate) fn has_pending_work(&self) -> bool {
+        !self.dirty.is_empty() || self.local.has_pending_work()
+    }
+
+    /// Discards the first `bytes` bytes of the connection's output after they have been written to the
+    /// socket.
+    pub fn consume_output(&mut self, now: Instant, conn: ConnId, bytes: usize) {
+        if let Some(server) = self.http2(conn) {
+            server.consume_output(now, bytes);
+            self.account(conn);
+        }
+    }
+
+    /// Returns whether [`Connections::poll_responses`] would return a batch.
+    pub fn has_responses(&self, frontend: ConnId) -> bool {
+        let server = self.conns.get(frontend.0).map(|connection| &connection.server);
+        matches!(server, Some(Transport::Frontend(server)) if server.has_responses())
+    }
+
+    /// Exchanges the empty `batch` for the next one that must be passed to
+    /// [`Dispatcher::handle_responses`](crate::Dispatcher::handle_responses) on a frontend thread. Returns
+    /// `false` if there is none.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `batch` is not empty, or if `frontend` is the ID of a client's connection.
+    pub fn poll_responses(&mut self, frontend: ConnId, batch: &mut ResponseBatch) -> bool {
+        let has_waiting = self.server(frontend).and_then(|server| server.frontend().poll_responses(batch));
+        if has_waiting == Some(true) {
+            self.mark_dirty(frontend);
+        }
+        has_waiting.is_some()
+    }
+
+    /// Starts the graceful shutdown of one connection.
+    pub fn shutdown(&mut self, now: Instant, conn: ConnId) {
+        if let Some(server) = self.http2(conn) {
+            server.shutdown(now);
+        }
+        self.mark_dirty(conn);
+    }
+
+    /// Returns whether the connection can be closed: it has been shut down and has no calls in progress. Also
+    /// returns `true` for a closed connection.
+    pub fn is_drained(&mut self, conn: ConnId) -> bool {
+        self.http2(conn).is_none_or(|server| server.is_drained())
+    }
+
+    /// Returns the bytes that a connection holds now.
+    pub fn held_bytes(&self, conn: ConnId) -> usize {
+        self.conns.get(conn.0).map_or(0, |connection| connection.server.memory_bytes())
+    }
+
+    /// Returns the next connection that was evicted because all connections together used too much memory.
+    /// The caller must send its remaining output and then close it.
+    pub fn poll_evicted(&mut self) -> Option<ConnId> {
+        self.evicted.pop_front()
+    }
+
+    /// Returns the client address of each local call that was evicted since the previous call of this method. The
+    /// event loop logs them on every timer tick. The holder of a call learns of its eviction by itself.
+    pub fn take_evicted_calls(&mut self) -> Vec<Option<SocketAddr>> {
+        std::mem::take(&mut self.evicted_calls)
+    }
+
+    /// Returns the exact number of bytes that are charged to the clients of this thread.
+    pub(crate) fn accounted_bytes(&self) -> usize {
+        self.memory.bytes()
+    }
+
+    /// Iterates over the connections that are not being worked on.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnId, &Connection)> {
+        self.conns.iter().map(|(key, connection)| (ConnId(key), &**connection))
+    }
+
+    /// Returns the transport of a connection. After changing it, the caller must call [`Connections::account`]
+    /// and [`Connections::mark_dirty`].
+    pub(crate) fn server(&mut self, conn: ConnId) -> Option<&mut Transport> {
+        self.conns.get_mut(conn.0).map(|connection| &mut connection.server)
+    }
+
+    /// Returns the gRPC server of an HTTP/2 connection.
+    pub fn http2(&mut self, conn: ConnId) -> Option<&mut grpc::Server> {
+        self.server(conn)?.http2()
+    }
+
+    /// Moves a connection out of the table, so that it and the table can both be borrowed mutably. The caller
+    /// must return it with [`Connections::put_back`].
+    pub(crate) fn take(&mut self, conn: ConnId) -> Option<Box<Connection>> {
+        self.conns.detach(conn.0)
+    }
+
+    /// Returns a connection to the table and accounts its memory.
+    pub(crate) fn put_back(&mut self, conn: ConnId, connection: Box<Connection>) {
+        self.conns.reattach(conn.0, connection);
+        self.account(conn);
+    }
+
+    /// Removes a closed connection and releases its memory.
+    pub(crate) fn remove(&mut self, conn: ConnId) {
+        let Some(mut closed) = self.conns.remove(conn.0) else { return };
+        closed.server.on_closed();
+        if let Transport::Local(server) = &closed.server {
+            self.local.on_closed(conn.0.to_u64(), server.deadline(), closed.is_member);
+        }
+        if !seeded::is(Bug::LeakClosedConnection) {
+            self.memory.record(closed.accounted_bytes, 0);
+        }
+    }
+
+    /// Updates the memory account with the current usage of a connection.
+    #[inline]
+    pub(crate) fn account(&mut self, conn: ConnId) {
+        // Memory for a forwarded call is accounted on the frontend thread, against the real client.
+        if let Some(connection) = self.conns.get_mut(conn.0)
+            && !connection.is_internal
+            && !connection.is_evicted
+        {
+            let bytes = connection.server.memory_bytes();
+            self.memory.record(std::mem::replace(&mut connection.accounted_bytes, bytes), bytes);
+        }
+    }
+
+    /// Records that a connection may have output to send.
+    pub(crate) fn mark_dirty(&mut self, conn: ConnId) {
+        if let Some(connection) = self.conns.get_mut(conn.0)
+            && !std::mem::replace(&mut connection.is_dirty, true)
+        {
+            match connection.server {
+                Transport::Http2(_) => self.dirty.push(conn),
+                Transport::Local(_) | Transport::Frontend(_) => self.local.dirty.push_back(conn),
+            }
+        }
+    }
+
+    /// If the memory limit is exceeded and this thread has the largest connection, frees at least half of that
+    /// connection's memory, by ending its largest calls or else by evicting it.
+    ///
+    /// Returns the connection as [`Connections::take`] does. The caller must release its aborted calls.
+    #[inline]
+    pub(crate) fn shrink_largest(&mut self) -> Option<(ConnId, Box<Connection>)> {
+        if !self.memory.must_free() || seeded::is(Bug::IgnoreMemoryLimit) {
+            return None;
+        }
+        let (conn, _) = self.iter().max_by_key(|(_, connection)| {
+            let bytes = connection.accounted_bytes;
+            if seeded::is(Bug::ShrinkAnyConnection) { bytes.min(1) } else { bytes }
+        })?;
+        let mut connection = self.take(conn)?;
+        let target_bytes = connection.accounted_bytes / 2;
+        if let Some(server) = connection.server.http2() {
+            server.abort_largest_calls(target_bytes, &Status::new(Code::ResourceExhausted, LIMIT_MESSAGE));
+        }
+        if connection.server.memory_bytes() > target_bytes {
+            // The bytes are subtracted before the event loop closes the connection, so that no other client
+            // suffers for them.
+            self.memory.record(std::mem::take(&mut connection.accounted_bytes), 0);
+            connection.is_evicted = true;
+            connection.server.evict();
+            match connection.server {
+                Transport::Local(_) => self.evicted_calls.push(connection.remote),
+                _ => self.evicted.push_back(conn),
+            }
+        }
+        Some((conn, connection))
+    }
+}

@@ -1,0 +1,268 @@
+//! The interface through which handlers receive requests and send responses.
+//!
+//! A [`Transport`] is an HTTP/2 connection, a single local call or the calls of a frontend thread, so no
+//! handler needs to know where a call came from. [`grpc::Server`] documents the methods.
+
+use std::time::Instant;
+
+use Transport::{Frontend, Http2, Local};
+use net::grpc::local::{LocalServer, UNREAD_BYTES_MAX};
+use net::grpc::{self, CallId, Event, Metadata, MethodId, Status, stats::CallTimings};
+use net::h2::{ConnectionError, Reason, abuse};
+use net::usage::CallOrigin;
+
+use crate::forward::FrontendServer;
+
+/// The server side of an HTTP/2 connection, of a local call or of forwarded calls.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "a box would add an indirection to every client request")]
+pub enum Transport {
+    Http2(grpc::Server),
+    Local(LocalServer),
+    Frontend(FrontendServer),
+}
+
+impl Transport {
+    /// Returns the server of an HTTP/2 connection, for the operations that a local call does not have.
+    pub fn http2(&mut self) -> Option<&mut grpc::Server> {
+        match self {
+            Http2(server) => Some(server),
+            Local(_) | Frontend(_) => None,
+        }
+    }
+
+    /// Returns the server of a frontend thread.
+    ///
+    /// # Panics
+    ///
+    /// Panics if this is the transport of a client.
+    pub fn frontend(&mut self) -> &mut FrontendServer {
+        match self {
+            Frontend(frontend) => frontend,
+            Http2(_) | Local(_) => panic!("the connection is not that of a frontend thread"),
+        }
+    }
+
+    #[inline]
+    pub fn poll_event<'s, 'i: 's>(
+        &'s mut self,
+        now: Instant,
+        input: &mut &'i [u8],
+    ) -> Result<Option<Event<'s>>, ConnectionError> {
+        match self {
+            Http2(server) => server.poll_event(now, input),
+            Local(local) => Ok(local.poll_event(now)),
+            Frontend(_) => Ok(None),
+        }
+    }
+
+    pub fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        match self {
+            Frontend(frontend) => frontend.reply_unary(id, encode),
+            _ => self.send_message(id, encode) && self.finish(id, &Status::OK),
+        }
+    }
+
+    pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        match self {
+            Http2(server) => server.send_message(id, encode),
+            Local(local) => local.send_message(encode),
+            Frontend(frontend) => frontend.send_message(id, encode),
+        }
+    }
+
+    pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
+        match self {
+            Http2(server) => server.begin_message(id, len),
+            Local(local) => local.begin_message(len),
+            Frontend(frontend) => frontend.begin_message(id, len),
+        }
+    }
+
+    pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        match self {
+            Http2(server) => server.push_chunk(id, encode),
+            Local(local) => local.push_chunk(encode),
+            Frontend(frontend) => frontend.push_chunk(id, encode),
+        }
+    }
+
+    pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
+        match self {
+            Http2(server) => server.finish(id, status),
+            Local(local) => local.finish(status),
+            Frontend(frontend) => frontend.finish(id, status),
+        }
+    }
+
+    pub fn abort(&mut self, id: CallId, status: &Status) {
+        match self {
+            Http2(server) => server.abort(id, status),
+            Local(local) => local.abort(status),
+            Frontend(frontend) => frontend.abort(id, status),
+        }
+    }
+
+    pub fn want_writable(&mut self, id: CallId) {
+        match self {
+            Http2(server) => server.want_writable(id),
+            Local(local) => local.want_writable(),
+            Frontend(frontend) => frontend.want_writable(id),
+        }
+    }
+
+    pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+        match self {
+            Http2(server) => server.poll_writable(),
+            Local(local) => local.poll_writable(),
+            Frontend(frontend) => frontend.poll_writable(),
+        }
+    }
+
+    pub fn queued(&mut self, id: CallId) -> usize {
+        match self {
+            Http2(server) => server.queued(id),
+            Local(local) => local.queued(),
+            Frontend(frontend) => frontend.queued(id),
+        }
+    }
+
+    pub fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
+        match self {
+            Http2(server) => server.can_send_unchunked(id, len),
+            Local(_) => len <= UNREAD_BYTES_MAX,
+            Frontend(frontend) => frontend.can_send_unchunked(id, len),
+        }
+    }
+
+    pub fn is_blocked_by_client(&mut self, id: CallId) -> bool {
+        match self {
+            Http2(server) => server.is_blocked_by_client(id),
+            Local(local) => local.queued() >= UNREAD_BYTES_MAX,
+            Frontend(frontend) => frontend.is_blocked_by_client(id),
+        }
+    }
+
+    pub fn is_live(&self, id: CallId) -> bool {
+        match self {
+            Http2(server) => server.is_live(id),
+            Local(local) => local.is_live(),
+            Frontend(frontend) => frontend.method(id).is_some(),
+        }
+    }
+
+    pub fn method(&self, id: CallId) -> Option<MethodId> {
+        match self {
+            Http2(server) => server.method(id),
+            Local(local) => local.method(),
+            Frontend(frontend) => frontend.method(id),
+        }
+    }
+
+    /// Returns whether no status can be sent now. A local call can always end, because its caller never sees
+    /// an incomplete message.
+    pub fn is_sending_message(&self, id: CallId) -> bool {
+        match self {
+            Http2(server) => server.is_sending_message(id),
+            Local(_) => false,
+            Frontend(frontend) => frontend.is_sending_message(id),
+        }
+    }
+
+    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+        match self {
+            Http2(server) => server.poll_cancelled(),
+            Local(local) => local.poll_cancelled(),
+            Frontend(frontend) => frontend.poll_cancelled(),
+        }
+    }
+
+    /// Sets the memory, in bytes, that the service layer holds for a call. Working memory is exempt from the limit
+    /// of the call's connection.
+    #[inline]
+    pub fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
+        match self {
+            Http2(server) if is_working_memory => server.charge_working_memory(id, bytes),
+            Http2(server) => server.charge(id, bytes),
+            Local(local) => local.charge(bytes),
+            Frontend(frontend) => frontend.charge(id, bytes, is_working_memory),
+        }
+    }
+
+    pub fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
+        match self {
+            Http2(server) => server.metadata(id),
+            Local(local) => local.metadata(),
+            Frontend(frontend) => frontend.metadata(id),
+        }
+    }
+
+    pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+        match self {
+            Http2(server) => server.timings(id),
+            Local(local) => local.timings(),
+            Frontend(frontend) => frontend.timings(id),
+        }
+    }
+
+    /// Returns `None` for a forwarded call, which is attributed to its client on the frontend thread.
+    pub fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
+        match self {
+            Http2(server) => server.origin(id),
+            Local(local) => local.origin(),
+            Frontend(_) => None,
+        }
+    }
+
+    /// Returns a number that grows by the length of each response. Only the difference between two values
+    /// has a meaning, and only if no output was consumed in between.
+    pub fn output_position(&self) -> usize {
+        match self {
+            Http2(server) => server.output().len(),
+            Local(local) => local.sent_bytes(),
+            Frontend(frontend) => frontend.sent_bytes(),
+        }
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        match self {
+            Http2(server) => server.memory_bytes(),
+            Local(local) => local.buffered_bytes(),
+            Frontend(_) => 0,
+        }
+    }
+
+    pub fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
+        match self {
+            Http2(server) => server.handle_timeout(now),
+            Local(local) => Ok(local.handle_timeout(now)),
+            Frontend(_) => Ok(false),
+        }
+    }
+
+    /// Ends all calls because the memory limit was exceeded.
+    pub fn evict(&mut self) {
+        match self {
+            Http2(server) => server.close(Reason::EnhanceYourCalm, abuse::MEMORY_FULL_ALL.as_bytes()),
+            Local(local) => local.evict(),
+            Frontend(_) => unreachable!("forwarded calls are charged on their frontend thread"),
+        }
+    }
+
+    pub fn on_closed(&mut self) {
+        match self {
+            Http2(server) => server.on_closed(),
+            Local(local) => local.on_closed(),
+            Frontend(_) => {}
+        }
+    }
+
+    /// Returns whether the transport accepts more requests before its pending responses have been taken.
+    pub fn wants_input(&self) -> bool {
+        match self {
+            Http2(server) => server.wants_input(),
+            Local(_) => false,
+            Frontend(frontend) => frontend.has_room(),
+        }
+    }
+}

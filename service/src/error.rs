@@ -1,0 +1,58 @@
+//! The error with which a call fails, and its conversions from the errors of the engine and of decoding.
+
+use std::borrow::Cow;
+
+use engine::error::ApiError;
+use net::grpc::{Code, Status};
+use net::pb::wire::Malformed;
+
+/// The error with which a call fails: the status code and message of its gRPC trailers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RpcError {
+    /// The gRPC status code.
+    pub code: Code,
+    /// The status message, before percent-encoding.
+    pub message: Cow<'static, str>,
+}
+
+impl RpcError {
+    pub(crate) fn new(code: Code, message: impl Into<Cow<'static, str>>) -> RpcError {
+        RpcError { code, message: message.into() }
+    }
+
+    /// Returns the error for a malformed message in a request stream. grpc-go uses a different text here than
+    /// for a unary call.
+    pub fn malformed_stream_message(error: &Malformed) -> RpcError {
+        RpcError::new(Code::Internal, format!("grpc: failed to unmarshal the received message: {error}"))
+    }
+}
+
+impl From<RpcError> for Status {
+    fn from(error: RpcError) -> Status {
+        Status { code: error.code, message: error.message }
+    }
+}
+
+impl From<ApiError> for RpcError {
+    fn from(error: ApiError) -> RpcError {
+        RpcError::new(Code::ALL[error.code() as usize], error.text())
+    }
+}
+
+impl From<Malformed> for RpcError {
+    fn from(error: Malformed) -> RpcError {
+        RpcError::new(Code::Internal, format!("grpc: error unmarshalling request: {error}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_error_of_the_engine_keeps_its_status_code() {
+        for error in ApiError::ALL {
+            assert_eq!(format!("{:?}", RpcError::from(*error).code), format!("{:?}", error.code()));
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! The frontend thread's side of forwarding: it queues requests, and tracks the credit and the memory of each call.
+
+use std::collections::HashSet;
+
+use net::grpc::CallId;
+use slotmap::SlotMap;
+
+use super::WINDOW_BYTES;
+use super::batch::{Backlog, CallHead, ITEM_BYTES, Request, RequestBatch};
+use crate::ids::{CallKey, Key};
+
+/// Identifies a forwarded call on both threads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForwardedCall(Key);
+
+impl ForwardedCall {
+    fn id(self) -> CallId {
+        CallId::from_u64(self.0.to_u64())
+    }
+
+    fn from_id(id: CallId) -> ForwardedCall {
+        ForwardedCall(Key::from_u64(id.to_u64()))
+    }
+}
+
+#[derive(Debug)]
+struct Entry {
+    call_key: CallKey,
+    /// The memory held for the call in the backlog, in transit and on the replica thread.
+    charged_bytes: usize,
+    /// Whether that memory is exempt from the limit of the client's connection.
+    is_working_memory: bool,
+    /// Bytes of the response for which the replica thread has not been given new credit.
+    uncredited_bytes: usize,
+}
+
+/// The calls that a frontend thread has forwarded, and the requests that it has yet to send.
+#[derive(Debug, Default)]
+pub struct Forwarder {
+    calls: SlotMap<Key, Entry>,
+    backlog: Backlog<Request>,
+    /// The lowest number of full batches in the backlog since it was last cleared of ended calls.
+    purged_batches: usize,
+}
+
+impl Forwarder {
+    /// Forwards a new call. `request` is the only message and
+    /// whether it has been validated, or `None` if the call has a request stream.
+    pub fn begin(
+        &mut self,
+        call_key: CallKey,
+        head: CallHead,
+        request: Option<(&[u8], bool)>,
+    ) -> ForwardedCall {
+        let message = request.map_or(&[][..], |(message, _)| message);
+        let charged_bytes = head.initial_charge(message);
+        let call = ForwardedCall(self.calls.insert(Entry {
+            call_key,
+            charged_bytes,
+            is_working_memory: false,
+            uncredited_bytes: 0,
+        }));
+        let item = match request {
+            Some((_, is_validated)) => Request::Unary { head, is_validated },
+            None => Request::Open(head),
+        };
+        self.backlog.push(call.id(), item, message);
+        call
+    }
+
+    /// Returns whether [`Forwarder::poll`] would return a batch.
+    pub fn has_requests(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
+    /// Exchanges the empty `batch` for the next one. Returns `false` if there is none.
+    pub fn poll(&mut self, batch: &mut RequestBatch) -> bool {
+        let has_batch = self.backlog.poll(batch);
+        self.purged_batches = self.purged_batches.min(self.backlog.full_batches());
+        has_batch
+    }
+
+    /// Returns the open call that the replica thread knows as `id`, and the client's call behind it.
+    pub fn find(&self, id: CallId) -> Option<(ForwardedCall, CallKey)> {
+        let call = ForwardedCall::from_id(id);
+        Some((call, self.calls.get(call.0)?.call_key))
+    }
+
+    /// Records a change of the memory that the replica thread holds for a call.
+    pub fn on_charge(&mut self, call: ForwardedCall, change: isize, is_working_memory: bool) {
+        let entry = &mut self.calls[call.0];
+        entry.charged_bytes = entry.charged_bytes.saturating_add_signed(change);
+        entry.is_working_memory = is_working_memory;
+    }
+
+    /// Returns the bytes to charge for a call, and whether they are working memory.
+    pub fn charge_of(&self, call: ForwardedCall) -> (usize, bool) {
+        (self.calls[call.0].charged_bytes, self.calls[call.0].is_working_memory)
+    }
+
+    /// Records `len` more bytes of a response. Returns whether the replica thread needs new credit as soon as
+    /// the client has taken them.
+    pub fn on_data(&mut self, call: ForwardedCall, len: usize) -> bool {
+        let entry = &mut self.calls[call.0];
+        entry.uncredited_bytes += len;
+        entry.uncredited_bytes >= WINDOW_BYTES / 2
+    }
+
+    /// Forgets a call that the replica thread has ended.
+    pub fn on_end(&mut self, call: ForwardedCall) {
+        let removed = self.calls.remove(call.0);
+        assert!(removed.is_some(), "{call:?} has ended twice");
+    }
+
+    /// Forwards a message of a request stream.
+    pub fn send(&mut self, call: ForwardedCall, message: &[u8]) {
+        self.backlog.push(call.id(), Request::Message, message);
+        self.calls[call.0].charged_bytes += message.len() + ITEM_BYTES;
+    }
+
+    /// Forwards the end of a request stream.
+    pub fn half_close(&mut self, call: ForwardedCall) {
+        self.backlog.push(call.id(), Request::HalfClose, &[]);
+    }
+
+    /// Lets the replica thread continue a response, because the client has taken it so far.
+    pub fn grant_credit(&mut self, call: ForwardedCall) {
+        let bytes = std::mem::take(&mut self.calls[call.0].uncredited_bytes);
+        self.backlog.push(call.id(), Request::Credit(bytes), &[]);
+    }
+
+    /// Cancels a call that has ended before its response was complete.
+    pub fn cancel(&mut self, call: ForwardedCall) {
+        self.calls.remove(call.0);
+        self.backlog.push(call.id(), Request::Cancel, &[]);
+        if self.backlog.full_batches() > 2 * self.purged_batches {
+            self.purge();
+        }
+    }
+
+    /// Removes the requests of ended calls from the backlog, because no client is charged for them any more.
+    /// It runs only when the backlog has doubled, so its cost is proportional to the bytes that are queued.
+    fn purge(&mut self) {
+        let mut never_sent = HashSet::new();
+        self.backlog.retain(|id, request| match request {
+            _ if self.calls.contains_key(ForwardedCall::from_id(id).0) => true,
+            Request::Unary { .. } | Request::Open(_) => {
+                never_sent.insert(id.to_u64());
+                false
+            }
+            Request::Cancel => !never_sent.remove(&id.to_u64()),
+            Request::Message | Request::HalfClose | Request::Credit(_) => false,
+        });
+        self.purged_batches = self.backlog.full_batches();
+    }
+}

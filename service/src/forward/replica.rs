@@ -1,0 +1,280 @@
+//! The replica thread's side of forwarding. Each frontend thread is one entry in the table of connections,
+//! whose transport is a [`FrontendServer`], so forwarded calls have the same handlers as all others.
+
+use std::collections::VecDeque;
+
+use net::grpc::stats::CallTimings;
+use net::grpc::{CallId, Metadata, MethodId, Status, frame};
+
+use super::WINDOW_BYTES;
+use super::batch::{Backlog, CallHead, ITEM_BYTES, Response, ResponseBatch};
+use crate::authn::Credentials;
+
+/// The state of one forwarded call.
+#[derive(Debug)]
+struct Call {
+    id: CallId,
+    head: CallHead,
+    timings: CallTimings,
+    /// The part of the frontend thread's charge that remains until the call ends.
+    initial_charge: usize,
+    /// The frontend thread's charge for the requests that have arrived here, once it has seen all responses.
+    charged_bytes: usize,
+    /// Bytes of the response that have been sent and for which no credit has come back.
+    uncredited_bytes: usize,
+    /// Bytes of the current response message that have not been sent.
+    message_left: u64,
+    wants_writable: bool,
+    /// Whether the call is in [`FrontendServer::writable`].
+    is_queued: bool,
+}
+
+/// The server side of the calls that one frontend thread forwards.
+///
+/// Methods that [`grpc::Server`](net::grpc::Server) also has behave as they do there.
+#[derive(Debug)]
+pub struct FrontendServer {
+    /// The open calls, indexed by the slots that the frontend thread has chosen for them.
+    calls: Vec<Option<Call>>,
+    backlog: Backlog<Response>,
+    /// Calls that have asked to send and have credit, in round-robin order.
+    writable: VecDeque<CallId>,
+    cancelled: Vec<CallId>,
+    /// The total length of all response data so far.
+    sent_bytes: usize,
+    /// The headers of a call that does not require a leader, and of one that does.
+    metadata: [Metadata; 2],
+}
+
+fn slot_of(id: CallId) -> usize {
+    (id.to_u64() >> 32) as usize
+}
+
+impl FrontendServer {
+    pub fn new() -> FrontendServer {
+        let requires_leader = Metadata::from_headers(|name| (name == "hasleader").then_some(b"true"));
+        FrontendServer {
+            calls: Vec::new(),
+            backlog: Backlog::default(),
+            writable: VecDeque::new(),
+            cancelled: Vec::new(),
+            sent_bytes: 0,
+            metadata: [Metadata::default(), requires_leader.expect("there is no timeout to parse")],
+        }
+    }
+
+    fn call(&self, id: CallId) -> Option<&Call> {
+        self.calls.get(slot_of(id))?.as_ref().filter(|call| call.id == id)
+    }
+
+    fn call_mut(&mut self, id: CallId) -> Option<&mut Call> {
+        self.calls.get_mut(slot_of(id))?.as_mut().filter(|call| call.id == id)
+    }
+
+    fn remove(&mut self, id: CallId) -> Option<Call> {
+        self.calls.get_mut(slot_of(id))?.take_if(|call| call.id == id)
+    }
+
+    /// Registers a call that starts with `message`.
+    pub fn open(&mut self, id: CallId, head: CallHead, message: &[u8]) {
+        let (slot, initial_charge) = (slot_of(id), head.initial_charge(message));
+        if self.calls.len() <= slot {
+            self.calls.resize_with(slot + 1, || None);
+        }
+        let replaced = self.calls[slot].replace(Call {
+            id,
+            head,
+            timings: CallTimings::default(),
+            initial_charge,
+            charged_bytes: initial_charge,
+            uncredited_bytes: 0,
+            message_left: 0,
+            wants_writable: false,
+            is_queued: false,
+        });
+        assert!(replaced.is_none(), "call {id:?} started in the slot of {replaced:?}");
+    }
+
+    /// Records a further request message of `len` bytes, which the frontend thread has charged.
+    pub fn on_message(&mut self, id: CallId, len: usize) {
+        if let Some(call) = self.call_mut(id) {
+            call.charged_bytes += len + ITEM_BYTES;
+        }
+    }
+
+    /// Records that the client has been sent `bytes` more bytes of a call's response.
+    pub fn on_credit(&mut self, id: CallId, bytes: usize) {
+        let Some(call) = self.call_mut(id) else { return };
+        assert!(bytes <= call.uncredited_bytes, "credit for {bytes} of {} bytes", call.uncredited_bytes);
+        call.uncredited_bytes -= bytes;
+        self.schedule(id);
+    }
+
+    /// Forgets a call that has ended on the frontend thread.
+    pub fn on_cancel(&mut self, id: CallId) {
+        self.remove(id);
+    }
+
+    /// Returns whether [`Self::poll_responses`] would return a batch.
+    pub fn has_responses(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
+    /// Exchanges the empty `batch` for the next one. Returns `None` if there is none, and otherwise whether any
+    /// call waits for the room that this makes.
+    pub fn poll_responses(&mut self, batch: &mut ResponseBatch) -> Option<bool> {
+        self.backlog.poll(batch).then_some(!self.writable.is_empty())
+    }
+
+    /// Queues a call for [`Self::poll_writable`] if it has asked to send and has credit.
+    fn schedule(&mut self, id: CallId) {
+        if let Some(call) = self.call_mut(id)
+            && call.wants_writable
+            && call.uncredited_bytes < WINDOW_BYTES
+            && !std::mem::replace(&mut call.is_queued, true)
+        {
+            self.writable.push_back(id);
+        }
+    }
+
+    /// Sends response data for an open call, and returns the call and the length of the data.
+    fn send(
+        &mut self,
+        id: CallId,
+        kind: Response,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> Option<(&mut Call, usize)> {
+        let call = self.calls.get_mut(slot_of(id))?.as_mut().filter(|call| call.id == id)?;
+        let len = self.backlog.push_with(id, kind, encode);
+        call.uncredited_bytes += len;
+        self.sent_bytes += len;
+        Some((call, len))
+    }
+
+    pub fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        let Some(call) = self.remove(id) else { return false };
+        self.sent_bytes += self.backlog.push_with(id, Response::Unary(call.timings), encode);
+        true
+    }
+
+    pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        self.send(id, Response::Message, encode).is_some()
+    }
+
+    pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
+        if let Err(status) = frame::check_sent_len(len) {
+            self.finish(id, &status);
+        }
+        let Some((call, _)) = self.send(id, Response::Begin(len), |_| {}) else { return false };
+        call.message_left = len;
+        call.wants_writable |= len > 0;
+        self.schedule(id);
+        true
+    }
+
+    pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+        let Some((call, len)) = self.send(id, Response::Chunk, encode) else { return false };
+        let left = call.message_left;
+        assert!(len as u64 <= left, "pushed {len} bytes, but the message needs only {left} more");
+        call.message_left -= len as u64;
+        call.wants_writable |= call.message_left > 0;
+        self.schedule(id);
+        true
+    }
+
+    pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
+        let Some(call) = self.remove(id) else { return false };
+        self.backlog.push(id, Response::End(status.clone(), call.timings), &[]);
+        true
+    }
+
+    pub fn abort(&mut self, id: CallId, status: &Status) {
+        if self.finish(id, status) {
+            self.cancelled.push(id);
+        }
+    }
+
+    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+        self.cancelled.pop()
+    }
+
+    pub fn want_writable(&mut self, id: CallId) {
+        if let Some(call) = self.call_mut(id) {
+            call.wants_writable = true;
+            self.schedule(id);
+        }
+    }
+
+    pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+        while self.has_room() {
+            let id = self.writable.pop_front()?;
+            let Some(call) = self.call_mut(id) else { continue };
+            call.is_queued = false;
+            if let credit @ 1.. = WINDOW_BYTES.saturating_sub(call.uncredited_bytes) {
+                call.wants_writable = false;
+                return Some((id, credit));
+            }
+        }
+        None
+    }
+
+    /// Returns the bytes of the call's response that its client is not known to have taken.
+    pub fn queued(&self, id: CallId) -> usize {
+        self.call(id).map_or(0, |call| call.uncredited_bytes)
+    }
+
+    pub fn can_send_unchunked(&self, id: CallId, len: usize) -> bool {
+        self.queued(id) + len <= WINDOW_BYTES
+    }
+
+    pub fn is_blocked_by_client(&self, id: CallId) -> bool {
+        self.queued(id) >= WINDOW_BYTES
+    }
+
+    pub fn is_sending_message(&self, id: CallId) -> bool {
+        self.call(id).is_some_and(|call| call.message_left > 0)
+    }
+
+    /// Has the frontend thread charge `bytes` to the call's client, or the initial charge if that is more.
+    /// Working memory is exempt from the limit of the client's connection.
+    pub fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
+        let Some(call) = self.call_mut(id) else { return };
+        let bytes = bytes.max(call.initial_charge);
+        let change = bytes as isize - std::mem::replace(&mut call.charged_bytes, bytes) as isize;
+        if change != 0 {
+            self.backlog.push(id, Response::Charge { change, is_working_memory }, &[]);
+        }
+    }
+
+    pub fn method(&self, id: CallId) -> Option<MethodId> {
+        self.call(id).map(|call| call.head.method)
+    }
+
+    /// Returns the headers of a call without its credentials.
+    pub fn metadata(&self, id: CallId) -> Option<&Metadata> {
+        self.call(id).map(|call| &self.metadata[usize::from(call.head.requires_leader)])
+    }
+
+    pub fn credentials(&self, id: CallId) -> Credentials {
+        let identity = self.call(id).and_then(|call| call.head.identity.as_ref());
+        identity.map(|identity| identity.credentials.clone()).unwrap_or_default()
+    }
+
+    pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+        self.call_mut(id).map(|call| &mut call.timings)
+    }
+
+    pub fn sent_bytes(&self) -> usize {
+        self.sent_bytes
+    }
+
+    /// Returns whether the frontend thread keeps up with the responses, so that more may be produced.
+    pub fn has_room(&self) -> bool {
+        self.backlog.full_batches() == 0
+    }
+
+    /// Returns the number of open calls.
+    pub fn call_count(&self) -> usize {
+        self.calls.iter().flatten().count()
+    }
+}

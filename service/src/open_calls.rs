@@ -1,0 +1,313 @@
+//! The open calls of one thread together with their connections, and the ways in which a call ends.
+//!
+//! [`OpenCalls::release`] is the only way in which a call that ends early loses its state, whether the client
+//! cancelled it, its deadline passed, its connection closed or the server ended it. [`OpenCalls::charge`] is the
+//! only place that says how much memory each state holds.
+
+use std::time::{Duration, Instant};
+
+use engine::error::ApiError;
+use engine::replica::view::ReadStore;
+use net::grpc::stats::CallTimings;
+use net::grpc::{Code, Status};
+
+use crate::authn::Credentials;
+use crate::calls::{CallState, Calls};
+use crate::config::Config;
+use crate::connections::{Connection, Connections, Transport};
+use crate::error::RpcError;
+use crate::forward::{CallHead, ForwardedCall, ForwardedResponse, Forwarder, Identity, ResponseBatch};
+use crate::ids::{CallKey, ConnId};
+use crate::leader_check::LeaderCheck;
+use crate::route::{self, KvMethod, Method};
+use crate::rpc::StreamAction;
+use crate::watch::Watches;
+
+/// Maximum bytes of responses that one call may queue while its flow-control window is closed. A client that
+/// keeps sending requests without reading the responses has its call aborted.
+const QUEUED_BYTES_MAX: usize = 4 << 20;
+
+/// The message of a call whose client sends requests much faster than they can be answered.
+pub const QUEUE_FULL_MESSAGE: &str =
+    "too many messages are queued on this stream; the client must read its responses";
+
+/// The components that hold something for open calls. Each of them has private state, and none of them calls
+/// another.
+#[derive(Debug)]
+pub struct OpenCalls {
+    pub connections: Connections,
+    pub calls: Calls,
+    pub watches: Watches,
+    /// Forwards calls to the replica thread. `None` on the replica thread itself.
+    pub forwarder: Option<Forwarder>,
+    pub leader_check: LeaderCheck,
+}
+
+impl OpenCalls {
+    pub fn new(config: &Config) -> OpenCalls {
+        OpenCalls {
+            connections: Connections::new(config),
+            calls: Calls::default(),
+            watches: Watches::new(config),
+            forwarder: None,
+            leader_check: LeaderCheck::default(),
+        }
+    }
+
+    /// Returns the result of running `work` with the transport of a call, or `None` if the call or its
+    /// connection has ended.
+    #[inline]
+    pub fn with_call<T>(
+        &mut self,
+        call_key: CallKey,
+        work: impl FnOnce(&mut OpenCalls, &mut Transport) -> T,
+    ) -> Option<T> {
+        let mut connection = self.connections.take(call_key.conn)?;
+        let outcome = connection.server.is_live(call_key.call).then(|| work(self, &mut connection.server));
+        self.restore(call_key.conn, connection);
+        outcome
+    }
+
+    /// Returns a connection to its table, releases its aborted calls, accounts its memory, and marks it dirty.
+    pub fn restore(&mut self, conn: ConnId, mut connection: Box<Connection>) {
+        while let Some(call) = connection.server.poll_cancelled() {
+            self.release(CallKey { conn, call });
+        }
+        self.connections.put_back(conn, connection);
+        self.connections.mark_dirty(conn);
+    }
+
+    /// Releases everything that is held for a call that has ended or is about to end.
+    pub fn release(&mut self, call_key: CallKey) {
+        match self.calls.take(call_key) {
+            Some(CallState::Watch(call)) => self.watches.close(&call),
+            Some(CallState::Forwarded(call)) => self.forwarder().cancel(call),
+            // The other states own all of their resources, which are released when they are dropped.
+            _ => {}
+        }
+    }
+
+    /// Releases a call and sends `status` to its client. The call's connection must not be in use.
+    pub fn end(&mut self, call_key: CallKey, status: &Status) {
+        self.release(call_key);
+        self.with_call(call_key, |_, server| server.finish(call_key.call, status));
+    }
+
+    /// Ends the calls whose state satisfies `select` with `error`.
+    pub fn end_where(&mut self, error: ApiError, select: impl FnMut(&mut CallState) -> bool) {
+        let status = RpcError::from(error).into();
+        self.calls.select(select).into_iter().for_each(|call_key| self.end(call_key, &status));
+    }
+
+    /// Removes a closed connection and releases all of its calls.
+    pub fn close(&mut self, conn: ConnId) {
+        self.connections.remove(conn);
+        self.calls.calls_of(conn).into_iter().for_each(|call_key| self.release(call_key));
+    }
+
+    /// Charges the memory that the state of a call holds to its connection.
+    pub fn charge(&self, call_key: CallKey, server: &mut Transport) {
+        let (bytes, is_working_memory) = match self.calls.get(call_key) {
+            Some(CallState::Held(request) | CallState::Suspended(request)) => (request.message.len(), false),
+            Some(CallState::Password(request)) => (request.memory_bytes(), false),
+            Some(CallState::Scanning { scan, .. }) => (scan.held_bytes(), true),
+            Some(CallState::Responding(response)) => (response.held_bytes(), response.is_snapshot()),
+            Some(CallState::AwaitingAuth(stream)) => {
+                (stream.credentials.memory_bytes() + stream.bytes, false)
+            }
+            Some(CallState::Watch(call)) => (self.watches.retained_bytes(call), false),
+            Some(CallState::KeepAlive(call)) => (call.retained_bytes(), false),
+            Some(CallState::Concurrency { task_bytes, .. }) => (*task_bytes, true),
+            Some(CallState::Forwarded(call)) => {
+                self.forwarder.as_ref().map_or((0, false), |forwarder| forwarder.charge_of(*call))
+            }
+            // The fixed cost of a stream covers these.
+            Some(CallState::AwaitingReclaim(_) | CallState::HealthWatch) | None => (0, false),
+        };
+        server.charge(call_key.call, bytes, is_working_memory);
+    }
+
+    /// Frees memory until the total is within the limit, or another thread has a larger connection. No
+    /// connection may be in use.
+    #[inline]
+    pub fn enforce_memory_limit(&mut self) {
+        while let Some((conn, connection)) = self.connections.shrink_largest() {
+            self.restore(conn, connection);
+        }
+    }
+
+    /// Carries out a [`StreamAction`] on a call, and releases the call if that ends it.
+    pub fn apply(&mut self, call_key: CallKey, action: StreamAction, server: &mut Transport) {
+        match action {
+            StreamAction::Nothing => {}
+            StreamAction::Message(_) if server.queued(call_key.call) > QUEUED_BYTES_MAX => {
+                self.release(call_key);
+                server.abort(call_key.call, &Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE));
+            }
+            StreamAction::Message(message) => {
+                server.send_message(call_key.call, |out| out.extend_from_slice(&message));
+            }
+            StreamAction::Writable => server.want_writable(call_key.call),
+            StreamAction::End(status) => {
+                self.release(call_key);
+                server.finish(call_key.call, &status);
+            }
+        }
+    }
+
+    /// Ends the streams that require a leader if there has been none for `timeout`.
+    pub fn check_leader(&mut self, now: Instant, timeout: Duration, store: &impl ReadStore) {
+        if !self.leader_check.poll(now, store.status().leader.is_some(), timeout) {
+            return;
+        }
+        // A forwarded call carries the header to the replica thread, which ends it there.
+        for call_key in self.calls.select(|state| !matches!(state, CallState::Forwarded(_))) {
+            let server = self.connections.server(call_key.conn);
+            if server.is_some_and(|server| self.leader_check.must_end(call_key.call, server)) {
+                self.end(call_key, &RpcError::from(ApiError::NoLeader).into());
+            }
+        }
+    }
+
+    /// Schedules output for the watch streams that have new responses to send.
+    pub fn wake_watches(&mut self) {
+        while let Some(call_key) = self.watches.poll_ready() {
+            // A stream that cannot send is never filled, but its queue grows. If the socket is full, the
+            // connection is not flushed either, so nothing else would update its charge.
+            self.with_call(call_key, |open, server| {
+                server.want_writable(call_key.call);
+                open.charge(call_key, server);
+            });
+        }
+    }
+
+    /// Fails every call that waits for the replica or refers to the records of the store, which is being
+    /// replaced. `was_suspended` is set if the previous replacement has not been completed.
+    pub fn interrupt(&mut self, was_suspended: bool) {
+        let mut failed = self.calls.select(|state| match state {
+            CallState::Suspended(_)
+            | CallState::HealthWatch
+            | CallState::Concurrency { .. }
+            | CallState::Forwarded(_) => false,
+            CallState::AwaitingAuth(_) => !was_suspended,
+            CallState::Watch(call) => call.is_sending(),
+            _ => true,
+        });
+        for call_key in self.calls.end_all_waits() {
+            match self.calls.get_mut(call_key) {
+                // A watch stream that waits for data is polled again when the dispatcher resumes.
+                Some(CallState::Watch(call)) => call.send.is_loading = false,
+                _ => failed.push(call_key),
+            }
+        }
+        let status = RpcError::from(ApiError::Reopening).into();
+        for call_key in failed {
+            self.with_call(call_key, |_, server| refuse_partly_sent_read(call_key, server));
+            self.end(call_key, &status);
+        }
+        self.watches.suspend();
+    }
+
+    /// Forwards a new call to the replica thread. `request` is its only message and whether that has been
+    /// validated, or `None` if the call has a request stream.
+    pub fn forward(
+        &mut self,
+        call_key: CallKey,
+        mut head: CallHead,
+        identity: Identity,
+        request: Option<(&[u8], bool)>,
+    ) {
+        head.identity = (identity.credentials != Credentials::default()).then(|| Box::new(identity));
+        let call = self.forwarder().begin(call_key, head, request);
+        self.calls.insert(call_key, CallState::Forwarded(call));
+    }
+
+    /// Returns the forwarder and the forwarded call of a client's call, or `None` if it is not forwarded.
+    #[inline]
+    pub fn forwarded(&mut self, call_key: CallKey) -> Option<(&mut Forwarder, ForwardedCall)> {
+        let forwarder = self.forwarder.as_mut()?;
+        match self.calls.get(call_key)? {
+            CallState::Forwarded(call) => Some((forwarder, *call)),
+            _ => None,
+        }
+    }
+
+    /// Copies the responses in a batch from the replica thread to their clients, and leaves the batch empty.
+    pub fn relay_responses(&mut self, now: Instant, batch: &mut ResponseBatch) {
+        while let Some((id, response, data)) = batch.pop() {
+            let Some((call, call_key)) = self.forwarder().find(id) else { continue };
+            self.with_call(call_key, |open, server| {
+                open.relay(now, (call, call_key), response, data, server)
+            });
+            self.enforce_memory_limit();
+        }
+        batch.reset_if_empty();
+    }
+
+    fn relay(
+        &mut self,
+        now: Instant,
+        (call, call_key): (ForwardedCall, CallKey),
+        response: ForwardedResponse,
+        data: &[u8],
+        server: &mut Transport,
+    ) {
+        let id = call_key.call;
+        let copy = |out: &mut Vec<u8>| out.extend_from_slice(data);
+        let started = CallTimings { responded: Some(now), ..CallTimings::default() };
+        let (status, timings) = match response {
+            ForwardedResponse::Charge { change, is_working_memory } => {
+                self.forwarder().on_charge(call, change, is_working_memory);
+                return self.charge(call_key, server);
+            }
+            ForwardedResponse::Begin(len) => {
+                server.begin_message(id, len);
+                (None, started)
+            }
+            ForwardedResponse::Chunk => {
+                server.push_chunk(id, copy);
+                (None, started)
+            }
+            ForwardedResponse::Message => {
+                server.send_message(id, copy);
+                (None, started)
+            }
+            ForwardedResponse::Unary(timings) => {
+                server.send_message(id, copy);
+                (Some(Status::OK), timings)
+            }
+            ForwardedResponse::End(status, timings) => (Some(status), timings),
+        };
+        if let Some(stages) = server.timings(id) {
+            *stages = CallTimings { responded: timings.responded.or(stages.responded), ..timings };
+        }
+        if let Some(status) = status {
+            self.forwarder().on_end(call);
+            self.calls.take(call_key);
+            server.finish(id, &status);
+        } else if self.forwarder().on_data(call, data.len()) {
+            // Once the client has taken these bytes, the responder grants credit for them.
+            server.want_writable(id);
+        }
+    }
+
+    fn forwarder(&mut self) -> &mut Forwarder {
+        self.forwarder.as_mut().expect("only a frontend thread has forwarded calls")
+    }
+}
+
+/// Makes a read that is in the middle of a response message fail with `UNAVAILABLE`, although no status can
+/// follow an incomplete message. Other calls may have changed the store and must not be repeated, so they end
+/// with `INTERNAL` in that case.
+fn refuse_partly_sent_read(call_key: CallKey, server: &mut Transport) {
+    let is_read = matches!(
+        server.method(call_key.call).map(route::method_of),
+        Some(Method::Kv(KvMethod::Range | KvMethod::RangeStream) | Method::Watch | Method::Snapshot)
+    );
+    if is_read
+        && server.is_sending_message(call_key.call)
+        && let Some(server) = server.http2()
+    {
+        server.refuse(call_key.call);
+    }
+}

@@ -1,0 +1,203 @@
+//! The reads that outlast an iteration: it runs the scans, and decides how long a read may hold up reclaim.
+//!
+//! In each iteration, the scans get slices in round-robin order, as far as the scheduler allows. After a cache
+//! miss, a scan leaves the queue until the data has been loaded. The queue holds only call keys; the scans
+//! themselves are in the call table.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use engine::mvcc::scan::Budget;
+use engine::replica::Fatal;
+use engine::replica::view::ReadStore;
+use engine::sched::{BYTES_PER_UNIT, QUANTUM, Task};
+use engine::types::Revision;
+use net::grpc::{Code, Status};
+
+use crate::calls::{CallState, Calls, Wait};
+use crate::ids::CallKey;
+use crate::open_calls::OpenCalls;
+use crate::pins::Pins;
+use crate::rpc::scan::{ScanKind, Slice};
+use crate::rpc::{Reply, Stop};
+use crate::turn::{SYSTEM_CALL_BYTES, TURN_UNITS};
+
+/// Interval between checks for stalled responses.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A streamed response is aborted if its client reads none of it for this long. Its pin would otherwise keep
+/// the space of everything compacted since from being freed.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Replaces [`STALL_TIMEOUT`] for a response that holds up the reclaim of an urgent compaction. It leaves
+/// reclaim time to finish within the five seconds after which `etcdctl` gives up.
+const URGENT_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The scans and the pinned revisions of one thread.
+#[derive(Debug, Default)]
+pub struct Reads {
+    /// Scans that are ready for their next slice, in round-robin order. It may contain calls that have ended.
+    scans: VecDeque<CallKey>,
+    pins: Pins,
+    /// Time of the last check for stalled responses.
+    stall_checked_at: Option<Instant>,
+    /// The newest compaction whose reclaim is urgent, as of the last iteration.
+    urgent_compaction: Option<Revision>,
+}
+
+impl Reads {
+    /// Returns the revisions that scans and streamed responses still need.
+    pub fn pins(&self) -> &Pins {
+        &self.pins
+    }
+
+    /// Returns the number of scans that wait for a slice.
+    pub fn ready_count(&self) -> usize {
+        self.scans.len()
+    }
+
+    /// Makes `scan` the state of a call that has none, pins the revision that it reads, and queues it.
+    pub fn start(&mut self, call_key: CallKey, scan: ScanKind, calls: &mut Calls) {
+        let pin = scan.pinned_revision().map(|revision| self.pins.pin(revision));
+        calls.insert(call_key, CallState::Scanning { scan, _pin: pin });
+        self.resume(call_key);
+    }
+
+    /// Queues a scan for its next slice.
+    pub fn resume(&mut self, call_key: CallKey) {
+        debug_assert!(self.scans.back() != Some(&call_key), "{call_key:?} is queued twice");
+        self.scans.push_back(call_key);
+    }
+
+    /// Forgets all scans. Their calls must have ended.
+    pub fn clear(&mut self) {
+        self.scans.clear();
+    }
+
+    /// Runs slices until a scan is complete, and returns its call and its response. Returns `None` once the
+    /// grant is used up or no scan is ready.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if stored data that a scan needs is corrupt.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        open: &mut OpenCalls,
+        store: &mut impl ReadStore,
+    ) -> Result<Option<(CallKey, Reply)>, Fatal> {
+        while let Budget(left @ 1..) = store.scheduler().grant(Task::Scan)
+            && let Some(call_key) = self.scans.pop_front()
+        {
+            let slice = left.min(QUANTUM);
+            let mut budget = Budget(slice);
+            let reply = open.with_call(call_key, |open, server| {
+                let reply = self.run_slice(now, call_key, &mut budget, &mut open.calls, store);
+                open.charge(call_key, server);
+                reply
+            });
+            assert!(budget.0 <= slice, "a slice of {slice} units has left {}", budget.0);
+            store.scheduler().charge(Task::Scan, slice - budget.0);
+            store.scheduler().charge_bytes(Task::Scan, TURN_UNITS as usize * BYTES_PER_UNIT);
+            if let Some(reply) = reply.transpose()?.flatten() {
+                return Ok(Some((call_key, reply)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Advances one scan, and then returns its response, requeues it, or starts loading the data that it missed.
+    fn run_slice(
+        &mut self,
+        now: Instant,
+        call_key: CallKey,
+        budget: &mut Budget,
+        calls: &mut Calls,
+        store: &mut impl ReadStore,
+    ) -> Result<Option<Reply>, Fatal> {
+        let Some(CallState::Scanning { scan, .. }) = calls.get_mut(call_key) else {
+            unreachable!("the open call {call_key:?} is queued without a scan")
+        };
+        match scan.advance(now, store, budget) {
+            Ok(Slice::More) => self.resume(call_key),
+            Ok(Slice::Next(scan)) => {
+                calls.take(call_key);
+                self.start(call_key, scan, calls);
+            }
+            Ok(Slice::Done(reply)) => return Ok(calls.take(call_key).map(|_| reply)),
+            Err(Stop::Rejected(error)) => return Ok(calls.take(call_key).map(|_| Reply::Error(error))),
+            Err(Stop::Miss(miss)) => {
+                // The task that waits for a load pays for it.
+                budget.pay((SYSTEM_CALL_BYTES / BYTES_PER_UNIT) as u32);
+                calls.wait(Wait::Resume(call_key), |id| store.fetch(&miss, id))?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the calls for which reclaim has finished, with their responses, and makes it urgent for the
+    /// others.
+    pub fn take_reclaimed(calls: &mut Calls, store: &mut impl ReadStore) -> Vec<(CallKey, Reply)> {
+        let newest = calls.awaiting_reclaim().map(|(_, waiter)| waiter.compacted).max();
+        let (Some(newest), Some(replica)) = (newest, store.as_replica()) else { return Vec::new() };
+        replica.expedite_reclaim(newest);
+        let finished = calls.awaiting_reclaim().filter(|(_, waiter)| replica.is_reclaimed(waiter.compacted));
+        let finished: Vec<CallKey> = finished.map(|(call_key, _)| call_key).collect();
+        let reply = |call_key| match calls.take(call_key)? {
+            CallState::AwaitingReclaim(waiter) => {
+                Some((call_key, waiter.response.map_or(Reply::Message(Vec::new()), Reply::Response)))
+            }
+            state => unreachable!("a call in state {state:?} is listed as waiting for reclaim"),
+        };
+        finished.into_iter().filter_map(reply).collect()
+    }
+
+    /// Shortens the grace period of the watchers and responses that hold up the reclaim of the compaction at
+    /// `revision`.
+    pub fn set_urgent_compaction(&mut self, now: Instant, revision: Revision, open: &mut OpenCalls) {
+        self.urgent_compaction = Some(revision);
+        open.watches.expedite_reclaim(now, revision);
+    }
+
+    /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts the
+    /// responses that their clients have stopped reading.
+    pub fn oldest_pin(&mut self, now: Instant, open: &mut OpenCalls) -> Option<Revision> {
+        if self.stall_checked_at.is_none_or(|at| now.saturating_duration_since(at) >= STALL_CHECK_INTERVAL) {
+            self.stall_checked_at = Some(now);
+            self.abort_stalled_responses(now, open);
+        }
+        self.pins.oldest().into_iter().chain(open.watches.oldest_revision(now)).min()
+    }
+
+    /// Fails every streamed response that has made no progress for [`STALL_TIMEOUT`], or for
+    /// [`URGENT_STALL_TIMEOUT`] if it holds up the reclaim of an urgent compaction.
+    fn abort_stalled_responses(&self, now: Instant, open: &mut OpenCalls) {
+        if open.calls.responding() == 0 {
+            return;
+        }
+        let stalled = open.calls.select(|state| match state {
+            CallState::Responding(streamed) => streamed.is_stalled(now, STALL_TIMEOUT),
+            _ => false,
+        });
+        for call_key in stalled {
+            let text = "etcdserver: response aborted because the client read none of it for one minute";
+            open.end(call_key, &Status::new(Code::DeadlineExceeded, text));
+        }
+        let Some(urgent) = self.urgent_compaction else { return };
+        let in_the_way = open.calls.select(|state| match state {
+            CallState::Responding(streamed) => {
+                streamed.pinned_revision() < urgent && streamed.is_stalled(now, URGENT_STALL_TIMEOUT)
+            }
+            _ => false,
+        });
+        for call_key in in_the_way {
+            // In so short a time, a response may also have been waiting for this member's disk or CPU.
+            let server = open.connections.server(call_key.conn);
+            if server.is_some_and(|server| server.is_blocked_by_client(call_key.call)) {
+                let text = "etcdserver: response aborted because the client stopped reading it, \
+                            and the space of its compacted revision is needed";
+                open.end(call_key, &Status::new(Code::DeadlineExceeded, text));
+            }
+        }
+    }
+}

@@ -1,0 +1,333 @@
+//! Sends responses, and decides when streamed responses and watch streams may produce output.
+//!
+//! A small response is written to its connection at once. Every other one becomes a [`StreamedResponse`]. The
+//! first quantum of such a response, and of a watch stream that had nothing left to send, is foreground work: it
+//! runs as soon as the call is writable. Most calls need no more. Everything after that is bulk work, or
+//! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task.
+
+use std::collections::VecDeque;
+
+use engine::mvcc::history::cold::REQUESTED_RECORDS_MIN;
+use engine::mvcc::scan::Budget;
+use engine::replica::view::ReadStore;
+use engine::replica::{CallId, Fatal};
+use engine::response::Response;
+use engine::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
+use engine::types::{Revision, Seq};
+use net::grpc::Status;
+
+use crate::calls::{CallState, Calls, Wait};
+use crate::connections::Transport;
+use crate::ids::{CallKey, ConnId};
+use crate::open_calls::OpenCalls;
+use crate::pins::{self, Pins};
+use crate::response::{ResponseBody, StoreRecords, StreamedResponse};
+use crate::rpc::encoder::Encoder;
+use crate::rpc::header::HeaderIds;
+use crate::rpc::{Reply, kv};
+use crate::turn::{Output, SYSTEM_CALL_BYTES, SendState, TURN_UNITS, Turn, TurnEnd};
+
+/// Maximum number of records examined for prefetching after a cache miss. This is half the number of records
+/// that the cache keeps regardless of their size.
+const PREFETCH_RECORDS_MAX: usize = REQUESTED_RECORDS_MIN / 2;
+
+/// Maximum bytes prefetched after a cache miss. Copying large records takes time, which delays writes.
+const PREFETCH_BYTES_MAX: usize = 256 << 10;
+
+/// The tasks that produce output, in the order in which their queues are served.
+const TASKS: [Task; 3] = [Task::Send, Task::Stream, Task::ClientSnapshot];
+
+/// The output side of the calls of one thread.
+#[derive(Debug)]
+pub struct Responder {
+    /// The calls that wait for a turn, in one queue for each of [`TASKS`]. Some of them may have ended.
+    queues: [VecDeque<CallKey>; TASKS.len()],
+    /// The call that has just been taken from its queue.
+    current: Option<CallKey>,
+    pins: Pins,
+    /// Reusable buffer for encoding responses.
+    scratch: Vec<u8>,
+}
+
+impl Responder {
+    /// Creates a responder whose streamed responses pin their revisions in `pins`.
+    pub fn new(pins: Pins) -> Responder {
+        Responder { queues: Default::default(), current: None, pins, scratch: Vec::new() }
+    }
+
+    /// Sends `reply` to a call that has no state, or starts a streamed response for it.
+    #[inline]
+    pub fn reply(
+        &mut self,
+        call_key: CallKey,
+        reply: Reply,
+        open: &mut OpenCalls,
+        server: &mut Transport,
+        store: &impl ReadStore,
+    ) {
+        let call = call_key.call;
+        debug_assert!(open.calls.get(call_key).is_none(), "{call_key:?} is answered, but still has a state");
+        if let Some(stages) = server.timings(call) {
+            stages.responded = stages.responded.or(open.connections.call_stats().now());
+        }
+        let state = match reply {
+            Reply::Error(error) => {
+                server.finish(call, &error.into());
+                return;
+            }
+            Reply::Message(message) => {
+                server.reply_unary(call, |out| out.extend_from_slice(&message));
+                return;
+            }
+            Reply::Response(response) => match self.send_response(call_key, response, server, store) {
+                Some(state) => state,
+                None => return,
+            },
+            Reply::HealthWatch(message) => {
+                server.send_message(call, |out| out.extend_from_slice(&message));
+                CallState::HealthWatch
+            }
+            Reply::Snapshot(snapshot) => {
+                server.want_writable(call);
+                self.stream(snapshot.pinned_revision(), ResponseBody::Snapshot(snapshot))
+            }
+            Reply::RangeStream(chunks) => {
+                server.want_writable(call);
+                self.stream(chunks.pinned(), ResponseBody::RangeStream(chunks, None))
+            }
+        };
+        open.calls.insert(call_key, state);
+        open.charge(call_key, server);
+    }
+
+    /// Sends an engine response if it is small. Otherwise starts its message, and returns the state from which
+    /// the rest is sent.
+    #[inline]
+    fn send_response(
+        &mut self,
+        CallKey { call, .. }: CallKey,
+        response: Response,
+        server: &mut Transport,
+        store: &impl ReadStore,
+    ) -> Option<CallState> {
+        self.scratch.clear();
+        let ids = HeaderIds::of(store);
+        // An encoded response that cannot be sent now would be buffered in full. A streamed response holds only
+        // references to its records, so it needs less memory while it waits.
+        if kv::encode_small(ids, &response, &StoreRecords(store), &mut self.scratch)
+            && server.can_send_unchunked(call, self.scratch.len())
+        {
+            server.reply_unary(call, |out| out.extend_from_slice(&self.scratch));
+            return None;
+        }
+        let revision = pins::revision_to_pin(&response);
+        let encoder = Encoder::new(ids, response);
+        if !server.begin_message(call, encoder.encoded_len()) || encoder.remaining() == 0 {
+            server.finish(call, &Status::OK);
+            return None;
+        }
+        Some(self.stream(revision, ResponseBody::Message(encoder)))
+    }
+
+    fn stream(&self, pinned: Revision, body: ResponseBody) -> CallState {
+        CallState::Responding(Box::new(StreamedResponse::new(body, self.pins.pin(pinned))))
+    }
+
+    /// Continues a streamed response or a watch stream whose data has been loaded.
+    pub fn on_loaded(call_key: CallKey, open: &mut OpenCalls) {
+        open.with_call(call_key, |open, server| {
+            if let Some((state, _)) = send_state(&mut open.calls, call_key) {
+                state.is_loading = false;
+            }
+            server.want_writable(call_key.call);
+        });
+    }
+
+    /// Tells the scheduler how many calls wait for a turn.
+    pub fn report_backlog(&self, scheduler: &mut Scheduler) {
+        for (task, queue) in TASKS.into_iter().zip(&self.queues) {
+            scheduler.set_waiting_calls(task, queue.len());
+        }
+    }
+
+    /// Returns whether [`Responder::run`] would give a turn to any call.
+    pub fn can_run(&self, scheduler: &Scheduler) -> bool {
+        TASKS
+            .into_iter()
+            .zip(&self.queues)
+            .any(|(task, queue)| !queue.is_empty() && scheduler.grant(task).0 > 0)
+    }
+
+    /// Produces the output of local and forwarded calls, and gives turns to the waiting calls until the
+    /// scheduler's grants are used up.
+    pub fn run(&mut self, open: &mut OpenCalls, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        while let Some(conn) = open.connections.poll_dirty_local() {
+            self.fill_connection(conn, open, store)?;
+        }
+        for task in TASKS {
+            while store.scheduler().grant(task).0 > 0
+                && let Some(call_key) = self.queue(task).pop_front()
+            {
+                let Some((state, _)) = send_state(&mut open.calls, call_key) else { continue };
+                assert!(
+                    std::mem::take(&mut state.is_queued),
+                    "{call_key:?} was in a queue without knowing it"
+                );
+                self.current = Some(call_key);
+                let filled = open.with_call(call_key, |open, server| {
+                    server.want_writable(call_key.call);
+                    self.fill_writable(call_key.conn, open, server, store)
+                });
+                self.current = None;
+                filled.transpose()?;
+                open.enforce_memory_limit();
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a turn to each writable call of a connection that may have one now, and queues the others.
+    #[inline]
+    pub fn fill_connection(
+        &mut self,
+        conn: ConnId,
+        open: &mut OpenCalls,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
+        let Some(mut connection) = open.connections.take(conn) else { return Ok(()) };
+        let outcome = self.fill_writable(conn, open, &mut connection.server, store);
+        open.connections.put_back(conn, connection);
+        open.enforce_memory_limit();
+        outcome
+    }
+
+    fn fill_writable(
+        &mut self,
+        conn: ConnId,
+        open: &mut OpenCalls,
+        server: &mut Transport,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
+        while let Some((call, window)) = server.poll_writable() {
+            let call_key = CallKey { conn, call };
+            let is_current = self.current.take_if(|current| *current == call_key).is_some();
+            let is_first_in_line = self.queue(Task::Send).is_empty();
+            let Some((state, task)) = send_state(&mut open.calls, call_key) else {
+                if let Some((forwarder, forwarded)) = open.forwarded(call_key) {
+                    forwarder.grant_credit(forwarded);
+                }
+                continue;
+            };
+            if state.is_queued || state.is_loading {
+                continue;
+            }
+            let steps = store.scheduler().grant(task).0.min(QUANTUM / task.step_units());
+            if steps > 0 && (is_current || task == Task::Send && is_first_in_line) {
+                let capacity = window.min((steps * task.step_units()) as usize * BYTES_PER_UNIT);
+                self.run_turn(
+                    (call_key, task),
+                    Turn { budget: Budget(steps), capacity },
+                    open,
+                    server,
+                    store,
+                )?;
+            } else {
+                state.is_queued = true;
+                self.queue(task).push_back(call_key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets a call produce output within the limits of `turn`, and charges `task` for it.
+    fn run_turn(
+        &mut self,
+        (call_key, task): (CallKey, Task),
+        mut turn: Turn,
+        open: &mut OpenCalls,
+        server: &mut Transport,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
+        let (granted, before) = (turn.budget.0, server.output_position());
+        let needs_send = server.http2().is_none_or(|server| server.output().is_empty());
+        let out = &mut Output { server, call: call_key.call, turn: &mut turn, scratch: &mut self.scratch };
+        let (end, can_grow) = match open.calls.get_mut(call_key) {
+            Some(CallState::Responding(response)) => {
+                (response.fill(out, &open.leader_check, store), response.can_grow())
+            }
+            Some(CallState::Watch(call)) => (open.watches.fill(call, out, store), true),
+            state => unreachable!("a call in state {state:?} was given a turn"),
+        };
+        if can_grow {
+            open.charge(call_key, server);
+        }
+        // The task that waits for a load pays for it.
+        let mut loaded_bytes = 0;
+        match &end {
+            TurnEnd::Paused | TurnEnd::Drained => {}
+            TurnEnd::Miss(miss) => {
+                open.calls.wait(Wait::Resume(call_key), |id| store.fetch(miss, id))?;
+                loaded_bytes = SYSTEM_CALL_BYTES;
+                if let Some(CallState::Responding(response)) = open.calls.get_mut(call_key) {
+                    response.send.is_loading = true;
+                    loaded_bytes += prefetch(response.upcoming_after_miss(), store)?;
+                }
+            }
+            TurnEnd::Finished(status) => {
+                open.release(call_key);
+                server.finish(call_key.call, status);
+            }
+        }
+        // A snapshot has already paid for its bytes from the budget.
+        let produced = if task == Task::ClientSnapshot { 0 } else { server.output_position() - before };
+        let overhead = if needs_send { SYSTEM_CALL_BYTES } else { TURN_UNITS as usize * BYTES_PER_UNIT };
+        let (steps, bytes) = (granted - turn.budget.0, produced + loaded_bytes + overhead);
+        store.scheduler().charge(task, steps);
+        store.scheduler().charge_bytes(task, bytes);
+        if let Some((state, _)) = send_state(&mut open.calls, call_key) {
+            let used = state.used.saturating_add(steps + (bytes / BYTES_PER_UNIT) as u32);
+            state.used = if matches!(end, TurnEnd::Drained) { 0 } else { used };
+        }
+        Ok(())
+    }
+
+    fn queue(&mut self, task: Task) -> &mut VecDeque<CallKey> {
+        &mut self.queues[TASKS.iter().position(|other| *other == task).expect("the task produces output")]
+    }
+
+    /// Returns the size of the buffer for encoding, in bytes.
+    pub fn scratch_capacity(&self) -> usize {
+        self.scratch.capacity()
+    }
+}
+
+/// Returns the scheduling state and the current task of a streamed response or a watch stream.
+fn send_state(calls: &mut Calls, call_key: CallKey) -> Option<(&mut SendState, Task)> {
+    let (is_snapshot, state) = match calls.get_mut(call_key)? {
+        CallState::Responding(response) => (response.is_snapshot(), &mut response.send),
+        CallState::Watch(call) => (false, &mut call.send),
+        _ => return None,
+    };
+    let task = match state.used {
+        _ if is_snapshot => Task::ClientSnapshot,
+        ..QUANTUM => Task::Send,
+        _ => Task::Stream,
+    };
+    Some((state, task))
+}
+
+/// Starts loading those of the upcoming records that are not in memory, so that their disk reads overlap. No
+/// call waits for these loads. Returns their total size in bytes.
+fn prefetch(seqs: &[Seq], store: &mut impl ReadStore) -> Result<usize, Fatal> {
+    let mut left = PREFETCH_BYTES_MAX;
+    for &seq in seqs.iter().take(PREFETCH_RECORDS_MAX) {
+        let history = store.view().history;
+        let Err(miss) = history.record(seq) else { continue };
+        // If the record table of the history chunk is not in memory, the record's length is unknown and the
+        // table is loaded instead.
+        let Some(rest) = left.checked_sub(history.cold_len(seq).unwrap_or(0)) else { break };
+        left = rest;
+        store.fetch(&miss, CallId::DETACHED)?;
+    }
+    Ok(PREFETCH_BYTES_MAX - left)
+}

@@ -1,0 +1,248 @@
+//! Responses that are encoded and sent incrementally.
+//!
+//! A [`StreamedResponse`] holds only references to its records, and is encoded as the client's flow-control
+//! window opens. Its memory use therefore does not depend on the size of the values or on how fast the client
+//! reads. It pins its revision (see `pins`), and pauses on a cache miss until the data has been loaded.
+
+use std::time::{Duration, Instant};
+
+use engine::error::ApiError;
+use engine::mvcc::CacheMiss;
+use engine::mvcc::history::record::Record;
+use engine::mvcc::range::Progress;
+use engine::mvcc::range_stream::RangeStream;
+use engine::replica::view::ReadStore;
+use engine::types::{Revision, Seq};
+use net::grpc::Status;
+
+use crate::error::RpcError;
+use crate::leader_check::LeaderCheck;
+use crate::pins::Pin;
+use crate::rpc::encoder::{Encoder, FillStatus};
+use crate::rpc::header::HeaderIds;
+use crate::rpc::maintenance::snapshot::{Snapshot, SnapshotStep};
+use crate::rpc::records::{self, RecordRef, Records};
+use crate::turn::{Output, SendState, TurnEnd};
+
+/// Number of records that a large range response looks up in the index at a time.
+const SCAN_BATCH_RECORDS: usize = 256;
+
+/// A response that is encoded and sent incrementally.
+#[derive(Debug)]
+pub struct StreamedResponse {
+    /// The part of the response that has not been sent.
+    body: ResponseBody,
+    pub send: SendState,
+    /// Keeps the records of the response from being reclaimed.
+    pin: Pin,
+    /// Whether the last turn has ended because a record was not in memory.
+    has_missed_record: bool,
+    /// Whether any bytes have been sent since the last stall check.
+    made_progress: bool,
+    /// Time of the last stall check that found progress.
+    progress_seen_at: Option<Instant>,
+}
+
+/// The content of a streamed response.
+#[derive(Debug)]
+pub enum ResponseBody {
+    /// A single message.
+    Message(Encoder),
+    /// A snapshot, which is sent as a sequence of messages.
+    Snapshot(Box<Snapshot>),
+    /// A `RangeStream` response: the source of its chunks, and the chunk that is being sent.
+    RangeStream(Box<RangeStream>, Option<Encoder>),
+}
+
+impl StreamedResponse {
+    /// Returns a response of which nothing has been sent yet.
+    pub fn new(body: ResponseBody, pin: Pin) -> StreamedResponse {
+        StreamedResponse {
+            body,
+            send: SendState::default(),
+            pin,
+            has_missed_record: false,
+            made_progress: true,
+            progress_seen_at: None,
+        }
+    }
+
+    /// Returns whether the response is a snapshot, whose work counts as maintenance.
+    pub fn is_snapshot(&self) -> bool {
+        matches!(self.body, ResponseBody::Snapshot(_))
+    }
+
+    /// Returns the revision that the response keeps from being reclaimed.
+    pub fn pinned_revision(&self) -> Revision {
+        self.pin.revision()
+    }
+
+    /// Returns the memory that the unsent part of the response holds, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        match &self.body {
+            ResponseBody::Message(encoder) => encoder.memory_bytes(),
+            ResponseBody::Snapshot(snapshot) => snapshot.held_bytes(),
+            ResponseBody::RangeStream(chunks, message) => {
+                chunks.held_bytes() + message.as_ref().map_or(0, Encoder::memory_bytes)
+            }
+        }
+    }
+
+    /// Returns whether [`StreamedResponse::held_bytes`] can grow. That of a single message cannot, and finding
+    /// it takes time.
+    pub fn can_grow(&self) -> bool {
+        !matches!(self.body, ResponseBody::Message(_))
+    }
+
+    /// Returns whether nothing has been sent for `timeout`, as far as the calls of this method have seen.
+    pub fn is_stalled(&mut self, now: Instant, timeout: Duration) -> bool {
+        if std::mem::take(&mut self.made_progress) {
+            self.progress_seen_at = Some(now);
+        }
+        self.progress_seen_at.is_some_and(|since| now.saturating_duration_since(since) >= timeout)
+    }
+
+    /// Returns the records that follow if the last turn has ended because a record was not in memory.
+    pub fn upcoming_after_miss(&self) -> &[Seq] {
+        match &self.body {
+            ResponseBody::Message(encoder) | ResponseBody::RangeStream(_, Some(encoder))
+                if self.has_missed_record =>
+            {
+                encoder.upcoming()
+            }
+            _ => &[],
+        }
+    }
+
+    /// Produces the output of one turn.
+    pub fn fill(
+        &mut self,
+        out: &mut Output<'_>,
+        leader_check: &LeaderCheck,
+        store: &impl ReadStore,
+    ) -> TurnEnd {
+        let before = out.server.output_position();
+        self.has_missed_record = false;
+        let filled = match &mut self.body {
+            ResponseBody::Message(encoder) => fill_message(encoder, &mut self.has_missed_record, out, store),
+            ResponseBody::Snapshot(snapshot) => fill_snapshot(snapshot, out, store),
+            ResponseBody::RangeStream(chunks, message) => message
+                .as_mut()
+                .map_or(Ok(()), |encoder| fill_message(encoder, &mut self.has_missed_record, out, store))
+                .and_then(|()| begin_chunk(chunks, message, out, leader_check, store)),
+        };
+        self.made_progress |= out.server.output_position() > before;
+        filled.err().unwrap_or(TurnEnd::Finished(Status::OK))
+    }
+}
+
+/// Encodes more of one message. Succeeds if the message is complete.
+fn fill_message(
+    encoder: &mut Encoder,
+    has_missed_record: &mut bool,
+    out: &mut Output<'_>,
+    store: &impl ReadStore,
+) -> Result<(), TurnEnd> {
+    loop {
+        out.scratch.clear();
+        let fill = encoder.fill(&StoreRecords(store), out.scratch, out.turn.capacity);
+        out.turn.capacity -= out.scratch.len();
+        if !out.scratch.is_empty() {
+            out.server.push_chunk(out.call, |buffer| buffer.extend_from_slice(out.scratch));
+        }
+        match fill {
+            FillStatus::Done => return Ok(()),
+            FillStatus::Full => return Err(TurnEnd::Paused),
+            FillStatus::Paused => {
+                out.turn.budget.0 = 0;
+                return Err(out.pause());
+            }
+            FillStatus::CacheMiss(seq) => {
+                *has_missed_record = true;
+                return Err(store.view().history.record(seq).err().unwrap_or(CacheMiss::Record(seq)).into());
+            }
+            FillStatus::NeedsBatch => {
+                let list = encoder.scan().expect("the encoder requests a batch only for a scanned list");
+                let batch = list.next(&store.view(), SCAN_BATCH_RECORDS, &mut out.turn.budget)?;
+                if batch.is_empty() {
+                    return Err(out.pause());
+                }
+                encoder.feed(&batch);
+            }
+        }
+    }
+}
+
+/// Starts the next message of a `RangeStream` response. Succeeds if the response has no more messages.
+fn begin_chunk(
+    chunks: &mut RangeStream,
+    message: &mut Option<Encoder>,
+    out: &mut Output<'_>,
+    leader_check: &LeaderCheck,
+    store: &impl ReadStore,
+) -> Result<(), TurnEnd> {
+    *message = None;
+    match chunks.advance(&store.view(), &mut out.turn.budget)? {
+        Progress::Done(None) => Ok(()),
+        // A `RangeStream` response is between two messages only here, so the periodic check would miss it.
+        Progress::Done(Some(_)) if leader_check.must_end(out.call, out.server) => {
+            Err(TurnEnd::Finished(RpcError::from(ApiError::NoLeader).into()))
+        }
+        Progress::Done(Some(chunk)) => {
+            let encoder = Encoder::for_chunk(HeaderIds::of(store), chunk);
+            if !out.server.begin_message(out.call, encoder.encoded_len()) {
+                return Ok(());
+            }
+            *message = Some(encoder);
+            Err(TurnEnd::Paused)
+        }
+        Progress::More => Err(out.pause()),
+    }
+}
+
+/// Sends snapshot messages. Succeeds once the last one has been sent.
+fn fill_snapshot(
+    snapshot: &mut Snapshot,
+    out: &mut Output<'_>,
+    store: &impl ReadStore,
+) -> Result<(), TurnEnd> {
+    loop {
+        match snapshot.next(&store.view(), &mut out.turn.budget)? {
+            SnapshotStep::Message(message) => out.send_message(&[&message]),
+            SnapshotStep::BudgetExhausted => return Err(out.pause()),
+            SnapshotStep::End => return Ok(()),
+        }
+        if out.turn.capacity == 0 {
+            return Err(out.pause());
+        }
+    }
+}
+
+/// Gives response encoders access to the records in a [`ReadStore`].
+pub struct StoreRecords<'a, B>(pub &'a B);
+
+impl<B: ReadStore> Records for StoreRecords<'_, B> {
+    fn record(&self, seq: Seq) -> Result<RecordRef<'_>, records::RecordMiss> {
+        record_ref(seq, self.0.view().history.record(seq))
+    }
+
+    fn batch<'a>(&'a self, seqs: &[Seq]) -> impl Iterator<Item = Result<RecordRef<'a>, records::RecordMiss>> {
+        self.0.view().history.batch(seqs).zip(seqs).map(|(found, &seq)| record_ref(seq, found))
+    }
+
+    fn unverified_wire(&self, seq: Seq, len: usize) -> Option<&[u8]> {
+        self.0.view().history.unverified_wire(seq, len)
+    }
+}
+
+/// Converts the result of looking up record `seq`, which a response has pinned.
+fn record_ref(
+    seq: Seq,
+    found: Result<Option<Record<'_>>, CacheMiss>,
+) -> Result<RecordRef<'_>, records::RecordMiss> {
+    match found {
+        Ok(Some(record)) => Ok(RecordRef { wire: record.wire() }),
+        Ok(None) => unreachable!("record {seq} was reclaimed while a response still refers to it"),
+        Err(_) => Err(records::RecordMiss(seq)),
+    }
+}

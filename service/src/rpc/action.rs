@@ -1,0 +1,199 @@
+//! What a handler receives and returns.
+//!
+//! A handler neither waits nor sends anything. It returns an [`Action`], which the dispatcher carries out and
+//! charges to the call's client.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use engine::error::ApiError;
+use engine::lease::lessor::RenewalBlocker;
+use engine::membership::MemberChange;
+use engine::mvcc::CacheMiss;
+use engine::mvcc::range_stream::RangeStream;
+use engine::replica::Replica;
+use engine::replica::message::LeaseTimes;
+use engine::replica::view::ReadStore;
+use engine::request::Write;
+use engine::response::Response;
+use engine::types::{LeaseId, Revision};
+use net::grpc::{Code, Status};
+use net::pb::wire::Malformed;
+
+use super::auth::OwnedAuthRequest;
+use super::maintenance::snapshot::Snapshot;
+use super::scan::ScanKind;
+use crate::authn::Caller;
+use crate::authn::passwords::PasswordWork;
+use crate::config::Config;
+use crate::error::RpcError;
+
+/// The circumstances of one step of a call. A call that has waited is authenticated again and gets a new
+/// context.
+#[derive(Clone, Copy, Debug)]
+pub struct Context<'a> {
+    /// The current time.
+    pub now: Instant,
+    /// The user on whose behalf the call runs.
+    pub caller: &'a Caller,
+    /// The settings of the member.
+    pub config: &'a Config,
+    /// How far the call has come.
+    pub stage: Stage,
+}
+
+/// Tells a handler which of its waits are over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The request has not been checked yet.
+    New,
+    /// The request has been checked, and the [`Condition`] that its handler named holds.
+    Ready,
+    /// The leader has replied to [`Condition::Lease`]. The value is `None` if the lease does not exist.
+    LeaseTimes(Option<LeaseTimes>),
+}
+
+/// The next step of a call, which the dispatcher carries out.
+#[derive(Debug)]
+pub enum Action<'a> {
+    /// Sends the response.
+    Reply(Reply),
+    /// Submits a write, a membership change or a leader transfer, and responds with its outcome.
+    Submit(Submission<'a>),
+    /// Runs the handler again once a condition holds.
+    Await(Condition),
+    /// Continues in bounded slices.
+    Scan(ScanKind),
+    /// Passes the call to a password job, a lock task or reclaim.
+    Defer(Job),
+}
+
+impl Action<'_> {
+    /// Returns the action that responds with an encoded message.
+    pub fn message(message: Vec<u8>) -> Action<'static> {
+        Action::Reply(Reply::Message(message))
+    }
+}
+
+/// The response to a call with a single request message.
+#[derive(Debug)]
+pub enum Reply {
+    /// A response from the engine. It is not encoded yet and may refer to stored records.
+    Response(Response),
+    /// An encoded response message.
+    Message(Vec<u8>),
+    /// A snapshot whose size is known.
+    Snapshot(Box<Snapshot>),
+    /// The source of the messages of a `RangeStream` response.
+    RangeStream(Box<RangeStream>),
+    /// The encoded first message of a `Health/Watch` call, which stays open.
+    HealthWatch(Vec<u8>),
+    /// The call fails.
+    Error(RpcError),
+}
+
+impl From<ApiError> for Reply {
+    fn from(error: ApiError) -> Reply {
+        Reply::Error(error.into())
+    }
+}
+
+/// A request for the replica, whose outcome is the response.
+#[derive(Debug)]
+pub enum Submission<'a> {
+    /// A write on behalf of the caller.
+    Write(Write<'a>),
+    /// A request of the Auth service. If the flag is set, the member proposes it in its own name.
+    Auth(Box<OwnedAuthRequest>, bool),
+    /// A change of the cluster's membership.
+    MemberChange(MemberChange),
+    /// A transfer of the leadership to the member with this ID.
+    MoveLeader(u64),
+}
+
+/// Something that must hold before a handler can continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// This member has applied every write that was acknowledged before the call arrived.
+    ReadIndex,
+    /// The remaining time of a lease can be determined, which the given reason prevents now.
+    Lease(LeaseId, RenewalBlocker),
+    /// The hash of the compaction at this revision is not being computed.
+    CompactionHash(i64),
+}
+
+/// Work that happens outside the dispatcher.
+#[derive(Debug)]
+pub enum Job {
+    /// A password is hashed or verified, and then [`auth::on_password`](super::auth::on_password) continues the
+    /// request.
+    Password(Box<OwnedAuthRequest>, Box<PasswordWork>),
+    /// A task serves this encoded Lock or Election request with [`serve`](super::concurrency::serve).
+    Concurrency(Bytes),
+    /// Reclaim frees everything up to the compaction at this revision. The response is an empty message.
+    Reclaim(Revision),
+}
+
+/// The reason why a handler could not choose an action.
+#[derive(Debug)]
+pub enum Stop {
+    /// The call fails.
+    Rejected(RpcError),
+    /// The dispatcher loads the data, and runs the handler again.
+    Miss(CacheMiss),
+}
+
+impl From<RpcError> for Stop {
+    fn from(error: RpcError) -> Stop {
+        Stop::Rejected(error)
+    }
+}
+
+impl From<ApiError> for Stop {
+    fn from(error: ApiError) -> Stop {
+        Stop::Rejected(error.into())
+    }
+}
+
+impl From<Malformed> for Stop {
+    fn from(error: Malformed) -> Stop {
+        Stop::Rejected(error.into())
+    }
+}
+
+impl From<CacheMiss> for Stop {
+    fn from(miss: CacheMiss) -> Stop {
+        Stop::Miss(miss)
+    }
+}
+
+/// The next step of a call with a request stream.
+#[derive(Debug)]
+pub enum StreamAction {
+    /// Nothing needs to be sent now.
+    Nothing,
+    /// Sends this encoded message and keeps the stream open.
+    Message(Vec<u8>),
+    /// Asks the stream for output as soon as the flow-control windows allow.
+    Writable,
+    /// Ends the call with this status.
+    End(Status),
+}
+
+impl StreamAction {
+    /// Returns the action that ends the call with `error`.
+    pub fn fail(error: impl Into<RpcError>) -> StreamAction {
+        StreamAction::End(error.into().into())
+    }
+}
+
+/// Returns the replica behind `store`.
+///
+/// # Errors
+///
+/// Returns an `INTERNAL` error on a frontend thread. That would be a fault in [`classify`](super::classify),
+/// which must not let one client's request stop the process.
+pub fn replica_of(store: &mut impl ReadStore) -> Result<&mut Replica, RpcError> {
+    let text = "kontiki: a frontend thread did not forward a call that it cannot serve; please report this";
+    store.as_replica().ok_or_else(|| RpcError::new(Code::Internal, text))
+}

@@ -1,0 +1,105 @@
+//! The Lock and Election services.
+//!
+//! Both are built from keys, leases and watches, by acting as a client of this server. They use the same keys
+//! as etcd's Go client library (`client/v3/concurrency`), so users of the services and users of the library
+//! exclude each other.
+//!
+//! Each contender creates the key `<name>/<lease ID in hex>`, attached to its lease. The contender whose key
+//! has the lowest create revision holds the lock or is the leader. Every other contender watches the key just
+//! before its own and waits for it to be deleted.
+//!
+//! [`serve`] is the entry point. `lock` and `election` contain the algorithms, `session` makes the KV, Lease
+//! and Watch calls, and [`cancel`] reports that the client has gone away.
+
+pub mod cancel;
+mod election;
+mod error;
+mod lock;
+mod session;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use cancel::CancelToken;
+use engine::error::ApiError;
+use engine::replica::Replica;
+use error::ConcurrencyError;
+use net::grpc::{Code, LocalCall, Status};
+use prost::Message;
+use session::Session;
+
+use super::{Action, Context, Job, Stop};
+use crate::route::Method;
+
+/// The services that locks and elections need from the event loop.
+pub trait Host {
+    /// Opens a local call of the method at `path`, as one step of the call that is being served. The step is
+    /// authorized as the user of that call.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Unimplemented` if there is no such method.
+    fn call_local(&self, path: &str) -> Result<LocalCall, Status>;
+
+    /// Waits until `duration` has passed.
+    fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
+}
+
+/// Handles a new Lock or Election request by passing it to a task.
+pub(super) fn begin(
+    context: &Context<'_>,
+    message: &[u8],
+    replica: &Replica,
+) -> Result<Action<'static>, Stop> {
+    // The steps carry only the user name, so an outdated auth revision must be detected here.
+    replica.auth().check_revision(context.caller.principal())?;
+    Ok(Action::Defer(Job::Concurrency(Bytes::copy_from_slice(message))))
+}
+
+/// Serves one Lock or Election call whose encoded request is `message`.
+///
+/// Each encoded response is passed to `send`: any number of them for
+/// `Observe`, and one for the other methods. If `Lock` or `Campaign` fails while it waits, or `cancel` fires
+/// before it returns, the contender's key is deleted.
+///
+/// # Errors
+///
+/// Returns the status with which the call fails. As in etcd, an underlying error keeps its text but has the
+/// code `UNKNOWN`. The exception is server shutdown, which is `UNAVAILABLE`.
+///
+/// # Panics
+///
+/// Panics if `method` belongs to another service.
+pub async fn serve(
+    method: Method,
+    message: &[u8],
+    host: &impl Host,
+    cancel: &CancelToken,
+    mut send: impl FnMut(Vec<u8>),
+) -> Result<(), Status> {
+    let session = Session { host };
+    let outcome = match method {
+        Method::Lock => session.lock(message, cancel).await.map(|response| response.encode_to_vec()),
+        Method::Unlock => session.unlock(message).await.map(|response| response.encode_to_vec()),
+        Method::ElectionCampaign => {
+            session.campaign(message, cancel).await.map(|response| response.encode_to_vec())
+        }
+        Method::ElectionProclaim => session.proclaim(message).await.map(|response| response.encode_to_vec()),
+        Method::ElectionLeader => session.leader(message).await.map(|response| response.encode_to_vec()),
+        Method::ElectionResign => session.resign(message).await.map(|response| response.encode_to_vec()),
+        Method::ElectionObserve => {
+            let observed = session.observe(message, |response| send(response.encode_to_vec()));
+            return cancel.run_until_cancelled(observed).await.unwrap_or(Ok(())).map_err(to_status);
+        }
+        method => unreachable!("{method:?} is not a Lock or Election method"),
+    };
+    outcome.map(send).map_err(to_status)
+}
+
+fn to_status(error: ConcurrencyError) -> Status {
+    let text = error.to_string();
+    // When etcd stops, the connection breaks and clients that wait for a lock retry on another member.
+    // `UNAVAILABLE` has the same effect.
+    let code = if text == ApiError::Stopped.text() { Code::Unavailable } else { Code::Unknown };
+    Status::new(code, text)
+}

@@ -1,0 +1,225 @@
+//! The client that locks and elections use to call this server, and builders for its requests.
+//!
+//! Every step is a local call, so a waiter needs no connection and no file descriptor.
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use bytes::Bytes;
+use engine::error::ApiError;
+use net::grpc::LocalCall;
+use net::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse, compare, range_request, request_op, watch_request::RequestUnion,
+};
+use net::pb::mvccpb::{Event, event::EventType};
+use prost::Message;
+
+use super::Host;
+use super::error::ConcurrencyError;
+
+/// TTL in seconds of the lease that is granted when a request does not name one.
+const DEFAULT_TTL_SECONDS: i64 = 60;
+
+/// Delay before the deletion of a contender's key is proposed again to an overloaded member.
+const WITHDRAW_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Maximum number of such retries. Together they last about as long as a request may.
+const WITHDRAW_RETRIES_MAX: u32 = 140;
+
+/// Makes calls to this server on behalf of one user.
+pub struct Session<'a, H> {
+    pub host: &'a H,
+}
+
+/// An open `Watch` call with one watcher.
+pub struct WatchStream(LocalCall);
+
+impl<H: Host> Session<'_, H> {
+    fn begin(&self, path: &str, request: &impl Message) -> Result<LocalCall, ConcurrencyError> {
+        let call = self.host.call_local(path).map_err(ConcurrencyError::Call)?;
+        call.send(request.encode_to_vec());
+        Ok(call)
+    }
+
+    /// Makes a unary call, and repeats it if a Raft snapshot interrupts it. Every step of a lock or an
+    /// election may be repeated, and giving up could leave a contender's key behind. The repeated call waits
+    /// in the dispatcher until the snapshot is installed.
+    async fn call<A: Message + Default>(
+        &self,
+        path: &str,
+        request: &impl Message,
+    ) -> Result<A, ConcurrencyError> {
+        loop {
+            match self.call_once(path, request).await {
+                Err(ConcurrencyError::Call(status)) if status.message == ApiError::Reopening.text() => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn call_once<A: Message + Default>(
+        &self,
+        path: &str,
+        request: &impl Message,
+    ) -> Result<A, ConcurrencyError> {
+        let mut call = self.begin(path, request)?;
+        let response = poll_fn(|context| call.poll_unary(context)).await;
+        let response = response.map_err(ConcurrencyError::Call)?;
+        Ok(A::decode(&response[..])?)
+    }
+
+    pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ConcurrencyError> {
+        self.call("/etcdserverpb.KV/Range", request).await
+    }
+
+    pub async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, ConcurrencyError> {
+        self.call("/etcdserverpb.KV/Txn", request).await
+    }
+
+    pub async fn delete(&self, key: &[u8]) -> Result<DeleteRangeResponse, ConcurrencyError> {
+        self.call("/etcdserverpb.KV/DeleteRange", &delete(key)).await
+    }
+
+    /// Deletes the key of a contender that has failed or was cancelled, so that it does not block later
+    /// contenders. The key is kept if it no longer has `create_revision`.
+    ///
+    /// The deletion is retried while the member is overloaded, as it is when thousands of waiters give up at
+    /// once. It is not retried after a timeout. By the time that the cluster has a quorum again, the client
+    /// may have used the same key to acquire the lock through another member. In that case, the key remains
+    /// until its lease ends.
+    pub async fn withdraw(&self, key: &[u8], create_revision: i64) {
+        let remove = vec![request_op::Request::RequestDeleteRange(delete(key))];
+        let request = if_create_revision(key, create_revision, remove, Vec::new());
+        for _ in 0..=WITHDRAW_RETRIES_MAX {
+            match self.txn(&request).await {
+                Err(ConcurrencyError::Call(status)) if status.message == ApiError::TooManyRequests.text() => {
+                    self.host.sleep(WITHDRAW_RETRY_DELAY).await;
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// Returns `id`, or the ID of a newly granted lease if `id` is 0.
+    pub async fn lease(&self, id: i64) -> Result<i64, ConcurrencyError> {
+        if id != 0 {
+            return Ok(id);
+        }
+        let grant = LeaseGrantRequest { id, ttl: DEFAULT_TTL_SECONDS };
+        let granted: LeaseGrantResponse = self.call("/etcdserverpb.Lease/LeaseGrant", &grant).await?;
+        Ok(granted.id)
+    }
+
+    /// Watches `key`, or the range up to `range_end` if that is not empty, starting at `start_revision`.
+    pub fn watch(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        start_revision: i64,
+    ) -> Result<WatchStream, ConcurrencyError> {
+        let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
+        let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        self.begin("/etcdserverpb.Watch/Watch", &request).map(WatchStream)
+    }
+
+    /// Waits until no key under `prefix` has a create revision of `revision` or lower.
+    pub async fn wait_for_older(&self, prefix: &[u8], revision: i64) -> Result<(), ConcurrencyError> {
+        let older = RangeRequest {
+            max_create_revision: revision,
+            keys_only: true,
+            ..first_by_create_revision(prefix, range_request::SortOrder::Descend)
+        };
+        loop {
+            let found = self.range(&older).await?;
+            let Some(last) = found.kvs.first() else { return Ok(()) };
+            let since = found.header.as_ref().map_or(0, |header| header.revision);
+            let mut stream = self.watch(&last.key, &[], since)?;
+            drop(found);
+            while !stream.next().await?.events.iter().any(is_delete) {}
+        }
+    }
+}
+
+impl WatchStream {
+    /// Waits for the next response. Fails if the stream ends or the watcher is cancelled.
+    pub async fn next(&mut self) -> Result<WatchResponse, ConcurrencyError> {
+        let response = poll_fn(|context| self.0.poll_message(context)).await;
+        let response = response.ok_or(ConcurrencyError::WatchLost)?.map_err(ConcurrencyError::Call)?;
+        let response = WatchResponse::decode(&response[..])?;
+        match response.canceled {
+            true if response.cancel_reason.is_empty() => Err(ConcurrencyError::WatchLost),
+            true => Err(ConcurrencyError::WatchCancelled(response.cancel_reason)),
+            false => Ok(response),
+        }
+    }
+}
+
+/// Returns whether an event is a deletion.
+pub fn is_delete(event: &Event) -> bool {
+    event.r#type == EventType::Delete as i32
+}
+
+/// Returns the key prefix of the lock or election called `name`.
+pub fn key_prefix(name: &[u8]) -> Vec<u8> {
+    [name, b"/"].concat()
+}
+
+/// Returns the range end that covers all keys with a prefix from [`key_prefix`].
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let (last, rest) = prefix.split_last().expect("a prefix ends with a slash");
+    [rest, &[last + 1]].concat()
+}
+
+/// Returns the key of the contender that uses `lease`.
+pub fn contender_key(prefix: &[u8], lease: i64) -> Vec<u8> {
+    // Match Go's `%x`, which prints a negative number with a sign instead of in two's complement.
+    let sign = if lease < 0 { "-" } else { "" };
+    [prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat()
+}
+
+/// Builds a request for the oldest (`Ascend`) or newest (`Descend`) key under `prefix`, by create revision.
+pub fn first_by_create_revision(prefix: &[u8], order: range_request::SortOrder) -> RangeRequest {
+    RangeRequest {
+        key: Bytes::copy_from_slice(prefix),
+        range_end: prefix_end(prefix).into(),
+        limit: 1,
+        sort_order: order as i32,
+        sort_target: range_request::SortTarget::Create as i32,
+        ..Default::default()
+    }
+}
+
+pub fn get(key: &[u8]) -> RangeRequest {
+    RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() }
+}
+
+pub fn put(key: &[u8], value: &[u8], lease: i64) -> PutRequest {
+    let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+    PutRequest { key, value, lease, ..Default::default() }
+}
+
+pub fn delete(key: &[u8]) -> DeleteRangeRequest {
+    DeleteRangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() }
+}
+
+/// Builds a transaction that runs `then` if `key` has the create revision `revision`, and `otherwise` if it
+/// does not. A revision of 0 means that the key does not exist.
+pub fn if_create_revision(
+    key: &[u8],
+    revision: i64,
+    then: Vec<request_op::Request>,
+    otherwise: Vec<request_op::Request>,
+) -> TxnRequest {
+    let compare = Compare {
+        result: compare::CompareResult::Equal as i32,
+        target: compare::CompareTarget::Create as i32,
+        key: Bytes::copy_from_slice(key),
+        target_union: Some(compare::TargetUnion::CreateRevision(revision)),
+        ..Default::default()
+    };
+    let ops = |ops: Vec<_>| ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+    TxnRequest { compare: vec![compare], success: ops(then), failure: ops(otherwise) }
+}

@@ -1,0 +1,124 @@
+//! The kinds of scan: reads that may visit too many keys to finish in one event-loop iteration.
+//!
+//! This module advances one scan by one slice. The dispatcher's `Reads` component decides which scan runs.
+
+use std::time::Instant;
+
+use engine::apply::read_txn::ReadTxn;
+use engine::mvcc::hash::HashTask;
+use engine::mvcc::range::{Progress, RangeTask};
+use engine::mvcc::scan::Budget;
+use engine::replica::view::ReadStore;
+use engine::response::Response;
+use engine::snapshot::bbolt::leases::LeaseCopy;
+use engine::types::Revision;
+
+use super::header::HeaderIds;
+use super::lease::scans::{LeaseKeyScan, LeaseListScan};
+use super::maintenance::{self, snapshot::Snapshot};
+use super::{Reply, Stop, replica_of};
+use crate::version::EtcdVersion;
+
+/// The work that a scan performs, and its progress.
+#[derive(Debug)]
+pub enum ScanKind {
+    /// A range over several keys.
+    Range(Box<RangeTask>),
+    /// A read-only transaction.
+    Txn(Box<ReadTxn>),
+    /// A `HashKV` computation over all keys.
+    Hash(Box<HashTask>),
+    /// Copying the leases for a snapshot whose messages report this version.
+    SnapshotLeases(Box<LeaseCopy>, EtcdVersion),
+    /// Computing the size of a snapshot before it is sent. The snapshot is taken out by the last slice.
+    SnapshotSize(Option<Box<Snapshot>>),
+    /// Listing the keys attached to a lease.
+    LeaseKeys(Box<LeaseKeyScan>),
+    /// Listing all leases.
+    Leases(Box<LeaseListScan>),
+}
+
+/// The result of one slice.
+#[derive(Debug)]
+pub enum Slice {
+    /// The budget is used up.
+    More,
+    /// The call continues with another scan.
+    Next(ScanKind),
+    /// The scan has computed the response.
+    Done(Reply),
+}
+
+impl ScanKind {
+    /// Returns the revision that must stay pinned while the scan runs, if it reads an old one.
+    pub fn pinned_revision(&self) -> Option<Revision> {
+        match self {
+            ScanKind::Range(range) => Some(range.pinned()),
+            ScanKind::Txn(txn) => Some(txn.pinned()),
+            ScanKind::Hash(task) => Some(task.pin()),
+            ScanKind::SnapshotSize(snapshot) => snapshot.as_ref().map(|snapshot| snapshot.pinned_revision()),
+            ScanKind::SnapshotLeases(..) | ScanKind::LeaseKeys(_) | ScanKind::Leases(_) => None,
+        }
+    }
+
+    /// Returns an estimate of the memory that the scan has collected for its response, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        match self {
+            ScanKind::Range(range) => range.held_bytes(),
+            ScanKind::Txn(txn) => txn.held_bytes(),
+            ScanKind::Hash(task) => task.held_bytes(),
+            ScanKind::SnapshotLeases(copy, _) => copy.held_bytes(),
+            ScanKind::SnapshotSize(snapshot) => snapshot.as_ref().map_or(0, |snapshot| snapshot.held_bytes()),
+            ScanKind::LeaseKeys(listing) => listing.held_bytes(),
+            ScanKind::Leases(listing) => listing.held_bytes(),
+        }
+    }
+
+    /// Continues the scan until it is complete or `budget` is used up.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which the call fails, or a cache miss. The scan can continue after a cache miss.
+    pub fn advance(
+        &mut self,
+        now: Instant,
+        store: &mut impl ReadStore,
+        budget: &mut Budget,
+    ) -> Result<Slice, Stop> {
+        let progress = match self {
+            ScanKind::Range(range) => {
+                range.advance(&store.view(), budget)?.map(Response::Range).map(Reply::Response)
+            }
+            ScanKind::Txn(txn) => txn.advance(&store.view(), budget)?.map(|response| {
+                response.map_or_else(Reply::from, |response| Reply::Response(Response::Txn(response)))
+            }),
+            ScanKind::Hash(task) => {
+                let header = HeaderIds::of(store).at(task.current());
+                let hashed = task.advance(&store.view(), budget)?;
+                hashed.map(|hash| Reply::Message(maintenance::encode_hash_kv(header, hash)))
+            }
+            ScanKind::SnapshotLeases(copy, version) => {
+                let replica = replica_of(store)?;
+                let Progress::Done(leases) = copy.advance(replica.store(), budget)? else {
+                    return Ok(Slice::More);
+                };
+                let snapshot = maintenance::snapshot_of(replica, leases, *version);
+                return Ok(Slice::Next(ScanKind::SnapshotSize(Some(Box::new(snapshot)))));
+            }
+            ScanKind::SnapshotSize(slot) => {
+                const TAKEN: &str = "a complete scan is not advanced again";
+                // Only sending counts as maintenance, because the client sees no progress before that.
+                let sized = slot.as_mut().expect(TAKEN).compute_size(&store.view(), budget)?;
+                sized.map(|()| Reply::Snapshot(slot.take().expect(TAKEN)))
+            }
+            ScanKind::LeaseKeys(listing) => {
+                listing.advance(now, replica_of(store)?, budget)?.map(Reply::Message)
+            }
+            ScanKind::Leases(listing) => listing.advance(replica_of(store)?, budget)?.map(Reply::Message),
+        };
+        Ok(match progress {
+            Progress::More => Slice::More,
+            Progress::Done(reply) => Slice::Done(reply),
+        })
+    }
+}

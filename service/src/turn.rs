@@ -1,0 +1,79 @@
+//! The limits within which a streamed response or a watch stream produces output.
+//!
+//! A call produces output in *turns* of at most one [`QUANTUM`](engine::sched::QUANTUM). The `Responder`
+//! decides whose turn it is.
+
+use engine::mvcc::CacheMiss;
+use engine::mvcc::scan::Budget;
+use net::grpc::{CallId, Status};
+
+use crate::connections::Transport;
+
+/// The fixed cost of a turn, in units.
+pub const TURN_UNITS: u32 = 16;
+
+/// The cost of a system call that sends or loads data, as the number of bytes that take as long to copy.
+pub const SYSTEM_CALL_BYTES: usize = 4 << 10;
+
+/// The scheduling state of a streamed response or a watch stream.
+#[derive(Debug, Default)]
+pub struct SendState {
+    /// The units that the call has used since it began or last had nothing to send.
+    pub used: u32,
+    /// Whether the call waits in a queue of the `Responder`.
+    pub is_queued: bool,
+    /// Whether the call can do nothing until a load has completed.
+    pub is_loading: bool,
+}
+
+/// What a call may still do in its turn.
+#[derive(Debug)]
+pub struct Turn {
+    /// The keys or records that the call may still visit.
+    pub budget: Budget,
+    /// The bytes that the call may produce, which it may exceed by one small message.
+    pub capacity: usize,
+}
+
+/// The destination of one call's output during its turn.
+#[derive(Debug)]
+pub struct Output<'a> {
+    pub server: &'a mut Transport,
+    pub call: CallId,
+    pub turn: &'a mut Turn,
+    /// A buffer for encoding, whose contents do not outlast the turn.
+    pub scratch: &'a mut Vec<u8>,
+}
+
+impl Output<'_> {
+    /// Sends the concatenation of `parts` as one message.
+    pub fn send_message(&mut self, parts: &[&[u8]]) {
+        self.server.send_message(self.call, |out| parts.iter().for_each(|part| out.extend_from_slice(part)));
+        self.turn.capacity = self.turn.capacity.saturating_sub(parts.iter().map(|part| part.len()).sum());
+    }
+
+    /// Asks for another turn once the call is writable.
+    pub fn pause(&mut self) -> TurnEnd {
+        self.server.want_writable(self.call);
+        TurnEnd::Paused
+    }
+}
+
+/// The reason why a turn has ended.
+#[derive(Debug)]
+pub enum TurnEnd {
+    /// The call has more to send, and has asked to be reported when it is writable.
+    Paused,
+    /// A watch stream has nothing left to send.
+    Drained,
+    /// Data must be loaded first.
+    Miss(CacheMiss),
+    /// The call must end with this status.
+    Finished(Status),
+}
+
+impl From<CacheMiss> for TurnEnd {
+    fn from(miss: CacheMiss) -> TurnEnd {
+        TurnEnd::Miss(miss)
+    }
+}

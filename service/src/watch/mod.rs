@@ -1,0 +1,240 @@
+//! The `Watch` service, which connects gRPC calls to the engine's [`Watchers`].
+//!
+//! Output is driven by flow control. A stream with pending responses asks to be notified when it is writable,
+//! and then sends as much as its windows allow. Unsent events are not buffered as bytes. They remain a queued
+//! notification in the engine, or a batch that is read from the history on demand.
+
+mod messages;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use engine::auth::permission::Access;
+use engine::error::ApiError;
+use engine::mvcc::CacheMiss;
+use engine::mvcc::scan::Budget;
+use engine::replica::view::ReadStore;
+use engine::replica::{CallId, Fatal};
+use engine::request::KeyRange;
+use engine::sched::Task;
+use engine::types::Revision;
+use engine::watch::{StreamId, WatchCounts, Watchers};
+use net::grpc::{Code, Status};
+
+use crate::authn::{Caller, Credentials};
+use crate::config::Config;
+use crate::error::RpcError;
+use crate::ids::CallKey;
+use crate::rpc::StreamAction;
+use crate::rpc::header::HeaderIds;
+use crate::turn::{Output, SendState, TurnEnd};
+use messages::{EventCache, Request};
+use writer::{OutgoingBatch, StopReason, WatchWriter};
+
+const FLOODED_MESSAGE: &str = "etcdserver: too many watch requests were sent without reading their responses";
+const EVENTS_LOST_MESSAGE: &str = "etcdserver: the watch is too far behind";
+
+/// The state that all `Watch` calls share. The state of each call is in the call table.
+#[derive(Debug)]
+pub struct Watches {
+    watchers: Watchers,
+    /// Maps the engine's stream IDs to their gRPC calls.
+    call_keys: BTreeMap<StreamId, CallKey>,
+    event_cache: EventCache,
+    /// The records that the stream whose turn it is may still visit.
+    budget: Budget,
+    /// Whether some published changes have not been matched against watchers yet.
+    has_more: bool,
+    /// Total number of events sent.
+    events_sent: u64,
+    /// Size in bytes at which a response is split, if the watcher allows fragments.
+    fragment_len_max: u64,
+    /// Whether the store is being replaced. No stream sends anything in the meantime.
+    is_suspended: bool,
+}
+
+/// The state of one `Watch` call.
+#[derive(Debug)]
+pub struct WatchCall {
+    stream: StreamId,
+    credentials: Credentials,
+    outgoing: Option<OutgoingBatch>,
+    /// The ID of the watcher to whose key the usage report currently attributes the call's responses.
+    metered_watcher: Option<i64>,
+    pub send: SendState,
+}
+
+impl WatchCall {
+    /// Returns whether the stream has taken a batch of events that it has not sent completely.
+    pub fn is_sending(&self) -> bool {
+        self.outgoing.is_some()
+    }
+}
+
+impl Watches {
+    pub fn new(config: &Config) -> Watches {
+        Watches {
+            watchers: Watchers::new(config.watch),
+            call_keys: BTreeMap::new(),
+            event_cache: EventCache::default(),
+            budget: Budget(0),
+            has_more: false,
+            events_sent: 0,
+            fragment_len_max: config.grpc.message_len_max as u64,
+            is_suspended: false,
+        }
+    }
+
+    /// Returns the engine's counts of streams and watchers.
+    pub fn counts(&self) -> WatchCounts {
+        self.watchers.counts()
+    }
+
+    /// Returns the total number of events sent.
+    pub fn events_sent(&self) -> u64 {
+        self.events_sent
+    }
+
+    /// Returns whether some published changes have not been matched against watchers yet.
+    pub fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Returns the oldest revision that a watcher still needs.
+    pub fn oldest_revision(&mut self, now: Instant) -> Option<Revision> {
+        self.watchers.oldest(now)
+    }
+
+    /// Shortens the grace period of the watchers that hold up the reclaim of the compaction at `revision`.
+    pub fn expedite_reclaim(&mut self, now: Instant, revision: Revision) {
+        self.watchers.expedite_reclaim(now, revision);
+    }
+
+    /// Stops using the store, which is being replaced.
+    pub fn suspend(&mut self) {
+        (self.is_suspended, self.has_more) = (true, false);
+    }
+
+    /// Moves the watchers to the store that has replaced the previous one; see [`Watchers::rebase`].
+    pub fn resume(&mut self, store: &impl ReadStore) -> Result<(), CacheMiss> {
+        self.event_cache = EventCache::default();
+        self.watchers.rebase(&store.view())?;
+        self.is_suspended = false;
+        Ok(())
+    }
+
+    /// Registers a newly admitted call, and returns its state.
+    pub fn open(&mut self, now: Instant, call_key: CallKey, credentials: Credentials) -> WatchCall {
+        let (conn, call) = call_key.map_key();
+        // The second argument only spreads the progress notifications of different streams over time.
+        let stream = self.watchers.open(now, conn.wrapping_mul(31).wrapping_add(call));
+        let replaced = self.call_keys.insert(stream, call_key);
+        assert!(replaced.is_none(), "{stream:?} of {call_key:?} already belongs to {replaced:?}");
+        WatchCall { stream, credentials, outgoing: None, metered_watcher: None, send: SendState::default() }
+    }
+
+    /// Removes the watchers of a call that has left the call table.
+    pub fn close(&mut self, call: &WatchCall) {
+        let removed = self.call_keys.remove(&call.stream);
+        assert!(removed.is_some(), "{:?} was closed twice", call.stream);
+        self.watchers.close(call.stream);
+    }
+
+    /// Returns the bytes used by a call's credentials, watchers and queued responses.
+    pub fn retained_bytes(&self, call: &WatchCall) -> usize {
+        call.credentials.memory_bytes() + self.watchers.memory_bytes(call.stream)
+    }
+
+    /// Handles a request of a stream: creates or cancels a watcher, or requests a progress notification.
+    ///
+    /// `authenticate` determines the user of the stream. Permissions are checked only when a watcher is
+    /// created, so later changes do not cancel it.
+    pub fn handle_request(
+        &mut self,
+        call: &mut WatchCall,
+        message: &[u8],
+        store: &impl ReadStore,
+        authenticate: impl FnOnce(&Credentials) -> Result<Caller, ApiError>,
+    ) -> StreamAction {
+        // The gRPC layer has just replaced the call's key with that of this request.
+        call.metered_watcher = None;
+        let (stream, view) = (call.stream, store.view());
+        match messages::decode(message) {
+            // The store may be replaying its log, and so be older than what clients have seen. A watcher
+            // created from it could use a revoked permission or miss events. A new stream waits instead.
+            Ok(Request::Create(_)) if self.is_suspended => return StreamAction::fail(ApiError::Reopening),
+            Ok(Request::Create(create)) => {
+                // As in etcd, an empty key stands for the smallest possible key.
+                let key = if create.keys.key.is_empty() { &[0][..] } else { create.keys.key };
+                let allowed = authenticate(&call.credentials).and_then(|caller| {
+                    store.auth().check(caller.principal(), Access::Read, KeyRange { key, ..create.keys })
+                });
+                match allowed {
+                    Ok(()) => self.watchers.create(stream, &create, &view),
+                    Err(error) => self.watchers.reject(stream, error, view.revision),
+                }
+            }
+            Ok(Request::Cancel(id)) => self.watchers.cancel(stream, id, view.revision),
+            Ok(Request::Progress) => self.watchers.request_progress(stream, view.revision),
+            Ok(Request::Unknown) => {}
+            Err(malformed) => return StreamAction::fail(RpcError::malformed_stream_message(&malformed)),
+        }
+        if self.watchers.is_flooded(stream) {
+            return StreamAction::End(Status::new(Code::ResourceExhausted, FLOODED_MESSAGE));
+        }
+        StreamAction::Writable
+    }
+
+    /// Matches newly published changes against the watchers, and runs the timers of progress notifications.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if a record that must be matched is corrupt.
+    pub fn advance(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        assert!(!self.is_suspended, "watchers were matched against a store that is being replaced");
+        let granted = store.scheduler().grant(Task::WatchMatch);
+        let mut left = granted;
+        let matched = self.watchers.on_published(now, &store.view(), &mut left);
+        store.scheduler().charge(Task::WatchMatch, granted.0 - left.0);
+        self.has_more = match matched {
+            Ok(more) => more,
+            Err(miss) => {
+                store.fetch(&miss, CallId::DETACHED)?;
+                false
+            }
+        };
+        self.watchers.handle_timeout(now);
+        Ok(())
+    }
+
+    /// Returns the next call that has new responses to send.
+    pub fn poll_ready(&mut self) -> Option<CallKey> {
+        self.watchers.poll_ready().map(|stream| self.call_keys[&stream])
+    }
+
+    /// Sends one turn of a stream's pending responses.
+    pub fn fill(&mut self, call: &mut WatchCall, out: &mut Output<'_>, store: &impl ReadStore) -> TurnEnd {
+        if self.is_suspended {
+            return TurnEnd::Paused;
+        }
+        self.budget = out.turn.budget;
+        let mut writer = WatchWriter {
+            header_ids: HeaderIds::of(store),
+            fragment_len_max: self.fragment_len_max,
+            scratch: out.scratch,
+            call: out.call,
+            capacity: out.turn.capacity,
+            server: out.server,
+        };
+        let stop = writer.fill(call, self, store);
+        out.turn.budget = self.budget;
+        match stop {
+            StopReason::Full | StopReason::BudgetExhausted => out.pause(),
+            StopReason::Idle => TurnEnd::Drained,
+            StopReason::CacheMiss(miss) => TurnEnd::Miss(miss),
+            // The client will reconnect and then learn that its revision has been compacted.
+            StopReason::Lost => TurnEnd::Finished(Status::new(Code::Unavailable, EVENTS_LOST_MESSAGE)),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The server behind the HTTP endpoints of a [`Member`]: a healthy one, whose metrics have a fixed size.
+
+use engine::error::ApiError;
+use engine::request::AlarmKind;
+use service::http::endpoints::{Cluster, Probe, Versions};
+use service::http::serve::HttpBackend;
+use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
+
+use super::node::Member;
+
+/// The length of the text of `/metrics`.
+pub const METRICS_BYTES: usize = 256 << 10;
+
+impl HttpBackend for Member {
+    type Host = Member;
+
+    async fn probe(&self, _: &str) -> Option<impl Probe> {
+        Some(self.clone())
+    }
+
+    async fn linearizable_read(&self) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    fn gateway_len_max(&self) -> Option<usize> {
+        Some(4 << 20)
+    }
+
+    fn status(&self) -> &impl StatusBackend {
+        self
+    }
+
+    fn host(&self) -> Member {
+        self.clone()
+    }
+}
+
+impl Probe for Member {
+    fn alarms(&self) -> Vec<AlarmKind> {
+        Vec::new()
+    }
+
+    fn has_leader(&self) -> bool {
+        true
+    }
+
+    fn is_learner(&self) -> bool {
+        false
+    }
+
+    fn serializable_read(&self) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    fn versions(&self) -> Versions {
+        Versions { server: "3.7.5".into(), cluster: None, storage: None, kontiki: "1.2.3" }
+    }
+
+    fn cluster(&self) -> Cluster {
+        Cluster { id: 1, members: Vec::new() }
+    }
+
+    fn metrics(&self) -> String {
+        "#".repeat(METRICS_BYTES)
+    }
+
+    fn debug_vars(&self) -> String {
+        "{}".into()
+    }
+}
+
+impl StatusBackend for Member {
+    async fn authorize_root(&self, _: Option<&[u8]>) -> Result<(), ApiError> {
+        Ok(())
+    }
+
+    async fn report(&self) -> Option<StatusReport> {
+        Some(StatusReport::default())
+    }
+
+    fn flags(&self) -> &[FlagReport] {
+        &[]
+    }
+
+    fn set_backup(&self, _: BackupReport) {}
+}
