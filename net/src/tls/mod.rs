@@ -21,6 +21,7 @@ pub mod client;
 pub mod crl;
 mod ecdsa;
 pub mod identity;
+mod limits;
 pub mod names;
 pub mod protocol;
 pub mod rejection;

@@ -30,6 +30,22 @@ pub enum Rejection {
     /// The validity of the chain depends on the policy processing of RFC 5280, which is not implemented.
     #[error("certificates that require an explicit policy or map anyPolicy are not supported")]
     Policy,
+    /// The other side presented more certificates than the limit.
+    #[error("the chain has {count} certificates, and at most {limit} are accepted")]
+    TooManyCertificates {
+        /// The number of certificates, including the leaf.
+        count: usize,
+        /// The largest number that is accepted.
+        limit: usize,
+    },
+    /// The certificates that the other side presented are together larger than the limit.
+    #[error("the chain has {bytes} bytes, and at most {limit} are accepted")]
+    TooLarge {
+        /// The size of all certificates in DER form.
+        bytes: usize,
+        /// The largest size that is accepted.
+        limit: usize,
+    },
     /// Building the chain exceeded a limit on its depth or on the work spent.
     #[error("the certificate chain is too long or too complex to verify")]
     TooComplex,

@@ -17,6 +17,7 @@ use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 
 use super::certificate::{Certificate, Purpose};
 use super::ecdsa::ALGORITHMS;
+use super::limits::{CHAIN_LIMITS, ChainLimits};
 use super::rejection::{self, Rejection};
 use super::simplified::OriginalSignature;
 
@@ -62,6 +63,19 @@ impl TrustStore {
         purpose: Purpose,
         now: UnixTime,
     ) -> Result<(), Error> {
+        self.verify_within(CHAIN_LIMITS, leaf, intermediates, purpose, now)
+    }
+
+    /// Works like [`TrustStore::verify`], with the given `limits`.
+    pub(super) fn verify_within(
+        &self,
+        limits: ChainLimits,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        purpose: Purpose,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        limits.check_size(leaf, intermediates)?;
         let leaf = Certificate::parse(leaf)?;
         let intermediates: Vec<_> =
             intermediates.iter().map(|der| Certificate::parse(der)).collect::<Result<_, _>>()?;
@@ -85,8 +99,9 @@ impl TrustStore {
         let issuers: Vec<_> = intermediates.iter().map(|issuer| issuer.as_issuer.clone()).collect();
         // This requirement has no effect, because simplified certificates have no extended key usage.
         let usage = KeyUsage::client_auth();
-        EndEntityCert::try_from(&leaf.as_leaf)
-            .map_err(rejection::from_webpki)?
+        let end_entity = EndEntityCert::try_from(&leaf.as_leaf).map_err(rejection::from_webpki)?;
+        limits.check_paths(&end_entity, &issuers)?;
+        end_entity
             .verify_for_usage(&algorithms, &self.anchors, &issuers, now, usage, None, Some(&check_path))
             .map(drop)
             .map_err(|error| failure.take().unwrap_or_else(|| rejection::from_webpki(error)))

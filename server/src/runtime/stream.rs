@@ -3,11 +3,13 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_io::{AsyncRead, AsyncWrite};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::SockRef;
 use tokio::io::{AsyncWrite as _, ReadBuf};
 
@@ -82,6 +84,18 @@ impl Stream {
             Stream::EpollUnix(_) => None,
             Stream::Tls(tls) => tls.socket.peer_addr(),
         }
+    }
+
+    /// Returns whether the other side has closed or reset the connection, even if some input is still unread.
+    pub fn has_disconnected(&self) -> bool {
+        let socket = match self {
+            Stream::Uring(stream) => stream.inner().as_fd(),
+            Stream::Epoll(stream) => stream.as_fd(),
+            Stream::EpollUnix(stream) => stream.as_fd(),
+            Stream::Tls(tls) => return tls.socket.has_disconnected(),
+        };
+        // The kernel also reports errors and resets, without being asked.
+        poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
     }
 
     /// Returns the kernel's estimate of the round-trip time, or `None` if there is none.

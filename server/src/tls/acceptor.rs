@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use net::tls::names::CertNames;
 
-use super::handshake::{self, HandshakeFailure};
+use super::handshake::{self, HandshakeFailure, timed_out};
 use super::san_check;
 use super::state::{ConnectionKind, TlsState};
 use crate::runtime::{BlockingPool, JobKind, Stream};
@@ -56,10 +56,6 @@ impl TlsAcceptor {
             io::Error::other(failure.message)
         })
     }
-}
-
-fn timed_out() -> HandshakeFailure {
-    io::Error::new(io::ErrorKind::TimedOut, "i/o timeout").into()
 }
 
 /// Checks that the remote address matches the subject alternative names in the client certificate. The check

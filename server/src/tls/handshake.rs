@@ -1,13 +1,15 @@
 //! Drives a TLS handshake over a socket.
 //!
 //! rustls does no I/O, so this module moves bytes between the rustls session and the socket. The steps that
-//! involve cryptography run on a background thread.
+//! involve cryptography run on a background thread. No step starts after the time limit of its handshake, or
+//! for a client that has disconnected.
 
 use std::future::poll_fn;
 use std::io;
 use std::task::{Context, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_lite::future;
 use net::gocompat::tls_errors;
 use net::tls::names::CertNames;
 use rustls::server::Acceptor;
@@ -19,6 +21,14 @@ use crate::runtime::{Stream, TlsStream};
 
 /// The time limit for a handshake, as in etcd.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a step that waits for a slot checks whether its client is still connected.
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of bytes after the `ClientHello` that are processed on the event loop. They can hold an alert,
+/// but no key and no certificate. A client that rejects the server sends an alert and disconnects at once,
+/// and the log must still show its reason.
+const ALERT_BYTES_MAX: usize = 32;
 
 /// The details of a failed handshake, as needed for etcd's `rejected connection` log message.
 #[derive(Debug)]
@@ -53,6 +63,53 @@ impl From<Error> for HandshakeFailure {
     }
 }
 
+/// Returns the failure of a handshake whose time is up.
+pub(super) fn timed_out() -> HandshakeFailure {
+    io::Error::new(io::ErrorKind::TimedOut, "i/o timeout").into()
+}
+
+/// Runs the CPU-intensive steps of one handshake.
+struct Steps<'a> {
+    tls: &'a TlsState,
+    deadline: Instant,
+    /// Whether this member has accepted the connection. Otherwise it has opened it, and wants to read the
+    /// reason for which the other side may have closed it.
+    is_incoming: bool,
+}
+
+impl Steps<'_> {
+    fn new(tls: &TlsState, is_incoming: bool) -> Steps<'_> {
+        Steps { tls, deadline: Instant::now() + tls.handshake_timeout, is_incoming }
+    }
+
+    /// Waits for a slot and runs `work` on a background thread, unless the handshake has become pointless.
+    async fn run<T: Send + 'static>(
+        &self,
+        socket: &Stream,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, HandshakeFailure> {
+        let check = || -> Result<(), HandshakeFailure> {
+            if self.is_incoming && socket.has_disconnected() {
+                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+            }
+            if Instant::now() < self.deadline { Ok(()) } else { Err(timed_out()) }
+        };
+        let reserved =
+            async { Ok(self.tls.steps.reserve(socket.peer_addr().map(|remote| remote.ip())).await) };
+        let abandoned = async {
+            loop {
+                self.tls.runtime.sleep(DISCONNECT_POLL_INTERVAL).await;
+                if let Err(failure) = check() {
+                    return Err(failure);
+                }
+            }
+        };
+        let (_step, slot) = future::or(reserved, abandoned).await?;
+        check()?;
+        Ok(slot.run(self.tls.runtime, work).await)
+    }
+}
+
 /// Runs the server side of the handshake, including verification of the client certificate. `head` holds at
 /// most a record header that has already been read from `socket`.
 pub(super) async fn accept(
@@ -60,6 +117,7 @@ pub(super) async fn accept(
     mut socket: Stream,
     mut head: &[u8],
 ) -> Result<Stream, HandshakeFailure> {
+    let steps = Steps::new(tls, true);
     let mut acceptor = Acceptor::default();
     if !head.is_empty() {
         acceptor.read_tls(&mut head)?;
@@ -88,9 +146,10 @@ pub(super) async fn accept(
     let config = tls.configs.borrow().server.as_ref().map(|server| server.config_for(&hello));
     let config = config
         .expect("a TLS listener always has a server certificate, because a failed reload keeps the old one");
-    let outcome = match tls.compute(move || accepted.into_connection(config)).await {
-        Ok(session) => finish(tls, socket, Connection::Server(session)).await,
-        Err((error, mut alert)) => {
+    let outcome = match steps.run(&socket, move || accepted.into_connection(config)).await {
+        Ok(Ok(session)) => finish(&steps, socket, Connection::Server(session)).await,
+        Err(failure) => Err(failure),
+        Ok(Err((error, mut alert))) => {
             send_alert(&mut socket, |out| alert.write(out));
             Err(error.into())
         }
@@ -101,15 +160,16 @@ pub(super) async fn accept(
 /// Runs the client side of the handshake with the server `host`.
 pub(super) async fn connect(tls: &TlsState, socket: Stream, host: &str) -> Result<Stream, HandshakeFailure> {
     let session = tls.configs.borrow().client.connect(host).map_err(io::Error::other)?;
-    finish(tls, socket, Connection::Client(session)).await
+    finish(&Steps::new(tls, false), socket, Connection::Client(session)).await
 }
 
 /// Exchanges handshake messages until the handshake is complete.
 async fn finish(
-    tls: &TlsState,
+    steps: &Steps<'_>,
     mut socket: Stream,
     mut session: Connection,
 ) -> Result<Stream, HandshakeFailure> {
+    let mut received_bytes = 0;
     loop {
         poll_fn(|context| send(&mut session, &mut socket, context)).await?;
         if !session.is_handshaking() {
@@ -118,15 +178,19 @@ async fn finish(
         let received = poll_fn(|context| {
             would_block_to_pending(session.read_tls(&mut SyncAdapter { socket: &mut socket, context }))
         });
-        if received.await? == 0 {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        match received.await? {
+            0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            len => received_bytes += len,
         }
         let process = move || {
             let processed = session.process_new_packets();
             (session, processed)
         };
         let processed;
-        (session, processed) = tls.compute(process).await;
+        (session, processed) = match steps.is_incoming && received_bytes <= ALERT_BYTES_MAX {
+            true => process(),
+            false => steps.run(&socket, process).await?,
+        };
         if let Err(error) = processed {
             send_alert(&mut socket, |out| session.write_tls(out));
             return Err(error.into());

@@ -5,13 +5,15 @@
 //! [`TlsAcceptor`] secures incoming connections, and [`TlsConnector`] secures outgoing peer connections.
 //!
 //! One handshake costs up to a millisecond of CPU time, so a thousand simultaneous connections would stall
-//! an event loop for a second. The cryptography therefore runs on a small number of background threads.
+//! an event loop for a second. The cryptography therefore runs on a small number of background threads, which
+//! the remote addresses share fairly.
 //! `docs/internals/tls.md` describes the design.
 
 mod acceptor;
 mod connector;
 mod error;
 mod handshake;
+mod queue;
 mod reload;
 mod san_check;
 mod self_signed;

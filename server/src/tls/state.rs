@@ -5,9 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::queue::StepQueue;
 use super::reload::{TlsConfigs, TlsFiles};
 use super::san_check::SanCache;
-use crate::runtime::{BlockingPool, JobKind, Runtime};
+use crate::runtime::{JobKind, Runtime};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::rate_limit::LogRateLimiter;
 
@@ -34,6 +35,7 @@ pub(super) struct TlsState {
     pub checks_addresses: bool,
     /// The time limit for one handshake, incoming or outgoing.
     pub handshake_timeout: Duration,
+    pub steps: StepQueue,
     pub san_cache: Arc<SanCache>,
     pub rejections: RefCell<LogRateLimiter<Option<std::net::IpAddr>>>,
 }
@@ -54,6 +56,10 @@ impl TlsState {
             configs: RefCell::new(configs),
             checks_addresses,
             handshake_timeout,
+            steps: StepQueue::new(match kind {
+                ConnectionKind::Client => JobKind::ClientHandshake,
+                ConnectionKind::Peer => JobKind::PeerHandshake,
+            }),
             san_cache: Arc::default(),
             rejections: RefCell::default(),
         }
@@ -82,14 +88,5 @@ impl TlsState {
                 }
             }
         }
-    }
-
-    /// Runs a CPU-intensive handshake step on a background thread, after waiting for a free slot.
-    pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let kind = match self.kind {
-            ConnectionKind::Client => JobKind::ClientHandshake,
-            ConnectionKind::Peer => JobKind::PeerHandshake,
-        };
-        BlockingPool::run(self.runtime, kind, work).await
     }
 }

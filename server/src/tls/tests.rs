@@ -12,7 +12,7 @@ use tuning::profile::{self, IoBackendKind};
 use super::*;
 use crate::config::{SelfSignedCert, TlsInfo};
 use crate::runtime::listen;
-use crate::runtime::{Listener, Stream};
+use crate::runtime::{BlockingPool, JobKind, Listener, Stream};
 use crate::telemetry::logging::Options;
 
 /// A handshake timeout that no test reaches, even on a busy machine.
@@ -172,6 +172,70 @@ fn another_client_is_served_while_a_handshake_is_stalled() {
             assert_eq!(&received, b"x");
         };
         future::or(stalled_handshake, other_client).await;
+    });
+}
+
+#[test]
+fn no_step_starts_for_a_client_that_has_disconnected() {
+    on_both_io_backends(async |runtime, files, log| {
+        let hello = client_hello(&files.1);
+        let (listener, server) = listen_on_loopback(runtime);
+        let (acceptor, _) =
+            open_with_timeout(runtime, log, ConnectionKind::Client, Some(files), UNREACHABLE_TIMEOUT);
+        let mut slots = Vec::new();
+        for are_slots_taken in [false, true] {
+            // While all slots are taken, the handshake can end only by leaving the queue.
+            while are_slots_taken
+                && let Some(slot) = future::poll_once(BlockingPool::reserve(JobKind::ClientHandshake)).await
+            {
+                slots.push(slot);
+            }
+            // The client closes only its sending side, so that it would see a reply.
+            let mut client = connect(runtime, server).await;
+            write(&mut client, &hello).await;
+            poll_fn(|context| Pin::new(&mut client).poll_close(context)).await.unwrap();
+            let socket = listener.accept().await.unwrap();
+            while !socket.has_disconnected() {
+                runtime.yield_to_io().await;
+            }
+            assert_eq!(acceptor.accept(socket, &[]).await.unwrap_err().to_string(), "EOF");
+            assert_eq!(read(&mut client, &mut [0; 1]).await, 0, "the server has computed a reply");
+        }
+    });
+}
+
+#[test]
+fn no_step_starts_after_the_time_limit() {
+    on_both_io_backends(async |runtime, (_, configs), log| {
+        let hello = client_hello(&configs);
+        let (listener, server) = listen_on_loopback(runtime);
+        let tls = TlsState::new(runtime, log.clone(), ConnectionKind::Client, configs, false, Duration::ZERO);
+        let mut client = connect(runtime, server).await;
+        write(&mut client, &hello).await;
+        let failure = handshake::accept(&tls, listener.accept().await.unwrap(), &[]).await.unwrap_err();
+        assert_eq!(failure.message, "i/o timeout");
+        assert_eq!(read(&mut client, &mut [0; 1]).await, 0, "the server has computed a reply");
+    });
+}
+
+#[test]
+fn alert_of_a_client_that_has_disconnected_is_reported() {
+    const UNKNOWN_CA_ALERT: &[u8] = &[21, 3, 3, 0, 2, 2, 48];
+    on_both_io_backends(async |runtime, files, log| {
+        let hello = client_hello(&files.1);
+        let (listener, server) = listen_on_loopback(runtime);
+        let (acceptor, _) =
+            open_with_timeout(runtime, log, ConnectionKind::Client, Some(files), UNREACHABLE_TIMEOUT);
+        let mut client = connect(runtime, server).await;
+        let reject = async {
+            write(&mut client, &hello).await;
+            read(&mut client, &mut [0; 1]).await;
+            write(&mut client, UNKNOWN_CA_ALERT).await;
+            poll_fn(|context| Pin::new(&mut client).poll_close(context)).await.unwrap();
+        };
+        let (accepted, ()) =
+            future::zip(acceptor.accept(listener.accept().await.unwrap(), &[]), reject).await;
+        assert_eq!(accepted.unwrap_err().to_string(), "remote error: tls: unknown certificate authority");
     });
 }
 
