@@ -22,8 +22,10 @@ pub struct HttpRequest {
     pub target: String,
     /// The `:authority` or `host` header, including any port.
     pub host: String,
-    /// The `origin` header, or an empty string.
-    pub origin: String,
+    /// The `origin` header, if there is one. It is empty if the header is repeated.
+    pub origin: Option<String>,
+    /// The `sec-fetch-site` header, if there is one. It is empty if the header is repeated.
+    pub fetch_site: Option<String>,
     /// The `accept-encoding` header, or an empty string.
     pub accept_encoding: String,
     /// The headers that the JSON gateway and the status endpoints read, with lowercase names.
@@ -45,19 +47,22 @@ impl HttpRequest {
             method: String::new(),
             target: String::new(),
             host: String::new(),
-            origin: String::new(),
+            origin: None,
+            fetch_site: None,
             accept_encoding: String::new(),
             forwarded_headers: Vec::new(),
             body: Vec::new(),
         };
         for (name, value) in fields.iter() {
             let text = || String::from_utf8_lossy(value).into_owned();
+            let once = |earlier: Option<String>| Some(earlier.map_or_else(text, |_| String::new()));
             match name {
                 FieldName::Method => request.method = text(),
                 FieldName::Path => request.target = text(),
                 FieldName::Authority => request.host = text(),
                 FieldName::Host if request.host.is_empty() => request.host = text(),
-                FieldName::Origin => request.origin = text(),
+                FieldName::Origin => request.origin = once(request.origin),
+                FieldName::FetchSite => request.fetch_site = once(request.fetch_site),
                 FieldName::AcceptEncoding => request.accept_encoding = text(),
                 FieldName::Authorization
                 | FieldName::ContentType
@@ -81,8 +86,8 @@ impl HttpRequest {
 
     /// Returns the heap memory that the request holds apart from its body, in bytes.
     fn header_bytes(&self) -> usize {
-        let texts = [&self.method, &self.target, &self.host, &self.origin, &self.accept_encoding]
-            .map(String::capacity);
+        let texts = [&self.method, &self.target, &self.host, &self.accept_encoding];
+        let texts = texts.into_iter().chain(&self.origin).chain(&self.fetch_site).map(String::capacity);
         let forwarded = self.forwarded_headers.iter().map(|header| size_of_val(header) + header.1.len());
         forwarded.chain(texts).sum()
     }
@@ -168,3 +173,19 @@ impl HttpRequests {
 }
 
 const GRPC: &[u8] = b"application/grpc";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hpack::Decoder;
+
+    #[test]
+    fn repeated_origin_headers_are_present_but_empty() {
+        for (count, expected) in [(0, None), (1, Some("a")), (2, Some("")), (3, Some(""))] {
+            let (block, mut fields) = (b"\0\x06origin\x01a\0\x0esec-fetch-site\x01a", FieldList::new(1000));
+            Decoder::new().decode(&block.repeat(count), &mut fields).unwrap();
+            let request = HttpRequest::from_headers(crate::grpc::local::LOCAL_CALL_ID, &fields).unwrap();
+            assert_eq!([request.origin.as_deref(), request.fetch_site.as_deref()], [expected; 2]);
+        }
+    }
+}

@@ -28,6 +28,8 @@ pub enum FieldName {
     UserAgent,
     /// The `origin` header.
     Origin,
+    /// `sec-fetch-site`, in which a browser says how the site that caused a request relates to its target.
+    FetchSite,
     /// The `accept-encoding` header.
     AcceptEncoding,
     /// The `grpc-timeout` header.
@@ -82,6 +84,7 @@ impl FieldName {
             b"user-agent" => FieldName::UserAgent,
             b"accept-encoding" => FieldName::AcceptEncoding,
             b"origin" => FieldName::Origin,
+            b"sec-fetch-site" => FieldName::FetchSite,
             b"grpc-timeout" => FieldName::GrpcTimeout,
             b"grpc-encoding" => FieldName::GrpcEncoding,
             b"grpc-accept-encoding" => FieldName::GrpcAcceptEncoding,
@@ -118,6 +121,7 @@ impl FieldName {
             FieldName::UserAgent => "user-agent",
             FieldName::AcceptEncoding => "accept-encoding",
             FieldName::Origin => "origin",
+            FieldName::FetchSite => "sec-fetch-site",
             FieldName::GrpcTimeout => "grpc-timeout",
             FieldName::GrpcEncoding => "grpc-encoding",
             FieldName::GrpcAcceptEncoding => "grpc-accept-encoding",

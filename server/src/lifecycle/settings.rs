@@ -141,7 +141,7 @@ pub(super) fn transport_config(
 
 /// Returns the `Host` and CORS rules for HTTP requests on a client port.
 pub(super) fn http_access(config: &Config, is_tls: bool) -> AccessPolicy {
-    // An empty list allows everything.
+    // An empty list stands for `*`.
     let names = |list: &AllowList| match list {
         AllowList::Any => Vec::new(),
         AllowList::Only(names) => names.clone(),

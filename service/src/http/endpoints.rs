@@ -27,7 +27,7 @@ use engine::types::Member;
 use net::gocompat::query;
 use net::grpc::HttpRequest;
 
-use super::access::AccessPolicy;
+use super::access::{AccessPolicy, Initiator};
 use super::checks::{Checks, ChecksOutcome, PendingChecks};
 use super::{gateway, path, peer};
 
@@ -132,8 +132,8 @@ pub struct Request<'a> {
     pub query: &'a str,
     /// The `Host` header, or an empty string.
     pub host: &'a str,
-    /// The `Origin` header, or an empty string.
-    pub origin: &'a str,
+    /// The headers that say which web page has caused the request.
+    pub initiator: Initiator<'a>,
     /// The `Accept-Encoding` header, or an empty string.
     pub accept_encoding: &'a str,
 }
@@ -147,7 +147,10 @@ impl<'a> Request<'a> {
             path,
             query,
             host: &request.host,
-            origin: &request.origin,
+            initiator: Initiator {
+                origin: request.origin.as_deref(),
+                fetch_site: request.fetch_site.as_deref(),
+            },
             accept_encoding: &request.accept_encoding,
         }
     }
@@ -224,8 +227,14 @@ impl Port {
         if let Err(response) = access.check_host(request.host) {
             return Reply::Done(response);
         }
-        let cors = access.cors(request.origin);
+        let cors = access.cors(request.initiator);
         if request.method == "OPTIONS" {
+            // A successful preflight would also let the page make gRPC calls, whose origin is not checked.
+            if !is_informational(request.path)
+                && let Err(response) = access.check_origin(request)
+            {
+                return Reply::Done(response);
+            }
             return Reply::Done(Response::new(200, String::new()).with_cors(cors));
         }
         match self.route(request, probe) {
@@ -252,6 +261,11 @@ impl Port {
             _ => route(request, probe, is_client),
         }
     }
+}
+
+/// Returns whether `path` is one of this module's endpoints, which neither change anything nor show keys.
+fn is_informational(path: &str) -> bool {
+    matches!(path, "/health" | "/version" | "/metrics" | "/debug/vars") || Checks::find(path).is_some()
 }
 
 fn route(request: &Request<'_>, probe: &impl Probe, client: bool) -> Reply {
@@ -446,7 +460,14 @@ pub(crate) mod tests {
 
     fn request<'a>(method: &'a str, target: &'a str) -> Request<'a> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        Request { method, path, query, host: "localhost:2379", origin: "", accept_encoding: "" }
+        Request {
+            method,
+            path,
+            query,
+            host: "localhost:2379",
+            initiator: Initiator::default(),
+            accept_encoding: "",
+        }
     }
 
     /// Completes `reply`, using `read` as the result of any linearizable read. Also returns whether a read

@@ -94,8 +94,14 @@ mod tests {
     use crate::http::endpoints::{Port, Reply};
 
     fn send(method: &str, path: &str) -> Response {
-        let request =
-            Request { method, path, query: "", host: "10.0.0.1:2380", origin: "", accept_encoding: "" };
+        let request = Request {
+            method,
+            path,
+            query: "",
+            host: "10.0.0.1:2380",
+            initiator: Default::default(),
+            accept_encoding: "",
+        };
         match Port::Peer.respond(&request, &FakeProbe::default()) {
             Reply::Done(response) => response,
             Reply::NeedsRead(_) => panic!("{path} must not need a linearizable read"),

@@ -16,14 +16,14 @@ use bytes::Bytes;
 use engine::error::ApiError;
 use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{ACCEPT_ENCODING, EXPECT, HOST, HeaderName, HeaderValue, ORIGIN};
+use hyper::header::{ACCEPT_ENCODING, EXPECT, HOST, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::rt::{Read, Write};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use net::grpc::{Code, HttpRequest, LocalCall, Status, gzip};
 
-use super::access::AccessPolicy;
+use super::access::{AccessPolicy, Initiator};
 use super::endpoints::{Port, Probe, Reply, Request, Response};
 use super::gateway::{self, GatewayResponse, Host, JsonStream, websocket};
 use super::io::Rewind;
@@ -142,7 +142,7 @@ async fn respond<N: HttpBackend>(
         query: head.uri.query().unwrap_or_default(),
         // An absolute URI in the request line takes precedence over the `Host` header.
         host: head.uri.authority().map(|host| host.as_str()).or_else(|| header(HOST)).unwrap_or_default(),
-        origin: header(ORIGIN).unwrap_or_default(),
+        initiator: Initiator::from_headers(&head.headers),
         accept_encoding: header(ACCEPT_ENCODING).unwrap_or_default(),
     };
     let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
@@ -303,10 +303,10 @@ async fn call_gateway<'a, H: Host>(
     body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
     host: &H,
 ) -> GatewayResponse<H> {
-    if let Err(response) = access.check_host(request.host) {
+    if let Err(response) = access.check_host(request.host).and_then(|()| access.check_origin(request)) {
         return GatewayResponse::Complete(response);
     }
-    let cors = access.cors(request.origin);
+    let cors = access.cors(request.initiator);
     let path = gateway::path_of(request.path).expect("the caller checked that this is a gateway path");
     match gateway::respond(request.method, path, header, body, host).await {
         GatewayResponse::Complete(response) => GatewayResponse::Complete(response.with_cors(cors)),
@@ -377,8 +377,8 @@ fn to_hyper_response<H: Host>(response: Response) -> hyper::Response<HttpBody<H>
     for (name, value) in response.headers {
         builder = builder.header(name, &*value);
     }
-    // Two header values come from the request. The origin is echoed only if it equals an entry of `--cors`, and the
-    // target of a redirect is escaped.
+    // Two header values come from the request. The origin is echoed only if it matches an entry of `--cors`,
+    // and the target of a redirect is escaped.
     builder.body(HttpBody::Complete(Bytes::from(response.body))).expect("response headers are always valid")
 }
 

@@ -315,8 +315,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Highest TLS version to allow: TLS1.2 or TLS1.3. If the flag is not set, TLS1.3 is the \
              highest."),
         define("cors", Origins, "*", Supported,
-            "Comma-separated origins from which browsers may send cross-origin requests. * allows all \
-             origins."),
+            "Comma-separated origins whose web pages may use the API. With *, other origins can only read \
+             the health, version, metrics and debug endpoints."),
         define("host-whitelist", Set, "*", Supported,
             "Comma-separated host names that are accepted in the Host header of HTTP requests without TLS. \
              * allows all names."),

@@ -12,9 +12,10 @@
 //! certificate. The check uses this member's own copy of the users, so it needs no quorum.
 //!
 //! A browser presents its client certificate on behalf of any site, and without authentication it needs no
-//! credentials at all. These endpoints therefore ignore `--cors` and never send CORS headers, so that no other
-//! site can read a response. A `POST` must have the content type `application/json`, which a browser sends to
-//! another site only with that site's CORS permission.
+//! credentials at all. These endpoints therefore reject requests from origins that `--cors` does not name,
+//! and never send CORS headers, so that no other site can read a response. A `POST` must have the content
+//! type `application/json`, which a browser sends to another site only with that site's CORS permission. Only
+//! the files of the page are served to any origin, so that a link from another member's page works.
 
 mod assets;
 #[cfg(test)]
@@ -41,6 +42,13 @@ pub const DATA_PATH: &str = "/status/data";
 pub const CONFIG_PATH: &str = "/status/config";
 /// The path to which a [`BackupReport`] is posted.
 pub const BACKUP_PATH: &str = "/status/backup";
+/// The path at which a name and a password are exchanged for a token.
+pub const LOGIN_PATH: &str = "/status/login";
+
+/// Returns whether `path` is that of the page or of one of its files.
+pub fn is_page_file(path: &str) -> bool {
+    ASSETS.iter().any(|asset| asset.path == path)
+}
 
 /// Maximum size of a request body, in bytes. A larger one gets a 413 response.
 pub const BODY_BYTES_MAX: usize = 4 << 10;
@@ -92,7 +100,7 @@ impl<'a> StatusRequest<'a> {
             DATA_PATH => Resource::Data,
             CONFIG_PATH => Resource::Config,
             BACKUP_PATH => Resource::Backup,
-            "/status/login" => Resource::Login,
+            LOGIN_PATH => Resource::Login,
             "/status/" => Resource::Directory,
             path => Resource::Asset(ASSETS.iter().find(|asset| asset.path == path)?),
         };
@@ -120,6 +128,9 @@ impl<'a> StatusRequest<'a> {
         host: &impl Host,
     ) -> Result<Response, Response> {
         self.access.check_host(self.request.host)?;
+        if !matches!(self.resource, Resource::Asset(_) | Resource::Directory) {
+            self.access.check_origin(&self.request)?;
+        }
         let method = if matches!(self.resource, Resource::Backup | Resource::Login) { "POST" } else { "GET" };
         if self.request.method != method {
             return Err(Response::text(405, "Method Not Allowed").with("allow", method));

@@ -48,8 +48,7 @@ fn client_port() -> Port {
 /// Sends one request, and returns the status code of the response.
 fn status_of(port: &Port, line: &str, headers: &[&str], body: &str) -> u16 {
     let (headers, len) = (headers.concat(), body.len());
-    let head =
-        format!("{line} HTTP/1.1\r\nHost: a\r\nOrigin: http://b\r\n{headers}Content-Length: {len}\r\n\r\n");
+    let head = format!("{line} HTTP/1.1\r\nHost: a\r\n{headers}Content-Length: {len}\r\n\r\n");
     let output = exchange_on(port, &head, body);
     assert!(!output.contains("Access-Control"), "{output}");
     output["HTTP/1.1 ".len()..][..3].parse().unwrap()
@@ -114,4 +113,21 @@ fn files_of_the_page_are_public_on_client_ports_only() {
         }
     }
     assert_eq!(status_of(&client_port(), "GET /status/", &[], ""), 307);
+}
+
+#[test]
+fn other_origins_get_the_page_but_no_data() {
+    for header in ["Origin: http://b\r\n", "Origin: null\r\n", "Sec-Fetch-Site: same-site\r\n"] {
+        for line in PROTECTED.into_iter().chain(["POST /status/login", "OPTIONS /status/backup"]) {
+            assert_eq!(
+                status_of(&client_port(), line, &[ROOT, JSON, header], REPORT),
+                403,
+                "{line} {header}"
+            );
+        }
+        assert_eq!(status_of(&client_port(), "GET /status", &[header], ""), 200);
+    }
+    assert_eq!(BACKUP.take(), None);
+    let own = [ROOT, "Origin: http://a\r\nSec-Fetch-Site: same-origin\r\n"];
+    assert_eq!(status_of(&client_port(), "GET /status/data", &own, ""), 200);
 }

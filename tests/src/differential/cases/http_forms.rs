@@ -66,7 +66,13 @@ pub const WITH_FLAGS: &[Case] = &[
     Case {
         rows: &["http/5/cors"],
         run: |p| {
-            for origin in ["http://one.example", "http://one.example:80", "http://two.example", "null"] {
+            for origin in ["http://two.example", "http://one.example:81", "null"] {
+                let requests =
+                    [request("GET", "/health"), request("GET", "//health"), request("OPTIONS", "/health")];
+                compare_all(p, requests.map(|request| request.with(&format!("Origin: {origin}"))));
+            }
+            // The gateway rejects other origins on purpose. The second origin is that of the request itself.
+            for origin in ["http://one.example:80", "http://localhost"] {
                 let preflight =
                     request("OPTIONS", "/v3/kv/range").with("Access-Control-Request-Method: POST");
                 let others =
@@ -200,7 +206,8 @@ fn headers() -> Vec<Request> {
         "Content-Encoding: gzip",
         "Accept: application/xml",
         "Accept-Encoding: gzip",
-        "Origin: http://one.example",
+        "Origin: http://localhost",
+        "Sec-Fetch-Site: same-origin",
         "Grpc-Metadata-Hasleader: true",
         "Grpc-Metadata-Other: value",
         "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk",
@@ -291,6 +298,11 @@ fn intended_differences() -> Vec<(Request, u16, u16)> {
             501,
             200,
         ),
+        // Kontiki keeps the pages of other origins away from the API.
+        (get_foo().with("Origin: http://two.example"), 200, 403),
+        (get_foo().with("Origin: null"), 200, 403),
+        (get_foo().with("Sec-Fetch-Site: cross-site"), 200, 403),
+        (request("OPTIONS", "/v3/kv/range").with("Origin: http://two.example"), 200, 403),
         // Kontiki has only the text format of metrics, which every scraper accepts.
         (request("GET", "/metrics").with(protobuf), 200, 200),
         // These targets are not valid paths of any endpoint.

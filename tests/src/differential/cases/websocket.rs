@@ -29,7 +29,6 @@ pub const CASES: &[Case] = &[
             for header in [
                 ("Connection", "keep-alive, upgrade"),
                 ("Upgrade", "WebSocket"),
-                ("Origin", "http://other.host"),
                 ("Sec-WebSocket-Extensions", "permessage-deflate"),
                 ("Sec-WebSocket-Protocol", "chat"),
                 ("Sec-WebSocket-Protocol", "Bearer, token"),
@@ -41,6 +40,9 @@ pub const CASES: &[Case] = &[
             ] {
                 Sockets::open(p, "GET /v3/watch", |_| vec![(header.0, header.1.into())]);
             }
+            Sockets::open(p, "GET /v3/watch", |_| {
+                vec![("Host", "own.host".into()), ("Origin", "http://own.host".into())]
+            });
             for request in
                 ["POST /v3/watch", "OPTIONS /v3/watch", "GET /v3/watch?method=PUT", "GET /v2/watch"]
             {

@@ -50,7 +50,8 @@ pub fn accept(
     access: &AccessPolicy,
 ) -> Result<(Response, Upgrade), Response> {
     access.check_host(request.host)?;
-    let cors = access.cors(request.origin);
+    access.check_origin(request)?;
+    let cors = access.cors(request.initiator);
     let reject = |status, text| {
         Response::text(status, text).with("sec-websocket-version", PROTOCOL_VERSION).with_cors(cors.clone())
     };
@@ -63,12 +64,6 @@ pub fn accept(
         || !BASE64_STANDARD.decode(key).is_ok_and(|key| key.len() == KEY_LEN)
     {
         return Err(reject(400, "Bad Request"));
-    }
-    // Browsers leave it to the server to check the origin of a WebSocket. Some other clients send the
-    // server's own address as their origin.
-    let is_own_origin = request.origin.split_once("://").is_some_and(|(_, host)| host == request.host);
-    if cors.is_none() && !request.origin.is_empty() && !is_own_origin {
-        return Err(reject(403, "The origin of this WebSocket is not allowed. Add it to --cors."));
     }
     let digest = Sha1::new().chain_update(key).chain_update(KEY_SUFFIX).finalize();
     let mut response = Response::new(101, String::new())
