@@ -1,6 +1,9 @@
 //! The output conventions that all commands share: formats, tables, sizes and progress.
 //!
 //! Results go to standard output. Progress and errors go to standard error.
+//!
+//! Text from a server or a file may hold characters that control a terminal. A command passes each such field
+//! through [`printable`], which also keeps it on one line. The functions that print escape whatever is left.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -8,7 +11,9 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use comfy_table::{CellAlignment, Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
-use server::telemetry::logging::redact_urls;
+use server::telemetry::logging::{printable_document, redact_urls};
+
+pub(crate) use server::telemetry::logging::printable;
 
 /// The time between two lines of progress when standard error is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,18 +35,19 @@ pub(crate) enum Format {
 
 /// Writes `text` and a newline to standard output. Unlike `println!`, it returns an error if the reader has gone.
 pub(crate) fn print_line(text: impl std::fmt::Display) -> io::Result<()> {
-    writeln!(io::stdout().lock(), "{text}")
+    writeln!(io::stdout().lock(), "{}", printable_document(&text.to_string()))
 }
 
 /// Prints a line to standard error, without the credentials of any URL in it. Unlike `eprintln!`, it does not panic
 /// if the reader has gone, which would stop a command in the middle of its work.
 pub(crate) fn note(line: impl std::fmt::Display) {
-    let _ = writeln!(io::stderr(), "{}", redact_urls(&line.to_string()));
+    let _ = writeln!(io::stderr(), "{}", printable_document(&redact_urls(&line.to_string())));
 }
 
 /// Prints the report of a command whose exit status is a verdict. Returns false if the report has been lost for
 /// another reason than that its reader has gone.
 pub(crate) fn print_report(text: impl std::fmt::Display) -> bool {
+    let text = printable_document(&text.to_string());
     let result = write!(io::stdout().lock(), "{text}").and_then(|()| io::stdout().flush());
     let error = result.err().filter(|error| error.kind() != io::ErrorKind::BrokenPipe);
     error.inspect(|error| note(format_args!("error: cannot write the output: {error}"))).is_none()
@@ -72,22 +78,6 @@ pub(crate) fn size(bytes: u64) -> String {
 /// Formats a count with a noun whose plural ends in `s`, such as `1 key` or `2 keys`.
 pub(crate) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-/// Returns `bytes` as one line that is safe to print on a terminal. Control characters and invalid UTF-8 are
-/// replaced with escapes such as `\n` and `\xff`.
-pub(crate) fn printable(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character.is_control() {
-                true => text.extend(character.escape_default()),
-                false => text.push(character),
-            }
-        }
-        text.extend(chunk.invalid().escape_ascii().map(char::from));
-    }
-    text
 }
 
 /// Shows the progress of a long operation: as a bar on a terminal, and otherwise as an occasional line.
@@ -138,11 +128,5 @@ mod tests {
             table(&["PREFIX", "SIZE"], &[1], rows),
             "PREFIX      SIZE\na/       1.5 KiB\nlonger/      7 B"
         );
-    }
-
-    #[test]
-    fn control_characters_and_invalid_text_are_escaped() {
-        assert_eq!(printable("café\n\x1b".as_bytes()), "café\\n\\u{1b}");
-        assert_eq!(printable(b"a\xffb"), "a\\xffb");
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use ::backup::{Level, RunOptions, Target, Time};
 use clap::{Args, Subcommand};
 use rustix::fs::Mode;
+use server::telemetry::logging::printable_document;
 
 use crate::connection::{ConnectionArgs, ConnectionError};
 use crate::output::{Progress, printable};
@@ -139,7 +140,7 @@ fn log(level: Level, message: &str) {
         false => format!(
             "{{\"level\":\"{level}\",\"ts\":\"{}\",\"msg\":{}}}\n",
             Time::now(),
-            serde_json::json!(message)
+            printable_document(&serde_json::json!(message).to_string())
         ),
     };
     let _ = io::stderr().write_all(line.as_bytes());

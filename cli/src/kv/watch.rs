@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use client::Watcher;
 use net::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use server::telemetry::logging::printable_document;
 
 use super::lines::Lines;
 use super::range::RangeArgs;
@@ -108,7 +109,7 @@ fn is_permanent(failure: &RequestError) -> bool {
 
 fn print(response: &WatchResponse, format: Format, lines: &mut Lines) -> io::Result<()> {
     match format {
-        Format::Json => writeln!(lines.out, "{}", json::watch(response))?,
+        Format::Json => writeln!(lines.out, "{}", printable_document(&json::watch(response).to_string()))?,
         Format::Table => {
             for event in &response.events {
                 writeln!(lines.out, "{}", event.r#type().as_str_name())?;

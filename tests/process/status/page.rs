@@ -86,6 +86,8 @@ fn page_shows_each_state_of_a_cluster() -> Result<()> {
         expect_ok(Client::open(address)?.put(format!("{MARKUP}key").as_bytes(), &[0; 1 << 20]))?;
         browser.wait_for(&[MARKUP])?;
         assert!(browser.evaluate("document.getElementById('injected')")?.is_null(), "a key became markup");
+        expect_ok(Client::open(address)?.put("/a\u{202e}b/key".as_bytes(), &[0; 1 << 20]))?;
+        browser.wait_for(&[r"/a\u{202e}b/"])?;
         shoot(&mut browser, "member-down", DESKTOP_WIDTH, "light")
     })?;
 

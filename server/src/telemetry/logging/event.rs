@@ -13,6 +13,8 @@ use std::time::Duration;
 use net::gocompat::duration::GoDuration;
 use net::gocompat::url::Url;
 
+use super::escape::{printable, push_json_escaped};
+
 /// Maximum length of the message and of each string field. Longer strings are truncated and end in `...`.
 const TEXT_BYTES_MAX: usize = 16 * 1024;
 
@@ -136,7 +138,7 @@ impl Event<'_> {
             level => level.name(),
         };
         let _ = write!(out, "{} {level}: ", now.strftime("%H:%M:%S"));
-        push_printable(out, &truncate(&redact_urls(self.msg)));
+        out.push_str(&printable(truncate(&redact_urls(self.msg)).as_bytes()));
         for (key, value) in self.fields {
             let mut json = String::new();
             value.write_json(&mut json);
@@ -148,7 +150,7 @@ impl Event<'_> {
             // Further lines are indented, so that they cannot appear to be messages of their own.
             for (at, line) in text.lines().enumerate() {
                 out.push_str(if at == 0 { "" } else { "\n      " });
-                push_printable(out, line);
+                out.push_str(&printable(line.as_bytes()));
             }
         }
     }
@@ -165,7 +167,7 @@ impl Event<'_> {
         push_caller(out, self.caller);
         out.push('\t');
         // Newlines are escaped so that a message cannot appear to be several log lines.
-        out.push_str(&truncate(&redact_urls(self.msg)).replace('\n', "\\n"));
+        out.push_str(&printable(truncate(&redact_urls(self.msg)).as_bytes()));
         if self.fields.is_empty() {
             return;
         }
@@ -177,13 +179,6 @@ impl Event<'_> {
             value.write_json(out);
         }
         out.push('}');
-    }
-}
-
-/// Appends `text` with its control characters escaped, so that it cannot change the state of a terminal.
-fn push_printable(out: &mut String, text: &str) {
-    for character in text.chars() {
-        if character.is_control() { out.extend(character.escape_default()) } else { out.push(character) }
     }
 }
 
@@ -250,8 +245,7 @@ impl Value for str {
                 '\n' => out.push_str("\\n"),
                 '\r' => out.push_str("\\r"),
                 '\t' => out.push_str("\\t"),
-                c if c < ' ' => drop(write!(out, "\\u{:04x}", c as u32)),
-                c => out.push(c),
+                c => push_json_escaped(out, c),
             }
         }
         out.push('"');
@@ -374,6 +368,15 @@ mod tests {
         for format in [Format::Json, Format::Console, Format::Terminal] {
             let line = render(format, "Z[UTC]", cluster, &[("initial-cluster", &cluster)]);
             assert_eq!(line.matches(expected).count(), 2, "{line}");
+        }
+    }
+
+    #[test]
+    fn no_format_writes_controls_or_invisible_characters() {
+        let text = "a\r\x1b\u{9b}\u{202e}\u{e0041}b";
+        for format in [Format::Json, Format::Console, Format::Terminal] {
+            let line = render(format, "Z[UTC]", text, &[("user", &text), ("list", &vec![text.to_owned()])]);
+            assert!(line.bytes().all(|byte| matches!(byte, b' '..=b'~' | b'\n' | b'\t')), "{line:?}");
         }
     }
 

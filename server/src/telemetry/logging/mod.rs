@@ -17,6 +17,7 @@
 //! Unlike etcd's logger (zap), this one does not sample repeated messages, since the queue already bounds the
 //! output, and it writes no stack traces. There is no global logger: each component receives a [`Logger`].
 
+mod escape;
 mod event;
 mod outputs;
 mod rotation;
@@ -28,6 +29,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
+pub use escape::{printable, printable_document};
 pub use event::{Event, Format, Level, Value, redact_urls};
 pub use outputs::Output;
 use outputs::Sink;

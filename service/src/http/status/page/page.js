@@ -1,7 +1,7 @@
 // Polls the member for its report, and handles the login. All URLs are relative, so that a proxy may add a prefix.
 
 import { CHART_SPAN_MS_MAX, findings, showReport } from './report.js';
-import { duration, element, update } from './view.js';
+import { duration, element, printable, update } from './view.js';
 
 const POLL_INTERVAL_MS = 1000;
 /** The time after which a request for the report counts as failed. */
@@ -76,8 +76,10 @@ async function refresh() {
     showLogin(response.status === 403 ? 'This user does not have the root role.' : expired);
     return false;
   }
-  if (response.ok) onReport(JSON.parse(text));
-  else onFailure(`${name} cannot report its status.`, `It responds with ${response.status}: ${text.trim().slice(0, 300)}. `);
+  const escapeText = (_, value) => typeof value === 'string' ? printable(value) : value;
+  const excerpt = () => printable(text.trim().slice(0, 300));
+  if (response.ok) onReport(JSON.parse(text, escapeText));
+  else onFailure(`${name} cannot report its status.`, `It responds with ${response.status}: ${excerpt()}. `);
   return true;
 }
 

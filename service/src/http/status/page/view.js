@@ -1,5 +1,13 @@
 // Formats numbers, builds elements and draws charts. Text reaches the document only as text nodes.
 
+/** Matches the characters that hide or reorder text. The commands and the log escape the same ones. */
+const UNPRINTABLE = /(?![\ufe0e\ufe0f])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu;
+
+/** Replaces control characters and invisible characters with escapes such as `\u{202e}`. */
+export function printable(text) {
+  return text.replace(UNPRINTABLE, character => `\\u{${character.codePointAt(0).toString(16)}}`);
+}
+
 /** Creates an HTML element. Each child is an element or a string. */
 export function element(tag, className, ...children) {
   const node = Object.assign(document.createElement(tag), { className });
