@@ -15,7 +15,7 @@ use crate::output::printable;
 pub(crate) enum CommandError {
     #[error(transparent)]
     Flags(#[from] ConnectionError),
-    #[error(transparent)]
+    #[error("{}", printable(.0.to_string().as_bytes()))]
     Client(#[from] client::Error),
     /// A request failed on each of the members that were tried.
     #[error("{}", describe_all(.0))]
@@ -44,6 +44,11 @@ pub(crate) enum CommandError {
     /// The lines give the reason for each member.
     #[error("no member has reported its traffic:\n{}", .0.join("\n"))]
     NoUsageReport(Vec<String>),
+    /// The lines give the reason for each endpoint.
+    #[error("no member can show its status page:\n{}", .0.join("\n"))]
+    NoStatusPage(Vec<String>),
+    #[error("cannot listen on port {0} of localhost: {1}; choose another port with --web-port")]
+    Listen(u16, io::Error),
     #[error("cannot write the output: {0}")]
     Output(#[from] io::Error),
 }

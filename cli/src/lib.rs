@@ -127,8 +127,8 @@ enum Command {
 
     /// Read a key or a range of keys.
     ///
-    /// A large range is read in pages, all at the same revision. Control characters are escaped
-    /// on a terminal; a file or a pipe receives the exact bytes.
+    /// A large range is read in pages, all at the same revision. Control characters and invisible
+    /// characters are escaped on a terminal; a file or a pipe receives the exact bytes.
     #[command(verbatim_doc_comment, after_help = kv::GET_EXAMPLES)]
     Get(kv::GetArgs),
 
@@ -150,6 +150,10 @@ enum Command {
     ///
     /// One endpoint is enough to find all members. The exit status is 1 if a member does not
     /// respond or has no leader, or if an alarm is active.
+    ///
+    /// With --web, the command instead serves the members' status pages to a browser on this host,
+    /// until you press Ctrl-C. It prints a secret URL, which gives read-only access to those pages
+    /// with the command's certificate and user. This does not work with etcd.
     #[command(verbatim_doc_comment, after_help = status::EXAMPLES)]
     Status(status::StatusArgs),
 

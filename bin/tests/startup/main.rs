@@ -5,6 +5,7 @@
 //! `clients`, `terminal` and `membership_log` check what programs that start or use etcd rely on.
 //! `cluster` starts three members and kills the leader, and `frontend_threads` serves with several threads.
 
+mod browsers;
 mod clients;
 mod cluster;
 mod flags;

@@ -19,7 +19,7 @@ pub fn kontiki() -> String {
 }
 
 /// The time after which a server counts as hung. It only keeps a failing test from hanging.
-const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A server process, which is killed when this value is dropped.
 pub struct Server {

@@ -1,9 +1,12 @@
 //! `kontiki status`: shows the state of each member, and whether the cluster is healthy.
 //!
-//! `survey` asks the members, `health` interprets their responses, and this module prints the result.
+//! `survey` asks the members, `health` interprets their responses, and this module prints the result. With
+//! `--web`, `web` serves the status pages that `upstream` fetches from the members.
 
 mod health;
 mod survey;
+mod upstream;
+mod web;
 
 use std::io;
 use std::process::ExitCode;
@@ -22,10 +25,19 @@ pub(crate) use survey::{MemberReport, NoStatus, Survey, survey};
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   kontiki status
-  kontiki status --endpoints https://10.0.0.1:2379 --cacert ca.crt --user root -w json";
+  kontiki status --endpoints https://10.0.0.1:2379 --cacert ca.crt --user root -w json
+  kontiki status --web --endpoints https://10.0.0.1:2379 --cacert ca.crt --user root";
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
+    /// Serve the status page on localhost, and print its URL
+    #[arg(long)]
+    web: bool,
+
+    /// Port for --web; 0 chooses a free one
+    #[arg(long, value_name = "PORT", default_value_t = 0, requires = "web")]
+    web_port: u16,
+
     #[command(flatten)]
     output: OutputArgs,
 
@@ -35,6 +47,9 @@ pub(crate) struct StatusArgs {
 
 pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     let client = args.connection.client()?;
+    if args.web {
+        return client::block_on(web::serve(client, args.web_port));
+    }
     let (survey, mut problems) = client::block_on(survey_even_without_login(&client))?;
     problems.extend(survey.problems());
     let printed = match args.output.format {

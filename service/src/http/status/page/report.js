@@ -140,6 +140,10 @@ function showTiles(report, previous) {
 
 /** Returns a link to the status page of `member`, or only `text` if the member has no HTTP URL. */
 function pageLink(member, text) {
+  // `kontiki status --web` serves the pages of all members side by side.
+  if (/\/member\/[0-9a-f]+\/status$/.test(location.pathname)) {
+    return Object.assign(element('a', '', text), { href: `../${member.id}/status` });
+  }
   const url = member.client_urls.find(url => /^https?:\/\//.test(url));
   return url ? Object.assign(element('a', '', text), { href: `${url}/status` }) : text;
 }

@@ -1,0 +1,166 @@
+//! Fetches the status page and its reports from the members, for `kontiki status --web`.
+//!
+//! Only HTTP is used, so an endpoint may also be one of `--listen-client-http-urls`. The password is sent only
+//! when a member asks for credentials, which is also how an expired token is renewed.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use client::{Client, Credentials, Endpoint, HttpResponse};
+use futures_util::future::join_all;
+use net::pb::etcdserverpb::Member;
+use serde::Deserialize;
+use serde_json::json;
+use service::http::status::{DATA_PATH, LOGIN_PATH};
+
+use crate::cluster::{CommandError, RequestError, advertised_endpoints};
+use crate::output::printable;
+
+/// The reason why a member has not provided a resource.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UpstreamError {
+    #[error("{0}")]
+    Request(RequestError),
+    #[error("this member has no client URL that the command can use; add one to --endpoints")]
+    NoEndpoint,
+    #[error(
+        "{0}: the status page needs the root role; give such a user with --user, or with --cert and --key"
+    )]
+    NotRoot(Endpoint),
+    #[error("{0}: cannot log in: {1}")]
+    Login(Endpoint, String),
+    #[error("{0}: {DATA_PATH} responded with status {1} and no report; only Kontiki has a status page")]
+    NoReport(Endpoint, u16),
+}
+
+/// The parts of a status report that say where the members are. The rest may differ between releases.
+#[derive(Deserialize)]
+struct Directory {
+    member_id: String,
+    members: Vec<DirectoryEntry>,
+}
+
+#[derive(Deserialize)]
+struct DirectoryEntry {
+    id: String,
+    client_urls: Vec<String>,
+}
+
+/// The members of a cluster, which are identified by their hexadecimal IDs.
+pub(super) struct Upstream {
+    client: Client,
+    token: RefCell<Option<String>>,
+    /// The given endpoints that have responded. They are preferred, because an advertised URL may not work from
+    /// this host.
+    given: HashMap<u64, Endpoint>,
+    /// The advertised endpoints in the latest report.
+    advertised: RefCell<HashMap<u64, Vec<Endpoint>>>,
+}
+
+/// Parses a member ID as the reports write it.
+pub(super) fn parse_id(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+impl Upstream {
+    pub fn new(client: Client) -> Upstream {
+        let token = RefCell::new(client.token.clone().map(|token| token.0));
+        Upstream { client, token, given: HashMap::new(), advertised: RefCell::default() }
+    }
+
+    /// Asks all given endpoints for a report, and returns the ID of the first member that provides one.
+    pub async fn discover(&mut self) -> Result<u64, CommandError> {
+        let identify = async |endpoint: &Endpoint| {
+            let response = self.get_from(endpoint, DATA_PATH).await?;
+            let id = self.read_directory(&response);
+            Ok((
+                id.ok_or_else(|| UpstreamError::NoReport(endpoint.clone(), response.status))?,
+                endpoint.clone(),
+            ))
+        };
+        let results: Vec<Result<_, UpstreamError>> =
+            join_all(self.client.endpoints.iter().map(identify)).await;
+        self.given.extend(results.iter().flatten().cloned());
+        let first = results.iter().flatten().next().map(|(id, _)| *id);
+        let reasons = results.iter().filter_map(|result| result.as_ref().err());
+        first.ok_or_else(|| CommandError::NoStatusPage(reasons.map(ToString::to_string).collect()))
+    }
+
+    /// Sends `GET path` to the member `id`, at the first of its endpoints that works.
+    pub async fn get(&self, id: u64, path: &str) -> Result<HttpResponse, UpstreamError> {
+        let endpoints = match self.given.get(&id) {
+            Some(endpoint) => vec![endpoint.clone()],
+            None => self.advertised.borrow().get(&id).cloned().unwrap_or_default(),
+        };
+        let mut result = Err(UpstreamError::NoEndpoint);
+        for endpoint in &endpoints {
+            result = self.get_from(endpoint, path).await;
+            if let Ok(response) = &result {
+                self.read_directory(response);
+                break;
+            }
+        }
+        result
+    }
+
+    /// If `response` is a report, remembers the endpoints in it and returns the ID of its member.
+    fn read_directory(&self, response: &HttpResponse) -> Option<u64> {
+        let directory: Directory = serde_json::from_slice(&response.body).ok()?;
+        let members = directory.members.into_iter().filter_map(|DirectoryEntry { id, client_urls }| {
+            let member = Member { client_ur_ls: client_urls, ..Member::default() };
+            Some((parse_id(&id)?, advertised_endpoints(&self.client, &member).ok()?))
+        });
+        self.advertised.replace(members.collect());
+        parse_id(&directory.member_id)
+    }
+
+    async fn get_from(&self, endpoint: &Endpoint, path: &str) -> Result<HttpResponse, UpstreamError> {
+        let is_denied = |response: &HttpResponse| matches!(response.status, 401 | 403);
+        let token = self.token.borrow().clone();
+        let mut response = self.send(endpoint, path, token.as_deref(), None).await?;
+        if is_denied(&response)
+            && let Some(credentials) = &self.client.credentials
+        {
+            let token = self.log_in(endpoint, credentials).await?;
+            self.token.replace(Some(token.clone()));
+            response = self.send(endpoint, path, Some(&token), None).await?;
+        }
+        if is_denied(&response) { Err(UpstreamError::NotRoot(endpoint.clone())) } else { Ok(response) }
+    }
+
+    /// Returns a new token. A learner or a member without a leader issues none, so the given endpoints are tried
+    /// after `first`. The error is that of `first`.
+    async fn log_in(&self, first: &Endpoint, credentials: &Credentials) -> Result<String, UpstreamError> {
+        #[derive(Deserialize)]
+        struct Issued {
+            token: String,
+        }
+        let body =
+            Bytes::from(json!({ "name": credentials.user, "password": credentials.password }).to_string());
+        let log_in_at = async |endpoint: &Endpoint| {
+            let response = self.send(endpoint, LOGIN_PATH, None, Some(body.clone())).await?;
+            let issued = serde_json::from_slice::<Issued>(&response.body);
+            let rejected = |_| UpstreamError::Login(endpoint.clone(), printable(response.body.trim_ascii()));
+            issued.map(|issued| issued.token).map_err(rejected)
+        };
+        let mut result = log_in_at(first).await;
+        for endpoint in self.given.values().filter(|endpoint| *endpoint != first) {
+            if result.is_err() {
+                result = log_in_at(endpoint).await.or(result);
+            }
+        }
+        result
+    }
+
+    async fn send(
+        &self,
+        endpoint: &Endpoint,
+        path: &str,
+        token: Option<&str>,
+        json: Option<Bytes>,
+    ) -> Result<HttpResponse, UpstreamError> {
+        let response = self.client.http(endpoint, path, token, json).await;
+        response.map_err(|error| UpstreamError::Request(RequestError::new(endpoint, error)))
+    }
+}
