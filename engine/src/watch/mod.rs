@@ -18,7 +18,8 @@
 //!   covers its key (`stream`).
 //! - An *unsynced* watcher is only a cursor into the history. It searches for its events when its client is
 //!   ready to read (`search`, `poll`), and becomes synced when it catches up. A watcher is unsynced if it was
-//!   created with a past revision, or if its stream's queue was full when an event arrived.
+//!   created with a past revision, if its stream's queue was full when an event arrived, or if its queued
+//!   events were discarded because the queues of all streams together were full (`backlog`).
 //!
 //! A slow client therefore uses bounded memory and does not delay other streams. It also loses no events,
 //! because reclaim waits for it, unless it exceeds the lag limits (`lag`) and a compaction passes it.
@@ -32,6 +33,7 @@
 //! `docs/internals/watch.md` lists the guarantees. The corresponding etcd code is in
 //! `server/storage/mvcc/watchable_store.go` and `server/etcdserver/api/v3rpc/watch.go`.
 
+mod backlog;
 mod intervals;
 mod keys;
 mod lag;
@@ -74,6 +76,9 @@ pub struct Config {
     /// Maximum number of event responses queued on one stream. A watcher whose event does not fit becomes
     /// unsynced.
     pub queue_max: usize,
+    /// Maximum number of event responses queued on all streams together. Above it, the streams that are
+    /// furthest behind keep only the positions of their watchers.
+    pub total_queued_max: usize,
     /// Maximum number of revisions in one response to an unsynced watcher.
     pub batch_revisions_max: u32,
     /// How far a watcher may lag and still keep its events from being reclaimed.
@@ -85,6 +90,7 @@ impl Default for Config {
         Config {
             progress_interval: Duration::from_secs(600),
             queue_max: 4096,
+            total_queued_max: 128 << 10,
             batch_revisions_max: 1000,
             lag: LagLimits::default(),
         }
@@ -141,6 +147,8 @@ pub struct Watchers {
     index: KeyIndex,
     synced: usize,
     unsynced: usize,
+    /// Number of event responses queued on all streams.
+    queued: usize,
     /// The last record that has been matched against the synced watchers.
     matched: Seq,
     /// The last revision whose records have all been matched, and its last record. Only events up to here may
@@ -180,6 +188,7 @@ impl Watchers {
             index: KeyIndex::default(),
             synced: 0,
             unsynced: 0,
+            queued: 0,
             matched: Seq(0),
             complete: HistoryPosition { seq: Seq(0), revision: Revision(0) },
             ready: Vec::new(),
@@ -217,7 +226,7 @@ impl Watchers {
             self.remove(slot);
         }
         let mut stream = self.streams[id.0 as usize].take().expect("a stream is closed only once");
-        while let Some(item) = stream.pop() {
+        for item in stream.take_queue() {
             self.on_dequeued(item);
         }
         self.timers.remove(&(stream.progress_at, id.0));
@@ -411,6 +420,9 @@ impl Watchers {
         }
         budget.0 = budget.0.saturating_sub(watchers as u32 / WATCHERS_PER_BUDGET_UNIT);
         self.groups = groups;
+        if self.queued > self.config.total_queued_max {
+            self.shed_backlog(budget);
+        }
         self.matched = seq;
         self.lag.add_bytes(record.padded_len() as u64);
         if record.is_last() || seeded::is(Bug::SplitRevision) {
@@ -432,16 +444,25 @@ impl Watchers {
         if stream.events >= self.config.queue_max {
             let lost = u64::from(seeded::is(Bug::SkipAtBoundary));
             let at = Some(Seq(seq.0 + lost));
-            watcher.state = WatcherState::Unsynced(UnsyncedWatcher { from: main, at, found: None });
-            stream.unsynced.push_back(slot);
-            (self.synced, self.unsynced) = (self.synced - 1, self.unsynced + 1);
-            return;
+            return self.mark_unsynced(slot, UnsyncedWatcher { from: main, at, found: None });
         }
         watcher.last_item =
             stream.push(QueueItem::Events { watcher: slot, revision: main, first: seq, last: seq });
         watcher.queued += 1;
+        self.queued += 1;
         let stream = watcher.stream;
         self.mark_ready(stream);
+    }
+
+    /// Makes the watcher in `slot` read the history from `position` on. It may be unsynced already.
+    fn mark_unsynced(&mut self, slot: u32, position: UnsyncedWatcher) {
+        let watcher = self.table.get_mut(slot);
+        let (stream, was_synced) = (watcher.stream, watcher.is_synced());
+        watcher.state = WatcherState::Unsynced(position);
+        if was_synced {
+            self.stream(stream).unsynced.push_back(slot);
+            (self.synced, self.unsynced) = (self.synced - 1, self.unsynced + 1);
+        }
     }
 
     /// Records that a revision has been matched completely, and resumes the streams and progress requests
@@ -533,7 +554,7 @@ impl Watchers {
             streams: self.streams.len() - self.free_streams.len(),
             watchers: self.synced + self.unsynced,
             unsynced: self.unsynced,
-            queued: self.streams.iter().flatten().map(|stream| stream.events).sum(),
+            queued: self.queued,
         }
     }
 
@@ -590,6 +611,7 @@ impl Watchers {
         };
         let watcher = self.table.get_mut(slot);
         watcher.queued -= 1;
+        self.queued -= usize::from(matches!(item, QueueItem::Events { .. }));
         let is_removed = matches!(watcher.state, WatcherState::Removed);
         if is_removed && watcher.queued == 0 {
             self.table.free(slot);

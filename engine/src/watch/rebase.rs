@@ -3,8 +3,6 @@
 //! Revisions mean the same in both stores, but record numbers do not. Every watcher therefore goes back to
 //! the first revision that it has not been sent, and catches up from there like a new watcher.
 
-use std::collections::BTreeMap;
-
 use super::Watchers;
 use super::lag::{HistoryPosition, LagTracker};
 use super::round_robin::RoundRobin;
@@ -39,19 +37,18 @@ impl Watchers {
     }
 
     fn rebase_stream(&mut self, stream: u32, current: Revision, compacted: Revision) {
-        let first_unsent = self.discard_queued_events(stream);
+        self.discard_queued_events(stream);
         self.stream(stream).sending = None;
         self.stream(stream).unsynced = RoundRobin::default();
         for (id, slot) in self.stream(stream).watchers.clone() {
             let watcher = self.table.get_mut(slot);
-            let next = match &watcher.state {
+            let from = match &watcher.state {
                 WatcherState::Unsynced(unsynced) => {
                     (self.synced, self.unsynced) = (self.synced + 1, self.unsynced - 1);
                     unsynced.from
                 }
                 _ => watcher.min_revision.max(self.complete.revision.next()),
             };
-            let from = first_unsent.get(&slot).copied().unwrap_or(next);
             (watcher.state, watcher.min_revision) = (WatcherState::Synced, from);
             if from < compacted {
                 self.remove(slot);
@@ -64,23 +61,5 @@ impl Watchers {
             }
         }
         self.mark_ready(stream);
-    }
-
-    /// Removes the events from a stream's queue, and the progress notifications that would overtake them.
-    /// Returns the first removed revision of each watcher, by slot.
-    fn discard_queued_events(&mut self, stream: u32) -> BTreeMap<u32, Revision> {
-        let mut first_unsent = BTreeMap::new();
-        let items: Vec<QueueItem> = std::iter::from_fn(|| self.stream(stream).pop()).collect();
-        for item in items {
-            match item {
-                QueueItem::Events { watcher, revision, .. } => {
-                    first_unsent.entry(watcher).or_insert(revision);
-                    self.on_dequeued(item);
-                }
-                QueueItem::Progress { .. } => {}
-                _ => drop(self.stream(stream).push(item)),
-            }
-        }
-        first_unsent
     }
 }

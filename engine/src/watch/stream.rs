@@ -170,10 +170,19 @@ impl Stream {
         self.base += 1;
         self.events -= usize::from(matches!(item, QueueItem::Events { .. }));
         self.progress -= usize::from(matches!(item, QueueItem::Progress { .. }));
-        if self.queue.is_empty() && self.queue.capacity() > IDLE_QUEUE_CAPACITY_MAX {
-            self.queue = VecDeque::new();
+        // The limit on all queues counts items, so a queue that never quite empties must give memory back
+        // too.
+        if self.queue.capacity() > IDLE_QUEUE_CAPACITY_MAX.max(4 * self.queue.len()) {
+            self.queue.shrink_to(2 * self.queue.len());
         }
         Some(item)
+    }
+
+    /// Removes and returns all items. Their numbers are not used again.
+    pub fn take_queue(&mut self) -> VecDeque<QueueItem> {
+        self.base += self.queue.len() as u64;
+        (self.events, self.progress) = (0, 0);
+        std::mem::take(&mut self.queue)
     }
 
     /// Returns the heap memory of the queue, in bytes, beyond the capacity that an idle stream may keep.
@@ -198,5 +207,5 @@ impl Stream {
 /// Maximum number of IDs of compacted watchers that a stream keeps reserved.
 const COMPACTED_IDS_MAX: usize = 1024;
 
-/// A queue that becomes empty releases its memory if its capacity is more than this many items.
+/// A queue that is mostly empty shrinks if its capacity is more than this many items.
 const IDLE_QUEUE_CAPACITY_MAX: usize = 64;

@@ -5,6 +5,7 @@
 //!
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
+mod backlog;
 mod cases;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -313,6 +314,9 @@ impl Model {
             _ => {}
         }
         self.check_pin();
+        let queued: usize = self.watchers.streams.iter().flatten().map(|stream| stream.events).sum();
+        assert_eq!(self.watchers.counts().queued, queued);
+        assert!(queued <= self.watchers.config.total_queued_max, "{queued} responses are queued");
     }
 
     /// Checks that `Watchers::oldest` protects every event that a watcher within the lag limits still needs.
@@ -378,7 +382,13 @@ fn run(seed: u64, steps: usize, config: Config) -> usize {
 
 fn config(queue_max: usize, batch_revisions_max: u32) -> Config {
     let lag = LagLimits { time_max: Duration::from_secs(20), bytes_max: 100_000 };
-    Config { progress_interval: Duration::from_secs(3), queue_max, batch_revisions_max, lag }
+    Config {
+        progress_interval: Duration::from_secs(3),
+        queue_max,
+        batch_revisions_max,
+        lag,
+        ..Config::default()
+    }
 }
 
 proptest! {
@@ -386,6 +396,11 @@ proptest! {
     #[test]
     fn every_watcher_receives_exactly_its_events(seed: u64, queue_max in 1..20usize, batch in 1..5u32) {
         run(seed, 1500, config(queue_max, batch));
+    }
+
+    #[test]
+    fn discarded_queues_lose_no_event(seed: u64, queue_max in 1..40usize, total_queued_max in 0..30usize) {
+        run(seed, 1000, Config { total_queued_max, ..config(queue_max, 3) });
     }
 }
 
