@@ -7,11 +7,19 @@ use engine::mvcc::CacheMiss;
 use engine::replica::view::ReadStore;
 use engine::watch::{Batch, Events, Message, Next, Poll};
 use net::grpc;
+use net::grpc::frame::PREFIX_LEN;
 
 use super::messages::{self as wire, EncodedEvents, EventSizer, EventSlices, SizeProgress};
 use super::{WatchCall, Watches};
 use crate::connections::Transport;
 use crate::rpc::header::HeaderIds;
+
+/// While a connection has queued fewer bytes than this, a small response may exceed its stream's window.
+///
+/// A stream that stalls between two responses can still be told of a compaction, whereas one that stalls
+/// within a response must be reset. The limit keeps that benefit from costing 64 KiB for every stalled
+/// stream.
+const QUEUED_BYTES_MAX: usize = 1 << 20;
 
 /// The progress of the event batch that a stream is sending.
 #[derive(Debug)]
@@ -113,7 +121,7 @@ impl WatchWriter<'_> {
     fn send_scratch(&mut self) {
         let scratch = &self.scratch;
         self.server.send_message(self.call, |out| out.extend_from_slice(scratch));
-        self.capacity = self.capacity.saturating_sub(self.scratch.len());
+        self.capacity = self.capacity.saturating_sub(PREFIX_LEN + self.scratch.len());
     }
 
     /// Advances the outgoing batch by one stage, and stores its next state in `slot`.
@@ -146,7 +154,8 @@ impl WatchWriter<'_> {
         }
     }
 
-    /// Sends a batch as one message if it is small and in memory. Otherwise switches to measuring it.
+    /// Sends a batch as one message if it is small and in memory, and if the connection can take all of it.
+    /// Otherwise switches to measuring it.
     fn encode(
         &mut self,
         batch: Batch,
@@ -154,8 +163,9 @@ impl WatchWriter<'_> {
         watches: &mut Watches,
         store: &impl ReadStore,
     ) -> Result<(), StopReason> {
+        let may_queue = self.server.http2().is_none_or(|server| server.total_queued() < QUEUED_BYTES_MAX);
         match watches.event_cache.encode(&batch.events, &store.view()) {
-            Ok(EncodedEvents::Complete(bytes, count)) => {
+            Ok(EncodedEvents::Complete(bytes, count)) if may_queue || bytes.len() <= self.capacity => {
                 self.scratch.clear();
                 wire::encode_events_head(self.header_ids, &batch, false, self.scratch);
                 let (head, len) = (&self.scratch, self.scratch.len() + bytes.len());
@@ -163,11 +173,11 @@ impl WatchWriter<'_> {
                     out.extend_from_slice(head);
                     out.extend_from_slice(bytes);
                 });
-                self.capacity = self.capacity.saturating_sub(len);
+                self.capacity = self.capacity.saturating_sub(PREFIX_LEN + len);
                 watches.events_sent += count;
                 Ok(())
             }
-            Ok(EncodedEvents::TooLarge) => {
+            Ok(EncodedEvents::Complete(..) | EncodedEvents::TooLarge) => {
                 let sizer = EventSizer::new(batch.events.clone());
                 *slot = Some(OutgoingBatch::Measuring { batch, sizer, fragmented: false });
                 Ok(())
@@ -219,6 +229,7 @@ impl WatchWriter<'_> {
             return Err(StopReason::Lost);
         }
         self.server.push_chunk(self.call, |out| out.extend_from_slice(scratch));
+        self.capacity = self.capacity.saturating_sub(PREFIX_LEN + scratch.len());
         *slot = Some(OutgoingBatch::SendPosition { batch, left: from, count: sizer.count, skip: 0, more });
         Ok(())
     }

@@ -340,6 +340,11 @@ impl Server {
         self.http.queued(id.0)
     }
 
+    /// Returns the number of response bytes that are queued for all calls together.
+    pub fn total_queued(&self) -> usize {
+        self.http.total_queued()
+    }
+
     /// Returns whether the call is still in flight.
     pub fn is_live(&self, id: CallId) -> bool {
         self.calls.get(id.0.slot()).is_some_and(|call| call.id == id && call.phase != CallPhase::Done)

@@ -325,6 +325,11 @@ impl Connection {
         self.sender.queued_bytes + self.sender.out.len() + self.header_block.len() + self.held_bytes
     }
 
+    /// Returns the number of response bytes that are queued on all streams together.
+    pub fn total_queued(&self) -> usize {
+        self.sender.queued_bytes
+    }
+
     /// Returns how many bytes the stream can send without queueing.
     pub fn send_capacity(&mut self, key: StreamKey) -> usize {
         self.sender.capacity(&mut self.streams, key)
