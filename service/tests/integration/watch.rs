@@ -273,6 +273,46 @@ pub fn slow_watch_client_uses_bounded_memory_and_misses_no_event() {
     assert_eq!(watch.node.dispatcher.stats().watches.watchers, 0);
 }
 
+/// Stalls `streams` streams of one connection, whose windows are `window` bytes, under `writes` puts of
+/// `value_len` bytes. Checks the connection's memory, that it takes a new call, and that no event is missed.
+fn check_stalled_streams(streams: usize, window: u32, writes: i64, value_len: usize, held_bytes_max: usize) {
+    let mut node = Node::new();
+    let (client, writer) = (node.connect(window), node.connect(WINDOW));
+    node.open_connection_window(client);
+    node.set_window_updates(client, false);
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(key("k"))) };
+    let streams: Vec<u32> = (0..streams).map(|_| node.open_stream(client, WATCH, &[])).collect();
+    streams.iter().for_each(|&stream| node.send_message(client, stream, &create));
+    let write = put("k", &"v".repeat(value_len));
+    for _ in 0..writes {
+        node.call::<pb::PutResponse>(writer, PUT, &write).unwrap();
+        let held = node.buffered_bytes(client);
+        assert!(held <= held_bytes_max, "the connection holds {held} bytes");
+    }
+    node.call::<pb::PutResponse>(client, PUT, &put("other", "")).unwrap();
+    for stream in streams {
+        node.open_stream_window(client, stream, 1 << 26);
+        node.drain(client);
+        let responses: Vec<pb::WatchResponse> = node.messages(client, stream);
+        let events = responses.iter().flat_map(|response| &response.events);
+        let received =
+            events.map(|event| event.kv.as_ref().unwrap()).map(|kv| (kv.mod_revision, kv.value.len()));
+        assert!(received.eq((2..2 + writes).map(|revision| (revision, value_len))), "stream {stream}");
+    }
+}
+
+/// Regression test: the queue of each stream grew to 128 KiB, until the connection refused every new call.
+#[test]
+fn hundreds_of_stalled_streams_leave_room_for_new_calls() {
+    check_stalled_streams(300, 100, 1100, 0, 10 << 20);
+}
+
+/// Regression test: each stream held the part of a response that exceeded its window.
+#[test]
+fn stalled_streams_do_not_buffer_their_events() {
+    check_stalled_streams(300, 1000, 2, 60_000, 2 << 20);
+}
+
 #[test]
 pub fn shutdown_ends_watch_streams() {
     let mut watch = WatchClient::new();
