@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use console::{Term, truncate_str};
-use net::usage::{ClientUsage, Measure, Rates};
+use net::usage::{ClientUsage, Measure, Rates, UsageReport};
 
 use super::ClusterUsage;
 use crate::output::{counted, printable, size, table};
@@ -77,12 +77,15 @@ pub(super) fn render(cluster: &ClusterUsage, measure: Measure, lines_max: usize)
     // Each table needs a blank line and a header. A table that is short leaves its space to the other one.
     let rows_max = lines_max.saturating_sub(lines.len() + 4);
     let client_count = usage.clients.len().min(rows_max - usage.prefixes.len().min(rows_max / 2));
-    let clients = usage.clients[..client_count].iter().map(|client| client_row(client, measure));
+    let clients = shown_clients(usage, client_count).map(|client| client_row(client, measure));
     let prefixes = usage.prefixes.iter().take(rows_max - client_count);
     let prefixes = prefixes.map(|row| [&rate_cells(&row.rates)[..], &[prefix_cell(&row.prefix)]].concat());
     let header = |names: &[&'static str]| [&["REQ/S", "IN/S", "OUT/S"], names].concat();
-    let clients =
-        table(&header(&["CLIENT", "PORT", "USER", "MAIN PREFIX", "USER AGENT"]), &[0, 1, 2], clients);
+    let clients = table(
+        &header(&["SLOWED/S", "CLIENT", "PORT", "USER", "MAIN PREFIX", "USER AGENT"]),
+        &[0, 1, 2, 3],
+        clients,
+    );
     let prefixes = table(&header(&["PREFIX"]), &[0, 1, 2], prefixes);
     for text in [Some(clients), (!usage.prefixes.is_empty()).then_some(prefixes)].into_iter().flatten() {
         lines.push(String::new());
@@ -90,6 +93,16 @@ pub(super) fn render(cluster: &ClusterUsage, measure: Measure, lines_max: usize)
     }
     lines.truncate(lines_max);
     lines
+}
+
+/// Returns `count` clients in the order of the report. Up to half of them are chosen because they were slowed
+/// down, which a client with little traffic can be too.
+fn shown_clients(usage: &UsageReport, count: usize) -> impl Iterator<Item = &ClientUsage> {
+    let slowed = usage.most_slowed(count / 2);
+    let mut other_rows = 0..count - slowed.len();
+    usage.clients.iter().filter(move |client| {
+        slowed.iter().any(|slowed| std::ptr::eq(*slowed, *client)) || other_rows.next().is_some()
+    })
 }
 
 fn client_row(client: &ClientUsage, measure: Measure) -> Vec<String> {
@@ -106,6 +119,7 @@ fn client_row(client: &ClientUsage, measure: Measure) -> Vec<String> {
     let name =
         |name: &Option<String>| name.as_ref().map_or("-".to_owned(), |name| printable(name.as_bytes()));
     let cells = [
+        if client.is_slowed() { request_rate(client.slowed_requests_per_second) } else { "-".to_owned() },
         client.address.map_or("Unix socket".to_owned(), |address| address.to_string()),
         match client.address {
             None => "-".to_owned(),
@@ -126,10 +140,14 @@ fn prefix_cell(prefix: &str) -> String {
     if prefix.is_empty() { "(no slash)".to_owned() } else { printable(prefix.as_bytes()) }
 }
 
+fn request_rate(per_second: f64) -> String {
+    let decimals = usize::from(per_second < 10.0);
+    format!("{per_second:.decimals$}")
+}
+
 fn rate_cells(rates: &Rates) -> [String; 3] {
-    let decimals = usize::from(rates.requests_per_second < 10.0);
     [
-        format!("{:.decimals$}", rates.requests_per_second),
+        request_rate(rates.requests_per_second),
         size(rates.received_bytes_per_second.round() as u64),
         size(rates.sent_bytes_per_second.round() as u64),
     ]
@@ -137,7 +155,7 @@ fn rate_cells(rates: &Rates) -> [String; 3] {
 
 #[cfg(test)]
 mod tests {
-    use net::usage::{PortUsage, PrefixUsage, UsageReport};
+    use net::usage::{PortUsage, PrefixUsage};
 
     use super::*;
     use crate::top::MemberState;
@@ -153,6 +171,7 @@ mod tests {
             user: None,
             user_agent: Some("\x1b[2J".into()),
             rates: rates(100.0),
+            slowed_requests_per_second: 0.0,
             ports: [(41, 60.0), (42, 30.0), (43, 10.0)]
                 .map(|(port, rate)| PortUsage { port, rates: rates(rate) })
                 .into(),
@@ -179,13 +198,22 @@ mod tests {
             "Not included: 1 member",
             "  b: connection refused",
             "",
-            "REQ/S     IN/S  OUT/S  CLIENT    PORT                USER  MAIN PREFIX  USER AGENT",
-            r"  100  2.0 KiB   30 B  10.0.0.7  41 (60%), 42 (30%)  -     jobs\n/      \u{1b}[2J",
+            "REQ/S     IN/S  OUT/S  SLOWED/S  CLIENT    PORT                USER  MAIN PREFIX  USER AGENT",
+            r"  100  2.0 KiB   30 B         -  10.0.0.7  41 (60%), 42 (30%)  -     jobs\n/      \u{1b}[2J",
             "",
             "REQ/S     IN/S  OUT/S  PREFIX",
             r"   99  2.0 KiB   30 B  jobs\n/",
         ];
         assert_eq!(render(&cluster(1, 1), Measure::Requests, usize::MAX), expected);
+    }
+
+    #[test]
+    fn slowed_client_is_shown_although_busier_ones_fill_the_terminal() {
+        let mut cluster = cluster(30, 0);
+        cluster.usage.clients[29].slowed_requests_per_second = 2.5;
+        let lines = render(&cluster, Measure::Requests, 12);
+        assert_eq!(lines.iter().filter(|line| line.contains("10.0.0.7")).count(), 5);
+        assert!(lines.last().unwrap().contains(" 2.5  10.0.0.7"), "{lines:#?}");
     }
 
     #[test]

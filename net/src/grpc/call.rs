@@ -159,6 +159,7 @@ impl Call {
             return;
         }
         stats.on_handled(self.method, code);
+        self.report_slowdown(stats);
         if self.unmetered.requests > 0 {
             stats.usage.record(&self.origin, std::mem::take(&mut self.unmetered));
         }
@@ -185,6 +186,16 @@ impl Call {
         stats.on_sent(self.method, len);
         self.response_bytes += len;
         stats.usage.record(&self.origin, Traffic { sent_bytes: len, ..std::mem::take(&mut self.unmetered) });
+        self.report_slowdown(stats);
+    }
+
+    /// Counts a slowed request if the service layer has marked the call since the previous report.
+    #[inline]
+    fn report_slowdown(&mut self, stats: &CallStats) {
+        if let Some(resource) = self.timings.slowed_by {
+            self.timings.slowed_by = None;
+            stats.on_slowed(resource, &self.origin);
+        }
     }
 
     /// Returns whether this streaming call has a partial message that has no deadline yet.
@@ -246,3 +257,29 @@ const INBOX_READ_BYTES_MAX: usize = 16 << 10;
 
 const _: () = assert!(3 * RETAINED_BYTES_MAX + size_of::<Call>() <= STREAM_COST_BYTES);
 const _: () = assert!(size_of::<Call>() <= FREE_SLOT_COST_BYTES);
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::grpc::stats::Resource;
+
+    #[test]
+    fn each_slowdown_is_counted_once_at_the_next_response_or_at_the_end() {
+        let (stats, mut call) = (CallStats::default(), Call::vacant(Rc::default()));
+        stats.usage.enable(|_, _| None, 2);
+        call.restart(CallId::from_u64(1), false);
+        for slowed_by in [Some(Resource::Memory), None, Some(Resource::Memory)] {
+            call.on_message(b"request", &stats);
+            call.timings.slowed_by = slowed_by;
+            call.on_response(1, &stats);
+            call.on_response(1, &stats);
+        }
+        call.timings.slowed_by = Some(Resource::Passwords);
+        call.end(Code::Canceled, &stats);
+        assert_eq!(Resource::ALL.map(|resource| stats.slowed_requests(resource)), [0, 2, 0, 1]);
+        let report = stats.usage.take_report(Duration::from_secs(1));
+        assert_eq!(report.clients[0].slowed_requests_per_second, 3.0);
+    }
+}

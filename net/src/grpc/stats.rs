@@ -44,6 +44,35 @@ pub enum CallProgress {
     Proposed,
 }
 
+/// A resource that clients share, and for whose fair share a call may have to wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource {
+    /// The time of the event loop. The input of the call's connection was paused.
+    EventLoop,
+    /// The memory for clients. Flow-control credit was withheld.
+    Memory,
+    /// The budget for proposals. The call waited in the queue of writes.
+    Proposals,
+    /// The hashing of passwords. The call waited in the password queue behind other jobs.
+    Passwords,
+}
+
+impl Resource {
+    /// All resources, in the order of their declaration.
+    pub const ALL: [Resource; 4] =
+        [Resource::EventLoop, Resource::Memory, Resource::Proposals, Resource::Passwords];
+
+    /// Returns the name that the metrics use as a label.
+    pub fn name(self) -> &'static str {
+        match self {
+            Resource::EventLoop => "event_loop",
+            Resource::Memory => "memory",
+            Resource::Proposals => "proposals",
+            Resource::Passwords => "passwords",
+        }
+    }
+}
+
 /// The times at which a call reached each processing stage, with the resolution of an event-loop iteration. A
 /// field is `None` if the call did not reach that stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,6 +86,10 @@ pub struct CallTimings {
     pub responded: Option<Instant>,
     /// How far the call got. Among other things, it tells a writing transaction from a read-only one.
     pub progress: CallProgress,
+    /// The resource for whose fair share the call had to wait. The next response, or the end of the call,
+    /// counts one slowed request and clears the field, so it may be set again for each message of a request
+    /// stream.
+    pub slowed_by: Option<Resource>,
 }
 
 /// The record of one completed call.
@@ -85,6 +118,8 @@ pub struct CallStats {
     /// Total length of the received messages, without their prefixes.
     received_bytes: Cell<u64>,
     sent_bytes: Cell<u64>,
+    /// Number of slowed requests, indexed by [`Resource`].
+    slowed: [Cell<u64>; Resource::ALL.len()],
     /// The time of the current event-loop iteration, if it has been set.
     now: Cell<Option<Instant>>,
     /// The argument of [`Self::enable_recording`]. Completed calls are recorded only if it is set.
@@ -126,6 +161,11 @@ impl CallStats {
         (self.received_bytes.get(), self.sent_bytes.get())
     }
 
+    /// Returns the number of requests that had to wait for their share of `resource`.
+    pub fn slowed_requests(&self, resource: Resource) -> u64 {
+        self.slowed[resource as usize].get()
+    }
+
     /// Passes each recorded call to `each` in order of completion, with its origin if that was recorded, and then
     /// clears the list.
     pub fn drain_completed(&self, mut each: impl FnMut(&CompletedCall, Option<&CallOrigin>)) {
@@ -157,6 +197,12 @@ impl CallStats {
 
     pub(super) fn on_handled(&self, method: MethodId, code: Code) {
         self.update(method, |counts| counts.handled[code as usize] += 1);
+    }
+
+    #[cold]
+    pub(super) fn on_slowed(&self, resource: Resource, origin: &CallOrigin) {
+        self.slowed[resource as usize].update(|count| count + 1);
+        self.usage.record_slowed(origin);
     }
 
     pub(super) fn on_completed(&self, call: CompletedCall, origin: &CallOrigin) {

@@ -49,6 +49,26 @@ struct ClientKey {
     user_agent: Option<Rc<str>>,
 }
 
+impl ClientKey {
+    fn of(origin: &CallOrigin) -> ClientKey {
+        ClientKey {
+            address: origin.client.address.map(|address| address.ip().to_canonical()),
+            user: origin.user_name().cloned(),
+            user_agent: origin.client.user_agent.clone(),
+        }
+    }
+
+    /// Returns the client's entry for a report, without any traffic.
+    fn to_usage(&self) -> ClientUsage {
+        ClientUsage {
+            address: self.address,
+            user: self.user.as_deref().map(str::to_owned),
+            user_agent: self.user_agent.as_deref().map(str::to_owned),
+            ..ClientUsage::default()
+        }
+    }
+}
+
 /// The counts since the previous report.
 #[derive(Debug)]
 struct Counts {
@@ -61,6 +81,8 @@ struct Counts {
     prefixes: HeavyHitters<KeyHead>,
     client_ports: HeavyHitters<(ClientKey, u16)>,
     client_prefixes: HeavyHitters<(ClientKey, KeyHead)>,
+    /// The requests that were slowed down. They are not sampled.
+    slowed_clients: HeavyHitters<ClientKey>,
 }
 
 impl UsageMeter {
@@ -78,6 +100,7 @@ impl UsageMeter {
             prefixes: HeavyHitters::new(),
             client_ports: HeavyHitters::new(),
             client_prefixes: HeavyHitters::new(),
+            slowed_clients: HeavyHitters::new(),
         })));
     }
 
@@ -93,6 +116,14 @@ impl UsageMeter {
         match self.skips_left.get().checked_sub(1) {
             Some(left) if traffic.bytes() < LARGE_EXCHANGE_BYTES_MIN => self.skips_left.set(left),
             _ => self.count(origin, traffic),
+        }
+    }
+
+    /// Reports that one request had to wait for its client's share of a resource. Each such request is
+    /// counted.
+    pub fn record_slowed(&self, origin: &CallOrigin) {
+        if let Some(counts) = &mut *self.counts.borrow_mut() {
+            counts.slowed_clients.add(ClientKey::of(origin), Traffic { requests: 1, ..Traffic::default() });
         }
     }
 
@@ -132,17 +163,12 @@ impl Counts {
     }
 
     fn add(&mut self, origin: &CallOrigin, traffic: Traffic) {
-        let address = origin.client.address;
-        let client = ClientKey {
-            address: address.map(|address| address.ip().to_canonical()),
-            user: origin.user_name().cloned(),
-            user_agent: origin.client.user_agent.clone(),
-        };
+        let client = ClientKey::of(origin);
         if let Some(prefix) = origin.key.prefix(self.prefix_depth) {
             self.prefixes.add(prefix, traffic);
             self.client_prefixes.add((client.clone(), prefix), traffic);
         }
-        if let Some(address) = address {
+        if let Some(address) = origin.client.address {
             self.client_ports.add((client.clone(), address.port()), traffic);
         }
         self.clients.add(client, traffic);
@@ -161,15 +187,12 @@ impl Counts {
             |prefix: KeyHead, traffic| PrefixUsage { prefix: prefix.to_text(), rates: rates(traffic) };
         let mut clients = HashMap::new();
         for (client, traffic) in self.clients.drain() {
-            let usage = ClientUsage {
-                address: client.address,
-                user: client.user.as_deref().map(str::to_owned),
-                user_agent: client.user_agent.as_deref().map(str::to_owned),
-                rates: rates(traffic),
-                ports: Vec::new(),
-                prefixes: Vec::new(),
-            };
+            let usage = ClientUsage { rates: rates(traffic), ..client.to_usage() };
             clients.insert(client, usage);
+        }
+        for (client, slowed) in self.slowed_clients.drain() {
+            let usage = clients.entry(client).or_insert_with_key(ClientKey::to_usage);
+            usage.slowed_requests_per_second = per_second(slowed.requests);
         }
         for ((client, port), traffic) in self.client_ports.drain() {
             if let Some(client) = clients.get_mut(&client) {
@@ -260,6 +283,21 @@ mod tests {
         let (client, prefix) = (&report.clients[0], &report.prefixes[0]);
         assert_eq!((client.address, &*prefix.prefix), (Some([0, 0, 0, 2].into()), "/list/"));
         assert_eq!(client.rates.sent_bytes_per_second, f64::from(20 << 20));
+    }
+
+    #[test]
+    fn one_slowed_request_is_reported_among_many_busier_clients() {
+        let (meter, slowed) = (meter(2), origin(1, 1, "a/1"));
+        for number in 0..50_000 {
+            meter.record(&origin(10 + number % 500, 1, "b/1"), PUT);
+            if number == 25_000 {
+                meter.record_slowed(&slowed);
+            }
+        }
+        let report = UsageReport::sum(&[meter.take_report(2 * SECOND)]);
+        let [client] = report.most_slowed(10)[..] else { panic!("{report:?}") };
+        assert_eq!((client.address, client.slowed_requests_per_second), (Some([0, 0, 0, 1].into()), 0.5));
+        assert!(meter.take_report(SECOND).clients.is_empty());
     }
 
     #[test]

@@ -3,12 +3,15 @@
 //! Names and prefixes come from clients and may contain control characters. They must be escaped for display.
 
 use core::net::IpAddr;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 /// Number of clients, and of prefixes, that a report keeps for each [`Measure`].
 const ROWS_MAX: usize = 32;
+/// Number of further clients that a report keeps because they were slowed down the most.
+const SLOWED_ROWS_MAX: usize = 32;
 /// Number of ports, and of prefixes, that a report keeps for each client and [`Measure`].
 const DETAILS_MAX: usize = 3;
 
@@ -23,7 +26,7 @@ pub struct UsageReport {
     pub window_seconds: f64,
     /// All traffic, including that of the clients and prefixes that are not listed.
     pub total: Rates,
-    /// The busiest clients, at most 64.
+    /// The busiest clients, at most 64, and up to 32 others that were slowed down.
     pub clients: Vec<ClientUsage>,
     /// The busiest key prefixes, at most 64.
     pub prefixes: Vec<PrefixUsage>,
@@ -54,6 +57,10 @@ pub struct ClientUsage {
     /// The client's traffic.
     #[serde(flatten)]
     pub rates: Rates,
+    /// The requests that had to wait for the client's fair share of a resource. They are counted without
+    /// sampling.
+    #[serde(default)]
+    pub slowed_requests_per_second: f64,
     /// The client's busiest connections, at most 6. They tell apart several programs on one host.
     pub ports: Vec<PortUsage>,
     /// The client's busiest key prefixes, at most 6.
@@ -105,6 +112,17 @@ impl Rates {
     }
 }
 
+impl ClientUsage {
+    /// Returns whether any request of the client was slowed down.
+    pub fn is_slowed(&self) -> bool {
+        self.slowed_requests_per_second > 0.0
+    }
+}
+
+fn most_slowed_first(a: &ClientUsage, b: &ClientUsage) -> Ordering {
+    b.slowed_requests_per_second.total_cmp(&a.slowed_requests_per_second)
+}
+
 impl UsageReport {
     /// Returns the sum of reports from different threads or members.
     pub fn sum<'a>(reports: impl IntoIterator<Item = &'a UsageReport>) -> UsageReport {
@@ -128,9 +146,22 @@ impl UsageReport {
         }
     }
 
+    /// Returns up to `count` clients that were slowed down, beginning with the one that was slowed most
+    /// often.
+    pub fn most_slowed(&self, count: usize) -> Vec<&ClientUsage> {
+        let mut slowed: Vec<_> = self.clients.iter().filter(|client| client.is_slowed()).collect();
+        slowed.sort_by(|a, b| most_slowed_first(a, b));
+        slowed.truncate(count);
+        slowed
+    }
+
     /// Shortens all lists to their limits, and sorts them by requests.
     pub(super) fn keep_busiest(&mut self) {
-        keep_busiest(&mut self.clients, ROWS_MAX);
+        let mut others = keep_busiest(&mut self.clients, ROWS_MAX);
+        others.retain(ClientUsage::is_slowed);
+        others.sort_by(most_slowed_first);
+        self.clients.extend(others.into_iter().take(SLOWED_ROWS_MAX));
+        sort(&mut self.clients, Measure::Requests);
         keep_busiest(&mut self.prefixes, ROWS_MAX);
         for client in &mut self.clients {
             keep_busiest(&mut client.ports, DETAILS_MAX);
@@ -181,6 +212,10 @@ impl Row for ClientUsage {
             user: first.user.clone(),
             user_agent: first.user_agent.clone(),
             rates,
+            slowed_requests_per_second: parts
+                .iter()
+                .map(|(part, weight)| weight * part.slowed_requests_per_second)
+                .sum(),
             ports: merge(parts, |client| &client.ports),
             prefixes: merge(parts, |client| &client.prefixes),
         }
@@ -236,14 +271,17 @@ fn sort(rows: &mut [impl Row], measure: Measure) {
     });
 }
 
-/// Keeps the `count` rows with the most bytes, and the `count` others with the most requests.
-fn keep_busiest(rows: &mut Vec<impl Row>, count: usize) {
+/// Keeps the `count` rows with the most bytes, and the `count` others with the most requests. Returns the
+/// rest.
+fn keep_busiest<R: Row>(rows: &mut Vec<R>, count: usize) -> Vec<R> {
+    let mut rest = Vec::new();
     if rows.len() > 2 * count {
         sort(rows, Measure::Bytes);
         sort(&mut rows[count..], Measure::Requests);
-        rows.truncate(2 * count);
+        rest = rows.split_off(2 * count);
     }
     sort(rows, Measure::Requests);
+    rest
 }
 
 #[cfg(test)]
@@ -284,6 +322,33 @@ mod tests {
         let average = UsageReport::average(&[&report(1.0, "ann", 1, 8.0), &report(3.0, "ann", 1, 4.0)]);
         assert_eq!(average, report(4.0, "ann", 1, 5.0));
         assert_eq!(UsageReport::average(&[]), UsageReport::default());
+    }
+
+    #[test]
+    fn slowed_requests_are_averaged_and_may_be_missing_from_the_json() {
+        let mut slowed = report(1.0, "ann", 1, 8.0);
+        let json = serde_json::to_string(&slowed).unwrap();
+        let older = json.replace(r#""slowed_requests_per_second":0.0,"#, "");
+        assert!(older != json && serde_json::from_str::<UsageReport>(&older).unwrap() == slowed);
+        slowed.clients[0].slowed_requests_per_second = 8.0;
+        let average = UsageReport::average(&[&slowed, &report(3.0, "ann", 1, 4.0)]);
+        assert_eq!(average.clients[0].slowed_requests_per_second, 2.0);
+    }
+
+    #[test]
+    fn number_of_slowed_clients_is_limited() {
+        let client = |number: u8| ClientUsage {
+            address: Some([10, 0, 0, number].into()),
+            rates: rates(f64::from(200 - number)),
+            slowed_requests_per_second: number.into(),
+            ..ClientUsage::default()
+        };
+        let sum = UsageReport::sum(&[UsageReport {
+            clients: (0..200).map(client).collect(),
+            ..UsageReport::default()
+        }]);
+        assert_eq!(sum.clients, (0..64).chain(168..200).map(client).collect::<Vec<_>>());
+        assert_eq!(sum.most_slowed(2), [&client(199), &client(198)]);
     }
 
     #[test]

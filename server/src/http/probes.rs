@@ -86,6 +86,7 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
 
     fn metrics(&self) -> String {
         let context = &self.server.host.handler.connections().context;
+        context.metrics.shared.set_slowed_clients(&context.usage.member_report(Instant::now()));
         context.metrics.scrape(&context.state.borrow().dispatcher)
     }
 

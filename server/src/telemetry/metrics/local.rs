@@ -9,7 +9,7 @@ use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::sched::{Class, Scheduler};
 use net::grpc::Code;
-use net::grpc::stats::CompletedCall;
+use net::grpc::stats::{CompletedCall, Resource};
 use prometheus::Gauge;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
 use service::Dispatcher;
@@ -54,6 +54,7 @@ struct DispatcherContributions {
     client_requests: SeriesCache<(prometheus::IntCounter, Contribution), 2>,
     received_bytes: Contribution,
     sent_bytes: Contribution,
+    slowed_requests: [Contribution; Resource::ALL.len()],
     ranges: Contribution,
     puts: Contribution,
     deletes: Contribution,
@@ -150,6 +151,10 @@ impl ThreadMetrics {
         let (received, sent) = stats.bytes();
         local.received_bytes.update_counter(&shared.client_received_bytes, received);
         local.sent_bytes.update_counter(&shared.client_sent_bytes, sent);
+        for (resource, slowed) in Resource::ALL.into_iter().zip(&local.slowed_requests) {
+            let counter = shared.slowed_requests.with_label_values(&[resource.name()]);
+            slowed.update_counter(&counter, stats.slowed_requests(resource));
+        }
         for (route, counts) in stats.counts().iter().enumerate() {
             self.grpc.update_counts(route, counts);
         }

@@ -1,8 +1,10 @@
 //! The definitions of all metrics, and the registry that renders them for a scrape.
 
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use net::usage::UsageReport;
 use prometheus::core::Collector;
 use prometheus::{
     Counter, CounterVec, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts,
@@ -203,6 +205,10 @@ metrics! {
             "Memory held for client connections, in bytes. It is accurate to 256 KiB for each thread.";
         client_memory_limit: OptionalGauge, "kontiki_client_memory_limit_bytes",
             "Limit on the memory held for client connections, in bytes.";
+        slowed_requests: IntCounterVec(labels: &["resource"]), "kontiki_client_slowed_requests_total",
+            "Number of requests that had to wait for their client's fair share of a resource.";
+        slowed_clients: GaugeVec(labels: &["address"]), "kontiki_client_slowed_requests_per_second",
+            "Slowed requests per second over the last 5 s, for the five most affected client addresses.";
         terms_rejected: IntCounter, "kontiki_raft_terms_rejected_total",
             "Number of peer messages that were rejected because their term was more than 2^32 ahead.";
     }
@@ -447,6 +453,9 @@ metrics! {
 /// The status codes for which the Go client library exports a scrape counter from the start.
 const SCRAPE_CODES: [&str; 3] = ["200", "500", "503"];
 
+/// Number of addresses for which the rate of slowed requests is exported.
+const SLOWED_ADDRESSES_MAX: usize = 5;
+
 impl Metrics {
     /// Creates the registry and sets the metrics that never change. Each item of `feature_gates` is the name
     /// of a gate, its stage, and whether it is enabled.
@@ -509,6 +518,25 @@ impl Metrics {
     pub fn set_io_limiter_totals(&self, (bytes, waited): (u64, Duration)) {
         set_total(&self.io_limiter_bytes, bytes);
         self.io_limiter_wait.inc_by((waited.as_secs_f64() - self.io_limiter_wait.get()).max(0.0));
+    }
+
+    /// Replaces the series of the clients that were slowed down most often with those in `usage`.
+    ///
+    /// A scrape needs no credentials, so the label is the address alone. The name of a user or of a
+    /// certificate is half of a login, and only the root role may list it.
+    pub fn set_slowed_clients(&self, usage: &UsageReport) {
+        let mut by_address = BTreeMap::<_, f64>::new();
+        for client in usage.clients.iter().filter(|client| client.is_slowed()) {
+            *by_address.entry(client.address).or_default() += client.slowed_requests_per_second;
+        }
+        let mut rates = Vec::from_iter(by_address);
+        rates.sort_by(|(_, a), (_, b)| b.total_cmp(a));
+        let _guard = self.lock();
+        self.slowed_clients.reset();
+        for (address, rate) in rates.into_iter().take(SLOWED_ADDRESSES_MAX) {
+            let label = address.map_or("unix".to_owned(), |address| address.to_string());
+            self.slowed_clients.with_label_values(&[label]).set(rate);
+        }
     }
 
     /// Sets the metrics that describe the process. Values that could not be read are omitted.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use engine::request::AlarmKind;
 use net::grpc::stats::{CallTimings, CompletedCall};
 use net::grpc::{Code, MethodId};
+use net::usage::{ClientUsage, UsageReport};
 use service::route::ROUTES;
 
 use super::process::ProcessStats;
@@ -214,4 +215,27 @@ fn process_metrics_report_memory_and_descriptors() {
     for name in ["process_resident_memory_bytes ", "process_open_fds ", "process_max_fds ", "os_fd_limit "] {
         assert!(text.lines().any(|line| line.starts_with(name)), "{name} is missing");
     }
+}
+
+#[test]
+fn only_the_most_slowed_addresses_are_exported_and_never_a_name() {
+    let metrics = Metrics::default();
+    let export = |clients: &[(u8, f64)]| {
+        let clients = clients.iter().map(|&(host, slowed_requests_per_second)| ClientUsage {
+            address: Some([10, 0, 0, host].into()),
+            user: Some("secret-name".into()),
+            slowed_requests_per_second,
+            ..ClientUsage::default()
+        });
+        metrics.set_slowed_clients(&UsageReport { clients: clients.collect(), ..UsageReport::default() });
+        let text = metrics.render();
+        assert!(!text.contains("secret-name"));
+        let series =
+            text.lines().filter_map(|line| line.strip_prefix("kontiki_client_slowed_requests_per_second"));
+        series.map(str::to_owned).collect::<Vec<_>>()
+    };
+    let series = |(host, rate): (u8, u8)| format!(r#"{{address="10.0.0.{host}"}} {rate}"#);
+    let clients = [(1, 1.5), (1, 2.5), (2, 3.0), (3, 5.0), (4, 6.0), (5, 7.0), (6, 8.0)];
+    assert_eq!(export(&clients), [(1, 4), (3, 5), (4, 6), (5, 7), (6, 8)].map(series));
+    assert_eq!(export(&[(1, 0.0), (2, 3.0)]), [series((2, 3))]);
 }

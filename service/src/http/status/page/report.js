@@ -233,13 +233,16 @@ function showCharts(history) {
 
 function showUsage(history) {
   const { usage } = history.at(-1);
-  const show = (id, entries, label, emptyText) => {
+  const rateCell = rate => element('td', 'number', number(Math.round(10 * rate) / 10));
+  const show = (id, entries, label, emptyText, moreCells = []) => {
     const row = entry => element('tr', '',
       element('td', '', ...label(entry)),
-      element('td', 'number', number(Math.round(10 * entry.requests_per_second) / 10)),
+      rateCell(entry.requests_per_second),
       element('td', 'number', `${bytes(entry.received_bytes_per_second)}/s`),
-      element('td', 'number', `${bytes(entry.sent_bytes_per_second)}/s`));
-    const empty = element('tr', '', Object.assign(element('td', 'muted', emptyText), { colSpan: 4 }));
+      element('td', 'number', `${bytes(entry.sent_bytes_per_second)}/s`),
+      ...moreCells.map(cell => cell(entry)));
+    const colSpan = 4 + moreCells.length;
+    const empty = element('tr', '', Object.assign(element('td', 'muted', emptyText), { colSpan }));
     update($(`#${id} tbody`), ...entries.length ? busiest(entries).map(row) : [empty]);
     update($(`#${id} .heading .note`), `Estimated over ${duration(1000 * usage.window_seconds)}`);
   };
@@ -249,13 +252,22 @@ function showUsage(history) {
   show('clients', usage.clients, ({ address, user, user_agent }) => [
     element('span', 'code', address ?? 'Unix socket'),
     element('span', 'note', [user, user_agent].filter(Boolean).join(' · ')),
-  ], 'No requests');
+  ], 'No requests', [client => rateCell(slowedRate(client))]);
 }
 
-/** Returns the entries with the most requests or bytes. A client that lists or watches may send few requests. */
+function slowedRate(entry) {
+  return entry.slowed_requests_per_second ?? 0;
+}
+
+/**
+ * Returns the entries with the most requests, bytes or slowed requests. A client that lists or watches may send few
+ * requests.
+ */
 function busiest(entries) {
   const size = entry => entry.received_bytes_per_second + entry.sent_bytes_per_second;
   const byRequests = (a, b) => b.requests_per_second - a.requests_per_second;
   const largest = [...entries].sort((a, b) => size(b) - size(a)).slice(0, USAGE_ROWS_MAX / 2);
-  return [...new Set([...largest, ...[...entries].sort(byRequests)])].slice(0, USAGE_ROWS_MAX).sort(byRequests);
+  const slowed = entries.filter(slowedRate).sort((a, b) => slowedRate(b) - slowedRate(a)).slice(0, USAGE_ROWS_MAX / 4);
+  const ranked = new Set([...slowed, ...largest, ...[...entries].sort(byRequests)]);
+  return [...ranked].slice(0, USAGE_ROWS_MAX).sort(byRequests);
 }
