@@ -1,9 +1,11 @@
-//! Rejects import cycles between the modules of the server crate.
+//! Rejects import cycles between the modules of a crate.
 //!
-//! The rule applies to every group of sibling modules: the top-level modules of the crate, and the children
-//! of each folder. A reference from anywhere inside one sibling to anywhere inside another is a dependency
-//! between the two. References between a `mod.rs` and its own descendants are allowed in both directions, but
-//! a name that a `mod.rs` only imports or re-exports is followed to the module that it comes from.
+//! The rule applies to the top-level modules of the crates in [`CRATES`]. In `server`, it also applies to the
+//! children of each folder.
+//!
+//! A reference from anywhere inside one sibling to anywhere inside another is a dependency between the two.
+//! References between a `mod.rs` and its own descendants are allowed in both directions, but a name that a
+//! `mod.rs` only imports or re-exports is followed to the module that it comes from.
 //!
 //! Dependencies are read from `use` declarations and from paths that start with `crate::` or `super::`.
 //! Comments, strings and test code are ignored. Inline modules are treated as part of their file.
@@ -12,7 +14,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{File, Finding};
 
-const SOURCE_ROOT: &str = "server/src/";
+/// The source root of each crate that is checked, and the modules to which the rule applies.
+const CRATES: [(&str, Scope); 4] = [
+    ("engine/src/", Scope::TopLevel),
+    ("net/src/", Scope::TopLevel),
+    ("server/src/", Scope::AllSiblings),
+    ("service/src/", Scope::TopLevel),
+];
+
+/// The modules of a crate that must not form a cycle.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// The folders and files directly below the source root.
+    TopLevel,
+    /// The top-level modules, and the children of each folder.
+    AllSiblings,
+}
 
 /// Bounds the number of re-exports that are followed, in case they refer to each other.
 const REEXPORT_DEPTH_MAX: usize = 8;
@@ -40,10 +57,15 @@ struct Module<'a> {
 /// For each module, the siblings that it depends on, each with the file and line of one such reference.
 type Graph<'a> = BTreeMap<ModulePath, BTreeMap<ModulePath, (&'a str, usize)>>;
 
-/// Returns one finding for each import cycle among the server's source files in `files`.
+/// Returns one finding for each import cycle among the source files in `files`.
 pub fn check(files: &[File]) -> Vec<Finding> {
-    let modules = product_modules(files);
-    let graph = sibling_dependencies(&modules);
+    CRATES.iter().flat_map(|&(source_root, scope)| check_crate(files, source_root, scope)).collect()
+}
+
+fn check_crate(files: &[File], source_root: &str, scope: Scope) -> Vec<Finding> {
+    let modules = product_modules(files, source_root);
+    let mut graph = sibling_dependencies(&modules);
+    graph.retain(|module, _| scope == Scope::AllSiblings || module.len() == 1);
     let mut reported = BTreeSet::new();
     let mut findings = Vec::new();
     for start in graph.keys() {
@@ -69,10 +91,10 @@ pub fn check(files: &[File]) -> Vec<Finding> {
     findings
 }
 
-/// Parses the server's source files, and leaves out those that are compiled only for tests.
-fn product_modules(files: &[File]) -> BTreeMap<ModulePath, Module<'_>> {
+/// Parses the source files of one crate, and leaves out those that are compiled only for tests.
+fn product_modules<'a>(files: &'a [File], source_root: &str) -> BTreeMap<ModulePath, Module<'a>> {
     let mut modules: BTreeMap<ModulePath, Module<'_>> =
-        files.iter().filter_map(|file| Some((module_path(&file.path)?, parse(file)))).collect();
+        files.iter().filter_map(|file| Some((module_path(&file.path, source_root)?, parse(file)))).collect();
     let mut test_modules = Vec::new();
     for (path, module) in &modules {
         test_modules.extend(module.test_children.iter().map(|child| child_path(path, child)));
@@ -81,8 +103,8 @@ fn product_modules(files: &[File]) -> BTreeMap<ModulePath, Module<'_>> {
     modules
 }
 
-fn module_path(file: &str) -> Option<ModulePath> {
-    let relative = file.strip_prefix(SOURCE_ROOT)?.strip_suffix(".rs")?;
+fn module_path(file: &str, source_root: &str) -> Option<ModulePath> {
+    let relative = file.strip_prefix(source_root)?.strip_suffix(".rs")?;
     Some(
         relative
             .split('/')
@@ -320,12 +342,26 @@ mod tests {
     use super::*;
 
     /// Checks a crate whose files are given by their path below the source root and their text.
-    fn cycles(files: &[(&str, &str)]) -> Vec<Finding> {
+    fn cycles_in(source_root: &str, files: &[(&str, &str)]) -> Vec<Finding> {
         let file = |(path, text): &(&str, &str)| File {
-            path: format!("{SOURCE_ROOT}{path}"),
+            path: format!("{source_root}{path}"),
             text: text.to_string(),
         };
         check(&files.iter().map(file).collect::<Vec<_>>())
+    }
+
+    fn cycles(files: &[(&str, &str)]) -> Vec<Finding> {
+        cycles_in("server/src/", files)
+    }
+
+    #[test]
+    fn other_crates_are_checked_only_between_top_level_modules() {
+        let inside = [("m/mod.rs", ""), ("m/x.rs", "use super::y::Y;"), ("m/y.rs", "use super::x::X;")];
+        let between = [("a.rs", "use crate::m::y::Y;"), ("m/mod.rs", ""), ("m/x.rs", "use crate::a::A;")];
+        for source_root in ["engine/src/", "net/src/", "service/src/"] {
+            assert_eq!(cycles_in(source_root, &inside), []);
+            assert_eq!(cycles_in(source_root, &between).len(), 1, "{source_root}");
+        }
     }
 
     #[test]
