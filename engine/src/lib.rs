@@ -80,22 +80,28 @@
 //! - [`snapshot`] exports and imports the whole store, both as an etcd snapshot file and as a Raft snapshot.
 //! - [`offline`] verifies and exports the data directory of a stopped member.
 //! - [`sched`] divides the time of an event loop among requests and background work.
-//! - [`types`] defines revisions, sequence numbers and other identifiers.
+//! - [`types`] defines revisions, sequence numbers and other identifiers. [`key_range`], [`caller`] and
+//!   [`progress`] define further types that several modules share.
+//! - [`checkpoint_meta`] and [`wire`] are encodings that the store, the replica and the offline tools share.
 //! - [`seeded`] lists deliberate bugs that test the simulator.
 //!
 //! Unsafe code is confined to [`pager`] and to one system call in [`disk`].
 
 pub mod apply;
 pub mod auth;
+pub mod caller;
+pub mod checkpoint_meta;
 pub mod command;
 pub mod deletion;
 pub mod disk;
 pub mod error;
+pub mod key_range;
 pub mod lease;
 pub mod membership;
 pub mod mvcc;
 pub mod offline;
 pub mod pager;
+pub mod progress;
 pub mod quarantine;
 pub mod replica;
 pub mod request;
@@ -110,3 +116,4 @@ pub mod types;
 pub mod validate;
 pub mod wal;
 pub mod watch;
+pub mod wire;

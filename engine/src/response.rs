@@ -1,14 +1,14 @@
 //! The engine's representation of responses: revisions, counts and references to history records.
 //!
 //! Responses never contain copies of keys or values. A history record already holds its key-value pair in
-//! protobuf wire format, so a response only names the record by its [`Seq`]. The bytes are copied once, into
+//! protobuf wire format, so a response only names the record by its sequence number. The bytes are copied once, into
 //! the connection's send buffer, when the response is encoded. Until then a response costs eight bytes per
 //! key, and a streamed one ([`Kvs::Scan`]) costs nothing per key.
 
 use crate::auth::{AuthResponse, InvalidatedTokens};
-use crate::mvcc::range::LazyKvList;
+pub use crate::mvcc::results::{KvFields, KvList, Kvs, PrevKv, RangeResponse};
 use crate::request::{AlarmKind, LeaseCheckpoint};
-use crate::types::{LeaseId, Member, Revision, Seq};
+use crate::types::{LeaseId, Member, Revision};
 
 /// The successful result of a request.
 #[derive(Clone, Debug, PartialEq)]
@@ -74,51 +74,6 @@ pub enum Response {
     },
 }
 
-/// The result of a range request.
-#[derive(Clone, Debug, PartialEq)]
-pub struct RangeResponse {
-    /// The revision of the store at the time of the read, for the response header.
-    pub revision: Revision,
-    /// The revision at which the keys were read.
-    pub read_at: Revision,
-    /// The key-value pairs to return.
-    pub kvs: Kvs,
-    /// Whether the limit excluded some keys.
-    pub more: bool,
-    /// The number of live keys in the range, regardless of the limit and the filters.
-    pub count: i64,
-}
-
-/// References to the key-value pairs of a range response.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Kvs {
-    /// An explicit list of records.
-    List(KvList),
-    /// A result that is too large to list. The index is scanned again while the response is sent.
-    Scan(Box<LazyKvList>),
-}
-
-/// A list of history records in response order.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KvList {
-    /// The sequence number of each pair's record.
-    pub seqs: Vec<Seq>,
-    /// The encoded size in bytes of the list as a `repeated KeyValue` field, including tags and lengths.
-    pub encoded_len: u64,
-    /// The fields of each pair that are sent. `encoded_len` already accounts for this.
-    pub fields: KvFields,
-}
-
-/// The fields of its key-value pairs that a response contains.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum KvFields {
-    /// Every field.
-    #[default]
-    All,
-    /// Every field except the value. This is the form of a keys-only range.
-    WithoutValue,
-}
-
 /// The result of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutResponse {
@@ -126,15 +81,6 @@ pub struct PutResponse {
     pub revision: Revision,
     /// The previous version, if `prev_kv` was requested and the key existed.
     pub prev: Option<PrevKv>,
-}
-
-/// A reference to the version that a put replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PrevKv {
-    /// The sequence number of the version's record.
-    pub seq: Seq,
-    /// The size in bytes of the version's encoded `KeyValue` message.
-    pub wire_len: u32,
 }
 
 /// The result of a delete.
@@ -183,24 +129,5 @@ impl OpResponse {
                 OpResponse::DeleteRange(delete) => delete.prev.held_bytes(),
                 OpResponse::Txn(txn) => txn.ops.iter().map(OpResponse::held_bytes).sum(),
             }
-    }
-}
-
-impl KvList {
-    /// Appends a pair of `encoded_len` bytes to the list of a range response.
-    pub(crate) fn push_pair(&mut self, seq: Seq, encoded_len: u64) {
-        self.seqs.push(seq);
-        self.encoded_len += encoded_len;
-    }
-
-    /// Creates the empty list of a range response.
-    pub(crate) fn for_range(keys_only: bool) -> KvList {
-        let fields = if keys_only { KvFields::WithoutValue } else { KvFields::All };
-        KvList { fields, ..KvList::default() }
-    }
-
-    /// Returns the heap memory that the list holds, in bytes.
-    pub fn held_bytes(&self) -> usize {
-        self.seqs.capacity() * size_of::<Seq>()
     }
 }

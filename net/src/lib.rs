@@ -44,6 +44,7 @@ pub mod gocompat;
 pub mod grpc;
 pub mod h2;
 pub mod hpack;
+mod method_id;
 pub mod pb;
 pub mod status;
 pub mod tls;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use engine::disk::file::FileDisk;
-use engine::offline::StageProgress;
+use engine::progress::StageProgress;
 use engine::replica;
 use server::datadir::{DataDir, DataDirError, LOCK_WAIT};
 

@@ -5,9 +5,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use engine::checkpoint_meta::CheckpointMeta;
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
-use engine::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use engine::replica::open::{self, find_voters};
 use engine::wal::recover::RecoverError;
 use engine::wal::{EntryId, Identity, inspect};

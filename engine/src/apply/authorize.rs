@@ -12,10 +12,10 @@ use crate::lease::record;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::request::{AlarmAction, KeyRange, Op, Put, RangeEnd, Txn, Write};
+use crate::sched::Budget;
 use crate::steps;
 use crate::types::LeaseId;
 

@@ -11,11 +11,11 @@ use crate::lease::record::{Lease, TTL_MAX};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
 use crate::pager::page::WritePages;
 use crate::request::{LeaseCheckpoint, LeaseGrant};
 use crate::response::Response;
+use crate::sched::Budget;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 

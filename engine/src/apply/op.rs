@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::range::{self, Progress, RangeTask};
-use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
-use crate::mvcc::wire;
 use crate::pager::page::WritePages;
 use crate::request::{DeleteRange, Op, RangeEnd};
 use crate::response::{DeleteResponse, KvList, OpResponse, PutResponse};
+use crate::sched::Budget;
 use crate::types::Seq;
+use crate::wire;
 
 /// Maximum number of keys that a range delete collects before deleting them. It works in batches because the
 /// index cannot be modified during a scan.

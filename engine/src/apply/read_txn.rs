@@ -15,12 +15,12 @@ use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{self, Progress, RangeTask};
-use crate::mvcc::scan::Budget;
 use crate::mvcc::store::StoreState;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::request::{Op, Txn, Write};
 use crate::response::{OpResponse, TxnResponse};
+use crate::sched::Budget;
 use crate::types::Revision;
 
 /// Returns whether `txn` can bypass the log, which requires all operations of both branches to be ranges.

@@ -8,11 +8,12 @@
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::{Budget, KeyScan};
+use crate::mvcc::scan::KeyScan;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::{Compare, CompareResult, CompareTarget, Filter, Op, Put, RangeEnd, Txn};
 use crate::response::{OpResponse, TxnResponse};
+use crate::sched::Budget;
 use crate::steps;
 use crate::types::{LeaseId, Revision};
 use crate::validate::overlap::DeleteSet;

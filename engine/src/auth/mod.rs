@@ -24,7 +24,7 @@ use std::sync::OnceLock;
 use rpds::RedBlackTreeMapSync;
 
 use crate::error::ApiError;
-use crate::request::{KeyRange, RangeEnd};
+use crate::key_range::{KeyRange, RangeEnd};
 use permission::{Access, GrantedRanges, Permission};
 
 pub use change::{AuthResponse, InvalidatedTokens};

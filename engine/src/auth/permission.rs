@@ -2,7 +2,7 @@
 //!
 //! Granted ranges that overlap or are adjacent count as one range, as in etcd's `range_perm_cache.go`.
 
-use crate::request::{KeyRange, RangeEnd};
+use crate::key_range::{KeyRange, RangeEnd};
 use crate::steps;
 
 /// A kind of access to keys. The discriminants are those of `authpb.Permission.Type`.

@@ -11,7 +11,7 @@
 
 use super::permission::{Access, Permission};
 use super::{Auth, AuthRequest, Role, User};
-use crate::mvcc::wire::{put_bytes_field, put_int_field, put_varint, read_varint};
+use crate::wire::{put_bytes_field, put_int_field, put_varint, read_varint};
 
 /// The key of the row that holds the enabled flag and the auth revision.
 const STATE: u8 = b's';

@@ -71,13 +71,22 @@ pub fn is_in_memory(bytes: &[u8]) -> bool {
     if cfg!(miri) {
         return true;
     }
-    let page_bytes = crate::pager::os_page_size();
+    let page_bytes = os_page_size();
     let before = bytes.as_ptr().addr() % page_bytes;
     let (start, len) = (bytes.as_ptr().wrapping_sub(before), before + bytes.len());
     let mut pages = vec![0; len.div_ceil(page_bytes)];
     // SAFETY: The call does not access the range, and writes one byte for each of its pages to `pages`.
     let has_failed = unsafe { libc::mincore(start.cast_mut().cast(), len, pages.as_mut_ptr()) } != 0;
     has_failed || pages.iter().all(|state| state & 1 == 1)
+}
+
+/// Returns the size of the operating system's pages in bytes.
+///
+/// The C library is asked because rustix's function for this does not work under valgrind, which CI uses to count
+/// instructions.
+pub(crate) fn os_page_size() -> usize {
+    // SAFETY: `sysconf` has no preconditions, and Linux always knows this value.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }
 
 #[cfg(all(test, not(miri)))]

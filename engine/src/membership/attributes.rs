@@ -21,6 +21,7 @@ use std::num::NonZeroU64;
 use bytes::{Buf, BufMut};
 
 use super::version::ClusterVersion;
+use crate::disk::FileName;
 
 const NO_FOUNDING: u8 = 0;
 const BOOTSTRAP: u8 = 1;
@@ -116,6 +117,11 @@ impl Founding {
     /// Returns whether the log starts from a restored or imported store.
     pub fn is_restored(self) -> bool {
         matches!(self.origin, Origin::Restore { .. })
+    }
+
+    /// Returns the name of the file that records this founding in the data directory.
+    pub fn file_name(self) -> FileName {
+        FileName::Founding { id: FoundingId::encode(Some(self.id)), is_restored: self.is_restored() }
     }
 }
 

@@ -14,9 +14,9 @@ use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::{BucketScan, RowPurpose};
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
+use crate::sched::Budget;
 use crate::types::Revision;
 
 /// Number of compaction hashes that are kept.
@@ -194,8 +194,8 @@ mod tests {
     use super::*;
     use crate::apply::tests::world::World;
     use crate::mvcc::index::tests::pages::Random;
-    use crate::mvcc::wire;
     use crate::request::{Compact, DeleteRange, KeyRange, Put, Write};
+    use crate::wire;
 
     /// A model of etcd's `key` bucket that follows etcd's rules for compaction and hashing.
     #[derive(Default)]

@@ -11,10 +11,10 @@
 use std::collections::BTreeMap;
 
 use crate::mvcc::CacheMiss;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::{ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
+use crate::sched::Budget;
 use crate::types::Seq;
 
 /// The set of each key's newest record at one revision, built incrementally from a scan of the index.

@@ -15,7 +15,7 @@
 //! - The [`index`] is a copy-on-write B+tree that maps each key to its newest record. It also holds the
 //!   metadata tables, such as leases, users and members.
 //! - [`reclaim`] frees the space of the records that a compaction has made obsolete.
-//! - [`wire`] encodes the `KeyValue` messages that the records contain.
+//! - [`results`] defines what a read returns.
 //!
 //! # Writing and reading
 //!
@@ -36,12 +36,12 @@ pub mod published;
 pub mod range;
 pub mod range_stream;
 pub mod reclaim;
+pub mod results;
 pub mod rows;
 pub mod scan;
 mod sorted;
 pub mod store;
 pub mod view;
-pub mod wire;
 
 use crate::pager::page::PageNo;
 

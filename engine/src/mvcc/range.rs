@@ -10,13 +10,14 @@
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::count::Count;
-use crate::mvcc::scan::{Budget, KeyScan};
+use crate::mvcc::results::{KvFields, KvList, Kvs, RangeResponse};
+use crate::mvcc::scan::KeyScan;
 use crate::mvcc::sorted::{SortKey, Sorter};
 use crate::mvcc::store::StoreState;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::{Range, RangeEnd, SortOrder, SortTarget};
-use crate::response::{KvFields, KvList, Kvs, RangeResponse};
+use crate::sched::Budget;
 use crate::types::{Revision, Seq};
 
 /// Maximum number of keys for which an unsorted response keeps a list of records.

@@ -9,11 +9,12 @@
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{LIST_MAX, Progress, RangeTask};
-use crate::mvcc::scan::{Budget, KeyScan};
+use crate::mvcc::results::KvList;
+use crate::mvcc::scan::KeyScan;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::request::{Filter, Range};
-use crate::response::KvList;
+use crate::sched::Budget;
 use crate::types::Revision;
 
 /// Number of keys in the first chunk.

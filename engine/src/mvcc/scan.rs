@@ -1,12 +1,13 @@
-//! An incremental scan of a key range at a fixed revision, and the [`Budget`] that bounds incremental work.
+//! An incremental scan of a key range at a fixed revision.
 //!
-//! A scan stops when its budget is used up or when it has a cache miss. It remembers only the last key that
-//! it visited, so it can resume on any later version of the store and still see the same revision.
+//! A scan stops when its [`Budget`] is used up or when it has a cache miss. It remembers only the last key
+//! that it visited, so it can resume on any later version of the store and still see the same revision.
 
 use crate::mvcc::CacheMiss;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::{Filter, KeyRange};
+pub use crate::sched::Budget;
 use crate::types::Revision;
 
 /// An owned copy of a key range, because a scan outlives the buffer of its request.
@@ -23,39 +24,6 @@ impl OwnedKeys {
 
     fn as_range(&self) -> KeyRange<'_> {
         KeyRange::new(&self.key, &self.range_end)
-    }
-}
-
-/// The amount of work that a task may still do before it must yield, measured in keys scanned.
-///
-/// Scanning one key in memory takes 20 to 50 ns, so a few thousand keys take about 0.1 ms. Work is counted
-/// rather than timed so that simulator runs are deterministic.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Budget(pub u32);
-
-impl Budget {
-    /// The budget of one request in one event-loop iteration.
-    pub const SLICE: Budget = Budget(4096);
-
-    /// The units that it takes to find an older version of a key. The search reads and verifies records at
-    /// random places in the history, which takes 1 to 2 µs.
-    pub const OLD_VERSION_UNITS: u32 = 16;
-
-    /// Spends one unit. Returns `false` if the budget was already used up.
-    pub fn spend(&mut self) -> bool {
-        let left = self.0 > 0;
-        self.0 = self.0.saturating_sub(1);
-        left
-    }
-
-    /// Charges for processing `bytes` bytes, at one unit per full KiB.
-    pub fn charge(&mut self, bytes: usize) {
-        self.pay(u32::try_from(bytes >> 10).unwrap_or(u32::MAX));
-    }
-
-    /// Spends `keys` units, or the rest of the budget if that is less.
-    pub fn pay(&mut self, keys: u32) {
-        self.0 = self.0.saturating_sub(keys);
     }
 }
 

@@ -11,7 +11,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::mvcc::scan::Budget;
+use crate::sched::Budget;
 use crate::types::Seq;
 
 /// The budget charged for inserting one record, in keys scanned.

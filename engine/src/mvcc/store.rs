@@ -24,10 +24,10 @@ use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, IndexView, KeyPosition, Root};
 use crate::mvcc::reclaim::{self, Reclaim, ReclaimBudget, ReclaimMode};
+use crate::mvcc::results::PrevKv;
 use crate::mvcc::view::View;
 use crate::pager::page::WritePages;
 use crate::request::{AlarmKind, Put};
-use crate::response::PrevKv;
 use crate::seeded::{self, Bug};
 use crate::types::{LeaseId, Revision, Seq};
 

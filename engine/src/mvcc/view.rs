@@ -8,9 +8,9 @@ use crate::mvcc::index::IndexView;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
-use crate::mvcc::wire;
 use crate::pager::page::ReadPages;
 use crate::types::{LeaseId, Revision, Seq};
+use crate::wire;
 
 /// One version of the store, for reading.
 ///

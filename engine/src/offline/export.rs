@@ -14,17 +14,18 @@ use std::time::Instant;
 
 use raft::ConfState;
 
+use super::salvaged;
 use super::store::OfflineStore;
-use super::{OnProgress, StageProgress, salvaged};
 use crate::auth::Auth;
+use crate::checkpoint_meta::CheckpointMeta;
 use crate::deletion::{self, Evidence};
 use crate::disk::mem::MemDisk;
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
 use crate::pager::page::PAGE_SIZE;
 use crate::pager::{self, layout};
+use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
-use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{Config, Fatal};
 use crate::salvage::{self, LossReport, Salvage};
@@ -282,7 +283,7 @@ impl Exporter<'_> {
             return Err(ExportError::Damaged(damage));
         }
         salvage
-            .write(disk, Some(scratch), &self.config, 1, self.on_progress)
+            .write(disk, Some(scratch), self.config.index_limits, self.config.history, 1, self.on_progress)
             .map_err(ExportError::Salvage)?;
         let mut scratch = OverlayDisk::new(scratch)?;
         let store = open::open_checkpoint(&self.config, &mut scratch).map_err(ExportError::Open)?;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::OnProgress;
 use super::store::OfflineStore;
 use crate::auth::{Auth, ROOT};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
+use crate::progress::OnProgress;
 use crate::replica::{Fatal, WritableStore};
 use crate::salvage::{PLACEHOLDER, Salvage};
 

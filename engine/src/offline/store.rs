@@ -4,19 +4,19 @@ use std::io;
 
 use super::export::ExportError;
 use super::pages::PageCache;
-use super::{OnProgress, StageProgress};
 use crate::apply::ApplyTask;
+use crate::checkpoint_meta;
 use crate::disk::Disk;
 use crate::disk::overlay::OverlayDisk;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::{Miss, Page, PageNo, ReadPages};
 use crate::pager::{self, LoadStatus};
-use crate::replica::maintenance::checkpoint_meta;
+use crate::progress::{OnProgress, StageProgress};
 use crate::replica::{Fatal, WritableStore};
+use crate::sched::Budget;
 use crate::snapshot::bbolt::image::Image;
 use crate::wal::Entry;
 

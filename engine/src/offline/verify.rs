@@ -17,7 +17,7 @@ use raft::ConfChange;
 
 use super::pages::PageCache;
 use super::versions::VersionChecker;
-use super::{OnProgress, StageProgress};
+use crate::checkpoint_meta::{self, CheckpointMeta};
 use crate::command;
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{self, Disk, DiskError, FileName};
@@ -33,8 +33,8 @@ use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{self, IndexView, Root};
 use crate::pager::page::PageNo;
 use crate::pager::{self, StoredCheckpoint};
+use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
-use crate::replica::maintenance::checkpoint_meta::{self, CheckpointMeta};
 use crate::replica::{Config, open};
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Revision};

@@ -151,6 +151,24 @@ impl Checkpoint {
         Some(self.emit(op, 0..0))
     }
 
+    /// Writes the checkpoint and maps its pages, blocking on the disk. `pause` is called after each operation.
+    /// Unlike [`Checkpoint::run`], this returns `Ok` early if the disk is full.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PagerError`] if an operation fails for any other reason.
+    pub fn write_and_map(&mut self, disk: &mut dyn Disk, mut pause: impl FnMut()) -> Result<(), PagerError> {
+        while let Some((token, op)) = self.poll() {
+            let outcome = disk.run(op);
+            self.on_completed(token, outcome)?;
+            pause();
+        }
+        if !self.is_disk_full() {
+            self.map_pages()?;
+        }
+        Ok(())
+    }
+
     /// Returns whether the checkpoint is waiting for free disk space and has no operation in flight.
     pub fn is_disk_full(&self) -> bool {
         self.disk_full && self.in_flight.is_empty()

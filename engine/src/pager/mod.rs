@@ -97,7 +97,6 @@ pub use open::{
 };
 pub use prefetch::{CACHE_LINE, prefetch};
 pub use range::free_to_os;
-pub(crate) use range::os_page_size;
 pub use reader::{Reader, VersionGuard};
 pub use scrub::ScrubWindow;
 pub use space::Locator;

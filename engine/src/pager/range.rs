@@ -12,6 +12,8 @@ use bytes::Bytes;
 
 use super::page::PAGE_SIZE;
 
+use crate::disk::mapped::os_page_size;
+
 /// The number of units in a chunk. A chunk is 2 MiB, so that it can be backed by a huge page. The range is
 /// aligned to a chunk.
 pub(super) const CHUNK_UNITS: u32 = 512;
@@ -24,15 +26,6 @@ pub(super) enum PopulateError {
     /// The memory cannot be locked (because of `RLIMIT_MEMLOCK` or the limit on the number of mappings), or
     /// the kernel does not support `MADV_POPULATE_READ`.
     CannotLock,
-}
-
-/// Returns the size of the operating system's pages in bytes.
-///
-/// The C library is asked because rustix's function for this does not work under valgrind, which CI uses to count
-/// instructions.
-pub(crate) fn os_page_size() -> usize {
-    // SAFETY: `sysconf` has no preconditions, and Linux always knows this value.
-    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
 }
 
 /// Frees a large buffer and returns its memory to the operating system.

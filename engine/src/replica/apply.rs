@@ -27,12 +27,11 @@ use crate::membership::change::MemberProposal;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::layout::KEY_INLINE_MAX;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::pager::{CACHE_LINE, prefetch};
 use crate::request::AlarmKind;
 use crate::request_type::RequestType;
 use crate::response::Response;
-use crate::sched::Task;
+use crate::sched::{Budget, Task};
 use crate::seeded::{self, Bug};
 use crate::wal::EntryId;
 

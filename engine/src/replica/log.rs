@@ -8,7 +8,7 @@
 
 use raft::{LogPosition, Raft};
 
-use super::maintenance::checkpoint_meta::{self, IndexedConfState};
+use crate::checkpoint_meta::{self, IndexedConfState};
 use crate::seeded::{self, Bug};
 use crate::wal::{self, EntryId};
 

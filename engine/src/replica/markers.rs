@@ -19,11 +19,6 @@ use crate::membership::attributes::{Founding, FoundingId, Origin};
 /// How long a member must run without damage until its earlier repairs are forgotten.
 const REPAIR_RECORD_LIFETIME: Duration = Duration::from_secs(3600);
 
-/// Returns the name of the file that records `founding`.
-pub fn founding_file(founding: Founding) -> FileName {
-    FileName::Founding { id: FoundingId::encode(Some(founding.id)), is_restored: founding.is_restored() }
-}
-
 /// The state of the member that the files must reflect.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MarkedState {
@@ -82,7 +77,7 @@ impl Markers {
     /// Queues the operations that make the files reflect `state`.
     pub fn update(&mut self, now: Instant, state: MarkedState) {
         let remove = |file| deletion::remove(file, Evidence::NoUserData);
-        if let Some(file) = state.founding.map(founding_file) {
+        if let Some(file) = state.founding.map(Founding::file_name) {
             match self.founding.replace(file) {
                 None => self.queue.push_back(Op::Create { file, len: 0 }),
                 Some(from) if from != file => self.queue.push_back(Op::Rename { from, to: file }),

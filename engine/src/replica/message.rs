@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raft::{ConfChange, Raft, Term};
 
 use crate::error::ApiError;
+pub use crate::lease::lessor::LeaseTimes;
 use crate::mvcc::hash::KvHash;
 use crate::types::{LeaseId, Revision, Seq};
 
@@ -161,16 +162,6 @@ pub enum LeaseBody {
     },
     /// The TTLs of the lease, or `None` if the lease does not exist.
     Response(Option<LeaseTimes>),
-}
-
-/// The granted and remaining TTL of a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseTimes {
-    /// The TTL with which the lease was granted, in seconds.
-    pub granted_ttl: i64,
-    /// The remaining TTL in seconds. It is zero or negative for a lease that has expired and is not revoked
-    /// yet.
-    pub remaining_ttl: i64,
 }
 
 impl Message {

@@ -8,14 +8,14 @@ use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
 
 use super::index::IndexRemains;
+use crate::checkpoint_meta::CheckpointMeta;
 use crate::disk::lenient::LenientDisk;
 use crate::disk::{self, Disk, DiskError, FileName};
 use crate::mvcc::history::REPLACEMENT_SEGMENT_GAP;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::{self, Record};
 use crate::mvcc::index::table::Table;
-use crate::offline::{OnProgress, StageProgress};
-use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
+use crate::progress::{OnProgress, StageProgress};
 use crate::snapshot::transfer::hint::Hint;
 use crate::types::{LeaseId, Revision, Seq};
 

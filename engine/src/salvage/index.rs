@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::checkpoint_meta::CheckpointMeta;
 use crate::disk::lenient::LenientDisk;
 use crate::disk::{self, Disk, DiskError, FileName};
 use crate::mvcc::index::lenient::{Gap, ReadableRows};
@@ -9,7 +10,6 @@ use crate::mvcc::index::table::Table;
 use crate::pager::layout::{self, FIRST_PAGE, Meta, SLOT_COUNT_MAX};
 use crate::pager::page::{PAGE_SIZE, Page, PageNo};
 use crate::pager::{self, PagerError};
-use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 
 /// The readable part of the newest checkpoint.
 pub(super) struct IndexRemains {

@@ -5,10 +5,10 @@ use std::ops::Bound;
 
 use super::history::{Version, content_checksum};
 use crate::auth::{Auth, AuthRequest, Principal};
+use crate::checkpoint_meta;
 use crate::command::{self, Command};
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{Disk, DiskError};
-use crate::replica::maintenance::checkpoint_meta;
 use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, Txn, Write};
 use crate::types::{LeaseId, Revision};
 use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};

@@ -20,13 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::{ConfState, MemberId};
 
 use crate::auth::{self, Auth};
+use crate::checkpoint_meta::IndexedConfState;
 use crate::disk::{Disk, DiskError};
 use crate::lease::record::{self as lease, Lease};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::{self, StoreState};
-use crate::offline::OnProgress;
-use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
+use crate::progress::OnProgress;
 use crate::request::{CompareTarget, KeyRange};
 use crate::types::{LeaseId, Revision};
 use crate::wal::Identity;

@@ -6,12 +6,12 @@ use super::history::Version;
 use super::{PLACEHOLDER, Salvage};
 use crate::disk::lenient::LenientDisk;
 use crate::disk::{self, Disk, Durability, FileName};
+use crate::mvcc::history;
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
-use crate::offline::{OnProgress, StageProgress};
 use crate::pager;
-use crate::replica::Config;
+use crate::progress::{OnProgress, StageProgress};
 use crate::snapshot::transfer::build::StoreBuilder;
 use crate::snapshot::transfer::hint::Hint;
 use crate::snapshot::transfer::install::Error;
@@ -26,15 +26,16 @@ impl Salvage {
         &self,
         source: &mut dyn Disk,
         mut target: Option<&mut dyn Disk>,
-        config: &Config,
+        index_limits: pager::Limits,
+        history_config: history::Config,
         first_segment: u64,
         on_progress: OnProgress<'_>,
     ) -> Result<(), Error> {
-        let opened = pager::open_for_rebuild(either(&mut target, source), config.index_limits)
-            .map_err(Error::Index)?;
+        let opened =
+            pager::open_for_rebuild(either(&mut target, source), index_limits).map_err(Error::Index)?;
         let mut store = NewStore {
             index: StoreBuilder::begin(opened.writer, self.state.compacted),
-            history: HistoryImporter::new(config.history, first_segment, Durability::Cached),
+            history: HistoryImporter::new(history_config, first_segment, Durability::Cached),
         };
         let mut placeholders: Vec<_> = self.placeholders.iter().collect();
         placeholders.sort_unstable_by_key(|(_, entry)| entry.seq);

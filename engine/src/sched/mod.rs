@@ -13,15 +13,16 @@
 //! normal builds (see `raft::seeded`).
 
 mod bucket;
+mod budget;
 mod policy;
 #[cfg(test)]
 mod tests;
 
 use std::time::{Duration, Instant};
 
-use crate::mvcc::scan::Budget;
 use crate::seeded::{self, Bug};
 pub use bucket::TokenBucket;
+pub use budget::Budget;
 pub use policy::{BYTES_PER_UNIT, Class, Policy, QUANTUM, Share, Task, WriteLoad};
 
 /// The load is light while at most this many writes are pending.

@@ -12,9 +12,9 @@ use super::stream::QueueItem;
 use super::watcher::{PendingEvents, Watcher, WatcherState};
 use super::{ALL_WATCHERS_ID, CreateError, Filter, StreamId, Watchers};
 use crate::mvcc::CacheMiss;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
+use crate::sched::Budget;
 use crate::types::{Revision, Seq};
 
 /// A response to send on a watch stream.

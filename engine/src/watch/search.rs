@@ -15,9 +15,9 @@ use super::keys::Keys;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::history::record::Record;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
+use crate::sched::Budget;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 

@@ -7,8 +7,8 @@ use engine::mvcc::history::chunk::{ActiveChunk, RecordTable};
 use engine::mvcc::history::directory::ChunkInfo;
 use engine::mvcc::history::record::{Change, NewRecord, Record};
 use engine::mvcc::history::{Config, History, HistoryMark};
-use engine::mvcc::wire::KeyValue;
 use engine::types::{LeaseId, Revision, Seq};
+use engine::wire::KeyValue;
 
 use crate::input::{Edit, Input};
 use crate::stored;

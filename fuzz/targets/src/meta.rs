@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use engine::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use engine::disk::FileName;
 use engine::membership::change::MemberProposal;
 use engine::membership::record::Row;
@@ -11,7 +12,6 @@ use engine::mvcc::index::Root;
 use engine::mvcc::index::entry::KeyEntry;
 use engine::pager::layout::Meta;
 use engine::pager::page::{PAGE_SIZE, PageNo};
-use engine::replica::maintenance::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use engine::replica::open::open;
 use raft::ConfChange;
 

@@ -11,9 +11,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The number that the caller's route table assigns to a method.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MethodId(pub u16);
+pub use crate::method_id::MethodId;
 
 /// The number of request messages that a method accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

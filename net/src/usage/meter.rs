@@ -20,7 +20,7 @@ use rand_pcg::rand_core::Rng as _;
 use super::heavy_hitters::{HeavyHitters, Traffic};
 use super::origin::{CallOrigin, KeyHead};
 use super::report::{ClientUsage, PortUsage, PrefixUsage, Rates, UsageReport};
-use crate::grpc::MethodId;
+use crate::method_id::MethodId;
 
 /// An exchange of at least this many bytes is always counted. Copying it costs more than counting it.
 const LARGE_EXCHANGE_BYTES_MIN: u64 = 32 << 10;

@@ -9,11 +9,11 @@ use crate::auth::{Auth, Principal};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{Progress, RangeTask};
-use crate::mvcc::scan::Budget;
 use crate::request::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put,
     Range, SortOrder, SortTarget, Txn, Write,
 };
+use crate::sched::Budget;
 use crate::steps;
 use crate::types::LeaseId;
 

@@ -21,11 +21,11 @@ use super::world::World;
 use crate::apply::{ApplyTask, read_txn};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
-use crate::mvcc::scan::Budget;
 use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
     KeyRange, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
 };
+use crate::sched::Budget;
 use crate::types::LeaseId;
 
 fn put<'a>(key: &'a str, value: &'a str) -> Put<'a> {

@@ -20,13 +20,13 @@ use crate::mvcc::index::tests::pages::{Random, TestPages};
 use crate::mvcc::index::{Index, Root};
 use crate::mvcc::range::{self, Progress, RangeTask};
 use crate::mvcc::reclaim::Reclaim;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::store::{Store, StoreState};
 use crate::mvcc::view::View;
 use crate::request::{Range, Txn, Write};
 use crate::response::{
     DeleteResponse, KvFields, KvList, Kvs, OpResponse, PutResponse, RangeResponse, Response, TxnResponse,
 };
+use crate::sched::Budget;
 use crate::types::{LeaseId, Seq};
 
 /// A store on an in-memory disk, with counters for interruptions and cache misses.

@@ -32,8 +32,7 @@ use std::time::{Duration, Instant};
 pub use checkpoint::LEASE_CHECKPOINT_INTERVAL;
 
 use super::record::Lease;
-use crate::replica::Caller;
-use crate::replica::message::LeaseTimes;
+use crate::caller::Caller;
 use crate::request::LeaseCheckpoint;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
@@ -54,6 +53,16 @@ const EXAMINED_MAX: usize = 2000;
 
 /// The delay before the next check if a check stopped at [`EXAMINED_MAX`].
 const CHECK_CONTINUE_DELAY: Duration = Duration::from_millis(10);
+
+/// The granted and remaining TTL of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTimes {
+    /// The TTL with which the lease was granted, in seconds.
+    pub granted_ttl: i64,
+    /// The remaining TTL in seconds. It is zero or negative for a lease that has expired and is not revoked
+    /// yet.
+    pub remaining_ttl: i64,
+}
 
 /// The result of an attempt to renew a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

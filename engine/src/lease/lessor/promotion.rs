@@ -9,8 +9,8 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use super::{LeaseTimer, Lessor, ttl_duration};
-use crate::mvcc::scan::Budget;
-use crate::replica::Caller;
+use crate::caller::Caller;
+use crate::sched::Budget;
 use crate::types::LeaseId;
 
 /// The target number of expirations per second when a new leader spreads out expiry times.

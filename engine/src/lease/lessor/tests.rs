@@ -1,8 +1,8 @@
 //! Tests of the lessor with a simulated clock.
 
 use super::*;
-use crate::mvcc::scan::Budget;
-use crate::replica::CallId;
+use crate::caller::CallId;
+use crate::sched::Budget;
 
 const RETRY: Duration = Duration::from_secs(7);
 const EXTEND: Duration = Duration::from_secs(1);

@@ -21,8 +21,8 @@
 //! and HashKV copy it unchanged. etcd hashes exactly these bytes (see its `mvcc/hash.go`), so only the
 //! canonical encoding is allowed, although protobuf permits others.
 
-use crate::mvcc::wire;
 use crate::types::{LeaseId, Revision, Seq};
+use crate::wire;
 
 /// Size of the record header that precedes the `KeyValue`, in bytes.
 pub const HEADER_LEN: usize = JUMP + 8 + 8 + 4 + 4;

@@ -8,9 +8,9 @@ use crate::auth::{AuthRequest, ROOT};
 use crate::disk::BLOCK_SIZE;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::RowKey;
-use crate::mvcc::wire::KeyValue;
 use crate::request::{Compare, CompareResult, CompareTarget, Op as TxnOp, Txn};
 use crate::salvage::{LossReport, PLACEHOLDER};
+use crate::wire::KeyValue;
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 

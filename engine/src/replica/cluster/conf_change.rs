@@ -21,13 +21,13 @@ use raft::{ConfChange, ConfChangeError, MemberId, ProposeError, Raft, StepError,
 
 use super::liveness::PeerLiveness;
 use crate::apply::ApplyResult;
+use crate::checkpoint_meta::IndexedConfState;
 use crate::command::RequestId;
 use crate::error::ApiError;
 use crate::membership::change::MemberProposal;
 use crate::membership::version::{EntryType, VersionSupport};
 use crate::membership::{ClusterMembers, MemberChange, guards};
 use crate::mvcc::CacheMiss;
-use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::replica::message::{MembershipBody, Outbox};
 use crate::replica::{Config, WritableStore};
 use crate::response::Response;

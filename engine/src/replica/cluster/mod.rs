@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use raft::ConfChange;
 
 use super::Config;
-use super::maintenance::checkpoint_meta::CONF_CHANGE;
+use crate::checkpoint_meta::CONF_CHANGE;
 use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
 use crate::wal;

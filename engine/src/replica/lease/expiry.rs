@@ -16,12 +16,12 @@ use crate::error::ApiError;
 use crate::lease::ids::LeaseIds;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
-use crate::mvcc::scan::Budget;
 use crate::replica::event::EventQueue;
 use crate::replica::propose::Proposals;
 use crate::replica::{Caller, Config, Event, InternalCall};
 use crate::request::{LeaseGrant, Write};
 use crate::response::Response;
+use crate::sched::Budget;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 

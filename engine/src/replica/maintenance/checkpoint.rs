@@ -16,7 +16,7 @@
 
 use raft::LogPosition;
 
-use super::checkpoint_meta::CheckpointMeta;
+use crate::checkpoint_meta::CheckpointMeta;
 use crate::disk::Disk;
 use crate::mvcc::CacheMiss;
 use crate::pager::{self, PagerError};
@@ -57,11 +57,6 @@ pub struct CheckpointJob {
 }
 
 impl CheckpointJob {
-    /// Creates a job for a version that includes the entries up to `applied`.
-    pub(crate) fn new(checkpoint: pager::Checkpoint, applied: EntryId) -> CheckpointJob {
-        CheckpointJob { checkpoint, applied, is_idle: false }
-    }
-
     /// Writes the checkpoint, blocking on the disk. `pause` is called after each operation and may sleep to
     /// limit the rate.
     ///
@@ -70,17 +65,9 @@ impl CheckpointJob {
     /// # Errors
     ///
     /// Returns [`PagerError`] if an operation fails for any other reason.
-    pub fn run(&mut self, disk: &mut dyn Disk, mut pause: impl FnMut()) -> Result<(), PagerError> {
-        while let Some((token, op)) = self.checkpoint.poll() {
-            let outcome = disk.run(op);
-            self.checkpoint.on_completed(token, outcome)?;
-            pause();
-        }
-        if self.checkpoint.is_disk_full() {
-            return Ok(());
-        }
-        self.checkpoint.map_pages()?;
-        if self.is_idle {
+    pub fn run(&mut self, disk: &mut dyn Disk, pause: impl FnMut()) -> Result<(), PagerError> {
+        self.checkpoint.write_and_map(disk, pause)?;
+        if self.is_idle && !self.checkpoint.is_disk_full() {
             self.checkpoint.release_unused_memory();
         }
         Ok(())

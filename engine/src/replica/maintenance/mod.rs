@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `checkpoint`, [`checkpoint_meta`] | make the index durable, so that old WAL segments can be released |
+//! | `checkpoint` | make the index durable, so that old WAL segments can be released |
 //! | `reclaim` | free the data that compactions have made obsolete |
 //! | `compaction_hash`, [`corruption_check`] | compute hashes, and compare them between members |
 //! | `verification` | verify a store that was imported from etcd or repaired |
@@ -16,7 +16,6 @@
 //! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 pub(super) mod checkpoint;
-pub mod checkpoint_meta;
 pub(super) mod compaction_hash;
 pub mod corruption_check;
 pub(super) mod disk_reserve;

@@ -10,6 +10,7 @@ use std::time::Instant;
 use raft::LogIndex;
 
 use super::{Error, OpenedReplica, RestoredState, newest_conf, open, open_raft, start};
+use crate::checkpoint_meta::CheckpointMeta;
 use crate::disk::mem::MemDisk;
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
@@ -21,7 +22,6 @@ use crate::mvcc::index::table::Table;
 use crate::pager;
 use crate::quarantine::{self, Marker, StagedIndex};
 use crate::replica::Config;
-use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use crate::salvage::{self, Salvage};
 use crate::snapshot::transfer::install;
 use crate::wal::recover::Voters;
@@ -121,7 +121,9 @@ fn rebuild(config: &Config, disk: &mut dyn Disk, marker: &Marker) -> Result<bool
     check_repair_count(config, disk, marker)?;
     let mut staged = StagedIndex::new(disk).map_err(Error::Quarantine)?;
     let first_segment = marker.last_segment + history::REPLACEMENT_SEGMENT_GAP;
-    salvage.write(&mut staged, None, config, first_segment, &mut |_| {}).map_err(Error::Snapshot)?;
+    salvage
+        .write(&mut staged, None, config.index_limits, config.history, first_segment, &mut |_| {})
+        .map_err(Error::Snapshot)?;
     quarantine::finish(disk).map_err(Error::Quarantine)?;
     Ok(true)
 }

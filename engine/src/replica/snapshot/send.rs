@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
 
 use super::transfers::{Direction, EndedTransfer, EndedTransfers};
+use crate::checkpoint_meta::IndexedConfState;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::ALIGN;
 use crate::mvcc::index::table::Table;
 use crate::pager::page::PAGE_SIZE;
 use crate::replica::cache_miss::CacheLoader;
-use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use raft::{ConfState, HardState, LogIndex, MemberId, Raft, Restored, Term};
 
+use crate::checkpoint_meta::IndexedConfState;
 use crate::disk::mem::MemDisk;
 use crate::disk::{DiskError, Outcome};
 use crate::error::ApiError;
@@ -13,7 +14,6 @@ use crate::pager;
 use crate::replica::cluster::liveness::PeerLiveness;
 use crate::replica::event::EventQueue;
 use crate::replica::force_new_cluster::simulate_agreement;
-use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::replica::message::{Message, Outbox};
 use crate::replica::{CallId, Caller, Config, Event, WritableStore, open};
 use crate::snapshot::transfer::SnapshotHeader;

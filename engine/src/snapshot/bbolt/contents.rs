@@ -13,10 +13,10 @@ use crate::auth::Auth;
 use crate::auth::record::{encode_role, encode_user};
 use crate::lease::record::Lease;
 use crate::mvcc::rows::RowKey;
-use crate::mvcc::wire;
 use crate::request::AlarmKind;
 use crate::types::{Member, Revision};
 use crate::wal::EntryId;
+use crate::wire;
 
 /// The names of all buckets of etcd 3.6 except `key` and `lease`, in sorted order.
 pub const BUCKETS: [&str; 8] =

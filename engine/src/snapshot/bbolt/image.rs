@@ -17,9 +17,9 @@ use super::tree::{PageOutput, TreeWriter};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::{BucketScan, RowPurpose};
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
+use crate::sched::Budget;
 use crate::types::Revision;
 
 /// The size in bytes of the SHA-256 digest that follows the image.

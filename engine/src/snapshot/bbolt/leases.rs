@@ -10,10 +10,10 @@ use crate::lease::record::{self, Lease};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
 use crate::mvcc::view::View;
 use crate::pager::page::{ReadPages, WritePages};
+use crate::sched::Budget;
 
 /// Leases by their row key, which is the big-endian lease ID both in the index and in etcd's database.
 pub type Leases = BTreeMap<[u8; 8], Lease>;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::read::{Database, Error};
 use crate::mvcc::rows::RowKey;
-use crate::mvcc::wire::KeyValue;
+use crate::wire::KeyValue;
 
 /// The summary of a snapshot file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use super::hint::Hint;
 use super::install::Error;
+use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::disk::{Disk, FileName};
 use crate::lease::record as lease;
 use crate::mvcc::history::HistoryMark;
@@ -19,8 +20,6 @@ use crate::mvcc::index::{Index, Root};
 use crate::mvcc::reclaim::{self, ReclaimCheckpoint};
 use crate::mvcc::store::{self, StoreState};
 use crate::pager;
-use crate::replica::CheckpointJob;
-use crate::replica::maintenance::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::types::{LeaseId, Revision, Seq};
 use crate::wal::EntryId;
 
@@ -161,9 +160,9 @@ impl StoreBuilder {
         let payload = CheckpointMeta { root, state, applied, mark };
         let pages = self.index.pages_mut();
         pages.publish(root.page, pager::Tag::default());
-        let mut job = CheckpointJob::new(pages.begin_checkpoint(&payload.encode()), applied);
-        job.run(disk, || {}).map_err(Error::Index)?;
-        if !job.checkpoint.is_durable() {
+        let mut checkpoint = pages.begin_checkpoint(&payload.encode());
+        checkpoint.write_and_map(disk, || {}).map_err(Error::Index)?;
+        if !checkpoint.is_durable() {
             return Err(Error::DiskFull);
         }
         Ok(())

@@ -20,11 +20,11 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::checkpoint_meta::IndexedConfState;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
-use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::types::{Revision, Seq};
 use crate::wal::EntryId;
 

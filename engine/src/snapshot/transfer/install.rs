@@ -13,11 +13,11 @@ use std::ops::Range;
 use super::build::StoreBuilder;
 use super::chunk::{PREFIX_LEN, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
+use crate::checkpoint_meta::CheckpointMeta;
 use crate::deletion::{self, Evidence};
 use crate::disk::{self, Disk, DiskError, FileName};
 use crate::pager::{self, PagerError};
 use crate::quarantine::{self, StagedIndex};
-use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 
 /// An error installing a Raft snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -196,9 +196,9 @@ mod tests {
     use raft::{ConfState, MemberId};
 
     use super::*;
+    use crate::checkpoint_meta::IndexedConfState;
     use crate::disk::mem::MemDisk;
     use crate::mvcc::store::StoreState;
-    use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
     use crate::types::{Revision, Seq};
     use crate::wal::EntryId;
 

@@ -9,13 +9,13 @@ use super::chunk::PREFIX_LEN;
 use super::install::{Error, install};
 use super::spool::{HINT_BUFFER_BYTES, Spool, Stage};
 use super::{SnapshotChunk, SnapshotHeader};
+use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::disk::mem::MemDisk;
 use crate::disk::{Disk, FileName, Op};
 use crate::mvcc::history::record::{self, Change, NewRecord};
 use crate::mvcc::history::{Config, History, HistoryError};
 use crate::mvcc::store::StoreState;
 use crate::pager::{self, Limits};
-use crate::replica::maintenance::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::types::{LeaseId, Revision, Seq};
 use crate::wal::EntryId;
 

@@ -30,12 +30,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use engine::checkpoint_meta::IndexedConfState;
 use engine::deletion::{self, Evidence};
 use engine::disk::file::{FileDisk, free_bytes};
 use engine::disk::{Disk, DiskError};
 use engine::membership::attributes::ClusterAttributes;
 use engine::membership::record::Row;
-use engine::replica::maintenance::checkpoint_meta::IndexedConfState;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan};
 use engine::wal::recover::Voters;

@@ -826,7 +826,7 @@ pub fn is_rejected_before_execution(error: ApiError) -> bool {
 }
 
 /// Copies the fields of a stored record into an owned [`Kv`].
-pub fn to_kv(fields: &engine::mvcc::wire::KeyValue<'_>) -> Kv {
+pub fn to_kv(fields: &engine::wire::KeyValue<'_>) -> Kv {
     Kv {
         key: bytes::Bytes::copy_from_slice(fields.key),
         value: bytes::Bytes::copy_from_slice(fields.value),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use engine::membership::attributes::FoundingId;
 use engine::mvcc::hash::KvHash;
-use engine::mvcc::wire::KeyValue;
+use engine::wire::KeyValue;
 
 /// The number of keys that the workload writes.
 pub(super) const KEY_COUNT: u8 = 12;

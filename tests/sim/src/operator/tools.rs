@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use engine::checkpoint_meta::IndexedConfState;
 use engine::disk::Disk;
 use engine::disk::mem::MemDisk;
 use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
 use engine::membership::record::Row;
-use engine::mvcc::wire::KeyValue;
 use engine::offline::export::{ExportOptions, export};
 use engine::replica::force_new_cluster::force_new_cluster;
-use engine::replica::maintenance::checkpoint_meta::IndexedConfState;
 use engine::seeded::{self, Bug};
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
 use engine::types::Member;
 use engine::wal::recover::Voters;
 use engine::wal::{self, Entry, EntryId, HardState, Identity};
+use engine::wire::KeyValue;
 use raft::{ConfState, MemberId};
 
 use super::host::{Directory, id_of, member_of};

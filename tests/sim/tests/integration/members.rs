@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use engine::apply::ApplyResult;
+use engine::checkpoint_meta::CheckpointMeta;
 use engine::disk::Disk;
 use engine::disk::mem::MemDisk;
 use engine::error::ApiError;
@@ -15,7 +16,6 @@ use engine::membership::MemberChange;
 use engine::mvcc::index::table::Table;
 use engine::mvcc::index::{self, Index};
 use engine::pager;
-use engine::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use engine::response::Response;
 use engine::types::Member;
 use sim::cluster;

@@ -15,6 +15,7 @@ mod plan;
 use raft::{ConfState, MemberId};
 
 use super::read;
+use crate::checkpoint_meta::IndexedConfState;
 use crate::disk::{Disk, Durability, Op};
 use crate::membership::attributes::ClusterAttributes;
 use crate::membership::record::Row;
@@ -24,8 +25,6 @@ use crate::mvcc::history::{self, jump::JumpTable};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
 use crate::pager;
-use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
-use crate::replica::markers;
 use crate::snapshot::transfer::build::StoreBuilder;
 use crate::snapshot::transfer::hint::Hint;
 use crate::snapshot::transfer::install;
@@ -96,7 +95,7 @@ pub fn restore(
     let voters = target.initial_members.iter().map(|initial_member| MemberId(initial_member.id));
     let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
     build_store(plan, &member_rows, applied, &members, disk)?;
-    disk.run(Op::Create { file: markers::founding_file(founding), len: 0 }).map_err(install::Error::from)?;
+    disk.run(Op::Create { file: founding.file_name(), len: 0 }).map_err(install::Error::from)?;
     // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
     let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
     log.hard_state.term = BOOTSTRAP_TERM;

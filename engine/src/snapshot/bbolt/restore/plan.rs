@@ -15,9 +15,9 @@ use crate::lease::record::{self as lease, Lease, TTL_MAX};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::RowKey;
 use crate::mvcc::store::{self, StoreState};
-use crate::mvcc::wire::{self, KeyValue};
 use crate::snapshot::bbolt::read::{Database, Error};
 use crate::types::{LeaseId, Revision};
+use crate::wire::{self, KeyValue};
 
 /// The highest revision or auth revision that a restored store may have. It leaves room for future writes.
 const REVISION_MAX: i64 = i64::MAX / 2;

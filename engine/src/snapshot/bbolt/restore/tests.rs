@@ -14,19 +14,19 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::hash::{HashTask, KvHash};
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::RowKey;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
-use crate::mvcc::wire::{self, KeyValue};
 use crate::pager::page::ReadPages;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{CallId, Config, Event, Replica, Work};
 use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
+use crate::sched::Budget;
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
 use crate::snapshot::bbolt::leases;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use crate::wire::{self, KeyValue};
 
 const CLUSTER: u64 = 0xc1;
 
