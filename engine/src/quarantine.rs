@@ -82,7 +82,12 @@ pub fn is_active(disk: &mut dyn Disk) -> Result<bool, DiskError> {
 /// Returns whether a snapshot transfer or a rebuild has begun to write a replacement for the quarantined
 /// files.
 pub(crate) fn has_replacement(disk: &mut dyn Disk) -> Result<bool, DiskError> {
-    Ok(disk.list()?.iter().any(|(file, _)| matches!(file, FileName::Incoming | FileName::NewIndex)))
+    Ok(disk.list()?.iter().any(|(file, _)| is_unfinished_replacement(*file)))
+}
+
+/// Returns whether `file` exists only while a snapshot transfer or a rebuild is writing a new store.
+pub(crate) fn is_unfinished_replacement(file: FileName) -> bool {
+    matches!(file, FileName::Incoming | FileName::NewIndex)
 }
 
 /// Reads and completes the marker.

@@ -46,8 +46,8 @@ test_with!(member_serves_while_its_log_file_is_blocked:
 );
 
 test_with!(member_serves_while_descriptors_are_scarce:
-    #[ignore = "slow"] io_uring,
-    #[ignore = "slow"] epoll,
+    #[ignore = "writes enough data for new files and a checkpoint"] io_uring,
+    #[ignore = "writes enough data for new files and a checkpoint"] epoll,
 );
 
 test_with!(acknowledged_writes_survive_an_oom_kill:

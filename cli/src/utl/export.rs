@@ -12,7 +12,7 @@ use clap::Args;
 use engine::deletion::{self, Evidence};
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
-use engine::offline::export::{ExportError, ExportOptions, Exported, export_with_scratch};
+use engine::offline::export::{ExportError, ExportOptions, Exported, export};
 use engine::salvage::LossReport;
 use engine::wal::with_data_dir;
 use server::datadir::DataDirError;
@@ -86,15 +86,7 @@ pub(super) fn run(args: &ExportArgs) -> Result<String, ExportToolError> {
     let options = ExportOptions { storage_version, accept_data_loss: args.accept_data_loss, nonce };
     let scratch_dir = tempfile::Builder::new().suffix(".part").tempdir_in(&parent).map_err(write_error)?;
     let (scratch, now) = (&mut FileDisk::open(scratch_dir.path())?, Instant::now());
-    let exported = export_with_scratch(
-        config,
-        &mut disk,
-        scratch,
-        &options,
-        now,
-        &mut temporary,
-        &mut progress_printer(),
-    );
+    let exported = export(config, &mut disk, scratch, &options, now, &mut temporary, &mut progress_printer());
     let with_dirs = |message: &str| with_data_dir(message, &args.dirs.data_dir, args.dirs.wal_dir.as_deref());
     let exported = exported.map_err(|error| match error {
         ExportError::WalLoss(loss) => ExportToolError::WalLoss(with_dirs(&loss)),

@@ -19,7 +19,6 @@ use super::store::OfflineStore;
 use crate::auth::Auth;
 use crate::checkpoint_meta::CheckpointMeta;
 use crate::deletion::{self, Evidence};
-use crate::disk::mem::MemDisk;
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
 use crate::pager::page::PAGE_SIZE;
@@ -127,29 +126,13 @@ impl From<DiskError> for ExportError {
 }
 
 /// Writes a snapshot of the member on `disk` to `out`, including the final SHA-256. `disk` is only read. A
-/// salvaged store is built in memory; see [`export_with_scratch`] for large stores.
+/// salvaged store is built on `scratch`, which must be empty.
 ///
 /// # Errors
 ///
 /// Returns an [`ExportError`] if data that the snapshot needs is damaged and no loss is accepted, or if
 /// writing fails. `out` then holds an incomplete file.
 pub fn export(
-    config: Config,
-    disk: &mut dyn Disk,
-    options: &ExportOptions,
-    now: Instant,
-    out: &mut dyn io::Write,
-    on_progress: OnProgress<'_>,
-) -> Result<Exported, ExportError> {
-    export_with_scratch(config, disk, &mut MemDisk::new(), options, now, out, on_progress)
-}
-
-/// Works like [`export`], but builds a salvaged store on `scratch`, which must be empty.
-///
-/// # Errors
-///
-/// Returns the errors of [`export`].
-pub fn export_with_scratch(
     mut config: Config,
     disk: &mut dyn Disk,
     scratch: &mut dyn Disk,

@@ -16,6 +16,7 @@ use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::{self, Record};
 use crate::mvcc::index::table::Table;
 use crate::progress::{OnProgress, StageProgress};
+use crate::quarantine;
 use crate::snapshot::transfer::hint::Hint;
 use crate::types::{LeaseId, Revision, Seq};
 
@@ -228,8 +229,7 @@ fn whole_files(files: &BTreeMap<FileName, u64>, checkpoint: Option<CheckpointMet
     });
     let history_of = |segment: u64| segment / REPLACEMENT_SEGMENT_GAP;
     let mut histories: BTreeSet<u64> = segments.clone().map(|(segment, _)| history_of(segment)).collect();
-    let is_newest_unfinished =
-        files.contains_key(&FileName::Incoming) || files.contains_key(&FileName::NewIndex);
+    let is_newest_unfinished = files.keys().copied().any(quarantine::is_unfinished_replacement);
     if is_newest_unfinished && histories.len() > 1 {
         histories.pop_last();
     }

@@ -18,7 +18,10 @@ pub(crate) async fn report(context: Rc<ThreadContext<Replica>>, dir: Arc<DataDir
     loop {
         if !context.state.borrow().store.raft().is_leader() && Instant::now() >= due_at {
             due_at = Instant::now() + INTERVAL;
-            context.state.borrow_mut().store.report_free_space(dir.free_bytes());
+            // Opening the directory can block on a busy disk.
+            let dir = Arc::clone(&dir);
+            let free_bytes = context.runtime.spawn_blocking(move || dir.free_bytes()).await;
+            context.state.borrow_mut().store.report_free_space(free_bytes);
         }
         context.next_tick().await;
     }

@@ -65,19 +65,19 @@ const TABLE: [(Part, Damage, [Outcome; 3]); 8] = [
 ];
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "starts and damages a cluster for each kind of damage"]
 fn two_members_are_damaged() -> Result<()> {
     run_column(0)
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "starts and damages a cluster for each kind of damage"]
 fn one_member_of_a_restored_cluster_is_damaged() -> Result<()> {
     run_column(1)
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "starts and damages a cluster for each kind of damage"]
 fn two_members_of_a_restored_cluster_are_damaged() -> Result<()> {
     run_column(2)
 }

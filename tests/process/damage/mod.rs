@@ -65,32 +65,32 @@ cell_tests! {
     follower_recovers_its_active_wal_segment_and_its_index_tree: Follower, "wal-active,index-tree";
     leader_recovers_its_history_and_its_whole_directory: Leader, "flipped/history,member-dir";
 
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     single_member_handles_damage_to_the_wal: Single, "wal";
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     follower_handles_damage_to_the_wal: Follower, "wal";
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     leader_handles_damage_to_the_wal: Leader, "wal";
 
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     single_member_handles_damage_to_the_history: Single, "history";
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     follower_handles_damage_to_the_history: Follower, "history";
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     leader_handles_damage_to_the_history: Leader, "history";
 
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     single_member_handles_damage_to_the_index: Single, "index";
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     follower_handles_damage_to_the_index: Follower, "index";
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     leader_handles_damage_to_the_index: Leader, "index";
 
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     single_member_handles_damage_to_other_files: Single, "identity,founding,guard,stamp,reserve,member-dir";
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     follower_handles_damage_to_other_files: Follower, "identity,founding,guard,stamp,reserve,member-dir";
-    #[ignore = "slow"]
+    #[ignore = "restarts a member for each damaged file"]
     leader_handles_damage_to_other_files: Leader, "identity,founding,guard,stamp,reserve,member-dir";
 }
 

@@ -143,7 +143,7 @@ fn restored_member_is_imported(etcd: &Binary) -> Result<()> {
 }
 
 test_each_release!(
-    #[ignore = "is slow"]
+    #[ignore = "kills and imports etcd in many rounds"]
     many_killed_members_are_imported
 );
 

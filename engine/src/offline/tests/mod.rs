@@ -156,7 +156,7 @@ fn run_verify(disk: &mut MemDisk) -> VerifyReport {
 fn run_export(disk: &mut MemDisk, accept_data_loss: bool) -> Result<(Exported, Vec<u8>), ExportError> {
     let options = ExportOptions { storage_version: "3.6.0".into(), accept_data_loss, nonce: 3 << 40 };
     let (config, mut file) = (Config { has_served: true, ..config() }, Vec::new());
-    Ok((export(config, disk, &options, start_time(), &mut file, &mut |_| {})?, file))
+    Ok((export(config, disk, &mut MemDisk::new(), &options, start_time(), &mut file, &mut |_| {})?, file))
 }
 
 /// Restores a snapshot file and returns the hash that the new member serves.

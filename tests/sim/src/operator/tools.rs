@@ -90,7 +90,15 @@ impl Site {
         let options =
             ExportOptions { storage_version: "3.6.0".into(), accept_data_loss: true, nonce: self.nonce() };
         let mut file = Vec::new();
-        let exported = export(config, &mut directory.disk, &options, self.now, &mut file, &mut |_| {});
+        let exported = export(
+            config,
+            &mut directory.disk,
+            &mut MemDisk::new(),
+            &options,
+            self.now,
+            &mut file,
+            &mut |_| {},
+        );
         self.log(host, format_args!("is exported: {exported:?}"));
         let exported = exported.map_err(|error| format!("host {host} cannot be exported: {error}"))?;
         let versions = with_database(&file, read_versions)?;
