@@ -58,38 +58,38 @@ fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
     let transfer = |number, body| Message::Snapshot { from, to, request_id: number, body };
     let raft = |payload| raft::Message { from: MemberId(from), to: MemberId(to), term, payload };
     Some(match envelope.body_type() {
-        Body::LeaseQuestion => {
-            let body = envelope.body_as_lease_question()?;
+        Body::LeaseRequest => {
+            let body = envelope.body_as_lease_request()?;
             lease(body.number(), LeaseBody::Request { id: LeaseId(body.id()), renew: body.renew() })
         }
-        Body::LeaseAnswer => {
-            let body = envelope.body_as_lease_answer()?;
+        Body::LeaseResponse => {
+            let body = envelope.body_as_lease_response()?;
             let times = LeaseTimes { granted_ttl: body.granted(), remaining_ttl: body.left() };
             lease(body.number(), LeaseBody::Response(body.exists().then_some(times)))
         }
-        Body::MemberChange => {
-            let number = envelope.body_as_member_change()?.number();
+        Body::MembershipChange => {
+            let number = envelope.body_as_membership_change()?.number();
             let change = ConfChange::decode(&data.take_rest()).ok()?;
             member(MembershipBody::Change { term, request_id: number, change })
         }
-        Body::MemberRefused => {
-            let body = envelope.body_as_member_refused()?;
+        Body::MembershipRejected => {
+            let body = envelope.body_as_membership_rejected()?;
             let text = body.error()?;
             let error = *ApiError::ALL.iter().find(|error| error.text() == text)?;
             member(MembershipBody::Rejected { request_id: body.number(), error })
         }
-        Body::MemberQuestion => member(MembershipBody::Probe),
-        Body::MemberRemoved => member(MembershipBody::Removed),
-        Body::TransferPiece => {
-            let body = envelope.body_as_transfer_piece()?;
+        Body::MembershipProbe => member(MembershipBody::Probe),
+        Body::MembershipRemoved => member(MembershipBody::Removed),
+        Body::SnapshotChunk => {
+            let body = envelope.body_as_snapshot_chunk()?;
             let meta = raft(Payload::Snapshot { meta: snapshot(&body.snapshot()) });
             transfer(
                 body.number(),
                 SnapshotBody::Chunk { meta, size_bytes: body.size_bytes(), bytes: data.take_rest() },
             )
         }
-        Body::TransferTaken => {
-            let body = envelope.body_as_transfer_taken()?;
+        Body::SnapshotAck => {
+            let body = envelope.body_as_snapshot_ack()?;
             let reply = match (body.needed_bytes(), body.free_bytes()) {
                 (0, _) => SnapshotBody::Ack(Seq(body.next())),
                 (needed_bytes, free_bytes) => {
@@ -101,12 +101,12 @@ fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
         Body::SnapshotRequest => {
             transfer(envelope.body_as_snapshot_request()?.number(), SnapshotBody::Request)
         }
-        Body::HashQuestion => {
-            let body = envelope.body_as_hash_question()?;
+        Body::HashRequest => {
+            let body = envelope.body_as_hash_request()?;
             hash(body.number(), HashBody::Request(Revision(body.revision())))
         }
-        Body::HashAnswer => {
-            let body = envelope.body_as_hash_answer()?;
+        Body::HashResponse => {
+            let body = envelope.body_as_hash_response()?;
             let (compacted, revision) = (Revision(body.compacted()), Revision(body.revision()));
             let kv_hash = KvHash { hash: body.hash(), compacted, revision };
             hash(body.number(), HashBody::Response(body.exists().then_some(kv_hash)))

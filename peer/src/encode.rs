@@ -138,13 +138,13 @@ fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
 fn lease(builder: &mut Builder, number: u64, body: LeaseBody) -> Body<'static> {
     match body {
         LeaseBody::Request { id, renew } => {
-            body!(builder, LeaseQuestion, LeaseQuestionArgs { number, id: id.0, renew })
+            body!(builder, LeaseRequest, LeaseRequestArgs { number, id: id.0, renew })
         }
         LeaseBody::Response(times) => {
             let (exists, times) =
                 (times.is_some(), times.map(|times| (times.granted_ttl, times.remaining_ttl)));
             let (granted, left) = times.unwrap_or_default();
-            body!(builder, LeaseAnswer, LeaseAnswerArgs { number, exists, granted, left })
+            body!(builder, LeaseResponse, LeaseResponseArgs { number, exists, granted, left })
         }
     }
 }
@@ -152,14 +152,14 @@ fn lease(builder: &mut Builder, number: u64, body: LeaseBody) -> Body<'static> {
 fn hash(builder: &mut Builder, number: u64, body: HashBody) -> Body<'static> {
     match body {
         HashBody::Request(revision) => {
-            body!(builder, HashQuestion, HashQuestionArgs { number, revision: revision.0 })
+            body!(builder, HashRequest, HashRequestArgs { number, revision: revision.0 })
         }
         HashBody::Response(None) => {
-            body!(builder, HashAnswer, HashAnswerArgs { number, ..Default::default() })
+            body!(builder, HashResponse, HashResponseArgs { number, ..Default::default() })
         }
         HashBody::Response(Some(KvHash { hash, compacted, revision })) => {
             let (compacted, revision) = (compacted.0, revision.0);
-            body!(builder, HashAnswer, HashAnswerArgs { number, exists: true, hash, compacted, revision })
+            body!(builder, HashResponse, HashResponseArgs { number, exists: true, hash, compacted, revision })
         }
     }
 }
@@ -167,15 +167,16 @@ fn hash(builder: &mut Builder, number: u64, body: HashBody) -> Body<'static> {
 fn member(builder: &mut Builder, body: &MembershipBody) -> (Body<'static>, Term) {
     let body = match body {
         MembershipBody::Change { term, request_id: number, change } => {
-            let (body_type, body, _) = body!(builder, MemberChange, MemberChangeArgs { number: *number });
+            let (body_type, body, _) =
+                body!(builder, MembershipChange, MembershipChangeArgs { number: *number });
             return ((body_type, body, Data::One(change.encode())), *term);
         }
         MembershipBody::Rejected { request_id: number, error } => {
             let error = Some(builder.create_string(error.text()));
-            body!(builder, MemberRefused, MemberRefusedArgs { number: *number, error })
+            body!(builder, MembershipRejected, MembershipRejectedArgs { number: *number, error })
         }
-        MembershipBody::Probe => body!(builder, MemberQuestion, MemberQuestionArgs {}),
-        MembershipBody::Removed => body!(builder, MemberRemoved, MemberRemovedArgs {}),
+        MembershipBody::Probe => body!(builder, MembershipProbe, MembershipProbeArgs {}),
+        MembershipBody::Removed => body!(builder, MembershipRemoved, MembershipRemovedArgs {}),
     };
     (body, Term(0))
 }
@@ -198,19 +199,16 @@ fn transfer(
             };
             let (snapshot, size_bytes) = (Some(snapshot(builder, state)), *size_bytes);
             let (body_type, body, _) =
-                body!(builder, TransferPiece, TransferPieceArgs { number, snapshot, size_bytes });
+                body!(builder, SnapshotChunk, SnapshotChunkArgs { number, snapshot, size_bytes });
             ((body_type, body, Data::One(bytes.clone())), meta.term)
         }
         SnapshotBody::Request => (body!(builder, SnapshotRequest, SnapshotRequestArgs { number }), Term(0)),
         SnapshotBody::Ack(next) => {
             let (next, needed_bytes, free_bytes) = (next.0, 0, 0);
-            (
-                body!(builder, TransferTaken, TransferTakenArgs { number, next, needed_bytes, free_bytes }),
-                Term(0),
-            )
+            (body!(builder, SnapshotAck, SnapshotAckArgs { number, next, needed_bytes, free_bytes }), Term(0))
         }
         &SnapshotBody::NoSpace(SpaceShortage { needed_bytes, free_bytes }) => (
-            body!(builder, TransferTaken, TransferTakenArgs { number, next: 0, needed_bytes, free_bytes }),
+            body!(builder, SnapshotAck, SnapshotAckArgs { number, next: 0, needed_bytes, free_bytes }),
             Term(0),
         ),
     }

@@ -109,16 +109,16 @@ pub const ENUM_VALUES_BODY: [Body; 28] = [
   Body::Propose,
   Body::ReadIndex,
   Body::ReadIndexReply,
-  Body::LeaseQuestion,
-  Body::LeaseAnswer,
-  Body::MemberChange,
-  Body::MemberRefused,
-  Body::MemberQuestion,
-  Body::MemberRemoved,
-  Body::TransferPiece,
-  Body::TransferTaken,
-  Body::HashQuestion,
-  Body::HashAnswer,
+  Body::LeaseRequest,
+  Body::LeaseResponse,
+  Body::MembershipChange,
+  Body::MembershipRejected,
+  Body::MembershipProbe,
+  Body::MembershipRemoved,
+  Body::SnapshotChunk,
+  Body::SnapshotAck,
+  Body::HashRequest,
+  Body::HashResponse,
   Body::TermRequest,
   Body::TermReport,
   Body::SnapshotRequest,
@@ -144,16 +144,16 @@ impl Body {
   pub const Propose: Self = Self(12);
   pub const ReadIndex: Self = Self(13);
   pub const ReadIndexReply: Self = Self(14);
-  pub const LeaseQuestion: Self = Self(15);
-  pub const LeaseAnswer: Self = Self(16);
-  pub const MemberChange: Self = Self(17);
-  pub const MemberRefused: Self = Self(18);
-  pub const MemberQuestion: Self = Self(19);
-  pub const MemberRemoved: Self = Self(20);
-  pub const TransferPiece: Self = Self(21);
-  pub const TransferTaken: Self = Self(22);
-  pub const HashQuestion: Self = Self(23);
-  pub const HashAnswer: Self = Self(24);
+  pub const LeaseRequest: Self = Self(15);
+  pub const LeaseResponse: Self = Self(16);
+  pub const MembershipChange: Self = Self(17);
+  pub const MembershipRejected: Self = Self(18);
+  pub const MembershipProbe: Self = Self(19);
+  pub const MembershipRemoved: Self = Self(20);
+  pub const SnapshotChunk: Self = Self(21);
+  pub const SnapshotAck: Self = Self(22);
+  pub const HashRequest: Self = Self(23);
+  pub const HashResponse: Self = Self(24);
   pub const TermRequest: Self = Self(25);
   pub const TermReport: Self = Self(26);
   pub const SnapshotRequest: Self = Self(27);
@@ -176,16 +176,16 @@ impl Body {
     Self::Propose,
     Self::ReadIndex,
     Self::ReadIndexReply,
-    Self::LeaseQuestion,
-    Self::LeaseAnswer,
-    Self::MemberChange,
-    Self::MemberRefused,
-    Self::MemberQuestion,
-    Self::MemberRemoved,
-    Self::TransferPiece,
-    Self::TransferTaken,
-    Self::HashQuestion,
-    Self::HashAnswer,
+    Self::LeaseRequest,
+    Self::LeaseResponse,
+    Self::MembershipChange,
+    Self::MembershipRejected,
+    Self::MembershipProbe,
+    Self::MembershipRemoved,
+    Self::SnapshotChunk,
+    Self::SnapshotAck,
+    Self::HashRequest,
+    Self::HashResponse,
     Self::TermRequest,
     Self::TermReport,
     Self::SnapshotRequest,
@@ -208,16 +208,16 @@ impl Body {
       Self::Propose => Some("Propose"),
       Self::ReadIndex => Some("ReadIndex"),
       Self::ReadIndexReply => Some("ReadIndexReply"),
-      Self::LeaseQuestion => Some("LeaseQuestion"),
-      Self::LeaseAnswer => Some("LeaseAnswer"),
-      Self::MemberChange => Some("MemberChange"),
-      Self::MemberRefused => Some("MemberRefused"),
-      Self::MemberQuestion => Some("MemberQuestion"),
-      Self::MemberRemoved => Some("MemberRemoved"),
-      Self::TransferPiece => Some("TransferPiece"),
-      Self::TransferTaken => Some("TransferTaken"),
-      Self::HashQuestion => Some("HashQuestion"),
-      Self::HashAnswer => Some("HashAnswer"),
+      Self::LeaseRequest => Some("LeaseRequest"),
+      Self::LeaseResponse => Some("LeaseResponse"),
+      Self::MembershipChange => Some("MembershipChange"),
+      Self::MembershipRejected => Some("MembershipRejected"),
+      Self::MembershipProbe => Some("MembershipProbe"),
+      Self::MembershipRemoved => Some("MembershipRemoved"),
+      Self::SnapshotChunk => Some("SnapshotChunk"),
+      Self::SnapshotAck => Some("SnapshotAck"),
+      Self::HashRequest => Some("HashRequest"),
+      Self::HashResponse => Some("HashResponse"),
       Self::TermRequest => Some("TermRequest"),
       Self::TermReport => Some("TermReport"),
       Self::SnapshotRequest => Some("SnapshotRequest"),
@@ -2431,36 +2431,36 @@ impl ::core::fmt::Debug for TermReport<'_> {
       ds.finish()
   }
 }
-pub enum LeaseQuestionOffset {}
+pub enum LeaseRequestOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-pub struct LeaseQuestion<'a> {
+pub struct LeaseRequest<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for LeaseQuestion<'a> {
-  type Inner = LeaseQuestion<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for LeaseRequest<'a> {
+  type Inner = LeaseRequest<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> LeaseQuestion<'a> {
+impl<'a> LeaseRequest<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_ID: ::flatbuffers::VOffsetT = 6;
   pub const VT_RENEW: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    LeaseQuestion { _tab: table }
+    LeaseRequest { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args LeaseQuestionArgs
-  ) -> ::flatbuffers::WIPOffset<LeaseQuestion<'bldr>> {
-    let mut builder = LeaseQuestionBuilder::new(_fbb);
+    args: &'args LeaseRequestArgs
+  ) -> ::flatbuffers::WIPOffset<LeaseRequest<'bldr>> {
+    let mut builder = LeaseRequestBuilder::new(_fbb);
     builder.add_id(args.id);
     builder.add_number(args.number);
     builder.add_renew(args.renew);
@@ -2473,25 +2473,25 @@ impl<'a> LeaseQuestion<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(LeaseQuestion::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(LeaseRequest::VT_NUMBER, Some(0)).unwrap()}
   }
   #[inline]
   pub fn id(&self) -> i64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<i64>(LeaseQuestion::VT_ID, Some(0)).unwrap()}
+    unsafe { self._tab.get::<i64>(LeaseRequest::VT_ID, Some(0)).unwrap()}
   }
   #[inline]
   pub fn renew(&self) -> bool {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<bool>(LeaseQuestion::VT_RENEW, Some(false)).unwrap()}
+    unsafe { self._tab.get::<bool>(LeaseRequest::VT_RENEW, Some(false)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for LeaseQuestion<'_> {
+impl ::flatbuffers::Verifiable for LeaseRequest<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -2504,15 +2504,15 @@ impl ::flatbuffers::Verifiable for LeaseQuestion<'_> {
     Ok(())
   }
 }
-pub struct LeaseQuestionArgs {
+pub struct LeaseRequestArgs {
     pub number: u64,
     pub id: i64,
     pub renew: bool,
 }
-impl<'a> Default for LeaseQuestionArgs {
+impl<'a> Default for LeaseRequestArgs {
   #[inline]
   fn default() -> Self {
-    LeaseQuestionArgs {
+    LeaseRequestArgs {
       number: 0,
       id: 0,
       renew: false,
@@ -2520,64 +2520,64 @@ impl<'a> Default for LeaseQuestionArgs {
   }
 }
 
-pub struct LeaseQuestionBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct LeaseRequestBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseQuestionBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseRequestBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(LeaseQuestion::VT_NUMBER, number, 0);
+    self.fbb_.push_slot::<u64>(LeaseRequest::VT_NUMBER, number, 0);
   }
   #[inline]
   pub fn add_id(&mut self, id: i64) {
-    self.fbb_.push_slot::<i64>(LeaseQuestion::VT_ID, id, 0);
+    self.fbb_.push_slot::<i64>(LeaseRequest::VT_ID, id, 0);
   }
   #[inline]
   pub fn add_renew(&mut self, renew: bool) {
-    self.fbb_.push_slot::<bool>(LeaseQuestion::VT_RENEW, renew, false);
+    self.fbb_.push_slot::<bool>(LeaseRequest::VT_RENEW, renew, false);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LeaseQuestionBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LeaseRequestBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    LeaseQuestionBuilder {
+    LeaseRequestBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<LeaseQuestion<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<LeaseRequest<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for LeaseQuestion<'_> {
+impl ::core::fmt::Debug for LeaseRequest<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("LeaseQuestion");
+    let mut ds = f.debug_struct("LeaseRequest");
       ds.field("number", &self.number());
       ds.field("id", &self.id());
       ds.field("renew", &self.renew());
       ds.finish()
   }
 }
-pub enum LeaseAnswerOffset {}
+pub enum LeaseResponseOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
 /// `granted` and `left` are the granted and remaining TTL in seconds. They are ignored if `exists` is false.
-pub struct LeaseAnswer<'a> {
+pub struct LeaseResponse<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for LeaseAnswer<'a> {
-  type Inner = LeaseAnswer<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for LeaseResponse<'a> {
+  type Inner = LeaseResponse<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> LeaseAnswer<'a> {
+impl<'a> LeaseResponse<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_EXISTS: ::flatbuffers::VOffsetT = 6;
   pub const VT_GRANTED: ::flatbuffers::VOffsetT = 8;
@@ -2585,14 +2585,14 @@ impl<'a> LeaseAnswer<'a> {
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    LeaseAnswer { _tab: table }
+    LeaseResponse { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args LeaseAnswerArgs
-  ) -> ::flatbuffers::WIPOffset<LeaseAnswer<'bldr>> {
-    let mut builder = LeaseAnswerBuilder::new(_fbb);
+    args: &'args LeaseResponseArgs
+  ) -> ::flatbuffers::WIPOffset<LeaseResponse<'bldr>> {
+    let mut builder = LeaseResponseBuilder::new(_fbb);
     builder.add_left(args.left);
     builder.add_granted(args.granted);
     builder.add_number(args.number);
@@ -2606,32 +2606,32 @@ impl<'a> LeaseAnswer<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(LeaseAnswer::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(LeaseResponse::VT_NUMBER, Some(0)).unwrap()}
   }
   #[inline]
   pub fn exists(&self) -> bool {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<bool>(LeaseAnswer::VT_EXISTS, Some(false)).unwrap()}
+    unsafe { self._tab.get::<bool>(LeaseResponse::VT_EXISTS, Some(false)).unwrap()}
   }
   #[inline]
   pub fn granted(&self) -> i64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<i64>(LeaseAnswer::VT_GRANTED, Some(0)).unwrap()}
+    unsafe { self._tab.get::<i64>(LeaseResponse::VT_GRANTED, Some(0)).unwrap()}
   }
   #[inline]
   pub fn left(&self) -> i64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<i64>(LeaseAnswer::VT_LEFT, Some(0)).unwrap()}
+    unsafe { self._tab.get::<i64>(LeaseResponse::VT_LEFT, Some(0)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for LeaseAnswer<'_> {
+impl ::flatbuffers::Verifiable for LeaseResponse<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -2645,16 +2645,16 @@ impl ::flatbuffers::Verifiable for LeaseAnswer<'_> {
     Ok(())
   }
 }
-pub struct LeaseAnswerArgs {
+pub struct LeaseResponseArgs {
     pub number: u64,
     pub exists: bool,
     pub granted: i64,
     pub left: i64,
 }
-impl<'a> Default for LeaseAnswerArgs {
+impl<'a> Default for LeaseResponseArgs {
   #[inline]
   fn default() -> Self {
-    LeaseAnswerArgs {
+    LeaseResponseArgs {
       number: 0,
       exists: false,
       granted: 0,
@@ -2663,45 +2663,45 @@ impl<'a> Default for LeaseAnswerArgs {
   }
 }
 
-pub struct LeaseAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct LeaseResponseBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseAnswerBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseResponseBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(LeaseAnswer::VT_NUMBER, number, 0);
+    self.fbb_.push_slot::<u64>(LeaseResponse::VT_NUMBER, number, 0);
   }
   #[inline]
   pub fn add_exists(&mut self, exists: bool) {
-    self.fbb_.push_slot::<bool>(LeaseAnswer::VT_EXISTS, exists, false);
+    self.fbb_.push_slot::<bool>(LeaseResponse::VT_EXISTS, exists, false);
   }
   #[inline]
   pub fn add_granted(&mut self, granted: i64) {
-    self.fbb_.push_slot::<i64>(LeaseAnswer::VT_GRANTED, granted, 0);
+    self.fbb_.push_slot::<i64>(LeaseResponse::VT_GRANTED, granted, 0);
   }
   #[inline]
   pub fn add_left(&mut self, left: i64) {
-    self.fbb_.push_slot::<i64>(LeaseAnswer::VT_LEFT, left, 0);
+    self.fbb_.push_slot::<i64>(LeaseResponse::VT_LEFT, left, 0);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LeaseAnswerBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LeaseResponseBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    LeaseAnswerBuilder {
+    LeaseResponseBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<LeaseAnswer<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<LeaseResponse<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for LeaseAnswer<'_> {
+impl ::core::fmt::Debug for LeaseResponse<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("LeaseAnswer");
+    let mut ds = f.debug_struct("LeaseResponse");
       ds.field("number", &self.number());
       ds.field("exists", &self.exists());
       ds.field("granted", &self.granted());
@@ -2709,35 +2709,35 @@ impl ::core::fmt::Debug for LeaseAnswer<'_> {
       ds.finish()
   }
 }
-pub enum MemberChangeOffset {}
+pub enum MembershipChangeOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
 /// Asks the leader to propose the configuration change in the data section.
-pub struct MemberChange<'a> {
+pub struct MembershipChange<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for MemberChange<'a> {
-  type Inner = MemberChange<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for MembershipChange<'a> {
+  type Inner = MembershipChange<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> MemberChange<'a> {
+impl<'a> MembershipChange<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    MemberChange { _tab: table }
+    MembershipChange { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args MemberChangeArgs
-  ) -> ::flatbuffers::WIPOffset<MemberChange<'bldr>> {
-    let mut builder = MemberChangeBuilder::new(_fbb);
+    args: &'args MembershipChangeArgs
+  ) -> ::flatbuffers::WIPOffset<MembershipChange<'bldr>> {
+    let mut builder = MembershipChangeBuilder::new(_fbb);
     builder.add_number(args.number);
     builder.finish()
   }
@@ -2748,11 +2748,11 @@ impl<'a> MemberChange<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(MemberChange::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(MembershipChange::VT_NUMBER, Some(0)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for MemberChange<'_> {
+impl ::flatbuffers::Verifiable for MembershipChange<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -2763,79 +2763,79 @@ impl ::flatbuffers::Verifiable for MemberChange<'_> {
     Ok(())
   }
 }
-pub struct MemberChangeArgs {
+pub struct MembershipChangeArgs {
     pub number: u64,
 }
-impl<'a> Default for MemberChangeArgs {
+impl<'a> Default for MembershipChangeArgs {
   #[inline]
   fn default() -> Self {
-    MemberChangeArgs {
+    MembershipChangeArgs {
       number: 0,
     }
   }
 }
 
-pub struct MemberChangeBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct MembershipChangeBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MemberChangeBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipChangeBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(MemberChange::VT_NUMBER, number, 0);
+    self.fbb_.push_slot::<u64>(MembershipChange::VT_NUMBER, number, 0);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MemberChangeBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MembershipChangeBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    MemberChangeBuilder {
+    MembershipChangeBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<MemberChange<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<MembershipChange<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for MemberChange<'_> {
+impl ::core::fmt::Debug for MembershipChange<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("MemberChange");
+    let mut ds = f.debug_struct("MembershipChange");
       ds.field("number", &self.number());
       ds.finish()
   }
 }
-pub enum MemberRefusedOffset {}
+pub enum MembershipRejectedOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Rejects a `MemberChange`. `error` is the error text to return to the client.
-pub struct MemberRefused<'a> {
+/// Rejects a `MembershipChange`. `error` is the error text to return to the client.
+pub struct MembershipRejected<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for MemberRefused<'a> {
-  type Inner = MemberRefused<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for MembershipRejected<'a> {
+  type Inner = MembershipRejected<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> MemberRefused<'a> {
+impl<'a> MembershipRejected<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_ERROR: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    MemberRefused { _tab: table }
+    MembershipRejected { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args MemberRefusedArgs<'args>
-  ) -> ::flatbuffers::WIPOffset<MemberRefused<'bldr>> {
-    let mut builder = MemberRefusedBuilder::new(_fbb);
+    args: &'args MembershipRejectedArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<MembershipRejected<'bldr>> {
+    let mut builder = MembershipRejectedBuilder::new(_fbb);
     builder.add_number(args.number);
     if let Some(x) = args.error { builder.add_error(x); }
     builder.finish()
@@ -2847,18 +2847,18 @@ impl<'a> MemberRefused<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(MemberRefused::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(MembershipRejected::VT_NUMBER, Some(0)).unwrap()}
   }
   #[inline]
   pub fn error(&self) -> Option<&'a str> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(MemberRefused::VT_ERROR, None)}
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(MembershipRejected::VT_ERROR, None)}
   }
 }
 
-impl ::flatbuffers::Verifiable for MemberRefused<'_> {
+impl ::flatbuffers::Verifiable for MembershipRejected<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -2870,89 +2870,89 @@ impl ::flatbuffers::Verifiable for MemberRefused<'_> {
     Ok(())
   }
 }
-pub struct MemberRefusedArgs<'a> {
+pub struct MembershipRejectedArgs<'a> {
     pub number: u64,
     pub error: Option<::flatbuffers::WIPOffset<&'a str>>,
 }
-impl<'a> Default for MemberRefusedArgs<'a> {
+impl<'a> Default for MembershipRejectedArgs<'a> {
   #[inline]
   fn default() -> Self {
-    MemberRefusedArgs {
+    MembershipRejectedArgs {
       number: 0,
       error: None,
     }
   }
 }
 
-pub struct MemberRefusedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct MembershipRejectedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MemberRefusedBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipRejectedBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(MemberRefused::VT_NUMBER, number, 0);
+    self.fbb_.push_slot::<u64>(MembershipRejected::VT_NUMBER, number, 0);
   }
   #[inline]
   pub fn add_error(&mut self, error: ::flatbuffers::WIPOffset<&'b  str>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(MemberRefused::VT_ERROR, error);
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(MembershipRejected::VT_ERROR, error);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MemberRefusedBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MembershipRejectedBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    MemberRefusedBuilder {
+    MembershipRejectedBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<MemberRefused<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<MembershipRejected<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for MemberRefused<'_> {
+impl ::core::fmt::Debug for MembershipRejected<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("MemberRefused");
+    let mut ds = f.debug_struct("MembershipRejected");
       ds.field("number", &self.number());
       ds.field("error", &self.error());
       ds.finish()
   }
 }
-pub enum MemberQuestionOffset {}
+pub enum MembershipProbeOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-pub struct MemberQuestion<'a> {
+pub struct MembershipProbe<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for MemberQuestion<'a> {
-  type Inner = MemberQuestion<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for MembershipProbe<'a> {
+  type Inner = MembershipProbe<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> MemberQuestion<'a> {
+impl<'a> MembershipProbe<'a> {
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    MemberQuestion { _tab: table }
+    MembershipProbe { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    _args: &'args MemberQuestionArgs
-  ) -> ::flatbuffers::WIPOffset<MemberQuestion<'bldr>> {
-    let mut builder = MemberQuestionBuilder::new(_fbb);
+    _args: &'args MembershipProbeArgs
+  ) -> ::flatbuffers::WIPOffset<MembershipProbe<'bldr>> {
+    let mut builder = MembershipProbeBuilder::new(_fbb);
     builder.finish()
   }
 
 }
 
-impl ::flatbuffers::Verifiable for MemberQuestion<'_> {
+impl ::flatbuffers::Verifiable for MembershipProbe<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -2962,75 +2962,75 @@ impl ::flatbuffers::Verifiable for MemberQuestion<'_> {
     Ok(())
   }
 }
-pub struct MemberQuestionArgs {
+pub struct MembershipProbeArgs {
 }
-impl<'a> Default for MemberQuestionArgs {
+impl<'a> Default for MembershipProbeArgs {
   #[inline]
   fn default() -> Self {
-    MemberQuestionArgs {
+    MembershipProbeArgs {
     }
   }
 }
 
-pub struct MemberQuestionBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct MembershipProbeBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MemberQuestionBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipProbeBuilder<'a, 'b, A> {
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MemberQuestionBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MembershipProbeBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    MemberQuestionBuilder {
+    MembershipProbeBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<MemberQuestion<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<MembershipProbe<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for MemberQuestion<'_> {
+impl ::core::fmt::Debug for MembershipProbe<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("MemberQuestion");
+    let mut ds = f.debug_struct("MembershipProbe");
       ds.finish()
   }
 }
-pub enum MemberRemovedOffset {}
+pub enum MembershipRemovedOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-pub struct MemberRemoved<'a> {
+pub struct MembershipRemoved<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for MemberRemoved<'a> {
-  type Inner = MemberRemoved<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for MembershipRemoved<'a> {
+  type Inner = MembershipRemoved<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> MemberRemoved<'a> {
+impl<'a> MembershipRemoved<'a> {
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    MemberRemoved { _tab: table }
+    MembershipRemoved { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    _args: &'args MemberRemovedArgs
-  ) -> ::flatbuffers::WIPOffset<MemberRemoved<'bldr>> {
-    let mut builder = MemberRemovedBuilder::new(_fbb);
+    _args: &'args MembershipRemovedArgs
+  ) -> ::flatbuffers::WIPOffset<MembershipRemoved<'bldr>> {
+    let mut builder = MembershipRemovedBuilder::new(_fbb);
     builder.finish()
   }
 
 }
 
-impl ::flatbuffers::Verifiable for MemberRemoved<'_> {
+impl ::flatbuffers::Verifiable for MembershipRemoved<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -3040,74 +3040,74 @@ impl ::flatbuffers::Verifiable for MemberRemoved<'_> {
     Ok(())
   }
 }
-pub struct MemberRemovedArgs {
+pub struct MembershipRemovedArgs {
 }
-impl<'a> Default for MemberRemovedArgs {
+impl<'a> Default for MembershipRemovedArgs {
   #[inline]
   fn default() -> Self {
-    MemberRemovedArgs {
+    MembershipRemovedArgs {
     }
   }
 }
 
-pub struct MemberRemovedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct MembershipRemovedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MemberRemovedBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipRemovedBuilder<'a, 'b, A> {
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MemberRemovedBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MembershipRemovedBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    MemberRemovedBuilder {
+    MembershipRemovedBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<MemberRemoved<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<MembershipRemoved<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for MemberRemoved<'_> {
+impl ::core::fmt::Debug for MembershipRemoved<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("MemberRemoved");
+    let mut ds = f.debug_struct("MembershipRemoved");
       ds.finish()
   }
 }
-pub enum TransferPieceOffset {}
+pub enum SnapshotChunkOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
 /// Carries one chunk of a Raft snapshot in the data section. `size_bytes` is the estimated size of the whole
 /// snapshot, or 0.
-pub struct TransferPiece<'a> {
+pub struct SnapshotChunk<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for TransferPiece<'a> {
-  type Inner = TransferPiece<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotChunk<'a> {
+  type Inner = SnapshotChunk<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> TransferPiece<'a> {
+impl<'a> SnapshotChunk<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_SNAPSHOT: ::flatbuffers::VOffsetT = 6;
   pub const VT_SIZE_BYTES: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    TransferPiece { _tab: table }
+    SnapshotChunk { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args TransferPieceArgs<'args>
-  ) -> ::flatbuffers::WIPOffset<TransferPiece<'bldr>> {
-    let mut builder = TransferPieceBuilder::new(_fbb);
+    args: &'args SnapshotChunkArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<SnapshotChunk<'bldr>> {
+    let mut builder = SnapshotChunkBuilder::new(_fbb);
     builder.add_size_bytes(args.size_bytes);
     builder.add_number(args.number);
     if let Some(x) = args.snapshot { builder.add_snapshot(x); }
@@ -3120,25 +3120,25 @@ impl<'a> TransferPiece<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(TransferPiece::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(SnapshotChunk::VT_NUMBER, Some(0)).unwrap()}
   }
   #[inline]
   pub fn snapshot(&self) -> Snapshot<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Snapshot>>(TransferPiece::VT_SNAPSHOT, None).unwrap()}
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Snapshot>>(SnapshotChunk::VT_SNAPSHOT, None).unwrap()}
   }
   #[inline]
   pub fn size_bytes(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(TransferPiece::VT_SIZE_BYTES, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(SnapshotChunk::VT_SIZE_BYTES, Some(0)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for TransferPiece<'_> {
+impl ::flatbuffers::Verifiable for SnapshotChunk<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -3151,15 +3151,15 @@ impl ::flatbuffers::Verifiable for TransferPiece<'_> {
     Ok(())
   }
 }
-pub struct TransferPieceArgs<'a> {
+pub struct SnapshotChunkArgs<'a> {
     pub number: u64,
     pub snapshot: Option<::flatbuffers::WIPOffset<Snapshot<'a>>>,
     pub size_bytes: u64,
 }
-impl<'a> Default for TransferPieceArgs<'a> {
+impl<'a> Default for SnapshotChunkArgs<'a> {
   #[inline]
   fn default() -> Self {
-    TransferPieceArgs {
+    SnapshotChunkArgs {
       number: 0,
       snapshot: None, // required field
       size_bytes: 0,
@@ -3167,66 +3167,66 @@ impl<'a> Default for TransferPieceArgs<'a> {
   }
 }
 
-pub struct TransferPieceBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct SnapshotChunkBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TransferPieceBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotChunkBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(TransferPiece::VT_NUMBER, number, 0);
+    self.fbb_.push_slot::<u64>(SnapshotChunk::VT_NUMBER, number, 0);
   }
   #[inline]
   pub fn add_snapshot(&mut self, snapshot: ::flatbuffers::WIPOffset<Snapshot<'b >>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Snapshot>>(TransferPiece::VT_SNAPSHOT, snapshot);
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Snapshot>>(SnapshotChunk::VT_SNAPSHOT, snapshot);
   }
   #[inline]
   pub fn add_size_bytes(&mut self, size_bytes: u64) {
-    self.fbb_.push_slot::<u64>(TransferPiece::VT_SIZE_BYTES, size_bytes, 0);
+    self.fbb_.push_slot::<u64>(SnapshotChunk::VT_SIZE_BYTES, size_bytes, 0);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TransferPieceBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotChunkBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    TransferPieceBuilder {
+    SnapshotChunkBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<TransferPiece<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotChunk<'a>> {
     let o = self.fbb_.end_table(self.start_);
-    self.fbb_.required(o, TransferPiece::VT_SNAPSHOT,"snapshot");
+    self.fbb_.required(o, SnapshotChunk::VT_SNAPSHOT,"snapshot");
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for TransferPiece<'_> {
+impl ::core::fmt::Debug for SnapshotChunk<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("TransferPiece");
+    let mut ds = f.debug_struct("SnapshotChunk");
       ds.field("number", &self.number());
       ds.field("snapshot", &self.snapshot());
       ds.field("size_bytes", &self.size_bytes());
       ds.finish()
   }
 }
-pub enum TransferTakenOffset {}
+pub enum SnapshotAckOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
 /// Acknowledges the records before `next`. If `needed_bytes` is not 0, it ends the transfer instead, because the
 /// recipient has only `free_bytes` of disk space.
-pub struct TransferTaken<'a> {
+pub struct SnapshotAck<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for TransferTaken<'a> {
-  type Inner = TransferTaken<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotAck<'a> {
+  type Inner = SnapshotAck<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> TransferTaken<'a> {
+impl<'a> SnapshotAck<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_NEXT: ::flatbuffers::VOffsetT = 6;
   pub const VT_NEEDED_BYTES: ::flatbuffers::VOffsetT = 8;
@@ -3234,14 +3234,14 @@ impl<'a> TransferTaken<'a> {
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    TransferTaken { _tab: table }
+    SnapshotAck { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args TransferTakenArgs
-  ) -> ::flatbuffers::WIPOffset<TransferTaken<'bldr>> {
-    let mut builder = TransferTakenBuilder::new(_fbb);
+    args: &'args SnapshotAckArgs
+  ) -> ::flatbuffers::WIPOffset<SnapshotAck<'bldr>> {
+    let mut builder = SnapshotAckBuilder::new(_fbb);
     builder.add_free_bytes(args.free_bytes);
     builder.add_needed_bytes(args.needed_bytes);
     builder.add_next(args.next);
@@ -3255,32 +3255,32 @@ impl<'a> TransferTaken<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(TransferTaken::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(SnapshotAck::VT_NUMBER, Some(0)).unwrap()}
   }
   #[inline]
   pub fn next(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(TransferTaken::VT_NEXT, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(SnapshotAck::VT_NEXT, Some(0)).unwrap()}
   }
   #[inline]
   pub fn needed_bytes(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(TransferTaken::VT_NEEDED_BYTES, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(SnapshotAck::VT_NEEDED_BYTES, Some(0)).unwrap()}
   }
   #[inline]
   pub fn free_bytes(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(TransferTaken::VT_FREE_BYTES, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(SnapshotAck::VT_FREE_BYTES, Some(0)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for TransferTaken<'_> {
+impl ::flatbuffers::Verifiable for SnapshotAck<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -3294,16 +3294,16 @@ impl ::flatbuffers::Verifiable for TransferTaken<'_> {
     Ok(())
   }
 }
-pub struct TransferTakenArgs {
+pub struct SnapshotAckArgs {
     pub number: u64,
     pub next: u64,
     pub needed_bytes: u64,
     pub free_bytes: u64,
 }
-impl<'a> Default for TransferTakenArgs {
+impl<'a> Default for SnapshotAckArgs {
   #[inline]
   fn default() -> Self {
-    TransferTakenArgs {
+    SnapshotAckArgs {
       number: 0,
       next: 0,
       needed_bytes: 0,
@@ -3312,45 +3312,45 @@ impl<'a> Default for TransferTakenArgs {
   }
 }
 
-pub struct TransferTakenBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct SnapshotAckBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TransferTakenBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotAckBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(TransferTaken::VT_NUMBER, number, 0);
+    self.fbb_.push_slot::<u64>(SnapshotAck::VT_NUMBER, number, 0);
   }
   #[inline]
   pub fn add_next(&mut self, next: u64) {
-    self.fbb_.push_slot::<u64>(TransferTaken::VT_NEXT, next, 0);
+    self.fbb_.push_slot::<u64>(SnapshotAck::VT_NEXT, next, 0);
   }
   #[inline]
   pub fn add_needed_bytes(&mut self, needed_bytes: u64) {
-    self.fbb_.push_slot::<u64>(TransferTaken::VT_NEEDED_BYTES, needed_bytes, 0);
+    self.fbb_.push_slot::<u64>(SnapshotAck::VT_NEEDED_BYTES, needed_bytes, 0);
   }
   #[inline]
   pub fn add_free_bytes(&mut self, free_bytes: u64) {
-    self.fbb_.push_slot::<u64>(TransferTaken::VT_FREE_BYTES, free_bytes, 0);
+    self.fbb_.push_slot::<u64>(SnapshotAck::VT_FREE_BYTES, free_bytes, 0);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TransferTakenBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotAckBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    TransferTakenBuilder {
+    SnapshotAckBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<TransferTaken<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotAck<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for TransferTaken<'_> {
+impl ::core::fmt::Debug for SnapshotAck<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("TransferTaken");
+    let mut ds = f.debug_struct("SnapshotAck");
       ds.field("number", &self.number());
       ds.field("next", &self.next());
       ds.field("needed_bytes", &self.needed_bytes());
@@ -3455,35 +3455,35 @@ impl ::core::fmt::Debug for SnapshotRequest<'_> {
       ds.finish()
   }
 }
-pub enum HashQuestionOffset {}
+pub enum HashRequestOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-pub struct HashQuestion<'a> {
+pub struct HashRequest<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for HashQuestion<'a> {
-  type Inner = HashQuestion<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for HashRequest<'a> {
+  type Inner = HashRequest<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> HashQuestion<'a> {
+impl<'a> HashRequest<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_REVISION: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    HashQuestion { _tab: table }
+    HashRequest { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args HashQuestionArgs
-  ) -> ::flatbuffers::WIPOffset<HashQuestion<'bldr>> {
-    let mut builder = HashQuestionBuilder::new(_fbb);
+    args: &'args HashRequestArgs
+  ) -> ::flatbuffers::WIPOffset<HashRequest<'bldr>> {
+    let mut builder = HashRequestBuilder::new(_fbb);
     builder.add_revision(args.revision);
     builder.add_number(args.number);
     builder.finish()
@@ -3495,18 +3495,18 @@ impl<'a> HashQuestion<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(HashQuestion::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(HashRequest::VT_NUMBER, Some(0)).unwrap()}
   }
   #[inline]
   pub fn revision(&self) -> i64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<i64>(HashQuestion::VT_REVISION, Some(0)).unwrap()}
+    unsafe { self._tab.get::<i64>(HashRequest::VT_REVISION, Some(0)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for HashQuestion<'_> {
+impl ::flatbuffers::Verifiable for HashRequest<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -3518,73 +3518,73 @@ impl ::flatbuffers::Verifiable for HashQuestion<'_> {
     Ok(())
   }
 }
-pub struct HashQuestionArgs {
+pub struct HashRequestArgs {
     pub number: u64,
     pub revision: i64,
 }
-impl<'a> Default for HashQuestionArgs {
+impl<'a> Default for HashRequestArgs {
   #[inline]
   fn default() -> Self {
-    HashQuestionArgs {
+    HashRequestArgs {
       number: 0,
       revision: 0,
     }
   }
 }
 
-pub struct HashQuestionBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct HashRequestBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashQuestionBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashRequestBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(HashQuestion::VT_NUMBER, number, 0);
+    self.fbb_.push_slot::<u64>(HashRequest::VT_NUMBER, number, 0);
   }
   #[inline]
   pub fn add_revision(&mut self, revision: i64) {
-    self.fbb_.push_slot::<i64>(HashQuestion::VT_REVISION, revision, 0);
+    self.fbb_.push_slot::<i64>(HashRequest::VT_REVISION, revision, 0);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashQuestionBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashRequestBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    HashQuestionBuilder {
+    HashRequestBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashQuestion<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashRequest<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for HashQuestion<'_> {
+impl ::core::fmt::Debug for HashRequest<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("HashQuestion");
+    let mut ds = f.debug_struct("HashRequest");
       ds.field("number", &self.number());
       ds.field("revision", &self.revision());
       ds.finish()
   }
 }
-pub enum HashAnswerOffset {}
+pub enum HashResponseOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
 /// `exists` is false if the revision has been compacted. The fields after it are then ignored.
-pub struct HashAnswer<'a> {
+pub struct HashResponse<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for HashAnswer<'a> {
-  type Inner = HashAnswer<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for HashResponse<'a> {
+  type Inner = HashResponse<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> HashAnswer<'a> {
+impl<'a> HashResponse<'a> {
   pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
   pub const VT_EXISTS: ::flatbuffers::VOffsetT = 6;
   pub const VT_HASH: ::flatbuffers::VOffsetT = 8;
@@ -3593,14 +3593,14 @@ impl<'a> HashAnswer<'a> {
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    HashAnswer { _tab: table }
+    HashResponse { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args HashAnswerArgs
-  ) -> ::flatbuffers::WIPOffset<HashAnswer<'bldr>> {
-    let mut builder = HashAnswerBuilder::new(_fbb);
+    args: &'args HashResponseArgs
+  ) -> ::flatbuffers::WIPOffset<HashResponse<'bldr>> {
+    let mut builder = HashResponseBuilder::new(_fbb);
     builder.add_revision(args.revision);
     builder.add_compacted(args.compacted);
     builder.add_number(args.number);
@@ -3615,39 +3615,39 @@ impl<'a> HashAnswer<'a> {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(HashAnswer::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(HashResponse::VT_NUMBER, Some(0)).unwrap()}
   }
   #[inline]
   pub fn exists(&self) -> bool {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<bool>(HashAnswer::VT_EXISTS, Some(false)).unwrap()}
+    unsafe { self._tab.get::<bool>(HashResponse::VT_EXISTS, Some(false)).unwrap()}
   }
   #[inline]
   pub fn hash(&self) -> u32 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u32>(HashAnswer::VT_HASH, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u32>(HashResponse::VT_HASH, Some(0)).unwrap()}
   }
   #[inline]
   pub fn compacted(&self) -> i64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<i64>(HashAnswer::VT_COMPACTED, Some(0)).unwrap()}
+    unsafe { self._tab.get::<i64>(HashResponse::VT_COMPACTED, Some(0)).unwrap()}
   }
   #[inline]
   pub fn revision(&self) -> i64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<i64>(HashAnswer::VT_REVISION, Some(0)).unwrap()}
+    unsafe { self._tab.get::<i64>(HashResponse::VT_REVISION, Some(0)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for HashAnswer<'_> {
+impl ::flatbuffers::Verifiable for HashResponse<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
@@ -3662,17 +3662,17 @@ impl ::flatbuffers::Verifiable for HashAnswer<'_> {
     Ok(())
   }
 }
-pub struct HashAnswerArgs {
+pub struct HashResponseArgs {
     pub number: u64,
     pub exists: bool,
     pub hash: u32,
     pub compacted: i64,
     pub revision: i64,
 }
-impl<'a> Default for HashAnswerArgs {
+impl<'a> Default for HashResponseArgs {
   #[inline]
   fn default() -> Self {
-    HashAnswerArgs {
+    HashResponseArgs {
       number: 0,
       exists: false,
       hash: 0,
@@ -3682,49 +3682,49 @@ impl<'a> Default for HashAnswerArgs {
   }
 }
 
-pub struct HashAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct HashResponseBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashAnswerBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashResponseBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(HashAnswer::VT_NUMBER, number, 0);
+    self.fbb_.push_slot::<u64>(HashResponse::VT_NUMBER, number, 0);
   }
   #[inline]
   pub fn add_exists(&mut self, exists: bool) {
-    self.fbb_.push_slot::<bool>(HashAnswer::VT_EXISTS, exists, false);
+    self.fbb_.push_slot::<bool>(HashResponse::VT_EXISTS, exists, false);
   }
   #[inline]
   pub fn add_hash(&mut self, hash: u32) {
-    self.fbb_.push_slot::<u32>(HashAnswer::VT_HASH, hash, 0);
+    self.fbb_.push_slot::<u32>(HashResponse::VT_HASH, hash, 0);
   }
   #[inline]
   pub fn add_compacted(&mut self, compacted: i64) {
-    self.fbb_.push_slot::<i64>(HashAnswer::VT_COMPACTED, compacted, 0);
+    self.fbb_.push_slot::<i64>(HashResponse::VT_COMPACTED, compacted, 0);
   }
   #[inline]
   pub fn add_revision(&mut self, revision: i64) {
-    self.fbb_.push_slot::<i64>(HashAnswer::VT_REVISION, revision, 0);
+    self.fbb_.push_slot::<i64>(HashResponse::VT_REVISION, revision, 0);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashAnswerBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashResponseBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    HashAnswerBuilder {
+    HashResponseBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashAnswer<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashResponse<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for HashAnswer<'_> {
+impl ::core::fmt::Debug for HashResponse<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("HashAnswer");
+    let mut ds = f.debug_struct("HashResponse");
       ds.field("number", &self.number());
       ds.field("exists", &self.exists());
       ds.field("hash", &self.hash());
@@ -4008,13 +4008,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_lease_question(&self) -> Option<LeaseQuestion<'a>> {
-    if self.body_type() == Body::LeaseQuestion {
+  pub fn body_as_lease_request(&self) -> Option<LeaseRequest<'a>> {
+    if self.body_type() == Body::LeaseRequest {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { LeaseQuestion::init_from_table(u) })
+      Some(unsafe { LeaseRequest::init_from_table(u) })
     } else {
       None
     }
@@ -4022,13 +4022,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_lease_answer(&self) -> Option<LeaseAnswer<'a>> {
-    if self.body_type() == Body::LeaseAnswer {
+  pub fn body_as_lease_response(&self) -> Option<LeaseResponse<'a>> {
+    if self.body_type() == Body::LeaseResponse {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { LeaseAnswer::init_from_table(u) })
+      Some(unsafe { LeaseResponse::init_from_table(u) })
     } else {
       None
     }
@@ -4036,13 +4036,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_member_change(&self) -> Option<MemberChange<'a>> {
-    if self.body_type() == Body::MemberChange {
+  pub fn body_as_membership_change(&self) -> Option<MembershipChange<'a>> {
+    if self.body_type() == Body::MembershipChange {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { MemberChange::init_from_table(u) })
+      Some(unsafe { MembershipChange::init_from_table(u) })
     } else {
       None
     }
@@ -4050,13 +4050,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_member_refused(&self) -> Option<MemberRefused<'a>> {
-    if self.body_type() == Body::MemberRefused {
+  pub fn body_as_membership_rejected(&self) -> Option<MembershipRejected<'a>> {
+    if self.body_type() == Body::MembershipRejected {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { MemberRefused::init_from_table(u) })
+      Some(unsafe { MembershipRejected::init_from_table(u) })
     } else {
       None
     }
@@ -4064,13 +4064,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_member_question(&self) -> Option<MemberQuestion<'a>> {
-    if self.body_type() == Body::MemberQuestion {
+  pub fn body_as_membership_probe(&self) -> Option<MembershipProbe<'a>> {
+    if self.body_type() == Body::MembershipProbe {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { MemberQuestion::init_from_table(u) })
+      Some(unsafe { MembershipProbe::init_from_table(u) })
     } else {
       None
     }
@@ -4078,13 +4078,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_member_removed(&self) -> Option<MemberRemoved<'a>> {
-    if self.body_type() == Body::MemberRemoved {
+  pub fn body_as_membership_removed(&self) -> Option<MembershipRemoved<'a>> {
+    if self.body_type() == Body::MembershipRemoved {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { MemberRemoved::init_from_table(u) })
+      Some(unsafe { MembershipRemoved::init_from_table(u) })
     } else {
       None
     }
@@ -4092,13 +4092,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_transfer_piece(&self) -> Option<TransferPiece<'a>> {
-    if self.body_type() == Body::TransferPiece {
+  pub fn body_as_snapshot_chunk(&self) -> Option<SnapshotChunk<'a>> {
+    if self.body_type() == Body::SnapshotChunk {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { TransferPiece::init_from_table(u) })
+      Some(unsafe { SnapshotChunk::init_from_table(u) })
     } else {
       None
     }
@@ -4106,13 +4106,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_transfer_taken(&self) -> Option<TransferTaken<'a>> {
-    if self.body_type() == Body::TransferTaken {
+  pub fn body_as_snapshot_ack(&self) -> Option<SnapshotAck<'a>> {
+    if self.body_type() == Body::SnapshotAck {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { TransferTaken::init_from_table(u) })
+      Some(unsafe { SnapshotAck::init_from_table(u) })
     } else {
       None
     }
@@ -4120,13 +4120,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_hash_question(&self) -> Option<HashQuestion<'a>> {
-    if self.body_type() == Body::HashQuestion {
+  pub fn body_as_hash_request(&self) -> Option<HashRequest<'a>> {
+    if self.body_type() == Body::HashRequest {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { HashQuestion::init_from_table(u) })
+      Some(unsafe { HashRequest::init_from_table(u) })
     } else {
       None
     }
@@ -4134,13 +4134,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_hash_answer(&self) -> Option<HashAnswer<'a>> {
-    if self.body_type() == Body::HashAnswer {
+  pub fn body_as_hash_response(&self) -> Option<HashResponse<'a>> {
+    if self.body_type() == Body::HashResponse {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { HashAnswer::init_from_table(u) })
+      Some(unsafe { HashResponse::init_from_table(u) })
     } else {
       None
     }
@@ -4215,16 +4215,16 @@ impl ::flatbuffers::Verifiable for Envelope<'_> {
           Body::Propose => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<Propose>>("Body::Propose", pos),
           Body::ReadIndex => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<ReadIndex>>("Body::ReadIndex", pos),
           Body::ReadIndexReply => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<ReadIndexReply>>("Body::ReadIndexReply", pos),
-          Body::LeaseQuestion => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<LeaseQuestion>>("Body::LeaseQuestion", pos),
-          Body::LeaseAnswer => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<LeaseAnswer>>("Body::LeaseAnswer", pos),
-          Body::MemberChange => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MemberChange>>("Body::MemberChange", pos),
-          Body::MemberRefused => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MemberRefused>>("Body::MemberRefused", pos),
-          Body::MemberQuestion => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MemberQuestion>>("Body::MemberQuestion", pos),
-          Body::MemberRemoved => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MemberRemoved>>("Body::MemberRemoved", pos),
-          Body::TransferPiece => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TransferPiece>>("Body::TransferPiece", pos),
-          Body::TransferTaken => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TransferTaken>>("Body::TransferTaken", pos),
-          Body::HashQuestion => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashQuestion>>("Body::HashQuestion", pos),
-          Body::HashAnswer => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashAnswer>>("Body::HashAnswer", pos),
+          Body::LeaseRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<LeaseRequest>>("Body::LeaseRequest", pos),
+          Body::LeaseResponse => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<LeaseResponse>>("Body::LeaseResponse", pos),
+          Body::MembershipChange => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipChange>>("Body::MembershipChange", pos),
+          Body::MembershipRejected => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipRejected>>("Body::MembershipRejected", pos),
+          Body::MembershipProbe => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipProbe>>("Body::MembershipProbe", pos),
+          Body::MembershipRemoved => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipRemoved>>("Body::MembershipRemoved", pos),
+          Body::SnapshotChunk => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotChunk>>("Body::SnapshotChunk", pos),
+          Body::SnapshotAck => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotAck>>("Body::SnapshotAck", pos),
+          Body::HashRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashRequest>>("Body::HashRequest", pos),
+          Body::HashResponse => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashResponse>>("Body::HashResponse", pos),
           Body::TermRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermRequest>>("Body::TermRequest", pos),
           Body::TermReport => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermReport>>("Body::TermReport", pos),
           Body::SnapshotRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotRequest>>("Body::SnapshotRequest", pos),
@@ -4402,71 +4402,71 @@ impl ::core::fmt::Debug for Envelope<'_> {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::LeaseQuestion => {
-          if let Some(x) = self.body_as_lease_question() {
+        Body::LeaseRequest => {
+          if let Some(x) = self.body_as_lease_request() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::LeaseAnswer => {
-          if let Some(x) = self.body_as_lease_answer() {
+        Body::LeaseResponse => {
+          if let Some(x) = self.body_as_lease_response() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::MemberChange => {
-          if let Some(x) = self.body_as_member_change() {
+        Body::MembershipChange => {
+          if let Some(x) = self.body_as_membership_change() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::MemberRefused => {
-          if let Some(x) = self.body_as_member_refused() {
+        Body::MembershipRejected => {
+          if let Some(x) = self.body_as_membership_rejected() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::MemberQuestion => {
-          if let Some(x) = self.body_as_member_question() {
+        Body::MembershipProbe => {
+          if let Some(x) = self.body_as_membership_probe() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::MemberRemoved => {
-          if let Some(x) = self.body_as_member_removed() {
+        Body::MembershipRemoved => {
+          if let Some(x) = self.body_as_membership_removed() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::TransferPiece => {
-          if let Some(x) = self.body_as_transfer_piece() {
+        Body::SnapshotChunk => {
+          if let Some(x) = self.body_as_snapshot_chunk() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::TransferTaken => {
-          if let Some(x) = self.body_as_transfer_taken() {
+        Body::SnapshotAck => {
+          if let Some(x) = self.body_as_snapshot_ack() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::HashQuestion => {
-          if let Some(x) = self.body_as_hash_question() {
+        Body::HashRequest => {
+          if let Some(x) = self.body_as_hash_request() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::HashAnswer => {
-          if let Some(x) = self.body_as_hash_answer() {
+        Body::HashResponse => {
+          if let Some(x) = self.body_as_hash_response() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
