@@ -36,7 +36,7 @@ pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<A
         return Ok(Err(ApiError::LeaseExists));
     }
     store.put_lease(id, Lease { ttl, remaining: 0 })?;
-    Ok(Ok(Response::LeaseGrant { revision: store.revision(), id, ttl }))
+    Ok(Ok(Response::LeaseGrant { revision: store.applied_revision(), id, ttl }))
 }
 
 /// Continues storing the remaining TTLs of leases. `completed` counts those that have been stored.
@@ -55,7 +55,7 @@ pub fn checkpoint<W: WritePages>(
         }
         *completed += 1;
     }
-    let (revision, checkpoints) = (store.revision(), checkpoints.to_vec());
+    let (revision, checkpoints) = (store.applied_revision(), checkpoints.to_vec());
     Ok(Progress::Done(Ok(Response::LeaseCheckpoint { revision, checkpoints })))
 }
 

@@ -273,7 +273,7 @@ impl ApplyTask {
             return Ok(Progress::More);
         }
         store.end_transaction();
-        Ok(Progress::Done(Ok(Response::LeaseRevoke { revision: store.revision(), id })))
+        Ok(Progress::Done(Ok(Response::LeaseRevoke { revision: store.applied_revision(), id })))
     }
 
     /// Applies a put or delete that is not part of a transaction.
@@ -401,11 +401,11 @@ fn apply_compact<W: WritePages>(store: &mut Store<W>, compact: Compact) -> Apply
     if revision <= store.compacted() {
         return Err(ApiError::Compacted);
     }
-    if revision > store.revision() {
+    if revision > store.applied_revision() {
         return Err(ApiError::FutureRevision);
     }
     store.compact(revision);
-    Ok(Response::Compact { revision: store.revision() })
+    Ok(Response::Compact { revision: store.applied_revision() })
 }
 
 /// Applies a request of the Auth service. After a cache miss it is safe to repeat from the beginning.
@@ -421,7 +421,7 @@ fn apply_auth<W: WritePages>(
     if let Some(new_auth) = new_auth {
         store.change_auth(new_auth, request)?;
     }
-    Ok(Ok(Response::Auth { revision: store.revision(), response, invalidated }))
+    Ok(Ok(Response::Auth { revision: store.applied_revision(), response, invalidated }))
 }
 
 fn apply_alarm<W: WritePages>(store: &mut Store<W>, alarm: Alarm) -> Result<ApplyResult, CacheMiss> {
@@ -439,7 +439,7 @@ fn apply_alarm<W: WritePages>(store: &mut Store<W>, alarm: Alarm) -> Result<Appl
             if was_raised { vec![(member, kind)] } else { Vec::new() }
         }
     };
-    Ok(Ok(Response::Alarm { revision: store.revision(), alarms }))
+    Ok(Ok(Response::Alarm { revision: store.applied_revision(), alarms }))
 }
 
 #[cfg(test)]

@@ -131,7 +131,7 @@ impl<W: WritePages> Store<W> {
     }
 
     /// Returns the revision of the last completed transaction, which may not be published yet.
-    pub fn revision(&self) -> Revision {
+    pub fn applied_revision(&self) -> Revision {
         self.building.revision
     }
 
@@ -148,7 +148,7 @@ impl<W: WritePages> Store<W> {
     /// Returns the revision that a response reports from inside the open transaction. It advances with the
     /// first change.
     pub fn visible_revision(&self) -> Revision {
-        if self.is_changed() { self.next_revision() } else { self.revision() }
+        if self.is_changed() { self.next_revision() } else { self.applied_revision() }
     }
 
     /// Announces that `key` will be written soon; see [`Index::prefetch`].
@@ -528,9 +528,21 @@ impl<W: WritePages> Store<W> {
         self.published == (self.index.root(), self.building)
     }
 
-    /// Returns the index root and the state of the published version.
-    pub fn published(&self) -> (Root, StoreState) {
-        self.published
+    /// Returns the revision of the published version, which is the newest one that readers can see.
+    pub fn published_revision(&self) -> Revision {
+        self.published_state().revision
+    }
+
+    /// Returns the revision and the compaction revision of the published version.
+    pub fn published_state(&self) -> StoreState {
+        let (_, state) = self.published;
+        state
+    }
+
+    /// Returns the index root of the published version.
+    pub fn published_root(&self) -> Root {
+        let (root, _) = self.published;
+        root
     }
 
     /// Returns the history.
@@ -591,7 +603,7 @@ mod tests {
         let put = Put { key: b"a", value: b"1", ..Put::default() };
         assert_eq!(store.put(&put), Ok(None));
         assert!(store.is_changed());
-        assert_eq!((store.revision(), store.visible_revision()), (Revision(1), Revision(2)));
+        assert_eq!((store.applied_revision(), store.visible_revision()), (Revision(1), Revision(2)));
         let (inside, outside) = (store.building(), store.view());
         assert_eq!(
             (inside.revision, inside.get(b"a").unwrap().map(|found| found.seq)),
@@ -599,7 +611,7 @@ mod tests {
         );
         assert_eq!((outside.revision, outside.get(b"a")), (Revision(1), Ok(None)));
         store.end_transaction();
-        assert_eq!((store.revision(), store.view().revision), (Revision(2), Revision(1)));
+        assert_eq!((store.applied_revision(), store.view().revision), (Revision(2), Revision(1)));
         // A transaction without changes does not create a revision.
         store.end_transaction();
         store.compact(Revision(2));

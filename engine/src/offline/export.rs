@@ -289,7 +289,7 @@ impl Exporter<'_> {
         conf_state: ConfState,
         auth: Auth,
     ) -> Result<Exported, ExportError> {
-        let (_, state) = member.store.published();
+        let state = member.store.published_state();
         let metadata = SnapshotMetadata {
             applied: applied.last,
             conf_state,

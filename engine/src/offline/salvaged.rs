@@ -39,7 +39,7 @@ pub(super) fn replay(
     }
     member.store.end_transaction();
     // The history of a placeholder must not be exported, because its value was never written by a client.
-    let mut compacted = salvage.required_compaction.min(member.store.revision());
+    let mut compacted = salvage.required_compaction.min(member.store.applied_revision());
     for key in salvage.placeholders.keys() {
         let newest = member.retry(|store| Ok(store.building().index.get(key)?))?;
         compacted = newest.map_or(compacted, |entry| entry.modified.max(compacted));

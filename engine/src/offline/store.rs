@@ -112,7 +112,7 @@ impl<'a> OfflineStore<'a> {
         mut step: impl FnMut(&View<'_, LayeredPages<'_>>, &mut Budget) -> Result<Progress<()>, CacheMiss>,
     ) -> Result<(), Fatal> {
         loop {
-            let (root, state) = self.store.published();
+            let (root, state) = (self.store.published_root(), self.store.published_state());
             let pages = LayeredPages(self.store.pages(), cache);
             let (index, history) = (IndexView::new(&pages, root), self.store.history().records());
             let mut budget = Budget::SLICE;

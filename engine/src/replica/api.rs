@@ -371,7 +371,7 @@ impl Replica {
     /// Returns whether compacted data is waiting to be reclaimed. If not, the driver can skip computing the
     /// argument of [`Replica::set_oldest_pin`].
     pub fn needs_oldest_pin(&self) -> bool {
-        !self.store.reclaim_state().is_done(self.store.published().1.compacted)
+        !self.store.reclaim_state().is_done(self.store.published_state().compacted)
     }
 
     /// Returns the reclaim watermark, which is the oldest revision whose data is guaranteed to still be
@@ -412,7 +412,7 @@ impl Replica {
         if self.members().members().all(|member| member.id == self.config.member) {
             return self.events.push_back(Event::Resume { call: call.into() });
         }
-        let revision = self.store.published().1.revision;
+        let revision = self.store.published_revision();
         self.maintenance.corruption_checker.begin_initial_check(call.into(), revision);
     }
 

@@ -245,7 +245,7 @@ mod tests {
         assert_eq!(replica.raft().conf_state().voters, [MemberId(1)]);
         assert_eq!(replica.members().members().map(|member| member.id).collect::<Vec<_>>(), [1]);
         assert!(replica.members().is_removed(2) && replica.members().is_removed(3));
-        assert_eq!(replica.store().published().1.revision.0, 2);
+        assert_eq!(replica.store().published_revision().0, 2);
     }
 
     #[test]
@@ -271,7 +271,7 @@ mod tests {
             assert_eq!(force_new_cluster(config.clone(), &mut disk, 1 << 43, now).unwrap(), [2, 3]);
             let OpenedReplica { replica, .. } = open(config, &mut disk, None, 1 << 44, now).unwrap();
             assert_eq!(replica.raft().conf_state().voters, [MemberId(1)]);
-            assert_eq!(replica.store().published().1.revision.0, revision);
+            assert_eq!(replica.store().published_revision().0, revision);
         }
     }
 

@@ -427,7 +427,7 @@ impl Replica {
 
     /// Returns the highest revision to which reclaim may raise its watermark without affecting a reader.
     fn reclaim_limit(&self) -> Revision {
-        let compacted = self.store.published().1.compacted;
+        let compacted = self.store.published_state().compacted;
         let limits = [
             self.maintenance.reclaim.oldest_pin().filter(|_| !seeded::is(Bug::IgnorePins)),
             self.snapshot_sender.oldest_revision(),
@@ -441,7 +441,7 @@ impl Replica {
     /// Runs one slice of reclaim, if its rate limit and the state of the store allow it.
     fn advance_reclaim(&mut self, now: Instant) -> Result<(), Fatal> {
         if self.needs_oldest_pin() && self.store.has_alarm(AlarmKind::NoSpace) {
-            self.expedite_reclaim(self.store.published().1.compacted);
+            self.expedite_reclaim(self.store.published_state().compacted);
         }
         // The driver cannot pin the revisions of a response that it has not taken yet. A read that is about
         // to resume needs no such care, because it either holds a pin or starts again. Waiting for those too

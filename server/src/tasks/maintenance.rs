@@ -20,12 +20,12 @@ pub(crate) async fn run(context: Rc<ThreadContext<Replica>>, config: AutoCompact
     let input = || {
         let replica = &context.state.borrow().store;
         CompactorInput {
-            revision: replica.store().published().1.revision,
+            revision: replica.store().published_revision(),
             is_leader: replica.raft().is_leader(),
         }
     };
     let mut compactor = Compactor::new(config, Instant::now(), input().revision);
-    let last_finished = context.state.borrow().store.store().published().1.compacted;
+    let last_finished = context.state.borrow().store.store().published_state().compacted;
     let mut progress = CompactionProgress { last_finished, in_progress: None };
     loop {
         context.next_tick().await;
@@ -50,7 +50,7 @@ struct CompactionProgress {
 impl CompactionProgress {
     fn report_if_finished(&mut self, context: &ThreadContext<Replica>) {
         let replica = &context.state.borrow().store;
-        let compacted = replica.store().published().1.compacted;
+        let compacted = replica.store().published_state().compacted;
         let (revision, started_at) = match self.in_progress {
             Some(compaction) => compaction,
             None if compacted > self.last_finished => *self.in_progress.insert((compacted, Instant::now())),

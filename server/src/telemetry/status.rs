@@ -93,7 +93,7 @@ impl ReplicaStatus {
     /// Captures the status of `replica` and of the replica thread's `dispatcher`.
     pub fn capture(replica: &Replica, dispatcher: &Dispatcher, is_disk_full: bool) -> ReplicaStatus {
         let (raft, store) = (replica.raft(), replica.store());
-        let (root, state) = store.published();
+        let (root, state) = (store.published_root(), store.published_state());
         let (read_indexes_slow, read_indexes_failed) = replica.slow_and_failed_reads();
         let leases = replica.lessor().stats();
         ReplicaStatus {

@@ -192,7 +192,7 @@ impl Dispatcher {
         replica: &mut Replica,
     ) -> Result<HandlerResult, Fatal> {
         let CallContext { now, call_key, .. } = *context;
-        let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+        let header = Dispatcher::header_ids(replica).at(replica.store().published_revision());
         Ok(match method {
             Method::Authenticate => self.verify_password(now, call_key, message, replica),
             Method::LeaseTimeToLive => {

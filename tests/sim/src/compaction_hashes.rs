@@ -30,7 +30,7 @@ impl CompactionHashChecker {
     ///
     /// Returns a violation if the hash differs from the first one reported for that compaction.
     pub fn check(&mut self, node: usize, replica: &Replica) -> Result<(), String> {
-        let compacted = replica.store().published().1.compacted.0;
+        let compacted = replica.store().published_state().compacted.0;
         let newest = self.newest.entry(node).or_default();
         if newest.0 != compacted {
             *newest = (compacted, false);

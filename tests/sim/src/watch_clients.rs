@@ -94,7 +94,7 @@ impl WatchClients {
     /// without a stream open one, one client may send a random request, and each may grant some credit.
     pub fn act(&mut self, now: Instant, threads: &mut [ServiceThread], replica: &Replica) {
         let WatchClients { rng, clients, is_draining, is_away, .. } = self;
-        let published = replica.store().published().1;
+        let published = replica.store().published_state();
         let acting = rng.below(CLIENTS as u64) as usize;
         for (index, client) in clients.iter_mut().enumerate() {
             let thread = &mut threads[thread_of(index, threads.len())];

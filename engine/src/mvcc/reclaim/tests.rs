@@ -85,7 +85,7 @@ fn compare(world: &mut World, model: &Model, watermark: Revision) {
             }
         }
     }
-    let now = world.store.revision();
+    let now = world.store.applied_revision();
     for key in model.keys() {
         for revision in watermark.0.max(1)..=now.0 {
             let found = world.read(|view| {
@@ -174,7 +174,7 @@ fn run(seed: u64) -> ReclaimStats {
         model.sync(&mut world);
         let reached = world.store.reclaim_state().watermark();
         compare(&mut world, &model, reached.max(watermark));
-        let (compacted, now) = (world.store.compacted(), world.store.revision());
+        let (compacted, now) = (world.store.compacted(), world.store.applied_revision());
         if now > compacted && world.random.below(2) == 0 {
             let at =
                 compacted.0.max(0) + 1 + world.random.below((now.0 - compacted.0.max(0)) as usize) as i64;
@@ -224,7 +224,7 @@ fn copies_per_write(mode: ReclaimMode) -> f64 {
             let key = world.random.below(KEYS).to_string();
             world.run(&Write::Put(Put { key: key.as_bytes(), value: &[7; 400], ..Put::default() })).unwrap();
         }
-        let revision = world.store.revision();
+        let revision = world.store.applied_revision();
         compact(&mut world, revision);
         world.drive_history();
         let size = world.store.history().size();

@@ -374,7 +374,7 @@ impl ActiveConf {
             raft.apply_conf_change(change);
         }
         let members = store.members().members().cloned().collect();
-        Ok(Ok(Response::Members { revision: store.revision(), members }))
+        Ok(Ok(Response::Members { revision: store.applied_revision(), members }))
     }
 }
 

@@ -238,7 +238,7 @@ impl Replica {
             founding: self.founding(),
             founding_index: self.founding_index(),
             is_sole_initial_member: self.config.is_sole_initial_member(),
-            is_store_unused: self.store.revision() == StoreState::INITIAL.revision,
+            is_store_unused: self.store.applied_revision() == StoreState::INITIAL.revision,
         }
     }
 

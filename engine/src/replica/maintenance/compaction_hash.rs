@@ -44,7 +44,7 @@ impl CompactionHasher {
 
     /// Returns the revision up to which all compactions have been hashed.
     pub fn hashed_revision(&self, store: &WritableStore) -> Revision {
-        self.hashes.pin().unwrap_or(store.published().1.compacted)
+        self.hashes.pin().unwrap_or(store.published_state().compacted)
     }
 
     /// Returns whether the hash at `revision` is pending. If so, `caller` is resumed when it is complete.

@@ -250,7 +250,7 @@ impl CorruptionChecker {
         hasher: &CompactionHasher,
     ) {
         if poll_timer(now, &mut self.revision_check_at, self.schedule.revision_interval) && is_leader {
-            return self.begin(CheckKind::Revision, store.published().1.revision);
+            return self.begin(CheckKind::Revision, store.published_revision());
         }
         if poll_timer(now, &mut self.compaction_check_at, self.schedule.compaction_interval) && is_leader {
             let unchecked =
@@ -293,7 +293,7 @@ impl CorruptionChecker {
             return HashState::Ready(*hash);
         }
         if is_compaction_request(request_id) {
-            let is_pending = store.published().1.compacted < revision || hasher.is_pending(revision);
+            let is_pending = store.published_state().compacted < revision || hasher.is_pending(revision);
             return match hasher.hash_at(revision) {
                 Some(hash) => HashState::Ready(hash),
                 None if is_pending => HashState::Pending,

@@ -130,7 +130,7 @@ impl Replica {
         if verification.is_verified() || self.raft.is_recovering() || corruption_checker.is_checking() {
             return Ok(());
         }
-        let state = self.store.published().1;
+        let state = self.store.published_state();
         let revisions = (state.revision, state.compacted);
         let step = std::mem::replace(&mut self.maintenance.verification.step, Step::AwaitingLeader);
         self.maintenance.verification.step = match step {

@@ -458,7 +458,7 @@ fn build_header(
     }
     Ok(SnapshotHeader {
         applied,
-        state: store.published().1,
+        state: store.published_state(),
         watermark: store.reclaim_state().watermark(),
         last_seq: view.now()?.last,
         members: conf,

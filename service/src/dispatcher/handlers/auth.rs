@@ -243,7 +243,7 @@ impl Dispatcher {
                     ApiError::AuthFailed.into()
                 }
                 (PasswordOutcome::Jwt(Ok(token)), _) => {
-                    let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+                    let header = Dispatcher::header_ids(replica).at(replica.store().published_revision());
                     HandlerResult::Message(auth::encode_response(
                         header,
                         &AuthResponse::Token(token, request.login_name().to_owned()),

@@ -98,7 +98,7 @@ impl Dispatcher {
     ) -> Result<(), Fatal> {
         let Some(call) = self.keep_alive_mut(call_key) else { return Ok(()) };
         let id = call.queue.pop_front().expect("the forwarded renewal is at the front of the queue");
-        let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+        let header = Dispatcher::header_ids(replica).at(replica.store().published_revision());
         let response = lease::keep_alive(header, id, times.map_or(0, |times| times.granted_ttl));
         self.apply_action(call_key, StreamAction::Message(response), server);
         self.resume_keep_alive(now, call_key, Ok(()), server, replica)
@@ -149,7 +149,7 @@ impl Dispatcher {
                 return replica.fetch(&miss, call).map(|()| StreamAction::Nothing);
             }
         }
-        let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+        let header = Dispatcher::header_ids(replica).at(replica.store().published_revision());
         Ok(match replica.lease_renew(now, id) {
             Renewal::Renewed(ttl) => StreamAction::Message(lease::keep_alive(header, id, ttl)),
             Renewal::NotFound => StreamAction::Message(lease::keep_alive(header, id, 0)),

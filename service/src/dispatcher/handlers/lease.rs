@@ -83,7 +83,7 @@ impl LeaseKeyScan {
     /// Encodes the `LeaseTimeToLive` response.
     fn encode_response(&self, now: Instant, replica: &Replica) -> Vec<u8> {
         let times = self.leader_times.unwrap_or_else(|| replica.lessor().times(now, self.id));
-        let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+        let header = Dispatcher::header_ids(replica).at(replica.store().published_revision());
         lease::time_to_live(
             header,
             self.id,
@@ -122,7 +122,7 @@ impl LeaseListScan {
         while self.response.is_empty() && budget.0 > 0 {
             budget.pay(LEASE_COST);
             let Some(id) = replica.view().lease_after(self.last)? else {
-                let header = Dispatcher::header_ids(replica).at(replica.store().published().1.revision);
+                let header = Dispatcher::header_ids(replica).at(replica.store().published_revision());
                 self.response.extend_from_slice(header.field().as_slice());
                 break;
             };

@@ -102,7 +102,7 @@ impl Dispatcher {
         leases: Leases,
         replica: &Replica,
     ) {
-        let state = replica.store().published().1;
+        let state = replica.store().published_state();
         let metadata = SnapshotMetadata {
             applied: replica.published(),
             conf_state: replica.raft().conf_state().clone(),
@@ -125,7 +125,7 @@ impl Dispatcher {
         call_key: CallKey,
         replica: &Replica,
     ) -> HandlerResult {
-        let compacted = replica.store().published().1.compacted;
+        let compacted = replica.store().published_state().compacted;
         let waiter = ReclaimWaiter { compacted, response: None };
         self.calls.insert(call_key, CallState::AwaitingReclaim(Box::new(waiter)));
         HandlerResult::Pending
@@ -171,7 +171,7 @@ impl Dispatcher {
 /// Computes the result of the `Hash` RPC: a checksum of store metadata that changes when the content does. It
 /// is not comparable between members, and neither is etcd's.
 pub(in crate::dispatcher) fn store_hash(replica: &Replica) -> u32 {
-    let (root, state) = replica.store().published();
+    let (root, state) = (replica.store().published_root(), replica.store().published_state());
     let words = [root.live, state.revision.0 as u64, state.compacted.0 as u64].map(u64::to_le_bytes);
     crc32fast::hash(words.as_flattened())
 }

@@ -184,7 +184,7 @@ fn calls_that_wait_for_reclaim_release_their_state_however_they_end() {
         node.run_until_idle();
         node.block_wal(false);
         node.run_until_idle();
-        assert_eq!(node.replica.store().published().1.compacted.0, 21);
+        assert_eq!(node.replica.store().published_state().compacted.0, 21);
         assert_eq!(node.open_calls(), 1, "only the unread response is open");
     });
 }

@@ -178,7 +178,7 @@ fn held_request_counts_against_the_memory_limit_until_its_call_ends() {
     let before = node.buffered_bytes(client);
     let begin = |node: &mut Node, revision: i64| {
         node.send(client, COMPACT, &pb::CompactionRequest { revision, physical: false });
-        while node.replica.store().published().1.compacted.0 < revision {
+        while node.replica.store().published_state().compacted.0 < revision {
             assert!(node.run_once());
         }
         let stream = node.send(client, HASH_KV, &Padded { revision, padding: vec![0; LEN] });

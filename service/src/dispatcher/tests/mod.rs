@@ -445,7 +445,7 @@ fn streamed_response_pins_its_records_across_a_compaction() {
     };
     run_until_idle(&mut node);
     let revision = Revision(4001);
-    assert_eq!(node.replica.store().published().1.compacted, revision);
+    assert_eq!(node.replica.store().published_state().compacted, revision);
     assert!(node.replica.reclaim_watermark().0 <= 2001 && !node.replica.is_reclaimed(revision));
     let history = node.replica.store().history();
     assert!((1..=2000).all(|seq| !matches!(history.records().record(Seq(seq)), Ok(None))));
@@ -460,14 +460,14 @@ fn streamed_response_pins_its_records_across_a_compaction() {
 fn resumed_reads_do_not_block_reclaim() {
     let (mut node, _) = written_twice(|_| ());
     let compacted = Revision(4001);
-    while node.replica.store().published().1.compacted < compacted {
+    while node.replica.store().published_state().compacted < compacted {
         assert!(node.run_once());
     }
     assert!(!node.replica.is_reclaimed(compacted));
     for _ in 0..5000 {
         node.advance_time(Duration::from_millis(5));
         // Request a page that is already in memory, for a call that no longer exists.
-        let page = node.replica.store().published().0.page;
+        let page = node.replica.store().published_root().page;
         node.replica.fetch(&CacheMiss::Page(page), CallId(u64::from(u32::MAX))).unwrap();
         node.run_once();
     }

@@ -164,7 +164,7 @@ impl World {
         }
         let thread = &mut threads[index];
         let (published, compacted) =
-            (replica.store().published().1.revision, replica.store().published().1.compacted);
+            (replica.store().published_revision(), replica.store().published_state().compacted);
         // A frontend thread may still pass on a response from the previous replica while the new one replays.
         let is_serving = *stage == ReopenStage::Serving;
         watch_clients.receive(thread, compacted.0).map_err(RunError::Violation)?;

@@ -167,7 +167,7 @@ impl World {
 
     /// Returns whether the selected node has published a revision that is not in `dump`.
     fn is_outdated(&self, dump: &Dump) -> bool {
-        self.replica().store().published().1.revision.0 != dump.revision
+        self.replica().store().published_revision().0 != dump.revision
     }
 
     /// Processes events until the watchers have received everything in `dump`, and verifies them. Returns
@@ -288,7 +288,7 @@ impl World {
         let until = self.now + RECLAIM_TIME_MAX;
         self.nodes[self.selected].watch_clients.is_draining = true;
         loop {
-            let compacted = self.replica().store().published().1.compacted;
+            let compacted = self.replica().store().published_state().compacted;
             if compacted.0 <= self.checker.model().revision() && self.replica().is_reclaimed(compacted) {
                 return self.disconnect_clients();
             }

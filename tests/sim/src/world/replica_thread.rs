@@ -105,7 +105,7 @@ impl World {
         let pin = threads[0].dispatcher.pin_revision(verified);
         threads[0].dispatcher.advance_replica(now, replica)?;
         drop(pin);
-        let published = replica.store().published().1.revision;
+        let published = replica.store().published_revision();
         self.checker.observe_revision(published.0);
 
         // The dispatcher would discard the events of the calls that bypass it, so take those out first.

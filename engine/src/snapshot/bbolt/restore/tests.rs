@@ -116,7 +116,7 @@ impl RestoredMember {
             while let Some(event) = self.replica.poll_event() {
                 if let Event::Applied { call: CallId(2), result, .. } = event {
                     result.unwrap();
-                    return self.replica.store().published().1.revision.0;
+                    return self.replica.store().published_revision().0;
                 }
             }
             if self.replica.raft().is_leader() && !std::mem::replace(&mut proposed, true) {
@@ -253,7 +253,7 @@ fn restored_member_has_the_state_of_the_snapshot() {
     let (disk, state) = restore_file(&file, &target).unwrap();
     assert_eq!(state, StoreState { revision: Revision(12), compacted: Revision(8) });
     let mut member = RestoredMember::open(disk, &target);
-    assert_eq!(member.replica.store().published().1, state);
+    assert_eq!(member.replica.store().published_state(), state);
     for revision in 8..=12 {
         assert_eq!(member.read(|view| keys(view, revision)), world.read(|view| keys(view, revision)));
         assert_eq!(member.read(|view| hash(view, revision)), world.read(|view| hash(view, revision)));
