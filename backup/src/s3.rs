@@ -47,7 +47,9 @@ pub(crate) fn configure(
         let Ok(key) = name.to_ascii_lowercase().parse::<Key>() else { continue };
         let invalid = |expected| SettingError::Variable { name: name.to_owned(), expected };
         let value = value.to_str().ok_or_else(|| invalid("text in UTF-8"))?;
-        check(key, value).map_err(invalid)?;
+        if let Some(expected) = unmet_requirement(key, value) {
+            return Err(invalid(expected));
+        }
         is_plain |= matches!(key, Key::Endpoint | Key::S3Endpoint) && value.starts_with("http://");
         builder = builder.with_config(key, value);
     }
@@ -55,8 +57,8 @@ pub(crate) fn configure(
     Ok(if is_plain { builder.with_allow_http(true) } else { builder })
 }
 
-/// Checks the value of one setting, and otherwise returns what it must be.
-fn check(key: Key, value: &str) -> Result<(), &'static str> {
+/// Returns what the value of a setting must be, or `None` if `value` is valid.
+fn unmet_requirement(key: Key, value: &str) -> Option<&'static str> {
     let (is_valid, expected) = match key {
         Key::Endpoint | Key::S3Endpoint | Key::StsEndpoint | Key::MetadataEndpoint => (
             is_url(value) && !value.contains(['@', '?', '#']),
@@ -73,9 +75,9 @@ fn check(key: Key, value: &str) -> Result<(), &'static str> {
         Key::Client(ClientConfigKey::DefaultContentType) => {
             (value.bytes().all(|byte| matches!(byte, b' '..=b'~')), "a media type")
         }
-        _ => return Ok(()),
+        _ => return None,
     };
-    if is_valid { Ok(()) } else { Err(expected) }
+    (!is_valid).then_some(expected)
 }
 
 fn is_url(text: &str) -> bool {

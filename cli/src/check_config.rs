@@ -9,7 +9,7 @@ use clap::Args;
 use server::config::{ClusterState, Config, Loaded};
 use server::datadir::DirState;
 use server::lifecycle::{dry_run, load_config};
-use server::telemetry::logging::{Logger, Options, redact_urls};
+use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 
 use crate::output::{print_line, printable};
 
@@ -31,7 +31,7 @@ pub(crate) enum CheckConfigError {
     #[error("a server would not start: {0}")]
     Invalid(String),
     #[error("{0}")]
-    Log(String),
+    Log(OpenError),
 }
 
 pub(crate) fn run(args: CheckConfigArgs) -> Result<ExitCode, CheckConfigError> {

@@ -98,9 +98,9 @@ pub(crate) enum ConnectionError {
     #[error("cannot read {0}: {1}")]
     ReadFile(PathBuf, io::Error),
     #[error("cannot use {0}: {1}")]
-    InvalidFile(PathBuf, String),
+    InvalidFile(PathBuf, Box<dyn std::error::Error + Send + Sync>),
     #[error("cannot set up TLS: {0}")]
-    Tls(String),
+    Tls(Box<dyn std::error::Error + Send + Sync>),
     #[error("cannot ask for the password: {0}; give it with --password or ETCDCTL_PASSWORD")]
     Password(io::Error),
     #[error(
@@ -143,11 +143,12 @@ impl ConnectionArgs {
 
     /// Reads the TLS files.
     pub(crate) fn tls(&self) -> Result<TlsConfig, ConnectionError> {
-        let (protocol, _) = Protocol::new(&TlsOptions::default()).map_err(ConnectionError::Tls)?;
+        let (protocol, _) =
+            Protocol::new(&TlsOptions::default()).map_err(|error| ConnectionError::Tls(error.into()))?;
         let identity = match (&self.cert, &self.key) {
             (Some(cert), Some(key)) => Some(
                 identity::parse_key_pair(&read(cert)?, &read(key)?, &protocol)
-                    .map_err(|reason| ConnectionError::InvalidFile(cert.clone(), reason))?,
+                    .map_err(|reason| ConnectionError::InvalidFile(cert.clone(), reason.into()))?,
             ),
             _ => None,
         };
@@ -155,11 +156,12 @@ impl ConnectionArgs {
             _ if self.insecure_skip_tls_verify == Some(true) => Trust::Any,
             Some(file) => Trust::Roots(
                 identity::read_ca_bundle(&read(file)?)
-                    .map_err(|error| ConnectionError::InvalidFile(file.clone(), error.to_string()))?,
+                    .map_err(|error| ConnectionError::InvalidFile(file.clone(), error.into()))?,
             ),
             None => server::tls::system_cas().map_or(Trust::NoRoots, Trust::Roots),
         };
-        TlsConfig::new(&protocol, identity, trust, AllowedNames::default()).map_err(ConnectionError::Tls)
+        TlsConfig::new(&protocol, identity, trust, AllowedNames::default())
+            .map_err(|error| ConnectionError::Tls(error.into()))
     }
 
     fn credentials(&self) -> Result<Option<Credentials>, ConnectionError> {

@@ -9,6 +9,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::rc::Rc;
 
 use clap::{Args, Subcommand};
 use client::{Client, Connection, Endpoint, block_on};
@@ -77,17 +78,40 @@ pub(crate) enum BundleError {
     Write(PathBuf, io::Error),
 }
 
+/// The reason why a file is missing from the archive.
+#[derive(Clone, Debug, thiserror::Error)]
+enum Missing {
+    #[error("no endpoints")]
+    NoEndpoints,
+    #[error("the server has no {0}; etcd does not")]
+    NotFound(String),
+    #[error("HTTP {status}: {body}")]
+    Status { status: u16, body: String },
+    #[error("{}", http_failure(.0))]
+    Http(Rc<client::Error>),
+    #[error("{0}")]
+    Client(Rc<client::Error>),
+    #[error("{0}")]
+    Member(Rc<dyn std::error::Error>),
+}
+
+impl From<client::Error> for Missing {
+    fn from(error: client::Error) -> Missing {
+        Missing::Client(Rc::new(error))
+    }
+}
+
 /// One file of the archive, or the reason why it is missing.
 struct Part {
     path: String,
-    contents: Result<Vec<u8>, String>,
+    contents: Result<Vec<u8>, Missing>,
 }
 
 /// The files and errors from one endpoint.
 struct Collected {
     endpoint: Endpoint,
     member_id: Option<u64>,
-    members: Result<Vec<Member>, String>,
+    members: Result<Vec<Member>, Missing>,
     parts: Vec<Part>,
 }
 
@@ -125,15 +149,17 @@ async fn collect_cluster(client: &Client) -> Vec<Part> {
     let mut collected = collect_all(client.endpoints.clone()).await;
     let lists = || collected.iter().map(|one| one.members.clone());
     let members =
-        lists().find(Result::is_ok).or_else(|| lists().next()).unwrap_or_else(|| Err("no endpoints".into()));
+        lists().find(Result::is_ok).or_else(|| lists().next()).unwrap_or_else(|| Err(Missing::NoEndpoints));
     let (mut others, mut parts) = (Vec::new(), Vec::new());
     let has_answered = |member: &Member| collected.iter().any(|one| one.member_id == Some(member.id));
     for member in members.iter().flatten().filter(|member| !has_answered(member)) {
         match advertised_endpoints(client, member) {
             Ok(endpoints) if collected.iter().any(|one| endpoints.contains(&one.endpoint)) => {}
             Ok(endpoints) => others.extend(endpoints.into_iter().next()),
-            Err(reason) => parts
-                .push(Part { path: format!("member {:x}", member.id), contents: Err(reason.to_string()) }),
+            Err(reason) => parts.push(Part {
+                path: format!("member {:x}", member.id),
+                contents: Err(Missing::Member(Rc::new(reason))),
+            }),
         }
     }
     collected.extend(collect_all(others).await);
@@ -149,17 +175,18 @@ async fn collect_cluster(client: &Client) -> Vec<Part> {
 
 async fn collect(client: &Client, endpoint: Endpoint) -> Collected {
     // A login needs a quorum. The version and the metrics are available without one.
-    let connection = client.connect(&endpoint).await.map_err(|error| error.to_string());
+    let connection = client.connect(&endpoint).await.map_err(Missing::from);
     let token = connection.as_ref().ok().and_then(Connection::token);
     let fetch = async |(name, path): (&str, &str)| {
         let contents = match client.http(&endpoint, path, token, None).await {
             Ok(response) if response.status == 200 => Ok(response.body.into()),
-            Ok(response) if response.status == 404 => Err(format!("the server has no {path}; etcd does not")),
+            Ok(response) if response.status == 404 => Err(Missing::NotFound(path.to_owned())),
             Ok(response) => {
-                Err(format!("HTTP {}: {}", response.status, String::from_utf8_lossy(&response.body).trim()))
+                let body = String::from_utf8_lossy(&response.body).trim().to_owned();
+                Err(Missing::Status { status: response.status, body })
             }
-            Err(error) if connection.is_ok() => Err(http_failure(&error)),
-            Err(error) => Err(error.to_string()),
+            Err(error) if connection.is_ok() => Err(Missing::Http(Rc::new(error))),
+            Err(error) => Err(error.into()),
         };
         Part { path: name.to_owned(), contents }
     };
@@ -171,7 +198,7 @@ async fn collect(client: &Client, endpoint: Endpoint) -> Collected {
             let request = MemberListRequest { linearizable: false };
             let list = connection.unary("/etcdserverpb.Cluster/MemberList", request).await;
             let members = list.map(|list: MemberListResponse| list.members);
-            (status.map_err(|error| error.to_string()), members.map_err(|error| error.to_string()))
+            (status.map_err(Missing::from), members.map_err(Missing::from))
         }
     };
     let member_id =
@@ -234,7 +261,9 @@ fn listing(parts: &[Part]) -> String {
     for Part { path, contents } in parts {
         match contents {
             Ok(contents) => present += &format!("  {:>10}  {path}\n", size(contents.len() as u64)),
-            Err(reason) => missing += &format!("  {path}: {}\n", printable(redact_urls(reason).as_bytes())),
+            Err(reason) => {
+                missing += &format!("  {path}: {}\n", printable(redact_urls(&reason.to_string()).as_bytes()))
+            }
         }
     }
     if missing.is_empty() { present } else { format!("{present}\nNot collected:\n{missing}") }

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use server::config::Loaded;
 use server::lifecycle::{CheckResult, CheckStatus, check_migration, load_config};
-use server::telemetry::logging::{Logger, Options, redact_urls};
+use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 
 use crate::output::{counted, print_line, printable};
 
@@ -39,7 +39,7 @@ pub(crate) struct CheckArgs {
 /// The logger for the warnings of the server's code could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct LogError(String);
+pub(crate) struct LogError(OpenError);
 
 pub(crate) fn run(Command::Check(args): Command) -> Result<ExitCode, LogError> {
     let mut statuses = Vec::new();

@@ -56,13 +56,30 @@ pub struct CheckpointMeta {
     pub mark: HistoryMark,
 }
 
+/// The reason why a [`CheckpointMeta`] cannot be decoded. Each message is meant for the operator.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MetaError {
+    /// The metadata has this format instead of the supported one, or the wrong length.
+    #[error(
+        "cannot open index.db: it has store format {0}, but this version of kontiki supports only format \
+         {FORMAT}. Use the version that wrote it"
+    )]
+    Format(u32),
+    /// The revision of the index, which comes first, differs from that of the history.
+    #[error("index.db is corrupt: it is at revision {0}, but its history at revision {1}")]
+    RevisionMismatch(i64, i64),
+    /// The root of the tree is malformed.
+    #[error("index.db is corrupt: its checkpoint has an invalid tree root")]
+    InvalidRoot,
+}
+
 impl CheckpointMeta {
     /// Decodes the metadata of an opened index file. Returns `None` if the file has no checkpoint yet.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`CheckpointMeta::decode`].
-    pub fn from_index(opened: &pager::OpenedIndex) -> Result<Option<CheckpointMeta>, String> {
+    pub fn from_index(opened: &pager::OpenedIndex) -> Result<Option<CheckpointMeta>, MetaError> {
         (opened.generation > 0).then(|| CheckpointMeta::decode(&opened.payload)).transpose()
     }
 
@@ -89,15 +106,11 @@ impl CheckpointMeta {
     ///
     /// # Errors
     ///
-    /// Returns a message for the operator if the bytes have another format version or are inconsistent.
-    pub fn decode(bytes: &[u8]) -> Result<CheckpointMeta, String> {
+    /// Returns [`MetaError`] if the bytes have another format version or are inconsistent.
+    pub fn decode(bytes: &[u8]) -> Result<CheckpointMeta, MetaError> {
         let format = bytes.first_chunk().map(|head| u32::from_le_bytes(*head));
         if format != Some(FORMAT) || bytes.len() != LEN {
-            let found = format.unwrap_or(0);
-            return Err(format!(
-                "cannot open index.db: it has store format {found}, but this version of kontiki supports \
-                 only format {FORMAT}. Use the version that wrote it"
-            ));
+            return Err(MetaError::Format(format.unwrap_or(0)));
         }
         let read_u64 =
             |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("the slice has eight bytes"));
@@ -106,12 +119,10 @@ impl CheckpointMeta {
         let root = Root::decode(bytes[4..28].try_into().expect("the slice has 24 bytes"));
         let (revision, last_main) = (read_u64(28) as i64, read_u64(68) as i64);
         if revision != last_main {
-            return Err(format!(
-                "index.db is corrupt: it is at revision {revision}, but its history at revision {last_main}"
-            ));
+            return Err(MetaError::RevisionMismatch(revision, last_main));
         }
         Ok(CheckpointMeta {
-            root: root.ok_or("index.db is corrupt: its checkpoint has an invalid tree root")?,
+            root: root.ok_or(MetaError::InvalidRoot)?,
             state: StoreState { revision: Revision(revision), compacted: Revision(read_u64(36) as i64) },
             applied: EntryId { index: read_u64(44), term: read_u64(52) },
             mark: HistoryMark {
@@ -193,10 +204,10 @@ mod tests {
         let mut bytes = meta.encode();
         assert_eq!(CheckpointMeta::decode(&bytes), Ok(meta));
         bytes[0] = 99;
-        assert!(CheckpointMeta::decode(&bytes).unwrap_err().contains("format 99"));
+        assert!(CheckpointMeta::decode(&bytes).unwrap_err().to_string().contains("format 99"));
         assert!(CheckpointMeta::decode(&[]).is_err());
         let mismatched = CheckpointMeta { mark: HistoryMark { last_main: 8, ..meta.mark }, ..meta };
-        assert!(CheckpointMeta::decode(&mismatched.encode()).unwrap_err().contains("revision 9"));
+        assert!(CheckpointMeta::decode(&mismatched.encode()).unwrap_err().to_string().contains("revision 9"));
     }
 
     #[test]

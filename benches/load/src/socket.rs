@@ -39,13 +39,15 @@ impl Target {
         ca_pem: &[u8],
         client_cert: Option<(Vec<u8>, Vec<u8>)>,
     ) -> Result<Target, String> {
-        let (protocol, _) = Protocol::new(&TlsOptions::default())?;
+        let (protocol, _) = Protocol::new(&TlsOptions::default()).map_err(|error| error.to_string())?;
         let trust = identity::read_ca_bundle(ca_pem)
             .map_err(|error| format!("cannot read the CA certificates: {error}"))?;
         let client_cert = client_cert
             .map(|(certificate, key)| identity::parse_key_pair(&certificate, &key, &protocol))
-            .transpose()?;
-        let client = Client::new(&protocol, client_cert, Trust::Roots(trust), AllowedNames::Any)?;
+            .transpose()
+            .map_err(|error| error.to_string())?;
+        let client = Client::new(&protocol, client_cert, Trust::Roots(trust), AllowedNames::Any)
+            .map_err(|error| error.to_string())?;
         Ok(Target { tls: Some((client, host.to_owned())), ..self })
     }
 }

@@ -162,10 +162,19 @@ fn show_progress() -> impl FnMut(&'static str, u64, u64) {
     }
 }
 
-fn parse_interval(text: &str) -> Result<Duration, String> {
+/// The reason why an interval cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum IntervalError {
+    #[error(transparent)]
+    Syntax(#[from] humantime::DurationError),
+    #[error("the minimum is 1s")]
+    TooShort,
+}
+
+fn parse_interval(text: &str) -> Result<Duration, IntervalError> {
     match humantime::parse_duration(text) {
-        Ok(duration) if duration < Duration::from_secs(1) => Err("the minimum is 1s".into()),
-        result => result.map_err(|error| error.to_string()),
+        Ok(duration) if duration < Duration::from_secs(1) => Err(IntervalError::TooShort),
+        result => Ok(result?),
     }
 }
 

@@ -129,21 +129,28 @@ fn rebuild(
     Ok(rebuilt)
 }
 
+/// The reason why a point in time cannot be parsed.
+#[derive(Debug, PartialEq, thiserror::Error)]
+enum TimeError {
+    #[error(transparent)]
+    Duration(#[from] humantime::DurationError),
+    #[error("expected a time such as 2026-03-01T14:29:59Z, \"2026-03-01 15:29:59\" or \"5m ago\"")]
+    Syntax,
+    #[error("the local clock skipped or repeated this time; add the offset from UTC, such as +01:00")]
+    Ambiguous,
+}
+
 /// Parses a time with an offset, a date and time in `zone`, or a duration before `now`. It rounds down.
-fn parse_time(text: &str, now: Time, zone: TimeZone) -> Result<Time, String> {
+fn parse_time(text: &str, now: Time, zone: TimeZone) -> Result<Time, TimeError> {
     if let Some(duration) = text.strip_suffix(" ago") {
-        return Ok(now.minus(humantime::parse_duration(duration).map_err(|error| error.to_string())?));
+        return Ok(now.minus(humantime::parse_duration(duration)?));
     }
     // `date --rfc-3339` and `date '+%F %T %z'` are accepted too.
     let timestamp = match text.parse().or_else(|_| Timestamp::strptime("%F %T %z", text)) {
         Ok(timestamp) => timestamp,
         Err(_) => {
-            let local: DateTime = text.parse().map_err(
-                |_| "expected a time such as 2026-03-01T14:29:59Z, \"2026-03-01 15:29:59\" or \"5m ago\"",
-            )?;
-            zone.to_ambiguous_timestamp(local).unambiguous().map_err(
-                |_| "the local clock skipped or repeated this time; add the offset from UTC, such as +01:00",
-            )?
+            let local: DateTime = text.parse().map_err(|_| TimeError::Syntax)?;
+            zone.to_ambiguous_timestamp(local).unambiguous().map_err(|_| TimeError::Ambiguous)?
         }
     };
     Ok(Time(timestamp.as_millisecond()))

@@ -90,7 +90,7 @@ pub(super) fn run(command: Command) -> Result<ToolReport, WalToolError> {
 /// Returns the last Raft entry that the latest checkpoint includes.
 fn read_applied(disk: &mut FileDisk) -> Result<EntryId, WalToolError> {
     let Some(bytes) = pager::read_checkpoint_payload(disk)? else { return Ok(EntryId::default()) };
-    Ok(CheckpointMeta::decode(&bytes).map_err(WalToolError::Checkpoint)?.applied)
+    Ok(CheckpointMeta::decode(&bytes).map_err(|error| WalToolError::Checkpoint(error.to_string()))?.applied)
 }
 
 fn check(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> {

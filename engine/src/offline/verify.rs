@@ -16,7 +16,7 @@ use std::time::Instant;
 use raft::ConfChange;
 
 use super::pages::PageCache;
-use super::versions::VersionChecker;
+use super::versions::{Contradiction, VersionChecker};
 use crate::checkpoint_meta::{self, CheckpointMeta};
 use crate::command;
 use crate::disk::overlay::OverlayDisk;
@@ -374,7 +374,7 @@ impl Verifier<'_, '_> {
         self.for_each_row(root, Table::Keys, |verifier, key, value| {
             verifier.progress("comparing the index with the history", done, root.entries);
             done += 1;
-            let checked = KeyEntry::decode(value).ok_or("is malformed").and_then(|entry| {
+            let checked = KeyEntry::decode(value).ok_or(Contradiction::Malformed).and_then(|entry| {
                 verifier.report.keys += u64::from(entry.is_live());
                 if entry.lease != LeaseId::NONE {
                     let sum = attached.entry(entry.lease).or_default();

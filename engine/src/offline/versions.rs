@@ -12,6 +12,31 @@ use crate::mvcc::store::StoreState;
 use crate::snapshot::transfer::hint::Hint;
 use crate::types::{Revision, Seq};
 
+/// What is wrong with a record or an index entry. The text continues a sentence that names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Contradiction {
+    #[error("is malformed")]
+    Malformed,
+    #[error("has impossible revisions")]
+    ImpossibleRevisions,
+    #[error("is out of order")]
+    OutOfOrder,
+    #[error("has lost its previous version")]
+    LostPrevious,
+    #[error("does not continue the previous version of its key")]
+    NotASuccessor,
+    #[error("points to a version of another key")]
+    JumpToOtherKey,
+    #[error("follows a gap in the revisions")]
+    RevisionGap,
+    #[error("has no record in the history")]
+    NoRecord,
+    #[error("points to a version that is not the newest")]
+    NotNewest,
+    #[error("differs from its record in the history")]
+    DiffersFromRecord,
+}
+
 struct VersionSummary {
     seq: Seq,
     key_checksum: u32,
@@ -64,12 +89,12 @@ impl VersionChecker {
     }
 
     /// Checks the next record of the history against the earlier ones.
-    pub fn add_record(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
-        let Hint { key, entry } = Hint::from_record(record).ok_or("has impossible revisions")?;
+    pub fn add_record(&mut self, record: &Record<'_>) -> Result<(), Contradiction> {
+        let Hint { key, entry } = Hint::from_record(record).ok_or(Contradiction::ImpossibleRevisions)?;
         let (at, previous) = ((record.main(), record.sub()), self.last);
         let is_ordered = self.versions.last().is_none_or(|last| last.seq < entry.seq) && previous < at;
         if !is_ordered || at.0 > self.state.revision {
-            return Err("is out of order");
+            return Err(Contradiction::OutOfOrder);
         }
         let (key_checksum, is_compacted) = (crc32c::crc32c(key), at.0 <= self.state.compacted);
         self.last = at;
@@ -85,7 +110,7 @@ impl VersionChecker {
         let creates_key = !entry.tombstone && entry.version == 1;
         let needs_predecessors = self.is_complete && !is_compacted;
         match record.prev().and_then(|prev| self.find(prev)) {
-            None if needs_predecessors && !creates_key => return Err("has lost its previous version"),
+            None if needs_predecessors && !creates_key => return Err(Contradiction::LostPrevious),
             None => {}
             Some(prev) => {
                 let is_successor = match (entry.tombstone, prev.is_tombstone) {
@@ -97,36 +122,36 @@ impl VersionChecker {
                 };
                 let is_second_reference = std::mem::replace(&mut prev.is_referenced, true);
                 if prev.key_checksum != key_checksum || !is_successor || is_second_reference {
-                    return Err("does not continue the previous version of its key");
+                    return Err(Contradiction::NotASuccessor);
                 }
             }
         }
         if record.jump().and_then(|jump| self.find(jump)).is_some_and(|old| old.key_checksum != key_checksum)
         {
-            return Err("points to a version of another key");
+            return Err(Contradiction::JumpToOtherKey);
         }
         let follows = at == (previous.0, previous.1.wrapping_add(1))
             || at == (previous.0.max(self.state.compacted).next(), 0);
         if needs_predecessors && !follows {
-            return Err("follows a gap in the revisions");
+            return Err(Contradiction::RevisionGap);
         }
         Ok(())
     }
 
     /// Checks an entry of the index against the history, which must have been added in full.
-    pub fn check_entry(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), &'static str> {
+    pub fn check_entry(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), Contradiction> {
         let may_be_missing = !self.is_complete || (entry.tombstone && entry.modified < self.state.compacted);
         let Some(version) = self.find(entry.seq) else {
-            return if may_be_missing { Ok(()) } else { Err("has no record in the history") };
+            return if may_be_missing { Ok(()) } else { Err(Contradiction::NoRecord) };
         };
         if std::mem::replace(&mut version.is_referenced, true) {
-            return Err("points to a version that is not the newest");
+            return Err(Contradiction::NotNewest);
         }
         let is_same = version.key_checksum == crc32c::crc32c(key)
             && version.entry_checksum == entry_checksum(entry)
             && (entry.tombstone
                 || version.generation_checksum == checksum(&[entry.created.0, entry.version]));
-        if is_same { Ok(()) } else { Err("differs from its record in the history") }
+        if is_same { Ok(()) } else { Err(Contradiction::DiffersFromRecord) }
     }
 
     /// Returns the first record after the compaction revision that no read can reach. All entries of the
@@ -149,7 +174,7 @@ mod tests {
         checker: &mut VersionChecker,
         (main, key, version): (i64, &[u8], i64),
         prev: Option<u64>,
-    ) -> Result<KeyEntry, &'static str> {
+    ) -> Result<KeyEntry, Contradiction> {
         let change = Change::Put { value: b"", created: Revision(2), version, lease: LeaseId::NONE };
         let new = NewRecord { main: Revision(main), sub: 0, prev: prev.map(Seq), key, change };
         let mut bytes = Vec::new();
@@ -167,14 +192,14 @@ mod tests {
     #[test]
     fn broken_chains_are_found() {
         for (next, prev, expected) in [
-            ((3, &b"a"[..], 3), Some(2), "does not continue"),
-            ((3, b"b", 2), Some(2), "does not continue"),
-            ((3, b"a", 2), None, "has lost"),
-            ((4, b"a", 2), Some(2), "follows a gap"),
-            ((2, b"a", 2), None, "is out of order"),
+            ((3, &b"a"[..], 3), Some(2), Contradiction::NotASuccessor),
+            ((3, b"b", 2), Some(2), Contradiction::NotASuccessor),
+            ((3, b"a", 2), None, Contradiction::LostPrevious),
+            ((4, b"a", 2), Some(2), Contradiction::RevisionGap),
+            ((2, b"a", 2), None, Contradiction::OutOfOrder),
         ] {
             let found = put(&mut checker_with_one_put().0, next, prev).unwrap_err();
-            assert!(found.starts_with(expected), "{next:?} {found}");
+            assert_eq!(found, expected, "{next:?}");
         }
     }
 

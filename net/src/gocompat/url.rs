@@ -46,6 +46,51 @@ pub struct Url {
     authority: (usize, usize),
 }
 
+/// The reason why a URL cannot be used. The texts are etcd's and Go's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UrlError {
+    /// The scheme of this URL is not supported.
+    #[error("URL scheme must be http, https, unix, or unixs: {0}")]
+    Scheme(String),
+    /// This URL lacks a port, or its host is malformed.
+    #[error("URL address does not have the form \"host:port\": {0}")]
+    NotHostPort(String),
+    /// This `http` or `https` URL has a path.
+    #[error("URL must not contain a path: {0}")]
+    HasPath(String),
+    /// This listen URL of a Unix socket has no path.
+    #[error("expected a socket path in URL for binding ({0})")]
+    NoSocketPath(String),
+    /// The host of this listen URL is neither an IP address nor `localhost`.
+    #[error("expected IP in URL for binding ({0})")]
+    NotAnIp(String),
+    /// This advertise URL has no host.
+    #[error("unexpected empty host ({0})")]
+    EmptyHost(String),
+    /// This URL starts with a colon.
+    #[error("parse {0:?}: missing protocol scheme")]
+    MissingScheme(String),
+    /// This URL has a colon that does not end a valid scheme.
+    #[error("parse {0:?}: first path segment in URL cannot contain colon")]
+    ColonInPath(String),
+    /// The IPv6 address of this URL lacks its closing bracket.
+    #[error("parse {0:?}: missing ']' in host")]
+    UnclosedBracket(String),
+    /// The host of the URL contains the given percent escape.
+    #[error("parse {0:?}: invalid URL escape {1:?}")]
+    Escape(String, String),
+    /// The host of the URL is followed by the given text, which is not a port.
+    #[error("parse {0:?}: invalid port {1:?} after host")]
+    Port(String, String),
+    /// The address cannot be split into a host and a port, for the given reason.
+    #[error("{}{}", address_prefix(.0), .1)]
+    Address(String, &'static str),
+}
+
+fn address_prefix(address: &str) -> String {
+    if address.is_empty() { String::new() } else { format!("address {address}: ") }
+}
+
 impl Url {
     /// Parses one URL, ignoring surrounding whitespace.
     ///
@@ -53,7 +98,7 @@ impl Url {
     ///
     /// Returns etcd's error text if the URL is malformed or has an unsupported scheme, or if an `http` or
     /// `https` URL has a path or no port.
-    pub fn parse(input: &str) -> Result<Url, String> {
+    pub fn parse(input: &str) -> Result<Url, UrlError> {
         let input = input.trim();
         let (scheme, rest) = split_scheme(input)?;
         let scheme = match scheme.to_ascii_lowercase().as_str() {
@@ -61,7 +106,7 @@ impl Url {
             "https" => Scheme::Https,
             "unix" => Scheme::Unix,
             "unixs" => Scheme::Unixs,
-            _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {input}")),
+            _ => return Err(UrlError::Scheme(input.to_owned())),
         };
         if matches!(scheme, Scheme::Unix | Scheme::Unixs) && !rest.starts_with("//") {
             let start = scheme.name().len() + 1;
@@ -72,10 +117,9 @@ impl Url {
         let host = after[..authority_len].rsplit('@').next().unwrap_or("");
         check_authority(input, host)?;
         if matches!(scheme, Scheme::Http | Scheme::Https) {
-            split_host_port(host)
-                .map_err(|_| format!("URL address does not have the form \"host:port\": {input}"))?;
+            split_host_port(host).map_err(|_| UrlError::NotHostPort(input.to_owned()))?;
             if after[authority_len..].starts_with('/') {
-                return Err(format!("URL must not contain a path: {input}"));
+                return Err(UrlError::HasPath(input.to_owned()));
             }
         }
         let text = format!("{}://{after}", scheme.name());
@@ -88,7 +132,7 @@ impl Url {
     /// # Errors
     ///
     /// Returns the error of [`Url::parse`] for the first invalid URL.
-    pub fn parse_list(list: &str) -> Result<Vec<Url>, String> {
+    pub fn parse_list(list: &str) -> Result<Vec<Url>, UrlError> {
         let mut urls = list.split(',').map(Url::parse).collect::<Result<Vec<_>, _>>()?;
         urls.sort();
         urls.dedup();
@@ -136,10 +180,10 @@ impl Url {
     ///
     /// Returns etcd's error text if the host of a TCP URL is neither an IP address nor `localhost`. Also
     /// fails if the URL of a Unix socket has no path.
-    pub fn check_bind(&self) -> Result<(), String> {
+    pub fn check_bind(&self) -> Result<(), UrlError> {
         if matches!(self.scheme, Scheme::Unix | Scheme::Unixs) {
             return match self.address() {
-                "" => Err(format!("expected a socket path in URL for binding ({self})")),
+                "" => Err(UrlError::NoSocketPath(self.to_string())),
                 _ => Ok(()),
             };
         }
@@ -147,7 +191,7 @@ impl Url {
         let is_address = host.parse::<core::net::IpAddr>().is_ok();
         match host == "localhost" || is_address {
             true => Ok(()),
-            false => Err(format!("expected IP in URL for binding ({self})")),
+            false => Err(UrlError::NotAnIp(self.to_string())),
         }
     }
 
@@ -156,13 +200,13 @@ impl Url {
     /// # Errors
     ///
     /// Returns etcd's error text if the host or the port of a TCP URL is missing.
-    pub fn check_host(&self) -> Result<(), String> {
+    pub fn check_host(&self) -> Result<(), UrlError> {
         if matches!(self.scheme, Scheme::Unix | Scheme::Unixs) {
             return Ok(());
         }
         let (host, _) = split_host_port(self.authority())?;
         match host {
-            "" => Err(format!("unexpected empty host ({self})")),
+            "" => Err(UrlError::EmptyHost(self.to_string())),
             _ => Ok(()),
         }
     }
@@ -181,30 +225,30 @@ pub fn join(urls: &[Url]) -> String {
 
 /// Splits `input` into its scheme and the remainder, by the rules of Go's `url.Parse`. The scheme is empty if
 /// there is none.
-fn split_scheme(input: &str) -> Result<(&str, &str), String> {
+fn split_scheme(input: &str) -> Result<(&str, &str), UrlError> {
     let end = input.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c)).unwrap_or(input.len());
     let starts_with_letter = input.starts_with(|c: char| c.is_ascii_alphabetic());
     if input.starts_with(':') {
-        return Err(format!("parse {input:?}: missing protocol scheme"));
+        return Err(UrlError::MissingScheme(input.to_owned()));
     }
     if starts_with_letter && input[end..].starts_with(':') {
         return Ok((&input[..end], &input[end + 1..]));
     }
     let first_segment = input.split('/').next().unwrap_or("");
     if first_segment.contains(':') {
-        return Err(format!("parse {input:?}: first path segment in URL cannot contain colon"));
+        return Err(UrlError::ColonInPath(input.to_owned()));
     }
     Ok(("", input))
 }
 
 /// Checks that `host` has no percent escapes, and that its port, if any, consists of digits.
-fn check_authority(input: &str, host: &str) -> Result<(), String> {
+fn check_authority(input: &str, host: &str) -> Result<(), UrlError> {
     if let Some(escape) = host.find('%') {
         let escape: String = host[escape..].chars().take(3).collect();
-        return Err(format!("parse {input:?}: invalid URL escape {escape:?}"));
+        return Err(UrlError::Escape(input.to_owned(), escape));
     }
     let port = match (host.starts_with('['), host.rfind(']')) {
-        (true, None) => return Err(format!("parse {input:?}: missing ']' in host")),
+        (true, None) => return Err(UrlError::UnclosedBracket(input.to_owned())),
         (true, Some(end)) => &host[end + 1..],
         // Split at the first colon. An IPv6 address has several and must be in brackets.
         (false, _) => host.find(':').map_or("", |at| &host[at..]),
@@ -212,16 +256,13 @@ fn check_authority(input: &str, host: &str) -> Result<(), String> {
     let digits = port.strip_prefix(':').unwrap_or(port);
     match (port.is_empty() || port.starts_with(':')) && digits.bytes().all(|b| b.is_ascii_digit()) {
         true => Ok(()),
-        false => Err(format!("parse {input:?}: invalid port {port:?} after host")),
+        false => Err(UrlError::Port(input.to_owned(), port.to_owned())),
     }
 }
 
 /// Splits `address` like Go's `net.SplitHostPort`, with the same error texts.
-fn split_host_port(address: &str) -> Result<(&str, &str), String> {
-    let fail = |reason: &str| match address {
-        "" => Err(reason.to_owned()),
-        _ => Err(format!("address {address}: {reason}")),
-    };
+fn split_host_port(address: &str) -> Result<(&str, &str), UrlError> {
+    let fail = |reason| Err(UrlError::Address(address.to_owned(), reason));
     let Some(colon) = address.rfind(':') else { return fail("missing port in address") };
     let host = match address.strip_prefix('[') {
         Some(inner) => match inner.find(']') {
@@ -281,7 +322,7 @@ mod tests {
             ("://a:1", "parse \"://a:1\": missing protocol scheme"),
             ("http://a:b", "parse \"http://a:b\": invalid port \":b\" after host"),
         ] {
-            assert_eq!(Url::parse(input), Err(error.to_owned()));
+            assert_eq!(Url::parse(input).map_err(|error| error.to_string()), Err(error.to_owned()));
         }
     }
 
@@ -303,7 +344,10 @@ mod tests {
             ("http://foo:1", Some("expected IP in URL for binding (http://foo:1)")),
             ("http://:2379", Some("expected IP in URL for binding (http://:2379)")),
         ] {
-            assert_eq!(Url::parse(input).unwrap().check_bind().err().as_deref(), error);
+            assert_eq!(
+                Url::parse(input).unwrap().check_bind().err().map(|error| error.to_string()).as_deref(),
+                error
+            );
         }
     }
 
@@ -317,7 +361,10 @@ mod tests {
             ("unixs:/tmp/x", None),
             ("unix://name", None),
         ] {
-            assert_eq!(Url::parse(input).unwrap().check_host().err().as_deref(), error);
+            assert_eq!(
+                Url::parse(input).unwrap().check_host().err().map(|error| error.to_string()).as_deref(),
+                error
+            );
         }
     }
 }

@@ -278,10 +278,18 @@ fn rpc_error(http_status: &'static [u8], code: Code, text: String) -> RpcError {
     RpcError { http_status, status: Status::new(code, text), explain: false }
 }
 
-/// Parses a `grpc-timeout` value, which is up to eight digits followed by a unit. The error texts are
-/// grpc-go's.
-fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
-    let fail = |what: &str| Err(format!("transport: timeout {what}: {}", quoted(value)));
+/// The reason why a `grpc-timeout` value is malformed. The texts are grpc-go's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum TimeoutError {
+    #[error("transport: timeout {problem}: {quoted}")]
+    Form { problem: &'static str, quoted: String },
+    #[error("strconv.ParseUint: parsing {quoted}: invalid syntax")]
+    Number { quoted: String },
+}
+
+/// Parses a `grpc-timeout` value, which is up to eight digits followed by a unit.
+fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
+    let fail = |problem| Err(TimeoutError::Form { problem, quoted: quoted(value).into_owned() });
     let Some((unit, digits)) = value.split_last().filter(|(_, digits)| !digits.is_empty()) else {
         return fail("string is too short");
     };
@@ -290,7 +298,7 @@ fn parse_timeout(value: &[u8]) -> Result<Duration, String> {
     }
     let Some(nanos) = unit_nanos(*unit) else { return fail("unit is not recognized") };
     if !digits.iter().all(u8::is_ascii_digit) {
-        return Err(format!("strconv.ParseUint: parsing {}: invalid syntax", quoted(digits)));
+        return Err(TimeoutError::Number { quoted: quoted(digits).into_owned() });
     }
     let count = digits.iter().fold(0u64, |count, digit| count * 10 + u64::from(digit - b'0'));
     Ok(timeout_of(count, nanos))

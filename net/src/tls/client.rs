@@ -49,18 +49,17 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns the text of the rustls error if `protocol` is unusable.
+    /// Returns the rustls error if `protocol` is unusable.
     pub fn new(
         protocol: &Protocol,
         identity: Option<Arc<CertifiedKey>>,
         trust: Trust,
         allowed: AllowedNames,
-    ) -> Result<Client, String> {
+    ) -> Result<Client, Error> {
         let provider = &protocol.provider;
         let verifier = ServerVerifier { trust, allowed };
         let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
-            .with_protocol_versions(&protocol.versions)
-            .map_err(|error| error.to_string())?
+            .with_protocol_versions(&protocol.versions)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(Arc::new(ClientCert(identity)));

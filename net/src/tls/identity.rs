@@ -13,39 +13,62 @@ use super::protocol::Protocol;
 use super::rejection::Rejection;
 use super::trust::TrustStore;
 
+/// An error from parsing a certificate and its private key.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyPairError {
+    /// The certificate file is not valid PEM.
+    #[error("tls: the certificate is not valid PEM: {0}")]
+    CertificatePem(pem::Error),
+    /// The certificate file has no certificate.
+    #[error("tls: failed to find any PEM data in certificate input")]
+    NoCertificate,
+    /// The first certificate cannot be parsed.
+    #[error("x509: malformed certificate: {0}")]
+    Certificate(x509_cert::der::Error),
+    /// The key file is not valid PEM.
+    #[error("tls: the private key is not valid PEM: {0}")]
+    KeyPem(pem::Error),
+    /// The key file has no private key.
+    #[error("tls: failed to find any PEM data in key input")]
+    NoKey,
+    /// The type or the size of the key is not supported.
+    #[error("{UNSUPPORTED_KEY}")]
+    UnsupportedKey,
+    /// The key does not belong to the certificate.
+    #[error("tls: private key does not match public key")]
+    Mismatch,
+}
+
 /// Parses a certificate, followed by any intermediate certificates, and its private key.
 ///
 /// `protocol` holds the TLS settings. Only its cryptography provider is used here, to load the private key.
 ///
 /// # Errors
 ///
-/// Returns an error text if either input is missing or malformed, the key type is unsupported, or the key
+/// Returns an error if either input is missing or malformed, the key type is unsupported, or the key
 /// does not match the certificate. Where Go's `tls.X509KeyPair` has a text for the same problem, that text is
 /// used.
 pub fn parse_key_pair(
     certificates: &[u8],
     key: &[u8],
     protocol: &Protocol,
-) -> Result<Arc<CertifiedKey>, String> {
-    let chain = parse_certificates(certificates)
-        .map_err(|error| format!("tls: the certificate is not valid PEM: {error}"))?;
+) -> Result<Arc<CertifiedKey>, KeyPairError> {
+    let chain = parse_certificates(certificates).map_err(KeyPairError::CertificatePem)?;
     let Some(first) = chain.first() else {
-        return Err("tls: failed to find any PEM data in certificate input".to_owned());
+        return Err(KeyPairError::NoCertificate);
     };
     let certificate_public_key = X509::from_der(first)
         .and_then(|certificate| certificate.tbs_certificate().subject_public_key_info().to_der())
-        .map_err(|error| format!("x509: malformed certificate: {error}"))?;
+        .map_err(KeyPairError::Certificate)?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| match error {
-        pem::Error::NoItemsFound => "tls: failed to find any PEM data in key input".to_owned(),
-        error => format!("tls: the private key is not valid PEM: {error}"),
+        pem::Error::NoItemsFound => KeyPairError::NoKey,
+        error => KeyPairError::KeyPem(error),
     })?;
     let key = P521Key::parse(&key)
         .or_else(|| protocol.provider.key_provider.load_private_key(key).ok())
-        .ok_or(UNSUPPORTED_KEY)?;
+        .ok_or(KeyPairError::UnsupportedKey)?;
     match key.public_key() {
-        Some(public) if public.as_ref() != certificate_public_key => {
-            Err("tls: private key does not match public key".to_owned())
-        }
+        Some(public) if public.as_ref() != certificate_public_key => Err(KeyPairError::Mismatch),
         _ => Ok(Arc::new(CertifiedKey::new(chain, key))),
     }
 }
@@ -97,7 +120,8 @@ mod tests {
         let (one, other) = (authority.issue("one", &["a"]), authority.issue("other", &["a"]));
         let check = |certificate: &str, key: &str, expected: Result<usize, &str>| {
             let parsed = parse_key_pair(certificate.as_bytes(), key.as_bytes(), &protocol());
-            assert_eq!(parsed.map(|identity| identity.cert.len()), expected.map_err(str::to_owned));
+            let found = parsed.map(|identity| identity.cert.len()).map_err(|error| error.to_string());
+            assert_eq!(found, expected.map_err(str::to_owned));
         };
         check(&one.certificate, &one.key, Ok(1));
         check(&[&*one.certificate, &authority.pem()].concat(), &one.key, Ok(2));

@@ -27,6 +27,17 @@ pub struct TlsOptions {
     pub max_version: String,
 }
 
+/// The reason why the configured cipher suites cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SuiteError {
+    /// Go knows no suite of this name. The text is etcd's.
+    #[error("unexpected TLS cipher suite {0:?}")]
+    Unknown(String),
+    /// No enabled version has a supported suite. The list holds the suites that only Go supports.
+    #[error("none of the configured cipher suites is supported: {}", .0.join(","))]
+    NoneSupported(Vec<String>),
+}
+
 impl Protocol {
     /// Selects the versions and cipher suites that `options` allow. Also returns the requested suites that Go
     /// supports but Kontiki does not.
@@ -37,7 +48,7 @@ impl Protocol {
     ///
     /// Returns etcd's error text for an unknown suite name. Also fails if no enabled version has a supported
     /// suite.
-    pub fn new(options: &TlsOptions) -> Result<(Protocol, Vec<String>), String> {
+    pub fn new(options: &TlsOptions) -> Result<(Protocol, Vec<String>), SuiteError> {
         #[expect(deprecated, reason = "the replacement takes minutes to build; see the `tls` module")]
         let mut provider = ring::default_provider();
         provider.signature_verification_algorithms = *ALGORITHMS;
@@ -51,7 +62,7 @@ impl Protocol {
             } else if TLS13_SUITES.contains(&full) || GO_ONLY_SUITES.contains(&full) {
                 unsupported.extend(GO_ONLY_SUITES.contains(&full).then(|| name.clone()));
             } else {
-                return Err(format!("unexpected TLS cipher suite {name:?}"));
+                return Err(SuiteError::Unknown(name.clone()));
             }
         }
         let versions = versions(options);
@@ -66,9 +77,7 @@ impl Protocol {
         };
         let versions: Vec<_> = versions.into_iter().filter(has_suite).collect();
         match versions.is_empty() {
-            true => {
-                Err(format!("none of the configured cipher suites is supported: {}", unsupported.join(",")))
-            }
+            true => Err(SuiteError::NoneSupported(unsupported)),
             false => Ok((Protocol { provider: Arc::new(provider), versions }, unsupported)),
         }
     }
@@ -133,7 +142,7 @@ mod tests {
             let suites = protocol.provider.cipher_suites.iter().filter(is_12).count();
             (suites, protocol.versions.len(), unsupported.len())
         });
-        assert_eq!(counts, expected.map_err(str::to_owned), "{min} {max}");
+        assert_eq!(counts.map_err(|error| error.to_string()), expected.map_err(str::to_owned), "{min} {max}");
     }
 
     #[test]

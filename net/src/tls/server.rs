@@ -25,19 +25,18 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// Returns the text of the rustls error if `protocol` is unusable.
+    /// Returns the rustls error if `protocol` is unusable.
     pub fn new(
         protocol: &Protocol,
         identity: Arc<CertifiedKey>,
         client_verifier: Option<ClientVerifier>,
-    ) -> Result<Server, String> {
+    ) -> Result<Server, rustls::Error> {
         let verifier: Arc<dyn ClientCertVerifier> = match client_verifier {
             Some(client_verifier) => Arc::new(client_verifier),
             None => WebPkiClientVerifier::no_client_auth(),
         };
         let mut no_alpn = ServerConfig::builder_with_provider(Arc::clone(&protocol.provider))
-            .with_protocol_versions(&protocol.versions)
-            .map_err(|error| error.to_string())?
+            .with_protocol_versions(&protocol.versions)?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertResolver(identity)));
         no_alpn.session_storage = Arc::new(NoServerSessionStorage {});

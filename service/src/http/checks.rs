@@ -21,6 +21,17 @@ const LIVEZ: &[Check] = &[Check::SerializableRead];
 const READYZ: &[Check] =
     &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
+/// The reason why a check has failed. The response shows the text, which is etcd's.
+#[derive(Debug, thiserror::Error)]
+enum CheckError {
+    #[error("alarm activated: CORRUPT")]
+    Corrupt,
+    #[error("not supported for learner")]
+    Learner,
+    #[error("{0}")]
+    Read(ApiError),
+}
+
 impl Check {
     fn name(self) -> &'static str {
         match self {
@@ -31,15 +42,13 @@ impl Check {
         }
     }
 
-    /// Runs a synchronous check. The error is the text to show in the response.
-    fn run(self, probe: &impl Probe) -> Result<(), String> {
+    /// Runs a synchronous check.
+    fn run(self, probe: &impl Probe) -> Result<(), CheckError> {
         match self {
-            Check::DataCorruption if probe.alarms().contains(&AlarmKind::Corrupt) => {
-                Err("alarm activated: CORRUPT".into())
-            }
-            Check::NonLearner if probe.is_learner() => Err("not supported for learner".into()),
+            Check::DataCorruption if probe.alarms().contains(&AlarmKind::Corrupt) => Err(CheckError::Corrupt),
+            Check::NonLearner if probe.is_learner() => Err(CheckError::Learner),
             Check::DataCorruption | Check::NonLearner => Ok(()),
-            Check::SerializableRead => probe.serializable_read().map_err(|error| error.to_string()),
+            Check::SerializableRead => probe.serializable_read().map_err(CheckError::Read),
             Check::LinearizableRead => {
                 unreachable!("the linearizable read check is asynchronous and is completed by the caller")
             }
@@ -125,7 +134,7 @@ impl PendingChecks {
     /// Builds the response from the stored results and the result of the linearizable read.
     pub(super) fn resume(self, read: Result<(), ApiError>, probe: &impl Probe) -> Response {
         let PendingChecks { before: mut report, after, verbose } = self;
-        report.add(Check::LinearizableRead, read.map_err(|error| error.to_string()), probe);
+        report.add(Check::LinearizableRead, read.map_err(CheckError::Read), probe);
         report.lines.push_str(&after.lines);
         report.failed |= after.failed;
         report.response(verbose)
@@ -149,7 +158,7 @@ impl Report {
         report
     }
 
-    fn add(&mut self, check: Check, outcome: Result<(), String>, probe: &impl Probe) {
+    fn add(&mut self, check: Check, outcome: Result<(), CheckError>, probe: &impl Probe) {
         let name = check.name();
         probe.on_checked(self.kind, name, outcome.is_ok());
         match outcome {

@@ -243,7 +243,8 @@ pub(super) fn open_with_policy(
             .as_ref()
             .map(|error| format!("the newest checkpoint is unusable, so the previous one is used: {error}")),
     );
-    let checkpoint = CheckpointMeta::from_index(&opened).map_err(Error::Mismatch)?;
+    let checkpoint =
+        CheckpointMeta::from_index(&opened).map_err(|error| Error::Mismatch(error.to_string()))?;
     let OpenedStore { mut store, loader, leases, members } =
         open_store(&config, disk, opened.writer, checkpoint)?;
     let applied = checkpoint.map_or(EntryId::default(), |meta| meta.applied);
@@ -480,7 +481,9 @@ fn voters(config: &Config, members: Option<&IndexedConfState>) -> Voters {
 pub fn find_voters(config: &Config, disk: &mut dyn Disk) -> Result<Voters, Error> {
     let opened = pager::open(disk, None, config.index_limits).map_err(Error::Index)?;
     let (mut applied, mut members) = (EntryId::default(), None);
-    if let Some(meta) = CheckpointMeta::from_index(&opened).map_err(Error::Mismatch)? {
+    if let Some(meta) =
+        CheckpointMeta::from_index(&opened).map_err(|error| Error::Mismatch(error.to_string()))?
+    {
         let mut index = Index::new(opened.writer, meta.root);
         let misc = read_table(&mut index, &mut pager::Loader::new(), disk, Table::Misc, decode_misc_row)?;
         applied = meta.applied;
@@ -636,7 +639,8 @@ pub(super) fn create_store(
 /// Opens the store at the newest checkpoint on `disk` without looking at the WAL, for an offline tool.
 pub(crate) fn open_checkpoint(config: &Config, disk: &mut dyn Disk) -> Result<WritableStore, Error> {
     let opened = pager::open(disk, None, config.index_limits).map_err(Error::Index)?;
-    let checkpoint = CheckpointMeta::from_index(&opened).map_err(Error::Mismatch)?;
+    let checkpoint =
+        CheckpointMeta::from_index(&opened).map_err(|error| Error::Mismatch(error.to_string()))?;
     Ok(open_store(config, disk, opened.writer, checkpoint)?.store)
 }
 

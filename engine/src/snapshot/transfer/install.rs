@@ -75,7 +75,8 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
         }
         Some((header, next_offset)) => {
             let opened = pager::open_for_rebuild(disk, limits).map_err(Error::Index)?;
-            let found = CheckpointMeta::from_index(&opened).map_err(Error::Store)?;
+            let found =
+                CheckpointMeta::from_index(&opened).map_err(|error| Error::Store(error.to_string()))?;
             let current_index = found.map_or(0, |payload| payload.applied.index);
             let index = header.applied.index;
             if index > current_index {

@@ -218,7 +218,7 @@ impl EtcdMember {
             stored = database.read_state()?;
         }
         let applied = stored.applied;
-        let tail = tail(&log, applied).map_err(damaged)?;
+        let tail = tail(&log, applied).map_err(|error| damaged(error.to_string()))?;
         let mut warnings = Vec::new();
         match check_v2_store(snap, wal, &log, limits) {
             Err(ImportError::V2Data(path)) if !stored.may_serve_v2() => warnings.push(format!(
@@ -310,16 +310,24 @@ fn newest_snapshot(log: &EtcdLog, index: u64) -> SnapshotRecord {
     records.max_by_key(|record| record.id.index).cloned().unwrap_or_default()
 }
 
+/// The reason why etcd's WAL does not continue its database.
+#[derive(Debug, thiserror::Error)]
+enum TailError {
+    #[error("it disagrees with the database about the committed entry {0}")]
+    Disagrees(u64),
+    #[error("entry {index} does not continue entry {after}")]
+    Gap { index: u64, after: u64 },
+    #[error("entries up to {commit} are committed, but the data ends at entry {last}")]
+    EndsEarly { commit: u64, last: u64 },
+}
+
 /// Returns the entries that continue the database, which is at `applied`, or describes why some are missing.
-fn tail(log: &EtcdLog, applied: EntryId) -> Result<&[EtcdEntry], String> {
+fn tail(log: &EtcdLog, applied: EntryId) -> Result<&[EtcdEntry], TailError> {
     let commit = log.hard_state.commit;
     let mut tail = &log.entries[log.entries.partition_point(|entry| entry.id.index <= applied.index)..];
     if log.term_at(applied.index).is_some_and(|term| term != applied.term) {
         if commit >= applied.index {
-            return Err(format!(
-                "it disagrees with the database about the committed entry {}",
-                applied.index
-            ));
+            return Err(TailError::Disagrees(applied.index));
         }
         // The database is ahead of the WAL, and these entries are from a leader that was replaced.
         tail = &[];
@@ -327,15 +335,12 @@ fn tail(log: &EtcdLog, applied: EntryId) -> Result<&[EtcdEntry], String> {
     let mut last = applied;
     for entry in tail {
         if entry.id.index != last.index + 1 || entry.id.term < last.term {
-            return Err(format!("entry {} does not continue entry {}", entry.id.index, last.index));
+            return Err(TailError::Gap { index: entry.id.index, after: last.index });
         }
         last = entry.id;
     }
     if commit > last.index {
-        return Err(format!(
-            "entries up to {commit} are committed, but the data ends at entry {}",
-            last.index
-        ));
+        return Err(TailError::EndsEarly { commit, last: last.index });
     }
     Ok(tail)
 }

@@ -33,7 +33,7 @@ enum MemberError {
     #[error("has no peer URL")]
     NoUrl,
     #[error("has an invalid peer URL: {0}")]
-    InvalidUrl(String),
+    InvalidUrl(net::gocompat::url::UrlError),
     #[error("cannot be reached at {0}: {1}")]
     Request(Url, Box<client::Error>),
     #[error("is not the server at {0}, whose response is not from this cluster")]

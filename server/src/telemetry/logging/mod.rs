@@ -29,8 +29,8 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
 pub use event::{Event, Format, Level, Value, redact_urls};
-pub use outputs::Output;
 use outputs::Sink;
+pub use outputs::{OpenError, Output};
 pub use rotation::Rotation;
 
 /// Capacity of the queue. At a typical 300 bytes per line, a full queue takes about 1 MiB.
@@ -92,9 +92,8 @@ impl Logger {
     ///
     /// # Errors
     ///
-    /// Returns an error message if a log file cannot be opened or the thread cannot be started. For a file,
-    /// the message is etcd's and contains the path.
-    pub fn open(options: &Options) -> Result<Logger, String> {
+    /// Returns [`OpenError`] if a log file cannot be opened or the thread cannot be started.
+    pub fn open(options: &Options) -> Result<Logger, OpenError> {
         let sinks = options.outputs.iter().map(Sink::open).collect::<Result<Vec<_>, _>>()?;
         let (queue, lines) = sync_channel(QUEUE_LINES_MAX);
         let dropped = Arc::new(AtomicU64::new(0));
@@ -102,7 +101,7 @@ impl Logger {
         std::thread::Builder::new()
             .name("log".to_owned())
             .spawn(move || writer.run())
-            .map_err(|error| format!("cannot start the log thread: {error}"))?;
+            .map_err(OpenError::Thread)?;
         Ok(Logger { level: options.level, format: options.format, name: None, queue, dropped })
     }
 
@@ -377,7 +376,7 @@ mod tests {
     #[test]
     fn open_error_contains_the_path_of_the_log_file() {
         let outputs = vec![Output::File("/nonexistent/x.log".into())];
-        let error = Logger::open(&Options { outputs, ..Options::default() }).unwrap_err();
+        let error = Logger::open(&Options { outputs, ..Options::default() }).unwrap_err().to_string();
         assert!(error.contains("/nonexistent/x.log"), "{error}");
     }
 }

@@ -31,16 +31,16 @@ pub(super) enum Sink {
 }
 
 impl Sink {
-    pub(super) fn open(output: &Output) -> Result<Sink, String> {
+    pub(super) fn open(output: &Output) -> Result<Sink, OpenError> {
         Ok(match output {
             Output::Stderr => Sink::Stderr,
             Output::Stdout => Sink::Stdout,
             Output::File(path) => {
                 let file = OpenOptions::new().append(true).create(true).open(path);
-                Sink::File(file.map_err(|error| open_error(path, &error))?)
+                Sink::File(file.map_err(|error| OpenError::File(path.clone(), error))?)
             }
             Output::RotatedFile(path, rotation) => Sink::RotatedFile(
-                RotatingFile::open(path, *rotation).map_err(|error| open_error(path, &error))?,
+                RotatingFile::open(path, *rotation).map_err(|error| OpenError::File(path.clone(), error))?,
             ),
         })
     }
@@ -54,6 +54,17 @@ impl Sink {
             Sink::RotatedFile(file) => file.write(jiff::Timestamp::now(), lines),
         };
     }
+}
+
+/// The reason why a logger cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The log file at this path cannot be opened. The text is etcd's.
+    #[error("{}", open_error(.0, .1))]
+    File(PathBuf, io::Error),
+    /// The writer thread cannot be started.
+    #[error("cannot start the log thread: {0}")]
+    Thread(io::Error),
 }
 
 /// Returns etcd's message for a log file that cannot be opened.
