@@ -11,6 +11,8 @@
 //!
 //! The modules `catalog`, `segment`, `recorder`, `retention` and `select` make the decisions and do no I/O.
 //! The asynchronous functions need a Tokio runtime, and may block it while they work on temporary files.
+//!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
 mod catalog;
 mod error;

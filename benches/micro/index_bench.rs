@@ -5,8 +5,6 @@
 //!
 //! Pages are held in a vector, and publishing only advances the batch number. A retired page is reused in the
 //! next batch, as it would be in a store without readers.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;

@@ -1,8 +1,6 @@
 //! The MVCC store: the index and the history separately, and commands applied to both.
 //!
 //! The store holds 100,000 Kubernetes-style keys in real pager memory. Nothing is written to a disk.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeSet;
 use std::hint::black_box;

@@ -5,8 +5,6 @@
 //!
 //! The benchmark writes a WAL in the temporary directory. It recovers the WAL after a simulated kill and
 //! after a graceful shutdown, each time with 100%, 80% and 0% of the entries already applied.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process.
 
 use std::time::Instant;
 

@@ -22,6 +22,8 @@
 //! clap types are the help text. Then regenerate `docs/reference/cli.md` with
 //! `UPDATE_DOCS=1 cargo test -p kontiki-cli command_reference`.
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # Example
 //!
 //! ```

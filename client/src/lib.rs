@@ -14,6 +14,8 @@
 //! The functions that do I/O are asynchronous and need a Tokio runtime. Synchronous code can run them with
 //! [`block_on`].
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # Example
 //!
 //! ```

@@ -9,6 +9,8 @@
 //! backends in [`disk`]. The server and the deterministic simulator therefore run the same code. The entry
 //! point for both is [`replica::Replica`], which represents one member of a cluster.
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # The path of a write
 //!
 //! 1. The caller builds a [`request::Write`] and checks it with [`validate`].

@@ -7,8 +7,6 @@
 //!
 //! Each page is a loom cell, so loom reports a data race if a page is written while a reader may still access
 //! it. Without `--cfg loom`, this file is empty.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 #![cfg(loom)]
 
 use engine::pager::epoch::{Publication, TAG_WORDS, Version};

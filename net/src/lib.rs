@@ -4,6 +4,8 @@
 //! sans-IO. It takes received bytes and the current time, and returns events and bytes to send. Sockets, threads,
 //! event loops and timers belong to the `server` crate, and the handlers of the calls to the `service` crate.
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # The path of a client request
 //!
 //! 1. [`tls`] builds the rustls configuration of a listener.

@@ -1,8 +1,5 @@
 //! Decodes peer messages. Only the encoding is checked here; the replica validates the sender and the meaning
 //! of the fields.
-//!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
 
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;

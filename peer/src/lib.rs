@@ -8,6 +8,8 @@
 //! heartbeats never wait behind large log entries. The member that connects is the *dialer*, and the other is
 //! the *listener*. The dialer sends a [`Hello`], and the listener replies with one [`HelloResponse`]. After
 //! that, messages flow only from the dialer to the listener.
+//!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
 mod decode;
 mod encode;

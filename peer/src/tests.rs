@@ -1,7 +1,4 @@
 //! Tests of the peer message encoding: round trips, corrupt input, and compatibility with format 1.
-//!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
 
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;

@@ -11,10 +11,6 @@
 //!
 //! This module rejects only changes that would break consensus. Checking whether members are started,
 //! connected or allowed to join is the caller's responsibility.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 

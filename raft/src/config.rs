@@ -3,8 +3,6 @@
 //!
 //! Where etcd has an equivalent setting (`server/etcdserver/raft.go`, `server.go`), the default is etcd's,
 //! with the exception described at [`Config::new`]. The other settings bound memory use.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use crate::types::MemberId;
 

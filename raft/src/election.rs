@@ -7,10 +7,6 @@
 //! Vote requests and vote replies, including rejections, are sent only after the state that they depend on is
 //! durable. Otherwise a candidate could advertise entries, lose them in a crash, and still win with the votes
 //! that were granted to the longer log.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use bytes::Bytes;
 

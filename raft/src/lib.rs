@@ -5,8 +5,7 @@
 //! to that text. It has no clock, disk, socket or thread, and its random numbers come from a seed. The caller
 //! supplies events and carries out the resulting work, so the server and the simulator run the same code.
 //!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 //!
 //! # Driving a member
 //!

@@ -20,10 +20,6 @@
 //!
 //! This module does no I/O. Compacted entries remain in the WAL until the caller deletes them there. It
 //! corresponds to `log.go` and `log_unstable.go` in etcd's Raft library.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use std::collections::VecDeque;
 

@@ -18,9 +18,6 @@
 //!
 //! The transport may lose, duplicate, delay and reorder messages. The caller chooses the encoding, and
 //! streams the data of a snapshot separately from the `Snapshot` message.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
-//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use bytes::Bytes;
 

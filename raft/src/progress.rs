@@ -14,9 +14,6 @@
 //! state.
 //!
 //! This module corresponds to `tracker/progress.go` in etcd's Raft library.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
-//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use crate::config::Config;
 use crate::inflights::Inflights;

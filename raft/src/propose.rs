@@ -8,9 +8,6 @@
 //!
 //! etcd enforces only the second limit (`server/etcdserver/v3_server.go`). Its Raft library offers the first
 //! as an option, but ignores the leader's own disk, which can fall far behind the followers.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeMap;
 

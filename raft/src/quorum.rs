@@ -4,10 +4,6 @@
 //! Membership changes affect one member at a time, so the majorities of consecutive configurations always
 //! overlap and no joint quorum is needed (thesis §4.1). This module corresponds to `quorum/majority.go` in
 //! etcd's Raft library.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use crate::seeded::{self, Bug};
 use crate::types::MemberId;

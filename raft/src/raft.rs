@@ -11,11 +11,6 @@
 //!         a leader or a higher term appears; the election is lost; a quorum stops responding
 //! ```
 //! See thesis §3.3 and §9.6. This module corresponds to `raft.go` in etcd's Raft library.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
-//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`). A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeMap;
 

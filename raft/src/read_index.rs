@@ -16,10 +16,6 @@
 //! echo counts only in the leader's current term, and never from a learner or a recovering member. No round
 //! is confirmed before the leader has committed an entry in its term, because its commit index may be stale
 //! until then (etcd #7331).
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use std::collections::{BTreeMap, VecDeque};
 

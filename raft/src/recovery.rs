@@ -22,9 +22,6 @@
 //! snapshot has the same indexes and terms at the start of its log, but there they stand for the restored
 //! state. Such a member therefore trusts its bootstrap entries only if the leader sends its log from the
 //! first entry on. A leader that cannot do that sends a snapshot.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeMap;
 

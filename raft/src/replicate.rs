@@ -9,10 +9,6 @@
 //! reads join the *open* round. Once the leader has *closed* a round, its `Append` and `Heartbeat` messages
 //! carry the round's number, and followers repeat that number in their replies. Replies from a majority prove
 //! that the sender was still the leader after those reads began. The `read_index` module has the details.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use crate::log::{RaftLog, entry_bytes};
 use crate::message::{AppendOutcome, Payload};

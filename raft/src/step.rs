@@ -5,10 +5,6 @@
 //! that would let a disruptive member depose the leader (§4.2.3, §9.6). A message with a lower term
 //! reaches a handler only if it requests or reports a term. Some others are given a reply that carries the
 //! current term.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use crate::confchange::ConfChange;
 use crate::message::{AppendOutcome, Message, Payload};

@@ -3,9 +3,6 @@
 //! The names follow chapter 3 of the Raft thesis and etcd's `raftpb` package. [`LogPosition`] and
 //! [`ReadRound`] are specific to this crate. A `LogPosition` orders *writes* to the WAL, whereas a
 //! [`LogIndex`] orders entries.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
-//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use std::fmt;
 

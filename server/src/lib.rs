@@ -21,6 +21,8 @@
 //! | [`bootstrap`], [`datadir`], [`tls`], [`config`] | cluster bootstrap, the data directory, TLS and flags |
 //! | `runtime`, [`telemetry`], [`version`] | the I/O backends, logs and metrics, and version numbers |
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # Example
 //!
 //! The logger can be used without starting a member:

@@ -4,6 +4,8 @@
 //! The code is sans-IO. It takes received bytes and the current time, and returns bytes to send. Sockets,
 //! threads, event loops and timers belong to the `server` crate, and the protocols to the `net` crate.
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # The path of a client request
 //!
 //! 1. [`http::sniff`] decides from the first bytes whether a connection uses HTTP/2, HTTP/1.1 or the peer

@@ -2,8 +2,6 @@
 //!
 //! The scenarios cover v3 discovery, peers on Unix sockets, `--force-new-cluster`, and an attempt to
 //! mix Kontiki and etcd members.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};

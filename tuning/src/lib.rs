@@ -16,6 +16,8 @@
 //!
 //! This crate depends on no other part of Kontiki, and none of its code runs on the request path.
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # Example
 //!
 //! Probe the host with a temporary WAL directory, and choose the settings:

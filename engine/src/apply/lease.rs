@@ -1,7 +1,4 @@
 //! Applies lease grants, checkpoints and revocations: the replicated part of etcd's `server/lease`.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::VecDeque;
 

@@ -16,8 +16,6 @@
 //! errors of the operation itself. [`txn`] evaluates and checks transactions, and [`op`] executes single
 //! operations. Two submodules serve requests outside the log: [`read_txn`] executes read-only transactions,
 //! and [`quota`] estimates the size of a write before it is proposed.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 pub mod authorize;
 mod decoded;

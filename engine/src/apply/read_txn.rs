@@ -3,8 +3,6 @@
 //! A read-only transaction sees the version of the store that was published when it began, even if later
 //! writes are applied while it runs. It first evaluates its compares and then reads the ranges of the chosen
 //! branch. Both stages are resumable and bounded by a [`Budget`].
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::VecDeque;
 

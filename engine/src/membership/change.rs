@@ -10,8 +10,6 @@
 //! ```
 //! Integers are little endian. An initial member with no known name or URLs has an empty context. Early
 //! versions wrote an empty context for all initial members.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use bytes::{BufMut, Bytes};
 use raft::{ConfChange, ConfChangeOp, MemberId};

@@ -1,8 +1,6 @@
 //! The members of the cluster as of an applied log entry, and the validation of changes at apply time.
 //!
 //! Compare `ValidateConfigurationChange` in etcd's `membership/cluster.go`.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,8 +3,6 @@
 //! The leader runs them, because it is the only member that receives messages from all others. (In etcd, the
 //! member that received the request runs them, based on its own connections.) Only voters are counted. A
 //! member counts as *started* once it has published its name.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use super::{ClusterMembers, MemberChange};
 use crate::error::ApiError;

@@ -1,7 +1,5 @@
 //! The multi-version key-value store, which corresponds to etcd's `mvcc` package.
 //!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
-//!
 //! # Data model
 //!
 //! The model is etcd's. Each transaction that changes something creates a *revision*, and the changes within

@@ -3,8 +3,6 @@
 //! The pager publishes the root page of each version together with a [`Tag`] of six 64-bit words. This module
 //! defines what the store puts in those words, which is everything that a frontend thread needs in order to
 //! read the version.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use crate::mvcc::index::Root;
 use crate::mvcc::store::StoreState;

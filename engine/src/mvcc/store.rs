@@ -6,9 +6,6 @@
 //!
 //! A method that returns a [`CacheMiss`] has made no changes, or only idempotent ones. The caller loads the
 //! missing data and calls the method again with the same arguments.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -19,10 +19,6 @@
 //! The slot must therefore be *held* exactly if the newest checkpoint started so far has `c >= b`, and that
 //! checkpoint is the last to contain the page. A page that is created and retired between two checkpoints
 //! never waits for the disk, no matter how long a checkpoint takes.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use std::collections::VecDeque;
 

@@ -16,10 +16,6 @@
 //! does not need the writer until it has finished. Copying and checksumming the pages can therefore run on a
 //! background thread, or the replica thread can poll it at a rate of its choosing. A failed write or sync is
 //! fatal and is not retried, except for a page write on a full disk.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,9 +1,8 @@
 //! Makes new versions of the index visible to readers, and determines when an old version has no readers
 //! left.
 //!
-//! The index is a copy-on-write B+tree, called *the tree* below. To *publish* a version of it is to make that
-//! version visible to readers in one atomic step. A page is *retired* when the writer replaces or removes it.
-//! Older versions still contain a retired page, so it cannot be reused immediately.
+//! The index is a copy-on-write B+tree, called *the tree* below. A page is *retired* when the writer replaces
+//! or removes it. Older versions still contain a retired page, so it cannot be reused immediately.
 //!
 //! A [`Version`] consists of a number, a root page and a small tag supplied by the MVCC store. The writer
 //! publishes it with one atomic store. A reader *pins* it by recording the current version number in its own

@@ -10,8 +10,6 @@
 //! resident.
 //!
 //! A reader that accesses an evicted page gets a miss, and the loader reads the page again.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use super::layout::FIRST_PAGE;
 use super::limbo::LimboItems;

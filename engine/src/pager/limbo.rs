@@ -1,7 +1,4 @@
 //! A queue of pages, slots and frames that cannot be reused until readers of old versions have finished.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::VecDeque;
 

@@ -9,8 +9,6 @@
 //!
 //! A slot is never reused while it is being loaded. If it becomes free during a load, it is held back until
 //! the load ends (see [`InflightLoads`]), so a load always returns the page that was requested.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -6,8 +6,6 @@
 //! can be opened at any time. If the newer one is unusable, because its meta page is torn or its bitmap is
 //! corrupt, the older one is used and [`OpenedIndex::fallback_reason`] gives the reason. The WAL still
 //! contains all entries since the older checkpoint.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::fs::File;
 use std::sync::Arc;

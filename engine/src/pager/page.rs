@@ -3,8 +3,6 @@
 //! The copy-on-write tree in `mvcc/index` is safe code that operates on byte arrays. It depends only on the
 //! [`ReadPages`] and [`WritePages`] traits, so its tests, including those run under Miri, can use a plain
 //! vector of pages instead of the pager. Access never blocks: a page that is not in memory yields a [`Miss`].
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 /// The size of a page, in memory and in the index file, in bytes.
 pub const PAGE_SIZE: usize = 4096;

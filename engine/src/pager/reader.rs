@@ -1,6 +1,4 @@
 //! Lock-free read access to published versions of the tree, from any thread.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::cell::Cell;
 use std::fmt;

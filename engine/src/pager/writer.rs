@@ -3,8 +3,6 @@
 //! The changes between two publications form a *batch*. A batch may span several event-loop iterations,
 //! because applying entries yields after a millisecond. Pages allocated in the batch are *private*: no reader
 //! knows their numbers, so they are modified in place. Published pages never change.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::sync::Arc;
 

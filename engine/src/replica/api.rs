@@ -1,8 +1,7 @@
 //! Public methods of [`Replica`] that read its state or delegate to one component.
 //!
 //! The *driver* is the event loop that calls the replica and performs its I/O: the server's replica thread,
-//! or the simulator. Applied changes are *published* when they become visible to readers, as a new version of
-//! the store. *Reclaim* is the background work that frees space after a compaction.
+//! or the simulator. *Reclaim* is the background work that frees space after a compaction.
 
 use std::time::Instant;
 

@@ -3,10 +3,6 @@
 //! Entries are applied in log order, one at a time. A large command can span several iterations, and a cache
 //! miss pauses the queue until the data is loaded. Responses are held back until the version that contains
 //! their effect is published. The commands themselves are implemented in [`crate::apply`].
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,6 +1,4 @@
 //! The configuration of a replica.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::time::Duration;
 

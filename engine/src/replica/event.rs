@@ -1,6 +1,4 @@
 //! The types that the replica exchanges with its driver: events, work and fatal errors.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::VecDeque;
 

@@ -7,8 +7,6 @@
 //!
 //! The member first records a new founding identifier. If members of the old cluster return, even ones that
 //! it never knew of, the handshake therefore keeps their log and its own apart.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::{Duration, Instant};
 

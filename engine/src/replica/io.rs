@@ -2,9 +2,6 @@
 //!
 //! The methods route each item to or from the component that owns it, and set the priority among the
 //! outputs.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::time::Instant;
 

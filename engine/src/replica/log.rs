@@ -2,9 +2,6 @@
 //!
 //! Raft numbers its appends with a [`LogPosition`], which is unrelated to entry indexes and restarts with the
 //! process. The WAL reports the position up to which it is durable, and the replica passes that back to Raft.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use raft::{LogPosition, Raft};
 

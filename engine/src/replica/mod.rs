@@ -6,13 +6,9 @@
 //! After any input the driver calls [`Replica::advance`], and then drains [`Replica::poll_work`],
 //! [`Replica::poll_message`] and [`Replica::poll_event`].
 //!
-//! To *publish* a version of the store is to make it visible to readers, on all threads, in one atomic step.
 //! The store consists of the *index*, a B+tree of keys and metadata tables, and the *history*, the
 //! append-only files that hold every version of every key. A *checkpoint* makes the index durable, so that
 //! older WAL entries are no longer needed.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 //!
 //! # The path of a write
 //!

@@ -4,8 +4,6 @@
 //! is the leader. The batch waits while there is no leader or while the history is behind. A write gets its
 //! response when this member has applied it, or when its deadline passes.
 //!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
-//!
 //! # Lost proposals
 //!
 //! A write must take effect at most once. A proposal that was lost on its way to the leader, or together with

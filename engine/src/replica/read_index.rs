@@ -4,11 +4,6 @@
 //! reads of a round get the leader's commit index as their read index. A read resumes when this member has
 //! published that index. The replica only makes the read wait; the caller then reads from the published
 //! version itself.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). Applied changes
-//! are *published* when they become visible to readers, as a new version of the store. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

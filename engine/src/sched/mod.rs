@@ -8,9 +8,6 @@
 //! [`Task`] then takes its part with [`Scheduler::grant`], reports what it used with [`Scheduler::charge`],
 //! and calls [`Scheduler::set_backlog`] if it could have done more. Finally the loop sleeps until
 //! [`Scheduler::next_wakeup`].
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 mod bucket;
 mod budget;

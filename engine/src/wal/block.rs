@@ -1,6 +1,4 @@
 //! A WAL block under construction. Frames are encoded directly into the buffer that is written to disk.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use bytes::{Buf, Bytes, BytesMut};
 

@@ -5,9 +5,6 @@
 //! entries that the checkpoint already contains, or as a loss of acknowledged data. The chain cannot show
 //! that its own end is missing, so the end is compared with the manifest and the checkpoint. This module
 //! performs no I/O.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::collections::BTreeMap;
 

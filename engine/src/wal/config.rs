@@ -1,6 +1,4 @@
 //! The WAL's sync mode, block sizes and segment sizes.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use std::time::Duration;
 

@@ -15,9 +15,6 @@
 //!
 //! This module only decides which bytes to read. [`super::chain`] interprets the result.
 //! `docs/internals/formats/wal.md` explains why skipping is safe.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use super::Identity;
 use super::layout::{HEAD_BLOCK_BYTES, HEADER_BYTES, Header, flags};

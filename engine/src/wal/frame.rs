@@ -3,9 +3,6 @@
 //! Frames are stored in the order in which they were pushed. [`super::layout`] shows their bytes. A frame has
 //! no checksum of its own, because the block's checksum covers it. Decoding still validates every length,
 //! since a correct checksum does not rule out a bug in the writer.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -2,9 +2,6 @@
 //!
 //! `kontiki utl wal check` prints the [`Report`] from [`check`], and `kontiki utl wal cut` calls [`cut`].
 //! Both apply the same rules as recovery, so they agree with the server about what counts as corruption.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -36,9 +36,6 @@
 //! block in the WAL.
 //!
 //! Format 1 is the only format so far. Future formats must keep `magic` and `format` at the same offsets.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::ops::Range;
 

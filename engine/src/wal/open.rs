@@ -3,9 +3,6 @@
 //! Every incarnation gets its own segment, whether or not the previous one shut down gracefully. This has
 //! three benefits. No block is ever rewritten. A delayed write from a dead process cannot overwrite a new
 //! block. The incarnation's nonce is stored in a head block, a location that never holds client data.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use bytes::{Bytes, BytesMut};
 

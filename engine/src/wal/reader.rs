@@ -2,8 +2,6 @@
 //!
 //! One read of 1 MiB is much faster than 256 reads of 4 KiB, so the reader reads ahead and serves small
 //! requests from its buffer.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use bytes::Bytes;
 

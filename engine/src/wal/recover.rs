@@ -16,11 +16,6 @@
 //! 4. Replay the accepted blocks to obtain the entries, configuration and hard state.
 //! 5. Sync every segment. After a process crash, the data that was just read may exist only in a cache. The
 //!    directory is synced later, when [`super::open()`] renames the new segment.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use bytes::Bytes;
 

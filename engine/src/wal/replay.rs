@@ -2,9 +2,6 @@
 //!
 //! Only entries after the *applied entry*, the last one in the checkpoint, are kept. Replay also verifies
 //! that the WAL and the checkpoint agree on that entry's term and that no entries are missing between them.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use bytes::Bytes;
 

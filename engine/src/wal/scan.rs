@@ -8,9 +8,6 @@
 //!
 //! [`full_scan`] reads every segment and is used by `kontiki utl wal check`. Recovery uses
 //! [`super::fast_scan`], which skips data that cannot affect the result.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::collections::BTreeSet;
 

@@ -11,10 +11,6 @@
 //! Only one file operation is in flight at a time, so a power failure never leaves a gap in the sequence of
 //! segments. The order of the operations keeps the [manifest](super::manifest) true at all times: a segment
 //! is listed after it exists and before it is written, and is recycled only when it is no longer listed.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,4 @@
 //! The state at the end of the WAL, from which the next block header and the next head block are built.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use bytes::{Bytes, BytesMut};
 

@@ -3,10 +3,6 @@
 //! Each thread that serves clients has one [`Watchers`]. It holds that thread's watch streams, each of which
 //! has any number of watchers.
 //!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
-//!
 //! # The history is the queue
 //!
 //! Events are never copied for a watcher. The [history](crate::mvcc::history) already holds every change in

@@ -3,9 +3,6 @@
 //! A client can request one for its whole stream. A watcher that was created with `progress_notify` also
 //! receives one after each interval in which it had no events. Notifications go through the stream's queue,
 //! so they never overtake events.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::time::Instant;
 

@@ -6,9 +6,6 @@
 //!
 //! A search runs twice for an unsynced watcher: once to decide what a response contains, and again
 //! through [`Events`] when the response is encoded.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use super::Filter;
 use super::keys::Keys;

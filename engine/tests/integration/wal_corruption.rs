@@ -1,9 +1,6 @@
 //! Tests the WAL against bit rot, lost and misdirected writes, failing operations and a full disk.
 //!
 //! Every fault must be either detected or harmless. Recovery must never return an entry that was not written.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::io::ErrorKind;
 use std::time::Duration;

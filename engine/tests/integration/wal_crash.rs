@@ -2,8 +2,6 @@
 //!
 //! Recovery must find everything that was reported as durable, must return nothing that was not written, and
 //! must never report a torn tail as corruption.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;

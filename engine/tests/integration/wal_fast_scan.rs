@@ -1,7 +1,5 @@
 //! Tests that recovery skips the parts of the WAL that the checkpoint contains, and that skipping them does
 //! not change the result. Blocks and segments are large here, so that there is plenty to skip.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use bytes::Bytes;
 use engine::disk::mem::MemDisk;

@@ -1,7 +1,4 @@
 //! Tests that every WAL format version stays readable. `fixtures/log-v1` was written with format 1.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,4 @@
 //! Tests that a missing, empty, truncated, zeroed or outdated WAL segment is never taken for an unused one.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;

@@ -1,7 +1,5 @@
 //! Fuzzes the index B+tree by corrupting its pages. Every read and write must terminate, either with a result
 //! or with a corruption error.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use engine::mvcc::index::entry::KeyEntry;
 use engine::mvcc::index::table::Table;

@@ -4,8 +4,6 @@
 //! Calls are counted when they start and end, so unary and streaming calls are treated alike. This module
 //! does not read the clock. The event loop sets the time once per iteration, and collects the completed calls
 //! after it has passed their responses to the sockets.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use super::metadata::MethodId;
 use super::status::Code;

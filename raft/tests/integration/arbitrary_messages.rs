@@ -1,8 +1,5 @@
 //! Sends a member random messages, including ones that no correct member would send. The member may reject or
 //! accept each one, but must never panic.
-//!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
 
 use bytes::Bytes;
 use proptest::prelude::*;

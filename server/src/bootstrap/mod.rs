@@ -13,8 +13,6 @@
 //! keeps its ID and joins the running cluster, whose leader repairs it.
 //!
 //! Everything here blocks, because it runs before the event loop starts.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 mod addresses;
 mod discovery;

@@ -2,8 +2,6 @@
 //!
 //! A compaction takes effect as soon as it is applied, but its space is reclaimed gradually in the
 //! background. It counts as finished when that is complete.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::rc::Rc;
 use std::time::{Instant, SystemTime};

@@ -2,8 +2,6 @@
 //!
 //! Until a member has caught up, its data and its users' permissions can be as old as its last checkpoint. As
 //! in etcd, client connections wait in the listen backlog during that time.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::cell::Cell;
 use std::rc::Rc;

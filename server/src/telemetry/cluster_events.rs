@@ -4,8 +4,6 @@
 //! previous one and logs the differences. Messages and keys are copied from etcd (`node.go` of its Raft
 //! library, `membership/cluster.go` and `apply/apply.go`), so that existing log searches and alerts keep
 //! working.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::mem;
 use std::time::{Duration, Instant};

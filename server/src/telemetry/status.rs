@@ -1,6 +1,4 @@
 //! A summary of the member's state for health checks and metrics.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Instant;
 

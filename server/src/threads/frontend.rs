@@ -4,8 +4,6 @@
 //! from a read view of the store (`engine::replica::view`), and forwards all other calls to the replica
 //! thread. The two threads communicate only through queues and atomics, and neither ever blocks on
 //! the other.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::cell::Cell;
 use std::future::pending;

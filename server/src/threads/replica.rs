@@ -6,8 +6,6 @@
 //! ends with one send per connection, followed by those of streamed responses.
 //!
 //! The dispatcher defines the order of the steps (see `service::dispatcher`). This file adds the I/O between them.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::cell::Cell;
 use std::rc::Rc;

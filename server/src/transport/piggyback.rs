@@ -6,9 +6,6 @@
 //! holds updates for a moment, like a delayed TCP ACK (RFC 1122 §4.2.3.2). It does so only if the previous
 //! response was followed that quickly by a new entry, and if no write that came through another member is
 //! waiting for the update.
-//!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
 
 use std::time::{Duration, Instant};
 

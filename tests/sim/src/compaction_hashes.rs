@@ -3,8 +3,6 @@
 //! A member computes this hash incrementally while it serves requests and while reclaim rewrites records, and
 //! computes it again after a restart. The hashes are compared to detect corrupt members, so none of this may
 //! affect the result.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeMap;
 

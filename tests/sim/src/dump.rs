@@ -9,8 +9,6 @@
 //!
 //! Records that have been reclaimed cannot be read. Each of them must have appeared in an earlier dump and
 //! must be obsolete at the compaction revision. The reader then takes its contents from the [`Model`].
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeMap;
 

@@ -8,8 +8,6 @@
 //!
 //! All times are readings of the member's own clock. The limits include some slack because members measure
 //! time in ticks.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

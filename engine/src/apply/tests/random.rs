@@ -1,7 +1,5 @@
 //! Compares random commands and reads with the reference model, under varying slice sizes and cache
 //! evictions.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use super::model::Model;
 use super::resolved::ResolvedResponse;

@@ -1,6 +1,4 @@
 //! A test store that runs commands and reads in slices of random size and can evict pages and records.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeSet;
 

@@ -19,9 +19,6 @@
 //! Expiry is rate limited as in etcd's `server/lease/lessor.go`. A check runs every 500 ms and queues at most
 //! 500 leases, and at most 16 revocations are in flight. If 100,000 leases expire at once, their revocations
 //! are spread out among the other writes.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 mod checkpoint;
 mod promotion;

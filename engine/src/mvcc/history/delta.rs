@@ -7,8 +7,6 @@
 //!
 //! A frontend thread does no disk I/O. On a cache miss it sends a request to the replica thread, which loads
 //! the data and returns it as [`LoadedData`] from [`Records::share_loaded`].
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::sync::Arc;
 

@@ -5,8 +5,6 @@
 //! [index](crate::mvcc::index) stores the sequence number of each key's newest record, and each record stores
 //! the sequence number of the previous one, so the versions of a key form a chain from newest to oldest.
 //!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
-//!
 //! # Writing
 //!
 //! Records are appended to an in-memory [`ActiveChunk`] of 256 KiB. A full chunk is *finished*: it is written

@@ -2,9 +2,6 @@
 //!
 //! The replica thread reads through the [`Records`] inside its `History`. Each frontend thread has its own
 //! copy, which the `delta` module keeps up to date.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use super::bookmarks::{Bookmarks, SearchId, Target};
 use super::chunk::ActiveChunk;

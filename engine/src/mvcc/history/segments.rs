@@ -12,9 +12,6 @@
 //! ```
 //! Checkpoint n stores the list of segments that it releases, so that a restart from n keeps the files that
 //! n-1 needs.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeMap;
 

@@ -3,10 +3,6 @@
 //! Each page is written once, from left to right, filled to nine tenths, and never read back. No operation
 //! here can therefore have a cache miss, and the caller may publish the batch at any time to bound the number
 //! of private pages.
-//!
-//! A key's *stem* is the part that is stored in its page. It is the whole key, unless the key is so long that
-//! its *tail* goes to overflow pages (see the `layout` module). To *publish* a version of the index is to
-//! make it visible to readers, in one atomic step.
 
 use super::Root;
 use super::items::Items;

@@ -2,9 +2,6 @@
 //!
 //! Defragmenting a page means rewriting it without the gaps that removed entries have left. It is unrelated
 //! to etcd's `Defragment` call.
-//!
-//! A key's *stem* is the part that is stored in its page. It is the whole key, unless the key is so long that
-//! its *tail* goes to overflow pages (see the `layout` module).
 
 use std::ops::Range;
 

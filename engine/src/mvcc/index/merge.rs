@@ -5,9 +5,6 @@
 //!
 //! Merging happens after the removal is complete and is not needed for correctness. It is therefore skipped
 //! if the sibling is not in memory, and the next removal from the page tries again.
-//!
-//! A key's *stem* is the part that is stored in its page. It is the whole key, unless the key is so long that
-//! its *tail* goes to overflow pages (see the `layout` module).
 
 use super::items::Items;
 use super::layout::{CAPACITY, Child, INNER, LEAF};

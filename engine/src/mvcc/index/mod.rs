@@ -15,10 +15,6 @@
 //! (the store does). It is safe code that works on byte slices, and it returns [`Error::Corrupt`] for bytes
 //! that do not form a valid tree.
 //!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
-//!
 //! # Modules
 //!
 //! - [`layout`] defines the page format. `node` accesses one page, `items` moves entries between pages, and

@@ -3,9 +3,6 @@
 //! [`Node::open`] validates the page header, and [`Node::entry`] validates each entry whenever it is read. A
 //! page with arbitrary contents therefore causes [`Error::Corrupt`] and never a panic. Edits that rearrange a
 //! page are in `items`.
-//!
-//! A key's *stem* is the part that is stored in its page. It is the whole key, unless the key is so long that
-//! its *tail* goes to overflow pages (see the `layout` module).
 
 use std::cmp::Ordering;
 use std::hint::black_box;

@@ -7,9 +7,6 @@
 //! after which the batch must be abandoned.
 //!
 //! A removal finishes by merging pages that have become underfull; see `merge`.
-//!
-//! A key's *stem* is the part that is stored in its page. It is the whole key, unless the key is so long that
-//! its *tail* goes to overflow pages (see the `layout` module).
 
 use super::layout::{
     CHAIN, Chain, Child, INNER, LEAF, SLOT, VALUE_INLINE_MAX, common_prefix_len, stem, tail,

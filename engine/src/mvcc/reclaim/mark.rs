@@ -1,7 +1,4 @@
 //! Counts obsolete records by scanning the records between the previous watermark and the new one.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use super::{Reclaim, ReclaimBudget};
 use crate::mvcc::CacheMiss;

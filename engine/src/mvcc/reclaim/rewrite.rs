@@ -1,7 +1,4 @@
 //! Copies the records that are still needed from one or more adjacent chunks into one new chunk.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::BTreeSet;
 

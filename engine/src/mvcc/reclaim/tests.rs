@@ -2,8 +2,6 @@
 //!
 //! They check that only obsolete records disappear, that every readable revision stays intact, and that each
 //! obsolete record is eventually dropped or counted.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeMap;
 

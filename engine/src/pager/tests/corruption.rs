@@ -1,7 +1,5 @@
 //! Tests of corrupt, truncated and unsupported index files, and of the format 1 fixture that every later
 //! version must be able to open.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use super::disk::MemDisk;
 use super::toy::{LIMITS, build, change, children, load_values, open_toy};

@@ -1,6 +1,4 @@
 //! Tests that the index can be reopened after a power failure at any point during a checkpoint.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use super::disk::MemDisk;
 use super::toy::{build, change, load_values, open_toy};

@@ -1,6 +1,4 @@
 //! Tests a restart after a failed disk operation, when the page cache may show data that is not durable.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::io::ErrorKind;
 

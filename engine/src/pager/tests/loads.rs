@@ -1,6 +1,4 @@
 //! Tests of page loading and frame prefaulting, including changes to the tree while a load is in flight.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use super::disk::MemDisk;
 use super::toy::{build, change, children, open_toy, values};

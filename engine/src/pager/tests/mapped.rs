@@ -1,7 +1,5 @@
 //! Tests with a real, memory-mapped index file: moving pages from frames to the mapping, read errors,
 //! eviction, and returning memory to the operating system.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,7 +1,5 @@
 //! Tests one writer with readers on real threads. This checks on the whole pager what the loom test checks on
 //! a two-page model.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

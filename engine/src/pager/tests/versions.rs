@@ -1,7 +1,5 @@
 //! A property test that runs random changes, checkpoints, pins and power failures, and compares each version
 //! of the tree with a model, which is a plain list of its values.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::collections::VecDeque;
 

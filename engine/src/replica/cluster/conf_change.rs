@@ -8,11 +8,6 @@
 //! Like a write, a change is proposed at most once. The leader accepts a forwarded change only once, and only
 //! if it was sent in the leader's own term. A lost change is not sent again; its client gets a timeout, which
 //! means that the outcome is unknown.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};

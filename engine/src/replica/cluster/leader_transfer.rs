@@ -1,7 +1,5 @@
 //! Leader transfers (Raft thesis, section 3.10): the `MoveLeader` calls that wait for one, and the choice of
 //! a transferee when the leader shuts down or its disk stalls.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use std::time::{Duration, Instant};
 

@@ -4,8 +4,6 @@
 //! responds to every message of a removed member with a notification. A removed voter that missed the entry
 //! eventually starts an election and so triggers that response. A learner or a recovering member never starts
 //! one, so it sends an explicit probe instead.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::time::{Duration, Instant};
 

@@ -4,8 +4,6 @@
 //! [`Replica::check_peer`] before it reads any message, and the dialer checks the listener's with
 //! [`Replica::is_of_other_founding`] before it sends any. The checks compare the foundings and the versions
 //! of the two members. `docs/internals/cluster-identity.md` gives the reasons for each rule.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use super::Replica;
 pub use super::cluster::local_member::StopReason;

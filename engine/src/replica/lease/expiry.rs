@@ -4,10 +4,6 @@
 //! revocations, turns its expired leases and checkpoints into writes to propose, and resumes the renewals
 //! that waited for them. As in etcd, the lessor is *primary* while it may let leases expire. That is the case
 //! on a leader that has applied an entry of its own term.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::time::{Duration, Instant};
 

@@ -9,10 +9,6 @@
 //! 3. The history must be durable, because the index refers to its records.
 //! 4. A background thread writes the pages. One write of a meta page then switches to the new checkpoint.
 //! 5. Only then are WAL segments released. They are reused once the following checkpoint is durable too.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use raft::LogPosition;
 

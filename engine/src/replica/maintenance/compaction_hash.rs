@@ -2,8 +2,6 @@
 //!
 //! As in etcd, a compaction has a hash of the records up to its revision. `HashKV` and the corruption check
 //! use it. Reclaim does not free the records of a compaction until its hash is complete.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use crate::mvcc::hash::{CompactionHashes, KvHash};
 use crate::replica::cache_miss::CacheLoader;

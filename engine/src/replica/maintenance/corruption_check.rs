@@ -14,8 +14,6 @@
 //! with its hash.)
 //!
 //! A request is repeated until it has a response. A member that does not have the hash yet sends nothing.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -12,8 +12,6 @@
 //!
 //! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in the slices that
 //! [`crate::sched`] grants to the maintenance class.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 pub(super) mod checkpoint;
 pub(super) mod compaction_hash;

@@ -11,8 +11,6 @@
 //! A slice runs at the start of an iteration, before anything is applied. At that point the driver holds
 //! every response of the earlier iterations, and has reported the oldest revision that it still reads. The
 //! watermark therefore never passes a record that a response refers to.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::{Duration, Instant};
 

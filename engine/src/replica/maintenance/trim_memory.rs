@@ -1,6 +1,4 @@
 //! Gradually returns memory that was needed under load to the operating system.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::{Duration, Instant};
 

@@ -5,10 +5,6 @@
 //! only the metadata tables, the one unfinished chunk of the history, and the WAL. The replica's first
 //! iterations apply the WAL entries after the checkpoint, and the index is preloaded for them while the WAL is
 //! read.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 mod repair;
 

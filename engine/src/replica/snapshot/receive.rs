@@ -14,9 +14,6 @@
 //!
 //! A quarantined member keeps its log if that contains the snapshot's last entry. In step 1, Raft then logs
 //! only the snapshot's configuration, and that write takes the place of the mark.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::time::{Duration, Instant};
 

@@ -3,10 +3,6 @@
 //! The sender does not copy the store. It records the published state in a header, holds back reclaim at the
 //! header's watermark, and reads the records from the history while it sends them. If no acknowledgement
 //! arrives, it resends everything from the last acknowledged record.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

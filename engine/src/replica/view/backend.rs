@@ -1,7 +1,5 @@
 //! The interface through which the service layer reads a member, on the replica thread or on a frontend
 //! thread.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Instant;
 

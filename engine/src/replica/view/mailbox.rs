@@ -2,8 +2,6 @@
 //!
 //! Locks are held only to move or copy data into or out of a queue. Atomic flags let either side skip the
 //! lock when its queue is empty.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering, fence};

@@ -15,8 +15,6 @@
 //!      └─ watermark ──────── Mailbox ─────────► limits reclaim
 //! ```
 //!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
-//!
 //! # Reads are never too old
 //!
 //! 1. The replica thread puts deltas into the mailbox and then publishes the version that they belong to. A

@@ -1,6 +1,4 @@
 //! The replica thread's side of the read views: it publishes versions to them and replies to their requests.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::HashMap;
 use std::sync::Arc;

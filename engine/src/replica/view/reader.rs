@@ -1,6 +1,4 @@
 //! The frontend thread's side of a read view. The [parent module](super) explains the protocol.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

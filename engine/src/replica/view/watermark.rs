@@ -1,7 +1,5 @@
 //! The watermark with which a read view holds back reclaim. `tests/loom_publish.rs` checks the protocol with
 //! loom.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use crate::pager::sync::{AtomicU64, Ordering, fence};
 use crate::types::Revision;

@@ -2,8 +2,6 @@
 //!
 //! Both Raft snapshot installation and snapshot file restore use this module. The member's previous state is
 //! not touched until that checkpoint is durable; its files are deleted afterwards.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::collections::BTreeSet;
 

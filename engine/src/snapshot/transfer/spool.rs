@@ -2,9 +2,6 @@
 //!
 //! Records go directly into new history files, where they remain after installation. Everything else goes
 //! into the spool file, `incoming`.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::VecDeque;
 

@@ -17,11 +17,6 @@
 //!
 //! After a failed operation, the writer acknowledges nothing more. It is unknown what the kernel did with the
 //! data, and a retry could report success for data that was dropped (PostgreSQL's "fsyncgate").
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process. The comment of
-//! the `wal` module defines the other terms of the WAL, such as *head block* and *cut*. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use std::collections::VecDeque;
 use std::time::Instant;

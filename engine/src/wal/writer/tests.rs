@@ -1,6 +1,4 @@
 //! Tests of the WAL writer's batching, durability tracking, seals and failure handling.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*.
 
 use std::time::Duration;
 

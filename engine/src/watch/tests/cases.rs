@@ -1,6 +1,4 @@
 //! Tests of individual watch scenarios, each with its own small history.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use super::*;
 use crate::mvcc::reclaim::ReclaimBudget;

@@ -2,8 +2,6 @@
 //!
 //! A run mixes random writes, compactions, creations, cancellations and progress requests, with clients that
 //! stop reading, small budgets and cache misses. `cases` has tests of individual scenarios.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 mod cases;
 

@@ -3,10 +3,6 @@
 //!
 //! The invariant numbers refer to the table in `docs/internals/raft.md`. Where possible, a check uses the
 //! messages and disk contents that it has observed instead of trusting a member's own state.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A member's
-//! *incarnation* is the number of times that it has been started before. A *read round* is a numbered batch
-//! of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use std::collections::{BTreeMap, BTreeSet};
 

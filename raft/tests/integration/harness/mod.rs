@@ -5,9 +5,6 @@
 //!
 //! Every event is appended to a text trace (see [`trace`]) and checked against the safety properties in
 //! [`Invariants`]. The [`script`] module drives a cluster from a scenario file.
-//!
-//! A member's *incarnation* is the number of times that it has been started before. A *read round* is a
-//! numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 mod invariants;
 pub mod script;

@@ -1,7 +1,5 @@
 //! Limits on in-flight messages and on memory, and the rejection of malformed messages. The thesis does not
 //! specify these; they complement the pipelining of §10.2.1.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use super::helpers::*;
 

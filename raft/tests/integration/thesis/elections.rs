@@ -2,9 +2,6 @@
 //!
 //! The helpers `member`, `candidate` and `leader` create member 1 in that state. Their arguments are the
 //! number of voters, the current term, and the term of each log entry.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
-//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use super::helpers::*;
 

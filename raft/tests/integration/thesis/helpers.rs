@@ -1,8 +1,5 @@
 //! Helpers for tests that run member 1 alone. They create the member in a given state, build the messages of
 //! its peers, and inspect its replies.
-//!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
 
 pub use bytes::Bytes;
 pub use raft::{

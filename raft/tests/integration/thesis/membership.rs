@@ -1,7 +1,5 @@
 //! The preconditions of leader transfers (§3.10) and membership changes (chapter 4). The scenario files cover
 //! complete transfers and changes.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use super::helpers::*;
 

@@ -1,7 +1,4 @@
 //! Linearizable reads (§6.4).
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
-//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use super::helpers::*;
 

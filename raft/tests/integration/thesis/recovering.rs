@@ -1,8 +1,7 @@
 //! Recovery of a member that has lost acknowledged data. It stores entries, but does not vote or count toward
 //! a quorum until it has reached its recovery target. The thesis does not cover this case.
 //!
-//! "The thesis" is Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round* is
-//! a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
+//! "The thesis" is Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use super::helpers::*;
 

@@ -1,7 +1,5 @@
 //! Safety (§3.6): the election restriction and the commit rule. This module also checks that forwarded
 //! proposals are appended at most once.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use super::helpers::*;
 

@@ -1,6 +1,4 @@
 //! Log compaction and snapshots (chapter 5). The scenario files cover complete transfers of snapshots.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014).
 
 use raft::ProgressState;
 

@@ -16,8 +16,6 @@
 //!    once.
 //!
 //! Compactions and alarms do not create revisions, so any order that real time allows is accepted for them.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,6 +1,4 @@
 //! Tests of the checker on small hand-written histories.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use bytes::Bytes;
 

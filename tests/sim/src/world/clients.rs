@@ -1,6 +1,4 @@
 //! The simulated key-value clients: which member they use, how long they wait, and when they retry.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Duration;
 

@@ -2,8 +2,6 @@
 //!
 //! In the recovery phase all faults are repaired. The members must then converge on the same log within a
 //! time limit, after which each store is verified.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Duration;
 

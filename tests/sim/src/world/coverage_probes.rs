@@ -2,9 +2,6 @@
 //!
 //! The probes only observe messages and the public state of each member, so the server code needs no
 //! instrumentation.
-//!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -3,8 +3,6 @@
 //! An inspection verifies the calls since the previous one, the users and roles, and the watchers. It then
 //! compares full range reads and `HashKV` results at several revisions with the model. Finally all clients
 //! disconnect, and the member must release everything that it held for them.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Duration;
 

@@ -2,9 +2,6 @@
 //!
 //! This module provides the operations. The cluster scenario in [`crate::cluster`] and the scripted tests
 //! decide which changes to request.
-//!
-//! A node's *incarnation* is the number of processes that have started on it. A member *publishes* its name
-//! and client URLs by recording them in the cluster's membership.
 
 use std::time::Duration;
 

@@ -26,10 +26,6 @@
 //! - `data_loss` wipes a member's disk or rolls it back.
 //! - `inspect` reads a member's store and verifies it.
 //! - `coverage_probes` detects coverage points.
-//!
-//! A node's *incarnation* is the number of processes that have started on it. Applied changes are *published*
-//! when they become visible to readers, as a new version of the store. A `seeded::is` condition selects a
-//! deliberate bug that the simulator must detect. It is always false in normal builds (see `raft::seeded`).
 
 mod administrator;
 mod attacks;

@@ -2,8 +2,6 @@
 //!
 //! An iteration runs the steps that [`service::dispatcher`] defines for the server's event loop. The simulator does the
 //! I/O between them, and then checks its invariants.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::{Duration, Instant};
 

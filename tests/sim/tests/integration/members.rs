@@ -1,8 +1,6 @@
 //! Scripted membership changes. The tests check the responses and what each member knows afterwards.
 //!
 //! The cluster runs in `random_runs.rs` make membership changes at random.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use std::time::Duration;
 

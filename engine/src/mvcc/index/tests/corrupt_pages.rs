@@ -1,6 +1,4 @@
 //! Tests that corrupt pages cause errors, and never a panic or an infinite loop.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use proptest::prelude::*;
 

@@ -2,8 +2,6 @@
 //!
 //! `pages` provides page memory that enforces the pager's rules, `corrupt_pages` feeds the tree invalid
 //! pages, and `tables` tests the typed `Index` interface.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,5 @@
 //! In-memory pages for tests. They enforce every rule of [`WritePages`], and can be evicted to provoke
 //! misses.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step.
 
 use std::cell::Cell;
 

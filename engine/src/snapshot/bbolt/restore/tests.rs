@@ -1,6 +1,4 @@
 //! Tests that restore snapshot files and start a member from the result.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::io;
 use std::time::{Duration, Instant};
