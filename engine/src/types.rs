@@ -75,7 +75,7 @@ pub struct Member {
 impl Member {
     /// Returns whether the member has recorded its client URLs in the membership, which it does when it first
     /// runs.
-    pub fn has_published(&self) -> bool {
+    pub fn has_registered(&self) -> bool {
         !self.client_urls.is_empty()
     }
 }

@@ -57,7 +57,7 @@ fn assert_exits(mut server: Server, reason: &str) {
 /// Checks that `MemberList` reports the member's client URLs even to a client that connects before the member
 /// is ready.
 #[test]
-fn first_client_sees_published_urls() -> Result<()> {
+fn first_client_sees_registered_urls() -> Result<()> {
     let binary = &subject::default()?;
     for _ in 0..FIRST_STARTS {
         let (server, started) = (Server::launch(binary, Site::new("bootstrap")?, &[])?, Instant::now());
@@ -70,7 +70,7 @@ fn first_client_sees_published_urls() -> Result<()> {
             std::thread::sleep(Duration::from_millis(1));
         }
         let members = members_of(server.client())?;
-        assert!(!members[0].client_ur_ls.is_empty(), "client URLs are not published yet: {members:?}");
+        assert!(!members[0].client_ur_ls.is_empty(), "client URLs are not registered yet: {members:?}");
     }
     Ok(())
 }

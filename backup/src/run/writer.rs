@@ -261,7 +261,7 @@ impl Writer<'_> {
                 self.list_target.notify_one();
             }
             self.written.send_replace(revision);
-            self.publish(complete);
+            self.update_metrics(complete);
             if let Some(end) = end {
                 let message = format_args!("chain {} is written up to revision {revision}", self.chain);
                 self.context.monitor.log(Level::Info, message);
@@ -278,7 +278,7 @@ impl Writer<'_> {
                     _ => started.elapsed() >= SEGMENT_INTERVAL || queued >= SEGMENT_BYTES,
                 };
                 if queued == 0 {
-                    self.publish(now_complete);
+                    self.update_metrics(now_complete);
                 }
                 if is_due {
                     break;
@@ -319,7 +319,7 @@ impl Writer<'_> {
     }
 
     /// Updates the metrics. Without a snapshot, the segments do not count as a backup.
-    fn publish(&self, complete: Time) {
+    fn update_metrics(&self, complete: Time) {
         let (Some(snapshot), monitor) = (self.snapshot.get(), &self.context.monitor) else { return };
         monitor.last_snapshot.set(snapshot.time.seconds());
         monitor.last_success.set(complete.seconds());

@@ -3,7 +3,7 @@
 //! ```text
 //!  offset  size
 //!       0     1  format, 1
-//!       1     1  kind: 0 add or remove, 1 promote, 2 update peer URLs, 3 publish, 4 set cluster
+//!       1     1  kind: 0 add or remove, 1 promote, 2 update peer URLs, 3 register, 4 set cluster
 //!       2     2  maximum number of learners
 //!       4     8  request ID of the waiting call, or 0
 //!      12     -  name, peer URLs, client URLs, encoded as in `record`; for kind 4, the cluster attributes
@@ -36,7 +36,7 @@ pub enum MemberChange {
         peer_urls: Vec<String>,
     },
     /// Announces the name and client URLs of a member that has started.
-    Publish {
+    Register {
         /// The member ID.
         id: u64,
         /// The member's name.
@@ -69,7 +69,7 @@ const FORMAT: u8 = 1;
 const ADD_OR_REMOVE: u8 = 0;
 const PROMOTION: u8 = 1;
 const UPDATE: u8 = 2;
-const PUBLICATION: u8 = 3;
+const REGISTRATION: u8 = 3;
 const SET_CLUSTER: u8 = 4;
 
 impl MemberChange {
@@ -78,7 +78,7 @@ impl MemberChange {
         match self {
             MemberChange::Add(member) => member.id,
             MemberChange::Remove(id) | MemberChange::Promote(id) => *id,
-            MemberChange::Update { id, .. } | MemberChange::Publish { id, .. } => *id,
+            MemberChange::Update { id, .. } | MemberChange::Register { id, .. } => *id,
             MemberChange::SetCluster { proposer, .. } => *proposer,
         }
     }
@@ -100,10 +100,10 @@ impl MemberProposal {
                 attributes.peer_urls.clone_from(peer_urls);
                 (ConfChangeOp::Update, UPDATE)
             }
-            MemberChange::Publish { name, client_urls, .. } => {
+            MemberChange::Register { name, client_urls, .. } => {
                 attributes.name.clone_from(name);
                 attributes.client_urls.clone_from(client_urls);
-                (ConfChangeOp::Update, PUBLICATION)
+                (ConfChangeOp::Update, REGISTRATION)
             }
             MemberChange::SetCluster { .. } => (ConfChangeOp::Update, SET_CLUSTER),
         };
@@ -141,8 +141,8 @@ impl MemberProposal {
             (ConfChangeOp::Remove, ADD_OR_REMOVE) => MemberChange::Remove(id),
             (ConfChangeOp::AddVoter, PROMOTION) => MemberChange::Promote(id),
             (ConfChangeOp::Update, UPDATE) => MemberChange::Update { id, peer_urls: attributes.peer_urls },
-            (ConfChangeOp::Update, PUBLICATION) => {
-                MemberChange::Publish { id, name: attributes.name, client_urls: attributes.client_urls }
+            (ConfChangeOp::Update, REGISTRATION) => {
+                MemberChange::Register { id, name: attributes.name, client_urls: attributes.client_urls }
             }
             _ => return None,
         };
@@ -173,7 +173,7 @@ mod tests {
             MemberChange::Remove(3),
             MemberChange::Promote(3),
             MemberChange::Update { id: 3, peer_urls: urls() },
-            MemberChange::Publish { id: 3, name: "a".into(), client_urls: urls() },
+            MemberChange::Register { id: 3, name: "a".into(), client_urls: urls() },
             MemberChange::SetCluster { proposer: 3, attributes: ClusterAttributes::default() },
         ];
         for change in changes {

@@ -117,7 +117,7 @@ impl ClusterMembers {
             }
             MemberChange::Promote(_)
             | MemberChange::Remove(_)
-            | MemberChange::Publish { .. }
+            | MemberChange::Register { .. }
             | MemberChange::SetCluster { .. } => Ok(()),
         }
     }
@@ -144,7 +144,7 @@ impl ClusterMembers {
     ///
     /// # Panics
     ///
-    /// Panics if `change` promotes, updates or publishes a member that does not exist.
+    /// Panics if `change` promotes, updates or registers a member that does not exist.
     pub fn with_change(&self, change: &MemberChange) -> ClusterMembers {
         let mut after = self.clone();
         after.unstored = false;
@@ -157,7 +157,7 @@ impl ClusterMembers {
             }
             MemberChange::Promote(_) => after.member_mut(id).is_learner = false,
             MemberChange::Update { peer_urls, .. } => after.member_mut(id).peer_urls.clone_from(peer_urls),
-            MemberChange::Publish { name, client_urls, .. } => {
+            MemberChange::Register { name, client_urls, .. } => {
                 after.member_mut(id).name.clone_from(name);
                 after.member_mut(id).client_urls.clone_from(client_urls);
             }
@@ -216,7 +216,7 @@ mod tests {
             check(Remove(id), 1, Err(ApiError::MemberNotFound));
             check(Promote(id), 1, Err(ApiError::MemberNotFound));
             check(Update { id, peer_urls: vec![] }, 1, Err(ApiError::MemberNotFound));
-            check(Publish { id, name: "x".into(), client_urls: vec![] }, 1, Err(ApiError::MemberNotFound));
+            check(Register { id, name: "x".into(), client_urls: vec![] }, 1, Err(ApiError::MemberNotFound));
         }
         check(Promote(3), 1, Ok(()));
         check(Promote(2), 1, Err(ApiError::MemberNotLearner));

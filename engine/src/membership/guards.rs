@@ -2,7 +2,7 @@
 //!
 //! The leader runs them, because it is the only member that receives messages from all others. (In etcd, the
 //! member that received the request runs them, based on its own connections.) Only voters are counted. A
-//! member counts as *started* once it has published its name.
+//! member counts as *started* once it has registered its name.
 
 use super::{ClusterMembers, MemberChange};
 use crate::error::ApiError;
@@ -73,7 +73,7 @@ pub fn check(
             }
             Ok(())
         }
-        MemberChange::Update { .. } | MemberChange::Publish { .. } | MemberChange::SetCluster { .. } => {
+        MemberChange::Update { .. } | MemberChange::Register { .. } | MemberChange::SetCluster { .. } => {
             Ok(())
         }
     }

@@ -50,7 +50,7 @@ pub enum EntryType {
     RemoveMember,
     PromoteMember,
     UpdateMember,
-    PublishMember,
+    RegisterMember,
     SetCluster,
 }
 
@@ -77,7 +77,7 @@ impl EntryType {
             MemberChange::Remove(_) => EntryType::RemoveMember,
             MemberChange::Promote(_) => EntryType::PromoteMember,
             MemberChange::Update { .. } => EntryType::UpdateMember,
-            MemberChange::Publish { .. } => EntryType::PublishMember,
+            MemberChange::Register { .. } => EntryType::RegisterMember,
             MemberChange::SetCluster { .. } => EntryType::SetCluster,
         }
     }
@@ -87,7 +87,7 @@ impl EntryType {
         use EntryType::*;
         match self {
             Put | DeleteRange | Txn | Compact | Alarm | LeaseGrant | LeaseRevoke | LeaseCheckpoint | Auth
-            | AddMember | RemoveMember | PromoteMember | UpdateMember | PublishMember | SetCluster => {
+            | AddMember | RemoveMember | PromoteMember | UpdateMember | RegisterMember | SetCluster => {
                 ClusterVersion::INITIAL
             }
         }

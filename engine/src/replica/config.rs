@@ -43,9 +43,9 @@ pub struct Config {
     pub founding: Option<Founding>,
     /// The cluster versions that this member supports.
     pub versions: VersionSupport,
-    /// The name of this member, which it publishes to the cluster after it has started.
+    /// The name of this member, which it registers to the cluster after it has started.
     pub name: String,
-    /// The URLs at which clients reach this member, published together with the name.
+    /// The URLs at which clients reach this member, registered together with the name.
     pub client_urls: Vec<String>,
     /// Whether to reject membership changes that would cause a loss of quorum (etcd's
     /// `--strict-reconfig-check`).

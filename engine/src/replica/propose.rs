@@ -460,13 +460,13 @@ impl Replica {
         if !self.stopping && self.cluster.attributes.poll(&mut self.raft, self.store.members()) {
             self.proposals.set_recently_proposed(true);
         }
-        // A handshake tells a published member with an unused log that it has lost its data. A member that
-        // takes part in handshakes therefore publishes only when its log is durably in use.
-        let may_publish =
+        // A handshake tells a registered member with an unused log that it has lost its data. A member that
+        // takes part in handshakes therefore registers only when its log is durably in use.
+        let may_register =
             self.raft.is_from_leader(self.raft.durable_index()) || self.config.founding.is_none();
         let (local_member, conf_changes) = (&mut self.cluster.local_member, &self.cluster.conf_changes);
-        let can_publish = may_publish && self.raft.leader().is_some() && !conf_changes.is_publishing();
-        if can_publish && let Some(change) = local_member.poll_publish(now, self.store.members()) {
+        let can_register = may_register && self.raft.leader().is_some() && !conf_changes.is_registering();
+        if can_register && let Some(change) = local_member.poll_register(now, self.store.members()) {
             // The member tries again later if the change is not admitted.
             let _ = self.change_member(now, CallId::DETACHED, change);
         }

@@ -193,7 +193,7 @@ fn create_cluster(
     let peers = PeerClient { http_get: io.http_get, timeout: NEW_CLUSTER_TIMEOUT, log: None };
     if let Ok(remote) = peers.cluster(&cluster.urls_except(&config.name)) {
         reject_etcd(&remote)?;
-        if remote.members.iter().any(|member| member.id == identity.member_id && member.has_published()) {
+        if remote.members.iter().any(|member| member.id == identity.member_id && member.has_registered()) {
             return Ok(rejoin(remote, identity.member_id));
         }
     }
@@ -214,7 +214,7 @@ fn create_cluster(
                 }),
             }
         }
-        // Each member chose different placeholder names for the others. The real names are published later.
+        // Each member chose different placeholder names for the others. The real names are registered later.
         Some(Discovery::Srv(_)) => Ok(identity.without_names()),
     }?;
     Ok((identity, Vec::new()))
@@ -240,13 +240,13 @@ fn join_cluster(
         parse_urls(&member.peer_urls).and_then(|urls| same_addresses(&urls, local_urls, io.resolve)).is_ok()
     };
     let is_former_self =
-        |member: &&Member| member.has_published() && member.name == config.name && has_local_urls(member);
+        |member: &&Member| member.has_registered() && member.name == config.name && has_local_urls(member);
     if let Some(member_id) = remote.members.iter().find(is_former_self).map(|member| member.id) {
         return Ok(rejoin(remote, member_id));
     }
     let member_id = match_members(config, cluster, &remote, io.resolve)
         .map_err(|error| BootstrapError::Membership { cluster: remote.to_string(), error })?;
-    if remote.members.iter().any(|member| member.id == member_id && member.has_published()) {
+    if remote.members.iter().any(|member| member.id == member_id && member.has_registered()) {
         return Ok(rejoin(remote, member_id));
     }
     let others: Vec<Member> = remote.members.iter().filter(|other| other.id != member_id).cloned().collect();

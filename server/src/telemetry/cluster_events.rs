@@ -276,7 +276,7 @@ mod tests {
         let peer_urls = vec![String::from("http://b:2380")];
         let learner = Member { id: 0xb, peer_urls, is_learner: true, ..Member::default() };
         let logged = lines(|events| {
-            let name = MemberChange::Publish { id: 0xb, name: "b".into(), client_urls: Vec::new() };
+            let name = MemberChange::Register { id: 0xb, name: "b".into(), client_urls: Vec::new() };
             let changes =
                 [MemberChange::Add(learner), name, MemberChange::Promote(0xb), MemberChange::Remove(0xb)];
             let mut members = ClusterMembers::default();

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use net::usage::{UsageMeter, UsageReport};
 
 /// Minimum time between two reports of one thread.
-const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// A report is used for this long. Together with [`PUBLISH_INTERVAL`], this bounds the number of reports kept.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// A report is used for this long. Together with [`REPORT_INTERVAL`], this bounds the number of reports kept.
 const WINDOW: Duration = Duration::from_secs(5);
 
 /// The reports of one thread with the times at which they were taken, oldest first.
@@ -34,7 +34,7 @@ pub(crate) struct ThreadUsage {
     history: Arc<UsageHistory>,
     /// The position of this thread's reports in the history.
     index: usize,
-    published_at: Cell<Instant>,
+    reported_at: Cell<Instant>,
 }
 
 impl ThreadUsage {
@@ -44,16 +44,16 @@ impl ThreadUsage {
         let index = threads.len();
         threads.push(ThreadReports::new());
         drop(threads);
-        ThreadUsage { history, index, published_at: Cell::new(now) }
+        ThreadUsage { history, index, reported_at: Cell::new(now) }
     }
 
     /// Moves the counts of this thread's `meter` to the history if that is due. Call it on every timer tick.
-    pub fn publish(&self, now: Instant, meter: &UsageMeter) {
-        let elapsed = now.saturating_duration_since(self.published_at.get());
-        if elapsed < PUBLISH_INTERVAL {
+    pub fn report(&self, now: Instant, meter: &UsageMeter) {
+        let elapsed = now.saturating_duration_since(self.reported_at.get());
+        if elapsed < REPORT_INTERVAL {
             return;
         }
-        self.published_at.set(now);
+        self.reported_at.set(now);
         let report = Arc::new(meter.take_report(elapsed));
         let reports = &mut self.history.lock()[self.index];
         reports.retain(|(taken_at, _)| now < *taken_at + WINDOW);
@@ -87,7 +87,7 @@ mod tests {
         meter.enable(|_, _| None, 2);
         let run = |thread: &ThreadUsage, second, requests| {
             meter.record(&CallOrigin::default(), Traffic { requests, ..Traffic::default() });
-            thread.publish(at(second), &meter);
+            thread.report(at(second), &meter);
         };
         let rate = |second| threads[0].member_report(at(second)).total.requests_per_second.round();
         for second in 1..=20 {

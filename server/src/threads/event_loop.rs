@@ -98,8 +98,8 @@ impl<S> EventLoop<S> {
 
     /// Shares this thread's busiest clients and prefixes with the other threads. The timer task calls this on every
     /// tick.
-    pub fn publish_usage(&self, now: Instant) {
-        self.context.usage.publish(now, &self.context.state.borrow().dispatcher.call_stats().usage);
+    pub fn report_usage(&self, now: Instant) {
+        self.context.usage.report(now, &self.context.state.borrow().dispatcher.call_stats().usage);
     }
 
     /// Records the durations of the calls that have completed, and logs the slow ones. `started_at` is the

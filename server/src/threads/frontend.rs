@@ -144,7 +144,7 @@ impl FrontendThread {
             // JWTs expire by the system clock, which may have been set since the previous tick.
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());
             connections.handle_timeouts(now);
-            self.event_loop.publish_usage(now);
+            self.event_loop.report_usage(now);
             self.handler.balancer.report(now, connections.limit.count());
             if now >= metrics_flushed_at + METRICS_FLUSH_INTERVAL {
                 metrics_flushed_at = now;

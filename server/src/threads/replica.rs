@@ -277,7 +277,7 @@ impl ReplicaThread {
             }
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());
             connections.handle_timeouts(now);
-            self.event_loop.publish_usage(now);
+            self.event_loop.report_usage(now);
             self.disk_io.update_checkpoint_urgency();
             context.signal_tick();
         }

@@ -1,20 +1,20 @@
 //! Checks that the memory held for clients stays within its limit, and is released when they have gone.
 //!
-//! Each thread enforces the limit by itself, from figures that the other threads publish late. The limit
+//! Each thread enforces the limit by itself, from figures that the other threads report late. The limit
 //! therefore has some slack, which [`check_limit`] states exactly.
 
 use service::dispatcher::Usage;
 
 use crate::service_thread::ServiceThread;
 
-/// A thread publishes its total whenever that has changed by the limit divided by this number.
-const PUBLICATION_STEPS: usize = 256;
+/// A thread reports its total whenever that has changed by the limit divided by this number.
+const REPORT_STEPS: usize = 256;
 
 /// Checks the memory of a process after an iteration of the thread with the index `current`.
 ///
 /// - The connections of that thread hold at most the limit.
 /// - The connections of all threads hold at most the limit plus one *step* for each other thread. A step is
-///   1/256 of the limit, and is the amount that a thread may hold without having published it.
+///   1/256 of the limit, and is the amount that a thread may hold without having reported it.
 /// - The second rule is waived if another thread has a connection that is at least as large as this thread's
 ///   largest, less one step. That thread must then free memory, which is checked after its own next iteration.
 ///
@@ -23,7 +23,7 @@ const PUBLICATION_STEPS: usize = 256;
 /// Returns a violation if one of these rules is broken.
 pub fn check_limit(threads: &[ServiceThread], current: usize) -> Result<(), String> {
     let limit = threads[current].dispatcher.client_memory().limit_bytes();
-    let step = limit / PUBLICATION_STEPS;
+    let step = limit / REPORT_STEPS;
     let (mut total, mut own, mut own_largest, mut other_largest) = (0, 0, 0, None);
     for (index, thread) in threads.iter().enumerate() {
         for socket in thread.sockets.values() {

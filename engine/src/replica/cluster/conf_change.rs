@@ -113,9 +113,9 @@ impl ConfChanges {
         self.local.insert(request, LocalChange { proposal, stage: Stage::Unsent });
     }
 
-    /// Returns whether a change that publishes this member's name and client URLs is pending.
-    pub fn is_publishing(&self) -> bool {
-        self.local.values().any(|local| matches!(local.proposal.change, MemberChange::Publish { .. }))
+    /// Returns whether a change that registers this member's name and client URLs is pending.
+    pub fn is_registering(&self) -> bool {
+        self.local.values().any(|local| matches!(local.proposal.change, MemberChange::Register { .. }))
     }
 
     /// Returns whether `request` is a pending local change that has been proposed or forwarded.

@@ -1,4 +1,4 @@
-//! This member's own place in the cluster: publishing its name and client URLs, and detecting its removal.
+//! This member's own place in the cluster: registering its name and client URLs, and detecting its removal.
 //!
 //! A member learns of its removal by applying the entry, or from a peer that has applied it. Such a peer
 //! responds to every message of a removed member with a notification. A removed voter that missed the entry
@@ -14,8 +14,8 @@ use crate::membership::{ClusterMembers, MemberChange};
 use crate::replica::Config;
 use crate::replica::message::{MembershipBody, Message, Outbox};
 
-/// Minimum time between two attempts to publish the name and client URLs.
-const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two attempts to register the name and client URLs.
+const REGISTER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason why a member must stop because of what it learnt in a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct LocalMember {
     probe_interval: Duration,
     removed: bool,
     stop_reason: Option<StopReason>,
-    publish_attempted_at: Option<Instant>,
+    register_attempted_at: Option<Instant>,
     leader_seen_at: Option<Instant>,
     /// When the last probe was sent. Before the first probe, the time of the first timer tick.
     probed_at: Option<Instant>,
@@ -55,7 +55,7 @@ impl LocalMember {
             probe_interval: 2 * config.election_timeout(),
             removed: false,
             stop_reason: None,
-            publish_attempted_at: None,
+            register_attempted_at: None,
             leader_seen_at: None,
             probed_at: None,
         }
@@ -92,15 +92,15 @@ impl LocalMember {
             .is_some_and(|stored| stored.name == self.name && stored.client_urls == self.client_urls)
     }
 
-    /// Returns the change that publishes this member's name and client URLs, if `members` has outdated ones
+    /// Returns the change that registers this member's name and client URLs, if `members` has outdated ones
     /// and an attempt is due.
-    pub fn poll_publish(&mut self, now: Instant, members: &ClusterMembers) -> Option<MemberChange> {
-        let is_due = self.publish_attempted_at.is_none_or(|at| now >= at + PUBLISH_RETRY_INTERVAL);
+    pub fn poll_register(&mut self, now: Instant, members: &ClusterMembers) -> Option<MemberChange> {
+        let is_due = self.register_attempted_at.is_none_or(|at| now >= at + REGISTER_RETRY_INTERVAL);
         if !is_due || members.get(self.id).is_none() || self.is_registered(members) {
             return None;
         }
-        self.publish_attempted_at = Some(now);
-        Some(MemberChange::Publish {
+        self.register_attempted_at = Some(now);
+        Some(MemberChange::Register {
             id: self.id,
             name: self.name.clone(),
             client_urls: self.client_urls.clone(),
@@ -130,10 +130,10 @@ mod tests {
     use crate::replica::tests::fixtures::{Clock, config, follower, take_messages};
 
     #[test]
-    fn outdated_name_is_published_at_most_once_per_second() {
+    fn outdated_name_is_registered_at_most_once_per_second() {
         let (clock, members) = (Clock::new(), ClusterMembers::from_ids(follower().conf_state(), &[]));
         let mut local = LocalMember::new(&Config { name: "renamed".into(), ..config() });
-        let attempts = [0, 999, 1000].map(|millis| local.poll_publish(clock.at(millis), &members).is_some());
+        let attempts = [0, 999, 1000].map(|millis| local.poll_register(clock.at(millis), &members).is_some());
         assert_eq!(attempts, [true, false, true]);
     }
 

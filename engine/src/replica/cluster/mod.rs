@@ -1,7 +1,7 @@
 //! The components that track the cluster: its membership, its leader, and which peers are active.
 //!
 //! Raft itself knows only member IDs and votes. These components add etcd's behaviour around it: validation
-//! of membership changes, publication of names and URLs, detection of this member's removal, and leader
+//! of membership changes, registration of names and URLs, detection of this member's removal, and leader
 //! transfers. The stored membership is in [`crate::membership`].
 
 pub mod attributes;
@@ -39,9 +39,9 @@ pub struct Cluster {
     pub conf_changes: ConfChanges,
     pub liveness: PeerLiveness,
     pub local_member: LocalMember,
-    /// The members whose publication was in the WAL at startup. Even an uncommitted one shows that the member
+    /// The members whose registration was in the WAL at startup. Even an uncommitted one shows that the member
     /// has run.
-    pub published_in_wal: BTreeSet<u64>,
+    pub registered_in_wal: BTreeSet<u64>,
     pub leader: LeaderTracker,
     pub leader_transfers: LeaderTransfers,
     /// This is `Some` once the member has begun to shut down.
@@ -60,7 +60,7 @@ impl Cluster {
             conf_changes: ConfChanges::new(config),
             liveness: PeerLiveness::new(config),
             local_member: LocalMember::new(config),
-            published_in_wal: entries.iter().filter_map(published_member).collect(),
+            registered_in_wal: entries.iter().filter_map(registered_member).collect(),
             leader: LeaderTracker::new(config),
             leader_transfers: LeaderTransfers::default(),
             shutdown: None,
@@ -70,11 +70,11 @@ impl Cluster {
     }
 }
 
-/// Returns the ID of the member that publishes its name and client URLs in `entry`, if any.
-fn published_member(entry: &wal::Entry) -> Option<u64> {
+/// Returns the ID of the member that registers its name and client URLs in `entry`, if any.
+fn registered_member(entry: &wal::Entry) -> Option<u64> {
     let change = (entry.kind == CONF_CHANGE).then(|| ConfChange::decode(&entry.data).ok())??;
     match MemberProposal::decode(&change)?.change {
-        MemberChange::Publish { id, .. } => Some(id),
+        MemberChange::Register { id, .. } => Some(id),
         _ => None,
     }
 }

@@ -27,7 +27,7 @@ pub struct PeerState {
     pub founding_index: u64,
     /// Whether the sender's log starts from a restored or imported store, which only a snapshot can transfer.
     pub is_restored: bool,
-    /// Whether the sender's log shows that the receiver has published, and so has run before.
+    /// Whether the sender's log shows that the receiver has registered, and so has run before.
     pub receiver_has_run: bool,
     /// Whether the sender speaks for its cluster, because it is the leader or the only voter besides the
     /// receiver. Otherwise it may have an outdated membership, or be a leftover of a cluster that no longer
@@ -158,8 +158,8 @@ impl Replica {
             founding: founding.map(|founding| founding.id),
             founding_index: self.founding_index(),
             is_restored: founding.is_some_and(Founding::is_restored),
-            receiver_has_run: members.get(peer).is_some_and(|member| member.has_published())
-                || self.cluster.published_in_wal.contains(&peer),
+            receiver_has_run: members.get(peer).is_some_and(|member| member.has_registered())
+                || self.cluster.registered_in_wal.contains(&peer),
             speaks_for_cluster: self.is_caught_up_leader() || is_only_other_voter,
         })
     }
@@ -286,11 +286,11 @@ impl Replica {
     }
 
     /// Returns whether an accepted handshake, in either direction, proves that this member lacks data that it
-    /// should have. Its log has never been used, but the peer knows that it has published, or the peer was
+    /// should have. Its log has never been used, but the peer knows that it has registered, or the peer was
     /// restored or imported while this member has bootstrapped. The driver must then call
     /// [`Replica::report_data_loss`] before it exchanges any message with that peer.
     ///
-    /// A first start is never mistaken for this, because a member publishes only once its log is durably in
+    /// A first start is never mistaken for this, because a member registers only once its log is durably in
     /// use.
     pub fn reveals_data_loss(&self, state: &PeerState) -> bool {
         let has_lost_log = state.receiver_has_run && !self.raft.is_recovering();

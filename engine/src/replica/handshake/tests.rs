@@ -133,18 +133,18 @@ impl TestCluster {
         cluster
     }
 
-    /// Starts a cluster like [`TestCluster::launch`], and waits until all members have published.
+    /// Starts a cluster like [`TestCluster::launch`], and waits until all members have registered.
     fn new(releases: [VersionSupport; 3]) -> TestCluster {
         let mut cluster = TestCluster::launch(releases);
-        cluster.run_until(TestCluster::has_published);
+        cluster.run_until(TestCluster::has_registered);
         assert!(cluster.replica(1).raft.is_leader());
         cluster
     }
 
-    fn has_published(&self) -> bool {
+    fn has_registered(&self) -> bool {
         self.running
             .values()
-            .all(|replica| replica.members().members().all(Member::has_published) && replica.is_registered())
+            .all(|replica| replica.members().members().all(Member::has_registered) && replica.is_registered())
     }
 
     fn config(&mut self, id: u64, versions: VersionSupport) -> Config {
@@ -360,7 +360,7 @@ fn first_start_that_is_killed_at_any_point_is_not_taken_for_data_loss() {
         }
         cluster.stalled = None;
         cluster.start(3, OLD).unwrap();
-        cluster.run_until(TestCluster::has_published);
+        cluster.run_until(TestCluster::has_registered);
         assert_eq!(cluster.losses, [0; 0], "killed after {steps} steps; stalled: {stalled:?}");
     }
 }
@@ -378,7 +378,7 @@ fn emptied_member_helps_no_peer_to_become_the_leader() {
     assert_eq!(cluster.losses, [3]);
     assert!(cluster.running.values().all(|replica| replica.raft.leader().is_none()));
     cluster.start(1, OLD).unwrap();
-    cluster.run_until(|cluster| !cluster.running[&3].raft.is_recovering() && cluster.has_published());
+    cluster.run_until(|cluster| !cluster.running[&3].raft.is_recovering() && cluster.has_registered());
     assert_eq!(cluster.propose_new_entry(1), Err(ApiError::LeaseExists));
 }
 

@@ -143,7 +143,7 @@ pub(super) fn v2_request(payload: &[u8]) -> Option<&[u8]> {
     Some(if field.iter().all(u8::is_ascii_uppercase) { payload } else { field })
 }
 
-/// Converts a v2 request. etcd 3.5 uses them to publish a member's attributes and the cluster version.
+/// Converts a v2 request. etcd 3.5 uses them to register a member's attributes and the cluster version.
 fn v2_effect(request: &[u8]) -> Result<Effect, ConvertError> {
     let (method, path) = (bytes(request, 2)?, text(bytes(request, 3)?)?);
     let member = path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
@@ -153,14 +153,14 @@ fn v2_effect(request: &[u8]) -> Result<Effect, ConvertError> {
         (b"PUT", Some(id)) => {
             let Member { name, client_urls, .. } =
                 serde_json::from_slice::<MemberJson>(bytes(request, 4)?)?.into();
-            Ok(publication(id, name, client_urls))
+            Ok(registration(id, name, client_urls))
         }
         _ => Ok(Effect::V2Write),
     }
 }
 
-fn publication(id: u64, name: String, client_urls: Vec<String>) -> Effect {
-    if id == 0 { Effect::None } else { Effect::Membership(MemberChange::Publish { id, name, client_urls }) }
+fn registration(id: u64, name: String, client_urls: Vec<String>) -> Effect {
+    if id == 0 { Effect::None } else { Effect::Membership(MemberChange::Register { id, name, client_urls }) }
 }
 
 /// Converts an `InternalRaftRequest`. The numbers are those of its fields in etcd's `raft_internal.proto`.
@@ -213,7 +213,7 @@ fn request_effect(message: &[u8], limits: ApplyLimits) -> Result<Effect, Convert
             let attributes = bytes(body, 2)?;
             let urls = bytes_list(attributes, 2)?.into_iter().map(|url| text(url).map(String::from));
             let name = text(bytes(attributes, 1)?)?.to_owned();
-            return Ok(publication(integer(body, 1)?, name, urls.collect::<Result<_, _>>()?));
+            return Ok(registration(integer(body, 1)?, name, urls.collect::<Result<_, _>>()?));
         }
         1302 => return Ok(Effect::Downgrade(integer(body, 1)? != 0)),
         _ => (user, Write::Auth(auth_request(number, body)?)),

@@ -265,10 +265,10 @@ fn request_keeps_its_user_only_if_etcd_authorizes_it_when_applying() {
 }
 
 #[test]
-fn membership_changes_and_publications_are_converted() {
+fn membership_changes_and_registrations_are_converted() {
     let urls = || vec![String::from("u")];
     let change = |kind, json: &str| effect(1, message(&[(2, kind), (3, 4)], &[(4, json.as_bytes())]));
-    let publish = || MemberChange::Publish { id: 4, name: "n".into(), client_urls: urls() };
+    let register = || MemberChange::Register { id: 4, name: "n".into(), client_urls: urls() };
     let attributes = message(&[(1, 4)], &[(2, &message(&[], &[(1, b"n"), (2, b"u")]))]);
     let v2_json = br#"{"name":"n","clientURLs":["u"]}"#;
     let v2 = message(&[(1, 8)], &[(2, b"PUT"), (3, b"/0/members/4/attributes"), (4, v2_json)]);
@@ -279,9 +279,9 @@ fn membership_changes_and_publications_are_converted() {
         (change(0, r#"{"id":4,"peerURLs":null,"isPromote":true}"#), MemberChange::Promote(4)),
         (change(1, ""), MemberChange::Remove(4)),
         (change(2, r#"{"id":4,"peerURLs":["u"]}"#), MemberChange::Update { id: 4, peer_urls: urls() }),
-        (effect(0, request(1301, &attributes)), publish()),
-        (effect(0, message(&[], &[(2, &v2)])), publish()),
-        (effect(0, v2), publish()),
+        (effect(0, request(1301, &attributes)), register()),
+        (effect(0, message(&[], &[(2, &v2)])), register()),
+        (effect(0, v2), register()),
     ] {
         assert!(matches!(effect, Effect::Membership(found) if found == expected), "{expected:?}");
     }

@@ -254,7 +254,7 @@ impl Site {
         Ok(None)
     }
 
-    /// Returns the founding of the cluster if all members serve, have published their URLs, and have stored
+    /// Returns the founding of the cluster if all members serve, have registered their URLs, and have stored
     /// and applied the leader's whole log.
     fn common_founding(&self) -> Option<FoundingId> {
         let hosts = || self.members.iter().map(|host| &self.hosts[*host]);

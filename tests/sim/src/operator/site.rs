@@ -148,11 +148,11 @@ impl Site {
         }
         let (mut config, nonce) = (self.config(host), self.nonce());
         // At its first start, the server looks for itself in the member lists of its peers.
-        let lists_as_published = |peer: &usize| {
+        let lists_as_registered = |peer: &usize| {
             let member = self.hosts[*peer].replica().and_then(|replica| replica.members().get(id_of(host)));
-            !self.links[host][*peer].is_cut && member.is_some_and(|member| member.has_published())
+            !self.links[host][*peer].is_cut && member.is_some_and(|member| member.has_registered())
         };
-        config.has_lost_data = !config.has_served && self.members.iter().any(lists_as_published);
+        config.has_lost_data = !config.has_served && self.members.iter().any(lists_as_registered);
         let (initial_members, now) = (config.initial_members.clone(), self.now);
         let opened = open::open_or_repair(config, &mut self.hosts[host].directory.disk, None, nonce, now);
         let opened = match opened {

@@ -216,7 +216,7 @@ impl World {
 
     /// Describes the first disagreement about the membership, or returns `None` if there is none.
     ///
-    /// All members must have the same membership and Raft configuration, and each must have published its
+    /// All members must have the same membership and Raft configuration, and each must have registered its
     /// name and client URLs. A removed node must know of its removal if it can reach a current member.
     pub(super) fn membership_disagreement(&self) -> Option<String> {
         if !self.membership.enabled {
@@ -233,7 +233,7 @@ impl World {
             let id = id_of(*node);
             let known = membership.get(id).expect("the node is in the leader's membership");
             if known.name != format!("m{id}") || known.client_urls.is_empty() {
-                return Some(format!("{known:?} has not published its name and client URLs"));
+                return Some(format!("{known:?} has not registered its name and client URLs"));
             }
             let replica = self.nodes[*node].process.as_ref().map(|member| &member.replica);
             if replica.is_none_or(|own| own.members() != membership || own.raft().conf_state() != conf) {

@@ -79,7 +79,7 @@ fn follower(world: &World) -> usize {
 }
 
 #[test]
-fn initial_members_publish_their_names_and_urls() {
+fn initial_members_register_their_names_and_urls() {
     let mut world = healthy_cluster(1);
     for node in 0..3 {
         world.select_node(node);
@@ -316,7 +316,7 @@ fn delete_member_rows(disk: &mut MemDisk, limits: pager::Limits) {
         }
     }
     payload.root = index.root();
-    index.pages_mut().publish(payload.root.page, pager::Tag::default());
+    index.pages_mut().register(payload.root.page, pager::Tag::default());
     let mut checkpoint = index.pages_mut().begin_checkpoint(&payload.encode());
     while let Some((token, op)) = checkpoint.poll() {
         let outcome = disk.run(op);
@@ -337,7 +337,7 @@ fn data_directory_without_member_rows_opens_and_gains_member_attributes() {
     let blank = Member { id: id(0), ..Member::default() };
     assert_eq!(world.replica().members().members().collect::<Vec<_>>(), [&blank]);
     world.shut_down().unwrap();
-    // Restart as a version that publishes the member's name.
+    // Restart as a version that registers the member's name.
     world.membership.enabled = true;
     world.open().unwrap();
     let is_named =
