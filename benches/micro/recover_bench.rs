@@ -11,10 +11,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use engine::disk::file::FileDisk;
 use engine::disk::{Disk, Durability, Op};
+use engine::types::MemberId;
 use engine::wal::recover::Voters;
 use engine::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
 
-const IDENTITY: Identity = Identity { cluster: 1, member: 2 };
+const IDENTITY: Identity = Identity { cluster: 1, member: MemberId(2) };
 const ENTRY_BYTES: usize = 300;
 
 fn main() {

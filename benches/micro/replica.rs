@@ -15,6 +15,7 @@ use engine::replica::open::open;
 use engine::replica::{CallId, Config, Event, Replica, Work};
 use engine::request::{Put, Write};
 use engine::types;
+use engine::types::MemberId;
 
 const KEYS: u64 = 100_000;
 const VALUE: &[u8] = &[b'v'; 256];
@@ -29,9 +30,9 @@ struct Member {
 
 impl Member {
     fn new(id: u64, size: u64) -> Member {
-        let mut config = Config::new(1, id, 3);
+        let mut config = Config::new(1, MemberId(id), 3);
         config.initial_members =
-            (1..=size).map(|id| types::Member { id, ..types::Member::default() }).collect();
+            (1..=size).map(|id| types::Member { id: MemberId(id), ..types::Member::default() }).collect();
         config.quota_bytes = None;
         config.checkpoint_log_bytes = 16 << 20;
         config.wal.segment_bytes = 16 << 20;
@@ -131,7 +132,7 @@ impl Cluster {
             self.members[from].spent += started.elapsed();
             for message in messages {
                 let started = Instant::now();
-                let to = &mut self.members[message.to() as usize - 1];
+                let to = &mut self.members[message.to().0 as usize - 1];
                 to.replica.step(to.now, message).expect("the message is valid");
                 to.spent += started.elapsed();
             }

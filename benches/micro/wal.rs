@@ -5,10 +5,11 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use engine::disk::Output;
 use engine::disk::mem::MemDisk;
+use engine::types::MemberId;
 use engine::wal::recover::Voters;
 use engine::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
 
-const IDENTITY: Identity = Identity { cluster: 1, member: 2 };
+const IDENTITY: Identity = Identity { cluster: 1, member: MemberId(2) };
 
 /// The nonce with which the WAL is opened. A server uses a random number, but the benchmark needs none.
 const NONCE: u64 = 1 << 40;

@@ -43,7 +43,7 @@ use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
     KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, Write,
 };
-use crate::types::LeaseId;
+use crate::types::{LeaseId, MemberId};
 
 /// Identifies a proposed request among the requests of all members and all process runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -129,7 +129,7 @@ pub fn encode(out: &mut impl BufMut, id: RequestId, principal: Principal<'_>, wr
         }
         Write::Alarm(alarm) => {
             out.put_slice(&[alarm.action as u8, alarm.kind as u8]);
-            out.put_slice(&alarm.member.to_le_bytes());
+            out.put_slice(&alarm.member.0.to_le_bytes());
         }
         Write::LeaseGrant(grant) => {
             out.put_slice(&grant.id.0.to_le_bytes());
@@ -525,7 +525,7 @@ impl<'a> Reader<'a> {
             2 => AlarmKind::Corrupt,
             _ => return Err(Undecodable),
         };
-        Ok(Alarm { action, kind, member: self.u64()? })
+        Ok(Alarm { action, kind, member: MemberId(self.u64()?) })
     }
 
     fn lease(&mut self) -> Result<LeaseId, Undecodable> {
@@ -581,7 +581,7 @@ mod tests {
             Write::Alarm(Alarm {
                 action: AlarmAction::Deactivate,
                 kind: AlarmKind::NoSpace,
-                member: u64::MAX,
+                member: MemberId(u64::MAX),
             }),
             Write::LeaseGrant(LeaseGrant { id: LeaseId(i64::MIN), ttl: 9_000_000_001 }),
             Write::LeaseRevoke(LeaseId(7)),

@@ -8,7 +8,7 @@
 
 use crate::auth::AuthRequest;
 pub use crate::key_range::{KeyRange, RangeEnd};
-use crate::types::LeaseId;
+use crate::types::{LeaseId, MemberId};
 
 /// The order of the keys in a range response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -223,7 +223,7 @@ pub struct Alarm {
     /// The action to perform.
     pub action: AlarmAction,
     /// The ID of the member that the alarm belongs to. It is ignored when listing.
-    pub member: u64,
+    pub member: MemberId,
     /// The kind of alarm. When listing, [`AlarmKind::None`] selects all kinds.
     pub kind: AlarmKind,
 }

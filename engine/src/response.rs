@@ -8,7 +8,7 @@
 use crate::auth::{AuthResponse, InvalidatedTokens};
 pub use crate::mvcc::results::{KvFields, KvList, Kvs, PrevKv, RangeResponse};
 use crate::request::{AlarmKind, LeaseCheckpoint};
-use crate::types::{LeaseId, Member, Revision};
+use crate::types::{LeaseId, Member, MemberId, Revision};
 
 /// The successful result of a request.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,7 +31,7 @@ pub enum Response {
         /// The current revision, for the response header.
         revision: Revision,
         /// The listed or affected alarms as (member ID, kind), in ascending order.
-        alarms: Vec<(u64, AlarmKind)>,
+        alarms: Vec<(MemberId, AlarmKind)>,
     },
     /// The response to a lease grant.
     LeaseGrant {

@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+pub use raft::MemberId;
+
 /// The main revision of the store. It starts at 1 and increases by one for each transaction that changes a
 /// key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -60,7 +62,7 @@ impl LeaseId {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     /// The member ID.
-    pub id: u64,
+    pub id: MemberId,
     /// The member's name. It is empty until the member has started for the first time.
     pub name: String,
     /// The URLs at which other members reach this member.

@@ -48,12 +48,12 @@ impl DataReader {
 }
 
 fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
-    let (from, to, term) = (envelope.from(), envelope.to(), Term(envelope.term()));
+    let (from, to, term) = (MemberId(envelope.from()), MemberId(envelope.to()), Term(envelope.term()));
     let lease = |number, body| Message::Lease { from, to, request_id: number, body };
     let member = |body| Message::Membership { from, to, body };
     let hash = |number, body| Message::Hash { from, to, request_id: number, body };
     let transfer = |number, body| Message::Snapshot { from, to, request_id: number, body };
-    let raft = |payload| raft::Message { from: MemberId(from), to: MemberId(to), term, payload };
+    let raft = |payload| raft::Message { from, to, term, payload };
     Some(match envelope.body_type() {
         Body::LeaseRequest => {
             let body = envelope.body_as_lease_request()?;

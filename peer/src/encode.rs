@@ -38,7 +38,7 @@ pub fn encode(message: &Message, out: &mut Vec<Bytes>) {
         }
     };
     let (from, to) = (message.from(), message.to());
-    let envelope = fb::EnvelopeArgs { from, to, term: term.0, body_type, body: Some(body) };
+    let envelope = fb::EnvelopeArgs { from: from.0, to: to.0, term: term.0, body_type, body: Some(body) };
     let envelope = fb::Envelope::create(&mut builder, &envelope);
     builder.finish_minimal(envelope);
     let fits = frame::write(builder.finished_data(), &data, out);
@@ -183,7 +183,7 @@ fn member(builder: &mut Builder, body: &MembershipBody) -> (Body<'static>, Term)
 
 fn transfer(
     builder: &mut Builder,
-    from_to: (u64, u64),
+    from_to: (MemberId, MemberId),
     number: u64,
     body: &SnapshotBody,
 ) -> (Body<'static>, Term) {
@@ -191,7 +191,7 @@ fn transfer(
         SnapshotBody::Chunk { meta, size_bytes, bytes } => {
             assert_eq!(
                 (meta.from, meta.to),
-                (MemberId(from_to.0), MemberId(from_to.1)),
+                from_to,
                 "snapshot chunk metadata must have the same sender and receiver as its message"
             );
             let Payload::Snapshot { meta: state } = &meta.payload else {

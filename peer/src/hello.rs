@@ -39,6 +39,7 @@ use bytes::BufMut;
 use engine::membership::attributes::FoundingId;
 use engine::membership::version::ClusterVersion;
 use engine::replica::handshake::PeerState;
+use engine::types::MemberId;
 
 use super::{Lane, Malformed};
 
@@ -71,9 +72,9 @@ pub struct Hello {
     /// The dialer's cluster ID.
     pub cluster: u64,
     /// The dialer's member ID.
-    pub from: u64,
+    pub from: MemberId,
     /// The ID of the member that the dialer expects to reach.
-    pub to: u64,
+    pub to: MemberId,
     /// The lane that this connection carries.
     pub lane: Lane,
     /// The etcd version that the dialer reports, such as `3.7.5`.
@@ -124,7 +125,7 @@ pub enum HandshakeError {
     )]
     Member {
         /// The listener's member ID.
-        theirs: u64,
+        theirs: MemberId,
     },
     /// The dialer has been removed from the cluster.
     #[error(
@@ -168,8 +169,8 @@ impl Hello {
     pub fn encode(&self) -> Vec<u8> {
         encode_frame(|body| {
             body.put_u64_le(self.cluster);
-            body.put_u64_le(self.from);
-            body.put_u64_le(self.to);
+            body.put_u64_le(self.from.0);
+            body.put_u64_le(self.to.0);
             body.put_u32_le(self.state.supported_version.0);
             body.put_u8(match self.lane {
                 Lane::Urgent => 0,
@@ -211,7 +212,16 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
         }
         let (state, dialled_url) = (body.state()?, body.text().unwrap_or_default());
         let state = PeerState { supported_version, founding_index: body.read_u64().unwrap_or(0), ..state };
-        Some(Hello { cluster, from, to, lane, version, state, peer_urls, dialled_url })
+        Some(Hello {
+            cluster,
+            from: MemberId(from),
+            to: MemberId(to),
+            lane,
+            version,
+            state,
+            peer_urls,
+            dialled_url,
+        })
     })();
     hello.map(|hello| Some((hello, len))).ok_or(Malformed::Handshake)
 }
@@ -225,7 +235,7 @@ impl HelloResponse {
             }
             HelloResponse::Rejected { reason } => match reason {
                 HandshakeError::Cluster { theirs } => (1, *theirs, ""),
-                HandshakeError::Member { theirs } => (2, *theirs, ""),
+                HandshakeError::Member { theirs } => (2, theirs.0, ""),
                 HandshakeError::Removed => (3, 0, ""),
                 HandshakeError::TooOld { cluster } => (4, u64::from(cluster.0), ""),
                 HandshakeError::Founding { theirs } => (6, FoundingId::encode(Some(*theirs)), ""),
@@ -265,7 +275,7 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
                 return Some(HelloResponse::Accepted { version: text, state });
             }
             1 => HandshakeError::Cluster { theirs: number },
-            2 => HandshakeError::Member { theirs: number },
+            2 => HandshakeError::Member { theirs: MemberId(number) },
             3 => HandshakeError::Removed,
             4 => HandshakeError::TooOld { cluster: ClusterVersion(u32::try_from(number).ok()?) },
             5 => HandshakeError::Format { theirs: u16::try_from(number).ok()? },
@@ -383,13 +393,22 @@ mod tests {
             speaks_for_cluster: false,
         };
         let dialled_url = "http://b:1".to_owned();
-        Hello { cluster: 0xc1, from: 0xa, to: 0xb, lane: Lane::Bulk, version, state, peer_urls, dialled_url }
+        Hello {
+            cluster: 0xc1,
+            from: MemberId(0xa),
+            to: MemberId(0xb),
+            lane: Lane::Bulk,
+            version,
+            state,
+            peer_urls,
+            dialled_url,
+        }
     }
 
     fn responses() -> Vec<HelloResponse> {
         let errors = [
             HandshakeError::Cluster { theirs: 0xc2 },
-            HandshakeError::Member { theirs: 0xd },
+            HandshakeError::Member { theirs: MemberId(0xd) },
             HandshakeError::Removed,
             HandshakeError::TooOld { cluster: ClusterVersion(2) },
             HandshakeError::Founding { theirs: FoundingId::new(0xf) },

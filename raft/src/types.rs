@@ -53,6 +53,13 @@ number! {
     ReadRound
 }
 
+/// etcd prints member IDs in hexadecimal.
+impl fmt::LowerHex for MemberId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::LowerHex::fmt(&self.0, f)
+    }
+}
+
 impl Term {
     /// Returns the following term.
     pub fn next(self) -> Self {

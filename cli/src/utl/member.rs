@@ -86,12 +86,13 @@ mod tests {
     use server::datadir::Identity;
 
     use super::*;
+    use engine::types::MemberId;
 
     #[test]
     fn member_opens_after_its_wal_volume_was_replaced() {
         let parent = tempfile::tempdir().unwrap();
         let (data_dir, wal) = (parent.path().join("data"), parent.path().join("wal"));
-        let identity = Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
+        let identity = Identity { cluster_id: 1, member_id: MemberId(2), initial_members: Vec::new() };
         DataDir::create(&data_dir, Some(&wal), identity).unwrap().commit(None).unwrap();
         let dirs = DirArgs { data_dir, wal_dir: Some(wal.clone()) };
         fs::remove_dir_all(&wal).unwrap();

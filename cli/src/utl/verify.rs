@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use engine::disk::DiskError;
 use engine::offline::verify::{Severity, VerifyReport, verify};
+use engine::types::MemberId;
 use engine::wal::recover::Voters;
 use server::datadir::DataDirError;
 
@@ -68,7 +69,7 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
 }
 
 /// Returns the verdict and the next command to run.
-fn next_step(report: &VerifyReport, member: u64, dirs: &DirArgs) -> String {
+fn next_step(report: &VerifyReport, member: MemberId, dirs: &DirArgs) -> String {
     let data_dir = dirs.data_dir.display();
     let start = format!("with its usual flags:\n  kontiki --data-dir {data_dir} ...");
     let export = format!("  kontiki utl snapshot export --accept-data-loss {dirs} rescued.db");

@@ -145,13 +145,15 @@ mod tests {
     use engine::replica::force_new_cluster::force_new_cluster;
 
     use super::*;
+    use engine::types::MemberId;
 
     /// Creates the data directory of a member with a separate WAL directory, and returns both paths.
     fn create_member(parent: &Path) -> (PathBuf, PathBuf) {
         let (path, wal_dir) = (parent.join("data"), parent.join("wal"));
-        let identity = datadir::Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
+        let identity =
+            datadir::Identity { cluster_id: 1, member_id: MemberId(2), initial_members: Vec::new() };
         let mut dir = DataDir::create(&path, Some(&wal_dir), identity).unwrap();
-        let mut config = replica::Config::new(1, 2, 3);
+        let mut config = replica::Config::new(1, MemberId(2), 3);
         config.reserve_bytes = 0;
         force_new_cluster(config, &mut FileDisk::existing(dir.path(), &wal_dir), 1 << 40, Instant::now())
             .unwrap();

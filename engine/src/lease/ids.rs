@@ -4,7 +4,7 @@
 //! runs, and an 8-bit counter that carries into them. etcd uses the start time for the 40 bits; Kontiki uses
 //! a random number. The sign bit is cleared.
 
-use crate::types::LeaseId;
+use crate::types::{LeaseId, MemberId};
 
 /// A generator of lease IDs for one process run of one member.
 #[derive(Clone, Debug)]
@@ -14,9 +14,9 @@ pub struct LeaseIds {
 
 impl LeaseIds {
     /// Creates a generator for `member`. `nonce` is a random number chosen for this process run.
-    pub fn new(member: u64, nonce: u64) -> LeaseIds {
+    pub fn new(member: MemberId, nonce: u64) -> LeaseIds {
         let start = nonce & ((1 << 40) - 1);
-        LeaseIds { next: (member & 0xffff) << 48 | start << 8 }
+        LeaseIds { next: (member.0 & 0xffff) << 48 | start << 8 }
     }
 
     /// Returns the next ID, which is always positive.
@@ -40,7 +40,7 @@ mod tests {
 
     #[test]
     fn ids_are_positive_and_count_up() {
-        let mut ids = LeaseIds::new(0xffff_1234_8765, 0xab_cdef_0123_4567);
+        let mut ids = LeaseIds::new(MemberId(0xffff_1234_8765), 0xab_cdef_0123_4567);
         assert_eq!(ids.next_id(), LeaseId(0x0765_ef01_2345_6701));
         let mut last = ids.next_id();
         for _ in 0..600 {

@@ -25,20 +25,20 @@ pub enum MemberChange {
     /// Adds a voter or a learner. It has no name until it has started.
     Add(Member),
     /// Removes the member with this ID. The ID can never be used again.
-    Remove(u64),
+    Remove(MemberId),
     /// Promotes the learner with this ID to a voter.
-    Promote(u64),
+    Promote(MemberId),
     /// Replaces a member's peer URLs.
     Update {
         /// The member ID.
-        id: u64,
+        id: MemberId,
         /// The new peer URLs.
         peer_urls: Vec<String>,
     },
     /// Announces the name and client URLs of a member that has started.
     Register {
         /// The member ID.
-        id: u64,
+        id: MemberId,
         /// The member's name.
         name: String,
         /// The member's client URLs.
@@ -47,7 +47,7 @@ pub enum MemberChange {
     /// Replaces the attributes of the cluster. Only the leader makes this change, and never on request.
     SetCluster {
         /// The ID of the leader. Raft requires every configuration change to name a member.
-        proposer: u64,
+        proposer: MemberId,
         /// The new attributes.
         attributes: ClusterAttributes,
     },
@@ -74,7 +74,7 @@ const SET_CLUSTER: u8 = 4;
 
 impl MemberChange {
     /// Returns the ID of the affected member.
-    pub fn id(&self) -> u64 {
+    pub fn id(&self) -> MemberId {
         match self {
             MemberChange::Add(member) => member.id,
             MemberChange::Remove(id) | MemberChange::Promote(id) => *id,
@@ -114,12 +114,12 @@ impl MemberProposal {
             MemberChange::SetCluster { attributes, .. } => attributes.encode(&mut context),
             _ => record::put_attributes(&mut context, &attributes),
         }
-        ConfChange { op, member: MemberId(self.change.id()), context: context.into() }
+        ConfChange { op, member: self.change.id(), context: context.into() }
     }
 
     /// Decodes a configuration change from the log or from a peer. Returns `None` if it is malformed.
     pub fn decode(change: &ConfChange) -> Option<MemberProposal> {
-        let (id, op) = (change.member.0, change.op);
+        let (id, op) = (change.member, change.op);
         let is_learner = op == ConfChangeOp::AddLearner;
         if change.context.is_empty() && op == ConfChangeOp::AddVoter {
             let change = MemberChange::Add(Member { id, ..Member::default() });
@@ -166,15 +166,15 @@ mod tests {
     #[test]
     fn changes_round_trip_and_malformed_contexts_are_rejected() {
         let urls = || vec![String::from("http://a:1")];
-        let member = Member { id: 3, name: "a".into(), peer_urls: urls(), ..Member::default() };
+        let member = Member { id: MemberId(3), name: "a".into(), peer_urls: urls(), ..Member::default() };
         let changes = [
             MemberChange::Add(member.clone()),
             MemberChange::Add(Member { is_learner: true, ..member.clone() }),
-            MemberChange::Remove(3),
-            MemberChange::Promote(3),
-            MemberChange::Update { id: 3, peer_urls: urls() },
-            MemberChange::Register { id: 3, name: "a".into(), client_urls: urls() },
-            MemberChange::SetCluster { proposer: 3, attributes: ClusterAttributes::default() },
+            MemberChange::Remove(MemberId(3)),
+            MemberChange::Promote(MemberId(3)),
+            MemberChange::Update { id: MemberId(3), peer_urls: urls() },
+            MemberChange::Register { id: MemberId(3), name: "a".into(), client_urls: urls() },
+            MemberChange::SetCluster { proposer: MemberId(3), attributes: ClusterAttributes::default() },
         ];
         for change in changes {
             let proposal = MemberProposal { change, request: Some(RequestId(9)), learners_max: 300 };
@@ -189,11 +189,10 @@ mod tests {
         }
         let bootstrap_change = |initial_member: &Member| {
             let context = bootstrap_context(initial_member);
-            let change =
-                ConfChange { op: ConfChangeOp::AddVoter, member: MemberId(initial_member.id), context };
+            let change = ConfChange { op: ConfChangeOp::AddVoter, member: initial_member.id, context };
             MemberProposal::decode(&change).unwrap().change
         };
-        let blank = Member { id: 3, ..Member::default() };
+        let blank = Member { id: MemberId(3), ..Member::default() };
         assert!(bootstrap_context(&blank).is_empty());
         for initial_member in [blank, member] {
             assert_eq!(bootstrap_change(&initial_member), MemberChange::Add(initial_member));

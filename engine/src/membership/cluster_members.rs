@@ -10,13 +10,13 @@ use super::MemberChange;
 use super::attributes::ClusterAttributes;
 use super::record::Row;
 use crate::error::ApiError;
-use crate::types::Member;
+use crate::types::{Member, MemberId};
 
 /// The current members, the IDs of all removed members, and the attributes of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterMembers {
-    members: BTreeMap<u64, Member>,
-    removed: BTreeSet<u64>,
+    members: BTreeMap<MemberId, Member>,
+    removed: BTreeSet<MemberId>,
     attributes: ClusterAttributes,
     /// Whether the members have no rows in the index yet. Early versions stored only the IDs.
     unstored: bool,
@@ -40,13 +40,13 @@ impl ClusterMembers {
     ///
     /// Names and URLs are taken from `initial_members` where the ID matches.
     pub fn from_ids(conf_state: &ConfState, initial_members: &[Member]) -> ClusterMembers {
-        let member = |id: raft::MemberId| {
+        let member = |id: MemberId| {
             let initial_member = initial_members
                 .iter()
-                .find(|initial_member| initial_member.id == id.0)
+                .find(|initial_member| initial_member.id == id)
                 .cloned()
                 .unwrap_or_default();
-            (id.0, Member { id: id.0, is_learner: conf_state.is_learner(id), ..initial_member })
+            (id, Member { id, is_learner: conf_state.is_learner(id), ..initial_member })
         };
         let members = conf_state.members().map(member).collect();
         ClusterMembers { members, unstored: true, ..ClusterMembers::default() }
@@ -63,12 +63,12 @@ impl ClusterMembers {
     }
 
     /// Returns the member with this ID.
-    pub fn get(&self, id: u64) -> Option<&Member> {
+    pub fn get(&self, id: MemberId) -> Option<&Member> {
         self.members.get(&id)
     }
 
     /// Returns whether `id` belongs to a removed member. Such an ID can never be used again.
-    pub fn is_removed(&self, id: u64) -> bool {
+    pub fn is_removed(&self, id: MemberId) -> bool {
         self.removed.contains(&id)
     }
 
@@ -132,7 +132,7 @@ impl ClusterMembers {
     }
 
     /// Checks that no member other than `id` uses one of the peer URLs.
-    fn check_urls(&self, id: u64, urls: &[String]) -> Result<(), ApiError> {
+    fn check_urls(&self, id: MemberId, urls: &[String]) -> Result<(), ApiError> {
         let mut others = self.members().filter(|member| member.id != id);
         if others.any(|other| other.peer_urls.iter().any(|url| urls.contains(url))) {
             return Err(ApiError::PeerUrlExists);
@@ -166,7 +166,7 @@ impl ClusterMembers {
         after
     }
 
-    fn member_mut(&mut self, id: u64) -> &mut Member {
+    fn member_mut(&mut self, id: MemberId) -> &mut Member {
         self.members.get_mut(&id).expect("a validated change refers to an existing member")
     }
 
@@ -176,7 +176,7 @@ impl ClusterMembers {
     pub fn changed_rows(&self, before: &ClusterMembers, change: &MemberChange) -> impl Iterator<Item = Row> {
         let members = self.members().cloned().map(Row::Member);
         let rows = members.chain(self.removed.iter().copied().map(Row::Removed));
-        let (all, key) = (before.unstored, change.id().to_be_bytes());
+        let (all, key) = (before.unstored, change.id().0.to_be_bytes());
         let cluster =
             matches!(change, MemberChange::SetCluster { .. }).then_some(Row::Cluster(self.attributes));
         rows.filter(move |row| all || row.key() == key).chain(cluster)
@@ -189,14 +189,14 @@ mod tests {
 
     use super::*;
 
-    fn member(id: u64, is_learner: bool) -> Member {
+    fn member(id: MemberId, is_learner: bool) -> Member {
         let peer_urls = vec![format!("http://peer:{id}")];
         Member { id, name: format!("m{id}"), peer_urls, client_urls: Vec::new(), is_learner }
     }
 
     fn membership() -> ClusterMembers {
-        let mut rows: Vec<Row> = [1, 2, 3].map(|id| Row::Member(member(id, id == 3))).to_vec();
-        rows.push(Row::Removed(9));
+        let mut rows: Vec<Row> = [1, 2, 3].map(|id| Row::Member(member(MemberId(id), id == 3))).to_vec();
+        rows.push(Row::Removed(MemberId(9)));
         ClusterMembers::from_rows(rows)
     }
 
@@ -206,28 +206,40 @@ mod tests {
             assert_eq!(membership().check(&change, learners_max), expected, "{change:?}");
         };
         use MemberChange::*;
-        check(Add(member(4, false)), 1, Ok(()));
-        check(Add(member(4, true)), 2, Ok(()));
-        check(Add(member(4, true)), 1, Err(ApiError::TooManyLearners));
-        check(Add(member(2, false)), 1, Err(ApiError::MemberExists));
-        check(Add(member(9, false)), 1, Err(ApiError::MemberNotFound));
-        check(Add(Member { id: 4, ..member(2, false) }), 1, Err(ApiError::PeerUrlExists));
+        check(Add(member(MemberId(4), false)), 1, Ok(()));
+        check(Add(member(MemberId(4), true)), 2, Ok(()));
+        check(Add(member(MemberId(4), true)), 1, Err(ApiError::TooManyLearners));
+        check(Add(member(MemberId(2), false)), 1, Err(ApiError::MemberExists));
+        check(Add(member(MemberId(9), false)), 1, Err(ApiError::MemberNotFound));
+        check(Add(Member { id: MemberId(4), ..member(MemberId(2), false) }), 1, Err(ApiError::PeerUrlExists));
         for id in [4, 9] {
-            check(Remove(id), 1, Err(ApiError::MemberNotFound));
-            check(Promote(id), 1, Err(ApiError::MemberNotFound));
-            check(Update { id, peer_urls: vec![] }, 1, Err(ApiError::MemberNotFound));
-            check(Register { id, name: "x".into(), client_urls: vec![] }, 1, Err(ApiError::MemberNotFound));
+            check(Remove(MemberId(id)), 1, Err(ApiError::MemberNotFound));
+            check(Promote(MemberId(id)), 1, Err(ApiError::MemberNotFound));
+            check(Update { id: MemberId(id), peer_urls: vec![] }, 1, Err(ApiError::MemberNotFound));
+            check(
+                Register { id: MemberId(id), name: "x".into(), client_urls: vec![] },
+                1,
+                Err(ApiError::MemberNotFound),
+            );
         }
-        check(Promote(3), 1, Ok(()));
-        check(Promote(2), 1, Err(ApiError::MemberNotLearner));
-        check(Update { id: 2, peer_urls: vec!["http://peer:2".into(), "http://new:1".into()] }, 1, Ok(()));
-        check(Update { id: 2, peer_urls: vec!["http://peer:1".into()] }, 1, Err(ApiError::PeerUrlExists));
-        check(Remove(1), 1, Ok(()));
-        check(Remove(3), 1, Ok(()));
-        let single_voter = membership().with_change(&Remove(1));
-        assert_eq!(single_voter.check(&Remove(2), 1), Err(ApiError::NotEnoughStartedMembers));
-        assert_eq!(single_voter.check(&Remove(3), 1), Ok(()));
-        assert_eq!(single_voter.check(&Remove(1), 1), Err(ApiError::MemberNotFound));
+        check(Promote(MemberId(3)), 1, Ok(()));
+        check(Promote(MemberId(2)), 1, Err(ApiError::MemberNotLearner));
+        check(
+            Update { id: MemberId(2), peer_urls: vec!["http://peer:2".into(), "http://new:1".into()] },
+            1,
+            Ok(()),
+        );
+        check(
+            Update { id: MemberId(2), peer_urls: vec!["http://peer:1".into()] },
+            1,
+            Err(ApiError::PeerUrlExists),
+        );
+        check(Remove(MemberId(1)), 1, Ok(()));
+        check(Remove(MemberId(3)), 1, Ok(()));
+        let single_voter = membership().with_change(&Remove(MemberId(1)));
+        assert_eq!(single_voter.check(&Remove(MemberId(2)), 1), Err(ApiError::NotEnoughStartedMembers));
+        assert_eq!(single_voter.check(&Remove(MemberId(3)), 1), Ok(()));
+        assert_eq!(single_voter.check(&Remove(MemberId(1)), 1), Err(ApiError::MemberNotFound));
     }
 
     #[test]
@@ -236,16 +248,19 @@ mod tests {
             let after = before.with_change(&change);
             after.changed_rows(before, &change).collect::<Vec<_>>()
         };
-        let promoted = Row::Member(Member { is_learner: false, ..member(3, true) });
-        assert_eq!(rows(&membership(), MemberChange::Promote(3)), [promoted]);
-        assert_eq!(rows(&membership(), MemberChange::Remove(1)), [Row::Removed(1)]);
+        let promoted = Row::Member(Member { is_learner: false, ..member(MemberId(3), true) });
+        assert_eq!(rows(&membership(), MemberChange::Promote(MemberId(3))), [promoted]);
+        assert_eq!(rows(&membership(), MemberChange::Remove(MemberId(1))), [Row::Removed(MemberId(1))]);
         let conf_state = ConfState::new([MemberId(1), MemberId(2)], [MemberId(3)]);
-        let old = ClusterMembers::from_ids(&conf_state, &[member(2, false)]);
-        let all = rows(&old, MemberChange::Remove(1));
-        let blank = Member { id: 3, is_learner: true, ..Member::default() };
-        assert_eq!(all, [Row::Member(member(2, false)), Row::Member(blank), Row::Removed(1)]);
-        let stored = old.with_change(&MemberChange::Remove(1));
-        assert_eq!(rows(&stored, MemberChange::Remove(3)), [Row::Removed(3)]);
+        let old = ClusterMembers::from_ids(&conf_state, &[member(MemberId(2), false)]);
+        let all = rows(&old, MemberChange::Remove(MemberId(1)));
+        let blank = Member { id: MemberId(3), is_learner: true, ..Member::default() };
+        assert_eq!(
+            all,
+            [Row::Member(member(MemberId(2), false)), Row::Member(blank), Row::Removed(MemberId(1))]
+        );
+        let stored = old.with_change(&MemberChange::Remove(MemberId(1)));
+        assert_eq!(rows(&stored, MemberChange::Remove(MemberId(3))), [Row::Removed(MemberId(3))]);
         assert_eq!(ClusterMembers::from_rows(all), stored);
     }
 }

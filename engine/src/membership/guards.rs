@@ -6,7 +6,7 @@
 
 use super::{ClusterMembers, MemberChange};
 use crate::error::ApiError;
-use crate::types::Member;
+use crate::types::{Member, MemberId};
 
 /// The health of another member, as observed by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,9 +29,9 @@ pub enum PeerHealth {
 /// change, and [`ApiError::UnhealthyCluster`] if the healthy voters would not.
 pub fn check(
     membership: &ClusterMembers,
-    leader_id: u64,
+    leader_id: MemberId,
     change: &MemberChange,
-    health: impl Fn(u64) -> PeerHealth,
+    health: impl Fn(MemberId) -> PeerHealth,
 ) -> Result<(), ApiError> {
     let voters: Vec<&Member> = membership.voters().collect();
     let started = |member: &&&Member| !member.name.is_empty();
@@ -95,14 +95,16 @@ mod tests {
         let row = |(nth, (name, _)): (usize, &(&str, PeerHealth))| {
             let is_learner = name.ends_with('?');
             let id = nth as u64 + 1;
-            Row::Member(Member { id, name: (*name).into(), is_learner, ..Member::default() })
+            Row::Member(Member { id: MemberId(id), name: (*name).into(), is_learner, ..Member::default() })
         };
         let membership = ClusterMembers::from_rows(members.iter().enumerate().map(row).collect());
-        check(&membership, 1, change, |id| members.get(id as usize - 1).map_or(Down, |(_, health)| *health))
+        check(&membership, MemberId(1), change, |id| {
+            members.get(id.0 as usize - 1).map_or(Down, |(_, health)| *health)
+        })
     }
 
     fn add(is_learner: bool) -> MemberChange {
-        MemberChange::Add(Member { id: 99, is_learner, ..Member::default() })
+        MemberChange::Add(Member { id: MemberId(99), is_learner, ..Member::default() })
     }
 
     const NOT_STARTED: Result<(), ApiError> = Err(ApiError::NotEnoughStartedMembers);
@@ -131,36 +133,36 @@ mod tests {
 
     #[test]
     fn removing_a_voter_requires_a_quorum_of_the_others() {
-        let check = |members: &[(&str, PeerHealth)], id: u64, expected: Result<(), ApiError>| {
+        let check = |members: &[(&str, PeerHealth)], id: MemberId, expected: Result<(), ApiError>| {
             assert_eq!(
                 check_change(members, &MemberChange::Remove(id)),
                 expected,
                 "removing {id} from {members:?}"
             );
         };
-        check(&[("a", Down)], 1, NOT_STARTED);
-        check(&[("a", Down), ("b", Healthy)], 2, Ok(()));
-        check(&[("a", Down), ("b", Healthy)], 1, Ok(()));
-        check(&[("a", Down), ("b", Down)], 2, Ok(()));
-        check(&[("a", Down), ("b", RecentlyUp)], 2, UNHEALTHY);
-        check(&[("a", Down), ("", Down)], 1, NOT_STARTED);
+        check(&[("a", Down)], MemberId(1), NOT_STARTED);
+        check(&[("a", Down), ("b", Healthy)], MemberId(2), Ok(()));
+        check(&[("a", Down), ("b", Healthy)], MemberId(1), Ok(()));
+        check(&[("a", Down), ("b", Down)], MemberId(2), Ok(()));
+        check(&[("a", Down), ("b", RecentlyUp)], MemberId(2), UNHEALTHY);
+        check(&[("a", Down), ("", Down)], MemberId(1), NOT_STARTED);
         let one_down = [("a", Down), ("b", Healthy), ("c", Down)];
-        check(&one_down, 3, Ok(()));
-        check(&one_down, 2, UNHEALTHY);
-        check(&one_down, 1, UNHEALTHY);
+        check(&one_down, MemberId(3), Ok(()));
+        check(&one_down, MemberId(2), UNHEALTHY);
+        check(&one_down, MemberId(1), UNHEALTHY);
         let all_up = [("a", Down), ("b", Healthy), ("c", Healthy)];
-        (1..=3).for_each(|id| check(&all_up, id, Ok(())));
+        (1..=3).for_each(|id| check(&all_up, MemberId(id), Ok(())));
         // An unknown ID passes here and is rejected when the entry is applied.
-        check(&all_up, 9, Ok(()));
-        check(&[("a", Down), ("b?", Healthy)], 2, Ok(()));
-        check(&[("a", Down), ("b?", Healthy)], 1, NOT_STARTED);
+        check(&all_up, MemberId(9), Ok(()));
+        check(&[("a", Down), ("b?", Healthy)], MemberId(2), Ok(()));
+        check(&[("a", Down), ("b?", Healthy)], MemberId(1), NOT_STARTED);
     }
 
     #[test]
     fn promoting_a_learner_requires_enough_started_voters() {
         let check = |members: &[(&str, PeerHealth)], expected: Result<(), ApiError>| {
             let id = members.len() as u64;
-            assert_eq!(check_change(members, &MemberChange::Promote(id)), expected, "{members:?}");
+            assert_eq!(check_change(members, &MemberChange::Promote(MemberId(id))), expected, "{members:?}");
         };
         check(&[("a", Down), ("b?", Down)], Ok(()));
         check(&[("", Down), ("b?", Down)], NOT_STARTED);

@@ -2,6 +2,7 @@
 //!
 //! The IDs are hashes of the configuration, so the initial members agree on them without communicating.
 
+use raft::MemberId;
 use sha1::{Digest, Sha1};
 
 /// Returns a member ID: the first 8 bytes of the SHA-1 of the sorted peer URLs and `salt`, without
@@ -9,22 +10,22 @@ use sha1::{Digest, Sha1};
 ///
 /// `salt` is the cluster token for an initial member, and the Unix time in decimal seconds for a member that
 /// is added later. The member's name does not affect the ID.
-pub fn of_member<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -> u64 {
+pub fn of_member<'a>(peer_urls: impl IntoIterator<Item = &'a str>, salt: &str) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.into_iter().collect();
     urls.sort_unstable();
     let mut hash = Sha1::new();
     urls.iter().for_each(|url| hash.update(url));
     hash.update(salt);
-    digest_prefix(hash)
+    MemberId(digest_prefix(hash))
 }
 
 /// Returns a cluster ID: the first 8 bytes of the SHA-1 of the initial members' IDs, sorted in ascending
 /// order and encoded as 8 big-endian bytes each.
-pub fn of_cluster(initial_members: impl IntoIterator<Item = u64>) -> u64 {
-    let mut ids: Vec<u64> = initial_members.into_iter().collect();
+pub fn of_cluster(initial_members: impl IntoIterator<Item = MemberId>) -> u64 {
+    let mut ids: Vec<MemberId> = initial_members.into_iter().collect();
     ids.sort_unstable();
     let mut hash = Sha1::new();
-    ids.iter().for_each(|id| hash.update(id.to_be_bytes()));
+    ids.iter().for_each(|id| hash.update(id.0.to_be_bytes()));
     digest_prefix(hash)
 }
 

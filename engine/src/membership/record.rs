@@ -12,7 +12,7 @@
 use bytes::BufMut;
 
 use super::attributes::ClusterAttributes;
-use crate::types::Member;
+use crate::types::{Member, MemberId};
 
 const FORMAT: u8 = 1;
 const VOTER: u8 = 0;
@@ -29,7 +29,7 @@ pub enum Row {
     /// A current member.
     Member(Member),
     /// The ID of a removed member.
-    Removed(u64),
+    Removed(MemberId),
     /// The attributes of the cluster.
     Cluster(ClusterAttributes),
 }
@@ -38,8 +38,8 @@ impl Row {
     /// Returns the key of the row.
     pub fn key(&self) -> [u8; 8] {
         match self {
-            Row::Member(member) => member.id.to_be_bytes(),
-            Row::Removed(id) => id.to_be_bytes(),
+            Row::Member(member) => member.id.0.to_be_bytes(),
+            Row::Removed(id) => id.0.to_be_bytes(),
             Row::Cluster(_) => CLUSTER_KEY,
         }
     }
@@ -62,7 +62,7 @@ impl Row {
 
     /// Decodes a row of the member table. Returns `None` if it is malformed.
     pub fn parse(key: &[u8], value: &[u8]) -> Option<Row> {
-        let id = u64::from_be_bytes(key.try_into().ok()?);
+        let id = MemberId(u64::from_be_bytes(key.try_into().ok()?));
         let (&[FORMAT, state, 0, 0], rest) = value.split_first_chunk()? else { return None };
         if state == CLUSTER && key == CLUSTER_KEY {
             return ClusterAttributes::parse(rest).map(Row::Cluster);
@@ -131,14 +131,14 @@ mod tests {
     fn rows_round_trip_and_malformed_rows_are_rejected() {
         let urls = |string: &str| string.split_whitespace().map(String::from).collect();
         let member = Member {
-            id: 0x0102,
+            id: MemberId(0x0102),
             name: "é".into(),
             peer_urls: urls("http://a:1 http://b:2"),
             client_urls: urls("http://c:3"),
             is_learner: true,
         };
-        let blank = Member { id: u64::MAX, ..Member::default() };
-        for row in [Row::Member(member), Row::Member(blank), Row::Removed(7)] {
+        let blank = Member { id: MemberId(u64::MAX), ..Member::default() };
+        for row in [Row::Member(member), Row::Member(blank), Row::Removed(MemberId(7))] {
             let (key, value) = (row.key(), row.encode());
             assert_eq!(Row::parse(&key, &value), Some(row.clone()));
             for len in 0..value.len() {

@@ -26,7 +26,7 @@ use crate::mvcc::view::View;
 use crate::pager::page::WritePages;
 use crate::request::{AlarmKind, Put};
 use crate::seeded::{self, Bug};
-use crate::types::{LeaseId, Revision, Seq};
+use crate::types::{LeaseId, MemberId, Revision, Seq};
 
 /// The current revision and the compaction revision of one version of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub struct Store<W> {
     reclaim: Reclaim,
     /// The compactions since the last [`Store::take_compactions`], as (previous, new) compaction revisions.
     compactions: Vec<(Revision, Revision)>,
-    alarms: BTreeSet<(u64, AlarmKind)>,
+    alarms: BTreeSet<(MemberId, AlarmKind)>,
     lease_changes: LeaseChanges,
     members: ClusterMembers,
     auth: Arc<Auth>,
@@ -80,7 +80,7 @@ impl<W: WritePages> Store<W> {
         index: Index<W>,
         history: History,
         state: StoreState,
-        alarms: BTreeSet<(u64, AlarmKind)>,
+        alarms: BTreeSet<(MemberId, AlarmKind)>,
         reclaim: Reclaim,
     ) -> Store<W> {
         assert_eq!(
@@ -290,7 +290,7 @@ impl<W: WritePages> Store<W> {
     }
 
     /// Iterates over the active alarms as (member ID, kind), in ascending order.
-    pub fn alarms(&self) -> impl Iterator<Item = (u64, AlarmKind)> + '_ {
+    pub fn alarms(&self) -> impl Iterator<Item = (MemberId, AlarmKind)> + '_ {
         self.alarms.iter().copied()
     }
 
@@ -304,7 +304,7 @@ impl<W: WritePages> Store<W> {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn set_alarm(&mut self, member: u64, kind: AlarmKind, raised: bool) -> Result<bool, CacheMiss> {
+    pub fn set_alarm(&mut self, member: MemberId, kind: AlarmKind, raised: bool) -> Result<bool, CacheMiss> {
         let row = alarm_row(member, kind);
         if raised {
             if !seeded::is(Bug::ForgetAlarm) {
@@ -567,23 +567,23 @@ impl<W: WritePages> Store<W> {
 pub const MEMBERS_ROW: &[u8] = b"members";
 
 /// Encodes the row key of an alarm: the big-endian member ID followed by one byte for the kind.
-fn alarm_row(member: u64, kind: AlarmKind) -> [u8; 9] {
+fn alarm_row(member: MemberId, kind: AlarmKind) -> [u8; 9] {
     let mut row = [0; 9];
-    row[..8].copy_from_slice(&member.to_be_bytes());
+    row[..8].copy_from_slice(&member.0.to_be_bytes());
     row[8] = kind as u8;
     row
 }
 
 /// Decodes a row key of the alarm table into the member ID and the kind. Returns `None` if the key is
 /// malformed.
-pub fn parse_alarm_row(row: &[u8]) -> Option<(u64, AlarmKind)> {
+pub fn parse_alarm_row(row: &[u8]) -> Option<(MemberId, AlarmKind)> {
     let (member, kind) = row.split_first_chunk::<8>()?;
     let kind = match kind {
         [1] => AlarmKind::NoSpace,
         [2] => AlarmKind::Corrupt,
         _ => return None,
     };
-    Some((u64::from_be_bytes(*member), kind))
+    Some((MemberId(u64::from_be_bytes(*member)), kind))
 }
 
 // The tests in `apply` check the store's contents against a model.
@@ -622,12 +622,12 @@ mod tests {
     fn alarms_are_stored_as_index_rows() {
         let mut world = World::in_memory();
         let store = &mut world.store;
-        assert_eq!(store.set_alarm(u64::MAX, AlarmKind::Corrupt, true), Ok(false));
-        assert_eq!(store.set_alarm(3, AlarmKind::NoSpace, true), Ok(false));
-        assert_eq!(store.set_alarm(3, AlarmKind::NoSpace, true), Ok(true));
-        assert_eq!(store.set_alarm(4, AlarmKind::NoSpace, false), Ok(false));
+        assert_eq!(store.set_alarm(MemberId(u64::MAX), AlarmKind::Corrupt, true), Ok(false));
+        assert_eq!(store.set_alarm(MemberId(3), AlarmKind::NoSpace, true), Ok(false));
+        assert_eq!(store.set_alarm(MemberId(3), AlarmKind::NoSpace, true), Ok(true));
+        assert_eq!(store.set_alarm(MemberId(4), AlarmKind::NoSpace, false), Ok(false));
         let listed: Vec<_> = store.alarms().collect();
-        assert_eq!(listed, [(3, AlarmKind::NoSpace), (u64::MAX, AlarmKind::Corrupt)]);
+        assert_eq!(listed, [(MemberId(3), AlarmKind::NoSpace), (MemberId(u64::MAX), AlarmKind::Corrupt)]);
         let view = store.building();
         let mut rows = view.index.rows(Table::Alarm, &[]);
         for alarm in listed {

@@ -47,7 +47,7 @@ impl Replica {
     }
 
     /// Returns the ID of this member.
-    pub fn member(&self) -> u64 {
+    pub fn member(&self) -> MemberId {
         self.config.member
     }
 
@@ -62,7 +62,7 @@ impl Replica {
             cluster: self.config.cluster,
             member: self.config.member,
             term: self.raft.term().0,
-            leader: self.raft.leader().map(|leader| leader.0),
+            leader: self.raft.leader(),
             is_learner: self.is_learner(),
             is_repairing: self.is_quarantined() || (self.is_verifying_repair() && !self.raft.is_recovering()),
             is_unverified: self.is_unverified(),
@@ -135,7 +135,7 @@ impl Replica {
 
     /// Returns whether another member is a voter, and could therefore repair damage to this member's data.
     pub fn has_other_voters(&self) -> bool {
-        self.raft.conf_state().voters.iter().any(|voter| voter.0 != self.config.member)
+        self.raft.conf_state().voters.iter().any(|voter| *voter != self.config.member)
     }
 
     /// Returns how many passes of the scrub have completed since the process started.
@@ -166,7 +166,7 @@ impl Replica {
     }
 
     /// Returns the direction and the other member's ID of each snapshot transfer in progress.
-    pub fn snapshot_transfers(&self) -> impl Iterator<Item = (Direction, u64)> {
+    pub fn snapshot_transfers(&self) -> impl Iterator<Item = (Direction, MemberId)> {
         let sends = self.snapshot_sender.recipients().map(|to| (Direction::Send, to));
         sends.chain(self.snapshot_receiver.sender().map(|from| (Direction::Receive, from)))
     }
@@ -230,7 +230,7 @@ impl Replica {
     /// Returns [`NoOtherVoter`] if this member is the only voter that it knows. It may then have committed
     /// entries on its own that conflict with the cluster's, so the driver must exit.
     pub fn report_data_loss(&mut self) -> Result<(), NoOtherVoter> {
-        if !self.raft.has_unknown_loss() && self.raft.conf_state().voters == [self.config.raft_id()] {
+        if !self.raft.has_unknown_loss() && self.raft.conf_state().voters == [self.config.member] {
             return Err(NoOtherVoter);
         }
         self.raft.report_data_loss();
@@ -250,8 +250,8 @@ impl Replica {
 
     /// Returns the followers that have been silent for an election timeout, or that are repairing their data. The
     /// list is empty unless this member is the leader, because followers do not send messages to each other.
-    pub fn inactive_followers(&self, now: Instant) -> Vec<u64> {
-        let peers = self.raft.conf_state().members().map(|id| id.0).filter(|id| *id != self.config.member);
+    pub fn inactive_followers(&self, now: Instant) -> Vec<MemberId> {
+        let peers = self.raft.conf_state().members().filter(|id| *id != self.config.member);
         peers.filter(|peer| self.raft.is_leader() && self.cluster.liveness.is_down(now, *peer)).collect()
     }
 
@@ -279,9 +279,9 @@ impl Replica {
     ///
     /// Returns [`ApiError::NotLeader`], [`ApiError::BadLeaderTransferee`] if `to` is not a voter or is
     /// recovering, or [`ApiError::TooManyRequests`]. No transfer is started in these cases.
-    pub fn move_leader(&mut self, now: Instant, call: CallId, to: u64) -> Result<(), ApiError> {
+    pub fn move_leader(&mut self, now: Instant, call: CallId, to: MemberId) -> Result<(), ApiError> {
         let deadline = now + self.config.request_timeout;
-        self.cluster.leader_transfers.begin(call.into(), MemberId(to), deadline, &mut self.raft)
+        self.cluster.leader_transfers.begin(call.into(), to, deadline, &mut self.raft)
     }
 
     /// Makes this member decline leader transfers from now on, because it is about to shut down.
@@ -294,9 +294,9 @@ impl Replica {
     ///
     /// The driver calls this repeatedly until it returns `None`, and later calls [`Replica::stop`]. If a
     /// transferee declines, disconnects or takes too long, the next call tries another voter.
-    pub fn transfer_before_shutdown(&mut self, now: Instant) -> Option<u64> {
+    pub fn transfer_before_shutdown(&mut self, now: Instant) -> Option<MemberId> {
         let shutdown = self.cluster.shutdown.get_or_insert_default();
-        shutdown.poll(now, &mut self.raft, &self.cluster.liveness).map(|to| to.0)
+        shutdown.poll(now, &mut self.raft, &self.cluster.liveness)
     }
 }
 

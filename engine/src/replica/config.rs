@@ -18,7 +18,7 @@ pub struct Config {
     /// The cluster ID.
     pub cluster: u64,
     /// The ID of this member.
-    pub member: u64,
+    pub member: MemberId,
     /// The initial members of a new cluster, including this one. Every initial member must be given the same
     /// list.
     ///
@@ -43,7 +43,7 @@ pub struct Config {
     pub founding: Option<Founding>,
     /// The cluster versions that this member supports.
     pub versions: VersionSupport,
-    /// The name of this member, which it registers to the cluster after it has started.
+    /// The name of this member, which it registers with the cluster after it has started.
     pub name: String,
     /// The URLs at which clients reach this member, registered together with the name.
     pub client_urls: Vec<String>,
@@ -108,7 +108,7 @@ pub struct Config {
 impl Config {
     /// Returns the server's defaults for a new single-member cluster. `seed` seeds Raft's randomized election
     /// timeouts.
-    pub fn new(cluster: u64, member: u64, seed: u64) -> Config {
+    pub fn new(cluster: u64, member: MemberId, seed: u64) -> Config {
         Config {
             cluster,
             member,
@@ -123,7 +123,7 @@ impl Config {
             strict_reconfig: true,
             learners_max: 1,
             corruption_checks: CheckSchedule::default(),
-            raft: raft::Config::new(MemberId(member), seed),
+            raft: raft::Config::new(member, seed),
             heartbeat: Duration::from_millis(100),
             request_timeout: Duration::from_secs(7),
             request_bytes_max: 1536 << 10,
@@ -162,9 +162,5 @@ impl Config {
     pub fn lease_ttl_min_seconds(&self) -> i64 {
         let ticks = 3 * self.raft.election_ticks / 2;
         (ticks * self.heartbeat).as_secs_f64().ceil() as i64
-    }
-
-    pub(super) fn raft_id(&self) -> MemberId {
-        MemberId(self.member)
     }
 }

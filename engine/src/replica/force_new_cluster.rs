@@ -50,7 +50,7 @@ pub enum Error {
     LossNotAccepted,
     /// The member with this ID could not be removed.
     #[error("cannot force a new cluster: removing member {0:x} failed: {1}")]
-    RemoveFailed(u64, ApiError),
+    RemoveFailed(MemberId, ApiError),
 }
 
 /// Makes the member on `disk` the only member of its cluster, and returns the IDs of the removed members.
@@ -67,14 +67,14 @@ pub fn force_new_cluster(
     disk: &mut dyn Disk,
     nonce: u64,
     now: Instant,
-) -> Result<Vec<u64>, Error> {
+) -> Result<Vec<MemberId>, Error> {
     let origin = Origin::Forced { replaced: None };
     let founding = config.founding.map(|founding| Founding { origin, ..founding });
     let config = Config { strict_reconfig: false, founding, ..config };
     let local_id = config.member;
     let OpenedReplica { replica, .. } =
         open::open_with_policy(config, disk, None, nonce, now, AcceptedLoss::Abandon).map_err(Error::Open)?;
-    let is_learner = replica.raft().conf_state().learners.contains(&MemberId(local_id));
+    let is_learner = replica.raft().conf_state().learners.contains(&local_id);
     if replica.raft().is_recovering() && !is_learner {
         return Err(Error::LossNotAccepted);
     }
@@ -86,8 +86,8 @@ pub fn force_new_cluster(
     }
     let mut removed = Vec::new();
     loop {
-        let other = driver.replica.raft().conf_state().members().find(|member| member.0 != local_id);
-        let Some(MemberId(other)) = other else { break };
+        let other = driver.replica.raft().conf_state().members().find(|member| *member != local_id);
+        let Some(other) = other else { break };
         let call = CallId(removed.len() as u64);
         driver
             .replica
@@ -207,8 +207,8 @@ mod tests {
     use crate::wal::recover::Voters;
     use crate::wal::{self, inspect};
 
-    fn config(member_ids: &[u64]) -> Config {
-        let mut config = Config::new(0xc1, 1, 7);
+    fn config(member_ids: &[MemberId]) -> Config {
+        let mut config = Config::new(0xc1, MemberId(1), 7);
         config.initial_members = member_ids
             .iter()
             .map(|id| Member { id: *id, name: format!("m{id}"), ..Member::default() })
@@ -219,7 +219,8 @@ mod tests {
     /// Returns the disk of member 1 of three after one put, as if the process had been killed.
     fn member_of_three(now: Instant) -> MemDisk {
         let mut disk = MemDisk::new();
-        let OpenedReplica { replica, .. } = open(config(&[1, 2, 3]), &mut disk, None, 1 << 40, now).unwrap();
+        let OpenedReplica { replica, .. } =
+            open(config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk, None, 1 << 40, now).unwrap();
         let mut driver = OfflineDriver { replica, disk: &mut disk, now, outcome: None };
         let deadline = now + SIMULATED_TIMEOUT;
         driver.run_until(deadline, |replica| replica.raft().is_leader()).unwrap();
@@ -235,14 +236,23 @@ mod tests {
     fn forced_cluster_has_one_member_and_keeps_its_data() {
         let now = Clock::new().at(0);
         let mut disk = member_of_three(now);
-        assert_eq!(force_new_cluster(config(&[1, 2, 3]), &mut disk, 1 << 41, now).unwrap(), [2, 3]);
+        assert_eq!(
+            force_new_cluster(config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk, 1 << 41, now)
+                .unwrap(),
+            [2, 3].map(MemberId)
+        );
         // A second call changes nothing.
-        assert_eq!(force_new_cluster(config(&[1, 2, 3]), &mut disk, 1 << 42, now).unwrap(), [0; 0]);
+        assert_eq!(
+            force_new_cluster(config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk, 1 << 42, now)
+                .unwrap(),
+            []
+        );
 
-        let OpenedReplica { replica, .. } = open(config(&[1, 2, 3]), &mut disk, None, 1 << 43, now).unwrap();
+        let OpenedReplica { replica, .. } =
+            open(config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk, None, 1 << 43, now).unwrap();
         assert_eq!(replica.raft().conf_state().voters, [MemberId(1)]);
-        assert_eq!(replica.members().members().map(|member| member.id).collect::<Vec<_>>(), [1]);
-        assert!(replica.members().is_removed(2) && replica.members().is_removed(3));
+        assert_eq!(replica.members().members().map(|member| member.id).collect::<Vec<_>>(), [MemberId(1)]);
+        assert!(replica.members().is_removed(MemberId(2)) && replica.members().is_removed(MemberId(3)));
         assert_eq!(replica.store().published_revision().0, 2);
     }
 
@@ -256,7 +266,7 @@ mod tests {
             (|disk| disk.flip_bit(FileName::Wal(1), 2 * 4096 + 20, 0), 1),
         ];
         for (damage, revision) in damages {
-            let (config, mut disk) = (config(&[1, 2, 3]), member_of_three(now));
+            let (config, mut disk) = (config(&[MemberId(1), MemberId(2), MemberId(3)]), member_of_three(now));
             damage(&mut disk);
             let refused = force_new_cluster(config.clone(), &mut disk, 1 << 41, now);
             assert!(matches!(refused, Err(Error::LossNotAccepted)), "{refused:?}");
@@ -266,7 +276,10 @@ mod tests {
             // An ordinary start still waits for the other members, and does not revoke the acceptance.
             let opened = open(config.clone(), &mut disk, None, 1 << 42, now).unwrap();
             assert!(opened.replica.raft().is_recovering());
-            assert_eq!(force_new_cluster(config.clone(), &mut disk, 1 << 43, now).unwrap(), [2, 3]);
+            assert_eq!(
+                force_new_cluster(config.clone(), &mut disk, 1 << 43, now).unwrap(),
+                [2, 3].map(MemberId)
+            );
             let OpenedReplica { replica, .. } = open(config, &mut disk, None, 1 << 44, now).unwrap();
             assert_eq!(replica.raft().conf_state().voters, [MemberId(1)]);
             assert_eq!(replica.store().published_revision().0, revision);
@@ -277,8 +290,14 @@ mod tests {
     fn find_voters_reports_a_single_voter_after_forcing_a_new_cluster() {
         let now = Clock::new().at(0);
         let mut disk = member_of_three(now);
-        assert_eq!(find_voters(&config(&[1, 2, 3]), &mut disk), Ok(Voters::Multiple));
-        force_new_cluster(config(&[1, 2, 3]), &mut disk, 1 << 41, now).unwrap();
-        assert_eq!(find_voters(&config(&[1, 2, 3]), &mut disk), Ok(Voters::Single));
+        assert_eq!(
+            find_voters(&config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk),
+            Ok(Voters::Multiple)
+        );
+        force_new_cluster(config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk, 1 << 41, now).unwrap();
+        assert_eq!(
+            find_voters(&config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk),
+            Ok(Voters::Single)
+        );
     }
 }

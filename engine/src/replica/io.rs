@@ -210,7 +210,7 @@ impl Replica {
             self.cluster.recovery.on_term_rejected(now, from, term.0);
         }
         if self.raft.is_leader() {
-            let is_recovering = self.raft.is_follower_recovering(MemberId(from));
+            let is_recovering = self.raft.is_follower_recovering(from);
             self.cluster.recovery.on_follower(from, is_recovering);
             if is_recovering {
                 self.cluster.liveness.mark_down(from);
@@ -219,7 +219,7 @@ impl Replica {
         result
     }
 
-    fn route_message(&mut self, now: Instant, from: u64, message: Message) -> Result<(), StepError> {
+    fn route_message(&mut self, now: Instant, from: MemberId, message: Message) -> Result<(), StepError> {
         if self.store.members().is_removed(from) && !seeded::is(Bug::CountRemovedMember) {
             self.outbox.send_membership(from, MembershipBody::Removed);
             return Ok(());
@@ -237,7 +237,7 @@ impl Replica {
                 if self.is_quarantined() => {}
             Message::Membership { body, .. } => return self.step_membership(now, from, body),
             Message::Lease { request_id, body, .. } => {
-                if !self.raft.conf_state().members().any(|member| member.0 == from) {
+                if !self.raft.conf_state().members().any(|member| member == from) {
                     return Err(StepError::Misdelivered);
                 }
                 self.step_lease(now, from, request_id, body);
@@ -259,19 +259,19 @@ impl Replica {
                 }
             }
             Message::Snapshot { request_id, body: SnapshotBody::NoSpace(shortage), .. } => {
-                self.snapshot_sender.on_no_space(now, MemberId(from), request_id, shortage, &mut self.raft);
+                self.snapshot_sender.on_no_space(now, from, request_id, shortage, &mut self.raft);
             }
             Message::Snapshot { body: SnapshotBody::Request, .. } => {
-                if self.raft.matched(MemberId(from)).is_some() {
+                if self.raft.matched(from).is_some() {
                     self.cluster.liveness.on_damaged(now, from);
                     // The snapshot must include everything that the sender knows to be committed.
                     if self.is_caught_up_leader() {
-                        self.snapshot_sender.on_request(MemberId(from));
+                        self.snapshot_sender.on_request(from);
                     }
                 }
             }
             Message::Snapshot { request_id, body: SnapshotBody::Ack(next), .. } => {
-                self.snapshot_sender.on_ack(now, MemberId(from), request_id, next, &mut self.raft);
+                self.snapshot_sender.on_ack(now, from, request_id, next, &mut self.raft);
             }
         }
         Ok(())
@@ -287,14 +287,14 @@ impl Replica {
             }
             // A member that is shutting down, or whose disk is full, declines a leader transfer.
             raft::Payload::TimeoutNow if self.cluster.shutdown.is_some() || self.is_disk_full() => {
-                self.outbox.send_membership(message.from.0, MembershipBody::TRANSFER_DECLINED);
+                self.outbox.send_membership(message.from, MembershipBody::TRANSFER_DECLINED);
                 Ok(())
             }
             _ => self.raft.step(message),
         }
     }
 
-    fn step_hash(&mut self, from: u64, request_id: u64, body: HashBody) {
+    fn step_hash(&mut self, from: MemberId, request_id: u64, body: HashBody) {
         let Maintenance { corruption_checker, hasher, verification, .. } = &mut self.maintenance;
         match body {
             // An unverified store replaces itself if it differs, so its hash must not raise an alarm or stop
@@ -312,7 +312,12 @@ impl Replica {
         corruption_checker.on_message(from, request_id, body, &self.store, hasher, &mut self.outbox);
     }
 
-    fn step_membership(&mut self, now: Instant, from: u64, body: MembershipBody) -> Result<(), StepError> {
+    fn step_membership(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        body: MembershipBody,
+    ) -> Result<(), StepError> {
         match body {
             MembershipBody::Change { term, request_id, change } => {
                 let (changes, request) = (&mut self.cluster.conf_changes, (from, RequestId(request_id)));
@@ -325,7 +330,7 @@ impl Replica {
             // See `MembershipBody::TRANSFER_DECLINED`.
             MembershipBody::Rejected { request_id: 0, error: ApiError::BadLeaderTransferee } => {
                 if let Some(shutdown) = &mut self.cluster.shutdown {
-                    shutdown.on_declined(MemberId(from));
+                    shutdown.on_declined(from);
                 }
             }
             MembershipBody::Rejected { request_id, error } => {
@@ -340,7 +345,7 @@ impl Replica {
         Ok(())
     }
 
-    fn step_lease(&mut self, now: Instant, from: u64, request_id: u64, body: LeaseBody) {
+    fn step_lease(&mut self, now: Instant, from: MemberId, request_id: u64, body: LeaseBody) {
         match body {
             LeaseBody::Request { id, renew } => {
                 let request = PeerRequest { from, request_id, lease: id, renew };
@@ -361,20 +366,20 @@ impl Replica {
     }
 
     /// Reports that messages to `member` are being lost. A leader then probes that member's log again.
-    pub fn on_unreachable(&mut self, member: u64) {
-        self.raft.report_unreachable(MemberId(member));
+    pub fn on_unreachable(&mut self, member: MemberId) {
+        self.raft.report_unreachable(member);
     }
 
     /// Reports that `member` has opened its connection to this member.
-    pub fn on_connected(&mut self, now: Instant, member: u64) {
+    pub fn on_connected(&mut self, now: Instant, member: MemberId) {
         self.cluster.liveness.on_connected(now, member);
     }
 
     /// Reports that `member` has closed its connection to this member. If it was the leader, an election
     /// starts without waiting for the election timeout.
-    pub fn on_disconnected(&mut self, member: u64) {
+    pub fn on_disconnected(&mut self, member: MemberId) {
         self.cluster.liveness.on_disconnected(member);
         self.cluster.attributes.on_disconnected(member);
-        self.raft.report_disconnected(MemberId(member));
+        self.raft.report_disconnected(member);
     }
 }

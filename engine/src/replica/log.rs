@@ -3,7 +3,7 @@
 //! Raft numbers its appends with a [`LogPosition`], which is unrelated to entry indexes and restarts with the
 //! process. The WAL reports the position up to which it is durable, and the replica passes that back to Raft.
 
-use raft::{LogPosition, Raft};
+use raft::{LogPosition, MemberId, Raft};
 
 use crate::checkpoint_meta::{self, IndexedConfState};
 use crate::seeded::{self, Bug};
@@ -15,7 +15,7 @@ pub struct RaftLog {
     /// The position of the newest append submitted to the WAL.
     position: LogPosition,
     /// The term and vote in the newest hard state record.
-    term_and_vote: (u64, Option<u64>),
+    term_and_vote: (u64, Option<MemberId>),
     /// Bytes of entry data submitted since the process started.
     appended_bytes: u64,
 }
@@ -62,7 +62,7 @@ impl RaftLog {
         );
         let hard_state = wal::HardState {
             term: append.hard_state.term.0,
-            vote: append.hard_state.vote.filter(|_| !seeded::is(Bug::VoteNotWritten)).map(|member| member.0),
+            vote: append.hard_state.vote.filter(|_| !seeded::is(Bug::VoteNotWritten)),
             commit: append.hard_state.commit.0,
         };
         let term_and_vote = (hard_state.term, hard_state.vote);

@@ -11,7 +11,7 @@ use raft::{ConfChange, Raft, Term};
 use crate::error::ApiError;
 pub use crate::lease::lessor::LeaseTimes;
 use crate::mvcc::hash::KvHash;
-use crate::types::{LeaseId, Revision, Seq};
+use crate::types::{LeaseId, MemberId, Revision, Seq};
 
 /// A message from one replica to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,9 +21,9 @@ pub enum Message {
     /// A lease request to the leader, which alone knows the remaining TTLs, or the leader's response.
     Lease {
         /// The member ID of the sender.
-        from: u64,
+        from: MemberId,
         /// The member ID of the recipient.
-        to: u64,
+        to: MemberId,
         /// The ID that the requesting member chose. The response repeats it.
         request_id: u64,
         /// The request or response.
@@ -32,18 +32,18 @@ pub enum Message {
     /// A message about cluster membership.
     Membership {
         /// The member ID of the sender.
-        from: u64,
+        from: MemberId,
         /// The member ID of the recipient.
-        to: u64,
+        to: MemberId,
         /// The content of the message.
         body: MembershipBody,
     },
     /// A request or response of the corruption check.
     Hash {
         /// The member ID of the sender.
-        from: u64,
+        from: MemberId,
         /// The member ID of the recipient.
-        to: u64,
+        to: MemberId,
         /// The ID that the requesting member chose. An odd ID requests the hash of a compaction, and an even
         /// ID the hash of a revision. The response repeats it.
         request_id: u64,
@@ -53,9 +53,9 @@ pub enum Message {
     /// Part of the transfer of a Raft snapshot to a member that is too far behind to catch up from the log.
     Snapshot {
         /// The member ID of the sender.
-        from: u64,
+        from: MemberId,
         /// The member ID of the recipient.
-        to: u64,
+        to: MemberId,
         /// The ID that the leader chose for the transfer.
         request_id: u64,
         /// A chunk or an acknowledgement.
@@ -166,9 +166,9 @@ pub enum LeaseBody {
 
 impl Message {
     /// Returns the member ID of the sender.
-    pub fn from(&self) -> u64 {
+    pub fn from(&self) -> MemberId {
         match self {
-            Message::Raft(message) => message.from.0,
+            Message::Raft(message) => message.from,
             Message::Lease { from, .. }
             | Message::Membership { from, .. }
             | Message::Hash { from, .. }
@@ -177,9 +177,9 @@ impl Message {
     }
 
     /// Returns the member ID of the recipient.
-    pub fn to(&self) -> u64 {
+    pub fn to(&self) -> MemberId {
         match self {
-            Message::Raft(message) => message.to.0,
+            Message::Raft(message) => message.to,
             Message::Lease { to, .. }
             | Message::Membership { to, .. }
             | Message::Hash { to, .. }
@@ -223,7 +223,7 @@ impl Message {
 /// The outgoing messages that do not come from Raft, in one queue per kind.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    local_id: u64,
+    local_id: MemberId,
     lease: VecDeque<Message>,
     membership: VecDeque<Message>,
     hash: VecDeque<Message>,
@@ -231,23 +231,23 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub fn new(local_id: u64) -> Outbox {
+    pub fn new(local_id: MemberId) -> Outbox {
         Outbox { local_id, ..Outbox::default() }
     }
 
-    pub fn send_lease(&mut self, to: u64, request_id: u64, body: LeaseBody) {
+    pub fn send_lease(&mut self, to: MemberId, request_id: u64, body: LeaseBody) {
         self.lease.push_back(Message::Lease { from: self.local_id, to, request_id, body });
     }
 
-    pub fn send_membership(&mut self, to: u64, body: MembershipBody) {
+    pub fn send_membership(&mut self, to: MemberId, body: MembershipBody) {
         self.membership.push_back(Message::Membership { from: self.local_id, to, body });
     }
 
-    pub fn send_hash(&mut self, to: u64, request_id: u64, body: HashBody) {
+    pub fn send_hash(&mut self, to: MemberId, request_id: u64, body: HashBody) {
         self.hash.push_back(Message::Hash { from: self.local_id, to, request_id, body });
     }
 
-    pub fn send_snapshot(&mut self, to: u64, transfer_id: u64, body: SnapshotBody) {
+    pub fn send_snapshot(&mut self, to: MemberId, transfer_id: u64, body: SnapshotBody) {
         self.snapshot.push_back(Message::Snapshot { from: self.local_id, to, request_id: transfer_id, body });
     }
 

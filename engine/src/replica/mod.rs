@@ -383,7 +383,7 @@ impl Replica {
         }
         self.views.set_status(self.status());
         // If the only voter is a caught-up leader, no other member can have committed anything.
-        let is_sole_voter = self.raft.conf_state().voters == [self.config.raft_id()];
+        let is_sole_voter = self.raft.conf_state().voters == [self.config.member];
         let is_linearizable =
             self.is_caught_up_leader() && (is_sole_voter || seeded::is(Bug::LocalReadWithOtherVoters));
         self.views.set_local_reads_linearizable(is_linearizable && !self.is_removed());

@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use raft::{EntryKind, LogPosition, ProposeError, Term};
+use raft::{EntryKind, LogPosition, MemberId, ProposeError, Term};
 
 use super::pending::PendingRequests;
 use super::write_timings::{BatchTimings, WriteTimings};
@@ -398,7 +398,7 @@ impl Replica {
     }
 
     /// Proposes the CORRUPT alarm for `member`, unless it is already active.
-    pub(super) fn raise_corrupt_alarm(&mut self, now: Instant, member: u64) {
+    pub(super) fn raise_corrupt_alarm(&mut self, now: Instant, member: MemberId) {
         let is_active = self.store.alarms().any(|alarm| alarm == (member, AlarmKind::Corrupt));
         if !is_active && !self.stopping {
             let alarm = Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::Corrupt };

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use raft::Raft;
+use raft::{MemberId, Raft};
 
 use super::Config;
 use super::message::{Outbox, SnapshotBody};
@@ -16,7 +16,7 @@ use super::message::{Outbox, SnapshotBody};
 pub struct Repair {
     request_interval: Duration,
     /// The leader that was last asked for a snapshot, and when.
-    requested: Option<(u64, Instant)>,
+    requested: Option<(MemberId, Instant)>,
 }
 
 impl Repair {
@@ -28,9 +28,9 @@ impl Repair {
     /// transfer is running, so repeating it is what replaces a transfer that has failed.
     pub fn request_snapshot(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) {
         let Some(leader) = raft.leader().filter(|_| !raft.is_leader()) else { return };
-        if self.requested.is_none_or(|(asked, at)| asked != leader.0 || now >= at + self.request_interval) {
-            self.requested = Some((leader.0, now));
-            outbox.send_snapshot(leader.0, 0, SnapshotBody::Request);
+        if self.requested.is_none_or(|(asked, at)| asked != leader || now >= at + self.request_interval) {
+            self.requested = Some((leader, now));
+            outbox.send_snapshot(leader, 0, SnapshotBody::Request);
         }
     }
 }

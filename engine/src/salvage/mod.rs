@@ -17,7 +17,7 @@ mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::{ConfState, MemberId};
+use raft::ConfState;
 
 use crate::auth::{self, Auth};
 use crate::checkpoint_meta::IndexedConfState;
@@ -100,8 +100,7 @@ impl Salvage {
         let is_aligned = checkpoint.is_some() || log.align(&history.versions[complete..]);
         let is_damaged = |table: &Table| checkpoint.is_none() || !index.is_complete(*table);
         let members = index.row(Table::Misc, store::MEMBERS_ROW).and_then(IndexedConfState::decode);
-        let alone =
-            || IndexedConfState { conf_state: ConfState::new([MemberId(identity.member)], []), index: 0 };
+        let alone = || IndexedConfState { conf_state: ConfState::new([identity.member], []), index: 0 };
         let mut salvage = Salvage {
             versions: select::needed_versions(history, &keys, state.compacted),
             placeholders: BTreeMap::new(),

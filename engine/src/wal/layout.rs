@@ -41,6 +41,7 @@ use std::ops::Range;
 
 use super::{HardState, Identity};
 use crate::disk::BLOCK_SIZE;
+use crate::types::MemberId;
 
 /// The format version that this code writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
@@ -169,19 +170,19 @@ impl Header {
     ///
     /// Panics if `block` is too short or the vote is for member 0, which is the encoding of no vote.
     pub fn encode(&self, block: &mut [u8]) -> u32 {
-        assert!(self.hard_state.vote != Some(0), "cannot encode a vote for member ID 0");
+        assert!(self.hard_state.vote != Some(MemberId(0)), "cannot encode a vote for member ID 0");
         block[MAGIC_AT].copy_from_slice(&MAGIC);
         put_u32(block, FORMAT_AT, FORMAT);
         put_u32(block, FLAGS_AT, self.flags);
         put_u64(block, CLUSTER_AT, self.identity.cluster);
-        put_u64(block, MEMBER_AT, self.identity.member);
+        put_u64(block, MEMBER_AT, self.identity.member.0);
         put_u64(block, INCARNATION_AT, self.incarnation);
         put_u64(block, NONCE_AT, self.nonce);
         put_u64(block, NUMBER_AT, self.number);
         put_u32(block, LENGTH_AT, self.length);
         put_u32(block, PREVIOUS_AT, self.previous);
         put_u64(block, TERM_AT, self.hard_state.term);
-        put_u64(block, VOTE_AT, self.hard_state.vote.unwrap_or(0));
+        put_u64(block, VOTE_AT, self.hard_state.vote.map_or(0, |member| member.0));
         put_u64(block, COMMIT_AT, self.hard_state.commit);
         put_u64(block, FIRST_INDEX_AT, self.first_index);
         put_u64(block, LAST_INDEX_AT, self.last_index);
@@ -214,7 +215,10 @@ impl Header {
         let vote = u64_at(bytes, VOTE_AT);
         let header = Header {
             flags: u32_at(bytes, FLAGS_AT),
-            identity: Identity { cluster: u64_at(bytes, CLUSTER_AT), member: u64_at(bytes, MEMBER_AT) },
+            identity: Identity {
+                cluster: u64_at(bytes, CLUSTER_AT),
+                member: MemberId(u64_at(bytes, MEMBER_AT)),
+            },
             incarnation: u64_at(bytes, INCARNATION_AT),
             nonce: u64_at(bytes, NONCE_AT),
             number: u64_at(bytes, NUMBER_AT),
@@ -222,7 +226,7 @@ impl Header {
             previous: u32_at(bytes, PREVIOUS_AT),
             hard_state: HardState {
                 term: u64_at(bytes, TERM_AT),
-                vote: (vote != 0).then_some(vote),
+                vote: (vote != 0).then_some(MemberId(vote)),
                 commit: u64_at(bytes, COMMIT_AT),
             },
             first_index: u64_at(bytes, FIRST_INDEX_AT),
@@ -267,13 +271,13 @@ mod tests {
     pub(super) fn sample() -> Header {
         Header {
             flags: flags::CLEAN_SHUTDOWN,
-            identity: Identity { cluster: 0xc1, member: 0x3e },
+            identity: Identity { cluster: 0xc1, member: MemberId(0x3e) },
             incarnation: 7,
             nonce: 0x0123_4567_89ab_cdef,
             number: 42,
             length: 4096,
             previous: 0xdead_beef,
-            hard_state: HardState { term: 3, vote: Some(2), commit: 17 },
+            hard_state: HardState { term: 3, vote: Some(MemberId(2)), commit: 17 },
             first_index: 18,
             last_index: 20,
             durable_upto: 41,

@@ -28,6 +28,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::Identity;
 use super::layout::{HEAD_BLOCK_BYTES, HEADER_BYTES};
 use crate::disk::{self, BLOCK_SIZE, Disk, DiskError, Durability, FileName, Op};
+use crate::types::MemberId;
 
 const MAGIC: [u8; 8] = *b"KontiMan";
 const FORMAT: u32 = 1;
@@ -136,7 +137,7 @@ impl Manifest {
         out.put_u32_le(FORMAT);
         out.put_u32_le(if self.loss_accepted { FLAG_LOSS_ACCEPTED } else { 0 });
         out.put_u64_le(self.identity.cluster);
-        out.put_u64_le(self.identity.member);
+        out.put_u64_le(self.identity.member.0);
         out.put_u64_le(self.incarnation);
         out.put_u64_le(self.durable_block);
         out.put_u64_le(self.durable_segment);
@@ -163,7 +164,7 @@ impl Manifest {
         }
         let mut manifest = Manifest {
             loss_accepted: fields.get_u32_le() & FLAG_LOSS_ACCEPTED != 0,
-            identity: Identity { cluster: fields.get_u64_le(), member: fields.get_u64_le() },
+            identity: Identity { cluster: fields.get_u64_le(), member: MemberId(fields.get_u64_le()) },
             incarnation: fields.get_u64_le(),
             durable_block: fields.get_u64_le(),
             durable_segment: fields.get_u64_le(),
@@ -255,7 +256,7 @@ mod tests {
 
     fn sample(segments: u64) -> Manifest {
         Manifest {
-            identity: Identity { cluster: 0xc1, member: 0x3e },
+            identity: Identity { cluster: 0xc1, member: MemberId(0x3e) },
             incarnation: 3,
             durable_block: 77,
             durable_segment: 2,

@@ -37,6 +37,7 @@
 //! ([`crate::disk`] does).
 
 use bytes::Bytes;
+use raft::MemberId;
 
 mod block;
 mod boundary;
@@ -64,7 +65,7 @@ pub struct Identity {
     /// The cluster ID.
     pub cluster: u64,
     /// The member ID, which is never 0.
-    pub member: u64,
+    pub member: MemberId,
 }
 
 /// Identifies a Raft entry by index and term. Index 0 denotes the position before the first entry.
@@ -102,7 +103,7 @@ pub struct HardState {
     /// The member's current term.
     pub term: u64,
     /// The member that this member voted for in the current term, if any.
-    pub vote: Option<u64>,
+    pub vote: Option<MemberId>,
     /// The highest index known to be committed. This is only a hint: it may lag behind the true commit index,
     /// but it never exceeds what is durable on some member.
     pub commit: u64,

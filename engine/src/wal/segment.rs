@@ -473,6 +473,7 @@ mod tests {
     use super::super::{EntryId, Identity};
     use super::*;
     use crate::disk::mem::MemDisk;
+    use crate::types::MemberId;
 
     const KIB: u64 = 1 << 10;
 
@@ -488,7 +489,7 @@ mod tests {
     }
 
     fn empty_recovered() -> Recovered {
-        let identity = Identity { cluster: 1, member: 1 };
+        let identity = Identity { cluster: 1, member: MemberId(1) };
         recover(&mut MemDisk::new(), identity, EntryId::default(), Voters::Single).unwrap()
     }
 

@@ -9,6 +9,7 @@ use bytes::{BufMut, BytesMut};
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, FileName};
+use engine::types::MemberId;
 use engine::wal::inspect::{self, CheckResult};
 use engine::wal::layout::{HEADER_BYTES, Header};
 use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
@@ -329,7 +330,7 @@ fn forged(number: u64, nonce: u64) -> Vec<u8> {
         number,
         length: 4096,
         previous: 0,
-        hard_state: HardState { term: 999, vote: Some(9), commit: 999 },
+        hard_state: HardState { term: 999, vote: Some(MemberId(9)), commit: 999 },
         first_index: 1,
         last_index: 999,
         durable_upto: number - 1,
@@ -563,7 +564,7 @@ fn wal_opens_on_a_full_disk() {
 #[test]
 fn wal_of_another_member_is_rejected() {
     let mut world = World::new(DSYNC, 8);
-    let other = engine::wal::Identity { member: 9, ..IDENTITY };
+    let other = engine::wal::Identity { member: MemberId(9), ..IDENTITY };
     let error = recover(&mut world.disk, other, EntryId::default(), Voters::Single).unwrap_err();
     assert!(matches!(error, RecoverError::WrongIdentity { found: IDENTITY, .. }), "{error}");
 }

@@ -5,12 +5,13 @@ use bytes::Bytes;
 use engine::disk::mem::MemDisk;
 use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
+use engine::types::MemberId;
 use engine::wal::inspect::{self, CheckResult};
 use engine::wal::layout::Header;
 use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
 
-const IDENTITY: Identity = Identity { cluster: 0xc1, member: 0x3e };
+const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(0x3e) };
 
 /// The entry size, which makes each block large enough for the scan to skip it without readahead.
 const ENTRY_BYTES: usize = 200 << 10;
@@ -51,7 +52,7 @@ fn run(writer: &mut Writer, disk: &mut MemDisk) {
 fn closed_wal() -> MemDisk {
     let mut disk = MemDisk::new();
     let (mut writer, _) = start(&mut disk, 0, 1);
-    writer.push_hard_state(0, HardState { term: 1, vote: Some(0x3e), commit: 0 });
+    writer.push_hard_state(0, HardState { term: 1, vote: Some(MemberId(0x3e)), commit: 0 });
     for index in 1..=LAST {
         if index == 3 || index == CONF_AT {
             writer.push_conf_state(index, Bytes::from(format!("voters as of {index}")));
@@ -118,7 +119,7 @@ fn checkpointed_blocks_are_not_read() {
     let recovered = recover(&mut tracker, IDENTITY, applied(LAST), Voters::Single).unwrap();
     let reads = tracker.reads;
     assert!(recovered.clean_shutdown && recovered.entries.is_empty(), "{:?}", recovered.warnings);
-    assert_eq!(recovered.hard_state, HardState { term: 1, vote: Some(0x3e), commit: LAST });
+    assert_eq!(recovered.hard_state, HardState { term: 1, vote: Some(MemberId(0x3e)), commit: LAST });
     assert_eq!(recovered.conf_state.unwrap(), format!("voters as of {CONF_AT}"));
     let outside = reads.iter().filter(|(file, ..)| *file != last_file);
     assert!(outside.clone().all(|&(_, _, len)| len <= 4096), "{reads:?}");

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use engine::disk::Disk;
 use engine::disk::file::FileDisk;
+use engine::types::MemberId;
 use engine::wal::inspect::{self, CutError};
 use engine::wal::recover::Voters;
 use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Writer, open, recover};
 
-const IDENTITY: Identity = Identity { cluster: 1, member: 2 };
+const IDENTITY: Identity = Identity { cluster: 1, member: MemberId(2) };
 
 fn run(writer: &mut Writer, disk: &mut FileDisk) {
     while let Some((token, op)) = writer.poll(true) {
@@ -36,7 +37,7 @@ fn wal_on_real_files_can_be_reopened_copied_and_cut() {
         assert_eq!(recovered.entries, entries);
         assert_eq!((recovered.fresh, recovered.hard_state.term), (restarts == 0, restarts));
         let mut writer = open(&mut disk, &recovered, config, restarts).unwrap();
-        writer.push_hard_state(1, HardState { term: restarts + 1, vote: Some(2), commit: 0 });
+        writer.push_hard_state(1, HardState { term: restarts + 1, vote: Some(MemberId(2)), commit: 0 });
         let first = entries.len() as u64 + 1;
         let new = (first..first + 100).map(|index| Entry {
             term: restarts + 1,

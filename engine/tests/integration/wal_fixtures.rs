@@ -7,10 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, FileName, Op};
+use engine::types::MemberId;
 use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Writer, inspect, open, recover};
 
-const IDENTITY: Identity = Identity { cluster: 0xcdf8_18c7_5aa1_ebc3, member: 0x8e9e_05c5_2164_694d };
+const IDENTITY: Identity =
+    Identity { cluster: 0xcdf8_18c7_5aa1_ebc3, member: MemberId(0x8e9e_05c5_2164_694d) };
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)

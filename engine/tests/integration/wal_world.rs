@@ -7,10 +7,11 @@ use bytes::Bytes;
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, FileName};
+use engine::types::MemberId;
 use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
 
-pub const IDENTITY: Identity = Identity { cluster: 0xc1, member: 0x3e };
+pub const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(0x3e) };
 
 /// Returns a configuration with small segments and blocks, so that a few pushes reach every boundary case.
 pub fn config(mode: Mode) -> Config {
@@ -108,7 +109,7 @@ impl World {
         let vote = Some(1 + self.rng.below(3));
         self.step(|state| (state.term, state.vote) = (term, vote));
         let commit = self.applied.index;
-        self.writer.push_hard_state(self.position, HardState { term, vote, commit });
+        self.writer.push_hard_state(self.position, HardState { term, vote: vote.map(MemberId), commit });
     }
 
     pub fn push_conf_state(&mut self) {
@@ -217,7 +218,7 @@ impl World {
             let last = state.last().index.max(self.applied.index);
             let above = state.entries.get(self.applied.index as usize..).unwrap_or_default();
             state.term == recovered.hard_state.term
-                && state.vote == recovered.hard_state.vote
+                && state.vote.map(MemberId) == recovered.hard_state.vote
                 && state.conf_state == recovered.conf_state
                 && last == recovered.last().index
                 && above == recovered.entries

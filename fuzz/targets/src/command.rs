@@ -6,7 +6,7 @@ use engine::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange,
     LeaseCheckpoint, LeaseGrant, Op, Put, Range, Txn, Write,
 };
-use engine::types::LeaseId;
+use engine::types::{LeaseId, MemberId};
 
 /// Decodes `data` as a command. If that succeeds, the command is encoded and decoded again.
 ///
@@ -39,7 +39,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         success: vec![Op::Put(put), Op::Range(range), Op::Txn(inner)],
         failure: vec![Op::DeleteRange(delete)],
     };
-    let alarm = Alarm { action: AlarmAction::Activate, member: 3, kind: AlarmKind::NoSpace };
+    let alarm = Alarm { action: AlarmAction::Activate, member: MemberId(3), kind: AlarmKind::NoSpace };
     let writes = [
         Write::Put(put),
         Write::DeleteRange(delete),

@@ -1,6 +1,7 @@
 //! Fuzzes the decoders of the peer protocol, which members use to communicate with each other.
 
 use bytes::BytesMut;
+use engine::types::MemberId;
 use peer::{self, Lane};
 
 /// One frame of each kind, recorded from version 1 of the protocol.
@@ -88,8 +89,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let hello = peer::Hello {
         dialled_url: String::new(),
         cluster: 1,
-        from: 2,
-        to: 3,
+        from: MemberId(2),
+        to: MemberId(3),
         lane: Lane::Bulk,
         version: version.clone(),
         state: Default::default(),

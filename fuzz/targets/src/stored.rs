@@ -11,11 +11,12 @@ use engine::pager::page::PAGE_SIZE;
 use engine::replica::open::{OpenedReplica, open};
 use engine::replica::{CallId, Config, Event, Replica, Work};
 use engine::request::{Put, Write};
+use engine::types::MemberId;
 use engine::wal;
 use engine::wal::layout::{HEADER_BYTES, MAGIC};
 
 /// The cluster ID and member ID of the data directory.
-pub const IDENTITY: wal::Identity = wal::Identity { cluster: 0xc1, member: 0x3e };
+pub const IDENTITY: wal::Identity = wal::Identity { cluster: 0xc1, member: MemberId(0x3e) };
 
 /// Returns a replica configuration with small sizes, so that a 16-bit edit offset can reach any byte of a WAL
 /// segment and the index has only a few pages.

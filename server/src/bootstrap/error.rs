@@ -4,6 +4,7 @@
 
 use std::num::ParseIntError;
 
+use engine::types::MemberId;
 use net::gocompat::url::Url;
 
 use crate::tls::TlsError;
@@ -106,7 +107,7 @@ pub(super) enum MembershipError {
         "PeerURLs: no match found for existing member ({id:x}, [{urls}]), last resolver error \
          ({last_error})"
     )]
-    UnknownMember { id: u64, urls: String, last_error: String },
+    UnknownMember { id: MemberId, urls: String, last_error: String },
     #[error("no member of the running cluster has the peer URLs that --initial-cluster lists for {0}")]
     LocalMemberMissing(String),
 }

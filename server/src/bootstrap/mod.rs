@@ -24,7 +24,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use client::Endpoint;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use net::gocompat::url::{self, Url};
 
 use crate::config::flags::{DeferredLog, StartupError};
@@ -221,7 +221,7 @@ fn create_cluster(
 }
 
 /// Returns the identity of the member `member_id` of `remote`, which has lost its data, and all members.
-fn rejoin(remote: RemoteCluster, member_id: u64) -> (Identity, Vec<Member>) {
+fn rejoin(remote: RemoteCluster, member_id: MemberId) -> (Identity, Vec<Member>) {
     (Identity { cluster_id: remote.id, member_id, initial_members: Vec::new() }, remote.members)
 }
 
@@ -276,7 +276,7 @@ fn match_members(
     cluster: &InitialCluster,
     remote: &RemoteCluster,
     resolve: Resolve<'_>,
-) -> Result<u64, MembershipError> {
+) -> Result<MemberId, MembershipError> {
     let configured = cluster.members(&config.initial_cluster_token);
     if remote.members.len() != configured.len() {
         return Err(MembershipError::CountMismatch);

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use client::HttpResponse;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use net::gocompat::url::Url;
 use serde::Deserialize;
 use service::http::peer::SERVER;
@@ -47,7 +47,7 @@ struct MemberJson {
 impl From<MemberJson> for Member {
     fn from(json: MemberJson) -> Member {
         let MemberJson { id, peer_urls, is_learner, name, client_urls } = json;
-        Member { id, name, peer_urls, client_urls, is_learner }
+        Member { id: MemberId(id), name, peer_urls, client_urls, is_learner }
     }
 }
 
@@ -139,7 +139,7 @@ impl PeerClient<'_> {
         Ok(serde_json::from_slice(&response.body)?)
     }
 
-    fn warn(&self, msg: &str, address: &str, member: Option<u64>, error: &PeerRequestError) {
+    fn warn(&self, msg: &str, address: &str, member: Option<MemberId>, error: &PeerRequestError) {
         let Some(log) = self.log else { return };
         let error = error.to_string();
         match member.map(|id| format!("{id:x}")) {

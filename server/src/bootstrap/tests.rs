@@ -47,7 +47,7 @@ fn member_and_cluster_ids_match_etcd() {
     // Recorded from etcd with one member at `http://127.0.0.1:22001` and the default token.
     let urls = "--initial-advertise-peer-urls=http://127.0.0.1:22001";
     let one = plan_without_peers(&format!("--name=a {urls}")).unwrap();
-    assert_eq!((one.member_id, one.cluster_id), (0xbe2d219f31d83897, 0xbe8a890b9c0f3327));
+    assert_eq!((one.member_id, one.cluster_id), (MemberId(0xbe2d219f31d83897), 0xbe8a890b9c0f3327));
     // etcd logs these IDs when it is started without flags.
     let bare = plan_without_peers("").unwrap();
     assert_eq!(format!("{:x}", bare.member_id), "8e9e05c52164694d");
@@ -162,7 +162,7 @@ fn member_that_has_run_before_rejoins_although_its_flags_list_fewer_members() {
         r#"{"id":17,"peerURLs":["http://10.0.0.1:1"]},{"id":19,"peerURLs":["http://10.0.0.3:1"]}]"#
     );
     let (identity, members) = join(members, "").unwrap();
-    assert_eq!((identity.member_id, members.len()), (18, 3));
+    assert_eq!((identity.member_id, members.len()), (MemberId(18), 3));
 }
 
 #[test]
@@ -172,10 +172,10 @@ fn joining_member_gets_its_id_from_the_running_cluster() {
         r#"{"id":17,"peerURLs":["http://10.0.0.1:1"],"name":"a","clientURLs":["http://10.0.0.1:2"]}]"#
     );
     let (identity, others) = join(members, VERSION).unwrap();
-    assert_eq!(identity, Identity { cluster_id: 0xc1, member_id: 18, initial_members: Vec::new() });
+    assert_eq!(identity, Identity { cluster_id: 0xc1, member_id: MemberId(18), initial_members: Vec::new() });
     // The new member needs this list to respond to its peers before the leader has sent it the membership.
     let others: Vec<_> = others.iter().map(|other| (other.id, other.peer_urls.join(" "))).collect();
-    assert_eq!(others, [(17, "http://10.0.0.1:1".to_owned())]);
+    assert_eq!(others, [(MemberId(17), "http://10.0.0.1:1".to_owned())]);
     assert!(join(members, &VERSION.replace("3.6.0", "3.7.0")).is_ok());
     assert_eq!(
         join(members, &VERSION.replace("3.6.0", "3.8.0")),

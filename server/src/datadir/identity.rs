@@ -22,7 +22,7 @@
 
 use bytes::{Buf, BufMut};
 use engine::membership::record::Row;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 
 const MAGIC: [u8; 8] = *b"KONTIKI\0";
 const FORMAT: u32 = 2;
@@ -46,7 +46,7 @@ pub struct Identity {
     /// The ID of the cluster.
     pub cluster_id: u64,
     /// The ID of the member.
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// The initial members of the cluster, including this member. The list is empty if this member joined an
     /// existing cluster.
     pub initial_members: Vec<Member>,
@@ -86,10 +86,10 @@ impl Identity {
         bytes.put_u32_le(FORMAT);
         bytes.put_u32_le(0);
         bytes.put_u64_le(self.cluster_id);
-        bytes.put_u64_le(self.member_id);
+        bytes.put_u64_le(self.member_id.0);
         for member in &self.initial_members {
             let row = Row::Member(member.clone()).encode();
-            bytes.put_u64_le(member.id);
+            bytes.put_u64_le(member.id.0);
             bytes.put_u32_le(row.len() as u32);
             bytes.put_slice(&row);
         }
@@ -123,10 +123,10 @@ impl Identity {
         let mut ids = &bytes[CLUSTER_AT..INITIAL_MEMBERS_AT];
         let (cluster_id, member_id) = (ids.get_u64_le(), ids.get_u64_le());
         let initial_members = match format {
-            FORMAT_SINGLE_MEMBER => vec![Member { id: member_id, ..Member::default() }],
+            FORMAT_SINGLE_MEMBER => vec![Member { id: MemberId(member_id), ..Member::default() }],
             _ => decode_members(&bytes[INITIAL_MEMBERS_AT..crc_at]).ok_or(IdentityError::InitialMembers)?,
         };
-        Ok(Identity { cluster_id, member_id, initial_members })
+        Ok(Identity { cluster_id, member_id: MemberId(member_id), initial_members })
     }
 }
 
@@ -160,8 +160,8 @@ mod tests {
             peer_urls: vec![format!("http://{name}:2380")],
             ..Member::default()
         };
-        let initial_members = vec![member(1, "a"), member(0xbe2d219f31d83897, "b")];
-        Identity { cluster_id: 0xbe8a890b9c0f3327, member_id: 0xbe2d219f31d83897, initial_members }
+        let initial_members = vec![member(MemberId(1), "a"), member(MemberId(0xbe2d219f31d83897), "b")];
+        Identity { cluster_id: 0xbe8a890b9c0f3327, member_id: MemberId(0xbe2d219f31d83897), initial_members }
     }
 
     #[test]

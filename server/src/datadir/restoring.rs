@@ -51,12 +51,13 @@ impl DataDir {
 mod tests {
     use super::*;
     use crate::datadir::{DirState, inspect};
+    use engine::types::MemberId;
 
     #[test]
     fn incomplete_restore_is_not_treated_as_a_new_member() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
-        let identity = Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
+        let identity = Identity { cluster_id: 1, member_id: MemberId(2), initial_members: Vec::new() };
         let dir = DataDir::begin_restoring(&path, None, identity.clone()).unwrap();
         let error = inspect(&path, None).unwrap_err().to_string();
         assert!(error.contains("contains an incomplete snapshot restore"), "{error}");

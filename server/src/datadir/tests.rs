@@ -3,8 +3,9 @@
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 use super::*;
+use engine::types::MemberId;
 
-const ID: Identity = Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
+const ID: Identity = Identity { cluster_id: 1, member_id: MemberId(2), initial_members: Vec::new() };
 
 fn dir() -> (tempfile::TempDir, PathBuf) {
     let parent = tempfile::tempdir().unwrap();
@@ -126,7 +127,8 @@ fn directory_is_unfinished_until_it_is_committed() {
 #[test]
 fn unfinished_directory_is_cleared_and_created_again() {
     let (_parent, path) = dir();
-    let data = DataDir::create(&path, None, Identity { cluster_id: 7, member_id: 7, ..ID }).unwrap();
+    let data =
+        DataDir::create(&path, None, Identity { cluster_id: 7, member_id: MemberId(7), ..ID }).unwrap();
     write_wal(data.wal_dir());
     fs::write(data.index_file(), "half").unwrap();
     drop(data);

@@ -83,7 +83,7 @@ impl StatusSource {
             },
             members: status.members.iter().map(member).collect(),
             alarms: alarms
-                .map(|(id, kind)| AlarmReport { member_id: hex(*id), kind: kind.name().into() })
+                .map(|(id, kind)| AlarmReport { member_id: hex(id), kind: kind.name().into() })
                 .collect(),
             store: StoreReport {
                 revision: status.revision.0,
@@ -112,7 +112,7 @@ impl StatusSource {
 
 /// Describes `member`. `connected_peers` are the hexadecimal IDs of the members to which this one is connected.
 fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[String]) -> MemberReport {
-    let follower = status.raft.followers.iter().find(|follower| follower.id.0 == member.id);
+    let follower = status.raft.followers.iter().find(|follower| follower.id == member.id);
     // A new leader starts with a match index of zero, whatever the follower has.
     let match_index = follower.map(|follower| follower.match_index.0).filter(|index| *index > 0);
     let redact = |urls: &[String]| urls.iter().map(|url| redact_urls(url).into_owned()).collect();
@@ -129,7 +129,7 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
     }
 }
 
-fn hex(id: u64) -> String {
+fn hex(id: impl std::fmt::LowerHex) -> String {
     format!("{id:x}")
 }
 

@@ -8,6 +8,7 @@ use engine::disk::DiskError;
 use engine::membership::version::TooOld;
 use engine::pager::CannotLock;
 use engine::replica::open;
+use engine::types::MemberId;
 use tuning::ProbeError;
 
 use crate::config::Config;
@@ -68,7 +69,7 @@ pub(super) enum RunError {
     Executor(io::Error),
     /// The text is etcd's.
     #[error("{member_id:x} found data inconsistency with peers")]
-    Inconsistent { member_id: u64 },
+    Inconsistent { member_id: MemberId },
     #[error(transparent)]
     TooOld(TooOld),
     /// The field is the directory `member`.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
 use engine::replica::handshake::StopReason;
+use engine::types::MemberId;
 use net::gocompat::url::{Scheme, Url};
 use service::http::endpoints::{Port, Traffic};
 use service::jwt::Jwt;
@@ -282,7 +283,7 @@ impl Ports {
 /// signal that interrupted the check, if there was one.
 async fn check_for_corruption(
     replica: &ReplicaThread,
-    member_id: u64,
+    member_id: MemberId,
     signals: &Signals,
 ) -> Result<Option<Signal>, RunError> {
     let (context, id) = (replica.context(), format!("{member_id:x}"));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use engine::lease::lessor::LEASE_CHECKPOINT_INTERVAL;
 use engine::membership::attributes::{Founding, FoundingId, Origin};
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use engine::{replica, wal};
 use net::gocompat::url::Url;
 use net::grpc;
@@ -31,7 +31,7 @@ fn request_bytes_max(config: &Config) -> usize {
 
 /// Returns the settings with which an import converts etcd's entries. They do not depend on the member's IDs.
 pub(super) fn apply_limits(config: &Config) -> ApplyLimits {
-    let identity = Identity { cluster_id: 1, member_id: 1, initial_members: Vec::new() };
+    let identity = Identity { cluster_id: 1, member_id: MemberId(1), initial_members: Vec::new() };
     let settings = replica_config(config, &identity, wal::Config::default());
     ApplyLimits {
         learners_max: settings.learners_max,

@@ -145,7 +145,7 @@ async fn transfer_leadership(thread: &ReplicaThread) {
     let new_leader = loop {
         let (transferee, leader) = {
             let replica = &mut context.state.borrow_mut().store;
-            (replica.transfer_before_shutdown(Instant::now()), replica.raft().leader().map(|leader| leader.0))
+            (replica.transfer_before_shutdown(Instant::now()), replica.raft().leader())
         };
         match (transferee, leader) {
             (None, _) if last_transferee.is_none() => return,

@@ -78,7 +78,7 @@ impl ReplicaMonitor {
                  Free disk space, or compact the keyspace"
             }
         };
-        if self.shortages.borrow_mut().check(now, transfer.peer).is_some() {
+        if self.shortages.borrow_mut().check(now, transfer.peer.0).is_some() {
             let peer = format!("{:x}", transfer.peer);
             self.context.log.warn(
                 message,

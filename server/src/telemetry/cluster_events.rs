@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use engine::membership::ClusterMembers;
 use engine::replica::Replica;
 use engine::request::AlarmKind;
+use engine::types::MemberId;
 
 use super::logging::Logger;
 use super::rate_limit::LogRateLimiter;
@@ -21,7 +22,7 @@ const DISK_FULL_CLEAR_DELAY: Duration = Duration::from_secs(10);
 
 /// Logs that the member `local_id` has started without its data. `peer` is the member whose handshake
 /// revealed that, or `None` if bootstrap did.
-pub(crate) fn log_data_loss(log: &Logger, local_id: u64, peer: Option<u64>) {
+pub(crate) fn log_data_loss(log: &Logger, local_id: MemberId, peer: Option<MemberId>) {
     let source = peer.map_or_else(|| "bootstrap".to_owned(), |peer| format!("peer {peer:x}"));
     log.warn(
         "this member has run before but its data is gone; it does not vote until the leader has repaired it, \
@@ -31,7 +32,7 @@ pub(crate) fn log_data_loss(log: &Logger, local_id: u64, peer: Option<u64>) {
 }
 
 /// Logs that the member `local_id` has started empty, although the member `peer` was restored or imported.
-pub(crate) fn log_missing_restore(log: &Logger, local_id: u64, peer: u64) {
+pub(crate) fn log_missing_restore(log: &Logger, local_id: MemberId, peer: MemberId) {
     log.warn(
         "this member started empty, but another was restored from a snapshot or imported from etcd; it does not \
          vote until a leader has sent it that data. If fewer than a majority of the members have the data, stop \
@@ -44,10 +45,10 @@ pub(crate) fn log_missing_restore(log: &Logger, local_id: u64, peer: u64) {
 #[derive(Debug)]
 pub(crate) struct ClusterEventLog {
     log: Logger,
-    member: u64,
+    member: MemberId,
     cluster: u64,
-    leader: Option<u64>,
-    alarms: Vec<(u64, AlarmKind)>,
+    leader: Option<MemberId>,
+    alarms: Vec<(MemberId, AlarmKind)>,
     members: ClusterMembers,
     membership_changes: u64,
     full_disk: Option<FullDisk>,
@@ -70,7 +71,7 @@ impl ClusterEventLog {
         ClusterEventLog::with_members(log, replica.cluster(), replica.member(), replica.members().clone())
     }
 
-    fn with_members(log: Logger, cluster: u64, member: u64, members: ClusterMembers) -> ClusterEventLog {
+    fn with_members(log: Logger, cluster: u64, member: MemberId, members: ClusterMembers) -> ClusterEventLog {
         ClusterEventLog {
             log,
             member,
@@ -93,7 +94,7 @@ impl ClusterEventLog {
         }
         self.observe_disk(now, replica.is_disk_full());
         let raft = replica.raft();
-        self.observe_leader(raft.leader().map(|leader| leader.0), raft.term().0)
+        self.observe_leader(raft.leader(), raft.term().0)
     }
 
     /// Makes the next observation compare the members, because a new replica counts its changes from zero.
@@ -108,7 +109,7 @@ impl ClusterEventLog {
 
     /// Returns `true` if there is a leader and it differs from the previous observation. etcd counts leader
     /// changes in the same way.
-    fn observe_leader(&mut self, leader: Option<u64>, term: u64) -> bool {
+    fn observe_leader(&mut self, leader: Option<MemberId>, term: u64) -> bool {
         let local_id = self.member;
         let change = match (mem::replace(&mut self.leader, leader), leader) {
             (None, Some(next)) => format!("elected leader {next:x}"),
@@ -124,9 +125,9 @@ impl ClusterEventLog {
         leader.is_some()
     }
 
-    fn observe_alarms(&mut self, alarms: Vec<(u64, AlarmKind)>) {
+    fn observe_alarms(&mut self, alarms: Vec<(MemberId, AlarmKind)>) {
         let before = mem::replace(&mut self.alarms, alarms);
-        let warn = |message: &str, (member, kind): &(u64, AlarmKind)| {
+        let warn = |message: &str, (member, kind): &(MemberId, AlarmKind)| {
             self.log.warn(message, &[("alarm", &kind.name()), ("from", &format!("{member:x}"))]);
         };
         self.alarms.iter().filter(|alarm| !before.contains(alarm)).for_each(|new| warn("alarm raised", new));
@@ -228,7 +229,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let outputs = vec![Output::File(file.path().to_owned())];
         let log = Logger::open(&Options { level: Level::Info, format: Format::Json, outputs }).unwrap();
-        change(&mut ClusterEventLog::with_members(log.clone(), 0xc, 0xa, ClusterMembers::default()));
+        change(&mut ClusterEventLog::with_members(
+            log.clone(),
+            0xc,
+            MemberId(0xa),
+            ClusterMembers::default(),
+        ));
         log.flush();
         let text = std::fs::read_to_string(file.path()).unwrap();
         text.lines().map(|line| line.split_once(r#""msg":"#).expect(line).1.to_owned()).collect()
@@ -237,12 +243,12 @@ mod tests {
     #[test]
     fn leader_changes_are_logged_with_etcds_messages() {
         let logged = lines(|events| {
-            assert!(events.observe_leader(Some(0xb), 2));
-            assert!(!events.observe_leader(Some(0xb), 2));
+            assert!(events.observe_leader(Some(MemberId(0xb)), 2));
+            assert!(!events.observe_leader(Some(MemberId(0xb)), 2));
             assert!(!events.observe_leader(None, 3));
             assert!(!events.observe_leader(None, 4));
-            assert!(events.observe_leader(Some(0xa), 4));
-            assert!(events.observe_leader(Some(0xb), 5));
+            assert!(events.observe_leader(Some(MemberId(0xa)), 4));
+            assert!(events.observe_leader(Some(MemberId(0xb)), 5));
         });
         let expected = [
             r#""raft.node: a elected leader b at term 2"}"#,
@@ -256,7 +262,7 @@ mod tests {
 
     #[test]
     fn alarm_is_logged_once_when_raised_and_once_when_disarmed() {
-        let (full, corrupt) = ((0xb, AlarmKind::NoSpace), (0xb, AlarmKind::Corrupt));
+        let (full, corrupt) = ((MemberId(0xb), AlarmKind::NoSpace), (MemberId(0xb), AlarmKind::Corrupt));
         let logged = lines(|events| {
             [vec![], vec![full], vec![full], vec![full, corrupt], vec![corrupt], vec![]]
                 .into_iter()
@@ -274,11 +280,16 @@ mod tests {
     #[test]
     fn added_promoted_and_removed_members_are_logged() {
         let peer_urls = vec![String::from("http://b:2380")];
-        let learner = Member { id: 0xb, peer_urls, is_learner: true, ..Member::default() };
+        let learner = Member { id: MemberId(0xb), peer_urls, is_learner: true, ..Member::default() };
         let logged = lines(|events| {
-            let name = MemberChange::Register { id: 0xb, name: "b".into(), client_urls: Vec::new() };
-            let changes =
-                [MemberChange::Add(learner), name, MemberChange::Promote(0xb), MemberChange::Remove(0xb)];
+            let name =
+                MemberChange::Register { id: MemberId(0xb), name: "b".into(), client_urls: Vec::new() };
+            let changes = [
+                MemberChange::Add(learner),
+                name,
+                MemberChange::Promote(MemberId(0xb)),
+                MemberChange::Remove(MemberId(0xb)),
+            ];
             let mut members = ClusterMembers::default();
             for change in changes {
                 members = members.with_change(&change);

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use engine::replica::{Direction, Replica, ScrubStatus};
 use engine::request::AlarmKind;
-use engine::types::{Member, Revision};
+use engine::types::{Member, MemberId, Revision};
 use service::dispatcher::Dispatcher;
 
 /// The state of the member at one moment.
@@ -14,11 +14,11 @@ use service::dispatcher::Dispatcher;
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaStatus {
     pub cluster_id: u64,
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// All members, in ascending order of ID.
     pub members: Vec<Member>,
     /// The active alarms, each with the ID of the member that it applies to, in ascending order of ID.
-    pub alarms: Vec<(u64, AlarmKind)>,
+    pub alarms: Vec<(MemberId, AlarmKind)>,
     /// The Raft state, which on the leader includes the progress of each follower.
     pub raft: raft::Status,
     pub has_leader: bool,
@@ -27,11 +27,11 @@ pub(crate) struct ReplicaStatus {
     /// On the leader, the followers that are recovering.
     pub recovering_followers: usize,
     /// On the leader, the IDs of the followers that are silent or are repairing their data.
-    pub inactive_followers: Vec<u64>,
+    pub inactive_followers: Vec<MemberId>,
     /// Peer messages that were rejected because their term was too far ahead.
     pub terms_rejected: u64,
     /// The direction and the other member's ID of each Raft snapshot transfer in progress.
-    pub snapshot_transfers: Vec<(Direction, u64)>,
+    pub snapshot_transfers: Vec<(Direction, MemberId)>,
     pub is_installing_snapshot: bool,
     pub commit_index: u64,
     pub applied_index: u64,

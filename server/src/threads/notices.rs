@@ -1,12 +1,13 @@
 //! Logs the replica's notices about lost data and rejected terms.
 
 use engine::replica::Notice;
+use engine::types::MemberId;
 
 use crate::telemetry::logging::Logger;
 
 /// Writes `notice` to `log`. Member IDs are hexadecimal, as `etcdctl` shows and accepts them.
 pub(super) fn log_notice(log: &Logger, notice: &Notice) {
-    let hex = |member: &u64| format!("{member:x}");
+    let hex = |member: &MemberId| format!("{member:x}");
     match notice {
         Notice::DataLost => log.warn(
             "this member has lost data that it had acknowledged; it does not vote or count toward a quorum \

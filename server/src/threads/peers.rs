@@ -8,6 +8,7 @@ use engine::membership::version::ClusterVersion;
 use engine::replica::Replica;
 use engine::replica::handshake::{PeerState, Refusal};
 use engine::replica::message::Message;
+use engine::types::MemberId;
 
 use crate::context::ThreadContext;
 use crate::telemetry::cluster_events::{log_data_loss, log_missing_restore};
@@ -23,11 +24,11 @@ impl PeerSink for ThreadContext<Replica> {
         self.wake();
     }
 
-    fn handshake_state(&self, member: u64) -> Option<PeerState> {
+    fn handshake_state(&self, member: MemberId) -> Option<PeerState> {
         self.state.borrow().store.handshake_state(member).filter(|_| !self.is_store_closed.get())
     }
 
-    fn check_peer(&self, member: u64, state: &PeerState) -> Result<(), Refusal> {
+    fn check_peer(&self, member: MemberId, state: &PeerState) -> Result<(), Refusal> {
         self.state.borrow_mut().store.check_peer(member, state)
     }
 
@@ -35,11 +36,11 @@ impl PeerSink for ThreadContext<Replica> {
         self.state.borrow().store.is_of_other_founding(state)
     }
 
-    fn on_other_cluster(&self, member: u64, state: &PeerState) -> bool {
+    fn on_other_cluster(&self, member: MemberId, state: &PeerState) -> bool {
         self.state.borrow_mut().store.check_other_cluster(member, state)
     }
 
-    fn on_handshake(&self, member: u64, state: &PeerState) {
+    fn on_handshake(&self, member: MemberId, state: &PeerState) {
         let replica = &mut self.state.borrow_mut().store;
         if replica.reveals_data_loss(state) {
             match state.receiver_has_run {
@@ -54,17 +55,17 @@ impl PeerSink for ThreadContext<Replica> {
         self.wake();
     }
 
-    fn on_connected(&self, member: u64, supported: ClusterVersion) {
+    fn on_connected(&self, member: MemberId, supported: ClusterVersion) {
         let replica = &mut self.state.borrow_mut().store;
         replica.on_connected(Instant::now(), member);
         replica.on_peer_version(member, supported);
     }
 
-    fn on_disconnected(&self, member: u64) {
+    fn on_disconnected(&self, member: MemberId) {
         self.state.borrow_mut().store.on_disconnected(member);
     }
 
-    fn on_unreachable(&self, member: u64) {
+    fn on_unreachable(&self, member: MemberId) {
         self.state.borrow_mut().store.on_unreachable(member);
     }
 
@@ -77,7 +78,7 @@ impl PeerSink for ThreadContext<Replica> {
         self.state.borrow_mut().store.on_rejected_as_too_old(cluster);
     }
 
-    fn is_member(&self, member: u64) -> bool {
+    fn is_member(&self, member: MemberId) -> bool {
         self.state.borrow().store.members().get(member).is_some()
     }
 

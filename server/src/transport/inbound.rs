@@ -11,6 +11,7 @@ use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BytesMut};
+use engine::types::MemberId;
 use futures_io::AsyncRead;
 use peer::hello::FORMAT;
 use peer::{self, HandshakeError, Hello, HelloResponse, Lane, Malformed, decode_hello};
@@ -36,26 +37,26 @@ const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// the old connection finally closes, that must not be mistaken for the peer going away.
 #[derive(Debug, Default)]
 pub(super) struct InboundConns {
-    newest: RefCell<BTreeMap<(u64, Lane), u64>>,
+    newest: RefCell<BTreeMap<(MemberId, Lane), u64>>,
     /// The sequence number of the most recent connection.
     last_sequence: Cell<u64>,
 }
 
 impl InboundConns {
     /// Records a new connection from `member` and returns its sequence number.
-    fn on_open(&self, member: u64, lane: Lane) -> u64 {
+    fn on_open(&self, member: MemberId, lane: Lane) -> u64 {
         let sequence = self.last_sequence.get() + 1;
         self.last_sequence.set(sequence);
         self.newest.borrow_mut().insert((member, lane), sequence);
         sequence
     }
 
-    fn is_newest(&self, member: u64, lane: Lane, sequence: u64) -> bool {
+    fn is_newest(&self, member: MemberId, lane: Lane, sequence: u64) -> bool {
         self.newest.borrow().get(&(member, lane)) == Some(&sequence)
     }
 
     /// Records that a connection has closed. Returns `true` if it had not been replaced by a newer one.
-    fn on_close(&self, member: u64, lane: Lane, sequence: u64) -> bool {
+    fn on_close(&self, member: MemberId, lane: Lane, sequence: u64) -> bool {
         let is_newest = self.is_newest(member, lane, sequence);
         if is_newest {
             self.newest.borrow_mut().remove(&(member, lane));
@@ -200,13 +201,16 @@ mod tests {
     #[test]
     fn closing_a_replaced_connection_does_not_disconnect_the_peer() {
         let conns = InboundConns::default();
-        let first = conns.on_open(7, Lane::Urgent);
-        let bulk = conns.on_open(7, Lane::Bulk);
-        let second = conns.on_open(7, Lane::Urgent);
-        assert!(!conns.is_newest(7, Lane::Urgent, first) && conns.is_newest(7, Lane::Bulk, bulk));
-        assert!(!conns.on_close(7, Lane::Urgent, first));
-        assert!(conns.on_close(7, Lane::Urgent, second));
-        let third = conns.on_open(7, Lane::Urgent);
-        assert!(third > second && conns.on_close(7, Lane::Urgent, third));
+        let first = conns.on_open(MemberId(7), Lane::Urgent);
+        let bulk = conns.on_open(MemberId(7), Lane::Bulk);
+        let second = conns.on_open(MemberId(7), Lane::Urgent);
+        assert!(
+            !conns.is_newest(MemberId(7), Lane::Urgent, first)
+                && conns.is_newest(MemberId(7), Lane::Bulk, bulk)
+        );
+        assert!(!conns.on_close(MemberId(7), Lane::Urgent, first));
+        assert!(conns.on_close(MemberId(7), Lane::Urgent, second));
+        let third = conns.on_open(MemberId(7), Lane::Urgent);
+        assert!(third > second && conns.on_close(MemberId(7), Lane::Urgent, third));
     }
 }

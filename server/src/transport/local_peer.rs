@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use engine::replica::handshake::PeerState;
+use engine::types::MemberId;
 use peer::{HandshakeError, Hello, Lane};
 
 use crate::version::EtcdVersion;
@@ -10,14 +11,14 @@ use crate::version::EtcdVersion;
 /// The cluster ID, member ID and peer URLs that this member presents to other members.
 pub(super) struct LocalPeer {
     pub cluster_id: u64,
-    pub member_id: u64,
+    pub member_id: MemberId,
     pub etcd_version: EtcdVersion,
     pub peer_urls: RefCell<Vec<String>>,
 }
 
 impl LocalPeer {
     /// Returns the first message of a connection to member `to`, which was dialled at `url`.
-    pub fn hello(&self, to: u64, url: &str, lane: Lane, state: PeerState) -> Hello {
+    pub fn hello(&self, to: MemberId, url: &str, lane: Lane, state: PeerState) -> Hello {
         Hello {
             cluster: self.cluster_id,
             from: self.member_id,

@@ -35,7 +35,7 @@ use engine::membership::ClusterMembers;
 use engine::membership::attributes::FoundingId;
 use engine::replica::handshake::{PeerState, Refusal, StopReason};
 use engine::replica::message::Message;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use inbound::{HELLO_TIMEOUT, InboundConns, PeerReceiver};
 use local_peer::LocalPeer;
 use outbound::{OutboundConn, PeerConnector};
@@ -56,13 +56,13 @@ use sink::wait_for_handshake_state;
 const ANNOUNCED_PEERS_MAX: usize = 16;
 
 /// Peer URLs by member ID.
-type PeerUrls = BTreeMap<u64, Vec<String>>;
+type PeerUrls = BTreeMap<MemberId, Vec<String>>;
 
 /// The configuration of the transport.
 #[derive(Clone, Debug)]
 pub(crate) struct TransportConfig {
     pub cluster_id: u64,
-    pub member_id: u64,
+    pub member_id: MemberId,
     /// This member's peer URLs from its flags. They are used only until the membership lists this member,
     /// because the flag is optional after the first start.
     pub peer_urls: Vec<String>,
@@ -96,7 +96,7 @@ pub(crate) struct Transport<P> {
     authenticates_peers: bool,
     connector: Rc<PeerConnector<P>>,
     receiver: PeerReceiver<P>,
-    outbound: RefCell<BTreeMap<u64, Lanes>>,
+    outbound: RefCell<BTreeMap<MemberId, Lanes>>,
     /// URLs from bootstrap or from handshakes that differ from those in the membership.
     announced: RefCell<PeerUrls>,
     /// Whether `announced` has changed since the outbound connections were last updated.
@@ -404,19 +404,19 @@ mod tests {
     fn announced_urls_are_tried_after_those_in_the_membership() {
         let member = |id, url| Row::Member(Member { id, peer_urls: urls(&[url]), ..Member::default() });
         let members = ClusterMembers::from_rows(vec![
-            member(1, "http://a:1"),
-            member(2, "http://b:1"),
-            Row::Removed(3),
+            member(MemberId(1), "http://a:1"),
+            member(MemberId(2), "http://b:1"),
+            Row::Removed(MemberId(3)),
         ]);
         let announced = [(1, "http://a:1"), (2, "http://b:2"), (3, "http://c:1"), (4, "http://d:1")];
-        let mut announced: PeerUrls = announced.map(|(id, url)| (id, urls(&[url]))).into();
+        let mut announced: PeerUrls = announced.map(|(id, url)| (MemberId(id), urls(&[url]))).into();
         let merged = merge_urls(&members, &mut announced);
         let expected = [
             (1, urls(&["http://a:1"])),
             (2, urls(&["http://b:1", "http://b:2"])),
             (4, urls(&["http://d:1"])),
         ];
-        assert_eq!(merged, expected.into());
-        assert_eq!(announced.into_keys().collect::<Vec<_>>(), [2, 4]);
+        assert_eq!(merged, expected.map(|(id, urls)| (MemberId(id), urls)).into());
+        assert_eq!(announced.into_keys().collect::<Vec<_>>(), [2, 4].map(MemberId));
     }
 }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use engine::replica::handshake::PeerState;
+use engine::types::MemberId;
 use futures_io::{AsyncRead, AsyncWrite};
 use net::gocompat::url::{Scheme, Url};
 use peer::{HandshakeError, HelloResponse, Lane, decode_hello_response};
@@ -92,7 +93,7 @@ impl SendBuffer {
 
 /// One lane to one member. It outlives the individual sockets that carry it.
 pub(super) struct OutboundConn {
-    to: u64,
+    to: MemberId,
     lane: Lane,
     urls: RefCell<Vec<String>>,
     queue: RefCell<SendBuffer>,
@@ -244,7 +245,7 @@ pub(super) struct PeerConnector<P> {
 
 impl<P: PeerSink> PeerConnector<P> {
     /// Creates a lane to member `to` and spawns its task. The caller must set its URLs before yielding.
-    pub fn open(self: &Rc<Self>, to: u64, lane: Lane) -> Rc<OutboundConn> {
+    pub fn open(self: &Rc<Self>, to: MemberId, lane: Lane) -> Rc<OutboundConn> {
         let conn = Rc::new(OutboundConn {
             to,
             lane,

@@ -70,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    fn append(to: u64, count: usize) -> Message {
+    fn append(to: MemberId, count: usize) -> Message {
         let (term, index) = (Term(1), LogIndex(1));
         let entries = vec![Entry { term, index, kind: EntryKind::Normal, data: Default::default() }; count];
         let payload = Payload::Append {
@@ -80,7 +80,7 @@ mod tests {
             commit: index,
             round: ReadRound(0),
         };
-        Message::Raft(raft::Message { from: MemberId(1), to: MemberId(to), term, payload })
+        Message::Raft(raft::Message { from: MemberId(1), to, term, payload })
     }
 
     #[test]
@@ -94,15 +94,15 @@ mod tests {
             (true, Some(COMMIT_DELAY_MAX), 2 * COMMIT_DELAY_MAX),
             (true, None, soon),
         ] {
-            assert_eq!([2, 3].map(|to| piggyback.offer(now, append(to, 0))), [None, None]);
+            assert_eq!([2, 3].map(|to| piggyback.offer(now, append(MemberId(to), 0))), [None, None]);
             piggyback.on_applied(now, are_local);
             assert_eq!(
                 [now, now + 2 * COMMIT_DELAY_MAX].map(|at| piggyback.remaining_delay(at)),
                 [remaining_delay, None]
             );
             now += next_after;
-            assert_eq!(piggyback.offer(now, append(2, 1)), Some(append(2, 1)));
-            assert_eq!(piggyback.release(), [append(3, 0)]);
+            assert_eq!(piggyback.offer(now, append(MemberId(2), 1)), Some(append(MemberId(2), 1)));
+            assert_eq!(piggyback.release(), [append(MemberId(3), 0)]);
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use engine::membership::version::ClusterVersion;
 use engine::replica::handshake::{PeerState, Refusal};
 use engine::replica::message::Message;
+use engine::types::MemberId;
 
 use crate::runtime::Runtime;
 
@@ -16,7 +17,7 @@ const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) async fn wait_for_handshake_state(
     runtime: Runtime,
     sink: &impl PeerSink,
-    member: u64,
+    member: MemberId,
 ) -> PeerState {
     loop {
         match sink.handshake_state(member) {
@@ -39,33 +40,33 @@ pub(crate) trait PeerSink: 'static {
     fn on_message(&self, message: Message);
 
     /// Returns the state to send in a handshake with `member`, or `None` if handshakes must wait.
-    fn handshake_state(&self, member: u64) -> Option<PeerState>;
+    fn handshake_state(&self, member: MemberId) -> Option<PeerState>;
 
     /// Checks whether messages may be accepted from `member`, which sent `state` in its handshake. The
     /// outcome can change while the connection is open.
-    fn check_peer(&self, member: u64, state: &PeerState) -> Result<(), Refusal>;
+    fn check_peer(&self, member: MemberId, state: &PeerState) -> Result<(), Refusal>;
 
     /// Returns whether the member that answered a handshake with `state` has an unrelated log.
     fn is_of_other_founding(&self, state: &PeerState) -> bool;
 
     /// Reports that `member` of another cluster has dialled one of this member's peer URLs and sent `state`.
     /// Returns whether this member stops for that reason.
-    fn on_other_cluster(&self, member: u64, state: &PeerState) -> bool;
+    fn on_other_cluster(&self, member: MemberId, state: &PeerState) -> bool;
 
     /// Reports that a handshake with `member` has succeeded in either direction, before the connection
     /// carries any message. The member may have announced new URLs, which take effect at the next call of
     /// `update_peers`.
-    fn on_handshake(&self, member: u64, state: &PeerState);
+    fn on_handshake(&self, member: MemberId, state: &PeerState);
 
     /// Reports that `member` has opened its urgent connection to this member, and the highest cluster version
     /// that it supports.
-    fn on_connected(&self, member: u64, supported: ClusterVersion);
+    fn on_connected(&self, member: MemberId, supported: ClusterVersion);
 
     /// Reports that the urgent connection from `member` has closed and has not been replaced.
-    fn on_disconnected(&self, member: u64);
+    fn on_disconnected(&self, member: MemberId);
 
     /// Reports that messages to `member` may have been lost.
-    fn on_unreachable(&self, member: u64);
+    fn on_unreachable(&self, member: MemberId);
 
     /// Reports that a peer rejected this member's handshake because this member was removed from the cluster.
     fn on_local_member_removed(&self);
@@ -74,7 +75,7 @@ pub(crate) trait PeerSink: 'static {
     fn on_local_member_too_old(&self, cluster: ClusterVersion);
 
     /// Returns whether `member` currently belongs to the cluster.
-    fn is_member(&self, member: u64) -> bool;
+    fn is_member(&self, member: MemberId) -> bool;
 
     /// Returns whether too much received data is waiting to be written, so that bulk connections must pause.
     fn needs_backpressure(&self) -> bool;

@@ -4,7 +4,7 @@
 
 use engine::error::ApiError;
 use engine::membership::{MemberChange, id};
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use net::gocompat::url::Url;
 use net::pb;
 use net::pb::etcdserverpb;
@@ -47,7 +47,8 @@ pub fn decode_member_add(message: &[u8], unix_seconds: u64) -> Result<Member, Rp
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_remove(message: &[u8]) -> Result<MemberChange, Malformed> {
-    pb::decode(message).map(|request: etcdserverpb::MemberRemoveRequest| MemberChange::Remove(request.id))
+    pb::decode(message)
+        .map(|request: etcdserverpb::MemberRemoveRequest| MemberChange::Remove(MemberId(request.id)))
 }
 
 /// Decodes a `MemberPromote` request.
@@ -56,7 +57,8 @@ pub fn decode_member_remove(message: &[u8]) -> Result<MemberChange, Malformed> {
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_promote(message: &[u8]) -> Result<MemberChange, Malformed> {
-    pb::decode(message).map(|request: etcdserverpb::MemberPromoteRequest| MemberChange::Promote(request.id))
+    pb::decode(message)
+        .map(|request: etcdserverpb::MemberPromoteRequest| MemberChange::Promote(MemberId(request.id)))
 }
 
 /// Decodes a `MemberUpdate` request. The peer URLs are passed on unchanged.
@@ -66,7 +68,7 @@ pub fn decode_member_promote(message: &[u8]) -> Result<MemberChange, Malformed> 
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
 pub fn decode_member_update(message: &[u8]) -> Result<MemberChange, Malformed> {
     pb::decode(message).map(|request: etcdserverpb::MemberUpdateRequest| MemberChange::Update {
-        id: request.id,
+        id: MemberId(request.id),
         peer_urls: request.peer_ur_ls,
     })
 }
@@ -92,7 +94,7 @@ fn sorted_by_id<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<etcdse
 
 fn message(member: &Member) -> etcdserverpb::Member {
     etcdserverpb::Member {
-        id: member.id,
+        id: member.id.0,
         name: member.name.clone(),
         peer_ur_ls: member.peer_urls.clone(),
         client_ur_ls: member.client_urls.clone(),
@@ -108,7 +110,7 @@ mod tests {
     fn member_list_is_sorted_by_id_and_has_no_revision() {
         let member = |id, name: &str| Member { id, name: name.into(), ..Member::default() };
         let ids = HeaderIds { cluster_id: 1, member_id: 2, raft_term: 3 };
-        let message = member_list(ids, &[member(u64::MAX, "z"), member(7, "")]);
+        let message = member_list(ids, &[member(MemberId(u64::MAX), "z"), member(MemberId(7), "")]);
         let message: etcdserverpb::MemberListResponse = pb::decode(&message).unwrap();
         assert_eq!(message.header.unwrap().revision, 0);
         assert_eq!(message.members.iter().map(|m| m.id).collect::<Vec<_>>(), [7, u64::MAX]);
@@ -119,7 +121,7 @@ mod tests {
     fn member_list_matches_etcd_byte_for_byte() {
         let id = 13_049_071_153_751_544_597;
         let member = Member {
-            id,
+            id: MemberId(id),
             name: "default".into(),
             peer_urls: vec!["http://127.0.0.1:24380".into()],
             client_urls: vec!["http://127.0.0.1:24379".into()],

@@ -6,6 +6,7 @@
 use engine::error::ApiError;
 use engine::mvcc::hash::KvHash;
 use engine::request::{Alarm, AlarmAction, AlarmKind};
+use engine::types::MemberId;
 use net::grpc::Code;
 use net::pb;
 use net::pb::etcdserverpb::{
@@ -42,7 +43,7 @@ pub struct StatusInfo {
     /// Whether this member is a learner.
     pub is_learner: bool,
     /// The active alarms as pairs of member ID and kind, in ascending order.
-    pub alarms: Vec<(u64, AlarmKind)>,
+    pub alarms: Vec<(MemberId, AlarmKind)>,
 }
 
 /// Encodes a `Status` response.
@@ -71,8 +72,8 @@ fn status_errors(info: &StatusInfo) -> Vec<String> {
     let end = if info.version == EtcdVersion::V3_6 { " " } else { "" };
     let no_leader = (info.leader == 0).then(|| ApiError::NoLeader.text().to_string());
     let alarms = info.alarms.iter().map(|&(member, kind)| {
-        let alarm = AlarmMember { member_id: member, alarm: kind as i32 };
-        let member = if member == 0 { String::new() } else { format!("memberID:{member} ") };
+        let alarm = AlarmMember { member_id: member.0, alarm: kind as i32 };
+        let member = if member == MemberId(0) { String::new() } else { format!("memberID:{member} ") };
         format!("{member}alarm:{}{end}", alarm.alarm().as_str_name())
     });
     no_leader.into_iter().chain(alarms).collect()
@@ -97,7 +98,7 @@ pub fn decode_alarm(message: &[u8]) -> Result<Alarm, RpcError> {
         Ok(AlarmType::Corrupt) => AlarmKind::Corrupt,
         Err(_) => return Err(ApiError::UnknownMethod.into()),
     };
-    Ok(Alarm { action, member: request.member_id, kind })
+    Ok(Alarm { action, member: MemberId(request.member_id), kind })
 }
 
 /// Encodes a `Hash` response.
@@ -206,9 +207,9 @@ mod tests {
             assert_eq!(decode_alarm(message).map_err(|error| error.code), expected, "{message:?}");
         };
         let alarm = |action, member, kind| Ok(Alarm { action, member, kind });
-        check(b"", alarm(AlarmAction::Get, 0, AlarmKind::None));
-        check(b"\x08\x01\x10\x07\x18\x01", alarm(AlarmAction::Activate, 7, AlarmKind::NoSpace));
-        check(b"\x08\x02\x10\x07\x18\x02", alarm(AlarmAction::Deactivate, 7, AlarmKind::Corrupt));
+        check(b"", alarm(AlarmAction::Get, MemberId(0), AlarmKind::None));
+        check(b"\x08\x01\x10\x07\x18\x01", alarm(AlarmAction::Activate, MemberId(7), AlarmKind::NoSpace));
+        check(b"\x08\x02\x10\x07\x18\x02", alarm(AlarmAction::Deactivate, MemberId(7), AlarmKind::Corrupt));
         check(b"\x08", Err(Code::Internal));
         for action in -8..8 {
             for alarm in -8..8 {
@@ -223,7 +224,7 @@ mod tests {
 
     #[test]
     fn status_formats_its_errors_as_etcd_does() {
-        let check = |version, leader, alarms: &[(u64, AlarmKind)], expected: &[&str]| {
+        let check = |version, leader, alarms: &[(MemberId, AlarmKind)], expected: &[&str]| {
             let info = StatusInfo { version, leader, alarms: alarms.to_vec(), ..StatusInfo::default() };
             let message: StatusResponse = pb::decode(&status(HEADER_IDS.at(Revision(1)), &info)).unwrap();
             assert_eq!(message.errors, expected);
@@ -231,12 +232,12 @@ mod tests {
         };
         check(V3_7, 7, &[], &[]);
         check(V3_7, 0, &[], &["etcdserver: no leader"]);
-        check(V3_7, 7, &[(12, AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE"]);
-        check(V3_6, 7, &[(12, AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE "]);
+        check(V3_7, 7, &[(MemberId(12), AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE"]);
+        check(V3_6, 7, &[(MemberId(12), AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE "]);
         check(
             V3_6,
             0,
-            &[(0, AlarmKind::NoSpace), (12, AlarmKind::Corrupt)],
+            &[(MemberId(0), AlarmKind::NoSpace), (MemberId(12), AlarmKind::Corrupt)],
             &["etcdserver: no leader", "alarm:NOSPACE ", "memberID:12 alarm:CORRUPT "],
         );
     }

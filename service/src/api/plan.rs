@@ -10,6 +10,7 @@ use engine::response::{
     DeleteResponse, KvFields, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response,
     TxnResponse,
 };
+use engine::types::MemberId;
 use net::pb::reverse::ReverseWriter;
 use net::pb::wire::len_field_len;
 
@@ -177,11 +178,11 @@ impl Planner {
         }
     }
 
-    fn alarm(&mut self, header: Header, alarms: &[(u64, AlarmKind)]) {
+    fn alarm(&mut self, header: Header, alarms: &[(MemberId, AlarmKind)]) {
         for &(member, kind) in alarms.iter().rev() {
             let end = self.writer.mark();
             self.writer.varint_field(2, kind as u64);
-            self.writer.varint_field(1, member);
+            self.writer.varint_field(1, member.0);
             self.writer.close(field::ALARM_ALARMS, end);
         }
         self.header(header);

@@ -12,7 +12,7 @@ use engine::response::{
     DeleteResponse, KvFields, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response,
     TxnResponse,
 };
-use engine::types::{Revision, Seq};
+use engine::types::{MemberId, Revision, Seq};
 use net::pb::etcdserverpb as pb;
 use net::pb::etcdserverpb::response_op;
 use net::pb::mvccpb::KeyValue;
@@ -217,12 +217,12 @@ pub fn any_draft() -> impl Strategy<Value = Draft> {
 
 /// Returns an `Alarm` response with its expected encoding.
 pub fn alarm_response() -> (Response, Vec<u8>) {
-    let alarms = vec![(0, AlarmKind::NoSpace), (u64::MAX, AlarmKind::Corrupt)];
+    let alarms = vec![(MemberId(0), AlarmKind::NoSpace), (MemberId(u64::MAX), AlarmKind::Corrupt)];
     let message = pb::AlarmResponse {
         header: HEADER_IDS.at(Revision(9)).message(),
         alarms: alarms
             .iter()
-            .map(|(id, kind)| pb::AlarmMember { member_id: *id, alarm: *kind as i32 })
+            .map(|(id, kind)| pb::AlarmMember { member_id: id.0, alarm: *kind as i32 })
             .collect(),
     };
     (Response::Alarm { revision: Revision(9), alarms }, message.encode_to_vec())

@@ -840,7 +840,7 @@ impl Dispatcher {
 
     fn header_ids(store: &impl ReadStore) -> HeaderIds {
         let status = store.status();
-        HeaderIds { cluster_id: status.cluster, member_id: status.member, raft_term: status.term }
+        HeaderIds { cluster_id: status.cluster, member_id: status.member.0, raft_term: status.term }
     }
 }
 

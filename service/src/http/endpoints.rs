@@ -374,6 +374,8 @@ impl Response {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use engine::types::MemberId;
+
     use super::*;
 
     /// A [`Probe`] with fixed values. The default describes a healthy member.
@@ -429,9 +431,10 @@ pub(crate) mod tests {
             let (id, name, urls) =
                 (0x91bc3c398fb3c146, "a", ["http://127.0.0.1:2380", "http://127.0.0.1:2379"]);
             let [peer_urls, client_urls] = urls.map(|url| vec![url.to_owned()]);
-            let own = Member { id, name: name.into(), peer_urls, client_urls, is_learner: false };
+            let own =
+                Member { id: MemberId(id), name: name.into(), peer_urls, client_urls, is_learner: false };
             let peer_urls = vec!["http://127.0.0.1:2390".into()];
-            let other = Member { id: id + 1, peer_urls, is_learner: true, ..Member::default() };
+            let other = Member { id: MemberId(id + 1), peer_urls, is_learner: true, ..Member::default() };
             Cluster { id: 0xcdf8a0b1, members: vec![own, other] }
         }
 

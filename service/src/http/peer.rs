@@ -47,7 +47,7 @@ struct MemberJson<'a> {
 impl<'a> From<&'a Member> for MemberJson<'a> {
     fn from(member: &'a Member) -> MemberJson<'a> {
         let Member { id, name, peer_urls, client_urls, is_learner } = member;
-        MemberJson { id: *id, peer_urls, is_learner: *is_learner, name, client_urls }
+        MemberJson { id: id.0, peer_urls, is_learner: *is_learner, name, client_urls }
     }
 }
 

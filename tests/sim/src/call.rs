@@ -8,7 +8,7 @@ use engine::error::ApiError;
 use engine::request::{
     self, AlarmAction, AlarmKind, CompareResult, Filter, KeyRange, SortOrder, SortTarget, Write,
 };
-use engine::types::LeaseId;
+use engine::types::{LeaseId, MemberId};
 
 /// A set of keys, expressed like etcd's `key` and `range_end` fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -283,9 +283,11 @@ impl Request {
             Request::Compact(revision) => {
                 Write::Compact(request::Compact { revision: *revision, physical: false })
             }
-            Request::Alarm(action, kind) => {
-                Write::Alarm(request::Alarm { action: *action, member: FIRST_MEMBER_ID, kind: *kind })
-            }
+            Request::Alarm(action, kind) => Write::Alarm(request::Alarm {
+                action: *action,
+                member: MemberId(FIRST_MEMBER_ID),
+                kind: *kind,
+            }),
         })
     }
 }

@@ -101,7 +101,7 @@ impl<'a> DumpReader<'a> {
     pub fn advance(&mut self, replica: &Replica) -> Result<(), DumpError> {
         let view = replica.view();
         (self.dump.revision, self.dump.compacted) = (view.revision.0, view.compacted.0);
-        self.dump.alarms = replica.store().alarms().collect();
+        self.dump.alarms = replica.store().alarms().map(|(member, kind)| (member.0, kind)).collect();
         let last = view.now()?.last;
         while (self.keys.len() as u64) < last.0 {
             let seq = Seq(self.keys.len() as u64 + 1);

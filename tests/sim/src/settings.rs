@@ -12,6 +12,7 @@ use engine::mvcc::history;
 use engine::replica::Config;
 use engine::replica::maintenance::corruption_check::CheckSchedule;
 use engine::sched::{Class, Policy};
+use engine::types::MemberId;
 use engine::{pager, wal, watch};
 use net::{grpc, h2};
 use service::api::version::EtcdVersion;
@@ -168,7 +169,7 @@ impl Settings {
 
     /// Returns the replica configuration for these settings.
     pub fn replica_config(&self) -> Config {
-        let mut config = Config::new(0xc1, FIRST_MEMBER_ID, 1);
+        let mut config = Config::new(0xc1, MemberId(FIRST_MEMBER_ID), 1);
         config.request_bytes_max = REQUEST_BYTES_MAX;
         config.wal = wal::Config {
             mode: self.mode,

@@ -13,6 +13,7 @@ use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
 use engine::replica::{self, Replica, Work, open};
 use engine::sched::Wakeup;
+use engine::types::MemberId;
 use load::{INDEXED_HEADER_BLOCK, first_header_block};
 use net::{grpc, h2};
 use service::api::request_key;
@@ -93,7 +94,7 @@ struct Member {
 
 impl Member {
     fn open() -> Member {
-        let mut config = replica::Config::new(1, 1, 1);
+        let mut config = replica::Config::new(1, MemberId(1), 1);
         // Small files and tables keep the start short, and the puts that are counted span several checkpoints.
         config.reserve_bytes = 0;
         config.checkpoint_log_bytes = 256 << 10;

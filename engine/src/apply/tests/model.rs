@@ -9,7 +9,7 @@ use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compare, CompareResult, CompareTarget, DeleteRange, KeyRange,
     LeaseCheckpoint, LeaseGrant, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
 };
-use crate::types::LeaseId;
+use crate::types::{LeaseId, MemberId};
 
 /// The live keys at one revision.
 pub type Keys = BTreeMap<Vec<u8>, Kv>;
@@ -19,7 +19,7 @@ pub struct Model {
     /// The keys at each revision. Element 0 is revision 1, the empty store.
     revisions: Vec<Keys>,
     compacted: i64,
-    alarms: BTreeSet<(u64, AlarmKind)>,
+    alarms: BTreeSet<(MemberId, AlarmKind)>,
     leases: BTreeMap<LeaseId, Lease>,
 }
 

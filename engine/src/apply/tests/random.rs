@@ -11,7 +11,7 @@ use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
     KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, Write,
 };
-use crate::types::LeaseId;
+use crate::types::{LeaseId, MemberId};
 use crate::validate;
 
 /// The keys and values that generated requests borrow.
@@ -202,7 +202,7 @@ impl<'p> RequestGenerator<'p> {
     fn alarm(&mut self) -> Alarm {
         let kind = [AlarmKind::NoSpace, AlarmKind::Corrupt, AlarmKind::None][self.random.below(3)];
         let action = [AlarmAction::Activate, AlarmAction::Get, AlarmAction::Deactivate][self.random.below(3)];
-        Alarm { action, member: self.random.below(2) as u64, kind }
+        Alarm { action, member: MemberId(self.random.below(2) as u64), kind }
     }
 }
 
@@ -262,7 +262,7 @@ fn run(seed: u64, commands: usize, slice_max: usize, evict_one_in: usize, reside
 /// alarm.
 fn deactivate_alarm(n: usize) -> Write<'static> {
     let kind = if n % 80 < 40 { AlarmKind::NoSpace } else { AlarmKind::Corrupt };
-    Write::Alarm(Alarm { action: AlarmAction::Deactivate, member: (n / 80 % 2) as u64, kind })
+    Write::Alarm(Alarm { action: AlarmAction::Deactivate, member: MemberId((n / 80 % 2) as u64), kind })
 }
 
 fn check_published(world: &mut World, model: &Model, revision: i64, key: &[u8]) {

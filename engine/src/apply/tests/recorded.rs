@@ -26,7 +26,7 @@ use crate::request::{
     KeyRange, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
 };
 use crate::sched::Budget;
-use crate::types::LeaseId;
+use crate::types::{LeaseId, MemberId};
 
 fn put<'a>(key: &'a str, value: &'a str) -> Put<'a> {
     Put { key: key.as_bytes(), value: value.as_bytes(), ..Put::default() }
@@ -56,7 +56,7 @@ fn compact(revision: i64) -> Write<'static> {
     Write::Compact(Compact { revision, physical: false })
 }
 
-fn alarm(action: AlarmAction, member: u64, kind: AlarmKind) -> Write<'static> {
+fn alarm(action: AlarmAction, member: MemberId, kind: AlarmKind) -> Write<'static> {
     Write::Alarm(Alarm { action, member, kind })
 }
 
@@ -413,7 +413,7 @@ fn active_alarms_are_listed_and_reject_writes() {
         (Get, 9, Corrupt, "alarm@1 3:Corrupt"),
     ];
     for (action, member, kind, expected) in rows {
-        world.check(alarm(action, member, kind), expected);
+        world.check(alarm(action, MemberId(member), kind), expected);
     }
     let get = || Op::Range(range("x", ""));
     let nested = |txn| txn_of([Op::Txn(txn)]);
@@ -427,9 +427,9 @@ fn active_alarms_are_listed_and_reject_writes() {
     world.check_txn(either(), "Corrupt");
     world.check(compact(0), "Corrupt");
     world.check_txn(txn_of([get()]), "txn@1 then [range@1 0]");
-    world.check(alarm(Deactivate, 4, Corrupt), "alarm@1");
-    world.check(alarm(Deactivate, 3, Corrupt), "alarm@1 3:Corrupt");
-    world.check(alarm(Deactivate, 3, Corrupt), "alarm@1");
+    world.check(alarm(Deactivate, MemberId(4), Corrupt), "alarm@1");
+    world.check(alarm(Deactivate, MemberId(3), Corrupt), "alarm@1 3:Corrupt");
+    world.check(alarm(Deactivate, MemberId(3), Corrupt), "alarm@1");
     // NOSPACE rejects requests with a put in either branch, before the request's own errors are checked.
     world.check_put(put("x", ""), "NoSpace");
     world.check_put(Put { ignore_value: true, ..put("x", "") }, "NoSpace");
@@ -439,8 +439,8 @@ fn active_alarms_are_listed_and_reject_writes() {
     world.check_txn(txn_of([Op::DeleteRange(delete("x", ""))]), "txn@1 then [delete@1 0]");
     world.check_txn(nested(txn_of([get()])), "txn@1 then [txn then [range@1 0]]");
     world.check(compact(0), "compact@1");
-    world.check(alarm(Deactivate, 0, NoSpace), "alarm@1");
-    world.check(alarm(Deactivate, 5, NoSpace), "alarm@1 5:NoSpace");
+    world.check(alarm(Deactivate, MemberId(0), NoSpace), "alarm@1");
+    world.check(alarm(Deactivate, MemberId(5), NoSpace), "alarm@1 5:NoSpace");
     world.check_put(put("x", ""), "put@2");
 }
 

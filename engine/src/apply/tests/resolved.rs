@@ -4,7 +4,7 @@
 use std::fmt;
 
 use crate::request::AlarmKind;
-use crate::types::LeaseId;
+use crate::types::{LeaseId, MemberId};
 
 /// A key-value pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub enum ResolvedResponse {
     },
     Alarm {
         revision: i64,
-        alarms: Vec<(u64, AlarmKind)>,
+        alarms: Vec<(MemberId, AlarmKind)>,
     },
     LeaseGrant {
         revision: i64,

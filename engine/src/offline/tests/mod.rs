@@ -21,7 +21,7 @@ use crate::sched::Budget;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::restore::{RestorePlan, RestoreTarget, restore};
 use crate::snapshot::bbolt::status::status;
-use crate::types::{LeaseId, Revision};
+use crate::types::{LeaseId, MemberId, Revision};
 use crate::wal::{self, Identity};
 
 #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
@@ -31,7 +31,7 @@ fn start_time() -> Instant {
 
 /// Returns a configuration with small files, so that a few writes fill several of each kind.
 fn config() -> Config {
-    let mut config = Config::new(0xc1, 1, 7);
+    let mut config = Config::new(0xc1, MemberId(1), 7);
     let bytes = 256 << 10;
     config.wal = wal::Config {
         block_bytes_max: 16 << 10,
@@ -170,7 +170,7 @@ fn restore_file(file: &[u8]) -> MemDisk {
         Ok(())
     };
     let database = Database::open(&read, file.len() as u64, false).unwrap();
-    let identity = Identity { cluster: 0xc1, member: 1 };
+    let identity = Identity { cluster: 0xc1, member: MemberId(1) };
     let target = RestoreTarget { identity, initial_members: config().initial_members, wal: config().wal };
     let mut disk = MemDisk::new();
     let state = restore(&RestorePlan::new(&database, 0).unwrap(), &target, &mut disk, 1 << 40).unwrap();

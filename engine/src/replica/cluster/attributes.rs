@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use raft::{LogIndex, Raft};
+use raft::{LogIndex, MemberId, Raft};
 
 use crate::membership::attributes::{ClusterAttributes, Founding, Origin};
 use crate::membership::change::MemberProposal;
@@ -17,13 +17,13 @@ use crate::seeded::{self, Bug};
 /// Proposes the changes of the [`ClusterAttributes`] that are due.
 #[derive(Debug)]
 pub struct AttributeProposer {
-    local_id: u64,
+    local_id: MemberId,
     local_version: ClusterVersion,
     /// The founding to record; see [`Config::founding`].
     founding: Option<Founding>,
     /// The highest cluster version that each connected peer supports. A peer that disconnects is forgotten,
     /// because it may return with another release.
-    peer_versions: BTreeMap<u64, ClusterVersion>,
+    peer_versions: BTreeMap<MemberId, ClusterVersion>,
 }
 
 impl AttributeProposer {
@@ -36,11 +36,11 @@ impl AttributeProposer {
         }
     }
 
-    pub fn on_peer_version(&mut self, peer: u64, supported: ClusterVersion) {
+    pub fn on_peer_version(&mut self, peer: MemberId, supported: ClusterVersion) {
         self.peer_versions.insert(peer, supported);
     }
 
-    pub fn on_disconnected(&mut self, peer: u64) {
+    pub fn on_disconnected(&mut self, peer: MemberId) {
         self.peer_versions.remove(&peer);
     }
 

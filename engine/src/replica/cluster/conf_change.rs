@@ -37,7 +37,7 @@ const ACCEPTED_PER_TERM_MAX: usize = 10_000;
 /// The membership changes that have been requested and not yet applied.
 #[derive(Debug)]
 pub struct ConfChanges {
-    local_id: u64,
+    local_id: MemberId,
     learners_max: u16,
     strict_reconfig: bool,
     versions: VersionSupport,
@@ -48,7 +48,7 @@ pub struct ConfChanges {
     queue: VecDeque<QueuedChange>,
     /// On the leader, the sender and request ID of each forwarded change accepted in `accepted_term`, to
     /// detect duplicates.
-    accepted: BTreeSet<(u64, RequestId)>,
+    accepted: BTreeSet<(MemberId, RequestId)>,
     accepted_term: Term,
 }
 
@@ -71,7 +71,7 @@ enum Stage {
 #[derive(Debug)]
 struct QueuedChange {
     /// The member at which the change was requested.
-    from: u64,
+    from: MemberId,
     request: RequestId,
     proposal: MemberProposal,
     /// The deadline of a forwarded change. Local changes expire together with the other proposals.
@@ -147,7 +147,7 @@ impl ConfChanges {
     pub fn on_forwarded(
         &mut self,
         now: Instant,
-        (from, request): (u64, RequestId),
+        (from, request): (MemberId, RequestId),
         term: Term,
         change: &ConfChange,
         raft: &Raft,
@@ -247,7 +247,7 @@ impl ConfChanges {
             local.stage = Stage::Sent;
             let change = local.proposal.encode();
             outbox.send_membership(
-                leader.0,
+                leader,
                 MembershipBody::Change { term: raft.term(), request_id: request.0, change },
             );
         }
@@ -271,7 +271,7 @@ impl ConfChanges {
             if members.get(*id).is_some_and(|member| !member.is_learner) {
                 return Err(ApiError::MemberNotLearner);
             }
-            match raft.is_in_sync(MemberId(*id)) {
+            match raft.is_in_sync(*id) {
                 None => return Err(ApiError::MemberNotFound),
                 Some(false) => return Err(ApiError::LearnerNotReady),
                 Some(true) => {}
@@ -383,47 +383,58 @@ mod tests {
     #[test]
     fn voter_that_has_just_disconnected_does_not_count_as_healthy() {
         let (clock, changes) = (Clock::new(), ConfChanges::new(&config()));
-        let rows =
-            [1, 2, 3].map(|id| Row::Member(Member { id, name: format!("m{id}"), ..Member::default() }));
+        let rows = [1, 2, 3]
+            .map(|id| Row::Member(Member { id: MemberId(id), name: format!("m{id}"), ..Member::default() }));
         let members = ClusterMembers::from_rows(rows.to_vec());
-        let mut liveness = active_peers(clock.at(0), &[2, 3]);
+        let mut liveness = active_peers(clock.at(0), &[MemberId(2), MemberId(3)]);
         for millis in (0..=10_000).step_by(500) {
-            liveness.on_message(clock.at(millis), 2);
-            liveness.on_message(clock.at(millis), 3);
+            liveness.on_message(clock.at(millis), MemberId(2));
+            liveness.on_message(clock.at(millis), MemberId(3));
         }
         let remove = |id, liveness: &PeerLiveness| {
             let proposal =
                 MemberProposal { change: MemberChange::Remove(id), request: None, learners_max: 1 };
             changes.validate_and_propose(clock.at(10_000), &proposal, &mut leader(), &members, liveness)
         };
-        assert_eq!(remove(2, &liveness), Ok(()));
-        liveness.on_disconnected(3);
-        assert_eq!(remove(2, &liveness), Err(ApiError::UnhealthyCluster));
-        assert_eq!(remove(3, &liveness), Ok(()));
+        assert_eq!(remove(MemberId(2), &liveness), Ok(()));
+        liveness.on_disconnected(MemberId(3));
+        assert_eq!(remove(MemberId(2), &liveness), Err(ApiError::UnhealthyCluster));
+        assert_eq!(remove(MemberId(3), &liveness), Ok(()));
     }
 
     #[test]
     fn leader_accepts_a_forwarded_change_once_and_only_in_its_own_term() {
-        let (now, raft, mut outbox) = (Clock::new().at(0), leader(), Outbox::new(1));
+        let (now, raft, mut outbox) = (Clock::new().at(0), leader(), Outbox::new(MemberId(1)));
         let mut changes = ConfChanges::new(&config());
-        let change =
-            MemberProposal { change: MemberChange::Remove(3), request: Some(RequestId(7)), learners_max: 1 }
-                .encode();
+        let change = MemberProposal {
+            change: MemberChange::Remove(MemberId(3)),
+            request: Some(RequestId(7)),
+            learners_max: 1,
+        }
+        .encode();
         for (term, queued) in [(Term(raft.term().0 - 1), 0), (raft.term(), 1), (raft.term(), 1)] {
-            changes.on_forwarded(now, (2, RequestId(7)), term, &change, &raft, &mut outbox).unwrap();
+            changes
+                .on_forwarded(now, (MemberId(2), RequestId(7)), term, &change, &raft, &mut outbox)
+                .unwrap();
             assert_eq!(changes.queue.len(), queued);
         }
     }
 
     #[test]
     fn leader_rejects_invalid_changes_and_proposes_one_at_a_time() {
-        let (now, mut raft, mut outbox) = (Clock::new().at(0), leader(), Outbox::new(1));
+        let (now, mut raft, mut outbox) = (Clock::new().at(0), leader(), Outbox::new(MemberId(1)));
         let mut changes = ConfChanges::new(&Config { strict_reconfig: false, ..config() });
-        changes.submit(RequestId(1), MemberChange::Promote(9));
-        changes.submit(RequestId(2), MemberChange::Remove(2));
-        changes.submit(RequestId(3), MemberChange::Remove(3));
+        changes.submit(RequestId(1), MemberChange::Promote(MemberId(9)));
+        changes.submit(RequestId(2), MemberChange::Remove(MemberId(2)));
+        changes.submit(RequestId(3), MemberChange::Remove(MemberId(3)));
         let members = ClusterMembers::from_ids(raft.conf_state(), &[]);
-        let outcome = changes.poll(now, &mut raft, &members, &active_peers(now, &[2, 3]), &mut outbox);
+        let outcome = changes.poll(
+            now,
+            &mut raft,
+            &members,
+            &active_peers(now, &[MemberId(2), MemberId(3)]),
+            &mut outbox,
+        );
         assert_eq!(
             outcome,
             PollOutcome { proposed: true, rejected: vec![(RequestId(1), ApiError::MemberNotFound)] }

@@ -57,7 +57,7 @@ struct Tenure {
     /// The unwritten history, in bytes, when it was last observed near its limit.
     unwritten_bytes: usize,
     /// The voters that have been tried in the current round of transfers.
-    tried: Vec<u64>,
+    tried: Vec<MemberId>,
     /// The time from which the wait for the next transfer is measured.
     wait_from: Instant,
 }
@@ -124,7 +124,7 @@ impl DiskStallMonitor {
         }
         let transferee = choose_transferee(now, raft, liveness, &tenure.tried);
         if let Some(transferee) = transferee {
-            tenure.tried.push(transferee.0);
+            tenure.tried.push(transferee);
             tenure.wait_from = now;
         } else if !tenure.tried.is_empty() {
             // Every voter has been tried. Writes wait during a transfer, so pause before the next round.
@@ -151,7 +151,9 @@ mod tests {
         let mut monitor = DiskStallMonitor::new(&config());
         let poll = |second| {
             let now = clock.at(second * 1000);
-            monitor.poll(now, raft, &disk, &active_peers(now, &[2, 3])).map(|to| (second, to.0))
+            monitor
+                .poll(now, raft, &disk, &active_peers(now, &[MemberId(2), MemberId(3)]))
+                .map(|to| (second, to.0))
         };
         (0..10).filter_map(poll).collect()
     }

@@ -21,7 +21,7 @@ pub struct LeaderTracker {
 impl LeaderTracker {
     pub fn new(config: &Config) -> LeaderTracker {
         LeaderTracker {
-            local_id: config.raft_id(),
+            local_id: config.member,
             election_timeout: config.election_timeout(),
             leader: None,
             elected_at: None,

@@ -74,7 +74,7 @@ impl LeaderTransfers {
 /// The transfers of a member that is shutting down. It tries each suitable voter once.
 #[derive(Debug, Default)]
 pub struct ShutdownTransfer {
-    tried: Vec<u64>,
+    tried: Vec<MemberId>,
     /// The current transferee, and the time at which it is given up.
     attempt: Option<(MemberId, Instant)>,
 }
@@ -86,12 +86,12 @@ impl ShutdownTransfer {
         // A leader accepts proposals again when Raft has abandoned the transfer.
         let is_transferring = raft.is_leader() && !raft.accepts_proposals();
         self.attempt.take_if(|(to, deadline)| {
-            !is_transferring || now >= *deadline || liveness.reachable_since(now, to.0).is_none()
+            !is_transferring || now >= *deadline || liveness.reachable_since(now, *to).is_none()
         });
         if self.attempt.is_none() {
             let to = choose_transferee(now, raft, liveness, &self.tried)?;
             raft.transfer(to).ok()?;
-            self.tried.push(to.0);
+            self.tried.push(to);
             self.attempt = Some((to, now + SHUTDOWN_ATTEMPT_TIMEOUT));
         }
         self.attempt.map(|(to, _)| to)
@@ -112,11 +112,11 @@ pub fn choose_transferee(
     now: Instant,
     raft: &Raft,
     liveness: &PeerLiveness,
-    excluded: &[u64],
+    excluded: &[MemberId],
 ) -> Option<MemberId> {
     raft.transfer_candidates()
-        .filter(|(id, _)| !excluded.contains(&id.0))
-        .filter_map(|(id, lag)| Some((lag, liveness.reachable_since(now, id.0)?, id)))
+        .filter(|(id, _)| !excluded.contains(&id))
+        .filter_map(|(id, lag)| Some((lag, liveness.reachable_since(now, id)?, id)))
         .min()
         .map(|(_, _, id)| id)
 }
@@ -132,10 +132,10 @@ mod tests {
     fn transfer_needs_a_leader_and_a_voter_and_fails_at_its_deadline() {
         let (clock, mut raft, mut events) = (Clock::new(), leader(), EventQueue::new());
         let mut transfers = LeaderTransfers::default();
-        let mut begin = |to, raft: &mut Raft| transfers.begin(client(1), MemberId(to), clock.at(100), raft);
-        assert_eq!(begin(2, &mut follower()), Err(ApiError::NotLeader));
-        assert_eq!(begin(9, &mut raft), Err(ApiError::BadLeaderTransferee));
-        assert_eq!(begin(2, &mut raft), Ok(()));
+        let mut begin = |to, raft: &mut Raft| transfers.begin(client(1), to, clock.at(100), raft);
+        assert_eq!(begin(MemberId(2), &mut follower()), Err(ApiError::NotLeader));
+        assert_eq!(begin(MemberId(9), &mut raft), Err(ApiError::BadLeaderTransferee));
+        assert_eq!(begin(MemberId(2), &mut raft), Ok(()));
         transfers.poll(clock.at(99), &raft, &mut events);
         assert!(events.is_empty());
         transfers.poll(clock.at(100), &raft, &mut events);
@@ -145,20 +145,20 @@ mod tests {
     #[test]
     fn transferee_is_the_longest_active_voter_that_is_not_excluded() {
         let (clock, raft) = (Clock::new(), leader());
-        let mut liveness = active_peers(clock.at(0), &[3]);
-        liveness.on_message(clock.at(500), 2);
+        let mut liveness = active_peers(clock.at(0), &[MemberId(3)]);
+        liveness.on_message(clock.at(500), MemberId(2));
         assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[]), Some(MemberId(3)));
-        assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[3]), Some(MemberId(2)));
+        assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[MemberId(3)]), Some(MemberId(2)));
         assert_eq!(choose_transferee(clock.at(2000), &raft, &liveness, &[]), None);
     }
 
     #[test]
     fn voter_that_closed_its_connection_is_not_chosen_until_it_is_heard_again() {
         let (now, raft) = (Clock::new().at(0), leader());
-        let mut liveness = active_peers(now, &[2, 3]);
-        liveness.on_disconnected(2);
+        let mut liveness = active_peers(now, &[MemberId(2), MemberId(3)]);
+        liveness.on_disconnected(MemberId(2));
         assert_eq!(choose_transferee(now, &raft, &liveness, &[]), Some(MemberId(3)));
-        liveness.on_message(now, 2);
+        liveness.on_message(now, MemberId(2));
         assert_eq!(choose_transferee(now, &raft, &liveness, &[]), Some(MemberId(2)));
     }
 
@@ -177,8 +177,8 @@ mod tests {
                 }
             }
         }
-        let mut liveness = active_peers(clock.at(0), &[2]);
-        liveness.on_message(clock.at(500), 3);
+        let mut liveness = active_peers(clock.at(0), &[MemberId(2)]);
+        liveness.on_message(clock.at(500), MemberId(3));
         assert_eq!(choose_transferee(clock.at(600), &raft, &liveness, &[]), Some(MemberId(3)));
     }
 
@@ -186,14 +186,14 @@ mod tests {
     fn stopping_leader_tries_the_next_voter_after_each_kind_of_failure() {
         for failure in ["timeout", "disconnect", "decline"] {
             let (clock, mut raft, mut shutdown) = (Clock::new(), leader(), ShutdownTransfer::default());
-            let mut liveness = active_peers(clock.at(0), &[2, 3]);
+            let mut liveness = active_peers(clock.at(0), &[MemberId(2), MemberId(3)]);
             for ms in [0, 100] {
                 assert_eq!(shutdown.poll(clock.at(ms), &mut raft, &liveness), Some(MemberId(2)));
             }
             let mut now = clock.at(100);
             match failure {
                 "timeout" => now = clock.at(500),
-                "disconnect" => liveness.on_disconnected(2),
+                "disconnect" => liveness.on_disconnected(MemberId(2)),
                 _ => shutdown.on_declined(MemberId(2)),
             }
             assert_eq!(shutdown.poll(now, &mut raft, &liveness), Some(MemberId(3)), "{failure}");

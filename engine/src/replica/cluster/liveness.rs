@@ -18,13 +18,13 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 /// The recent activity of each peer.
 #[derive(Debug)]
 pub struct PeerLiveness {
-    local_id: u64,
+    local_id: MemberId,
     election_timeout: Duration,
-    activity: BTreeMap<u64, Activity>,
+    activity: BTreeMap<MemberId, Activity>,
     /// The peers that have an open connection to this member, and when they opened it.
-    connected_since: BTreeMap<u64, Instant>,
+    connected_since: BTreeMap<MemberId, Instant>,
     /// When each peer last asked for a snapshot to replace its damaged store.
-    damaged_at: BTreeMap<u64, Instant>,
+    damaged_at: BTreeMap<MemberId, Instant>,
 }
 
 /// A period in which no gap between a peer's messages exceeded the election timeout.
@@ -47,7 +47,7 @@ impl PeerLiveness {
         }
     }
 
-    pub fn on_message(&mut self, now: Instant, from: u64) {
+    pub fn on_message(&mut self, now: Instant, from: MemberId) {
         let activity =
             self.activity.entry(from).or_insert(Activity { since: now, last: now, is_closed: false });
         if now > activity.last + self.election_timeout {
@@ -58,21 +58,21 @@ impl PeerLiveness {
     }
 
     /// Makes `peer` count as down until its next message.
-    pub fn mark_down(&mut self, peer: u64) {
+    pub fn mark_down(&mut self, peer: MemberId) {
         self.activity.remove(&peer);
     }
 
     /// Records that `peer` has no usable store. It repeats that once per election timeout, and counts as down
     /// until it stops, because it can neither lead nor preserve the data if other members are removed.
-    pub fn on_damaged(&mut self, now: Instant, peer: u64) {
+    pub fn on_damaged(&mut self, now: Instant, peer: MemberId) {
         self.damaged_at.insert(peer, now);
     }
 
-    pub fn on_connected(&mut self, now: Instant, peer: u64) {
+    pub fn on_connected(&mut self, now: Instant, peer: MemberId) {
         self.connected_since.insert(peer, now);
     }
 
-    pub fn on_disconnected(&mut self, peer: u64) {
+    pub fn on_disconnected(&mut self, peer: MemberId) {
         self.connected_since.remove(&peer);
         if let Some(activity) = self.activity.get_mut(&peer) {
             activity.is_closed = true;
@@ -83,7 +83,7 @@ impl PeerLiveness {
     ///
     /// Followers do not send messages to each other, so a new leader has no message history for most peers.
     /// As in etcd, the age of a peer's connection therefore also counts.
-    pub fn health(&self, now: Instant, peer: u64) -> PeerHealth {
+    pub fn health(&self, now: Instant, peer: MemberId) -> PeerHealth {
         let Some(activity) = self.activity.get(&peer) else { return PeerHealth::Down };
         let since =
             self.connected_since.get(&peer).map_or(activity.since, |since| activity.since.min(*since));
@@ -97,17 +97,17 @@ impl PeerLiveness {
         }
     }
 
-    pub fn is_connected(&self, peer: u64) -> bool {
+    pub fn is_connected(&self, peer: MemberId) -> bool {
         self.connected_since.contains_key(&peer)
     }
 
-    pub fn is_down(&self, now: Instant, peer: u64) -> bool {
+    pub fn is_down(&self, now: Instant, peer: MemberId) -> bool {
         self.health(now, peer) == PeerHealth::Down
     }
 
     /// Returns since when `peer` has been continuously active, or `None` if it is down or has closed its
     /// connection. A peer that has just exited is not yet down, because it has not been silent for long.
-    pub fn reachable_since(&self, now: Instant, peer: u64) -> Option<Instant> {
+    pub fn reachable_since(&self, now: Instant, peer: MemberId) -> Option<Instant> {
         let activity = self.activity.get(&peer)?;
         (!activity.is_closed && !self.is_down(now, peer)).then_some(activity.since)
     }
@@ -118,8 +118,8 @@ impl PeerLiveness {
     pub fn has_recent_quorum(&self, now: Instant, voters: &[MemberId]) -> bool {
         let since = now.checked_sub(self.election_timeout / 2);
         let is_recent = |voter: &&MemberId| {
-            voter.0 == self.local_id
-                || self.activity.get(&voter.0).is_some_and(|activity| Some(activity.last) >= since)
+            **voter == self.local_id
+                || self.activity.get(voter).is_some_and(|activity| Some(activity.last) >= since)
         };
         voters.iter().filter(is_recent).count() > voters.len() / 2
     }
@@ -137,32 +137,36 @@ mod tests {
         let clock = Clock::new();
         let at = |seconds: u64| clock.at(seconds * 1000);
         let mut liveness = active_peers(at(0), &[]);
-        liveness.on_connected(at(0), 2);
-        assert_eq!(liveness.health(at(10), 2), PeerHealth::Down, "the peer has not sent any message");
+        liveness.on_connected(at(0), MemberId(2));
+        assert_eq!(
+            liveness.health(at(10), MemberId(2)),
+            PeerHealth::Down,
+            "the peer has not sent any message"
+        );
         for peer in [2, 3] {
-            liveness.on_message(at(10), peer);
+            liveness.on_message(at(10), MemberId(peer));
         }
-        let health = |liveness: &PeerLiveness, now| [2, 3].map(|peer| liveness.health(now, peer));
+        let health = |liveness: &PeerLiveness, now| [2, 3].map(|peer| liveness.health(now, MemberId(peer)));
         assert_eq!(health(&liveness, at(10)), [PeerHealth::Healthy, PeerHealth::RecentlyUp]);
         assert_eq!(health(&liveness, at(12)), [PeerHealth::Down, PeerHealth::Down]);
-        liveness.on_message(at(13), 2);
-        assert_eq!(liveness.health(at(13), 2), PeerHealth::Healthy);
-        liveness.on_disconnected(2);
-        assert_eq!(liveness.health(at(13), 2), PeerHealth::RecentlyUp);
+        liveness.on_message(at(13), MemberId(2));
+        assert_eq!(liveness.health(at(13), MemberId(2)), PeerHealth::Healthy);
+        liveness.on_disconnected(MemberId(2));
+        assert_eq!(liveness.health(at(13), MemberId(2)), PeerHealth::RecentlyUp);
     }
 
     #[test]
     fn damaged_peer_counts_as_down_while_it_asks_for_a_snapshot() {
         let clock = Clock::new();
-        let mut liveness = active_peers(clock.at(1500), &[2]);
-        liveness.on_damaged(clock.at(0), 2);
-        assert_eq!([1999, 2000].map(|millis| liveness.is_down(clock.at(millis), 2)), [true, false]);
+        let mut liveness = active_peers(clock.at(1500), &[MemberId(2)]);
+        liveness.on_damaged(clock.at(0), MemberId(2));
+        assert_eq!([1999, 2000].map(|millis| liveness.is_down(clock.at(millis), MemberId(2))), [true, false]);
     }
 
     #[test]
     fn quorum_is_recent_for_half_an_election_timeout() {
         let (clock, voters) = (Clock::new(), [1, 2, 3].map(MemberId));
-        let liveness = active_peers(clock.at(1000), &[3]);
+        let liveness = active_peers(clock.at(1000), &[MemberId(3)]);
         assert!(liveness.has_recent_quorum(clock.at(1500), &voters));
         assert!(!liveness.has_recent_quorum(clock.at(1501), &voters));
     }

@@ -26,14 +26,14 @@ pub enum StopReason {
     /// voter, although its old cluster still exists.
     Refounded {
         /// The member of the old cluster that has connected to this member.
-        peer: u64,
+        peer: MemberId,
     },
 }
 
 /// This member's attributes, and what it knows about its own membership.
 #[derive(Debug)]
 pub struct LocalMember {
-    id: u64,
+    id: MemberId,
     name: String,
     client_urls: Vec<String>,
     /// How long a non-voting member may go without a message from a leader before it probes its peers.
@@ -111,15 +111,15 @@ impl LocalMember {
     /// timeouts. It may have been removed without learning of it.
     pub fn probe_membership(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) {
         let cannot_vote =
-            !raft.conf_state().is_voter(MemberId(self.id)) || raft.is_recovering() || raft.has_lost_state();
+            !raft.conf_state().is_voter(self.id) || raft.is_recovering() || raft.has_lost_state();
         let probed_at = *self.probed_at.get_or_insert(now);
         let silent_since = self.leader_seen_at.map_or(probed_at, |seen_at| seen_at.max(probed_at));
         if !cannot_vote || now < silent_since + self.probe_interval || self.removed {
             return;
         }
         self.probed_at = Some(now);
-        for peer in raft.conf_state().members().filter(|peer| peer.0 != self.id) {
-            outbox.send_membership(peer.0, MembershipBody::Probe);
+        for peer in raft.conf_state().members().filter(|peer| *peer != self.id) {
+            outbox.send_membership(peer, MembershipBody::Probe);
         }
     }
 }
@@ -141,7 +141,8 @@ mod tests {
     fn only_a_non_voter_probes_its_peers_after_two_election_timeouts() {
         let (clock, raft) = (Clock::new(), follower());
         for (id, expected) in [(1, [0, 0, 0]), (4, [0, 0, 3])] {
-            let (mut local, mut outbox) = (LocalMember::new(&Config::new(0xc1, id, 7)), Outbox::new(id));
+            let (mut local, mut outbox) =
+                (LocalMember::new(&Config::new(0xc1, MemberId(id), 7)), Outbox::new(MemberId(id)));
             let probes = [0, 1999, 2000].map(|millis| {
                 local.probe_membership(clock.at(millis), &raft, &mut outbox);
                 take_messages(&mut outbox).len()

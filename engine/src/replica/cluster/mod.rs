@@ -15,7 +15,7 @@ pub mod recovery;
 
 use std::collections::BTreeSet;
 
-use raft::ConfChange;
+use raft::{ConfChange, MemberId};
 
 use super::Config;
 use crate::checkpoint_meta::CONF_CHANGE;
@@ -41,7 +41,7 @@ pub struct Cluster {
     pub local_member: LocalMember,
     /// The members whose registration was in the WAL at startup. Even an uncommitted one shows that the member
     /// has run.
-    pub registered_in_wal: BTreeSet<u64>,
+    pub registered_in_wal: BTreeSet<MemberId>,
     pub leader: LeaderTracker,
     pub leader_transfers: LeaderTransfers,
     /// This is `Some` once the member has begun to shut down.
@@ -71,7 +71,7 @@ impl Cluster {
 }
 
 /// Returns the ID of the member that registers its name and client URLs in `entry`, if any.
-fn registered_member(entry: &wal::Entry) -> Option<u64> {
+fn registered_member(entry: &wal::Entry) -> Option<MemberId> {
     let change = (entry.kind == CONF_CHANGE).then(|| ConfChange::decode(&entry.data).ok())??;
     match MemberProposal::decode(&change)?.change {
         MemberChange::Register { id, .. } => Some(id),

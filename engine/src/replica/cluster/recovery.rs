@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use raft::Raft;
+use raft::{MemberId, Raft};
 
 /// Minimum time between two notices about a condition that persists.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ pub enum Notice {
     StillRecovering {
         /// The voters that have to report their term. If there are none, the member is waiting for a leader
         /// or is catching up with it.
-        awaited_voters: Vec<u64>,
+        awaited_voters: Vec<MemberId>,
         /// Whether there is a leader, and the voters that are not awaited can form a quorum without this
         /// member. Only then can a membership change remove an awaited voter.
         has_quorum: bool,
@@ -31,14 +31,14 @@ pub enum Notice {
     /// This member has finished recovering.
     Recovered,
     /// The follower with this ID has reported to this leader that it lost data.
-    FollowerLostData(u64),
+    FollowerLostData(MemberId),
     /// The follower with this ID counts toward the quorum again.
-    FollowerRecovered(u64),
+    FollowerRecovered(MemberId),
     /// A message was rejected because its term is too far ahead. At most one notice is produced in ten
     /// seconds.
     TermRejected {
         /// The member ID of the sender.
-        from: u64,
+        from: MemberId,
         /// The term of the message.
         term: u64,
     },
@@ -60,7 +60,7 @@ pub struct RecoveryMonitor {
     reported_at: Option<Instant>,
     /// Whether the loss was an unknown one at the last tick.
     had_unknown_loss: bool,
-    recovering_followers: BTreeSet<u64>,
+    recovering_followers: BTreeSet<MemberId>,
     term_rejected_at: Option<Instant>,
     rejected_term_count: u64,
     notices: VecDeque<Notice>,
@@ -69,7 +69,7 @@ pub struct RecoveryMonitor {
 impl RecoveryMonitor {
     /// Observes this member's own state. The replica calls this on every tick.
     pub fn on_tick(&mut self, now: Instant, raft: &Raft) {
-        self.recovering_followers.retain(|follower| raft.matched(raft::MemberId(*follower)).is_some());
+        self.recovering_followers.retain(|follower| raft.matched(*follower).is_some());
         let had_unknown_loss = std::mem::replace(&mut self.had_unknown_loss, raft.has_unknown_loss());
         let notice = match (self.reported_at, raft.is_recovering()) {
             _ if raft.has_unknown_loss() && !had_unknown_loss => Some(Notice::DataLost),
@@ -84,7 +84,7 @@ impl RecoveryMonitor {
     }
 
     /// Records on the leader whether `follower` is recovering, after a message from it.
-    pub fn on_follower(&mut self, follower: u64, is_recovering: bool) {
+    pub fn on_follower(&mut self, follower: MemberId, is_recovering: bool) {
         if is_recovering && self.recovering_followers.insert(follower) {
             self.push(Notice::FollowerLostData(follower));
         } else if !is_recovering && self.recovering_followers.remove(&follower) {
@@ -92,7 +92,7 @@ impl RecoveryMonitor {
         }
     }
 
-    pub fn on_term_rejected(&mut self, now: Instant, from: u64, term: u64) {
+    pub fn on_term_rejected(&mut self, now: Instant, from: MemberId, term: u64) {
         self.rejected_term_count += 1;
         if self.term_rejected_at.is_none_or(|at| now >= at + REPEAT_INTERVAL) {
             self.term_rejected_at = Some(now);
@@ -120,7 +120,7 @@ impl RecoveryMonitor {
 }
 
 fn still_recovering(raft: &Raft) -> Notice {
-    let awaited_voters: Vec<u64> = raft.awaited_voters().iter().map(|voter| voter.0).collect();
+    let awaited_voters = raft.awaited_voters().to_vec();
     // A leader stays in office as long as a majority responds, even if that majority includes this member.
     let voter_count = raft.conf_state().voters.len();
     let is_enough = awaited_voters.is_empty() || 2 * (awaited_voters.len() + 1) < voter_count;
@@ -144,7 +144,8 @@ mod tests {
             monitor.on_tick(clock.at(millis), &raft);
         }
         monitor.on_tick(clock.at(20_000), &follower());
-        let waiting = Notice::StillRecovering { awaited_voters: vec![2, 3], has_quorum: false };
+        let waiting =
+            Notice::StillRecovering { awaited_voters: vec![MemberId(2), MemberId(3)], has_quorum: false };
         assert_eq!(take_notices(&mut monitor), [Notice::DataLost, waiting, Notice::Recovered]);
     }
 
@@ -152,11 +153,12 @@ mod tests {
     fn repeated_observations_produce_one_notice() {
         let (clock, mut monitor) = (Clock::new(), RecoveryMonitor::default());
         for is_recovering in [false, true, true, false, false] {
-            monitor.on_follower(2, is_recovering);
-            monitor.on_term_rejected(clock.at(0), 3, 9);
+            monitor.on_follower(MemberId(2), is_recovering);
+            monitor.on_term_rejected(clock.at(0), MemberId(3), 9);
         }
-        let rejected = Notice::TermRejected { from: 3, term: 9 };
-        let expected = [rejected, Notice::FollowerLostData(2), Notice::FollowerRecovered(2)];
+        let rejected = Notice::TermRejected { from: MemberId(3), term: 9 };
+        let expected =
+            [rejected, Notice::FollowerLostData(MemberId(2)), Notice::FollowerRecovered(MemberId(2))];
         assert_eq!(take_notices(&mut monitor), expected);
         assert_eq!(monitor.rejected_term_count(), 5);
     }

@@ -12,6 +12,7 @@ use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::membership::version::{ClusterVersion, VersionSupport};
 use crate::mvcc::store::StoreState;
 use crate::seeded::{self, Bug};
+use crate::types::MemberId;
 
 /// The state that a member sends to a peer in a handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,7 +72,7 @@ impl PeerCheck<'_> {
     ///
     /// The foundings are compared first, so a member of another founding can neither be told that it was
     /// removed nor report a cluster version.
-    fn check(&self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
+    fn check(&self, peer: MemberId, state: &PeerState) -> Result<(), Refusal> {
         let attributes = self.members.attributes();
         let is_removed = self.members.is_removed(peer);
         match (self.founding, state.founding) {
@@ -139,7 +140,7 @@ impl Replica {
     ///
     /// Returns `None` for a short time after the start, while the member may be about to apply the entry that
     /// records its founding. It must then neither open nor accept a connection.
-    pub fn handshake_state(&self, peer: u64) -> Option<PeerState> {
+    pub fn handshake_state(&self, peer: MemberId) -> Option<PeerState> {
         let members = self.members();
         let attributes = members.attributes();
         let is_unfounded = attributes.founding.is_none() && self.config.founding.is_some();
@@ -171,7 +172,7 @@ impl Replica {
     ///
     /// Returns the reason why no message from `peer` may be accepted. After [`Refusal::MustStop`],
     /// [`Replica::stop_reason`] returns the reason.
-    pub fn check_peer(&mut self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
+    pub fn check_peer(&mut self, peer: MemberId, state: &PeerState) -> Result<(), Refusal> {
         if self.conflicts_with_restored(state) {
             return Err(Refusal::RestoredPeer);
         }
@@ -192,7 +193,7 @@ impl Replica {
     /// Checks the handshake of a member of another cluster that has dialled one of this member's own peer
     /// URLs. Returns whether this member must stop, because it has replaced a member of that cluster with an
     /// empty cluster of its own. The driver must have authenticated the peer if that is configured.
-    pub fn check_other_cluster(&mut self, peer: u64, state: &PeerState) -> bool {
+    pub fn check_other_cluster(&mut self, peer: MemberId, state: &PeerState) -> bool {
         let check = self.peer_check();
         let is_bootstrapped = check.founding.is_some_and(|founding| founding.origin == Origin::Bootstrap);
         let must_stop = is_bootstrapped && check.is_refounded(state);
@@ -265,9 +266,9 @@ impl Replica {
     /// The only voter has every committed entry, so such a peer joined in a part of the log that this member
     /// has lost. It cannot be repaired like another rolled-back member, because it elects itself at startup
     /// and commits entries that conflict with the cluster's.
-    fn check_sole_voter(&self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
+    fn check_sole_voter(&self, peer: MemberId, state: &PeerState) -> Result<(), Refusal> {
         let members = self.members();
-        let is_sole_voter = self.raft.conf_state().voters == [self.config.raft_id()]
+        let is_sole_voter = self.raft.conf_state().voters == [self.config.member]
             && !self.raft.is_recovering()
             && !self.is_quarantined();
         let Some((ours, theirs)) = members.attributes().founding_id().zip(state.founding) else {
@@ -311,7 +312,7 @@ impl Replica {
     }
 
     /// Reports the highest cluster version that `peer` supports. It holds until [`Replica::on_disconnected`].
-    pub fn on_peer_version(&mut self, peer: u64, supported: ClusterVersion) {
+    pub fn on_peer_version(&mut self, peer: MemberId, supported: ClusterVersion) {
         self.cluster.attributes.on_peer_version(peer, supported);
     }
 }

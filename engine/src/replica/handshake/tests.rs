@@ -29,7 +29,7 @@ const TOO_OLD: TooOld = TooOld { supported: V1, cluster: V2 };
 /// Maximum number of simulated 10 ms steps that a test waits for a condition.
 const STEPS_MAX: usize = 3000;
 
-fn member(id: u64) -> Member {
+fn member(id: MemberId) -> Member {
     Member { id, ..Member::default() }
 }
 
@@ -40,7 +40,7 @@ fn founding(id: u64, origin: Origin) -> Option<Founding> {
 /// Checks a handshake from member 2 against a member of founding 7 that has `origin` and the rows `others`.
 fn check(origin: Origin, others: &[Row], is_store_unused: bool, state: PeerState) -> Result<(), Refusal> {
     let cluster = Row::Cluster(ClusterAttributes { version: V1, founding: founding(7, origin) });
-    let members = ClusterMembers::from_rows([&[cluster, Row::Member(member(1))], others].concat());
+    let members = ClusterMembers::from_rows([&[cluster, Row::Member(member(MemberId(1)))], others].concat());
     let founding = members.attributes().founding;
     PeerCheck {
         versions: OLD,
@@ -50,7 +50,7 @@ fn check(origin: Origin, others: &[Row], is_store_unused: bool, state: PeerState
         is_sole_initial_member: true,
         is_store_unused,
     }
-    .check(2, &state)
+    .check(MemberId(2), &state)
 }
 
 fn peer_of(founding: u64) -> PeerState {
@@ -60,7 +60,7 @@ fn peer_of(founding: u64) -> PeerState {
 
 #[test]
 fn only_a_single_bootstrapped_member_is_stopped_by_another_founding() {
-    let stop = Err(Refusal::MustStop(StopReason::Refounded { peer: 2 }));
+    let stop = Err(Refusal::MustStop(StopReason::Refounded { peer: MemberId(2) }));
     let refuse = Err(Refusal::OtherFounding(FoundingId::new(7)));
     let leftover = PeerState { speaks_for_cluster: false, ..peer_of(8) };
     assert_eq!(check(Origin::Bootstrap, &[], false, peer_of(8)), stop);
@@ -75,7 +75,9 @@ fn only_a_single_bootstrapped_member_is_stopped_by_another_founding() {
     }
     // Neither a removal nor a version means anything across foundings.
     let newer = PeerState { supported_version: V2, cluster_version: V2, ..peer_of(8) };
-    for other in [Row::Member(member(2)), Row::Member(member(3)), Row::Removed(2)] {
+    for other in
+        [Row::Member(member(MemberId(2))), Row::Member(member(MemberId(3))), Row::Removed(MemberId(2))]
+    {
         assert_eq!(check(Origin::Bootstrap, &[other], true, newer), refuse);
     }
 }
@@ -84,16 +86,19 @@ fn only_a_single_bootstrapped_member_is_stopped_by_another_founding() {
 fn forced_cluster_reports_removal_only_to_the_founding_that_it_replaced() {
     let origin = Origin::Forced { replaced: FoundingId::decode(8) };
     let refuse = Err(Refusal::OtherFounding(FoundingId::new(7)));
-    assert_eq!(check(origin, &[Row::Removed(2)], false, peer_of(8)), Err(Refusal::Removed));
-    assert_eq!(check(origin, &[Row::Removed(2)], false, peer_of(9)), refuse);
-    assert_eq!(check(origin, &[Row::Removed(3)], false, peer_of(8)), refuse);
+    assert_eq!(check(origin, &[Row::Removed(MemberId(2))], false, peer_of(8)), Err(Refusal::Removed));
+    assert_eq!(check(origin, &[Row::Removed(MemberId(2))], false, peer_of(9)), refuse);
+    assert_eq!(check(origin, &[Row::Removed(MemberId(3))], false, peer_of(8)), refuse);
 }
 
 #[test]
 fn peer_that_knows_no_founding_must_be_a_member() {
-    assert_eq!(check(Origin::Bootstrap, &[Row::Member(member(2))], true, peer_of(0)), Ok(()));
+    assert_eq!(check(Origin::Bootstrap, &[Row::Member(member(MemberId(2)))], true, peer_of(0)), Ok(()));
     assert_eq!(check(Origin::Bootstrap, &[], true, peer_of(0)), Err(Refusal::UnknownPeer));
-    assert_eq!(check(Origin::Bootstrap, &[Row::Removed(2)], true, peer_of(0)), Err(Refusal::Removed));
+    assert_eq!(
+        check(Origin::Bootstrap, &[Row::Removed(MemberId(2))], true, peer_of(0)),
+        Err(Refusal::Removed)
+    );
     // A member that is behind must accept a leader that it does not know yet.
     assert_eq!(check(Origin::Bootstrap, &[], true, peer_of(7)), Ok(()));
 }
@@ -101,8 +106,8 @@ fn peer_that_knows_no_founding_must_be_a_member() {
 /// Replicas on in-memory disks. Every message is preceded by a handshake.
 struct TestCluster {
     now: Instant,
-    disks: BTreeMap<u64, MemDisk>,
-    running: BTreeMap<u64, Replica>,
+    disks: BTreeMap<MemberId, MemDisk>,
+    running: BTreeMap<MemberId, Replica>,
     starts: u64,
     results: Vec<Result<(), ApiError>>,
     /// Whether to deliver messages despite a failed handshake, as if it had happened before the failure.
@@ -128,8 +133,8 @@ impl TestCluster {
             losses: Vec::new(),
             stalled: None,
         };
-        (1..).zip(releases).for_each(|(id, release)| cluster.start(id, release).unwrap());
-        cluster.replica(1).raft.campaign();
+        (1..).zip(releases).for_each(|(id, release)| cluster.start(MemberId(id), release).unwrap());
+        cluster.replica(MemberId(1)).raft.campaign();
         cluster
     }
 
@@ -137,7 +142,7 @@ impl TestCluster {
     fn new(releases: [VersionSupport; 3]) -> TestCluster {
         let mut cluster = TestCluster::launch(releases);
         cluster.run_until(TestCluster::has_registered);
-        assert!(cluster.replica(1).raft.is_leader());
+        assert!(cluster.replica(MemberId(1)).raft.is_leader());
         cluster
     }
 
@@ -147,10 +152,14 @@ impl TestCluster {
             .all(|replica| replica.members().members().all(Member::has_registered) && replica.is_registered())
     }
 
-    fn config(&mut self, id: u64, versions: VersionSupport) -> Config {
+    fn config(&mut self, id: MemberId, versions: VersionSupport) -> Config {
         self.starts += 1;
         let mut config = Config {
-            initial_members: if id <= 3 { [1, 2, 3].map(member).to_vec() } else { Vec::new() },
+            initial_members: if id <= MemberId(3) {
+                [1, 2, 3].map(MemberId).map(member).to_vec()
+            } else {
+                Vec::new()
+            },
             client_urls: vec![format!("http://m{id}:2379")],
             founding: founding(100 + self.starts, Origin::Bootstrap),
             strict_reconfig: false,
@@ -162,7 +171,7 @@ impl TestCluster {
         config
     }
 
-    fn start(&mut self, id: u64, versions: VersionSupport) -> Result<(), open::Error> {
+    fn start(&mut self, id: MemberId, versions: VersionSupport) -> Result<(), open::Error> {
         self.kill(id);
         let (config, disk) = (self.config(id, versions), self.disks.entry(id).or_default());
         let opened = open::open(config, disk, None, self.starts << 40, self.now)?;
@@ -170,13 +179,13 @@ impl TestCluster {
         Ok(())
     }
 
-    fn kill(&mut self, id: u64) {
+    fn kill(&mut self, id: MemberId) {
         if self.running.remove(&id).is_some() {
             self.running.values_mut().for_each(|replica| replica.on_disconnected(id));
         }
     }
 
-    fn replica(&mut self, id: u64) -> &mut Replica {
+    fn replica(&mut self, id: MemberId) -> &mut Replica {
         self.running.get_mut(&id).unwrap()
     }
 
@@ -205,14 +214,14 @@ impl TestCluster {
         self.run_until(|cluster| cluster.now >= until);
     }
 
-    fn step(&mut self, id: u64) {
+    fn step(&mut self, id: MemberId) {
         let (replica, disk) = (self.running.get_mut(&id).unwrap(), self.disks.get_mut(&id).unwrap());
         replica.handle_timeout(self.now);
         if let Err(fatal) = replica.advance(self.now) {
-            self.failures.push((id, fatal));
+            self.failures.push((id.0, fatal));
             return self.kill(id);
         }
-        while self.stalled != Some(id)
+        while self.stalled != Some(id.0)
             && let Some(work) = replica.poll_work()
         {
             match work {
@@ -240,7 +249,7 @@ impl TestCluster {
             }
             match receiver.check_peer(id, &state) {
                 Ok(()) if receiver.reveals_data_loss(&state) => {
-                    self.losses.push(message.to());
+                    self.losses.push(message.to().0);
                     receiver.report_data_loss().unwrap();
                 }
                 Ok(()) => receiver.on_peer_version(id, state.supported_version),
@@ -257,15 +266,15 @@ impl TestCluster {
     }
 
     /// Proposes the entry that only the release [`NEW`] understands.
-    fn propose_new_entry(&mut self, id: u64) -> Result<(), ApiError> {
-        let (now, write) = (self.now, Write::LeaseGrant(LeaseGrant { id: LeaseId(id as i64), ttl: 600 }));
+    fn propose_new_entry(&mut self, id: MemberId) -> Result<(), ApiError> {
+        let (now, write) = (self.now, Write::LeaseGrant(LeaseGrant { id: LeaseId(id.0 as i64), ttl: 600 }));
         self.replica(id).propose(now, CallId(1), &write, 0)?;
         self.wait_for_result()
     }
 
     fn change_member(&mut self, change: MemberChange) -> Result<(), ApiError> {
         let now = self.now;
-        self.replica(1).change_member(now, CallId(1), change)?;
+        self.replica(MemberId(1)).change_member(now, CallId(1), change)?;
         self.wait_for_result()
     }
 }
@@ -273,27 +282,27 @@ impl TestCluster {
 #[test]
 fn new_entry_type_waits_until_every_voter_and_learner_is_upgraded() {
     let mut cluster = TestCluster::new([NEW, NEW, OLD]);
-    cluster.change_member(MemberChange::Add(Member { is_learner: true, ..member(4) })).unwrap();
+    cluster.change_member(MemberChange::Add(Member { is_learner: true, ..member(MemberId(4)) })).unwrap();
     let expect_closed_gate = |cluster: &mut TestCluster, reason: &str| {
         cluster.settle();
         assert!(cluster.is_at(V1), "{reason}");
         assert_eq!(
-            [1, 2].map(|id| cluster.propose_new_entry(id)),
+            [1, 2].map(|id| cluster.propose_new_entry(MemberId(id))),
             [Err(ApiError::NotCapable); 2],
             "{reason}"
         );
     };
     expect_closed_gate(&mut cluster, "a voter is old");
-    cluster.start(3, NEW).unwrap();
+    cluster.start(MemberId(3), NEW).unwrap();
     expect_closed_gate(&mut cluster, "the learner has never started");
-    cluster.start(4, OLD).unwrap();
+    cluster.start(MemberId(4), OLD).unwrap();
     expect_closed_gate(&mut cluster, "the learner is old");
-    cluster.kill(3);
-    cluster.start(4, NEW).unwrap();
+    cluster.kill(MemberId(3));
+    cluster.start(MemberId(4), NEW).unwrap();
     expect_closed_gate(&mut cluster, "a voter is down and may return with the old release");
-    cluster.start(3, NEW).unwrap();
+    cluster.start(MemberId(3), NEW).unwrap();
     cluster.run_until(|cluster| cluster.is_at(V2));
-    assert_eq!([1, 2].map(|id| cluster.propose_new_entry(id)), [Ok(()); 2]);
+    assert_eq!([1, 2].map(|id| cluster.propose_new_entry(MemberId(id))), [Ok(()); 2]);
     assert_eq!(cluster.failures, []);
 }
 
@@ -301,21 +310,21 @@ fn new_entry_type_waits_until_every_voter_and_learner_is_upgraded() {
 fn old_release_stops_at_the_handshake_the_log_or_the_checkpoint() {
     let mut cluster = TestCluster::new([NEW; 3]);
     cluster.run_until(|cluster| cluster.is_at(V2));
-    cluster.change_member(MemberChange::Add(Member { is_learner: true, ..member(4) })).unwrap();
-    cluster.start(4, OLD).unwrap();
-    cluster.run_until(|cluster| cluster.running[&4].stop_reason().is_some());
-    assert_eq!(cluster.replica(4).stop_reason(), Some(StopReason::TooOld(TOO_OLD)));
-    let state = cluster.replica(4).handshake_state(1).unwrap();
-    assert_eq!(cluster.replica(1).check_peer(4, &state), Err(Refusal::PeerTooOld(V2)));
+    cluster.change_member(MemberChange::Add(Member { is_learner: true, ..member(MemberId(4)) })).unwrap();
+    cluster.start(MemberId(4), OLD).unwrap();
+    cluster.run_until(|cluster| cluster.running[&MemberId(4)].stop_reason().is_some());
+    assert_eq!(cluster.replica(MemberId(4)).stop_reason(), Some(StopReason::TooOld(TOO_OLD)));
+    let state = cluster.replica(MemberId(4)).handshake_state(MemberId(1)).unwrap();
+    assert_eq!(cluster.replica(MemberId(1)).check_peer(MemberId(4), &state), Err(Refusal::PeerTooOld(V2)));
 
     cluster.ignores_refusals = true;
     cluster.run_until(|cluster| !cluster.failures.is_empty());
     assert_eq!(cluster.failures, [(4, Fatal::TooOld(TOO_OLD))]);
 
-    cluster.replica(3).stop();
-    cluster.run_until(|cluster| cluster.running[&3].is_stopped());
-    assert_eq!(cluster.start(3, OLD), Err(open::Error::TooOld(TOO_OLD)));
-    cluster.start(3, NEW).unwrap();
+    cluster.replica(MemberId(3)).stop();
+    cluster.run_until(|cluster| cluster.running[&MemberId(3)].is_stopped());
+    assert_eq!(cluster.start(MemberId(3), OLD), Err(open::Error::TooOld(TOO_OLD)));
+    cluster.start(MemberId(3), NEW).unwrap();
     assert!(cluster.is_at(V2) && cluster.attributes()[2] == cluster.attributes()[0]);
 }
 
@@ -323,7 +332,7 @@ fn old_release_stops_at_the_handshake_the_log_or_the_checkpoint() {
 fn attributes_of_the_cluster_cannot_be_changed_on_request() {
     let mut cluster = TestCluster::new([NEW, NEW, OLD]);
     let attributes = ClusterAttributes { version: V2, founding: None };
-    let change = MemberChange::SetCluster { proposer: 1, attributes };
+    let change = MemberChange::SetCluster { proposer: MemberId(1), attributes };
     assert_eq!(cluster.change_member(change), Err(ApiError::NotCapable));
 }
 
@@ -332,20 +341,27 @@ fn founding_survives_restarts_and_is_replaced_by_force_new_cluster() {
     let mut cluster = TestCluster::new([OLD; 3]);
     let first = ClusterAttributes { version: V1, founding: founding(101, Origin::Bootstrap) };
     assert_eq!(cluster.attributes(), [first; 3]);
-    (1..=3).for_each(|id| cluster.start(id, OLD).unwrap());
-    assert_eq!(cluster.replica(1).handshake_state(2), None, "the founding has not been replayed yet");
+    (1..=3).for_each(|id| cluster.start(MemberId(id), OLD).unwrap());
+    assert_eq!(
+        cluster.replica(MemberId(1)).handshake_state(MemberId(2)),
+        None,
+        "the founding has not been replayed yet"
+    );
     cluster.settle();
     assert_eq!(cluster.attributes(), [first; 3]);
 
-    cluster.kill(1);
-    let config = cluster.config(1, OLD);
-    force_new_cluster(config, cluster.disks.get_mut(&1).unwrap(), 1 << 60, cluster.now).unwrap();
-    cluster.start(1, OLD).unwrap();
+    cluster.kill(MemberId(1));
+    let config = cluster.config(MemberId(1), OLD);
+    force_new_cluster(config, cluster.disks.get_mut(&MemberId(1)).unwrap(), 1 << 60, cluster.now).unwrap();
+    cluster.start(MemberId(1), OLD).unwrap();
     let forced = founding(107, Origin::Forced { replaced: first.founding_id() });
     assert_eq!(cluster.attributes()[0].founding, forced);
-    let state = cluster.replica(2).handshake_state(1).unwrap();
-    assert_eq!(cluster.replica(1).check_peer(2, &state), Err(Refusal::Removed));
-    assert_eq!(cluster.replica(1).check_peer(9, &state), Err(Refusal::OtherFounding(FoundingId::new(107))));
+    let state = cluster.replica(MemberId(2)).handshake_state(MemberId(1)).unwrap();
+    assert_eq!(cluster.replica(MemberId(1)).check_peer(MemberId(2), &state), Err(Refusal::Removed));
+    assert_eq!(
+        cluster.replica(MemberId(1)).check_peer(MemberId(9), &state),
+        Err(Refusal::OtherFounding(FoundingId::new(107)))
+    );
 }
 
 #[test]
@@ -359,7 +375,7 @@ fn first_start_that_is_killed_at_any_point_is_not_taken_for_data_loss() {
             cluster.settle();
         }
         cluster.stalled = None;
-        cluster.start(3, OLD).unwrap();
+        cluster.start(MemberId(3), OLD).unwrap();
         cluster.run_until(TestCluster::has_registered);
         assert_eq!(cluster.losses, [0; 0], "killed after {steps} steps; stalled: {stalled:?}");
     }
@@ -369,41 +385,45 @@ fn first_start_that_is_killed_at_any_point_is_not_taken_for_data_loss() {
 fn emptied_member_helps_no_peer_to_become_the_leader() {
     let mut cluster = TestCluster::new([OLD; 3]);
     // Only members 1 and 3 hold the committed entry, and then member 3 loses it.
-    cluster.kill(2);
-    cluster.propose_new_entry(1).unwrap();
-    [1, 3].into_iter().for_each(|id| cluster.kill(id));
-    cluster.disks.remove(&3);
-    [2, 3].into_iter().for_each(|id| cluster.start(id, OLD).unwrap());
+    cluster.kill(MemberId(2));
+    cluster.propose_new_entry(MemberId(1)).unwrap();
+    [1, 3].into_iter().for_each(|id| cluster.kill(MemberId(id)));
+    cluster.disks.remove(&MemberId(3));
+    [2, 3].into_iter().for_each(|id| cluster.start(MemberId(id), OLD).unwrap());
     cluster.settle();
     assert_eq!(cluster.losses, [3]);
     assert!(cluster.running.values().all(|replica| replica.raft.leader().is_none()));
-    cluster.start(1, OLD).unwrap();
-    cluster.run_until(|cluster| !cluster.running[&3].raft.is_recovering() && cluster.has_registered());
-    assert_eq!(cluster.propose_new_entry(1), Err(ApiError::LeaseExists));
+    cluster.start(MemberId(1), OLD).unwrap();
+    cluster
+        .run_until(|cluster| !cluster.running[&MemberId(3)].raft.is_recovering() && cluster.has_registered());
+    assert_eq!(cluster.propose_new_entry(MemberId(1)), Err(ApiError::LeaseExists));
 }
 
 #[test]
 fn only_voter_is_stopped_by_a_peer_that_joined_in_a_part_of_the_log_that_it_lost() {
     let mut cluster = TestCluster::new([OLD; 3]);
     for id in [2, 3] {
-        cluster.change_member(MemberChange::Remove(id)).unwrap();
-        cluster.kill(id);
+        cluster.change_member(MemberChange::Remove(MemberId(id))).unwrap();
+        cluster.kill(MemberId(id));
     }
-    cluster.change_member(MemberChange::Add(Member { is_learner: true, ..member(4) })).unwrap();
-    let state = PeerState { receiver_has_run: true, ..cluster.replica(1).handshake_state(5).unwrap() };
-    cluster.replica(1).stop();
-    cluster.run_until(|cluster| cluster.running[&1].is_stopped());
-    cluster.start(1, OLD).unwrap();
-    assert_eq!(cluster.replica(1).check_peer(5, &state), Err(Refusal::UnknownPeer));
+    cluster.change_member(MemberChange::Add(Member { is_learner: true, ..member(MemberId(4)) })).unwrap();
+    let state = PeerState {
+        receiver_has_run: true,
+        ..cluster.replica(MemberId(1)).handshake_state(MemberId(5)).unwrap()
+    };
+    cluster.replica(MemberId(1)).stop();
+    cluster.run_until(|cluster| cluster.running[&MemberId(1)].is_stopped());
+    cluster.start(MemberId(1), OLD).unwrap();
+    assert_eq!(cluster.replica(MemberId(1)).check_peer(MemberId(5), &state), Err(Refusal::UnknownPeer));
 
     cluster.settle();
-    let replica = cluster.replica(1);
-    assert_eq!(replica.check_peer(4, &state), Ok(()));
-    assert_eq!(replica.check_peer(2, &state), Err(Refusal::Removed));
+    let replica = cluster.replica(MemberId(1));
+    assert_eq!(replica.check_peer(MemberId(4), &state), Ok(()));
+    assert_eq!(replica.check_peer(MemberId(2), &state), Err(Refusal::Removed));
     let leftover = PeerState { speaks_for_cluster: false, ..state };
-    assert_eq!(replica.check_peer(5, &leftover), Err(Refusal::UnknownPeer));
+    assert_eq!(replica.check_peer(MemberId(5), &leftover), Err(Refusal::UnknownPeer));
     assert_eq!(replica.stop_reason(), None);
-    let reason = StopReason::Refounded { peer: 5 };
-    assert_eq!(replica.check_peer(5, &state), Err(Refusal::MustStop(reason)));
+    let reason = StopReason::Refounded { peer: MemberId(5) };
+    assert_eq!(replica.check_peer(MemberId(5), &state), Err(Refusal::MustStop(reason)));
     assert_eq!(replica.stop_reason(), Some(reason));
 }

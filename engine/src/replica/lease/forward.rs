@@ -40,7 +40,7 @@ pub struct LeaseForwarder {
     /// The peer requests that cannot be served yet, by the internal call that waits on their behalf.
     waiting: BTreeMap<Caller, PeerRequest>,
     /// The sender and request ID of each entry in `waiting`, to detect repeated requests.
-    waiting_ids: BTreeSet<(u64, u64)>,
+    waiting_ids: BTreeSet<(MemberId, u64)>,
     /// The leadership checks in flight, each with the call that waits for it and that call's lease.
     checks: BTreeMap<Caller, (Caller, LeaseId)>,
     next_internal_id: u64,
@@ -61,7 +61,7 @@ struct ForwardedRequest {
 /// A lease request that a peer has forwarded to this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerRequest {
-    pub from: u64,
+    pub from: MemberId,
     pub request_id: u64,
     pub lease: LeaseId,
     /// Whether to renew the lease, or only to report its TTL.
@@ -78,7 +78,7 @@ impl LeaseForwarder {
     /// IDs of every other process run.
     pub fn new(config: &Config, first_request_id: u64) -> LeaseForwarder {
         LeaseForwarder {
-            local_id: config.raft_id(),
+            local_id: config.member,
             request_timeout: config.request_timeout,
             forwarded: BTreeMap::new(),
             next_request_id: first_request_id,
@@ -151,7 +151,7 @@ impl LeaseForwarder {
             {
                 request.sent_at = Some(now);
                 outbox.send_lease(
-                    leader.0,
+                    leader,
                     request_id,
                     LeaseBody::Request { id: request.lease, renew: request.renew },
                 );
@@ -324,26 +324,27 @@ mod tests {
     use crate::replica::message::Message;
     use crate::replica::tests::fixtures::{Clock, client, config, take_messages, take_outcomes};
 
-    fn request(from: u64, request_id: u64) -> PeerRequest {
+    fn request(from: MemberId, request_id: u64) -> PeerRequest {
         PeerRequest { from, request_id, lease: LeaseId(7), renew: true }
     }
 
     #[test]
     fn repeated_peer_request_waits_only_once() {
         let mut forwarder = LeaseForwarder::new(&config(), 1);
-        let first = forwarder.add_waiting(request(2, 1)).expect("the request is new");
-        assert_eq!(forwarder.add_waiting(request(2, 1)), None);
+        let first = forwarder.add_waiting(request(MemberId(2), 1)).expect("the request is new");
+        assert_eq!(forwarder.add_waiting(request(MemberId(2), 1)), None);
         assert!(
-            forwarder.add_waiting(request(2, 2)).is_some() && forwarder.add_waiting(request(3, 1)).is_some()
+            forwarder.add_waiting(request(MemberId(2), 2)).is_some()
+                && forwarder.add_waiting(request(MemberId(3), 1)).is_some()
         );
-        assert_eq!(forwarder.remove_waiting(first), Some(request(2, 1)));
-        assert!(forwarder.add_waiting(request(2, 1)).is_some(), "a resumed request may wait again");
+        assert_eq!(forwarder.remove_waiting(first), Some(request(MemberId(2), 1)));
+        assert!(forwarder.add_waiting(request(MemberId(2), 1)).is_some(), "a resumed request may wait again");
         assert_eq!((forwarder.waiting.len(), forwarder.waiting_ids.len()), (3, 3));
     }
 
     #[test]
     fn forwarded_request_is_repeated_until_its_deadline() {
-        let (clock, mut outbox, mut events) = (Clock::new(), Outbox::new(1), EventQueue::new());
+        let (clock, mut outbox, mut events) = (Clock::new(), Outbox::new(MemberId(1)), EventQueue::new());
         let mut forwarder = LeaseForwarder::new(&config(), 1);
         forwarder.forward(clock.at(0), client(1), LeaseId(7), true);
         let sent = [0, 499, 500, 7000].map(|millis| {
@@ -356,12 +357,13 @@ mod tests {
 
     #[test]
     fn leader_reports_a_missing_lease_only_after_a_leadership_check() {
-        let (now, mut outbox, mut events) = (Clock::new().at(0), Outbox::new(1), EventQueue::new());
+        let (now, mut outbox, mut events) = (Clock::new().at(0), Outbox::new(MemberId(1)), EventQueue::new());
         let (mut forwarder, mut leases) =
             (LeaseForwarder::new(&config(), 1), LeaseExpiry::new(&config(), Vec::new(), 1, now));
         leases.promote(now, &mut events);
-        let check =
-            forwarder.on_request(now, request(2, 5), Authority::Leader, &mut leases, &mut outbox).unwrap();
+        let check = forwarder
+            .on_request(now, request(MemberId(2), 5), Authority::Leader, &mut leases, &mut outbox)
+            .unwrap();
         assert!(take_messages(&mut outbox).is_empty());
 
         assert!(
@@ -373,7 +375,12 @@ mod tests {
         forwarder.complete(call, times, &mut outbox);
         assert_eq!(
             take_messages(&mut outbox),
-            [Message::Lease { from: 1, to: 2, request_id: 5, body: LeaseBody::Response(None) }]
+            [Message::Lease {
+                from: MemberId(1),
+                to: MemberId(2),
+                request_id: 5,
+                body: LeaseBody::Response(None)
+            }]
         );
     }
 }

@@ -27,13 +27,13 @@ use crate::replica::cluster::liveness::PeerLiveness;
 use crate::replica::message::{HashBody, Outbox};
 use crate::replica::{Caller, Config, Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};
-use crate::types::Revision;
+use crate::types::{MemberId, Revision};
 
 /// How long a hash request may go without a response before it is sent again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The member ID that stands for the whole cluster in an alarm.
-const ALL_MEMBERS: u64 = 0;
+const ALL_MEMBERS: MemberId = MemberId(0);
 
 /// The intervals of the leader's periodic corruption checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub struct CheckSchedule {
 /// theirs.
 #[derive(Debug, Default)]
 pub(in crate::replica) struct CorruptionChecker {
-    local_id: u64,
+    local_id: MemberId,
     schedule: CheckSchedule,
     election_timeout: Duration,
     request_timeout: Duration,
@@ -60,9 +60,9 @@ pub(in crate::replica) struct CorruptionChecker {
     /// The revision of the newest compaction on whose hash all members agreed.
     agreed_compaction: Revision,
     /// The hashes being computed, with their request IDs, by requesting member.
-    tasks: BTreeMap<u64, (u64, HashTask)>,
+    tasks: BTreeMap<MemberId, (u64, HashTask)>,
     /// The last hash computed for each member, with its request ID, in case the response is lost.
-    computed: BTreeMap<u64, (u64, KvHash)>,
+    computed: BTreeMap<MemberId, (u64, KvHash)>,
     /// Whether hashing waits for a load after a cache miss.
     blocked: bool,
 }
@@ -75,7 +75,7 @@ pub(in crate::replica) enum CheckOutcome {
     /// The check at startup found a difference, so this member must not serve.
     InitialCheckFailed(Caller),
     /// A periodic check found a difference. The CORRUPT alarm must be raised for these member IDs.
-    Corrupt(Vec<u64>),
+    Corrupt(Vec<MemberId>),
 }
 
 #[derive(Debug)]
@@ -98,7 +98,7 @@ struct Check {
     /// When the requests were first sent, and when they were last sent.
     sent_at: Option<(Instant, Instant)>,
     /// The responses by member ID. `None` means that the member has compacted the revision or is unverified.
-    responses: BTreeMap<u64, Option<KvHash>>,
+    responses: BTreeMap<MemberId, Option<KvHash>>,
 }
 
 pub(super) enum HashState {
@@ -116,7 +116,7 @@ enum Comparison {
     /// The comparable hashes are equal, but some member has not provided one.
     Inconclusive,
     /// The listed members disagree with the majority. Without a majority, the only ID is [`ALL_MEMBERS`].
-    Mismatch(Vec<u64>),
+    Mismatch(Vec<MemberId>),
 }
 
 impl CorruptionChecker {
@@ -186,7 +186,7 @@ impl CorruptionChecker {
     /// Handles a peer's request for a hash, or its response to this member's request.
     pub fn on_message(
         &mut self,
-        from: u64,
+        from: MemberId,
         request_id: u64,
         body: HashBody,
         store: &WritableStore,
@@ -281,7 +281,7 @@ impl CorruptionChecker {
     /// Returns the hash that `member` has requested, and starts computing it if necessary.
     pub(super) fn request_hash(
         &mut self,
-        member: u64,
+        member: MemberId,
         request_id: u64,
         revision: Revision,
         store: &WritableStore,
@@ -330,13 +330,13 @@ impl CorruptionChecker {
                 HashState::Compacted => return Some(Comparison::Inconclusive),
             },
         };
-        let peers: Vec<u64> =
+        let peers: Vec<MemberId> =
             store.members().members().map(|member| member.id).filter(|id| *id != self.local_id).collect();
         let (first_sent_at, last_sent_at) = check.sent_at.unwrap_or((now, now));
         let is_unreachable =
-            |peer: u64| liveness.is_down(now, peer) && now >= first_sent_at + self.election_timeout;
-        let is_awaited = |peer: &u64| !check.responses.contains_key(peer) && !is_unreachable(*peer);
-        let awaited: Vec<u64> = peers.iter().copied().filter(is_awaited).collect();
+            |peer: MemberId| liveness.is_down(now, peer) && now >= first_sent_at + self.election_timeout;
+        let is_awaited = |peer: &MemberId| !check.responses.contains_key(peer) && !is_unreachable(*peer);
+        let awaited: Vec<MemberId> = peers.iter().copied().filter(is_awaited).collect();
         if awaited.is_empty() || now >= first_sent_at + self.request_timeout {
             return Some(compare_hashes(self.local_id, local_hash, &peers, &check.responses));
         }
@@ -391,16 +391,16 @@ fn poll_timer(now: Instant, due_at: &mut Option<Instant>, interval: Option<Durat
 /// Compares the local hash with the `responses` of the `peers`. A majority is counted among all members,
 /// including those that provided no comparable hash.
 fn compare_hashes(
-    local_id: u64,
+    local_id: MemberId,
     local: KvHash,
-    peers: &[u64],
-    responses: &BTreeMap<u64, Option<KvHash>>,
+    peers: &[MemberId],
+    responses: &BTreeMap<MemberId, Option<KvHash>>,
 ) -> Comparison {
-    let comparable = |id: &u64| {
+    let comparable = |id: &MemberId| {
         let hash = (*responses.get(id)?)?;
         (hash.compacted == local.compacted).then_some((*id, hash.hash))
     };
-    let hashes: Vec<(u64, u32)> =
+    let hashes: Vec<(MemberId, u32)> =
         peers.iter().filter_map(comparable).chain([(local_id, local.hash)]).collect();
     let member_count = peers.len() + 1;
     if hashes.iter().all(|(_, hash)| *hash == local.hash) {
@@ -430,22 +430,22 @@ mod tests {
                 let hash = KvHash { hash: u32::from(symbol), compacted, revision: Revision(10) };
                 (symbol != '?').then_some(hash)
             };
-            let mut all = (1..).zip(hashes.chars().map(to_hash));
+            let mut all = (1..).map(MemberId).zip(hashes.chars().map(to_hash));
             let local = all.next().and_then(|(_, local)| local).unwrap();
-            let responses: BTreeMap<u64, _> = all.collect();
-            let peers: Vec<u64> = responses.keys().copied().collect();
-            assert_eq!(compare_hashes(1, local, &peers, &responses), expected, "{hashes}");
+            let responses: BTreeMap<MemberId, _> = all.collect();
+            let peers: Vec<MemberId> = responses.keys().copied().collect();
+            assert_eq!(compare_hashes(MemberId(1), local, &peers, &responses), expected, "{hashes}");
         };
         check("a", Comparison::Equal);
         check("aaa", Comparison::Equal);
         check("aa?", Comparison::Inconclusive);
         check("a~a", Comparison::Inconclusive);
-        check("aab", Comparison::Mismatch(vec![3]));
-        check("baa", Comparison::Mismatch(vec![1]));
+        check("aab", Comparison::Mismatch(vec![MemberId(3)]));
+        check("baa", Comparison::Mismatch(vec![MemberId(1)]));
         check("ab", Comparison::Mismatch(vec![ALL_MEMBERS]));
         check("ab?", Comparison::Mismatch(vec![ALL_MEMBERS]));
         check("abc", Comparison::Mismatch(vec![ALL_MEMBERS]));
-        check("aaabc", Comparison::Mismatch(vec![4, 5]));
+        check("aaabc", Comparison::Mismatch(vec![MemberId(4), MemberId(5)]));
         check("aa?b~", Comparison::Mismatch(vec![ALL_MEMBERS]));
     }
 

@@ -45,7 +45,7 @@ pub struct DiskSpaceMonitor {
     /// When a write was last seen to be waiting for space.
     blocked_at: Option<Instant>,
     /// When each peer last reported a full disk.
-    peer_reports: BTreeMap<u64, Instant>,
+    peer_reports: BTreeMap<MemberId, Instant>,
     /// When this member last reported its full disk to the leader.
     reported_at: Option<Instant>,
     /// Since when the active voters with free space have not been a majority.
@@ -55,7 +55,7 @@ pub struct DiskSpaceMonitor {
 impl DiskSpaceMonitor {
     pub fn new(config: &Config) -> DiskSpaceMonitor {
         DiskSpaceMonitor {
-            local_id: config.raft_id(),
+            local_id: config.member,
             election_timeout: config.election_timeout(),
             full_since: None,
             blocked_at: None,
@@ -71,7 +71,7 @@ impl DiskSpaceMonitor {
     }
 
     /// Records a peer's report that its disk is full.
-    pub fn on_peer_full(&mut self, now: Instant, peer: u64) {
+    pub fn on_peer_full(&mut self, now: Instant, peer: MemberId) {
         self.peer_reports.insert(peer, now);
     }
 
@@ -98,7 +98,7 @@ impl DiskSpaceMonitor {
             && self.reported_at.is_none_or(|at| now >= at + REPORT_TTL / 4)
         {
             self.reported_at = Some(now);
-            outbox.send_membership(leader.0, MembershipBody::DISK_FULL);
+            outbox.send_membership(leader, MembershipBody::DISK_FULL);
         }
         self.blocked_at = Some(now);
         let full_since = *self.full_since.get_or_insert(now);
@@ -120,9 +120,9 @@ impl DiskSpaceMonitor {
     ) -> bool {
         self.peer_reports.retain(|_, at| now < *at + REPORT_TTL);
         let is_full = |voter: &MemberId| {
-            self.peer_reports.contains_key(&voter.0) || (is_blocked && *voter == self.local_id)
+            self.peer_reports.contains_key(voter) || (is_blocked && *voter == self.local_id)
         };
-        let is_active = |voter: &MemberId| *voter == self.local_id || !liveness.is_down(now, voter.0);
+        let is_active = |voter: &MemberId| *voter == self.local_id || !liveness.is_down(now, *voter);
         let full_count = voters.iter().filter(|voter| is_full(voter)).count();
         let writable_count = voters.iter().filter(|voter| !is_full(voter) && is_active(voter)).count();
         let majority = voters.len() / 2 + 1;
@@ -141,7 +141,7 @@ mod tests {
 
     /// Polls a leader once per second. Returns the first second at which it raises the alarm, within a
     /// minute.
-    fn alarm_second(is_blocked: bool, full_peers: &[u64], active: &[u64]) -> Option<u64> {
+    fn alarm_second(is_blocked: bool, full_peers: &[MemberId], active: &[MemberId]) -> Option<u64> {
         let (clock, raft, mut monitor) = (Clock::new(), leader(), DiskSpaceMonitor::new(&config()));
         (0..60).find(|second| {
             let now = clock.at(second * 1000);
@@ -152,21 +152,21 @@ mod tests {
                 &raft,
                 Some(clock.at(0)),
                 &active_peers(now, active),
-                &mut Outbox::new(1),
+                &mut Outbox::new(MemberId(1)),
             )
         })
     }
 
     #[test]
     fn full_followers_raise_the_alarm_only_when_they_cost_the_quorum() {
-        assert_eq!(alarm_second(false, &[2], &[2, 3]), None);
-        assert_eq!(alarm_second(false, &[2, 3], &[2, 3]), Some(0));
-        assert_eq!(alarm_second(false, &[2], &[2]), Some(30));
+        assert_eq!(alarm_second(false, &[MemberId(2)], &[MemberId(2), MemberId(3)]), None);
+        assert_eq!(alarm_second(false, &[MemberId(2), MemberId(3)], &[MemberId(2), MemberId(3)]), Some(0));
+        assert_eq!(alarm_second(false, &[MemberId(2)], &[MemberId(2)]), Some(30));
         assert_eq!(alarm_second(false, &[], &[]), None);
     }
 
     #[test]
     fn full_leader_raises_the_alarm_after_a_round_of_transfers() {
-        assert_eq!(alarm_second(true, &[], &[2, 3]), Some(3));
+        assert_eq!(alarm_second(true, &[], &[MemberId(2), MemberId(3)]), Some(3));
     }
 }

@@ -67,7 +67,7 @@ struct HashRequest {
     started_at: Instant,
     sent_at: Option<Instant>,
     /// The peers that have responded that they are unverified too.
-    unverified_peers: BTreeSet<u64>,
+    unverified_peers: BTreeSet<MemberId>,
     response: Option<KvHash>,
 }
 
@@ -106,7 +106,7 @@ impl Verification {
     }
 
     /// Handles a peer's response to a hash request. An unverified peer responds with `None`.
-    pub fn on_response(&mut self, from: u64, request_id: u64, hash: Option<KvHash>) {
+    pub fn on_response(&mut self, from: MemberId, request_id: u64, hash: Option<KvHash>) {
         match (&mut self.step, hash) {
             (Step::Asking(request), Some(_)) if request.id == request_id => request.response = hash,
             (Step::Asking(request), None) if request.id == request_id => {
@@ -175,22 +175,22 @@ impl Replica {
 
     /// Sends `request` to the peers that may be verified, if that is due.
     fn ask_for_hash(&mut self, now: Instant, mut request: HashRequest) -> Step {
-        let mut peers: Vec<u64> = self.raft.leader().map(|leader| leader.0).into_iter().collect();
+        let mut peers: Vec<MemberId> = self.raft.leader().into_iter().collect();
         if self.raft.is_leader() {
             // A new leader may not have had a message from a peer that is running.
             let is_early = now < request.started_at + self.config.election_timeout();
             let liveness = &self.cluster.liveness;
-            peers = self.raft.conf_state().members().map(|member| member.0).collect();
+            peers = self.raft.conf_state().members().collect();
             peers.retain(|peer| *peer != self.config.member && !request.unverified_peers.contains(peer));
             let is_up =
-                |peer: &u64| !liveness.is_down(now, *peer) || (is_early && liveness.is_connected(*peer));
-            let can_respond = |peer: &u64| {
-                let is_stuck = self.snapshot_sender.is_withheld_from(MemberId(*peer));
+                |peer: &MemberId| !liveness.is_down(now, *peer) || (is_early && liveness.is_connected(*peer));
+            let can_respond = |peer: &MemberId| {
+                let is_stuck = self.snapshot_sender.is_withheld_from(*peer);
                 is_up(peer) && (!is_stuck || seeded::is(Bug::AwaitHashOfLaggingPeer))
             };
             // A leader that has lost contact with its quorum has learnt nothing about the other stores.
             let voters = &self.raft.conf_state().voters;
-            let unverified_count = voters.iter().filter(|voter| !peers.contains(&voter.0)).count();
+            let unverified_count = voters.iter().filter(|voter| !peers.contains(voter)).count();
             if !peers.iter().any(can_respond) && 2 * unverified_count > voters.len() {
                 return Step::Verified;
             }
@@ -232,8 +232,8 @@ impl Replica {
     /// Returns how many more voters must connect to this member before they can form a quorum.
     pub fn voters_missing_for_quorum(&self) -> usize {
         let voters = &self.raft.conf_state().voters;
-        let is_present = |id: u64| id == self.config.member || self.cluster.liveness.is_connected(id);
-        (voters.len() / 2 + 1).saturating_sub(voters.iter().filter(|voter| is_present(voter.0)).count())
+        let is_present = |id: MemberId| id == self.config.member || self.cluster.liveness.is_connected(id);
+        (voters.len() / 2 + 1).saturating_sub(voters.iter().filter(|voter| is_present(**voter)).count())
     }
 }
 

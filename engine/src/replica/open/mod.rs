@@ -262,7 +262,7 @@ pub(super) fn open_with_policy(
     warnings.extend(recovered.warnings.iter().cloned());
     let newest = newest_conf(&recovered, members)?;
     let is_voter = newest.as_ref().map_or(!config.initial_members.is_empty(), |newest| {
-        newest.conf_state.voters.contains(&MemberId(config.member))
+        newest.conf_state.voters.contains(&config.member)
     });
     if accepted_loss == AcceptedLoss::Abandon && recovered.loss_accepted && is_voter {
         (recovered.status, recovered.loss_accepted) = (RecoveryStatus::Intact, false);
@@ -347,7 +347,7 @@ fn start(
     let markers = Markers::new(&files, now);
     let is_repaired = markers.has_unverified_repair() || raft.has_lost_state() || raft.is_recovering();
     let wal = wal::open(disk, &recovered, config.wal, nonce).map_err(Error::Wal)?;
-    if raft.conf_state().voters == [MemberId(config.member)] {
+    if raft.conf_state().voters == [config.member] {
         // No other member can be the leader, so there is no need to wait for an election timeout.
         raft.campaign();
     }
@@ -460,7 +460,7 @@ fn recover(
 /// Returns whether other voters hold copies of the entries that this member has acknowledged. A single voter
 /// must reject a corrupt WAL, whereas a member of a larger cluster can repair it from its peers.
 fn voters(config: &Config, members: Option<&IndexedConfState>) -> Voters {
-    let local_id = MemberId(config.member);
+    let local_id = config.member;
     let is_sole_voter = match members {
         Some(members) => members.conf_state.voters == [local_id],
         None => config.initial_members.iter().map(|member| member.id).eq([config.member]),
@@ -540,24 +540,22 @@ fn open_raft(
     applied: EntryId,
     newest: Option<IndexedConfState>,
 ) -> Result<(Raft, u64), Error> {
-    let local_id = MemberId(config.member);
+    let local_id = config.member;
     // A member that stopped before its bootstrap entries were durable is still new. A member that lost them
     // to corruption is not, because it may have voted. Early versions wrote no such entries for a single
     // member.
     let is_intact = recovered.status == RecoveryStatus::Intact;
     let is_new = newest.is_none() && recovered.last().index == 0 && is_intact;
     if is_new && !config.initial_members.is_empty() {
-        let initial_members = config
-            .initial_members
-            .iter()
-            .map(|member| (MemberId(member.id), change::bootstrap_context(member)));
+        let initial_members =
+            config.initial_members.iter().map(|member| (member.id, change::bootstrap_context(member)));
         let raft = Raft::bootstrap(config.raft.clone(), initial_members).map_err(Error::Raft)?;
         return Ok((raft, 0));
     }
     // A joining member has an empty configuration until the leader sends one. So does a member that has lost
     // everything, because the membership may have changed since the cluster was founded.
     let initial_members = config.initial_members.iter().filter(|_| !recovered.has_unknown_loss());
-    let initial_members = ConfState::new(initial_members.map(|member| MemberId(member.id)), []);
+    let initial_members = ConfState::new(initial_members.map(|member| member.id), []);
     let IndexedConfState { conf_state, index } =
         newest.unwrap_or(IndexedConfState { conf_state: initial_members, index: 0 });
     let recovering = match recovered.status {
@@ -577,7 +575,7 @@ fn open_raft(
     let restored = Restored {
         hard_state: HardState {
             term: Term(recovered.hard_state.term),
-            vote: recovered.hard_state.vote.map(MemberId),
+            vote: recovered.hard_state.vote,
             commit: LogIndex(recovered.hard_state.commit),
         },
         conf_state,
@@ -665,7 +663,7 @@ fn open_store(
     }
     let members_rows = read_table(&mut index, &mut loader, disk, Table::Member, Row::parse)?;
     let chunks = read_table(&mut index, &mut loader, disk, Table::HistoryChunk, ChunkInfo::decode)?;
-    let alarms: BTreeSet<(u64, AlarmKind)> =
+    let alarms: BTreeSet<(MemberId, AlarmKind)> =
         read_table(&mut index, &mut loader, disk, Table::Alarm, |key, _| store::parse_alarm_row(key))?
             .into_iter()
             .collect();

@@ -11,7 +11,7 @@ use crate::types::Member;
 /// Returns a member that has been started before, with a stray history file that its checkpoint does not
 /// refer to.
 fn started_member() -> (Config, MemDisk, Instant) {
-    let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Clock::new().at(0));
+    let (mut config, mut disk, now) = (Config::new(0xc1, MemberId(1), 7), MemDisk::new(), Clock::new().at(0));
     force_new_cluster(config.clone(), &mut disk, 1 << 40, now).unwrap();
     disk.put(FileName::History(7), vec![1; 4096]);
     config.has_served = true;
@@ -83,8 +83,10 @@ fn member_that_lost_its_wal_and_index_does_not_start_empty() {
 #[test]
 fn member_with_other_voters_recovers_from_the_loss_of_its_whole_wal() {
     for keeps_manifest in [true, false] {
-        let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Clock::new().at(0));
-        config.initial_members = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
+        let (mut config, mut disk, now) =
+            (Config::new(0xc1, MemberId(1), 7), MemDisk::new(), Clock::new().at(0));
+        config.initial_members =
+            [1, 2, 3].map(|id| Member { id: MemberId(id), ..Member::default() }).to_vec();
         open(config.clone(), &mut disk, None, 1 << 40, now).unwrap();
         let manifest = disk.content(FileName::WalManifest).unwrap().to_vec();
         remove_wal(&mut disk);
@@ -144,8 +146,8 @@ fn corrupt_snapshot_is_discarded_and_the_member_starts() {
 /// one.
 #[test]
 fn restarts_without_a_quorum_do_not_fill_the_disk() {
-    let (mut config, mut disk, now) = (Config::new(0xc1, 1, 7), MemDisk::new(), Clock::new().at(0));
-    config.initial_members = [1, 2, 3].map(|id| Member { id, ..Member::default() }).to_vec();
+    let (mut config, mut disk, now) = (Config::new(0xc1, MemberId(1), 7), MemDisk::new(), Clock::new().at(0));
+    config.initial_members = [1, 2, 3].map(|id| Member { id: MemberId(id), ..Member::default() }).to_vec();
     for start in 1..=100 {
         open(config.clone(), &mut disk, None, start << 40, now).unwrap();
         config.has_served = true;

@@ -30,7 +30,7 @@ use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::SnapshotChunk;
 use crate::snapshot::transfer::spool::{Spool, Stage};
-use crate::types::Seq;
+use crate::types::{MemberId, Seq};
 
 /// How long snapshots are refused after the first one has filled the disk, unless space is freed. This leaves
 /// the remaining space to the WAL. The time doubles with each further failure.
@@ -51,7 +51,7 @@ struct Pause {
 /// The snapshot that this member is receiving, if any.
 #[derive(Debug, Default)]
 pub struct SnapshotReceiver {
-    local_id: u64,
+    local_id: MemberId,
     spool: Option<Spool>,
     /// The files of abandoned spools. They are deleted before the next spool writes anything, since it reuses
     /// their names. The spool file goes last, because it shows that the history files belong to a transfer.
@@ -67,7 +67,7 @@ pub struct SnapshotReceiver {
     /// The WAL position of the snapshot mark, once Raft has accepted the snapshot.
     mark: Option<LogPosition>,
     /// The sender and the start time of the transfer, until Raft has accepted the snapshot.
-    receiving: Option<(u64, Instant)>,
+    receiving: Option<(MemberId, Instant)>,
     ended: EndedTransfers,
 }
 
@@ -89,7 +89,7 @@ pub struct CompleteSnapshot {
 }
 
 impl SnapshotReceiver {
-    pub fn new(local_id: u64) -> SnapshotReceiver {
+    pub fn new(local_id: MemberId) -> SnapshotReceiver {
         SnapshotReceiver { local_id, ..SnapshotReceiver::default() }
     }
 
@@ -99,7 +99,7 @@ impl SnapshotReceiver {
     }
 
     /// Returns the ID of the member from which a transfer is in progress.
-    pub fn sender(&self) -> Option<u64> {
+    pub fn sender(&self) -> Option<MemberId> {
         self.receiving.map(|(from, _)| from)
     }
 
@@ -129,8 +129,8 @@ impl SnapshotReceiver {
     }
 
     /// Returns whether a chunk that `from` sent together with `raft_message` should be processed.
-    pub fn accepts(&self, from: u64, raft_message: &raft::Message) -> bool {
-        raft_message.from.0 == from && raft_message.to.0 == self.local_id && !self.is_installing()
+    pub fn accepts(&self, from: MemberId, raft_message: &raft::Message) -> bool {
+        raft_message.from == from && raft_message.to == self.local_id && !self.is_installing()
     }
 
     /// Records the free space on the disk, in bytes. `None` means that it is unknown or unlimited.
@@ -147,7 +147,7 @@ impl SnapshotReceiver {
     }
 
     /// Abandons the current transfer, and tells its sender that the snapshot does not fit.
-    fn refuse(&mut self, (from, transfer_id): (u64, u64), outbox: &mut Outbox) {
+    fn refuse(&mut self, (from, transfer_id): (MemberId, u64), outbox: &mut Outbox) {
         let shortage = self.space.expect("the space was recorded when the transfer began");
         outbox.send_snapshot(from, transfer_id, SnapshotBody::NoSpace(shortage));
         self.end(Err(Some(shortage)));
@@ -166,7 +166,7 @@ impl SnapshotReceiver {
         outbox: &mut Outbox,
     ) {
         let raft::Payload::Snapshot { meta } = &raft_message.payload else { return };
-        let from = raft_message.from.0;
+        let from = raft_message.from;
         let mut ack = |next| outbox.send_snapshot(from, transfer_id, SnapshotBody::Ack(next));
         if raft_message.term < raft.term() {
             // The sender is no longer the leader. Raft responds to that itself.
@@ -185,7 +185,7 @@ impl SnapshotReceiver {
             return;
         }
         let spool = match &mut self.spool {
-            Some(spool) if spool.transfer_id == transfer_id && spool.meta.from.0 == from => spool,
+            Some(spool) if spool.transfer_id == transfer_id && spool.meta.from == from => spool,
             _ if chunk.start() != Seq(0) => return ack(Seq(0)),
             _ => {
                 self.abandon();
@@ -253,7 +253,7 @@ impl SnapshotReceiver {
         // With an earlier acknowledgement, the leader would send the following entries before Raft knew of
         // the snapshot, and Raft would reject them.
         let spool = self.spool.as_ref().expect("a snapshot that is being installed has a spool");
-        outbox.send_snapshot(spool.meta.from.0, spool.transfer_id, SnapshotBody::Ack(spool.next()));
+        outbox.send_snapshot(spool.meta.from, spool.transfer_id, SnapshotBody::Ack(spool.next()));
         self.end(Ok(()));
         true
     }
@@ -280,12 +280,12 @@ impl SnapshotReceiver {
                 let spool =
                     self.spool.as_mut().expect("the operation of an abandoned spool counts as cleanup");
                 if let Some(next) = spool.on_done() {
-                    outbox.send_snapshot(spool.meta.from.0, spool.transfer_id, SnapshotBody::Ack(next));
+                    outbox.send_snapshot(spool.meta.from, spool.transfer_id, SnapshotBody::Ack(next));
                 }
             }
             (Operation::Spool, Err(error)) if error.is_full() && !self.is_installing() => {
                 let spool = self.spool.as_ref().expect("the operation belongs to the current spool");
-                let transfer = (spool.meta.from.0, spool.transfer_id);
+                let transfer = (spool.meta.from, spool.transfer_id);
                 let doubled = self.pause.map(|pause| DISK_FULL_PAUSE_MAX.min(2 * pause.duration));
                 let duration = doubled.unwrap_or(DISK_FULL_PAUSE_MIN);
                 let free_bytes = self.space.map_or(0, |space| space.free_bytes);
@@ -328,7 +328,7 @@ mod tests {
 
     /// Offers the header of a snapshot of 1000 bytes, and returns whether the receiver has begun to store it.
     fn offer(receiver: &mut SnapshotReceiver, now: Instant, outbox: &mut Outbox) -> bool {
-        let (mut raft, mut message) = (follower(), snapshot_message(2, 1, 100));
+        let (mut raft, mut message) = (follower(), snapshot_message(MemberId(2), MemberId(1), 100));
         message.term = raft.term();
         let mut header = snapshot_header(100);
         if let raft::Payload::Snapshot { meta } = &message.payload {
@@ -342,13 +342,21 @@ mod tests {
 
     #[test]
     fn snapshot_that_does_not_fit_is_refused_before_anything_is_written() {
-        let (now, mut receiver, mut outbox) = (Clock::new().at(0), SnapshotReceiver::new(1), Outbox::new(1));
-        assert!(!receiver.accepts(3, &snapshot_message(2, 1, 100)), "the Raft message names another sender");
+        let (now, mut receiver, mut outbox) =
+            (Clock::new().at(0), SnapshotReceiver::new(MemberId(1)), Outbox::new(MemberId(1)));
+        assert!(
+            !receiver.accepts(MemberId(3), &snapshot_message(MemberId(2), MemberId(1), 100)),
+            "the Raft message names another sender"
+        );
         receiver.set_free_bytes(Some(999));
         assert!(!offer(&mut receiver, now, &mut outbox) && receiver.poll_disk().is_none());
         let shortage = SpaceShortage { needed_bytes: 1000, free_bytes: 999 };
-        let refusal =
-            Message::Snapshot { from: 1, to: 2, request_id: 7, body: SnapshotBody::NoSpace(shortage) };
+        let refusal = Message::Snapshot {
+            from: MemberId(1),
+            to: MemberId(2),
+            request_id: 7,
+            body: SnapshotBody::NoSpace(shortage),
+        };
         assert_eq!(take_messages(&mut outbox), [refusal]);
         assert_eq!(receiver.poll_ended().unwrap().shortage, Some(shortage));
         receiver.set_free_bytes(Some(1000));
@@ -357,7 +365,8 @@ mod tests {
 
     #[test]
     fn pause_after_a_full_disk_doubles_and_ends_when_space_is_freed() {
-        let (clock, mut receiver, mut outbox) = (Clock::new(), SnapshotReceiver::new(1), Outbox::new(1));
+        let (clock, mut receiver, mut outbox) =
+            (Clock::new(), SnapshotReceiver::new(MemberId(1)), Outbox::new(MemberId(1)));
         receiver.set_free_bytes(Some(1100));
         for (start, pause) in [(0, 5_000), (5_000, 10_000), (15_000, 20_000)] {
             assert!(offer(&mut receiver, clock.at(start), &mut outbox));
@@ -373,13 +382,16 @@ mod tests {
     #[test]
     fn abandoned_transfer_is_reported_once_as_failed() {
         let started_at = Clock::new().at(0);
-        let mut receiver = SnapshotReceiver { receiving: Some((2, started_at)), ..SnapshotReceiver::new(1) };
-        assert_eq!(receiver.sender(), Some(2));
+        let mut receiver = SnapshotReceiver {
+            receiving: Some((MemberId(2), started_at)),
+            ..SnapshotReceiver::new(MemberId(1))
+        };
+        assert_eq!(receiver.sender(), Some(MemberId(2)));
         receiver.abandon();
         receiver.abandon();
         let failed = EndedTransfer {
             direction: Direction::Receive,
-            peer: 2,
+            peer: MemberId(2),
             started_at,
             is_success: false,
             shortage: None,
@@ -390,7 +402,7 @@ mod tests {
 
     #[test]
     fn wal_positions_from_the_snapshot_mark_on_are_not_reported_as_persisted() {
-        let receiver = SnapshotReceiver { mark: Some(LogPosition(10)), ..SnapshotReceiver::new(1) };
+        let receiver = SnapshotReceiver { mark: Some(LogPosition(10)), ..SnapshotReceiver::new(MemberId(1)) };
         assert_eq!([8, 10, 12].map(|durable| receiver.limit_persisted(LogPosition(durable)).0), [8, 9, 9]);
     }
 }

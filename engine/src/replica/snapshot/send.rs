@@ -128,8 +128,8 @@ impl SnapshotSender {
     }
 
     /// Returns the IDs of the members to which a transfer is in progress.
-    pub fn recipients(&self) -> impl Iterator<Item = u64> {
-        self.transfers.keys().map(|to| to.0)
+    pub fn recipients(&self) -> impl Iterator<Item = MemberId> {
+        self.transfers.keys().copied()
     }
 
     /// Returns the next transfer that has ended.
@@ -239,7 +239,7 @@ impl SnapshotSender {
         if let Some(OutgoingTransfer { started_at, .. }) = self.transfers.remove(&to) {
             let (direction, is_success, shortage) =
                 (Direction::Send, outcome.is_ok(), outcome.err().flatten());
-            self.ended.push(EndedTransfer { direction, peer: to.0, started_at, is_success, shortage });
+            self.ended.push(EndedTransfer { direction, peer: to, started_at, is_success, shortage });
         }
     }
 
@@ -282,7 +282,7 @@ impl SnapshotSender {
                     scheduler.charge_bytes(Task::RaftSnapshot, bytes.len());
                     let (meta, size_bytes) = (transfer.raft_message.clone(), estimate_size(store));
                     let body = SnapshotBody::Chunk { meta, size_bytes, bytes };
-                    outbox.send_snapshot(to.0, transfer.id, body);
+                    outbox.send_snapshot(to, transfer.id, body);
                 }
                 Err(miss) => {
                     transfer.blocked = true;
@@ -471,7 +471,8 @@ mod tests {
 
     /// Returns a sender whose transfer 7 holds eight records and the entries up to 1.
     fn sender(now: Instant) -> SnapshotSender {
-        let transfer = OutgoingTransfer::new(now, 7, snapshot_message(1, 2, 1), snapshot_header(1));
+        let transfer =
+            OutgoingTransfer::new(now, 7, snapshot_message(MemberId(1), MemberId(2), 1), snapshot_header(1));
         SnapshotSender { transfers: [(FOLLOWER, transfer)].into(), ..SnapshotSender::default() }
     }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use crate::replica::message::SpaceShortage;
+use crate::types::MemberId;
 
 /// Maximum number of ended transfers that wait for the driver. Further ones are dropped.
 const ENDED_MAX: usize = 64;
@@ -23,7 +24,7 @@ pub struct EndedTransfer {
     /// Whether this member was the sender or the recipient.
     pub direction: Direction,
     /// The ID of the other member.
-    pub peer: u64,
+    pub peer: MemberId,
     /// The time at which the transfer began on this member.
     pub started_at: Instant,
     /// Whether the recipient has stored and accepted the whole snapshot.

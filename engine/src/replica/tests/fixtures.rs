@@ -36,7 +36,7 @@ impl Clock {
 
 /// Returns the default configuration of member 1, with an election timeout of one second.
 pub fn config() -> Config {
-    let config = Config::new(0xc1, 1, 7);
+    let config = Config::new(0xc1, MemberId(1), 7);
     assert_eq!(config.election_timeout(), Duration::from_secs(1));
     config
 }
@@ -81,7 +81,7 @@ pub fn leader() -> Raft {
 }
 
 /// Returns a liveness tracker that received its first message from each of `peers` at `now`.
-pub fn active_peers(now: Instant, peers: &[u64]) -> PeerLiveness {
+pub fn active_peers(now: Instant, peers: &[MemberId]) -> PeerLiveness {
     let mut liveness = PeerLiveness::new(&config());
     peers.iter().for_each(|peer| liveness.on_message(now, *peer));
     liveness
@@ -121,14 +121,9 @@ pub fn snapshot_header(index: u64) -> SnapshotHeader {
 }
 
 /// Returns the Raft message that announces a snapshot of the entries up to `index`.
-pub fn snapshot_message(from: u64, to: u64, index: u64) -> raft::Message {
+pub fn snapshot_message(from: MemberId, to: MemberId, index: u64) -> raft::Message {
     let meta = raft::SnapshotMeta { index: LogIndex(index), term: Term(3), conf_state: ConfState::default() };
-    raft::Message {
-        from: MemberId(from),
-        to: MemberId(to),
-        term: Term(3),
-        payload: raft::Payload::Snapshot { meta },
-    }
+    raft::Message { from, to, term: Term(3), payload: raft::Payload::Snapshot { meta } }
 }
 
 /// Returns an empty store that has never been written to a disk.

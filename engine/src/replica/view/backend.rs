@@ -12,7 +12,7 @@ use crate::pager;
 use crate::pager::page::ReadPages;
 use crate::replica::{CallId, Fatal, ReadStart, Replica};
 use crate::sched::Scheduler;
-use crate::types::Revision;
+use crate::types::{MemberId, Revision};
 
 use super::{ReadGuard, ReadView};
 
@@ -22,11 +22,11 @@ pub struct MemberStatus {
     /// The cluster ID.
     pub cluster: u64,
     /// The ID of this member.
-    pub member: u64,
+    pub member: MemberId,
     /// The current Raft term.
     pub term: u64,
     /// The ID of the leader, if one is known.
-    pub leader: Option<u64>,
+    pub leader: Option<MemberId>,
     /// Whether this member is a learner.
     pub is_learner: bool,
     /// Whether the member's data is damaged, or has been repaired and is not verified yet. If so, every

@@ -14,7 +14,7 @@ use crate::auth::record::{encode_role, encode_user};
 use crate::lease::record::Lease;
 use crate::mvcc::rows::RowKey;
 use crate::request::AlarmKind;
-use crate::types::{Member, Revision};
+use crate::types::{Member, MemberId, Revision};
 use crate::wal::EntryId;
 use crate::wire;
 
@@ -32,7 +32,7 @@ pub struct SnapshotMetadata {
     /// The compaction revision.
     pub compacted: Revision,
     /// The active alarms as (member ID, kind).
-    pub alarms: Vec<(u64, AlarmKind)>,
+    pub alarms: Vec<(MemberId, AlarmKind)>,
     /// All members of the cluster.
     pub members: Vec<Member>,
     /// All leases.
@@ -92,9 +92,9 @@ fn meta_rows(metadata: &SnapshotMetadata) -> BucketRows {
 }
 
 /// Encodes an `etcdserverpb.AlarmMember`, which etcd uses as the key of an alarm's row.
-fn alarm_key((member, kind): (u64, AlarmKind)) -> Vec<u8> {
+fn alarm_key((member, kind): (MemberId, AlarmKind)) -> Vec<u8> {
     let mut key = Vec::new();
-    wire::put_int_field(&mut key, 1, member as i64);
+    wire::put_int_field(&mut key, 1, member.0 as i64);
     wire::put_int_field(&mut key, 2, kind as i64);
     key
 }
@@ -123,7 +123,7 @@ fn member_json(member: &Member) -> String {
 }
 
 fn conf_state_json(conf_state: &ConfState) -> String {
-    let list = |members: &[raft::MemberId]| {
+    let list = |members: &[MemberId]| {
         members.iter().map(|member| member.0.to_string()).collect::<Vec<_>>().join(",")
     };
     let mut json = format!(r#"{{"voters":[{}]"#, list(&conf_state.voters));
@@ -158,14 +158,18 @@ mod tests {
     #[test]
     fn bucket_rows_match_etcds_encoding() {
         let member = Member {
-            id: 3814096572377887232,
+            id: MemberId(3814096572377887232),
             name: "n1".into(),
             peer_urls: vec!["http://a:2380".into(), "http://b:2380".into()],
             client_urls: vec!["http://a:2379".into()],
             is_learner: false,
         };
-        let learner =
-            Member { id: 5, peer_urls: vec!["http://c:1".into()], is_learner: true, ..Member::default() };
+        let learner = Member {
+            id: MemberId(5),
+            peer_urls: vec!["http://c:1".into()],
+            is_learner: true,
+            ..Member::default()
+        };
         let mut auth = Auth { enabled: true, revision: 12, ..Auth::default() };
         let ann = User {
             password: b"hash".to_vec(),
@@ -178,7 +182,7 @@ mod tests {
             applied: EntryId { index: 258, term: 3 },
             conf_state: ConfState::new([MemberId(7)], [MemberId(5)]),
             compacted: Revision(-1),
-            alarms: vec![(300, AlarmKind::NoSpace)],
+            alarms: vec![(MemberId(300), AlarmKind::NoSpace)],
             members: vec![member, learner],
             leases: Leases::new(),
             auth,

@@ -9,10 +9,11 @@ use super::super::{Identity, open};
 use super::*;
 use crate::disk::mem::MemDisk;
 use crate::disk::{Disk, Output};
+use crate::types::MemberId;
 
 fn writer(mode: Mode) -> Writer {
     let mut disk = MemDisk::new();
-    let identity = Identity { cluster: 1, member: 1 };
+    let identity = Identity { cluster: 1, member: MemberId(1) };
     let recovered = recover(&mut disk, identity, EntryId::default(), Voters::Single).unwrap();
     let config = Config { mode, segment_bytes_first: 3 << 20, ..Config::default() };
     let mut writer = open(&mut disk, &recovered, config, 1).unwrap();

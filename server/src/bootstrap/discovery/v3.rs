@@ -14,6 +14,7 @@
 use std::time::Duration;
 
 use client::{Client, block_on};
+use engine::types::MemberId;
 use net::pb::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 use net::tls::protocol::{Protocol, TlsOptions};
 
@@ -39,7 +40,7 @@ type Registration = (String, String);
 /// is missing or invalid, the cluster is full, or a registered URL is invalid.
 pub fn join(
     discovery: &V3Discovery,
-    id: u64,
+    id: MemberId,
     local: &InitialCluster,
     log: &Logger,
 ) -> Result<String, DiscoveryError> {

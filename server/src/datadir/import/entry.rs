@@ -15,7 +15,7 @@ use engine::command::{self, RequestId};
 use engine::membership::MemberChange;
 use engine::membership::change::MemberProposal;
 use engine::request::{AlarmAction, LeaseCheckpoint, LeaseGrant, Write};
-use engine::types::{LeaseId, Member};
+use engine::types::{LeaseId, Member, MemberId};
 use engine::wal::Entry;
 use net::pb::wire::{Fields, Malformed};
 use serde::Deserialize;
@@ -74,7 +74,7 @@ pub(super) struct MemberJson {
 impl From<MemberJson> for Member {
     fn from(MemberJson { id, name, peer_urls, client_urls, is_learner, .. }: MemberJson) -> Member {
         let (peer_urls, client_urls) = (peer_urls.unwrap_or_default(), client_urls.unwrap_or_default());
-        Member { id, name, peer_urls, client_urls, is_learner }
+        Member { id: MemberId(id), name, peer_urls, client_urls, is_learner }
     }
 }
 
@@ -124,13 +124,13 @@ pub(super) fn membership_change(message: &[u8]) -> Result<MemberChange, ConvertE
         Some(integer(message, 3)?).filter(|id| *id != 0).ok_or(ConvertError::Unsupported("no member ID"))?;
     let kind = integer(message, 2)?;
     if kind == 1 {
-        return Ok(MemberChange::Remove(id));
+        return Ok(MemberChange::Remove(MemberId(id)));
     }
     let json: MemberJson = serde_json::from_slice(bytes(message, 4)?)?;
     match kind {
-        0 if json.is_promote => Ok(MemberChange::Promote(id)),
-        0 | 3 => Ok(MemberChange::Add(Member { id, is_learner: kind == 3, ..json.into() })),
-        2 => Ok(MemberChange::Update { id, peer_urls: json.peer_urls.unwrap_or_default() }),
+        0 if json.is_promote => Ok(MemberChange::Promote(MemberId(id))),
+        0 | 3 => Ok(MemberChange::Add(Member { id: MemberId(id), is_learner: kind == 3, ..json.into() })),
+        2 => Ok(MemberChange::Update { id: MemberId(id), peer_urls: json.peer_urls.unwrap_or_default() }),
         _ => Err(ConvertError::UnknownType(kind)),
     }
 }
@@ -153,14 +153,18 @@ fn v2_effect(request: &[u8]) -> Result<Effect, ConvertError> {
         (b"PUT", Some(id)) => {
             let Member { name, client_urls, .. } =
                 serde_json::from_slice::<MemberJson>(bytes(request, 4)?)?.into();
-            Ok(registration(id, name, client_urls))
+            Ok(registration(MemberId(id), name, client_urls))
         }
         _ => Ok(Effect::V2Write),
     }
 }
 
-fn registration(id: u64, name: String, client_urls: Vec<String>) -> Effect {
-    if id == 0 { Effect::None } else { Effect::Membership(MemberChange::Register { id, name, client_urls }) }
+fn registration(id: MemberId, name: String, client_urls: Vec<String>) -> Effect {
+    if id == MemberId(0) {
+        Effect::None
+    } else {
+        Effect::Membership(MemberChange::Register { id, name, client_urls })
+    }
 }
 
 /// Converts an `InternalRaftRequest`. The numbers are those of its fields in etcd's `raft_internal.proto`.
@@ -213,7 +217,7 @@ fn request_effect(message: &[u8], limits: ApplyLimits) -> Result<Effect, Convert
             let attributes = bytes(body, 2)?;
             let urls = bytes_list(attributes, 2)?.into_iter().map(|url| text(url).map(String::from));
             let name = text(bytes(attributes, 1)?)?.to_owned();
-            return Ok(registration(integer(body, 1)?, name, urls.collect::<Result<_, _>>()?));
+            return Ok(registration(MemberId(integer(body, 1)?), name, urls.collect::<Result<_, _>>()?));
         }
         1302 => return Ok(Effect::Downgrade(integer(body, 1)? != 0)),
         _ => (user, Write::Auth(auth_request(number, body)?)),

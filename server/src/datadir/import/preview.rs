@@ -10,7 +10,7 @@ use std::time::Duration;
 use engine::membership::record::Row;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::RestorePlan;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use tuning::probe::file_system::FileSystem;
 
@@ -72,7 +72,7 @@ impl ImportPreview {
     }
 
     /// Returns the ID of the member.
-    pub fn member_id(&self) -> u64 {
+    pub fn member_id(&self) -> MemberId {
         self.source.identity.member
     }
 

@@ -104,7 +104,7 @@ struct StoredState {
     cluster_version: String,
     conf_state: Option<ConfState>,
     members: Vec<Member>,
-    removed: Vec<u64>,
+    removed: Vec<MemberId>,
     is_downgrading: bool,
 }
 
@@ -141,11 +141,11 @@ impl StoredState {
             |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().filter(|id| *id != 0);
         let member = |(key, json): (Vec<u8>, Vec<u8>)| {
             let member = Member::from(serde_json::from_slice::<MemberJson>(&json).ok()?);
-            (parse_id(&key) == Some(member.id)).then_some(member)
+            (parse_id(&key) == Some(member.id.0)).then_some(member)
         };
         let members: Option<Vec<Member>> = database.rows("members")?.into_iter().map(member).collect();
-        let removed: Option<Vec<u64>> =
-            database.rows("members_removed")?.keys().map(|key| parse_id(key)).collect();
+        let removed: Option<Vec<MemberId>> =
+            database.rows("members_removed")?.keys().map(|key| parse_id(key).map(MemberId)).collect();
         let text =
             |row: Option<&Vec<u8>>| row.map_or_else(String::new, |text| String::from_utf8_lossy(text).into());
         Ok(StoredState {
@@ -169,7 +169,7 @@ impl StoredState {
         minor_version(version)[..] < V2_REMOVED_VERSION[..]
     }
 
-    fn has_listed(&self, id: u64) -> bool {
+    fn has_listed(&self, id: MemberId) -> bool {
         self.removed.contains(&id) || self.members.iter().any(|member| member.id == id)
     }
 }
@@ -354,7 +354,7 @@ fn tail(log: &EtcdLog, applied: EntryId) -> Result<&[EtcdEntry], TailError> {
 fn check_membership(stored: &StoredState, log: &EtcdLog, path: &Path) -> Result<ConfState, ImportError> {
     let ids = |is_learner| {
         let members = stored.members.iter().filter(move |member| member.is_learner == is_learner);
-        members.map(|member| MemberId(member.id))
+        members.map(|member| member.id)
     };
     let listed = ConfState::new(ids(false), ids(true));
     let snapshot = newest_snapshot(log, stored.applied.index);
@@ -365,13 +365,14 @@ fn check_membership(stored: &StoredState, log: &EtcdLog, path: &Path) -> Result<
             .filter(move |entry| entry.kind == MEMBERSHIP_CHANGE && indexes.contains(&entry.id.index))
     };
     // A change that names a member of which the database has no trace was rejected.
-    let has_changed = changes().any(|entry| integer(&entry.data, 3).is_ok_and(|id| stored.has_listed(id)));
+    let has_changed =
+        changes().any(|entry| integer(&entry.data, 3).is_ok_and(|id| stored.has_listed(MemberId(id))));
     // etcd 3.5 rewrites the row while it replays its log. If it is killed then, the row can lack a promotion
     // that the bucket has.
     let lacks_promotion = |conf_state: &ConfState| {
         changes().any(|entry| {
             matches!(membership_change(&entry.data), Ok(MemberChange::Promote(id))
-                if listed.is_voter(MemberId(id)) && conf_state.is_learner(MemberId(id)))
+                if listed.is_voter(id) && conf_state.is_learner(id))
         })
     };
     let all_ids = |conf_state: &ConfState| {
@@ -404,7 +405,7 @@ fn correct_learner_flags(members: &mut [Member], conf_state: &ConfState) -> Vec<
     let role = |is_learner| if is_learner { "learner" } else { "voter" };
     let mut warnings = Vec::new();
     for member in members {
-        let is_learner = conf_state.is_learner(MemberId(member.id));
+        let is_learner = conf_state.is_learner(member.id);
         if member.is_learner != is_learner {
             warnings.push(format!(
                 "etcd's database lists member {:x} as a {}, but the import makes it a {}, as in Raft's \

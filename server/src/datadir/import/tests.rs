@@ -268,17 +268,20 @@ fn request_keeps_its_user_only_if_etcd_authorizes_it_when_applying() {
 fn membership_changes_and_registrations_are_converted() {
     let urls = || vec![String::from("u")];
     let change = |kind, json: &str| effect(1, message(&[(2, kind), (3, 4)], &[(4, json.as_bytes())]));
-    let register = || MemberChange::Register { id: 4, name: "n".into(), client_urls: urls() };
+    let register = || MemberChange::Register { id: MemberId(4), name: "n".into(), client_urls: urls() };
     let attributes = message(&[(1, 4)], &[(2, &message(&[], &[(1, b"n"), (2, b"u")]))]);
     let v2_json = br#"{"name":"n","clientURLs":["u"]}"#;
     let v2 = message(&[(1, 8)], &[(2, b"PUT"), (3, b"/0/members/4/attributes"), (4, v2_json)]);
-    let member = |is_learner| Member { id: 4, peer_urls: urls(), is_learner, ..Member::default() };
+    let member = |is_learner| Member { id: MemberId(4), peer_urls: urls(), is_learner, ..Member::default() };
     for (effect, expected) in [
         (change(0, r#"{"id":4,"peerURLs":["u"]}"#), MemberChange::Add(member(false))),
         (change(3, r#"{"id":4,"peerURLs":["u"],"isLearner":true}"#), MemberChange::Add(member(true))),
-        (change(0, r#"{"id":4,"peerURLs":null,"isPromote":true}"#), MemberChange::Promote(4)),
-        (change(1, ""), MemberChange::Remove(4)),
-        (change(2, r#"{"id":4,"peerURLs":["u"]}"#), MemberChange::Update { id: 4, peer_urls: urls() }),
+        (change(0, r#"{"id":4,"peerURLs":null,"isPromote":true}"#), MemberChange::Promote(MemberId(4))),
+        (change(1, ""), MemberChange::Remove(MemberId(4))),
+        (
+            change(2, r#"{"id":4,"peerURLs":["u"]}"#),
+            MemberChange::Update { id: MemberId(4), peer_urls: urls() },
+        ),
         (effect(0, request(1301, &attributes)), register()),
         (effect(0, message(&[], &[(2, &v2)])), register()),
         (effect(0, v2), register()),
@@ -361,7 +364,7 @@ impl EtcdDir {
     /// Returns the hard state and the last index of Kontiki's WAL, whose checkpoint is at entry 3 of term 2.
     fn imported_log(&self) -> (HardState, u64) {
         let dir = self.open();
-        let identity = kontiki_wal::Identity { cluster: 9, member: 1 };
+        let identity = kontiki_wal::Identity { cluster: 9, member: MemberId(1) };
         let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
         let log =
             kontiki_wal::recover(&mut disk, identity, EntryId { index: 3, term: 2 }, Voters::Single).unwrap();
@@ -397,8 +400,8 @@ fn database_that_is_ahead_of_the_wal_decides_the_tail_and_the_hard_state() {
         );
     };
     let log = || Segment::new().puts(1..=5, 2).state(2, 2);
-    check((3, 2), log(), 2, (2, Some(1), 3));
-    check((9, 2), log(), 0, (2, Some(1), 9));
+    check((3, 2), log(), 2, (2, Some(MemberId(1)), 3));
+    check((9, 2), log(), 0, (2, Some(MemberId(1)), 9));
     check((3, 4), log(), 0, (4, None, 3));
     // etcd writes the entries of a new term before its hard state.
     check((3, 2), log().puts(6..=6, 3), 3, (3, None, 3));
@@ -457,7 +460,7 @@ fn preview_ignores_the_lock_and_changes_nothing() {
     let _lock = lock_file(&dir.member().join("snap/db"), &dir.member(), Duration::ZERO).unwrap();
     let before = dir.contents();
     let preview = ImportPreview::read(dir.0.path(), None, LIMITS).unwrap();
-    assert_eq!((preview.cluster_id(), preview.member_id(), preview.members().count()), (9, 1, 1));
+    assert_eq!((preview.cluster_id(), preview.member_id(), preview.members().count()), (9, MemberId(1), 1));
     preview.check_space(preview.check_database().unwrap().size_bytes).unwrap();
     assert!(matches!(preview.check_space(u64::MAX / 2), Err(ImportError::NoSpace { .. })));
     assert!(dir.contents() == before);
@@ -624,7 +627,7 @@ fn rollback_restores_the_directory_exactly_until_it_is_closed() {
     let before = dir.contents();
     assert!(matches!(dir.roll_back(), Err(ImportError::NotImported(_))));
     dir.import().unwrap();
-    assert_eq!(dir.imported_log(), (HardState { term: 2, vote: Some(1), commit: 4 }, 5));
+    assert_eq!(dir.imported_log(), (HardState { term: 2, vote: Some(MemberId(1)), commit: 4 }, 5));
     assert!(dir.member().join(GUARD).is_file() && dir.member().join(UNVERIFIED).exists());
     let in_use = dir.open();
     assert!(matches!(dir.roll_back(), Err(ImportError::DataDir(DataDirError::Locked(..)))));

@@ -215,14 +215,15 @@ impl EtcdLog {
         match kind {
             CHECKSUM => {}
             METADATA => {
-                let identity = Identity { member: integer(data, 1)?, cluster: integer(data, 2)? };
-                if identity.member == 0 || *self.identity.get_or_insert(identity) != identity {
+                let identity = Identity { member: MemberId(integer(data, 1)?), cluster: integer(data, 2)? };
+                if identity.member == MemberId(0) || *self.identity.get_or_insert(identity) != identity {
                     return Err(invalid());
                 }
             }
             STATE => {
                 let vote = Some(integer(data, 2)?).filter(|vote| *vote != 0);
-                self.hard_state = HardState { term: position(1)?, vote, commit: position(3)? };
+                self.hard_state =
+                    HardState { term: position(1)?, vote: vote.map(MemberId), commit: position(3)? };
             }
             ENTRY => {
                 let id = EntryId { term: position(2)?, index: position(3)? };

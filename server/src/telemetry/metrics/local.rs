@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::sched::{Class, Scheduler};
+use engine::types::MemberId;
 use net::grpc::Code;
 use net::grpc::stats::CompletedCall;
 use prometheus::Gauge;
@@ -210,7 +211,7 @@ impl ThreadMetrics {
     }
 
     /// Sets the gauge of each alarm in `active` to 1, and that of every earlier alarm to 0.
-    pub(super) fn set_alarms(&self, active: &[(u64, AlarmKind)]) {
+    pub(super) fn set_alarms(&self, active: &[(MemberId, AlarmKind)]) {
         self.alarms.for_each(|gauge| gauge.set(0.0));
         for (member, kind) in active {
             let labels = [kind.name().to_owned(), format!("{member:x}")];

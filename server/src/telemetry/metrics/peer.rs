@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use engine::replica::{Direction, EndedTransfer};
+use engine::types::MemberId;
 use prometheus::Gauge;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
 
@@ -51,7 +52,7 @@ impl PeerMetrics {
     }
 
     /// Returns the traffic series of `member`, creating them if necessary.
-    pub fn series(&self, member: u64) -> Rc<PeerSeries> {
+    pub fn series(&self, member: MemberId) -> Rc<PeerSeries> {
         self.traffic.get([format!("{member:x}")], |labels| PeerSeries {
             sent_bytes: self.shared.peer_sent_bytes.with_label_values(labels).local(),
             received_bytes: self.shared.peer_received_bytes.with_label_values(labels).local(),
@@ -60,24 +61,24 @@ impl PeerMetrics {
     }
 
     /// Counts a dropped message to `member`, or a failed connection to it.
-    pub fn on_send_failure(&self, member: u64) {
+    pub fn on_send_failure(&self, member: MemberId) {
         let create = |labels: &[String]| self.shared.peer_sent_failures.with_label_values(labels).local();
         self.failures.get([format!("{member:x}")], create).inc();
     }
 
     /// Counts a message from `member` that was malformed or rejected.
-    pub fn on_receive_failure(&self, member: u64) {
+    pub fn on_receive_failure(&self, member: MemberId) {
         let create = |labels: &[String]| self.shared.peer_received_failures.with_label_values(labels).local();
         self.receive_failures.get([format!("{member:x}")], create).inc();
     }
 
     /// Records that this member, `local`, has established its urgent connection to `remote`.
-    pub fn on_connected(&self, local: u64, remote: u64) {
+    pub fn on_connected(&self, local: MemberId, remote: MemberId) {
         self.shared.active_peers.with_label_values(&pair_labels(local, remote)).inc();
     }
 
     /// Records the end of a connection that was passed to [`PeerMetrics::on_connected`].
-    pub fn on_disconnected(&self, local: u64, remote: u64) {
+    pub fn on_disconnected(&self, local: MemberId, remote: MemberId) {
         let labels = pair_labels(local, remote);
         self.shared.active_peers.with_label_values(&labels).dec();
         self.shared.disconnected_peers.with_label_values(&labels).inc();
@@ -114,12 +115,12 @@ impl PeerMetrics {
     }
 
     /// Sets the gauge of each snapshot transfer in `active` to 1, and that of every earlier one to 0.
-    pub(super) fn set_transfers(&self, active: &[(Direction, u64)]) {
+    pub(super) fn set_transfers(&self, active: &[(Direction, MemberId)]) {
         [&self.sending, &self.receiving].into_iter().for_each(|all| all.for_each(|gauge| gauge.set(0.0)));
         active.iter().for_each(|(direction, peer)| self.in_flight(*direction, *peer).set(1.0));
     }
 
-    fn in_flight(&self, direction: Direction, peer: u64) -> Rc<Gauge> {
+    fn in_flight(&self, direction: Direction, peer: MemberId) -> Rc<Gauge> {
         let (cache, gauges) = match direction {
             Direction::Send => (&self.sending, &self.shared.snapshots_sending),
             Direction::Receive => (&self.receiving, &self.shared.snapshots_receiving),
@@ -129,7 +130,7 @@ impl PeerMetrics {
 
     /// Sets the gauge of each of `members` to 1, and that of every earlier member to 0. `local` is the ID of
     /// this member.
-    pub(super) fn set_members(&self, local: u64, members: impl Iterator<Item = u64>) {
+    pub(super) fn set_members(&self, local: MemberId, members: impl Iterator<Item = MemberId>) {
         self.known.for_each(|gauge| gauge.set(0.0));
         for member in members {
             let create = |labels: &[String]| self.shared.known_peers.with_label_values(labels);
@@ -149,7 +150,7 @@ impl PeerMetrics {
 }
 
 /// Returns the values of the labels `Local` and `Remote`.
-fn pair_labels(local: u64, remote: u64) -> [String; 2] {
+fn pair_labels(local: MemberId, remote: MemberId) -> [String; 2] {
     [local, remote].map(|id| format!("{id:x}"))
 }
 
@@ -163,11 +164,11 @@ mod tests {
     #[test]
     fn removed_and_disconnected_members_are_reported_as_zero() {
         let metrics = PeerMetrics::new(Arc::default());
-        metrics.set_members(0xa, [0xa, 0xb].into_iter());
-        metrics.on_connected(0xa, 0xb);
-        metrics.on_receive_failure(0xb);
-        metrics.on_disconnected(0xa, 0xb);
-        metrics.set_members(0xa, [0xa].into_iter());
+        metrics.set_members(MemberId(0xa), [0xa, 0xb].map(MemberId).into_iter());
+        metrics.on_connected(MemberId(0xa), MemberId(0xb));
+        metrics.on_receive_failure(MemberId(0xb));
+        metrics.on_disconnected(MemberId(0xa), MemberId(0xb));
+        metrics.set_members(MemberId(0xa), [0xa].map(MemberId).into_iter());
         metrics.flush();
         assert_has_lines(
             &metrics.shared.render(),
@@ -184,18 +185,18 @@ mod tests {
     #[test]
     fn only_successful_snapshot_transfers_have_a_duration() {
         let (metrics, started_at) = (PeerMetrics::new(Arc::default()), Instant::now());
-        metrics.set_transfers(&[(Direction::Send, 0xb)]);
+        metrics.set_transfers(&[(Direction::Send, MemberId(0xb))]);
         for is_success in [false, true] {
             let transfer = EndedTransfer {
                 direction: Direction::Send,
-                peer: 0xb,
+                peer: MemberId(0xb),
                 started_at,
                 is_success,
                 shortage: None,
             };
             metrics.on_transfer_ended(started_at + Duration::from_secs(2), &transfer);
         }
-        metrics.set_transfers(&[(Direction::Receive, 0xc)]);
+        metrics.set_transfers(&[(Direction::Receive, MemberId(0xc))]);
         assert_has_lines(
             &metrics.shared.render(),
             &[
@@ -213,8 +214,8 @@ mod tests {
     #[test]
     fn peer_series_have_etcds_labels() {
         let metrics = PeerMetrics::new(Arc::default());
-        metrics.on_send_failure(0x1f);
-        let peer = metrics.series(0x1f);
+        metrics.on_send_failure(MemberId(0x1f));
+        let peer = metrics.series(MemberId(0x1f));
         peer.sent_bytes.inc_by(7);
         peer.received_bytes.inc_by(8);
         peer.round_trip.observe(0.0003);

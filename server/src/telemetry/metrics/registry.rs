@@ -3,6 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use engine::types::MemberId;
 use prometheus::core::Collector;
 use prometheus::{
     Counter, CounterVec, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts,
@@ -451,7 +452,7 @@ impl Metrics {
     /// Creates the registry and sets the metrics that never change. Each item of `feature_gates` is the name
     /// of a gate, its stage, and whether it is enabled.
     pub fn new<'a>(
-        member_id: u64,
+        member_id: MemberId,
         etcd: EtcdVersion,
         feature_gates: impl Iterator<Item = (&'a str, &'a str, bool)>,
     ) -> Metrics {

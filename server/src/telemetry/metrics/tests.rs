@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::request::AlarmKind;
+use engine::types::MemberId;
 use net::grpc::stats::{CallTimings, CompletedCall};
 use net::grpc::{Code, MethodId};
 use service::api::route::ROUTES;
@@ -132,7 +133,7 @@ fn successful_maintenance_calls_are_recorded_in_their_own_histograms() {
 #[test]
 fn disarmed_alarm_is_reported_as_zero() {
     let metrics = ThreadMetrics::new(Arc::default(), false);
-    for (active, value) in [(&[(0x1f, AlarmKind::NoSpace)][..], 1), (&[], 0)] {
+    for (active, value) in [(&[(MemberId(0x1f), AlarmKind::NoSpace)][..], 1), (&[], 0)] {
         metrics.set_alarms(active);
         let line = format!(r#"etcd_debugging_server_alarms{{alarm_type="NOSPACE",server_id="1f"}} {value}"#);
         assert_has_lines(&render(&metrics), &[&line]);

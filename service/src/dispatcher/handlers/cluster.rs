@@ -7,7 +7,7 @@ use engine::apply::ApplyResult;
 use engine::membership::MemberChange;
 use engine::replica::{CallId, Replica};
 use engine::response::Response;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use net::pb::wire::Malformed;
 
 use crate::api::header::HeaderIds;
@@ -82,7 +82,7 @@ impl Dispatcher {
             Err(malformed) => return RpcError::from(malformed).into(),
         };
         let key = self.pending.insert(PendingCall::MoveLeader(call_key));
-        match replica.move_leader(now, CallId(key.to_u64()), to) {
+        match replica.move_leader(now, CallId(key.to_u64()), MemberId(to)) {
             Ok(()) => HandlerResult::Pending,
             Err(error) => {
                 self.pending.remove(key);

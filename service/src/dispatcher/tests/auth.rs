@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use engine::types::MemberId;
 use net::pb::authpb::{Permission, permission::Type};
 use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use prost::Message;
@@ -130,7 +131,7 @@ pub fn stream_waits_until_the_member_has_applied_its_token() {
         .unwrap();
     cluster.run_for(Duration::from_millis(500));
 
-    cluster.unreachable_member = Some(3);
+    cluster.unreachable_member = Some(MemberId(3));
     let login = pb::AuthenticateRequest { name: "root".into(), password: "pass".into() };
     let response =
         cluster.call::<pb::AuthenticateResponse>(0, leader, &path("Authenticate"), &login).unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use engine::replica::Config;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use prost::Message;
 
 use super::WINDOW;
@@ -13,7 +13,7 @@ use super::node::{CallError, Node};
 pub struct TestCluster {
     pub nodes: Vec<Node>,
     /// The ID of a member whose incoming messages are dropped.
-    pub unreachable_member: Option<u64>,
+    pub unreachable_member: Option<MemberId>,
 }
 
 impl TestCluster {
@@ -25,8 +25,9 @@ impl TestCluster {
     pub fn led_by_first(count: u64) -> TestCluster {
         let member = |id| {
             Node::with(move |config| {
-                *config = Config::new(7, id, id);
-                config.initial_members = (1..=count).map(|id| Member { id, ..Member::default() }).collect();
+                *config = Config::new(7, MemberId(id), id);
+                config.initial_members =
+                    (1..=count).map(|id| Member { id: MemberId(id), ..Member::default() }).collect();
                 // A shorter election timeout makes the first member the leader.
                 config.raft.election_ticks /= if id == 1 { 2 } else { 1 };
             })

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use engine::replica::Config;
 use engine::replica::maintenance::corruption_check::CheckSchedule;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use net::pb::etcdserverpb as pb;
 
 use super::cluster::TestCluster;
@@ -21,12 +21,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The IDs of the three members. The first one becomes the leader.
 const IDS: [u64; 3] = [8, 9, 10];
 
-fn member(id: u64, schedule: CheckSchedule) -> impl Fn(&mut Config) {
+fn member(id: MemberId, schedule: CheckSchedule) -> impl Fn(&mut Config) {
     move |config| {
-        *config = Config::new(7, id, id);
-        config.initial_members = IDS.map(|id| Member { id, ..Member::default() }).to_vec();
+        *config = Config::new(7, id, id.0);
+        config.initial_members = IDS.map(|id| Member { id: MemberId(id), ..Member::default() }).to_vec();
         config.corruption_checks = schedule;
-        if id == IDS[0] {
+        if id == MemberId(IDS[0]) {
             // A shorter election timeout makes this member the leader.
             config.raft.election_ticks /= 2;
         }
@@ -36,7 +36,7 @@ fn member(id: u64, schedule: CheckSchedule) -> impl Fn(&mut Config) {
 /// Returns a cluster of three members that have stored `value`, and a client of the leader. Clusters built by
 /// this function differ only in that value.
 fn cluster_with(value: &str, schedule: CheckSchedule) -> (TestCluster, usize) {
-    let mut cluster = TestCluster::new(IDS.map(|id| Node::with(member(id, schedule))).into());
+    let mut cluster = TestCluster::new(IDS.map(|id| Node::with(member(MemberId(id), schedule))).into());
     cluster.run_for(Duration::from_secs(2));
     let client = cluster.connect(0);
     assert!(cluster.nodes[0].replica.raft().is_leader());
@@ -58,11 +58,11 @@ fn with_a_flipped_byte(schedule: CheckSchedule) -> (TestCluster, usize) {
         cluster.nodes[2].replica.published(),
         "both must be at the same log index"
     );
-    cluster.nodes[2] = flipped.restart(member(IDS[2], schedule));
+    cluster.nodes[2] = flipped.restart(member(MemberId(IDS[2]), schedule));
     (cluster, client)
 }
 
-fn alarms(cluster: &TestCluster) -> Vec<u64> {
+fn alarms(cluster: &TestCluster) -> Vec<MemberId> {
     cluster.nodes[0].replica.store().alarms().map(|(member, _)| member).collect()
 }
 
@@ -71,11 +71,11 @@ fn periodic_check_detects_one_differing_byte() {
     let schedule = CheckSchedule { revision_interval: Some(CHECK_INTERVAL), ..CheckSchedule::default() };
     let (mut intact, _) = cluster_with("value", schedule);
     intact.run_for(3 * CHECK_INTERVAL);
-    assert_eq!(alarms(&intact), [0; 0]);
+    assert_eq!(alarms(&intact), []);
 
     let (mut cluster, client) = with_a_flipped_byte(schedule);
     cluster.run_for(2 * CHECK_INTERVAL);
-    assert_eq!(alarms(&cluster), [IDS[2]]);
+    assert_eq!(alarms(&cluster), [MemberId(IDS[2])]);
     let rejected = cluster.call::<pb::PutResponse>(0, client, PUT, &put("k", "more")).map(drop);
     assert_eq!(rejected, Err(failure(15, "etcdserver: corrupt cluster")));
 }
@@ -85,11 +85,11 @@ fn compaction_hash_check_detects_one_differing_byte() {
     let schedule = CheckSchedule { compaction_interval: Some(CHECK_INTERVAL), ..CheckSchedule::default() };
     let (mut cluster, client) = with_a_flipped_byte(schedule);
     cluster.run_for(2 * CHECK_INTERVAL);
-    assert_eq!(alarms(&cluster), [0; 0], "no alarm is expected before the first compaction");
+    assert_eq!(alarms(&cluster), [], "no alarm is expected before the first compaction");
     let compact = pb::CompactionRequest { revision: 3, physical: false };
     cluster.call::<pb::CompactionResponse>(0, client, COMPACT, &compact).unwrap();
     cluster.run_for(2 * CHECK_INTERVAL);
-    assert_eq!(alarms(&cluster), [IDS[2]]);
+    assert_eq!(alarms(&cluster), [MemberId(IDS[2])]);
 }
 
 /// One member hashes the revision before it is compacted, and another one afterwards.
@@ -103,13 +103,13 @@ fn compaction_during_a_corruption_check_raises_no_alarm() {
     // the hash that a later compaction computes does not.
     let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
     let deleted = cluster.call::<pb::DeleteRangeResponse>(0, client, DELETE, &delete).unwrap();
-    cluster.unreachable_member = Some(IDS[2]);
+    cluster.unreachable_member = Some(MemberId(IDS[2]));
     cluster.run_for(CHECK_INTERVAL / 4 + Duration::from_millis(100));
     let revision = deleted.header.unwrap().revision;
     cluster.call::<pb::CompactionResponse>(0, client, COMPACT, &compact(revision)).unwrap();
     cluster.unreachable_member = None;
     cluster.run_for(CHECK_INTERVAL);
-    assert_eq!(alarms(&cluster), [0; 0]);
+    assert_eq!(alarms(&cluster), []);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use engine::request::AlarmKind;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use net::pb::etcdserverpb as pb;
 
 use super::cluster::TestCluster;
@@ -159,7 +159,7 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
     cluster.nodes.push(Node::with(|config| {
         *config = engine::replica::Config {
             initial_members: Vec::new(),
-            ..engine::replica::Config::new(7, id, 10)
+            ..engine::replica::Config::new(7, MemberId(id), 10)
         };
         config.name = "n".into();
     }));
@@ -199,14 +199,14 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
 
     // A leader that shuts down transfers leadership to a member that it is in contact with.
     let now = cluster.nodes[1].now;
-    assert_eq!(cluster.nodes[1].replica.transfer_before_shutdown(now), Some(8));
+    assert_eq!(cluster.nodes[1].replica.transfer_before_shutdown(now), Some(MemberId(8)));
     cluster.run_until_idle();
     assert!(cluster.nodes[0].replica.raft().is_leader());
     assert_eq!(cluster.nodes[1].replica.transfer_before_shutdown(now), None);
 
     // The member that is shutting down declines to take leadership back, and is not asked twice.
     let now = cluster.nodes[0].now;
-    assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), Some(id));
+    assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), Some(MemberId(id)));
     cluster.run_until_idle();
     assert!(cluster.nodes[0].replica.raft().is_leader());
     assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), None);
@@ -228,7 +228,7 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
 #[test]
 fn exceeded_quota_is_reported_without_a_leader() {
     let mut node = Node::with(|config| {
-        config.initial_members = [8, 9].map(|id| Member { id, ..Member::default() }).into();
+        config.initial_members = [8, 9].map(|id| Member { id: MemberId(id), ..Member::default() }).into();
         config.raft.uncommitted_bytes_max = 100;
         config.quota_bytes = Some(1 << 20);
     });
@@ -248,12 +248,12 @@ fn exceeded_quota_is_reported_without_a_leader() {
 fn member_raises_nospace_when_writes_through_another_member_exceed_its_quota() {
     let member = |id, quota_bytes| {
         Node::with(|config| {
-            *config = engine::replica::Config::new(7, id, id);
-            config.initial_members = [8, 9].map(|id| Member { id, ..Member::default() }).into();
+            *config = engine::replica::Config::new(7, id, id.0);
+            config.initial_members = [8, 9].map(|id| Member { id: MemberId(id), ..Member::default() }).into();
             config.quota_bytes = quota_bytes;
         })
     };
-    let mut cluster = TestCluster::new(vec![member(8, None), member(9, Some(200_000))]);
+    let mut cluster = TestCluster::new(vec![member(MemberId(8), None), member(MemberId(9), Some(200_000))]);
     cluster.run_for(Duration::from_secs(5));
     let client = cluster.connect(0);
     let alarms = |cluster: &TestCluster| cluster.nodes[0].replica.store().alarms().collect::<Vec<_>>();
@@ -261,7 +261,7 @@ fn member_raises_nospace_when_writes_through_another_member_exceed_its_quota() {
         assert_eq!(alarms(&cluster), []);
         cluster.call::<pb::PutResponse>(0, client, PUT, &put("a", &"x".repeat(10_000))).unwrap();
     }
-    assert_eq!(alarms(&cluster), [(9, AlarmKind::NoSpace)]);
+    assert_eq!(alarms(&cluster), [(MemberId(9), AlarmKind::NoSpace)]);
     let rejected = cluster.call::<pb::PutResponse>(0, client, PUT, &put("a", ""));
     assert_eq!(rejected, Err(failure(8, "etcdserver: mvcc: database space exceeded")));
 
@@ -277,5 +277,5 @@ fn member_raises_nospace_when_writes_through_another_member_exceed_its_quota() {
     assert_eq!(alarms(&cluster), []);
     let txn = pb::TxnRequest { success: vec![put_op("a", "")], ..Default::default() };
     cluster.call::<pb::TxnResponse>(0, client, TXN, &txn).unwrap();
-    assert_eq!(alarms(&cluster), [(9, AlarmKind::NoSpace)]);
+    assert_eq!(alarms(&cluster), [(MemberId(9), AlarmKind::NoSpace)]);
 }

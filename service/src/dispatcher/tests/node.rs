@@ -15,6 +15,7 @@ use engine::disk::{Disk, Op, Owner, Token};
 use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
 use engine::sched::{Class, Scheduler, Wakeup};
+use engine::types::MemberId;
 use net::grpc;
 use net::h2;
 use prost::Message;
@@ -163,7 +164,7 @@ impl Node {
     }
 
     fn open(mut disk: MemDisk, nonce: u64, now: Instant, change: impl FnOnce(&mut replica::Config)) -> Node {
-        let mut config = replica::Config::new(7, 8, 9);
+        let mut config = replica::Config::new(7, MemberId(8), 9);
         change(&mut config);
         let mut replica = open::open(config.clone(), &mut disk, None, nonce, now).unwrap().replica;
         let http = h2::Config::default();

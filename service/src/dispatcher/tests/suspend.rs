@@ -1,7 +1,7 @@
 //! Tests what happens to the calls of a dispatcher while its store is replaced.
 
 use engine::error::ApiError;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use net::h2::Reason;
 use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use test_client::StreamEnd;
@@ -97,7 +97,8 @@ fn nobody_is_root_while_the_store_cannot_be_trusted() {
     assert_eq!(check(&mut node), Err(ApiError::Reopening));
 
     let mut unverified = Node::with(|config| {
-        config.initial_members = [config.member, 99].map(|id| Member { id, ..Member::default() }).to_vec();
+        config.initial_members =
+            [config.member, MemberId(99)].map(|id| Member { id, ..Member::default() }).to_vec();
         config.is_unverified = true;
     });
     assert_eq!(check(&mut unverified), Err(ApiError::Switching));

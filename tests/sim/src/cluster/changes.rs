@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use engine::disk::pcg::Pcg;
 use engine::membership::MemberChange;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 
 use crate::world::members::member_of;
 use crate::world::{RunError, World};
@@ -44,7 +44,7 @@ pub fn before_fault_phase(world: &mut World) -> Result<(), RunError> {
         world.wait(MESSAGE_DRAIN_TIME)?;
         world.converge()?;
         let membership = world.leader_replica().members();
-        let voters: Vec<u64> = membership.voters().map(|voter| voter.id).collect();
+        let voters: Vec<u64> = membership.voters().map(|voter| voter.id.0).collect();
         let others: Vec<usize> = world.cluster_nodes();
         let chosen = others[world.rng.below(others.len() as u64) as usize];
         // The remaining voters must still form a majority.
@@ -109,8 +109,8 @@ fn random_change(world: &mut World) -> Option<MemberChange> {
             Some(MemberChange::Promote(learner.id))
         }
         7 | 8 if all_disks_intact(world) && voters >= 3 => {
-            let id = leader.map(|leader| leader.0).filter(|_| world.rng.one_in(3)).unwrap_or(chosen.id);
-            Some(MemberChange::Remove(id))
+            let id = leader.map(|leader| leader.0).filter(|_| world.rng.one_in(3)).unwrap_or(chosen.id.0);
+            Some(MemberChange::Remove(MemberId(id)))
         }
         9 => {
             let other = &members[world.rng.below(members.len() as u64) as usize];

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use engine::membership::MemberChange;
-use raft::Role;
+use raft::{MemberId, Role};
 
 use super::Scenario;
 use super::script::{Script, Step, id, put};
@@ -89,5 +89,5 @@ fn start(script: &mut Script<'_>) -> Step<[usize; 3]> {
 }
 
 fn remove(node: usize) -> MemberChange {
-    MemberChange::Remove(id(node).0)
+    MemberChange::Remove(MemberId(id(node).0))
 }

@@ -11,7 +11,7 @@ use engine::mvcc::hash::{HashTask, KvHash};
 use engine::mvcc::range::Progress;
 use engine::mvcc::scan::Budget;
 use engine::replica::{CallId, Fatal, Replica, Work};
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 
 use super::known_data::{Contents, KEY_COUNT, Version};
 use crate::call::FIRST_MEMBER_ID;
@@ -27,7 +27,7 @@ pub(super) fn id_of(host: usize) -> u64 {
 /// Returns the record with which `host` appears in `--initial-cluster`.
 pub(super) fn member_of(host: usize) -> Member {
     let (name, peer_urls) = (format!("m{host}"), vec![format!("http://peer:{host}")]);
-    Member { id: id_of(host), name, peer_urls, ..Member::default() }
+    Member { id: MemberId(id_of(host)), name, peer_urls, ..Member::default() }
 }
 
 /// A data directory, including the files that only the server knows.

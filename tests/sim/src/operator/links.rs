@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use engine::replica::Replica;
 use engine::replica::handshake::{PeerState, Refusal};
 use engine::replica::message::Message;
+use engine::types::MemberId;
 
 use super::host::id_of;
 use super::site::Site;
@@ -63,7 +64,7 @@ impl Site {
         if let Stage::Answered { .. } | Stage::Open { .. } = std::mem::take(&mut link.stage)
             && let Some(listener) = self.hosts[to].replica_mut()
         {
-            listener.on_disconnected(id_of(from));
+            listener.on_disconnected(MemberId(id_of(from)));
         }
     }
 
@@ -82,7 +83,7 @@ impl Site {
     /// Sends `message` from the running host `from`, if its connection is open and the network does not lose
     /// it.
     pub(super) fn send(&mut self, from: usize, message: Message) {
-        let Some(to) = (0..self.hosts.len()).find(|to| id_of(*to) == message.to()) else { return };
+        let Some(to) = (0..self.hosts.len()).find(|to| id_of(*to) == message.to().0) else { return };
         if !matches!(self.links[from][to].stage, Stage::Open { .. }) {
             if !message.is_urgent() {
                 self.hosts[from].process.as_mut().expect("it runs").replica.on_unreachable(message.to());
@@ -116,19 +117,19 @@ impl Site {
             Stage::Closed if link.redial_at.is_some_and(|at| now < at) => {}
             Stage::Closed => {
                 // A member also dials the peers that have announced their URLs to it.
-                let is_known = dialer.members().get(id_of(to)).is_some()
+                let is_known = dialer.members().get(MemberId(id_of(to))).is_some()
                     || dialer.raft().conf_state().members().any(|member| member.0 == id_of(to))
                     || matches!(self.links[to][from].stage, Stage::Open { .. });
-                if is_known && let Some(state) = dialer.handshake_state(id_of(to)) {
+                if is_known && let Some(state) = dialer.handshake_state(MemberId(id_of(to))) {
                     self.links[from][to].stage = Stage::Dialled(state);
                 }
             }
             Stage::Dialled(dialer) => {
-                let Some(listener) = listener.handshake_state(id_of(from)) else { return Ok(()) };
+                let Some(listener) = listener.handshake_state(MemberId(id_of(from))) else { return Ok(()) };
                 if self.is_accepted(from, to, &dialer) && self.on_handshake(to, from, &dialer)? {
                     let replica = self.hosts[to].replica_mut().expect("it runs");
-                    replica.on_connected(now, id_of(from));
-                    replica.on_peer_version(id_of(from), dialer.supported_version);
+                    replica.on_connected(now, MemberId(id_of(from)));
+                    replica.on_peer_version(MemberId(id_of(from)), dialer.supported_version);
                     self.links[from][to].stage = Stage::Answered { dialer, listener };
                 }
             }
@@ -155,7 +156,8 @@ impl Site {
 
     /// Lets the listener check the dialer's `state`, and closes the connection if it refuses.
     fn is_accepted(&mut self, from: usize, to: usize, state: &PeerState) -> bool {
-        let Err(refusal) = self.hosts[to].replica_mut().expect("it runs").check_peer(id_of(from), state)
+        let Err(refusal) =
+            self.hosts[to].replica_mut().expect("it runs").check_peer(MemberId(id_of(from)), state)
         else {
             return true;
         };

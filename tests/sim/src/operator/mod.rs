@@ -265,8 +265,8 @@ impl Site {
                 (replica.published().index, replica.published().term) == (raft.last_index().0, raft.term().0)
                     && replica.is_registered()
                     && (replica.raft().is_leader()
-                        || raft.matched(raft::MemberId(replica.member())) == Some(raft.last_index()))
-                    && replica.members().members().map(|m| m.id).eq(self.members.iter().map(|m| id_of(*m)))
+                        || raft.matched(replica.member()) == Some(raft.last_index()))
+                    && replica.members().members().map(|m| m.id.0).eq(self.members.iter().map(|m| id_of(*m)))
             });
             is_current && host.served_founding() == Some(founding)
         };

@@ -128,7 +128,7 @@ impl Site {
         let directory = &self.hosts[host].directory;
         let flag = || self.members.iter().copied().map(member_of).collect();
         Config {
-            member: id_of(host),
+            member: MemberId(id_of(host)),
             initial_members: directory.initial_members.clone().unwrap_or_else(flag),
             has_served: directory.initial_members.is_some(),
             is_unverified: directory.is_unverified,
@@ -149,7 +149,8 @@ impl Site {
         let (mut config, nonce) = (self.config(host), self.nonce());
         // At its first start, the server looks for itself in the member lists of its peers.
         let lists_as_registered = |peer: &usize| {
-            let member = self.hosts[*peer].replica().and_then(|replica| replica.members().get(id_of(host)));
+            let member =
+                self.hosts[*peer].replica().and_then(|replica| replica.members().get(MemberId(id_of(host))));
             !self.links[host][*peer].is_cut && member.is_some_and(|member| member.has_registered())
         };
         config.has_lost_data = !config.has_served && self.members.iter().any(lists_as_registered);
@@ -303,10 +304,10 @@ impl Site {
         while let Some(ended) = replica.poll_ended_transfer() {
             if ended.direction == Direction::Send && ended.shortage.is_some() {
                 refusals.retain(|(_, at)| self.now < *at + SNAPSHOT_PAUSE_MIN);
-                if refusals.iter().any(|(peer, _)| *peer == ended.peer) {
+                if refusals.iter().any(|(peer, _)| *peer == ended.peer.0) {
                     return Err(format!("host {host} sends a snapshot again that does not fit: {ended:?}"));
                 }
-                refusals.push((ended.peer, self.now));
+                refusals.push((ended.peer.0, self.now));
             }
         }
         match replica.store().has_alarm(AlarmKind::Corrupt) {

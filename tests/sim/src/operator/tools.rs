@@ -73,7 +73,7 @@ pub(super) struct EtcdLog {
 
 impl Site {
     fn identity(&mut self, host: usize) -> Identity {
-        Identity { cluster: self.config(host).cluster, member: id_of(host) }
+        Identity { cluster: self.config(host).cluster, member: MemberId(id_of(host)) }
     }
 
     fn initial_members(&self) -> Vec<Member> {
@@ -151,7 +151,7 @@ impl Site {
         members: Vec<Member>,
         applied: EntryId,
     ) -> Result<(MemDisk, IndexedConfState), String> {
-        let conf_state = ConfState::new(members.iter().map(|member| MemberId(member.id)), []);
+        let conf_state = ConfState::new(members.iter().map(|member| member.id), []);
         let conf = IndexedConfState { conf_state, index: applied.index };
         let mut rows = vec![Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() })];
         rows.extend(members.into_iter().map(Row::Member));

@@ -31,7 +31,7 @@ impl World {
                 self.now.as_micros(),
                 self.selected
             ));
-            let Some(to) = self.nodes.iter().position(|node| node.id == message.to()) else { continue };
+            let Some(to) = self.nodes.iter().position(|node| node.id == message.to().0) else { continue };
             let arrivals = self.network.send(&mut self.rng, self.now, self.selected, to, message.clone());
             self.probe_send(&message, arrivals.is_empty());
             for (number, after) in arrivals {
@@ -129,7 +129,7 @@ impl World {
     /// Panics if no process is running on the selected node.
     pub fn move_leader(&mut self, to: usize) -> Result<Result<(), ApiError>, RunError> {
         let (now, to) = (self.now(), self.nodes[to].id);
-        let response = self.process().replica.move_leader(now, CallId::DETACHED, to);
+        let response = self.process().replica.move_leader(now, CallId::DETACHED, MemberId(to));
         self.run_once().map(|()| response)
     }
 

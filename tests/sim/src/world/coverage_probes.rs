@@ -79,8 +79,8 @@ impl CoverageProbes {
                 sometimes!(self.coverage, SnapshotChunkSent, true);
                 sometimes!(self.coverage, SnapshotChunkResent, is_repeated);
                 if start == Seq(0) {
-                    sometimes!(self.coverage, SnapshotRestarted, self.restarted.remove(&MemberId(*to)));
-                    self.receiving.insert(MemberId(*to));
+                    sometimes!(self.coverage, SnapshotRestarted, self.restarted.remove(&*to));
+                    self.receiving.insert(*to);
                 }
             }
             Message::Hash { body: HashBody::Response(Some(_)), .. } => {

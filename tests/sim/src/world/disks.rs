@@ -10,6 +10,7 @@ use engine::disk::mem::Fault;
 use engine::disk::{Disk, FileName, Op};
 use engine::replica::CallId;
 use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
+use engine::types::MemberId;
 
 use super::store_damage::StoreDamage;
 use super::{RunError, World};
@@ -238,8 +239,11 @@ impl World {
                 self.converge()?;
                 continue;
             };
-            let raised =
-                self.leader_replica().store().alarms().find(|(member, _)| *member != FIRST_MEMBER_ID);
+            let raised = self
+                .leader_replica()
+                .store()
+                .alarms()
+                .find(|(member, _)| *member != MemberId(FIRST_MEMBER_ID));
             let Some((member, kind)) = raised else { return Ok(()) };
             self.select_node(leader);
             let now = self.now();

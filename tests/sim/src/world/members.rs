@@ -58,19 +58,20 @@ fn id_of(node: usize) -> u64 {
 /// Returns the member record with which `node` is added to the cluster.
 pub fn member_of(node: usize, is_learner: bool) -> Member {
     let id = id_of(node);
-    Member { id, peer_urls: vec![format!("http://peer:{id}")], is_learner, ..Member::default() }
+    Member { id: MemberId(id), peer_urls: vec![format!("http://peer:{id}")], is_learner, ..Member::default() }
 }
 
 impl World {
     /// Sets the selected node's ID, name, URLs and initial member list in `config`.
     pub(super) fn configure_member(&self, config: &mut Config) {
         let node = &self.nodes[self.selected];
-        config.member = node.id;
+        config.member = MemberId(node.id);
         let initial_members = (0..self.nodes.len())
             .filter(|index| node.is_initial_member && self.nodes[*index].is_initial_member);
         if !self.membership.enabled {
-            config.initial_members =
-                initial_members.map(|index| Member { id: id_of(index), ..Member::default() }).collect();
+            config.initial_members = initial_members
+                .map(|index| Member { id: MemberId(id_of(index)), ..Member::default() })
+                .collect();
             return;
         }
         let name = |index| format!("m{}", id_of(index));
@@ -153,7 +154,7 @@ impl World {
         let has_failed = response.as_ref().is_err_and(|error| !is_outcome_unknown(*error));
         if let MemberChange::Add(member) = &request.change
             && let Some(node) =
-                self.nodes.iter_mut().find(|node| node.id == member.id && node.incarnation == 0)
+                self.nodes.iter_mut().find(|node| node.id == member.id.0 && node.incarnation == 0)
             && has_failed
         {
             node.decommissioned = true;
@@ -210,7 +211,7 @@ impl World {
         let leader = self.leader().and_then(|leader| self.nodes[leader].process.as_ref());
         let Some(membership) = leader.map(|leader| leader.replica.members()) else { return Vec::new() };
         (0..self.nodes.len())
-            .filter(|n| membership.get(id_of(*n)).is_some() && Some(*n) != self.membership.lost)
+            .filter(|n| membership.get(MemberId(id_of(*n))).is_some() && Some(*n) != self.membership.lost)
             .collect()
     }
 
@@ -225,13 +226,13 @@ impl World {
         let leader = self.leader().and_then(|leader| self.nodes[leader].process.as_ref());
         let Some(leader) = leader else { return Some("there is no leader".into()) };
         let (membership, conf) = (leader.replica.members(), leader.replica.raft().conf_state());
-        if !membership.voters().map(|voter| voter.id).eq(conf.voters.iter().map(|id| id.0)) {
+        if !membership.voters().map(|voter| voter.id).eq(conf.voters.iter().copied()) {
             return Some(format!("the voters in {membership:?} differ from those in {conf:?}"));
         }
         let cluster_nodes = self.cluster_nodes();
         for node in &cluster_nodes {
             let id = id_of(*node);
-            let known = membership.get(id).expect("the node is in the leader's membership");
+            let known = membership.get(MemberId(id)).expect("the node is in the leader's membership");
             if known.name != format!("m{id}") || known.client_urls.is_empty() {
                 return Some(format!("{known:?} has not registered its name and client URLs"));
             }
@@ -250,7 +251,7 @@ impl World {
                     member.replica.raft().conf_state().members().any(|known| known == other)
                 };
                 let believes_removed = member.replica.is_removed();
-                believes_removed != membership.is_removed(node.id)
+                believes_removed != membership.is_removed(MemberId(node.id))
                     && (believes_removed || cluster_nodes.iter().any(reaches))
             })
         };

@@ -6,7 +6,6 @@ use engine::error::ApiError;
 use engine::membership::MemberChange;
 use engine::replica::open::Error;
 use engine::replica::{Config, NoOtherVoter};
-use raft::MemberId;
 use sim::cluster::{self, recovery};
 use sim::coverage::CoveragePoint;
 use sim::world::World;
@@ -65,7 +64,7 @@ fn wiped_member_waits_for_every_voter_across_restarts_and_is_not_healthy() {
     for _ in 0..2 {
         world.wait(SETTLE_TIME).unwrap();
         world.select_node(wiped);
-        assert_eq!(world.replica().raft().awaited_voters(), [MemberId(other_id)]);
+        assert_eq!(world.replica().raft().awaited_voters(), [other_id]);
         world.cut_power();
         world.open().unwrap();
     }

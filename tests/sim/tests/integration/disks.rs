@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use engine::types::MemberId;
 use sim::call::FIRST_MEMBER_ID;
 use sim::cluster;
 use sim::coverage::CoveragePoint;
@@ -72,7 +73,7 @@ fn leader_with_a_full_disk_transfers_leadership_without_raising_an_alarm() {
             );
         }
         assert!(world.leader().is_some_and(|now| now != leader), "seed {seed}: leadership did not move");
-        let raised: Vec<u64> = world.leader_replica().store().alarms().map(|(member, _)| member).collect();
+        let raised: Vec<u64> = world.leader_replica().store().alarms().map(|(member, _)| member.0).collect();
         // Clients occasionally raise an alarm with the ID of the first member.
         assert!(
             raised.iter().all(|member| *member == FIRST_MEMBER_ID),
@@ -99,8 +100,12 @@ fn full_disks_on_both_followers_raise_the_alarm() {
         world.allow_calls(600);
         world.wait(Duration::from_secs(60)).unwrap();
         // In some runs the preallocated space is sufficient, and no alarm is needed.
-        raised +=
-            world.leader_replica().store().alarms().filter(|(member, _)| *member != FIRST_MEMBER_ID).count();
+        raised += world
+            .leader_replica()
+            .store()
+            .alarms()
+            .filter(|(member, _)| *member != MemberId(FIRST_MEMBER_ID))
+            .count();
         world.allow_calls(0);
         world.heal_all().unwrap();
         world.inspect_all().unwrap();

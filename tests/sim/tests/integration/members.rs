@@ -15,7 +15,7 @@ use engine::mvcc::index::table::Table;
 use engine::mvcc::index::{self, Index};
 use engine::pager;
 use engine::response::Response;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use sim::cluster;
 use sim::network::NetworkProfile;
 use sim::world::World;
@@ -53,11 +53,11 @@ fn request_error(world: &mut World, node: usize, change: MemberChange) -> ApiErr
 /// Returns the member IDs in a response, with the IDs of learners negated.
 fn ids(response: ApplyResult) -> Vec<i64> {
     let Ok(Response::Members { members, .. }) = response else { panic!("{response:?}") };
-    members.iter().map(|m| if m.is_learner { -(m.id as i64) } else { m.id as i64 }).collect()
+    members.iter().map(|m| if m.is_learner { -(m.id.0 as i64) } else { m.id.0 as i64 }).collect()
 }
 
 fn id(node: usize) -> u64 {
-    member_of(node, false).id
+    member_of(node, false).id.0
 }
 
 fn voter_ids(nodes: &[usize]) -> Vec<i64> {
@@ -83,12 +83,16 @@ fn initial_members_register_their_names_and_urls() {
     let mut world = healthy_cluster(1);
     for node in 0..3 {
         world.select_node(node);
-        let member = world.replica().members().get(id(1)).cloned().unwrap();
+        let member = world.replica().members().get(MemberId(id(1))).cloned().unwrap();
         let urls = |kind: &str| vec![format!("http://{kind}:{}", id(1))];
         let name = format!("m{}", id(1));
         let is_learner = false;
         let (peer_urls, client_urls) = (urls("peer"), urls("client"));
-        assert_eq!(member, Member { id: id(1), name, peer_urls, client_urls, is_learner }, "at node {node}");
+        assert_eq!(
+            member,
+            Member { id: MemberId(id(1)), name, peer_urls, client_urls, is_learner },
+            "at node {node}"
+        );
     }
 }
 
@@ -100,14 +104,14 @@ fn learner_can_be_promoted_only_after_it_has_caught_up() {
     let all = ids(request(&mut world, via_node, add(learner, true)));
     assert_eq!(all, [voter_ids(&[0, 1, 2]), vec![-(id(3) as i64)]].concat());
     assert_eq!(
-        request_error(&mut world, via_node, MemberChange::Promote(id(learner))),
+        request_error(&mut world, via_node, MemberChange::Promote(MemberId(id(learner)))),
         ApiError::LearnerNotReady
     );
     open(&mut world, learner);
     wait_until_healthy(&mut world);
-    assert!(world.replica().raft().conf_state().is_learner(raft::MemberId(id(learner))));
+    assert!(world.replica().raft().conf_state().is_learner(MemberId(id(learner))));
     assert_eq!(
-        ids(request(&mut world, via_node, MemberChange::Promote(id(learner)))),
+        ids(request(&mut world, via_node, MemberChange::Promote(MemberId(id(learner))))),
         voter_ids(&[0, 1, 2, 3])
     );
     world.inspect_all().unwrap();
@@ -127,10 +131,10 @@ fn member_with_a_lost_disk_is_replaced_under_a_new_id() {
     world.wait(Duration::from_secs(2)).unwrap();
     assert_eq!(request_error(&mut world, via_node, add(new, false)), ApiError::UnhealthyCluster);
     assert_eq!(
-        request_error(&mut world, via_node, MemberChange::Remove(id(leader))),
+        request_error(&mut world, via_node, MemberChange::Remove(MemberId(id(leader)))),
         ApiError::UnhealthyCluster
     );
-    request(&mut world, via_node, MemberChange::Remove(id(lost))).unwrap();
+    request(&mut world, via_node, MemberChange::Remove(MemberId(id(lost)))).unwrap();
     world.membership.lost = None;
     request(&mut world, via_node, add(new, false)).unwrap();
     open(&mut world, new);
@@ -144,9 +148,12 @@ fn member_with_a_lost_disk_is_replaced_under_a_new_id() {
 fn removed_leader_steps_down_and_rejects_further_requests() {
     let mut world = healthy_cluster(4);
     let leader = world.leader().unwrap();
-    request(&mut world, leader, MemberChange::Remove(id(leader))).unwrap();
+    request(&mut world, leader, MemberChange::Remove(MemberId(id(leader)))).unwrap();
     assert!(world.replica().is_removed() && !world.replica().raft().is_leader());
-    assert_eq!(request_error(&mut world, leader, MemberChange::Promote(id(leader))), ApiError::Stopped);
+    assert_eq!(
+        request_error(&mut world, leader, MemberChange::Promote(MemberId(id(leader)))),
+        ApiError::Stopped
+    );
     wait_until_healthy(&mut world);
     world.inspect_all().unwrap();
     assert_eq!(world.cluster_nodes().len(), 2);
@@ -161,24 +168,27 @@ fn invalid_changes_are_rejected_with_etcd_errors() {
     let urls = |node: usize| member_of(node, false).peer_urls;
     request(&mut world, node, add(new, true)).unwrap();
     let cases = [
-        (MemberChange::Add(Member { id: unknown, ..member_of(41, true) }), ApiError::TooManyLearners),
-        (MemberChange::Add(Member { id: unknown, ..member_of(0, false) }), ApiError::PeerUrlExists),
+        (
+            MemberChange::Add(Member { id: MemberId(unknown), ..member_of(41, true) }),
+            ApiError::TooManyLearners,
+        ),
+        (MemberChange::Add(Member { id: MemberId(unknown), ..member_of(0, false) }), ApiError::PeerUrlExists),
         (add(0, false), ApiError::MemberExists),
         (add(0, true), ApiError::MemberExists),
         (add(new, false), ApiError::MemberExists),
-        (MemberChange::Remove(unknown), ApiError::MemberNotFound),
-        (MemberChange::Promote(unknown), ApiError::MemberNotFound),
-        (MemberChange::Promote(id(0)), ApiError::MemberNotLearner),
-        (MemberChange::Update { id: unknown, peer_urls: urls(50) }, ApiError::MemberNotFound),
-        (MemberChange::Update { id: id(0), peer_urls: urls(1) }, ApiError::PeerUrlExists),
+        (MemberChange::Remove(MemberId(unknown)), ApiError::MemberNotFound),
+        (MemberChange::Promote(MemberId(unknown)), ApiError::MemberNotFound),
+        (MemberChange::Promote(MemberId(id(0))), ApiError::MemberNotLearner),
+        (MemberChange::Update { id: MemberId(unknown), peer_urls: urls(50) }, ApiError::MemberNotFound),
+        (MemberChange::Update { id: MemberId(id(0)), peer_urls: urls(1) }, ApiError::PeerUrlExists),
     ];
     for (change, error) in cases {
         for via in [node, world.leader().unwrap()] {
             assert_eq!(request_error(&mut world, via, change.clone()), error, "{change:?}");
         }
     }
-    request(&mut world, node, MemberChange::Update { id: id(0), peer_urls: urls(50) }).unwrap();
-    assert_eq!(world.replica().members().get(id(0)).unwrap().peer_urls, urls(50));
+    request(&mut world, node, MemberChange::Update { id: MemberId(id(0)), peer_urls: urls(50) }).unwrap();
+    assert_eq!(world.replica().members().get(MemberId(id(0))).unwrap().peer_urls, urls(50));
 }
 
 #[test]
@@ -191,7 +201,7 @@ fn concurrent_changes_are_applied_one_at_a_time() {
     let changes = [
         (leader, add(nodes[0], false)),
         (other, add(nodes[1], false)),
-        (other, MemberChange::Remove(id(removed))),
+        (other, MemberChange::Remove(MemberId(id(removed)))),
     ];
     let numbers = changes.map(|(node, change)| {
         world.select_node(node);
@@ -223,7 +233,7 @@ fn partitioned_learner_learns_of_its_removal_after_reconnecting() {
         world.network.cut(node, learner);
         world.network.cut(learner, node);
     });
-    request(&mut world, via_node, MemberChange::Remove(id(learner))).unwrap();
+    request(&mut world, via_node, MemberChange::Remove(MemberId(id(learner)))).unwrap();
     world.wait(Duration::from_secs(5)).unwrap();
     world.select_node(learner);
     assert!(!world.replica().is_removed());
@@ -241,7 +251,7 @@ fn lost_change_times_out_and_change_without_a_leader_exceeds_its_deadline() {
     // Drop the forwarded change and all other messages from this follower to the leader.
     world.network.cut(via_node, leader);
     world.select_node(via_node);
-    let lost = world.request_change(MemberChange::Remove(id(via_node))).unwrap();
+    let lost = world.request_change(MemberChange::Remove(MemberId(id(via_node)))).unwrap();
     world.run_until(|world| world.change_response(lost).is_some()).unwrap();
     let error = world.change_response(lost).cloned().unwrap().unwrap_err();
     assert!(matches!(error, ApiError::Timeout | ApiError::TimeoutLeaderFailed), "{error:?}");
@@ -251,7 +261,7 @@ fn lost_change_times_out_and_change_without_a_leader_exceeds_its_deadline() {
     }
     world.wait(Duration::from_secs(5)).unwrap();
     assert_eq!(
-        request_error(&mut world, via_node, MemberChange::Remove(id(leader))),
+        request_error(&mut world, via_node, MemberChange::Remove(MemberId(id(leader)))),
         ApiError::DeadlineExceeded
     );
 }
@@ -260,7 +270,7 @@ fn lost_change_times_out_and_change_without_a_leader_exceeds_its_deadline() {
 fn removed_member_learns_of_its_removal_after_a_restart() {
     let mut world = healthy_cluster(9);
     let leader = world.leader().unwrap();
-    request(&mut world, leader, MemberChange::Remove(id(leader))).unwrap();
+    request(&mut world, leader, MemberChange::Remove(MemberId(id(leader)))).unwrap();
     // At this point the applied removal is not in a checkpoint, and the WAL does not record its commit.
     world.kill();
     world.converge().unwrap();
@@ -288,11 +298,11 @@ fn removed_member_learns_of_its_removal_despite_messages_from_another_removed_me
         }
     };
     cut_off(&mut world, &[removed, others[1], others[2]]);
-    request(&mut world, removed, MemberChange::Remove(id(removed))).unwrap();
+    request(&mut world, removed, MemberChange::Remove(MemberId(id(removed)))).unwrap();
     world.kill();
     world.run_until(|world| world.leader().is_some()).unwrap();
     let leader = world.leader().unwrap();
-    request(&mut world, leader, MemberChange::Remove(id(others[0]))).unwrap();
+    request(&mut world, leader, MemberChange::Remove(MemberId(id(others[0])))).unwrap();
     // The two removed members can now reach each other. One still considers itself a voter and keeps
     // requesting the vote of the other, which is not a voter.
     world.network.heal();
@@ -316,7 +326,7 @@ fn delete_member_rows(disk: &mut MemDisk, limits: pager::Limits) {
         }
     }
     payload.root = index.root();
-    index.pages_mut().register(payload.root.page, pager::Tag::default());
+    index.pages_mut().publish(payload.root.page, pager::Tag::default());
     let mut checkpoint = index.pages_mut().begin_checkpoint(&payload.encode());
     while let Some((token, op)) = checkpoint.poll() {
         let outcome = disk.run(op);
@@ -334,14 +344,15 @@ fn data_directory_without_member_rows_opens_and_gains_member_attributes() {
     let limits = world.settings().replica_config().index_limits;
     delete_member_rows(world.disk_mut(), limits);
     world.open().unwrap();
-    let blank = Member { id: id(0), ..Member::default() };
+    let blank = Member { id: MemberId(id(0)), ..Member::default() };
     assert_eq!(world.replica().members().members().collect::<Vec<_>>(), [&blank]);
     world.shut_down().unwrap();
     // Restart as a version that registers the member's name.
     world.membership.enabled = true;
     world.open().unwrap();
-    let is_named =
-        |world: &World| world.replica().members().get(id(0)).is_some_and(|own| !own.name.is_empty());
+    let is_named = |world: &World| {
+        world.replica().members().get(MemberId(id(0))).is_some_and(|own| !own.name.is_empty())
+    };
     world.run_until(is_named).unwrap();
     let known = world.replica().members().clone();
     world.shut_down().unwrap();

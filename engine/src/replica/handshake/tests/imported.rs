@@ -21,15 +21,15 @@ fn stopped_after(last: &Write<'_>) -> TestCluster {
     // The final entry makes the commit index of `last` durable.
     for write in [&put(b"first", false), last, &put(b"missing", true)] {
         let now = cluster.now;
-        cluster.replica(1).propose(now, CallId(1), write, 0).unwrap();
+        cluster.replica(MemberId(1)).propose(now, CallId(1), write, 0).unwrap();
         let _ = cluster.wait_for_result();
     }
     cluster.settle();
-    (1..=3).for_each(|id| cluster.kill(id));
+    (1..=3).for_each(|id| cluster.kill(MemberId(id)));
     cluster
 }
 
-fn start_unverified(cluster: &mut TestCluster, id: u64) {
+fn start_unverified(cluster: &mut TestCluster, id: MemberId) {
     let mut config = Config { is_unverified: true, ..cluster.config(id, OLD) };
     config.raft.pre_vote = false;
     let interval = Some(Duration::from_secs(1));
@@ -46,15 +46,15 @@ fn is_verified(cluster: &TestCluster) -> bool {
 #[test]
 fn member_promises_nothing_and_serves_nothing_until_it_has_a_quorum() {
     let mut cluster = stopped_after(&put(b"a", false));
-    start_unverified(&mut cluster, 3);
-    let term = cluster.replica(3).raft.term();
+    start_unverified(&mut cluster, MemberId(3));
+    let term = cluster.replica(MemberId(3)).raft.term();
     cluster.settle();
-    let waiting = cluster.replica(3);
+    let waiting = cluster.replica(MemberId(3));
     assert_eq!((waiting.raft.term(), waiting.raft.has_participated()), (term, false));
     assert_eq!(waiting.status().rejection(), Some(ApiError::Switching));
     assert_eq!(waiting.voters_missing_for_quorum(), 1);
     for id in [1, 2] {
-        start_unverified(&mut cluster, id);
+        start_unverified(&mut cluster, MemberId(id));
         cluster.run_until(is_verified);
         assert!(cluster.running.values().all(|replica| replica.raft.has_participated()));
     }
@@ -73,20 +73,22 @@ fn differing_store_is_damage_whether_its_member_follows_or_leads() {
     for (theirs, ours) in [(0, 1), (0, 2), (2, 0), (2, 3), (3, 2)] {
         for leads in [false, true] {
             let mut cluster = stopped_after(&writes[theirs]);
-            cluster.disks.insert(3, stopped_after(&writes[ours]).disks.remove(&3).unwrap());
-            [1, 2].into_iter().for_each(|id| start_unverified(&mut cluster, id));
+            cluster
+                .disks
+                .insert(MemberId(3), stopped_after(&writes[ours]).disks.remove(&MemberId(3)).unwrap());
+            [1, 2].into_iter().for_each(|id| start_unverified(&mut cluster, MemberId(id)));
             cluster.run_until(is_verified);
-            start_unverified(&mut cluster, 3);
+            start_unverified(&mut cluster, MemberId(3));
             if leads {
                 let leader = cluster.running.values_mut().find(|replica| replica.raft.is_leader()).unwrap();
-                leader.raft.transfer(raft::MemberId(3)).unwrap();
+                leader.raft.transfer(MemberId(3)).unwrap();
                 // Member 3 must not get a hash before it has been elected.
                 for step in 0.. {
                     assert!(step < STEPS_MAX, "member 3 was not elected");
-                    if cluster.replica(3).raft.is_leader() {
+                    if cluster.replica(MemberId(3)).raft.is_leader() {
                         break;
                     }
-                    cluster.replica(3).maintenance.verification.on_read(false);
+                    cluster.replica(MemberId(3)).maintenance.verification.on_read(false);
                     let before = cluster.now;
                     cluster.run_until(|cluster| cluster.now > before);
                 }
@@ -104,19 +106,19 @@ fn differing_store_is_damage_whether_its_member_follows_or_leads() {
 #[test]
 fn differing_store_raises_no_alarm_while_it_is_unverified() {
     let mut cluster = stopped_after(&put(b"a", false));
-    cluster.disks.insert(3, stopped_after(&put(b"b", false)).disks.remove(&3).unwrap());
-    [1, 2].into_iter().for_each(|id| start_unverified(&mut cluster, id));
+    cluster.disks.insert(MemberId(3), stopped_after(&put(b"b", false)).disks.remove(&MemberId(3)).unwrap());
+    [1, 2].into_iter().for_each(|id| start_unverified(&mut cluster, MemberId(id)));
     cluster.run_until(is_verified);
-    start_unverified(&mut cluster, 3);
+    start_unverified(&mut cluster, MemberId(3));
     // Without its disk, member 3 cannot catch up, and so cannot complete its verification.
     cluster.stalled = Some(3);
     cluster.settle();
-    assert!(cluster.replica(3).is_unverified());
-    assert!(!cluster.replica(1).store.has_alarm(AlarmKind::Corrupt));
+    assert!(cluster.replica(MemberId(3)).is_unverified());
+    assert!(!cluster.replica(MemberId(1)).store.has_alarm(AlarmKind::Corrupt));
 
     cluster.stalled = None;
     cluster.run_until(|cluster| !cluster.failures.is_empty());
     assert!(matches!(&cluster.failures[..], [(3, fatal)] if fatal.is_damage()), "{:?}", cluster.failures);
     cluster.settle();
-    assert!(!cluster.replica(1).store.has_alarm(AlarmKind::Corrupt));
+    assert!(!cluster.replica(MemberId(1)).store.has_alarm(AlarmKind::Corrupt));
 }

@@ -12,7 +12,7 @@
 mod founding;
 mod plan;
 
-use raft::{ConfState, MemberId};
+use raft::ConfState;
 
 use super::read;
 use crate::checkpoint_meta::IndexedConfState;
@@ -92,7 +92,7 @@ pub fn restore(
     let mut member_rows = vec![Row::Cluster(attributes)];
     member_rows.extend(target.initial_members.iter().cloned().map(Row::Member));
     let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
-    let voters = target.initial_members.iter().map(|initial_member| MemberId(initial_member.id));
+    let voters = target.initial_members.iter().map(|initial_member| initial_member.id);
     let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
     build_store(plan, &member_rows, applied, &members, disk)?;
     disk.run(Op::Create { file: founding.file_name(), len: 0 }).map_err(install::Error::from)?;

@@ -24,15 +24,17 @@ use crate::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
 use crate::snapshot::bbolt::leases;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use crate::types::MemberId;
 use crate::wire::{self, KeyValue};
 
 const CLUSTER: u64 = 0xc1;
 
 fn restore_target(count: u64) -> RestoreTarget {
-    let initial_members =
-        (1..=count).map(|id| Member { id, name: format!("m{id}"), ..Member::default() }).collect();
+    let initial_members = (1..=count)
+        .map(|id| Member { id: MemberId(id), name: format!("m{id}"), ..Member::default() })
+        .collect();
     RestoreTarget {
-        identity: Identity { cluster: CLUSTER, member: 1 },
+        identity: Identity { cluster: CLUSTER, member: MemberId(1) },
         initial_members,
         wal: wal::Config::default(),
     }
@@ -66,7 +68,7 @@ impl RestoredMember {
     #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
     fn open(mut disk: MemDisk, target: &RestoreTarget) -> RestoredMember {
         let now = Instant::now();
-        let mut config = Config::new(CLUSTER, 1, 7);
+        let mut config = Config::new(CLUSTER, MemberId(1), 7);
         config.initial_members = target.initial_members.clone();
         let OpenedReplica { replica, warnings, is_new: fresh, .. } =
             open::open(config, &mut disk, None, 1 << 41, now).unwrap();
@@ -221,8 +223,8 @@ fn image(world: &World) -> (Vec<u8>, SnapshotMetadata) {
     auth.roles.insert_mut(b"caf\xe9".into(), Default::default());
     let metadata = SnapshotMetadata {
         compacted: view.compacted,
-        alarms: vec![(300, AlarmKind::NoSpace)],
-        members: vec![Member { id: 99, name: "old".into(), ..Member::default() }],
+        alarms: vec![(MemberId(300), AlarmKind::NoSpace)],
+        members: vec![Member { id: MemberId(99), name: "old".into(), ..Member::default() }],
         leases: leases::read_all(&view).unwrap(),
         auth,
         ..SnapshotMetadata::default()
@@ -288,11 +290,15 @@ fn restored_members_share_a_founding_only_if_snapshot_and_flags_are_equal() {
     };
     let target =
         |cluster, member| RestoreTarget { identity: Identity { cluster, member }, ..restore_target(3) };
-    let first = founding(b"a", &target(CLUSTER, 1), 0);
-    assert_eq!(first, founding(b"a", &target(CLUSTER, 2), 0));
-    assert_ne!(first, founding(b"b", &target(CLUSTER, 1), 0), "another snapshot with the same revision");
-    assert_ne!(first, founding(b"a", &target(CLUSTER + 1, 1), 0));
-    assert_ne!(first, founding(b"a", &target(CLUSTER, 1), 10));
+    let first = founding(b"a", &target(CLUSTER, MemberId(1)), 0);
+    assert_eq!(first, founding(b"a", &target(CLUSTER, MemberId(2)), 0));
+    assert_ne!(
+        first,
+        founding(b"b", &target(CLUSTER, MemberId(1)), 0),
+        "another snapshot with the same revision"
+    );
+    assert_ne!(first, founding(b"a", &target(CLUSTER + 1, MemberId(1)), 0));
+    assert_ne!(first, founding(b"a", &target(CLUSTER, MemberId(1)), 10));
 }
 
 /// The key and value of a row.
