@@ -120,6 +120,28 @@ impl ApplyQueue {
         self.entries.extend(entries);
     }
 
+    /// Returns the index of the last entry that has been queued, whether or not it is applied.
+    fn last_index(&self) -> u64 {
+        self.applied.index + self.entries.len() as u64
+    }
+
+    /// Checks the order of the queue's positions, and that they agree with Raft's.
+    pub fn debug_check(&self, raft: &Raft) {
+        let (published, applied, queued) = (self.published.index, self.applied.index, self.last_index());
+        let committed = raft.commit_index().0;
+        debug_assert!(published <= applied, "entry {published} is published, but only {applied} is applied");
+        debug_assert!(queued <= committed, "entry {queued} is queued, but only {committed} is committed");
+        debug_assert!(
+            self.current.is_none() || queued > applied,
+            "a command is partly applied after entry {applied}, but the queue is empty"
+        );
+        debug_assert!(
+            self.results.len() as u64 <= applied - published,
+            "{} results wait for the entries after {published} and up to {applied}",
+            self.results.len()
+        );
+    }
+
     /// Lets applying continue after a load has completed.
     pub fn on_loaded(&mut self) {
         self.blocked = false;
@@ -235,6 +257,7 @@ impl ApplyQueue {
 
     /// Records the command that `apply_first` has just completed in the iteration at `now`.
     fn record_completed(&mut self, now: Instant, request_type: RequestType) {
+        debug_assert!(self.current.is_none(), "the command of {:?} is not complete", self.applied);
         let (_, result) = self.results.last().expect("an applied command has a result");
         // A dropped response is no failure: members drop every response that no client is waiting for.
         let is_success = matches!(result, Ok(_) | Err(ApiError::ResponseDropped | ApiError::Compacted));
@@ -255,6 +278,13 @@ impl ApplyQueue {
 
     /// Records that all applied entries are published.
     fn on_published(&mut self, now: Instant) {
+        debug_assert!(self.current.is_none(), "a command after {:?} is partly applied", self.applied);
+        debug_assert!(
+            self.published.index < self.applied.index,
+            "{:?} is published after {:?}",
+            self.applied,
+            self.published
+        );
         self.published = self.applied;
         self.published_at = Some(now);
     }
@@ -348,6 +378,12 @@ impl Replica {
     /// Works like [`Replica::publish_version`], and calls `prepare` when publishing can no longer fail but other
     /// threads cannot see the version yet.
     fn publish_version_after(&mut self, prepare: impl FnOnce(&Replica)) -> Result<bool, Fatal> {
+        debug_assert!(
+            self.applies.current.is_none(),
+            "publishing in the middle of the command after {:?}",
+            self.applies.applied
+        );
+        let previous = self.store.published_state();
         let (root, state) = match self.store.publish() {
             Ok(published) => published,
             Err(miss) => {
@@ -355,6 +391,7 @@ impl Replica {
                 return Ok(false);
             }
         };
+        debug_assert!(state.revision >= previous.revision, "{state:?} is published after {previous:?}");
         prepare(self);
         if root.height > 0 {
             self.views.publish(&mut self.store, root, state);
@@ -376,6 +413,7 @@ impl Replica {
             self.maintenance.hasher.on_compaction(previous, revision);
         }
         self.applies.on_published(now);
+        debug_assert_eq!(self.store.published_revision(), self.store.applied_revision());
         let published = self.applies.published();
         self.raft.applied(LogIndex(published.index));
         if self.raft.conf_state().members().count() == 1 {

@@ -67,6 +67,11 @@ impl RaftLog {
         };
         let term_and_vote = (hard_state.term, hard_state.vote);
         if self.term_and_vote != term_and_vote {
+            debug_assert!(
+                self.position == LogPosition(0) || hard_state.term >= self.term_and_vote.0,
+                "{hard_state:?} is written after {:?}",
+                self.term_and_vote
+            );
             self.wal.push_hard_state(position, hard_state);
             self.term_and_vote = term_and_vote;
         } else {
@@ -83,6 +88,10 @@ impl RaftLog {
             self.wal.push_truncate(position, EntryId { index: keep.0, term: term.0 });
         }
         let entries: Vec<wal::Entry> = append.entries.into_iter().map(wal_entry).collect();
+        debug_assert!(
+            entries.is_sorted_by(|a, b| a.index + 1 == b.index),
+            "the entries of the append at position {position} are not consecutive"
+        );
         self.appended_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
         if let Some(conf_state) = &append.conf_state {
             let members = IndexedConfState { conf_state: conf_state.clone(), index: conf_index };

@@ -107,6 +107,7 @@ impl Markers {
 
     /// Reports that the operation in flight has ended.
     pub fn on_disk(&mut self) {
+        debug_assert!(self.is_busy, "operation {} on a marker file ended twice", self.last_token_id);
         self.is_busy = false;
     }
 }

@@ -171,6 +171,7 @@ impl Replica {
     /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
         self.scheduler.begin(now, self.pending_writes());
+        self.debug_check();
         if self.snapshot_receiver.is_installing() {
             // The store is about to be replaced. Only the WAL and the peers matter until the replica is
             // reopened.
@@ -221,6 +222,34 @@ impl Replica {
         self.scheduler.set_backlog(Task::Apply, self.can_apply());
         self.maintenance.report_backlog(&mut self.scheduler, self.applies.is_fully_published());
         self.advance_snapshots(now)
+    }
+
+    /// Checks the invariants that hold between two iterations. It does nothing in a release build.
+    fn debug_check(&self) {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        let (committed, last) = (self.raft.commit_index(), self.raft.last_index());
+        debug_assert!(committed <= last, "entry {committed} is committed, but the log ends at {last}");
+        let (durable, submitted) = (self.log.durable(), self.log.position());
+        debug_assert!(durable <= submitted, "WAL position {durable} is durable, but the last is {submitted}");
+        let (published, applied) = (self.store.published_revision(), self.store.applied_revision());
+        debug_assert!(published <= applied, "revision {published} is published, but {applied} is applied");
+        debug_assert!(
+            !self.needs_reopen() || self.is_installing_snapshot(),
+            "a snapshot is committed that Raft has not accepted, at entry {last}"
+        );
+        debug_assert!(
+            self.stopping || !self.maintenance.checkpointer.is_finished(),
+            "the last checkpoint is complete at revision {published}, but the member is not stopping"
+        );
+        self.applies.debug_check(&self.raft);
+        self.proposals.debug_check();
+        self.reads.debug_check();
+        self.cluster.conf_changes.debug_check();
+        self.lease_forwarder.debug_check();
+        self.snapshot_sender.debug_check();
+        self.snapshot_receiver.debug_check();
     }
 
     /// Returns the scheduler of the replica thread's event loop.

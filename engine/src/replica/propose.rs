@@ -93,6 +93,22 @@ impl Proposals {
         }
     }
 
+    /// Checks the byte counter and the order of the queues.
+    pub fn debug_check(&self) {
+        debug_assert_eq!(self.batch_bytes, self.batch.iter().map(|(_, data)| data.len()).sum::<usize>());
+        let next = self.pending.next_id();
+        debug_assert!(
+            self.batch.iter().map(|(id, _)| *id).chain([next]).is_sorted_by(|a, b| a < b),
+            "the {} requests before {next:?} are not in the order of their IDs",
+            self.batch.len()
+        );
+        debug_assert!(
+            self.in_flight.iter().is_sorted_by_key(|batch| batch.term),
+            "the proposed batches have the terms {:?}",
+            self.in_flight.iter().map(|batch| batch.term).collect::<Vec<_>>()
+        );
+    }
+
     pub fn pending_count(&self) -> usize {
         self.pending.count()
     }
@@ -154,6 +170,7 @@ impl Proposals {
             }
             &mut self.buffer
         };
+        debug_assert!(buffer.is_empty(), "{} bytes of an earlier request are in the buffer", buffer.len());
         encode(buffer, self.pending.next_id());
         let mut request = buffer.split().freeze();
         if len_estimate > SHARING_REQUEST_BYTES_MAX && request.len() < len_estimate / 2 {
@@ -429,6 +446,11 @@ impl Replica {
         if requests.is_empty() {
             return None;
         }
+        debug_assert!(
+            requests.iter().all(|(id, _)| self.proposals.is_pending(*id)),
+            "one of the requests from {:?} on already has its response",
+            requests[0].0
+        );
         self.proposals.set_recently_proposed(true);
         // A single member cannot lose a proposal to another leader, so it needs no copy.
         let (count, has_peers) = (requests.len(), self.raft.conf_state().members().nth(1).is_some());
@@ -444,6 +466,7 @@ impl Replica {
             Err(ProposeError::TooManyRequests) => 0,
             Err(error) => unreachable!("Raft was ready for proposals but rejected them with {error:?}"),
         };
+        debug_assert!(accepted <= count, "Raft accepted {accepted} of {count} requests");
         for (id, _) in requests.split_off(accepted) {
             self.fail_proposal(id, ApiError::TooManyRequests);
         }

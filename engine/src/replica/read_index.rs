@@ -57,6 +57,17 @@ impl Reads {
         Reads { timeout, ..Reads::default() }
     }
 
+    /// Checks that the reads wait in the order of their rounds.
+    pub fn debug_check(&self) {
+        let rounds = || self.awaiting_round.iter().map(|(round, ..)| *round);
+        debug_assert!(rounds().is_sorted(), "reads wait for the rounds {:?}", rounds().collect::<Vec<_>>());
+        debug_assert!(
+            self.awaiting_round.is_empty() || self.requested_at.is_some(),
+            "no retry timer runs for round {:?}",
+            rounds().next()
+        );
+    }
+
     /// Begins a read on a member that has published the entries up to `published_index`.
     fn begin(&mut self, now: Instant, caller: Caller, raft: &mut Raft, published_index: u64) -> ReadStart {
         if seeded::is(Bug::ReadAtFollower) && !raft.is_leader() {
@@ -176,6 +187,7 @@ impl Reads {
 
     /// Makes `reads` the only members of `round`, and restarts the retry timer.
     fn assign_round(&mut self, now: Instant, round: ReadRound, reads: Vec<(Caller, Instant)>) {
+        debug_assert!(self.awaiting_round.is_empty(), "{} reads would be lost", self.awaiting_round.len());
         self.requested_at = Some(now);
         self.awaiting_round = reads.into_iter().map(|(caller, deadline)| (round, caller, deadline)).collect();
     }

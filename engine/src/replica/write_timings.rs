@@ -39,12 +39,24 @@ pub(super) struct BatchTimings {
 impl BatchTimings {
     /// Records that the requests from `first` to `last` were submitted to the WAL, ending at `position`.
     pub fn record_submitted(&mut self, now: Instant, first: RequestId, last: RequestId, position: u64) {
+        debug_assert!(first <= last, "the batch runs from {first:?} to {last:?}");
+        debug_assert!(
+            self.batches.back().is_none_or(|batch| batch.last < first && batch.position <= position),
+            "{first:?} at position {position} is submitted after {:?}",
+            self.batches.back()
+        );
         let timings = WriteTimings { submitted_at: Some(now), durable_at: None };
         self.batches.push_back(Batch { first, last, position, timings });
     }
 
     /// Records that the WAL is durable up to `position`.
     pub fn record_durable(&mut self, now: Instant, position: u64) {
+        debug_assert!(
+            self.durable_count <= self.batches.len(),
+            "{} of {} batches are durable",
+            self.durable_count,
+            self.batches.len()
+        );
         while let Some(batch) = self.batches.get_mut(self.durable_count)
             && batch.position <= position
         {

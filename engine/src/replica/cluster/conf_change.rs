@@ -102,6 +102,17 @@ impl ConfChanges {
         }
     }
 
+    /// Checks the limits on the changes.
+    pub fn debug_check(&self) {
+        debug_assert!(self.local.len() <= PENDING_MAX, "{} local changes are pending", self.local.len());
+        debug_assert!(
+            self.accepted.len() <= ACCEPTED_PER_TERM_MAX,
+            "{} changes were accepted in term {}",
+            self.accepted.len(),
+            self.accepted_term
+        );
+    }
+
     /// Returns whether the limit on pending local changes has been reached.
     pub fn is_full(&self) -> bool {
         self.local.len() >= PENDING_MAX
@@ -110,7 +121,8 @@ impl ConfChanges {
     /// Adds a change that was requested at this member.
     pub fn submit(&mut self, request: RequestId, change: MemberChange) {
         let proposal = MemberProposal { change, request: Some(request), learners_max: self.learners_max };
-        self.local.insert(request, LocalChange { proposal, stage: Stage::Unsent });
+        let replaced = self.local.insert(request, LocalChange { proposal, stage: Stage::Unsent });
+        assert!(replaced.is_none(), "{request:?} was submitted twice");
     }
 
     /// Returns whether a change that registers this member's name and client URLs is pending.
@@ -158,6 +170,7 @@ impl ConfChanges {
             return Ok(());
         }
         if self.accepted_term != term {
+            debug_assert!(term > self.accepted_term, "term {term} follows term {}", self.accepted_term);
             self.accepted_term = term;
             self.accepted.clear();
         }
@@ -242,6 +255,7 @@ impl ConfChanges {
     }
 
     fn forward_local(&mut self, raft: &Raft, outbox: &mut Outbox) {
+        debug_assert!(self.queue.is_empty(), "a follower has queued {:?}", self.queue);
         let Some(leader) = raft.leader().filter(|_| raft.accepts_proposals()) else { return };
         for (request, local) in self.local.iter_mut().filter(|(_, local)| local.stage == Stage::Unsent) {
             local.stage = Stage::Sent;
@@ -261,6 +275,7 @@ impl ConfChanges {
         members: &ClusterMembers,
         liveness: &PeerLiveness,
     ) -> Result<(), ApiError> {
+        assert!(raft.is_leader(), "a member that does not lead term {} proposes {proposal:?}", raft.term());
         let change = &proposal.change;
         // The attributes of the cluster change only by the leader's own decision.
         let entry = EntryType::of_change(change);

@@ -124,6 +124,11 @@ impl DiskStallMonitor {
         }
         let transferee = choose_transferee(now, raft, liveness, &tenure.tried);
         if let Some(transferee) = transferee {
+            assert!(
+                !tenure.tried.contains(&transferee),
+                "member {transferee:x} is among those tried, {:?}",
+                tenure.tried
+            );
             tenure.tried.push(transferee);
             tenure.wait_from = now;
         } else if !tenure.tried.is_empty() {

@@ -56,6 +56,7 @@ impl LeaderTransfers {
     /// Resumes the calls whose transferee is now the leader, and fails those whose transfer has ended
     /// otherwise or timed out.
     pub fn poll(&mut self, now: Instant, raft: &Raft, events: &mut EventQueue) {
+        debug_assert!(self.pending.len() <= PENDING_MAX, "{} transfers are pending", self.pending.len());
         // Raft accepts no proposals during a transfer or an election.
         let has_ended = raft.accepts_proposals();
         self.pending.retain(|&PendingTransfer { call, to, deadline }| {
@@ -91,6 +92,7 @@ impl ShutdownTransfer {
         if self.attempt.is_none() {
             let to = choose_transferee(now, raft, liveness, &self.tried)?;
             raft.transfer(to).ok()?;
+            assert!(!self.tried.contains(&to), "member {to:x} is among those tried, {:?}", self.tried);
             self.tried.push(to);
             self.attempt = Some((to, now + SHUTDOWN_ATTEMPT_TIMEOUT));
         }

@@ -103,6 +103,7 @@ impl LeaseExpiry {
 
     /// Makes the lessor primary, and extends every lease by an election timeout.
     pub fn promote(&mut self, now: Instant, events: &mut EventQueue) {
+        assert!(!self.lessor.is_primary(), "the lessor is promoted twice");
         resume(self.lessor.promote(now, self.election_timeout), events);
         self.advance_promotion(now);
     }

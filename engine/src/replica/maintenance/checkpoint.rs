@@ -169,6 +169,10 @@ impl Checkpointer {
     /// `divisor`.
     fn has_grown(&self, totals: WriteTotals, divisor: u64) -> bool {
         let before = self.totals_at_begin;
+        debug_assert!(
+            totals.entries >= before.entries && totals.wal_bytes >= before.wal_bytes,
+            "the totals went back from {before:?} to {totals:?}"
+        );
         let bytes = (totals.wal_bytes - before.wal_bytes).max(totals.put_bytes - before.put_bytes);
         totals.entries - before.entries >= self.entries_threshold / divisor
             || bytes >= self.bytes_threshold / divisor
@@ -188,6 +192,14 @@ impl Checkpointer {
         store: &mut WritableStore,
         views: &mut ViewPublisher,
     ) -> Result<(), CacheMiss> {
+        assert!(self.is_idle(), "a checkpoint of {:?} begins during another", status.published);
+        assert!(
+            status.published.index >= self.durable.index,
+            "a checkpoint of {:?} begins after that of {:?}",
+            status.published,
+            self.durable
+        );
+        assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
         let mark = store.history_mut().begin_checkpoint();
         // This also publishes the index rows of the history chunks that the previous call completed.
         let (root, state) = store.publish_for_checkpoint()?;
@@ -235,6 +247,17 @@ impl Checkpointer {
     /// Takes a job back from the background thread. Returns the last entry that the now durable checkpoint
     /// includes, or `None` if the job found the disk full.
     pub fn on_job_returned(&mut self, job: CheckpointJob, store: &mut WritableStore) -> Option<EntryId> {
+        assert!(
+            matches!(self.phase, Phase::Running),
+            "the checkpoint of {:?} returned, but none is running",
+            job.applied
+        );
+        assert!(
+            job.applied.index >= self.durable.index,
+            "the checkpoint of {:?} returned after that of {:?}",
+            job.applied,
+            self.durable
+        );
         if job.checkpoint.is_disk_full() {
             self.phase = Phase::AwaitingSpace(Box::new(job));
             return None;

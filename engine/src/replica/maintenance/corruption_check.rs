@@ -258,6 +258,7 @@ impl CorruptionChecker {
     }
 
     fn begin_newest_compaction(&mut self, mut revisions: Vec<Revision>) {
+        debug_assert!(self.in_progress.is_none(), "{:?} is still in progress", self.in_progress);
         if let Some(newest) = revisions.pop() {
             self.begin(CheckKind::Compaction(revisions), newest);
         }
@@ -268,6 +269,11 @@ impl CorruptionChecker {
         self.last_request_id =
             (self.last_request_id | 1) + 1 + u64::from(matches!(kind, CheckKind::Compaction(_)));
         let request_id = self.last_request_id;
+        assert_eq!(
+            is_compaction_request(request_id),
+            matches!(kind, CheckKind::Compaction(_)),
+            "request ID {request_id} is for {kind:?}"
+        );
         self.in_progress = Some(Check {
             kind,
             request_id,
@@ -396,6 +402,7 @@ fn compare_hashes(
     peers: &[MemberId],
     responses: &BTreeMap<MemberId, Option<KvHash>>,
 ) -> Comparison {
+    debug_assert!(!peers.contains(&local_id), "member {local_id:x} is among its own peers, {peers:?}");
     let comparable = |id: &MemberId| {
         let hash = (*responses.get(id)?)?;
         (hash.compacted == local.compacted).then_some((*id, hash.hash))

@@ -108,6 +108,11 @@ impl DiskReserve {
 
     /// Handles the completion of the creation or deletion.
     pub fn on_disk(&mut self, now: Instant, outcome: Outcome) -> Result<(), Fatal> {
+        assert!(
+            matches!(self.state, FileState::Creating | FileState::Deleting),
+            "an operation on the reserve file completed in state {:?}",
+            self.state
+        );
         self.state = match (self.state, outcome) {
             (FileState::Creating, Ok(_)) => {
                 self.is_space_scarce = false;

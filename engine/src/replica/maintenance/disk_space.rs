@@ -86,6 +86,11 @@ impl DiskSpaceMonitor {
         liveness: &PeerLiveness,
         outbox: &mut Outbox,
     ) -> bool {
+        debug_assert!(
+            self.full_since.is_none() || self.blocked_at.is_some(),
+            "the disk is full since {:?}, but no write was blocked",
+            self.full_since
+        );
         let voters = &raft.conf_state().voters;
         let is_quorum_full = raft.is_leader() && self.check_quorum(now, is_blocked, voters, liveness);
         if !is_blocked {

@@ -143,11 +143,13 @@ impl Scrubber {
         if let Op::Read { len, .. } = op {
             self.due_at = Some(now + Duration::from_micros(len as u64 * 1_000_000 / self.bytes_per_second));
         }
+        assert!(self.queued.is_none(), "the read of {target:?} would replace another");
         (self.queued, self.target) = (Some(op), Some(target));
     }
 
     pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
         let op = self.queued.take()?;
+        assert!(self.target.is_some(), "a read at {:?} has no target", self.cursor);
         self.last_token_id += 1;
         Some((Token { owner: Owner::Scrub, id: self.last_token_id }, op))
     }
@@ -155,6 +157,8 @@ impl Scrubber {
     /// Verifies the result of the read in flight. If the data has moved in the meantime, the result is
     /// ignored and the pass continues from the same place.
     pub fn on_disk(&mut self, outcome: Outcome, store: &WritableStore) -> Result<(), Fatal> {
+        assert!(self.queued.is_none(), "a read of {:?} completed before it was started", self.target);
+        assert!(self.cursor.is_some(), "a read of {:?} completed between two passes", self.target);
         let target = self.target.take().expect("a read of the scrub was in flight");
         let is_current = match &target {
             Target::History(extent) => store.history().contains_extent(extent),

@@ -93,6 +93,18 @@ impl SnapshotReceiver {
         SnapshotReceiver { local_id, ..SnapshotReceiver::default() }
     }
 
+    /// Checks that every state which needs a spool has one.
+    pub fn debug_check(&self) {
+        let SnapshotReceiver { mark, receiving, in_flight, .. } = self;
+        let has_spool = self.spool.is_some();
+        debug_assert!(has_spool || mark.is_none(), "the snapshot with the mark {mark:?} has no spool");
+        debug_assert!(has_spool || receiving.is_none(), "the transfer {receiving:?} has no spool");
+        debug_assert!(
+            has_spool || *in_flight != Some(Operation::Spool),
+            "{in_flight:?} is in flight without a spool"
+        );
+    }
+
     /// Returns whether Raft has accepted a snapshot that the store does not contain yet.
     pub fn is_installing(&self) -> bool {
         self.mark.is_some()
@@ -165,6 +177,7 @@ impl SnapshotReceiver {
         history: &History,
         outbox: &mut Outbox,
     ) {
+        assert_eq!(self.mark, None, "a chunk of transfer {transfer_id} is handled during an installation");
         let raft::Payload::Snapshot { meta } = &raft_message.payload else { return };
         let from = raft_message.from;
         let mut ack = |next| outbox.send_snapshot(from, transfer_id, SnapshotBody::Ack(next));

@@ -107,6 +107,23 @@ impl SnapshotSender {
         SnapshotSender { last_transfer_id: nonce, ..SnapshotSender::default() }
     }
 
+    /// Checks the limits and the window of each transfer.
+    pub fn debug_check(&self) {
+        debug_assert!(self.transfers.len() <= TRANSFERS_MAX, "{} transfers run", self.transfers.len());
+        for OutgoingTransfer { id, acked, next, in_flight, .. } in self.transfers.values() {
+            debug_assert!(*id <= self.last_transfer_id, "transfer ID {id} would be used twice");
+            debug_assert!(
+                acked <= next,
+                "transfer {id} continues at {next}, before the acknowledged {acked}"
+            );
+            debug_assert!(in_flight.len() <= WINDOW_CHUNKS, "transfer {id} has {in_flight:?} in flight");
+            debug_assert!(
+                in_flight.iter().all(|start| start >= acked),
+                "transfer {id} has {in_flight:?} in flight, before the acknowledged {acked}"
+            );
+        }
+    }
+
     /// Returns the oldest revision that a transfer in progress needs. Reclaim must not pass it.
     pub fn oldest_revision(&self) -> Option<Revision> {
         self.transfers.values().map(|transfer| transfer.header.watermark).min()
@@ -181,6 +198,11 @@ impl SnapshotSender {
         loader: &mut CacheLoader,
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
+        debug_assert!(
+            conf_index <= published.index,
+            "the configuration at {conf_index} is newer than {published:?}"
+        );
+        debug_assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
         self.postponed.retain(|_, until| now < *until);
         for to in std::mem::take(&mut self.requested) {
             let is_busy = self.transfers.len() >= TRANSFERS_MAX && !self.transfers.contains_key(&to);
@@ -275,6 +297,7 @@ impl SnapshotSender {
             }
             match transfer.read_chunk(store) {
                 Ok(chunk) => {
+                    debug_assert_eq!(chunk.start(), transfer.next, "transfer {} skips records", transfer.id);
                     transfer.in_flight.push(chunk.start());
                     transfer.next = chunk.end();
                     transfer.sent_at = now;
@@ -387,6 +410,7 @@ impl OutgoingTransfer {
             None => *self.last_seq_at_watermark.insert(history.last_seq_at(watermark)?),
         };
         let (start, last) = (self.next, self.header.last_seq);
+        debug_assert!(start <= last, "a chunk starts at {start}, after the last record, {last}");
         let (mut bytes, mut end, mut examined) =
             (Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8), start, 0);
         // Copies one run of adjacent records, and returns whether to continue with the next run.

@@ -93,6 +93,10 @@ impl ReadView {
             }
         };
         let auth = auth.get(published.auth_generation).expect("the generation was just found");
+        debug_assert!(
+            published.state.compacted >= compacted,
+            "version {published:?} is pinned after one that is compacted at {compacted}"
+        );
         let last_seq = records.last_seq();
         assert!(
             last_seq.0 + 1 >= published.next_seq.0,
@@ -187,6 +191,12 @@ impl ReadGuard<'_> {
     /// Returns the next event for one of this thread's calls.
     pub fn poll_event(&mut self) -> Option<Event> {
         loop {
+            debug_assert!(
+                self.ready_replies <= self.replies.len(),
+                "{} of {} replies are ready",
+                self.ready_replies,
+                self.replies.len()
+            );
             self.ready_replies = self.ready_replies.checked_sub(1)?;
             let ViewReply { call, outcome } =
                 self.replies.pop_front().expect("ready replies are in the queue");
