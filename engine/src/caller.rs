@@ -1,6 +1,7 @@
-//! Identifies who waits for the outcome of a request: the driver, a read view, or the replica itself.
+//! The origins of a request: the driver, a read view, or the replica itself.
 
-/// Identifies a call that the driver has made, so that the driver can match an [`Event`](crate::replica::Event) to it.
+/// Identifies a call that the driver has made, so that the driver can match an
+/// [`Event`](crate::replica::Event) to it.
 ///
 /// The driver chooses the number and the replica does not interpret it. Every value except
 /// [`CallId::DETACHED`] is available.

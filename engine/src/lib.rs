@@ -33,6 +33,7 @@
 //! use engine::disk::{Disk, mem::MemDisk};
 //! use engine::replica::{CallId, Config, Event, Replica, Work, open::open};
 //! use engine::request::{Put, Write};
+//! use engine::types::MemberId;
 //!
 //! /// Advances the replica once, and performs the work that it requests.
 //! fn run_once(replica: &mut Replica, disk: &mut MemDisk) -> Result<(), Box<dyn Error>> {
@@ -52,7 +53,7 @@
 //! }
 //!
 //! // A server chooses the seed and the nonce at random.
-//! let (cluster_id, member_id, seed, nonce) = (0xc1, 1, 7, 1 << 40);
+//! let (cluster_id, member_id, seed, nonce) = (0xc1, MemberId(1), 7, 1 << 40);
 //! let config = Config::new(cluster_id, member_id, seed);
 //! let mut disk = MemDisk::new();
 //! let mut replica = open(config, &mut disk, None, nonce, Instant::now())?.replica;

@@ -1,9 +1,9 @@
 //! The engine's representation of responses: revisions, counts and references to history records.
 //!
 //! Responses never contain copies of keys or values. A history record already holds its key-value pair in
-//! protobuf wire format, so a response only names the record by its sequence number. The bytes are copied once, into
-//! the connection's send buffer, when the response is encoded. Until then a response costs eight bytes per
-//! key, and a streamed one ([`Kvs::Scan`]) costs nothing per key.
+//! protobuf wire format, so a response only names the record by its sequence number. The bytes are copied
+//! once, into the connection's send buffer, when the response is encoded. Until then a response costs eight
+//! bytes per key, and a streamed one ([`Kvs::Scan`]) costs nothing per key.
 
 use crate::auth::{AuthResponse, InvalidatedTokens};
 pub use crate::mvcc::results::{KvFields, KvList, Kvs, PrevKv, RangeResponse};

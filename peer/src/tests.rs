@@ -174,19 +174,20 @@ fn any_message() -> impl Strategy<Value = Message> {
         )),
         Just(SnapshotBody::Request),
     ];
-    (any::<u64>(), any::<u64>(), any::<u64>()).prop_flat_map(move |(from, to, number)| {
+    let member = || any::<u64>().prop_map(MemberId);
+    (member(), member(), any::<u64>()).prop_flat_map(move |(from, to, number)| {
         prop_oneof![
             4 => (term(), payload()).prop_map(move |(term, payload)| {
-                Message::Raft(raft::Message { from: MemberId(from), to: MemberId(to), term, payload })
+                Message::Raft(raft::Message { from, to, term, payload })
             }),
-            1 => lease().prop_map(move |body| Message::Lease { from: MemberId(from), to: MemberId(to), request_id: number, body }),
-            1 => hash().prop_map(move |body| Message::Hash { from: MemberId(from), to: MemberId(to), request_id: number, body }),
-            1 => membership_body().prop_map(move |body| Message::Membership { from: MemberId(from), to: MemberId(to), body }),
+            1 => lease().prop_map(move |body| Message::Lease { from, to, request_id: number, body }),
+            1 => hash().prop_map(move |body| Message::Hash { from, to, request_id: number, body }),
+            1 => membership_body().prop_map(move |body| Message::Membership { from, to, body }),
             1 => transfer.clone().prop_map(move |mut body| {
                 if let SnapshotBody::Chunk { meta, .. } = &mut body {
-                    (meta.from, meta.to) = (MemberId(from), MemberId(to));
+                    (meta.from, meta.to) = (from, to);
                 }
-                Message::Snapshot { from: MemberId(from), to: MemberId(to), request_id: number, body }
+                Message::Snapshot { from, to, request_id: number, body }
             }),
         ]
     })
@@ -334,7 +335,7 @@ fn one_of_each() -> Vec<Message> {
         Payload::ReadIndex { round },
         Payload::ReadIndexReply { round, index },
     ];
-    let (from, to, number) = (1, 2, 0x1234);
+    let (from, to, number) = (MemberId(1), MemberId(2), 0x1234);
     let times = LeaseTimes { granted_ttl: 60, remaining_ttl: -1 };
     let kv_hash = KvHash { hash: 9, compacted: Revision(-1), revision: Revision(5) };
     let chunk = SnapshotBody::Chunk {
@@ -345,60 +346,30 @@ fn one_of_each() -> Vec<Message> {
     let mut all: Vec<Message> = payloads.map(|payload| Message::Raft(raft(payload))).into();
     all.extend([
         Message::Lease {
-            from: MemberId(from),
-            to: MemberId(to),
+            from,
+            to,
             request_id: number,
             body: LeaseBody::Request { id: LeaseId(-9), renew: true },
         },
-        Message::Lease {
-            from: MemberId(from),
-            to: MemberId(to),
-            request_id: number,
-            body: LeaseBody::Response(Some(times)),
-        },
-        Message::Lease {
-            from: MemberId(from),
-            to: MemberId(to),
-            request_id: number,
-            body: LeaseBody::Response(None),
-        },
+        Message::Lease { from, to, request_id: number, body: LeaseBody::Response(Some(times)) },
+        Message::Lease { from, to, request_id: number, body: LeaseBody::Response(None) },
         Message::Membership {
-            from: MemberId(from),
-            to: MemberId(to),
+            from,
+            to,
             body: MembershipBody::Change { term: Term(7), request_id: number, change },
         },
         Message::Membership {
-            from: MemberId(from),
-            to: MemberId(to),
+            from,
+            to,
             body: MembershipBody::Rejected { request_id: number, error: ApiError::UnhealthyCluster },
         },
-        Message::Membership { from: MemberId(from), to: MemberId(to), body: MembershipBody::Probe },
-        Message::Membership { from: MemberId(from), to: MemberId(to), body: MembershipBody::Removed },
-        Message::Snapshot { from: MemberId(from), to: MemberId(to), request_id: number, body: chunk },
-        Message::Snapshot {
-            from: MemberId(from),
-            to: MemberId(to),
-            request_id: number,
-            body: SnapshotBody::Ack(Seq(77)),
-        },
-        Message::Hash {
-            from: MemberId(from),
-            to: MemberId(to),
-            request_id: number,
-            body: HashBody::Request(Revision(5)),
-        },
-        Message::Hash {
-            from: MemberId(from),
-            to: MemberId(to),
-            request_id: number,
-            body: HashBody::Response(Some(kv_hash)),
-        },
-        Message::Hash {
-            from: MemberId(from),
-            to: MemberId(to),
-            request_id: number,
-            body: HashBody::Response(None),
-        },
+        Message::Membership { from, to, body: MembershipBody::Probe },
+        Message::Membership { from, to, body: MembershipBody::Removed },
+        Message::Snapshot { from, to, request_id: number, body: chunk },
+        Message::Snapshot { from, to, request_id: number, body: SnapshotBody::Ack(Seq(77)) },
+        Message::Hash { from, to, request_id: number, body: HashBody::Request(Revision(5)) },
+        Message::Hash { from, to, request_id: number, body: HashBody::Response(Some(kv_hash)) },
+        Message::Hash { from, to, request_id: number, body: HashBody::Response(None) },
     ]);
     all
 }

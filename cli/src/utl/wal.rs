@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use engine::checkpoint_meta::CheckpointMeta;
+use engine::checkpoint_meta::{CheckpointMeta, MetaError};
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
 use engine::replica::open::{self, find_voters};
@@ -65,7 +65,7 @@ pub(crate) enum WalToolError {
     #[error("cannot read the index: {0}")]
     Index(#[from] pager::PagerError),
     #[error("cannot read the last checkpoint: {0}")]
-    Checkpoint(String),
+    Checkpoint(MetaError),
     #[error("cannot read the cluster membership: {0}")]
     Membership(#[from] open::Error),
     #[error("cannot check the WAL: {0}")]
@@ -90,7 +90,7 @@ pub(super) fn run(command: Command) -> Result<ToolReport, WalToolError> {
 /// Returns the last Raft entry that the latest checkpoint includes.
 fn read_applied(disk: &mut FileDisk) -> Result<EntryId, WalToolError> {
     let Some(bytes) = pager::read_checkpoint_payload(disk)? else { return Ok(EntryId::default()) };
-    Ok(CheckpointMeta::decode(&bytes).map_err(|error| WalToolError::Checkpoint(error.to_string()))?.applied)
+    Ok(CheckpointMeta::decode(&bytes).map_err(WalToolError::Checkpoint)?.applied)
 }
 
 fn check(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> {

@@ -82,8 +82,8 @@ pub fn is_in_memory(bytes: &[u8]) -> bool {
 
 /// Returns the size of the operating system's pages in bytes.
 ///
-/// The C library is asked because rustix's function for this does not work under valgrind, which CI uses to count
-/// instructions.
+/// The C library is asked because rustix's function for this does not work under valgrind, which CI uses
+/// to count instructions.
 pub(crate) fn os_page_size() -> usize {
     // SAFETY: `sysconf` has no preconditions, and Linux always knows this value.
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }

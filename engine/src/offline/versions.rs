@@ -12,7 +12,7 @@ use crate::mvcc::store::StoreState;
 use crate::snapshot::transfer::hint::Hint;
 use crate::types::{Revision, Seq};
 
-/// What is wrong with a record or an index entry. The text continues a sentence that names it.
+/// A defect of a record or an index entry. The text continues a sentence that names the item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Contradiction {
     #[error("is malformed")]

@@ -147,8 +147,8 @@ impl Checkpoint {
         Some(self.emit(op, 0..0))
     }
 
-    /// Writes the checkpoint and maps its pages, blocking on the disk. `pause` is called after each operation.
-    /// Unlike [`Checkpoint::run`], this returns `Ok` early if the disk is full.
+    /// Writes the checkpoint and maps its pages, blocking on the disk. `pause` is called after each
+    /// operation. Unlike [`Checkpoint::run`], this returns `Ok` early if the disk is full.
     ///
     /// # Errors
     ///

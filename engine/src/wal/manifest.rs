@@ -18,8 +18,6 @@
 //! All integers are little-endian, and the CRC-32 covers the bytes before it. The record fits in one sector,
 //! so it is overwritten in place and a power failure leaves either the old or the new version. It only states
 //! what was already durable when it was written, so an old version never causes a false alarm.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *incarnation*.
 
 use std::fmt;
 

@@ -10,8 +10,6 @@
 //!    [`super::Writer::release_cut_segments`].
 //! 3. At each start, [`undo_cut`] checks whether the old segments are complete again. If they are, it deletes
 //!    the new ones, in which a recovering member has promised nothing.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *incarnation* and *cut*.
 
 use super::layout::flags;
 use super::manifest::Manifest;

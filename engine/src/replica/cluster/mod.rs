@@ -39,8 +39,8 @@ pub struct Cluster {
     pub conf_changes: ConfChanges,
     pub liveness: PeerLiveness,
     pub local_member: LocalMember,
-    /// The members whose registration was in the WAL at startup. Even an uncommitted one shows that the member
-    /// has run.
+    /// The members whose registration was in the WAL at startup. Even an uncommitted one shows that the
+    /// member has run.
     pub registered_in_wal: BTreeSet<MemberId>,
     pub leader: LeaderTracker,
     pub leader_transfers: LeaderTransfers,
