@@ -5,18 +5,17 @@
 //!
 //! The benchmark writes a WAL in the temporary directory. It recovers the WAL after a simulated kill and
 //! after a graceful shutdown, each time with 100%, 80% and 0% of the entries already applied.
-//!
-//! An *incarnation* is one opening of the WAL for writing, normally one run of the process.
 
 use std::time::Instant;
 
 use bytes::Bytes;
 use engine::disk::file::FileDisk;
 use engine::disk::{Disk, Durability, Op};
+use engine::types::MemberId;
 use engine::wal::recover::Voters;
 use engine::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
 
-const IDENTITY: Identity = Identity { cluster: 1, member: 2 };
+const IDENTITY: Identity = Identity { cluster: 1, member: MemberId(2) };
 const ENTRY_BYTES: usize = 300;
 
 fn main() {

@@ -9,6 +9,8 @@
 //! backends in [`disk`]. The server and the deterministic simulator therefore run the same code. The entry
 //! point for both is [`replica::Replica`], which represents one member of a cluster.
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # The path of a write
 //!
 //! 1. The caller builds a [`request::Write`] and checks it with [`validate`].
@@ -31,6 +33,7 @@
 //! use engine::disk::{Disk, mem::MemDisk};
 //! use engine::replica::{CallId, Config, Event, Replica, Work, open::open};
 //! use engine::request::{Put, Write};
+//! use engine::types::MemberId;
 //!
 //! /// Advances the replica once, and performs the work that it requests.
 //! fn run_once(replica: &mut Replica, disk: &mut MemDisk) -> Result<(), Box<dyn Error>> {
@@ -50,7 +53,7 @@
 //! }
 //!
 //! // A server chooses the seed and the nonce at random.
-//! let (cluster_id, member_id, seed, nonce) = (0xc1, 1, 7, 1 << 40);
+//! let (cluster_id, member_id, seed, nonce) = (0xc1, MemberId(1), 7, 1 << 40);
 //! let config = Config::new(cluster_id, member_id, seed);
 //! let mut disk = MemDisk::new();
 //! let mut replica = open(config, &mut disk, None, nonce, Instant::now())?.replica;
@@ -80,22 +83,28 @@
 //! - [`snapshot`] exports and imports the whole store, both as an etcd snapshot file and as a Raft snapshot.
 //! - [`offline`] verifies and exports the data directory of a stopped member.
 //! - [`sched`] divides the time of an event loop among requests and background work.
-//! - [`types`] defines revisions, sequence numbers and other identifiers.
+//! - [`types`] defines revisions, sequence numbers and other identifiers. [`key_range`], [`caller`] and
+//!   [`progress`] define further types that several modules share.
+//! - [`checkpoint_meta`] and [`wire`] are encodings that the store, the replica and the offline tools share.
 //! - [`seeded`] lists deliberate bugs that test the simulator.
 //!
 //! Unsafe code is confined to [`pager`] and to one system call in [`disk`].
 
 pub mod apply;
 pub mod auth;
+pub mod caller;
+pub mod checkpoint_meta;
 pub mod command;
 pub mod deletion;
 pub mod disk;
 pub mod error;
+pub mod key_range;
 pub mod lease;
 pub mod membership;
 pub mod mvcc;
 pub mod offline;
 pub mod pager;
+pub mod progress;
 pub mod quarantine;
 pub mod replica;
 pub mod request;
@@ -110,3 +119,4 @@ pub mod types;
 pub mod validate;
 pub mod wal;
 pub mod watch;
+pub mod wire;

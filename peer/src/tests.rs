@@ -1,7 +1,4 @@
 //! Tests of the peer message encoding: round trips, corrupt input, and compatibility with format 1.
-//!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
 
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
@@ -177,17 +174,18 @@ fn any_message() -> impl Strategy<Value = Message> {
         )),
         Just(SnapshotBody::Request),
     ];
-    (any::<u64>(), any::<u64>(), any::<u64>()).prop_flat_map(move |(from, to, number)| {
+    let member = || any::<u64>().prop_map(MemberId);
+    (member(), member(), any::<u64>()).prop_flat_map(move |(from, to, number)| {
         prop_oneof![
             4 => (term(), payload()).prop_map(move |(term, payload)| {
-                Message::Raft(raft::Message { from: MemberId(from), to: MemberId(to), term, payload })
+                Message::Raft(raft::Message { from, to, term, payload })
             }),
             1 => lease().prop_map(move |body| Message::Lease { from, to, request_id: number, body }),
             1 => hash().prop_map(move |body| Message::Hash { from, to, request_id: number, body }),
             1 => membership_body().prop_map(move |body| Message::Membership { from, to, body }),
             1 => transfer.clone().prop_map(move |mut body| {
                 if let SnapshotBody::Chunk { meta, .. } = &mut body {
-                    (meta.from, meta.to) = (MemberId(from), MemberId(to));
+                    (meta.from, meta.to) = (from, to);
                 }
                 Message::Snapshot { from, to, request_id: number, body }
             }),
@@ -337,7 +335,7 @@ fn one_of_each() -> Vec<Message> {
         Payload::ReadIndex { round },
         Payload::ReadIndexReply { round, index },
     ];
-    let (from, to, number) = (1, 2, 0x1234);
+    let (from, to, number) = (MemberId(1), MemberId(2), 0x1234);
     let times = LeaseTimes { granted_ttl: 60, remaining_ttl: -1 };
     let kv_hash = KvHash { hash: 9, compacted: Revision(-1), revision: Revision(5) };
     let chunk = SnapshotBody::Chunk {

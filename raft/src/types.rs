@@ -3,9 +3,6 @@
 //! The names follow chapter 3 of the Raft thesis and etcd's `raftpb` package. [`LogPosition`] and
 //! [`ReadRound`] are specific to this crate. A `LogPosition` orders *writes* to the WAL, whereas a
 //! [`LogIndex`] orders entries.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). A *read round*
-//! is a numbered batch of linearizable reads that the leader confirms together (see `raft::read_index`).
 
 use std::fmt;
 
@@ -54,6 +51,13 @@ number! {
     /// The number of a batch of linearizable reads that are confirmed together. The numbers increase, and a
     /// member never reuses one. See [`Raft::read_index`](crate::Raft::read_index).
     ReadRound
+}
+
+/// etcd prints member IDs in hexadecimal.
+impl fmt::LowerHex for MemberId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::LowerHex::fmt(&self.0, f)
+    }
 }
 
 impl Term {

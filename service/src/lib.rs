@@ -5,6 +5,8 @@
 //! threads, event loops and timers belong to the `server` crate, and the protocols to the `net` crate.
 //! `docs/internals/service.md` explains the design, and `docs/internals/glossary.md` defines the terms.
 //!
+//! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
+//!
 //! # The path of a client request
 //!
 //! 1. [`http::sniff`] decides from the first bytes whether a connection uses HTTP/2, HTTP/1.1 or the peer

@@ -5,9 +5,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use engine::checkpoint_meta::{CheckpointMeta, MetaError};
 use engine::disk::DiskError;
 use engine::disk::file::FileDisk;
-use engine::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use engine::replica::open::{self, find_voters};
 use engine::wal::recover::RecoverError;
 use engine::wal::{EntryId, Identity, inspect};
@@ -65,7 +65,7 @@ pub(crate) enum WalToolError {
     #[error("cannot read the index: {0}")]
     Index(#[from] pager::PagerError),
     #[error("cannot read the last checkpoint: {0}")]
-    Checkpoint(String),
+    Checkpoint(MetaError),
     #[error("cannot read the cluster membership: {0}")]
     Membership(#[from] open::Error),
     #[error("cannot check the WAL: {0}")]
@@ -145,13 +145,15 @@ mod tests {
     use engine::replica::force_new_cluster::force_new_cluster;
 
     use super::*;
+    use engine::types::MemberId;
 
     /// Creates the data directory of a member with a separate WAL directory, and returns both paths.
     fn create_member(parent: &Path) -> (PathBuf, PathBuf) {
         let (path, wal_dir) = (parent.join("data"), parent.join("wal"));
-        let identity = datadir::Identity { cluster_id: 1, member_id: 2, initial_members: Vec::new() };
+        let identity =
+            datadir::Identity { cluster_id: 1, member_id: MemberId(2), initial_members: Vec::new() };
         let mut dir = DataDir::create(&path, Some(&wal_dir), identity).unwrap();
-        let mut config = replica::Config::new(1, 2, 3);
+        let mut config = replica::Config::new(1, MemberId(2), 3);
         config.reserve_bytes = 0;
         force_new_cluster(config, &mut FileDisk::existing(dir.path(), &wal_dir), 1 << 40, Instant::now())
             .unwrap();

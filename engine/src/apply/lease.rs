@@ -1,7 +1,4 @@
 //! Applies lease grants, checkpoints and revocations: the replicated part of etcd's `server/lease`.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::VecDeque;
 
@@ -11,11 +8,11 @@ use crate::lease::record::{Lease, TTL_MAX};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::store::Store;
 use crate::pager::page::WritePages;
 use crate::request::{LeaseCheckpoint, LeaseGrant};
 use crate::response::Response;
+use crate::sched::Budget;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 
@@ -36,7 +33,7 @@ pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<A
         return Ok(Err(ApiError::LeaseExists));
     }
     store.put_lease(id, Lease { ttl, remaining: 0 })?;
-    Ok(Ok(Response::LeaseGrant { revision: store.revision(), id, ttl }))
+    Ok(Ok(Response::LeaseGrant { revision: store.applied_revision(), id, ttl }))
 }
 
 /// Continues storing the remaining TTLs of leases. `completed` counts those that have been stored.
@@ -55,7 +52,7 @@ pub fn checkpoint<W: WritePages>(
         }
         *completed += 1;
     }
-    let (revision, checkpoints) = (store.revision(), checkpoints.to_vec());
+    let (revision, checkpoints) = (store.applied_revision(), checkpoints.to_vec());
     Ok(Progress::Done(Ok(Response::LeaseCheckpoint { revision, checkpoints })))
 }
 

@@ -3,8 +3,6 @@
 //! A read-only transaction sees the version of the store that was published when it began, even if later
 //! writes are applied while it runs. It first evaluates its compares and then reads the ranges of the chosen
 //! branch. Both stages are resumable and bounded by a [`Budget`].
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::VecDeque;
 
@@ -15,12 +13,12 @@ use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{self, Progress, RangeTask};
-use crate::mvcc::scan::Budget;
 use crate::mvcc::store::StoreState;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::request::{Op, Txn, Write};
 use crate::response::{OpResponse, TxnResponse};
+use crate::sched::Budget;
 use crate::types::Revision;
 
 /// Returns whether `txn` can bypass the log, which requires all operations of both branches to be ranges.

@@ -14,17 +14,17 @@ use std::time::Instant;
 
 use raft::ConfState;
 
+use super::salvaged;
 use super::store::OfflineStore;
-use super::{OnProgress, StageProgress, salvaged};
 use crate::auth::Auth;
+use crate::checkpoint_meta::CheckpointMeta;
 use crate::deletion::{self, Evidence};
-use crate::disk::mem::MemDisk;
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
 use crate::pager::page::PAGE_SIZE;
 use crate::pager::{self, layout};
+use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
-use crate::replica::maintenance::checkpoint_meta::CheckpointMeta;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{Config, Fatal};
 use crate::salvage::{self, LossReport, Salvage};
@@ -126,29 +126,13 @@ impl From<DiskError> for ExportError {
 }
 
 /// Writes a snapshot of the member on `disk` to `out`, including the final SHA-256. `disk` is only read. A
-/// salvaged store is built in memory; see [`export_with_scratch`] for large stores.
+/// salvaged store is built on `scratch`, which must be empty.
 ///
 /// # Errors
 ///
 /// Returns an [`ExportError`] if data that the snapshot needs is damaged and no loss is accepted, or if
 /// writing fails. `out` then holds an incomplete file.
 pub fn export(
-    config: Config,
-    disk: &mut dyn Disk,
-    options: &ExportOptions,
-    now: Instant,
-    out: &mut dyn io::Write,
-    on_progress: OnProgress<'_>,
-) -> Result<Exported, ExportError> {
-    export_with_scratch(config, disk, &mut MemDisk::new(), options, now, out, on_progress)
-}
-
-/// Works like [`export`], but builds a salvaged store on `scratch`, which must be empty.
-///
-/// # Errors
-///
-/// Returns the errors of [`export`].
-pub fn export_with_scratch(
     mut config: Config,
     disk: &mut dyn Disk,
     scratch: &mut dyn Disk,
@@ -282,7 +266,7 @@ impl Exporter<'_> {
             return Err(ExportError::Damaged(damage));
         }
         salvage
-            .write(disk, Some(scratch), &self.config, 1, self.on_progress)
+            .write(disk, Some(scratch), self.config.index_limits, self.config.history, 1, self.on_progress)
             .map_err(ExportError::Salvage)?;
         let mut scratch = OverlayDisk::new(scratch)?;
         let store = open::open_checkpoint(&self.config, &mut scratch).map_err(ExportError::Open)?;
@@ -305,7 +289,7 @@ impl Exporter<'_> {
         conf_state: ConfState,
         auth: Auth,
     ) -> Result<Exported, ExportError> {
-        let (_, state) = member.store.published();
+        let state = member.store.published_state();
         let metadata = SnapshotMetadata {
             applied: applied.last,
             conf_state,

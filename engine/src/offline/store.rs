@@ -4,19 +4,19 @@ use std::io;
 
 use super::export::ExportError;
 use super::pages::PageCache;
-use super::{OnProgress, StageProgress};
 use crate::apply::ApplyTask;
+use crate::checkpoint_meta;
 use crate::disk::Disk;
 use crate::disk::overlay::OverlayDisk;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::{Miss, Page, PageNo, ReadPages};
 use crate::pager::{self, LoadStatus};
-use crate::replica::maintenance::checkpoint_meta;
+use crate::progress::{OnProgress, StageProgress};
 use crate::replica::{Fatal, WritableStore};
+use crate::sched::Budget;
 use crate::snapshot::bbolt::image::Image;
 use crate::wal::Entry;
 
@@ -112,7 +112,7 @@ impl<'a> OfflineStore<'a> {
         mut step: impl FnMut(&View<'_, LayeredPages<'_>>, &mut Budget) -> Result<Progress<()>, CacheMiss>,
     ) -> Result<(), Fatal> {
         loop {
-            let (root, state) = self.store.published();
+            let (root, state) = (self.store.published_root(), self.store.published_state());
             let pages = LayeredPages(self.store.pages(), cache);
             let (index, history) = (IndexView::new(&pages, root), self.store.history().records());
             let mut budget = Budget::SLICE;

@@ -16,10 +16,6 @@
 //! does not need the writer until it has finished. Copying and checksumming the pages can therefore run on a
 //! background thread, or the replica thread can poll it at a rate of its choosing. A failed write or sync is
 //! fatal and is not retried, except for a page write on a full disk.
-//!
-//! To *publish* a version of the index is to make it visible to readers, in one atomic step. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -149,6 +145,24 @@ impl Checkpoint {
             Phase::Meta => write(self.meta.slot(), Bytes::copy_from_slice(&self.meta.encode()[..])),
         };
         Some(self.emit(op, 0..0))
+    }
+
+    /// Writes the checkpoint and maps its pages, blocking on the disk. `pause` is called after each
+    /// operation. Unlike [`Checkpoint::run`], this returns `Ok` early if the disk is full.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PagerError`] if an operation fails for any other reason.
+    pub fn write_and_map(&mut self, disk: &mut dyn Disk, mut pause: impl FnMut()) -> Result<(), PagerError> {
+        while let Some((token, op)) = self.poll() {
+            let outcome = disk.run(op);
+            self.on_completed(token, outcome)?;
+            pause();
+        }
+        if !self.is_disk_full() {
+            self.map_pages()?;
+        }
+        Ok(())
     }
 
     /// Returns whether the checkpoint is waiting for free disk space and has no operation in flight.

@@ -2,13 +2,10 @@
 //!
 //! Raft numbers its appends with a [`LogPosition`], which is unrelated to entry indexes and restarts with the
 //! process. The WAL reports the position up to which it is durable, and the replica passes that back to Raft.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
-use raft::{LogPosition, Raft};
+use raft::{LogPosition, MemberId, Raft};
 
-use super::maintenance::checkpoint_meta::{self, IndexedConfState};
+use crate::checkpoint_meta::{self, IndexedConfState};
 use crate::seeded::{self, Bug};
 use crate::wal::{self, EntryId};
 
@@ -18,7 +15,7 @@ pub struct RaftLog {
     /// The position of the newest append submitted to the WAL.
     position: LogPosition,
     /// The term and vote in the newest hard state record.
-    term_and_vote: (u64, Option<u64>),
+    term_and_vote: (u64, Option<MemberId>),
     /// Bytes of entry data submitted since the process started.
     appended_bytes: u64,
 }
@@ -65,11 +62,16 @@ impl RaftLog {
         );
         let hard_state = wal::HardState {
             term: append.hard_state.term.0,
-            vote: append.hard_state.vote.filter(|_| !seeded::is(Bug::VoteNotWritten)).map(|member| member.0),
+            vote: append.hard_state.vote.filter(|_| !seeded::is(Bug::VoteNotWritten)),
             commit: append.hard_state.commit.0,
         };
         let term_and_vote = (hard_state.term, hard_state.vote);
         if self.term_and_vote != term_and_vote {
+            debug_assert!(
+                self.position == LogPosition(0) || hard_state.term >= self.term_and_vote.0,
+                "{hard_state:?} is written after {:?}",
+                self.term_and_vote
+            );
             self.wal.push_hard_state(position, hard_state);
             self.term_and_vote = term_and_vote;
         } else {
@@ -86,6 +88,10 @@ impl RaftLog {
             self.wal.push_truncate(position, EntryId { index: keep.0, term: term.0 });
         }
         let entries: Vec<wal::Entry> = append.entries.into_iter().map(wal_entry).collect();
+        debug_assert!(
+            entries.is_sorted_by(|a, b| a.index + 1 == b.index),
+            "the entries of the append at position {position} are not consecutive"
+        );
         self.appended_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
         if let Some(conf_state) = &append.conf_state {
             let members = IndexedConfState { conf_state: conf_state.clone(), index: conf_index };

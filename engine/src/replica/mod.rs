@@ -6,13 +6,9 @@
 //! After any input the driver calls [`Replica::advance`], and then drains [`Replica::poll_work`],
 //! [`Replica::poll_message`] and [`Replica::poll_event`].
 //!
-//! To *publish* a version of the store is to make it visible to readers, on all threads, in one atomic step.
 //! The store consists of the *index*, a B+tree of keys and metadata tables, and the *history*, the
 //! append-only files that hold every version of every key. A *checkpoint* makes the index durable, so that
 //! older WAL entries are no longer needed.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 //!
 //! # The path of a write
 //!
@@ -71,7 +67,7 @@ mod io;
 mod lease;
 mod log;
 pub mod maintenance;
-pub(crate) mod markers;
+mod markers;
 pub mod message;
 pub mod open;
 mod pending;
@@ -117,10 +113,11 @@ use snapshot::send::SnapshotSender;
 use view::ViewPublisher;
 
 pub use crate::auth::tokens::TokenLookup;
+pub use crate::caller::{CallId, Caller, InternalCall};
 pub use apply::AppliedCommand;
 pub use cluster::recovery::{NoOtherVoter, Notice};
 pub use config::Config;
-pub use event::{CallId, Caller, Event, Fatal, InternalCall, Work};
+pub use event::{Event, Fatal, Work};
 pub use maintenance::checkpoint::{CheckpointJob, Urgency};
 pub use maintenance::scrub::ScrubStatus;
 pub use read_index::{READ_INDEX_RETRY_INTERVAL, ReadStart};
@@ -174,6 +171,7 @@ impl Replica {
     /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
         self.scheduler.begin(now, self.pending_writes());
+        self.debug_check();
         if self.snapshot_receiver.is_installing() {
             // The store is about to be replaced. Only the WAL and the peers matter until the replica is
             // reopened.
@@ -224,6 +222,34 @@ impl Replica {
         self.scheduler.set_backlog(Task::Apply, self.can_apply());
         self.maintenance.report_backlog(&mut self.scheduler, self.applies.is_fully_published());
         self.advance_snapshots(now)
+    }
+
+    /// Checks the invariants that hold between two iterations. It does nothing in a release build.
+    fn debug_check(&self) {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        let (committed, last) = (self.raft.commit_index(), self.raft.last_index());
+        debug_assert!(committed <= last, "entry {committed} is committed, but the log ends at {last}");
+        let (durable, submitted) = (self.log.durable(), self.log.position());
+        debug_assert!(durable <= submitted, "WAL position {durable} is durable, but the last is {submitted}");
+        let (published, applied) = (self.store.published_revision(), self.store.applied_revision());
+        debug_assert!(published <= applied, "revision {published} is published, but {applied} is applied");
+        debug_assert!(
+            !self.needs_reopen() || self.is_installing_snapshot(),
+            "a snapshot is committed that Raft has not accepted, at entry {last}"
+        );
+        debug_assert!(
+            self.stopping || !self.maintenance.checkpointer.is_finished(),
+            "the last checkpoint is complete at revision {published}, but the member is not stopping"
+        );
+        self.applies.debug_check(&self.raft);
+        self.proposals.debug_check();
+        self.reads.debug_check();
+        self.cluster.conf_changes.debug_check();
+        self.lease_forwarder.debug_check();
+        self.snapshot_sender.debug_check();
+        self.snapshot_receiver.debug_check();
     }
 
     /// Returns the scheduler of the replica thread's event loop.
@@ -386,7 +412,7 @@ impl Replica {
         }
         self.views.set_status(self.status());
         // If the only voter is a caught-up leader, no other member can have committed anything.
-        let is_sole_voter = self.raft.conf_state().voters == [self.config.raft_id()];
+        let is_sole_voter = self.raft.conf_state().voters == [self.config.member];
         let is_linearizable =
             self.is_caught_up_leader() && (is_sole_voter || seeded::is(Bug::LocalReadWithOtherVoters));
         self.views.set_local_reads_linearizable(is_linearizable && !self.is_removed());
@@ -426,7 +452,7 @@ impl Replica {
 
     /// Returns the highest revision to which reclaim may raise its watermark without affecting a reader.
     fn reclaim_limit(&self) -> Revision {
-        let compacted = self.store.published().1.compacted;
+        let compacted = self.store.published_state().compacted;
         let limits = [
             self.maintenance.reclaim.oldest_pin().filter(|_| !seeded::is(Bug::IgnorePins)),
             self.snapshot_sender.oldest_revision(),
@@ -440,7 +466,7 @@ impl Replica {
     /// Runs one slice of reclaim, if its rate limit and the state of the store allow it.
     fn advance_reclaim(&mut self, now: Instant) -> Result<(), Fatal> {
         if self.needs_oldest_pin() && self.store.has_alarm(AlarmKind::NoSpace) {
-            self.expedite_reclaim(self.store.published().1.compacted);
+            self.expedite_reclaim(self.store.published_state().compacted);
         }
         // The driver cannot pin the revisions of a response that it has not taken yet. A read that is about
         // to resume needs no such care, because it either holds a pin or starts again. Waiting for those too

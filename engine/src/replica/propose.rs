@@ -4,8 +4,6 @@
 //! is the leader. The batch waits while there is no leader or while the history is behind. A write gets its
 //! response when this member has applied it, or when its deadline passes.
 //!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
-//!
 //! # Lost proposals
 //!
 //! A write must take effect at most once. A proposal that was lost on its way to the leader, or together with
@@ -21,7 +19,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use raft::{EntryKind, LogPosition, ProposeError, Term};
+use raft::{EntryKind, LogPosition, MemberId, ProposeError, Term};
 
 use super::pending::PendingRequests;
 use super::write_timings::{BatchTimings, WriteTimings};
@@ -95,6 +93,22 @@ impl Proposals {
         }
     }
 
+    /// Checks the byte counter and the order of the queues.
+    pub fn debug_check(&self) {
+        debug_assert_eq!(self.batch_bytes, self.batch.iter().map(|(_, data)| data.len()).sum::<usize>());
+        let next = self.pending.next_id();
+        debug_assert!(
+            self.batch.iter().map(|(id, _)| *id).chain([next]).is_sorted_by(|a, b| a < b),
+            "the {} requests before {next:?} are not in the order of their IDs",
+            self.batch.len()
+        );
+        debug_assert!(
+            self.in_flight.iter().is_sorted_by_key(|batch| batch.term),
+            "the proposed batches have the terms {:?}",
+            self.in_flight.iter().map(|batch| batch.term).collect::<Vec<_>>()
+        );
+    }
+
     pub fn pending_count(&self) -> usize {
         self.pending.count()
     }
@@ -156,6 +170,7 @@ impl Proposals {
             }
             &mut self.buffer
         };
+        debug_assert!(buffer.is_empty(), "{} bytes of an earlier request are in the buffer", buffer.len());
         encode(buffer, self.pending.next_id());
         let mut request = buffer.split().freeze();
         if len_estimate > SHARING_REQUEST_BYTES_MAX && request.len() < len_estimate / 2 {
@@ -400,7 +415,7 @@ impl Replica {
     }
 
     /// Proposes the CORRUPT alarm for `member`, unless it is already active.
-    pub(super) fn raise_corrupt_alarm(&mut self, now: Instant, member: u64) {
+    pub(super) fn raise_corrupt_alarm(&mut self, now: Instant, member: MemberId) {
         let is_active = self.store.alarms().any(|alarm| alarm == (member, AlarmKind::Corrupt));
         if !is_active && !self.stopping {
             let alarm = Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::Corrupt };
@@ -431,6 +446,11 @@ impl Replica {
         if requests.is_empty() {
             return None;
         }
+        debug_assert!(
+            requests.iter().all(|(id, _)| self.proposals.is_pending(*id)),
+            "one of the requests from {:?} on already has its response",
+            requests[0].0
+        );
         self.proposals.set_recently_proposed(true);
         // A single member cannot lose a proposal to another leader, so it needs no copy.
         let (count, has_peers) = (requests.len(), self.raft.conf_state().members().nth(1).is_some());
@@ -446,6 +466,7 @@ impl Replica {
             Err(ProposeError::TooManyRequests) => 0,
             Err(error) => unreachable!("Raft was ready for proposals but rejected them with {error:?}"),
         };
+        debug_assert!(accepted <= count, "Raft accepted {accepted} of {count} requests");
         for (id, _) in requests.split_off(accepted) {
             self.fail_proposal(id, ApiError::TooManyRequests);
         }
@@ -462,13 +483,13 @@ impl Replica {
         if !self.stopping && self.cluster.attributes.poll(&mut self.raft, self.store.members()) {
             self.proposals.set_recently_proposed(true);
         }
-        // A handshake tells a published member with an unused log that it has lost its data. A member that
-        // takes part in handshakes therefore publishes only when its log is durably in use.
-        let may_publish =
+        // A handshake tells a registered member with an unused log that it has lost its data. A member that
+        // takes part in handshakes therefore registers only when its log is durably in use.
+        let may_register =
             self.raft.is_from_leader(self.raft.durable_index()) || self.config.founding.is_none();
         let (local_member, conf_changes) = (&mut self.cluster.local_member, &self.cluster.conf_changes);
-        let can_publish = may_publish && self.raft.leader().is_some() && !conf_changes.is_publishing();
-        if can_publish && let Some(change) = local_member.poll_publish(now, self.store.members()) {
+        let can_register = may_register && self.raft.leader().is_some() && !conf_changes.is_registering();
+        if can_register && let Some(change) = local_member.poll_register(now, self.store.members()) {
             // The member tries again later if the change is not admitted.
             let _ = self.change_member(now, CallId::DETACHED, change);
         }

@@ -4,11 +4,6 @@
 //! reads of a round get the leader's commit index as their read index. A read resumes when this member has
 //! published that index. The replica only makes the read wait; the caller then reads from the published
 //! version itself.
-//!
-//! Citations refer to Ongaro's Raft thesis, "Consensus: Bridging Theory and Practice" (2014). Applied changes
-//! are *published* when they become visible to readers, as a new version of the store. A `seeded::is`
-//! condition selects a deliberate bug that the simulator must detect. It is always false in normal builds
-//! (see `raft::seeded`).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -60,6 +55,17 @@ impl Reads {
     /// Creates an empty set, in which a read may wait up to `timeout` for its read index.
     pub fn new(timeout: Duration) -> Reads {
         Reads { timeout, ..Reads::default() }
+    }
+
+    /// Checks that the reads wait in the order of their rounds.
+    pub fn debug_check(&self) {
+        let rounds = || self.awaiting_round.iter().map(|(round, ..)| *round);
+        debug_assert!(rounds().is_sorted(), "reads wait for the rounds {:?}", rounds().collect::<Vec<_>>());
+        debug_assert!(
+            self.awaiting_round.is_empty() || self.requested_at.is_some(),
+            "no retry timer runs for round {:?}",
+            rounds().next()
+        );
     }
 
     /// Begins a read on a member that has published the entries up to `published_index`.
@@ -181,6 +187,7 @@ impl Reads {
 
     /// Makes `reads` the only members of `round`, and restarts the retry timer.
     fn assign_round(&mut self, now: Instant, round: ReadRound, reads: Vec<(Caller, Instant)>) {
+        debug_assert!(self.awaiting_round.is_empty(), "{} reads would be lost", self.awaiting_round.len());
         self.requested_at = Some(now);
         self.awaiting_round = reads.into_iter().map(|(caller, deadline)| (round, caller, deadline)).collect();
     }

@@ -8,20 +8,18 @@
 //! [`Task`] then takes its part with [`Scheduler::grant`], reports what it used with [`Scheduler::charge`],
 //! and calls [`Scheduler::set_backlog`] if it could have done more. Finally the loop sleeps until
 //! [`Scheduler::next_wakeup`].
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 mod bucket;
+mod budget;
 mod policy;
 #[cfg(test)]
 mod tests;
 
 use std::time::{Duration, Instant};
 
-use crate::mvcc::scan::Budget;
 use crate::seeded::{self, Bug};
 pub use bucket::TokenBucket;
+pub use budget::Budget;
 pub use policy::{BYTES_PER_UNIT, Class, Policy, QUANTUM, Share, Task, WriteLoad};
 
 /// The load is light while at most this many writes are pending.

@@ -11,10 +11,6 @@
 //! Only one file operation is in flight at a time, so a power failure never leaves a gap in the sequence of
 //! segments. The order of the operations keeps the [manifest](super::manifest) true at all times: a segment
 //! is listed after it exists and before it is written, and is recycled only when it is no longer listed.
-//!
-//! The comment of the `wal` module defines the terms of the WAL, such as *head block* and *cut*. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::VecDeque;
 
@@ -477,6 +473,7 @@ mod tests {
     use super::super::{EntryId, Identity};
     use super::*;
     use crate::disk::mem::MemDisk;
+    use crate::types::MemberId;
 
     const KIB: u64 = 1 << 10;
 
@@ -492,7 +489,7 @@ mod tests {
     }
 
     fn empty_recovered() -> Recovered {
-        let identity = Identity { cluster: 1, member: 1 };
+        let identity = Identity { cluster: 1, member: MemberId(1) };
         recover(&mut MemDisk::new(), identity, EntryId::default(), Voters::Single).unwrap()
     }
 

@@ -6,18 +6,15 @@
 //!
 //! A search runs twice for an unsynced watcher: once to decide what a response contains, and again
 //! through [`Events`] when the response is encoded.
-//!
-//! A `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use super::Filter;
 use super::keys::Keys;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::history::record::Record;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
+use crate::sched::Budget;
 use crate::seeded::{self, Bug};
 use crate::types::{Revision, Seq};
 

@@ -13,8 +13,6 @@
 //! keeps its ID and joins the running cluster, whose leader repairs it.
 //!
 //! Everything here blocks, because it runs before the event loop starts.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 mod addresses;
 mod discovery;
@@ -26,7 +24,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use client::Endpoint;
-use engine::types::Member;
+use engine::types::{Member, MemberId};
 use net::gocompat::url::{self, Url};
 
 use crate::config::flags::{DeferredLog, StartupError};
@@ -195,7 +193,7 @@ fn create_cluster(
     let peers = PeerClient { http_get: io.http_get, timeout: NEW_CLUSTER_TIMEOUT, log: None };
     if let Ok(remote) = peers.cluster(&cluster.urls_except(&config.name)) {
         reject_etcd(&remote)?;
-        if remote.members.iter().any(|member| member.id == identity.member_id && member.has_published()) {
+        if remote.members.iter().any(|member| member.id == identity.member_id && member.has_registered()) {
             return Ok(rejoin(remote, identity.member_id));
         }
     }
@@ -216,14 +214,14 @@ fn create_cluster(
                 }),
             }
         }
-        // Each member chose different placeholder names for the others. The real names are published later.
+        // Each member chose different placeholder names for the others. The real names are registered later.
         Some(Discovery::Srv(_)) => Ok(identity.without_names()),
     }?;
     Ok((identity, Vec::new()))
 }
 
 /// Returns the identity of the member `member_id` of `remote`, which has lost its data, and all members.
-fn rejoin(remote: RemoteCluster, member_id: u64) -> (Identity, Vec<Member>) {
+fn rejoin(remote: RemoteCluster, member_id: MemberId) -> (Identity, Vec<Member>) {
     (Identity { cluster_id: remote.id, member_id, initial_members: Vec::new() }, remote.members)
 }
 
@@ -242,13 +240,13 @@ fn join_cluster(
         parse_urls(&member.peer_urls).and_then(|urls| same_addresses(&urls, local_urls, io.resolve)).is_ok()
     };
     let is_former_self =
-        |member: &&Member| member.has_published() && member.name == config.name && has_local_urls(member);
+        |member: &&Member| member.has_registered() && member.name == config.name && has_local_urls(member);
     if let Some(member_id) = remote.members.iter().find(is_former_self).map(|member| member.id) {
         return Ok(rejoin(remote, member_id));
     }
     let member_id = match_members(config, cluster, &remote, io.resolve)
         .map_err(|error| BootstrapError::Membership { cluster: remote.to_string(), error })?;
-    if remote.members.iter().any(|member| member.id == member_id && member.has_published()) {
+    if remote.members.iter().any(|member| member.id == member_id && member.has_registered()) {
         return Ok(rejoin(remote, member_id));
     }
     let others: Vec<Member> = remote.members.iter().filter(|other| other.id != member_id).cloned().collect();
@@ -278,7 +276,7 @@ fn match_members(
     cluster: &InitialCluster,
     remote: &RemoteCluster,
     resolve: Resolve<'_>,
-) -> Result<u64, MembershipError> {
+) -> Result<MemberId, MembershipError> {
     let configured = cluster.members(&config.initial_cluster_token);
     if remote.members.len() != configured.len() {
         return Err(MembershipError::CountMismatch);

@@ -4,8 +4,6 @@
 //! from a read view of the store (`engine::replica::view`), and forwards all other calls to the replica
 //! thread. The two threads communicate only through queues and atomics, and neither ever blocks on
 //! the other.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::cell::Cell;
 use std::future::pending;
@@ -146,7 +144,7 @@ impl FrontendThread {
             // JWTs expire by the system clock, which may have been set since the previous tick.
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());
             connections.handle_timeouts(now);
-            self.event_loop.publish_usage(now);
+            self.event_loop.report_usage(now);
             self.handler.balancer.report(now, connections.limit.count());
             if now >= metrics_flushed_at + METRICS_FLUSH_INTERVAL {
                 metrics_flushed_at = now;

@@ -6,8 +6,6 @@
 //! ends with one send per connection, followed by those of streamed responses.
 //!
 //! The dispatcher defines the order of the steps (see `service::Dispatcher`). This file adds the I/O between them.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -279,7 +277,7 @@ impl ReplicaThread {
             }
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());
             connections.handle_timeouts(now);
-            self.event_loop.publish_usage(now);
+            self.event_loop.report_usage(now);
             self.disk_io.update_checkpoint_urgency();
             context.signal_tick();
         }

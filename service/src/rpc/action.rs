@@ -16,7 +16,7 @@ use engine::replica::message::LeaseTimes;
 use engine::replica::view::ReadStore;
 use engine::request::Write;
 use engine::response::Response;
-use engine::types::{LeaseId, Revision};
+use engine::types::{LeaseId, MemberId, Revision};
 use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
 
@@ -108,7 +108,7 @@ pub enum Submission<'a> {
     /// A change of the cluster's membership.
     MemberChange(MemberChange),
     /// A transfer of the leadership to the member with this ID.
-    MoveLeader(u64),
+    MoveLeader(MemberId),
 }
 
 /// Something that must hold before a handler can continue.

@@ -31,7 +31,7 @@ impl HeaderIds {
     #[inline]
     pub fn of(store: &impl ReadStore) -> HeaderIds {
         let status = store.status();
-        HeaderIds { cluster_id: status.cluster, member_id: status.member, raft_term: status.term }
+        HeaderIds { cluster_id: status.cluster, member_id: status.member.0, raft_term: status.term }
     }
 
     /// Returns the header of a response at `revision`.

@@ -3,8 +3,6 @@
 //! A member computes this hash incrementally while it serves requests and while reclaim rewrites records, and
 //! computes it again after a restart. The hashes are compared to detect corrupt members, so none of this may
 //! affect the result.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +28,7 @@ impl CompactionHashChecker {
     ///
     /// Returns a violation if the hash differs from the first one reported for that compaction.
     pub fn check(&mut self, node: usize, replica: &Replica) -> Result<(), String> {
-        let compacted = replica.store().published().1.compacted.0;
+        let compacted = replica.store().published_state().compacted.0;
         let newest = self.newest.entry(node).or_default();
         if newest.0 != compacted {
             *newest = (compacted, false);

@@ -9,8 +9,6 @@
 //!
 //! Records that have been reclaimed cannot be read. Each of them must have appeared in an earlier dump and
 //! must be obsolete at the compaction revision. The reader then takes its contents from the [`Model`].
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeMap;
 
@@ -103,7 +101,7 @@ impl<'a> DumpReader<'a> {
     pub fn advance(&mut self, replica: &Replica) -> Result<(), DumpError> {
         let view = replica.view();
         (self.dump.revision, self.dump.compacted) = (view.revision.0, view.compacted.0);
-        self.dump.alarms = replica.store().alarms().collect();
+        self.dump.alarms = replica.store().alarms().map(|(member, kind)| (member.0, kind)).collect();
         let last = view.now()?.last;
         while (self.keys.len() as u64) < last.0 {
             let seq = Seq(self.keys.len() as u64 + 1);

@@ -88,7 +88,8 @@ const BOUNDARIES: [Boundary; 6] = [
             "server/src/",
             "cli/src/",
         ],
-        except: &[],
+        // The proxy of `status --web` is a client program, and has no part in the server's event loops.
+        except: &["cli/src/status/web.rs"],
         words: &["glommio::", "use glommio", "tokio::net", "tokio::runtime", "tokio::task"],
         remedy: "this code must run on both I/O backends; use the server's `runtime` module",
     },

@@ -1,6 +1,4 @@
 //! A test store that runs commands and reads in slices of random size and can evict pages and records.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::BTreeSet;
 
@@ -20,13 +18,13 @@ use crate::mvcc::index::tests::pages::{Random, TestPages};
 use crate::mvcc::index::{Index, Root};
 use crate::mvcc::range::{self, Progress, RangeTask};
 use crate::mvcc::reclaim::Reclaim;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::store::{Store, StoreState};
 use crate::mvcc::view::View;
 use crate::request::{Range, Txn, Write};
 use crate::response::{
     DeleteResponse, KvFields, KvList, Kvs, OpResponse, PutResponse, RangeResponse, Response, TxnResponse,
 };
+use crate::sched::Budget;
 use crate::types::{LeaseId, Seq};
 
 /// A store on an in-memory disk, with counters for interruptions and cache misses.

@@ -14,14 +14,14 @@ use crate::disk::mem::MemDisk;
 use crate::disk::{Disk, FileName, Op};
 use crate::mvcc::hash::HashTask;
 use crate::mvcc::range::Progress;
-use crate::mvcc::scan::Budget;
 use crate::pager::Limits;
 use crate::replica::{CallId, Config, Event, Replica, Work, open};
 use crate::request::{Compact, DeleteRange, KeyRange, LeaseGrant, Put, Write};
+use crate::sched::Budget;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::restore::{RestorePlan, RestoreTarget, restore};
 use crate::snapshot::bbolt::status::status;
-use crate::types::{LeaseId, Revision};
+use crate::types::{LeaseId, MemberId, Revision};
 use crate::wal::{self, Identity};
 
 #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
@@ -31,7 +31,7 @@ fn start_time() -> Instant {
 
 /// Returns a configuration with small files, so that a few writes fill several of each kind.
 fn config() -> Config {
-    let mut config = Config::new(0xc1, 1, 7);
+    let mut config = Config::new(0xc1, MemberId(1), 7);
     let bytes = 256 << 10;
     config.wal = wal::Config {
         block_bytes_max: 16 << 10,
@@ -156,7 +156,7 @@ fn run_verify(disk: &mut MemDisk) -> VerifyReport {
 fn run_export(disk: &mut MemDisk, accept_data_loss: bool) -> Result<(Exported, Vec<u8>), ExportError> {
     let options = ExportOptions { storage_version: "3.6.0".into(), accept_data_loss, nonce: 3 << 40 };
     let (config, mut file) = (Config { has_served: true, ..config() }, Vec::new());
-    Ok((export(config, disk, &options, start_time(), &mut file, &mut |_| {})?, file))
+    Ok((export(config, disk, &mut MemDisk::new(), &options, start_time(), &mut file, &mut |_| {})?, file))
 }
 
 /// Restores a snapshot file and returns the hash that the new member serves.
@@ -170,7 +170,7 @@ fn restore_file(file: &[u8]) -> MemDisk {
         Ok(())
     };
     let database = Database::open(&read, file.len() as u64, false).unwrap();
-    let identity = Identity { cluster: 0xc1, member: 1 };
+    let identity = Identity { cluster: 0xc1, member: MemberId(1) };
     let target = RestoreTarget { identity, initial_members: config().initial_members, wal: config().wal };
     let mut disk = MemDisk::new();
     let state = restore(&RestorePlan::new(&database, 0).unwrap(), &target, &mut disk, 1 << 40).unwrap();

@@ -4,8 +4,6 @@
 //! [`Replica::check_peer`] before it reads any message, and the dialer checks the listener's with
 //! [`Replica::is_of_other_founding`] before it sends any. The checks compare the foundings and the versions
 //! of the two members. `docs/internals/cluster-identity.md` gives the reasons for each rule.
-//!
-//! A member *publishes* its name and client URLs by recording them in the cluster's membership.
 
 use super::Replica;
 pub use super::cluster::local_member::StopReason;
@@ -14,6 +12,7 @@ use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::membership::version::{ClusterVersion, VersionSupport};
 use crate::mvcc::store::StoreState;
 use crate::seeded::{self, Bug};
+use crate::types::MemberId;
 
 /// The state that a member sends to a peer in a handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +28,7 @@ pub struct PeerState {
     pub founding_index: u64,
     /// Whether the sender's log starts from a restored or imported store, which only a snapshot can transfer.
     pub is_restored: bool,
-    /// Whether the sender's log shows that the receiver has published, and so has run before.
+    /// Whether the sender's log shows that the receiver has registered, and so has run before.
     pub receiver_has_run: bool,
     /// Whether the sender speaks for its cluster, because it is the leader or the only voter besides the
     /// receiver. Otherwise it may have an outdated membership, or be a leftover of a cluster that no longer
@@ -73,7 +72,7 @@ impl PeerCheck<'_> {
     ///
     /// The foundings are compared first, so a member of another founding can neither be told that it was
     /// removed nor report a cluster version.
-    fn check(&self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
+    fn check(&self, peer: MemberId, state: &PeerState) -> Result<(), Refusal> {
         let attributes = self.members.attributes();
         let is_removed = self.members.is_removed(peer);
         match (self.founding, state.founding) {
@@ -141,7 +140,7 @@ impl Replica {
     ///
     /// Returns `None` for a short time after the start, while the member may be about to apply the entry that
     /// records its founding. It must then neither open nor accept a connection.
-    pub fn handshake_state(&self, peer: u64) -> Option<PeerState> {
+    pub fn handshake_state(&self, peer: MemberId) -> Option<PeerState> {
         let members = self.members();
         let attributes = members.attributes();
         let is_unfounded = attributes.founding.is_none() && self.config.founding.is_some();
@@ -160,8 +159,8 @@ impl Replica {
             founding: founding.map(|founding| founding.id),
             founding_index: self.founding_index(),
             is_restored: founding.is_some_and(Founding::is_restored),
-            receiver_has_run: members.get(peer).is_some_and(|member| member.has_published())
-                || self.cluster.published_in_wal.contains(&peer),
+            receiver_has_run: members.get(peer).is_some_and(|member| member.has_registered())
+                || self.cluster.registered_in_wal.contains(&peer),
             speaks_for_cluster: self.is_caught_up_leader() || is_only_other_voter,
         })
     }
@@ -173,7 +172,7 @@ impl Replica {
     ///
     /// Returns the reason why no message from `peer` may be accepted. After [`Refusal::MustStop`],
     /// [`Replica::stop_reason`] returns the reason.
-    pub fn check_peer(&mut self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
+    pub fn check_peer(&mut self, peer: MemberId, state: &PeerState) -> Result<(), Refusal> {
         if self.conflicts_with_restored(state) {
             return Err(Refusal::RestoredPeer);
         }
@@ -194,7 +193,7 @@ impl Replica {
     /// Checks the handshake of a member of another cluster that has dialled one of this member's own peer
     /// URLs. Returns whether this member must stop, because it has replaced a member of that cluster with an
     /// empty cluster of its own. The driver must have authenticated the peer if that is configured.
-    pub fn check_other_cluster(&mut self, peer: u64, state: &PeerState) -> bool {
+    pub fn check_other_cluster(&mut self, peer: MemberId, state: &PeerState) -> bool {
         let check = self.peer_check();
         let is_bootstrapped = check.founding.is_some_and(|founding| founding.origin == Origin::Bootstrap);
         let must_stop = is_bootstrapped && check.is_refounded(state);
@@ -238,7 +237,7 @@ impl Replica {
             founding: self.founding(),
             founding_index: self.founding_index(),
             is_sole_initial_member: self.config.is_sole_initial_member(),
-            is_store_unused: self.store.revision() == StoreState::INITIAL.revision,
+            is_store_unused: self.store.applied_revision() == StoreState::INITIAL.revision,
         }
     }
 
@@ -267,9 +266,9 @@ impl Replica {
     /// The only voter has every committed entry, so such a peer joined in a part of the log that this member
     /// has lost. It cannot be repaired like another rolled-back member, because it elects itself at startup
     /// and commits entries that conflict with the cluster's.
-    fn check_sole_voter(&self, peer: u64, state: &PeerState) -> Result<(), Refusal> {
+    fn check_sole_voter(&self, peer: MemberId, state: &PeerState) -> Result<(), Refusal> {
         let members = self.members();
-        let is_sole_voter = self.raft.conf_state().voters == [self.config.raft_id()]
+        let is_sole_voter = self.raft.conf_state().voters == [self.config.member]
             && !self.raft.is_recovering()
             && !self.is_quarantined();
         let Some((ours, theirs)) = members.attributes().founding_id().zip(state.founding) else {
@@ -288,11 +287,11 @@ impl Replica {
     }
 
     /// Returns whether an accepted handshake, in either direction, proves that this member lacks data that it
-    /// should have. Its log has never been used, but the peer knows that it has published, or the peer was
+    /// should have. Its log has never been used, but the peer knows that it has registered, or the peer was
     /// restored or imported while this member has bootstrapped. The driver must then call
     /// [`Replica::report_data_loss`] before it exchanges any message with that peer.
     ///
-    /// A first start is never mistaken for this, because a member publishes only once its log is durably in
+    /// A first start is never mistaken for this, because a member registers only once its log is durably in
     /// use.
     pub fn reveals_data_loss(&self, state: &PeerState) -> bool {
         let has_lost_log = state.receiver_has_run && !self.raft.is_recovering();
@@ -313,7 +312,7 @@ impl Replica {
     }
 
     /// Reports the highest cluster version that `peer` supports. It holds until [`Replica::on_disconnected`].
-    pub fn on_peer_version(&mut self, peer: u64, supported: ClusterVersion) {
+    pub fn on_peer_version(&mut self, peer: MemberId, supported: ClusterVersion) {
         self.cluster.attributes.on_peer_version(peer, supported);
     }
 }

@@ -4,10 +4,6 @@
 //! revocations, turns its expired leases and checkpoints into writes to propose, and resumes the renewals
 //! that waited for them. As in etcd, the lessor is *primary* while it may let leases expire. That is the case
 //! on a leader that has applied an entry of its own term.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::time::{Duration, Instant};
 
@@ -16,12 +12,12 @@ use crate::error::ApiError;
 use crate::lease::ids::LeaseIds;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
-use crate::mvcc::scan::Budget;
 use crate::replica::event::EventQueue;
 use crate::replica::propose::Proposals;
 use crate::replica::{Caller, Config, Event, InternalCall};
 use crate::request::{LeaseGrant, Write};
 use crate::response::Response;
+use crate::sched::Budget;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 
@@ -107,6 +103,7 @@ impl LeaseExpiry {
 
     /// Makes the lessor primary, and extends every lease by an election timeout.
     pub fn promote(&mut self, now: Instant, events: &mut EventQueue) {
+        assert!(!self.lessor.is_primary(), "the lessor is promoted twice");
         resume(self.lessor.promote(now, self.election_timeout), events);
         self.advance_promotion(now);
     }

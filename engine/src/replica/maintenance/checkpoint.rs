@@ -9,14 +9,10 @@
 //! 3. The history must be durable, because the index refers to its records.
 //! 4. A background thread writes the pages. One write of a meta page then switches to the new checkpoint.
 //! 5. Only then are WAL segments released. They are reused once the following checkpoint is durable too.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use raft::LogPosition;
 
-use super::checkpoint_meta::CheckpointMeta;
+use crate::checkpoint_meta::CheckpointMeta;
 use crate::disk::Disk;
 use crate::mvcc::CacheMiss;
 use crate::pager::{self, PagerError};
@@ -57,11 +53,6 @@ pub struct CheckpointJob {
 }
 
 impl CheckpointJob {
-    /// Creates a job for a version that includes the entries up to `applied`.
-    pub(crate) fn new(checkpoint: pager::Checkpoint, applied: EntryId) -> CheckpointJob {
-        CheckpointJob { checkpoint, applied, is_idle: false }
-    }
-
     /// Writes the checkpoint, blocking on the disk. `pause` is called after each operation and may sleep to
     /// limit the rate.
     ///
@@ -70,17 +61,9 @@ impl CheckpointJob {
     /// # Errors
     ///
     /// Returns [`PagerError`] if an operation fails for any other reason.
-    pub fn run(&mut self, disk: &mut dyn Disk, mut pause: impl FnMut()) -> Result<(), PagerError> {
-        while let Some((token, op)) = self.checkpoint.poll() {
-            let outcome = disk.run(op);
-            self.checkpoint.on_completed(token, outcome)?;
-            pause();
-        }
-        if self.checkpoint.is_disk_full() {
-            return Ok(());
-        }
-        self.checkpoint.map_pages()?;
-        if self.is_idle {
+    pub fn run(&mut self, disk: &mut dyn Disk, pause: impl FnMut()) -> Result<(), PagerError> {
+        self.checkpoint.write_and_map(disk, pause)?;
+        if self.is_idle && !self.checkpoint.is_disk_full() {
             self.checkpoint.release_unused_memory();
         }
         Ok(())
@@ -186,6 +169,10 @@ impl Checkpointer {
     /// `divisor`.
     fn has_grown(&self, totals: WriteTotals, divisor: u64) -> bool {
         let before = self.totals_at_begin;
+        debug_assert!(
+            totals.entries >= before.entries && totals.wal_bytes >= before.wal_bytes,
+            "the totals went back from {before:?} to {totals:?}"
+        );
         let bytes = (totals.wal_bytes - before.wal_bytes).max(totals.put_bytes - before.put_bytes);
         totals.entries - before.entries >= self.entries_threshold / divisor
             || bytes >= self.bytes_threshold / divisor
@@ -205,6 +192,14 @@ impl Checkpointer {
         store: &mut WritableStore,
         views: &mut ViewPublisher,
     ) -> Result<(), CacheMiss> {
+        assert!(self.is_idle(), "a checkpoint of {:?} begins during another", status.published);
+        assert!(
+            status.published.index >= self.durable.index,
+            "a checkpoint of {:?} begins after that of {:?}",
+            status.published,
+            self.durable
+        );
+        assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
         let mark = store.history_mut().begin_checkpoint();
         // This also publishes the index rows of the history chunks that the previous call completed.
         let (root, state) = store.publish_for_checkpoint()?;
@@ -252,6 +247,17 @@ impl Checkpointer {
     /// Takes a job back from the background thread. Returns the last entry that the now durable checkpoint
     /// includes, or `None` if the job found the disk full.
     pub fn on_job_returned(&mut self, job: CheckpointJob, store: &mut WritableStore) -> Option<EntryId> {
+        assert!(
+            matches!(self.phase, Phase::Running),
+            "the checkpoint of {:?} returned, but none is running",
+            job.applied
+        );
+        assert!(
+            job.applied.index >= self.durable.index,
+            "the checkpoint of {:?} returned after that of {:?}",
+            job.applied,
+            self.durable
+        );
         if job.checkpoint.is_disk_full() {
             self.phase = Phase::AwaitingSpace(Box::new(job));
             return None;

@@ -2,8 +2,6 @@
 //!
 //! As in etcd, a compaction has a hash of the records up to its revision. `HashKV` and the corruption check
 //! use it. Reclaim does not free the records of a compaction until its hash is complete.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use crate::mvcc::hash::{CompactionHashes, KvHash};
 use crate::replica::cache_miss::CacheLoader;
@@ -44,7 +42,7 @@ impl CompactionHasher {
 
     /// Returns the revision up to which all compactions have been hashed.
     pub fn hashed_revision(&self, store: &WritableStore) -> Revision {
-        self.hashes.pin().unwrap_or(store.published().1.compacted)
+        self.hashes.pin().unwrap_or(store.published_state().compacted)
     }
 
     /// Returns whether the hash at `revision` is pending. If so, `caller` is resumed when it is complete.

@@ -3,10 +3,6 @@
 //! The sender does not copy the store. It records the published state in a header, holds back reclaim at the
 //! header's watermark, and reads the records from the history while it sends them. If no acknowledgement
 //! arrives, it resends everything from the last acknowledged record.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store. A
-//! `seeded::is` condition selects a deliberate bug that the simulator must detect. It is always false in
-//! normal builds (see `raft::seeded`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,12 +10,12 @@ use std::time::{Duration, Instant};
 use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
 
 use super::transfers::{Direction, EndedTransfer, EndedTransfers};
+use crate::checkpoint_meta::IndexedConfState;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::ALIGN;
 use crate::mvcc::index::table::Table;
 use crate::pager::page::PAGE_SIZE;
 use crate::replica::cache_miss::CacheLoader;
-use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};
@@ -111,6 +107,23 @@ impl SnapshotSender {
         SnapshotSender { last_transfer_id: nonce, ..SnapshotSender::default() }
     }
 
+    /// Checks the limits and the window of each transfer.
+    pub fn debug_check(&self) {
+        debug_assert!(self.transfers.len() <= TRANSFERS_MAX, "{} transfers run", self.transfers.len());
+        for OutgoingTransfer { id, acked, next, in_flight, .. } in self.transfers.values() {
+            debug_assert!(*id <= self.last_transfer_id, "transfer ID {id} would be used twice");
+            debug_assert!(
+                acked <= next,
+                "transfer {id} continues at {next}, before the acknowledged {acked}"
+            );
+            debug_assert!(in_flight.len() <= WINDOW_CHUNKS, "transfer {id} has {in_flight:?} in flight");
+            debug_assert!(
+                in_flight.iter().all(|start| start >= acked),
+                "transfer {id} has {in_flight:?} in flight, before the acknowledged {acked}"
+            );
+        }
+    }
+
     /// Returns the oldest revision that a transfer in progress needs. Reclaim must not pass it.
     pub fn oldest_revision(&self) -> Option<Revision> {
         self.transfers.values().map(|transfer| transfer.header.watermark).min()
@@ -132,8 +145,8 @@ impl SnapshotSender {
     }
 
     /// Returns the IDs of the members to which a transfer is in progress.
-    pub fn recipients(&self) -> impl Iterator<Item = u64> {
-        self.transfers.keys().map(|to| to.0)
+    pub fn recipients(&self) -> impl Iterator<Item = MemberId> {
+        self.transfers.keys().copied()
     }
 
     /// Returns the next transfer that has ended.
@@ -185,6 +198,11 @@ impl SnapshotSender {
         loader: &mut CacheLoader,
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
+        debug_assert!(
+            conf_index <= published.index,
+            "the configuration at {conf_index} is newer than {published:?}"
+        );
+        debug_assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
         self.postponed.retain(|_, until| now < *until);
         for to in std::mem::take(&mut self.requested) {
             let is_busy = self.transfers.len() >= TRANSFERS_MAX && !self.transfers.contains_key(&to);
@@ -243,7 +261,7 @@ impl SnapshotSender {
         if let Some(OutgoingTransfer { started_at, .. }) = self.transfers.remove(&to) {
             let (direction, is_success, shortage) =
                 (Direction::Send, outcome.is_ok(), outcome.err().flatten());
-            self.ended.push(EndedTransfer { direction, peer: to.0, started_at, is_success, shortage });
+            self.ended.push(EndedTransfer { direction, peer: to, started_at, is_success, shortage });
         }
     }
 
@@ -279,6 +297,7 @@ impl SnapshotSender {
             }
             match transfer.read_chunk(store) {
                 Ok(chunk) => {
+                    debug_assert_eq!(chunk.start(), transfer.next, "transfer {} skips records", transfer.id);
                     transfer.in_flight.push(chunk.start());
                     transfer.next = chunk.end();
                     transfer.sent_at = now;
@@ -286,7 +305,7 @@ impl SnapshotSender {
                     scheduler.charge_bytes(Task::RaftSnapshot, bytes.len());
                     let (meta, size_bytes) = (transfer.raft_message.clone(), estimate_size(store));
                     let body = SnapshotBody::Chunk { meta, size_bytes, bytes };
-                    outbox.send_snapshot(to.0, transfer.id, body);
+                    outbox.send_snapshot(to, transfer.id, body);
                 }
                 Err(miss) => {
                     transfer.blocked = true;
@@ -391,6 +410,7 @@ impl OutgoingTransfer {
             None => *self.last_seq_at_watermark.insert(history.last_seq_at(watermark)?),
         };
         let (start, last) = (self.next, self.header.last_seq);
+        debug_assert!(start <= last, "a chunk starts at {start}, after the last record, {last}");
         let (mut bytes, mut end, mut examined) =
             (Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8), start, 0);
         // Copies one run of adjacent records, and returns whether to continue with the next run.
@@ -458,7 +478,7 @@ fn build_header(
     }
     Ok(SnapshotHeader {
         applied,
-        state: store.published().1,
+        state: store.published_state(),
         watermark: store.reclaim_state().watermark(),
         last_seq: view.now()?.last,
         members: conf,
@@ -475,7 +495,8 @@ mod tests {
 
     /// Returns a sender whose transfer 7 holds eight records and the entries up to 1.
     fn sender(now: Instant) -> SnapshotSender {
-        let transfer = OutgoingTransfer::new(now, 7, snapshot_message(1, 2, 1), snapshot_header(1));
+        let transfer =
+            OutgoingTransfer::new(now, 7, snapshot_message(MemberId(1), MemberId(2), 1), snapshot_header(1));
         SnapshotSender { transfers: [(FOLLOWER, transfer)].into(), ..SnapshotSender::default() }
     }
 

@@ -12,6 +12,7 @@ use engine::replica::Replica;
 use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
 use engine::snapshot::bbolt::contents::SnapshotMetadata;
 use engine::snapshot::bbolt::leases::Leases;
+use engine::types::MemberId;
 use net::grpc::Code;
 use net::pb;
 use net::pb::etcdserverpb::{
@@ -58,14 +59,14 @@ pub(super) fn status(context: &Context<'_>, replica: &Replica) -> Result<Action<
 /// do the work that it has postponed.
 pub(super) fn defragment(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, Stop> {
     replica.auth().check_admin(context.caller.principal())?;
-    Ok(Action::Defer(Job::Reclaim(replica.store().published().1.compacted)))
+    Ok(Action::Defer(Job::Reclaim(replica.store().published_state().compacted)))
 }
 
 /// Handles `Hash`. The result is a checksum of store metadata that changes when the content does. It is not
 /// comparable between members, and neither is etcd's.
 pub(super) fn hash(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, Stop> {
     replica.auth().check_admin(context.caller.principal())?;
-    let (root, state) = replica.store().published();
+    let (root, state) = (replica.store().published_root(), replica.store().published_state());
     let words = [root.live, state.revision.0 as u64, state.compacted.0 as u64].map(u64::to_le_bytes);
     Ok(Action::message(encode_hash(Header::current(replica), crc32fast::hash(words.as_flattened()))))
 }
@@ -100,7 +101,7 @@ pub(super) fn snapshot(
 
 /// Returns a snapshot of the published revision, whose leases are `leases`.
 pub(super) fn snapshot_of(replica: &Replica, leases: Leases, version: EtcdVersion) -> Snapshot {
-    let state = replica.store().published().1;
+    let state = replica.store().published_state();
     let metadata = SnapshotMetadata {
         applied: replica.published(),
         conf_state: replica.raft().conf_state().clone(),
@@ -121,7 +122,7 @@ pub(super) fn move_leader(
     replica: &Replica,
 ) -> Result<Action<'static>, Stop> {
     replica.auth().check_admin(context.caller.principal())?;
-    Ok(Action::Submit(Submission::MoveLeader(decode_move_leader(message)?)))
+    Ok(Action::Submit(Submission::MoveLeader(MemberId(decode_move_leader(message)?))))
 }
 
 /// Handles `Downgrade`.
@@ -156,7 +157,7 @@ pub struct StatusInfo {
     /// Whether this member is a learner.
     pub is_learner: bool,
     /// The active alarms as pairs of member ID and kind, in ascending order.
-    pub alarms: Vec<(u64, AlarmKind)>,
+    pub alarms: Vec<(MemberId, AlarmKind)>,
 }
 
 /// Encodes a `Status` response.
@@ -185,8 +186,8 @@ fn status_errors(info: &StatusInfo) -> Vec<String> {
     let end = if info.version == EtcdVersion::V3_6 { " " } else { "" };
     let no_leader = (info.leader == 0).then(|| ApiError::NoLeader.text().to_string());
     let alarms = info.alarms.iter().map(|&(member, kind)| {
-        let alarm = AlarmMember { member_id: member, alarm: kind as i32 };
-        let member = if member == 0 { String::new() } else { format!("memberID:{member} ") };
+        let alarm = AlarmMember { member_id: member.0, alarm: kind as i32 };
+        let member = if member == MemberId(0) { String::new() } else { format!("memberID:{member} ") };
         format!("{member}alarm:{}{end}", alarm.alarm().as_str_name())
     });
     no_leader.into_iter().chain(alarms).collect()
@@ -211,7 +212,7 @@ pub fn decode_alarm(message: &[u8]) -> Result<Alarm, RpcError> {
         Ok(AlarmType::Corrupt) => AlarmKind::Corrupt,
         Err(_) => return Err(ApiError::UnknownMethod.into()),
     };
-    Ok(Alarm { action, member: request.member_id, kind })
+    Ok(Alarm { action, member: MemberId(request.member_id), kind })
 }
 
 /// Encodes a `Hash` response.
@@ -310,9 +311,9 @@ mod tests {
             assert_eq!(decode_alarm(message).map_err(|error| error.code), expected, "{message:?}");
         };
         let alarm = |action, member, kind| Ok(Alarm { action, member, kind });
-        check(b"", alarm(AlarmAction::Get, 0, AlarmKind::None));
-        check(b"\x08\x01\x10\x07\x18\x01", alarm(AlarmAction::Activate, 7, AlarmKind::NoSpace));
-        check(b"\x08\x02\x10\x07\x18\x02", alarm(AlarmAction::Deactivate, 7, AlarmKind::Corrupt));
+        check(b"", alarm(AlarmAction::Get, MemberId(0), AlarmKind::None));
+        check(b"\x08\x01\x10\x07\x18\x01", alarm(AlarmAction::Activate, MemberId(7), AlarmKind::NoSpace));
+        check(b"\x08\x02\x10\x07\x18\x02", alarm(AlarmAction::Deactivate, MemberId(7), AlarmKind::Corrupt));
         check(b"\x08", Err(Code::Internal));
         for action in -8..8 {
             for alarm in -8..8 {
@@ -327,7 +328,7 @@ mod tests {
 
     #[test]
     fn status_formats_its_errors_as_etcd_does() {
-        let check = |version, leader, alarms: &[(u64, AlarmKind)], expected: &[&str]| {
+        let check = |version, leader, alarms: &[(MemberId, AlarmKind)], expected: &[&str]| {
             let info = StatusInfo { version, leader, alarms: alarms.to_vec(), ..StatusInfo::default() };
             let message: StatusResponse =
                 pb::decode(&encode_status(HEADER_IDS.at(Revision(1)), &info)).unwrap();
@@ -336,12 +337,12 @@ mod tests {
         };
         check(V3_7, 7, &[], &[]);
         check(V3_7, 0, &[], &["etcdserver: no leader"]);
-        check(V3_7, 7, &[(12, AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE"]);
-        check(V3_6, 7, &[(12, AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE "]);
+        check(V3_7, 7, &[(MemberId(12), AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE"]);
+        check(V3_6, 7, &[(MemberId(12), AlarmKind::NoSpace)], &["memberID:12 alarm:NOSPACE "]);
         check(
             V3_6,
             0,
-            &[(0, AlarmKind::NoSpace), (12, AlarmKind::Corrupt)],
+            &[(MemberId(0), AlarmKind::NoSpace), (MemberId(12), AlarmKind::Corrupt)],
             &["etcdserver: no leader", "alarm:NOSPACE ", "memberID:12 alarm:CORRUPT "],
         );
     }

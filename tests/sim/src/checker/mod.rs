@@ -16,8 +16,6 @@
 //!    once.
 //!
 //! Compactions and alarms do not create revisions, so any order that real time allows is accepted for them.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -826,7 +824,7 @@ pub fn is_rejected_before_execution(error: ApiError) -> bool {
 }
 
 /// Copies the fields of a stored record into an owned [`Kv`].
-pub fn to_kv(fields: &engine::mvcc::wire::KeyValue<'_>) -> Kv {
+pub fn to_kv(fields: &engine::wire::KeyValue<'_>) -> Kv {
     Kv {
         key: bytes::Bytes::copy_from_slice(fields.key),
         value: bytes::Bytes::copy_from_slice(fields.value),

@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use engine::checkpoint_meta::IndexedConfState;
 use engine::disk::Disk;
 use engine::disk::mem::MemDisk;
 use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
 use engine::membership::record::Row;
-use engine::mvcc::wire::KeyValue;
 use engine::offline::export::{ExportOptions, export};
 use engine::replica::force_new_cluster::force_new_cluster;
-use engine::replica::maintenance::checkpoint_meta::IndexedConfState;
 use engine::seeded::{self, Bug};
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
 use engine::types::Member;
 use engine::wal::recover::Voters;
 use engine::wal::{self, Entry, EntryId, HardState, Identity};
+use engine::wire::KeyValue;
 use raft::{ConfState, MemberId};
 
 use super::host::{Directory, id_of, member_of};
@@ -73,7 +73,7 @@ pub(super) struct EtcdLog {
 
 impl Site {
     fn identity(&mut self, host: usize) -> Identity {
-        Identity { cluster: self.config(host).cluster, member: id_of(host) }
+        Identity { cluster: self.config(host).cluster, member: MemberId(id_of(host)) }
     }
 
     fn initial_members(&self) -> Vec<Member> {
@@ -90,7 +90,15 @@ impl Site {
         let options =
             ExportOptions { storage_version: "3.6.0".into(), accept_data_loss: true, nonce: self.nonce() };
         let mut file = Vec::new();
-        let exported = export(config, &mut directory.disk, &options, self.now, &mut file, &mut |_| {});
+        let exported = export(
+            config,
+            &mut directory.disk,
+            &mut MemDisk::new(),
+            &options,
+            self.now,
+            &mut file,
+            &mut |_| {},
+        );
         self.log(host, format_args!("is exported: {exported:?}"));
         let exported = exported.map_err(|error| format!("host {host} cannot be exported: {error}"))?;
         let versions = with_database(&file, read_versions)?;
@@ -143,7 +151,7 @@ impl Site {
         members: Vec<Member>,
         applied: EntryId,
     ) -> Result<(MemDisk, IndexedConfState), String> {
-        let conf_state = ConfState::new(members.iter().map(|member| MemberId(member.id)), []);
+        let conf_state = ConfState::new(members.iter().map(|member| member.id), []);
         let conf = IndexedConfState { conf_state, index: applied.index };
         let mut rows = vec![Row::Cluster(ClusterAttributes { founding, ..ClusterAttributes::default() })];
         rows.extend(members.into_iter().map(Row::Member));

@@ -2,9 +2,6 @@
 //!
 //! The probes only observe messages and the public state of each member, so the server code needs no
 //! instrumentation.
-//!
-//! A *read round* is a numbered batch of linearizable reads that the leader confirms together (see
-//! `raft::read_index`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -82,8 +79,8 @@ impl CoverageProbes {
                 sometimes!(self.coverage, SnapshotChunkSent, true);
                 sometimes!(self.coverage, SnapshotChunkResent, is_repeated);
                 if start == Seq(0) {
-                    sometimes!(self.coverage, SnapshotRestarted, self.restarted.remove(&MemberId(*to)));
-                    self.receiving.insert(MemberId(*to));
+                    sometimes!(self.coverage, SnapshotRestarted, self.restarted.remove(&*to));
+                    self.receiving.insert(*to);
                 }
             }
             Message::Hash { body: HashBody::Response(Some(_)), .. } => {

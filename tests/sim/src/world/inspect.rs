@@ -3,8 +3,6 @@
 //! An inspection verifies the calls since the previous one, the users and roles, and the watchers. It then
 //! compares full range reads and `HashKV` results at several revisions with the model. Finally all clients
 //! disconnect, and the member must release everything that it held for them.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::Duration;
 
@@ -167,7 +165,7 @@ impl World {
 
     /// Returns whether the selected node has published a revision that is not in `dump`.
     fn is_outdated(&self, dump: &Dump) -> bool {
-        self.replica().store().published().1.revision.0 != dump.revision
+        self.replica().store().published_revision().0 != dump.revision
     }
 
     /// Processes events until the watchers have received everything in `dump`, and verifies them. Returns
@@ -288,7 +286,7 @@ impl World {
         let until = self.now + RECLAIM_TIME_MAX;
         self.nodes[self.selected].watch_clients.is_draining = true;
         loop {
-            let compacted = self.replica().store().published().1.compacted;
+            let compacted = self.replica().store().published_state().compacted;
             if compacted.0 <= self.checker.model().revision() && self.replica().is_reclaimed(compacted) {
                 return self.disconnect_clients();
             }

@@ -2,9 +2,6 @@
 //!
 //! This module provides the operations. The cluster scenario in [`crate::cluster`] and the scripted tests
 //! decide which changes to request.
-//!
-//! A node's *incarnation* is the number of processes that have started on it. A member *publishes* its name
-//! and client URLs by recording them in the cluster's membership.
 
 use std::time::Duration;
 
@@ -61,19 +58,20 @@ fn id_of(node: usize) -> u64 {
 /// Returns the member record with which `node` is added to the cluster.
 pub fn member_of(node: usize, is_learner: bool) -> Member {
     let id = id_of(node);
-    Member { id, peer_urls: vec![format!("http://peer:{id}")], is_learner, ..Member::default() }
+    Member { id: MemberId(id), peer_urls: vec![format!("http://peer:{id}")], is_learner, ..Member::default() }
 }
 
 impl World {
     /// Sets the selected node's ID, name, URLs and initial member list in `config`.
     pub(super) fn configure_member(&self, config: &mut Config) {
         let node = &self.nodes[self.selected];
-        config.member = node.id;
+        config.member = MemberId(node.id);
         let initial_members = (0..self.nodes.len())
             .filter(|index| node.is_initial_member && self.nodes[*index].is_initial_member);
         if !self.membership.enabled {
-            config.initial_members =
-                initial_members.map(|index| Member { id: id_of(index), ..Member::default() }).collect();
+            config.initial_members = initial_members
+                .map(|index| Member { id: MemberId(id_of(index)), ..Member::default() })
+                .collect();
             return;
         }
         let name = |index| format!("m{}", id_of(index));
@@ -156,7 +154,7 @@ impl World {
         let has_failed = response.as_ref().is_err_and(|error| !is_outcome_unknown(*error));
         if let MemberChange::Add(member) = &request.change
             && let Some(node) =
-                self.nodes.iter_mut().find(|node| node.id == member.id && node.incarnation == 0)
+                self.nodes.iter_mut().find(|node| node.id == member.id.0 && node.incarnation == 0)
             && has_failed
         {
             node.decommissioned = true;
@@ -213,13 +211,13 @@ impl World {
         let leader = self.leader().and_then(|leader| self.nodes[leader].process.as_ref());
         let Some(membership) = leader.map(|leader| leader.replica.members()) else { return Vec::new() };
         (0..self.nodes.len())
-            .filter(|n| membership.get(id_of(*n)).is_some() && Some(*n) != self.membership.lost)
+            .filter(|n| membership.get(MemberId(id_of(*n))).is_some() && Some(*n) != self.membership.lost)
             .collect()
     }
 
     /// Describes the first disagreement about the membership, or returns `None` if there is none.
     ///
-    /// All members must have the same membership and Raft configuration, and each must have published its
+    /// All members must have the same membership and Raft configuration, and each must have registered its
     /// name and client URLs. A removed node must know of its removal if it can reach a current member.
     pub(super) fn membership_disagreement(&self) -> Option<String> {
         if !self.membership.enabled {
@@ -228,15 +226,15 @@ impl World {
         let leader = self.leader().and_then(|leader| self.nodes[leader].process.as_ref());
         let Some(leader) = leader else { return Some("there is no leader".into()) };
         let (membership, conf) = (leader.replica.members(), leader.replica.raft().conf_state());
-        if !membership.voters().map(|voter| voter.id).eq(conf.voters.iter().map(|id| id.0)) {
+        if !membership.voters().map(|voter| voter.id).eq(conf.voters.iter().copied()) {
             return Some(format!("the voters in {membership:?} differ from those in {conf:?}"));
         }
         let cluster_nodes = self.cluster_nodes();
         for node in &cluster_nodes {
             let id = id_of(*node);
-            let known = membership.get(id).expect("the node is in the leader's membership");
+            let known = membership.get(MemberId(id)).expect("the node is in the leader's membership");
             if known.name != format!("m{id}") || known.client_urls.is_empty() {
-                return Some(format!("{known:?} has not published its name and client URLs"));
+                return Some(format!("{known:?} has not registered its name and client URLs"));
             }
             let replica = self.nodes[*node].process.as_ref().map(|member| &member.replica);
             if replica.is_none_or(|own| own.members() != membership || own.raft().conf_state() != conf) {
@@ -253,7 +251,7 @@ impl World {
                     member.replica.raft().conf_state().members().any(|known| known == other)
                 };
                 let believes_removed = member.replica.is_removed();
-                believes_removed != membership.is_removed(node.id)
+                believes_removed != membership.is_removed(MemberId(node.id))
                     && (believes_removed || cluster_nodes.iter().any(reaches))
             })
         };

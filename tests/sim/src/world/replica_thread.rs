@@ -2,8 +2,6 @@
 //!
 //! An iteration runs the steps that [`service::Dispatcher`] defines for the server's event loop. The simulator does the
 //! I/O between them, and then checks its invariants.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::time::{Duration, Instant};
 
@@ -105,7 +103,7 @@ impl World {
         let pin = threads[0].dispatcher.pin_revision(verified);
         threads[0].dispatcher.advance_replica(now, replica)?;
         drop(pin);
-        let published = replica.store().published().1.revision;
+        let published = replica.store().published_revision();
         self.checker.observe_revision(published.0);
 
         // The dispatcher would discard the events of the calls that bypass it, so take those out first.

@@ -12,9 +12,10 @@
 mod founding;
 mod plan;
 
-use raft::{ConfState, MemberId};
+use raft::ConfState;
 
 use super::read;
+use crate::checkpoint_meta::IndexedConfState;
 use crate::disk::{Disk, Durability, Op};
 use crate::membership::attributes::ClusterAttributes;
 use crate::membership::record::Row;
@@ -24,8 +25,6 @@ use crate::mvcc::history::{self, jump::JumpTable};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
 use crate::pager;
-use crate::replica::maintenance::checkpoint_meta::IndexedConfState;
-use crate::replica::markers;
 use crate::snapshot::transfer::build::StoreBuilder;
 use crate::snapshot::transfer::hint::Hint;
 use crate::snapshot::transfer::install;
@@ -93,10 +92,10 @@ pub fn restore(
     let mut member_rows = vec![Row::Cluster(attributes)];
     member_rows.extend(target.initial_members.iter().cloned().map(Row::Member));
     let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
-    let voters = target.initial_members.iter().map(|initial_member| MemberId(initial_member.id));
+    let voters = target.initial_members.iter().map(|initial_member| initial_member.id);
     let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
     build_store(plan, &member_rows, applied, &members, disk)?;
-    disk.run(Op::Create { file: markers::founding_file(founding), len: 0 }).map_err(install::Error::from)?;
+    disk.run(Op::Create { file: founding.file_name(), len: 0 }).map_err(install::Error::from)?;
     // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
     let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
     log.hard_state.term = BOOTSTRAP_TERM;

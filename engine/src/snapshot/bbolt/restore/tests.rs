@@ -1,6 +1,4 @@
 //! Tests that restore snapshot files and start a member from the result.
-//!
-//! Applied changes are *published* when they become visible to readers, as a new version of the store.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -14,27 +12,29 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::hash::{HashTask, KvHash};
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::RowKey;
-use crate::mvcc::scan::Budget;
 use crate::mvcc::view::View;
-use crate::mvcc::wire::{self, KeyValue};
 use crate::pager::page::ReadPages;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{CallId, Config, Event, Replica, Work};
 use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
+use crate::sched::Budget;
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
 use crate::snapshot::bbolt::leases;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
+use crate::types::MemberId;
+use crate::wire::{self, KeyValue};
 
 const CLUSTER: u64 = 0xc1;
 
 fn restore_target(count: u64) -> RestoreTarget {
-    let initial_members =
-        (1..=count).map(|id| Member { id, name: format!("m{id}"), ..Member::default() }).collect();
+    let initial_members = (1..=count)
+        .map(|id| Member { id: MemberId(id), name: format!("m{id}"), ..Member::default() })
+        .collect();
     RestoreTarget {
-        identity: Identity { cluster: CLUSTER, member: 1 },
+        identity: Identity { cluster: CLUSTER, member: MemberId(1) },
         initial_members,
         wal: wal::Config::default(),
     }
@@ -68,7 +68,7 @@ impl RestoredMember {
     #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
     fn open(mut disk: MemDisk, target: &RestoreTarget) -> RestoredMember {
         let now = Instant::now();
-        let mut config = Config::new(CLUSTER, 1, 7);
+        let mut config = Config::new(CLUSTER, MemberId(1), 7);
         config.initial_members = target.initial_members.clone();
         let OpenedReplica { replica, warnings, is_new: fresh, .. } =
             open::open(config, &mut disk, None, 1 << 41, now).unwrap();
@@ -116,7 +116,7 @@ impl RestoredMember {
             while let Some(event) = self.replica.poll_event() {
                 if let Event::Applied { call: CallId(2), result, .. } = event {
                     result.unwrap();
-                    return self.replica.store().published().1.revision.0;
+                    return self.replica.store().published_revision().0;
                 }
             }
             if self.replica.raft().is_leader() && !std::mem::replace(&mut proposed, true) {
@@ -223,8 +223,8 @@ fn image(world: &World) -> (Vec<u8>, SnapshotMetadata) {
     auth.roles.insert_mut(b"caf\xe9".into(), Default::default());
     let metadata = SnapshotMetadata {
         compacted: view.compacted,
-        alarms: vec![(300, AlarmKind::NoSpace)],
-        members: vec![Member { id: 99, name: "old".into(), ..Member::default() }],
+        alarms: vec![(MemberId(300), AlarmKind::NoSpace)],
+        members: vec![Member { id: MemberId(99), name: "old".into(), ..Member::default() }],
         leases: leases::read_all(&view).unwrap(),
         auth,
         ..SnapshotMetadata::default()
@@ -253,7 +253,7 @@ fn restored_member_has_the_state_of_the_snapshot() {
     let (disk, state) = restore_file(&file, &target).unwrap();
     assert_eq!(state, StoreState { revision: Revision(12), compacted: Revision(8) });
     let mut member = RestoredMember::open(disk, &target);
-    assert_eq!(member.replica.store().published().1, state);
+    assert_eq!(member.replica.store().published_state(), state);
     for revision in 8..=12 {
         assert_eq!(member.read(|view| keys(view, revision)), world.read(|view| keys(view, revision)));
         assert_eq!(member.read(|view| hash(view, revision)), world.read(|view| hash(view, revision)));
@@ -290,11 +290,15 @@ fn restored_members_share_a_founding_only_if_snapshot_and_flags_are_equal() {
     };
     let target =
         |cluster, member| RestoreTarget { identity: Identity { cluster, member }, ..restore_target(3) };
-    let first = founding(b"a", &target(CLUSTER, 1), 0);
-    assert_eq!(first, founding(b"a", &target(CLUSTER, 2), 0));
-    assert_ne!(first, founding(b"b", &target(CLUSTER, 1), 0), "another snapshot with the same revision");
-    assert_ne!(first, founding(b"a", &target(CLUSTER + 1, 1), 0));
-    assert_ne!(first, founding(b"a", &target(CLUSTER, 1), 10));
+    let first = founding(b"a", &target(CLUSTER, MemberId(1)), 0);
+    assert_eq!(first, founding(b"a", &target(CLUSTER, MemberId(2)), 0));
+    assert_ne!(
+        first,
+        founding(b"b", &target(CLUSTER, MemberId(1)), 0),
+        "another snapshot with the same revision"
+    );
+    assert_ne!(first, founding(b"a", &target(CLUSTER + 1, MemberId(1)), 0));
+    assert_ne!(first, founding(b"a", &target(CLUSTER, MemberId(1)), 10));
 }
 
 /// The key and value of a row.
