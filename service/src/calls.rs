@@ -17,7 +17,7 @@ use slotmap::SlotMap;
 
 use crate::authn::Credentials;
 use crate::forward::ForwardedCall;
-use crate::ids::{CallKey, ConnId, Key};
+use crate::ids::{CallKey, ClientId, ConnId, Key};
 use crate::pins::Pin;
 use crate::response::StreamedResponse;
 use crate::route::Method;
@@ -31,14 +31,14 @@ use crate::watch::WatchCall;
 /// The stage that an open call has reached, with the resources that it holds there.
 #[derive(Debug)]
 pub enum CallState {
-    /// The request waits for a read index, a cache miss or the leader. Its handler then runs again.
+    /// The request waits for a read index, a cache miss, the leader or its turn to be proposed. Its handler then runs again.
     Held(HeldRequest),
     /// The request arrived while the store was being replaced, and has not been authenticated.
     Suspended(HeldRequest),
     /// An Auth request waits for its password to be hashed or verified.
     Password(Box<OwnedAuthRequest>),
     /// A scan is computing the response. The pin keeps the revision that it reads from being reclaimed.
-    Scanning { scan: ScanKind, _pin: Option<Pin> },
+    Scanning { scan: ScanKind, client: ClientId, _pin: Option<Pin> },
     /// A streamed response is being sent.
     Responding(Box<StreamedResponse>),
     /// A `Defragment` call or a physical compaction waits for reclaim.
@@ -52,7 +52,7 @@ pub enum CallState {
     /// An open `Health/Watch` call.
     HealthWatch,
     /// A task of the event loop serves a Lock or Election call. Dropping the guard cancels the task.
-    Concurrency { task_bytes: usize, _guard: CancelGuard },
+    Concurrency { request_bytes: usize, _guard: CancelGuard },
     /// The replica thread serves the call.
     Forwarded(ForwardedCall),
 }
@@ -128,6 +128,8 @@ impl Wait {
 pub enum ReplyKind {
     /// The outcome is sent as it is. If it has no content, the response is an empty message.
     Plain,
+    /// A write whose message has this many bytes also leaves the budget for proposals.
+    Write(usize),
     /// The response of `MemberAdd` also includes the new member.
     MemberAdd(Box<Member>),
     /// The outcome of `MemberPromote` is also counted.
@@ -142,6 +144,8 @@ pub struct Calls {
     states: BTreeMap<(u64, u64), CallState>,
     /// The key of a wait identifies its call to the replica.
     waits: SlotMap<Key, Wait>,
+    /// The calls that have a [`Wait::Resume`]. It is kept only in builds with debug assertions.
+    resuming: BTreeSet<(u64, u64)>,
     /// Number of calls in [`CallState::Responding`]. The event loop reads it in every iteration.
     responding: usize,
     /// The calls in [`CallState::AwaitingReclaim`], which are checked in every iteration.
@@ -172,6 +176,10 @@ impl Calls {
             CallState::AwaitingReclaim(_) => drop(self.awaiting_reclaim.remove(&call_key.map_key())),
             _ => {}
         }
+        debug_assert!(
+            self.responding + self.awaiting_reclaim.len() <= self.states.len(),
+            "{call_key:?} is still counted"
+        );
         Some(state)
     }
 
@@ -229,8 +237,15 @@ impl Calls {
     /// Returns the error of `start`.
     #[inline]
     pub fn wait<E>(&mut self, wait: Wait, start: impl FnOnce(CallId) -> Result<(), E>) -> Result<(), E> {
-        let key = self.waits.insert(wait);
-        start(CallId(key.to_u64())).inspect_err(|_| drop(self.waits.remove(key)))
+        if let Wait::Resume(call_key) = wait {
+            // Otherwise a late event could continue a later stage of the call.
+            debug_assert!(
+                self.resuming.insert(call_key.map_key()),
+                "{call_key:?} already waits to be resumed"
+            );
+        }
+        let id = CallId(self.waits.insert(wait).to_u64());
+        start(id).inspect_err(|_| drop(self.end_wait(id)))
     }
 
     /// Lets a call wait to be resumed if `start` returns `true` for the ID of that wait, and returns that result.
@@ -246,11 +261,19 @@ impl Calls {
 
     /// Ends and returns the wait with this ID. Returns `None` if it has already ended.
     pub fn end_wait(&mut self, id: CallId) -> Option<Wait> {
-        self.waits.remove(Key::from_u64(id.0))
+        let wait = self.waits.remove(Key::from_u64(id.0))?;
+        if let Wait::Resume(call_key) = wait {
+            debug_assert!(
+                self.resuming.remove(&call_key.map_key()),
+                "the wait of {call_key:?} was not listed"
+            );
+        }
+        Some(wait)
     }
 
     /// Ends all waits, because their events will not come. Returns the calls that were waiting.
     pub fn end_all_waits(&mut self) -> Vec<CallKey> {
+        self.resuming.clear();
         self.waits.drain().map(|(_, wait)| wait.call_key()).collect()
     }
 

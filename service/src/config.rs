@@ -52,4 +52,11 @@ pub struct Config {
     pub jwt: Option<Arc<Jwt>>,
     /// The limit on the memory held for clients, which the dispatchers of all threads share.
     pub client_memory: Arc<ClientMemory>,
+    /// The units of work that the input of one client may take in one event-loop iteration. It must be positive.
+    pub input_units: u32,
+}
+
+impl Config {
+    /// The usual value of [`Config::input_units`]. It amounts to about 1.6 ms, or 700 small requests.
+    pub const INPUT_UNITS: u32 = 16 << 10;
 }

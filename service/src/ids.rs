@@ -1,6 +1,9 @@
-//! The identifiers of connections and calls.
+//! The identifiers of connections, calls and clients.
+
+use core::net::{IpAddr, SocketAddr};
 
 use net::grpc;
+use net::usage::CallOrigin;
 use slotmap::{Key as _, KeyData};
 
 slotmap::new_key_type! {
@@ -48,6 +51,48 @@ impl CallKey {
     pub fn from_map_key((conn, call): (u64, u64)) -> CallKey {
         CallKey { conn: ConnId(Key::from_u64(conn)), call: grpc::CallId::from_u64(call) }
     }
+}
+
+/// Identifies a *client*, which is the unit between which the server shares its resources: a user or the name of
+/// a certificate, and otherwise a source address. A client may have any number of connections on any thread.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClientId {
+    /// All clients without a name or an address, such as those of a Unix socket.
+    #[default]
+    Unknown,
+    /// The hash of a name.
+    Name(u64),
+    /// A source address, without its port.
+    Address(IpAddr),
+}
+
+impl ClientId {
+    /// Returns the client with this user name or common name, of which the first 64 bytes count.
+    #[inline]
+    pub fn named(name: &str) -> ClientId {
+        // FNV-1a suffices, because an administrator or a certificate authority has chosen the name.
+        let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        ClientId::Name(name.bytes().take(64).fold(0xcbf2_9ce4_8422_2325, mix))
+    }
+
+    /// Returns the client at the address `remote`.
+    pub fn at(remote: Option<SocketAddr>) -> ClientId {
+        remote.map_or(ClientId::Unknown, |remote| ClientId::Address(remote.ip().to_canonical()))
+    }
+
+    /// Returns the client of a call.
+    pub fn of(origin: &CallOrigin) -> ClientId {
+        origin.user_name().map_or_else(|| ClientId::at(origin.client.address), |name| ClientId::named(name))
+    }
+}
+
+/// Where a call comes from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Source {
+    /// The client to which the call is charged.
+    pub client: ClientId,
+    /// The address of the connection, for the log.
+    pub remote: Option<SocketAddr>,
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@
 //! | Component | Responsibility |
 //! |---|---|
 //! | [`Connections`] | the protocol state, the output and the memory of each connection |
+//! | [`Admission`] | the part of `Connections` that charges clients for memory and work, and slows them down |
+//! | `WriteQueue`, `PasswordQueue` | the clients' turns at the Raft log and at bcrypt |
 //! | `Calls` | the state of every open call, and what it waits for |
 //! | `Reads` | scans, and the revisions that reads have pinned |
 //! | `Responder` | sending responses, in turns if they are large |
@@ -35,6 +37,7 @@ mod config;
 mod connections;
 mod dispatcher;
 mod error;
+mod fair_queue;
 pub mod forward;
 pub mod http;
 mod ids;
@@ -53,14 +56,17 @@ mod streams;
 mod turn;
 pub mod version;
 mod watch;
+mod write_queue;
 
 pub use authn::passwords::{PasswordJob, PasswordResult};
 pub use authn::{Caller, RootCheck};
 pub use config::{Config, WallClock};
-pub use connections::{ConnKind, Connections, HttpConnection, LocalCaller, LocalCalls, MemberCall};
+pub use connections::{
+    Admission, ConnKind, Connections, Delegation, HttpConnection, LocalCaller, LocalCalls, MemberCall,
+};
 pub use dispatcher::{ConcurrencyCall, Dispatcher};
 pub use error::RpcError;
-pub use ids::ConnId;
+pub use ids::{ClientId, ConnId};
 pub use memory::ClientMemory;
 pub use pins::Pin;
 pub use turn::SYSTEM_CALL_BYTES;

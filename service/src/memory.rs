@@ -1,26 +1,22 @@
 //! One limit on the memory that all threads hold for their clients.
 //!
 //! Each connection is charged for its streams, its incomplete and waiting requests, its watchers, the memory
-//! in which its responses are computed, and its unsent responses. `service/tests/client_memory` compares these
+//! in which its responses are computed, and its unsent responses. The tests in `client_memory` compare these
 //! charges with the real heap.
 //!
-//! When the total exceeds the limit, the connection that holds the most loses its largest
-//! calls, which fail with `RESOURCE_EXHAUSTED`. If that frees too little, the client is not reading what has
-//! already been sent, and its connection is closed. A well-behaved client holds almost nothing, so it is not
-//! the one chosen. A local call counts as a connection of its own.
+//! When the total exceeds the limit, the client that holds the most, on all of its connections and on all threads
+//! together, must give some up. This module finds that client.
 //!
 //! The threads share a [`ClientMemory`], but a request must not pay for writing to it. Each thread therefore
-//! keeps exact figures in its own [`MemoryAccount`], and publishes them only when its total has moved by a
-//! step. To find the thread with the largest connection, each one also publishes the *size class* of its own
-//! largest connection, which is the number of bits in its size.
+//! keeps exact figures in its own [`MemoryAccount`], and reports a figure only when it has moved by a step.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Number of size classes. Class 0 means that nothing is held.
-const CLASS_COUNT: usize = usize::BITS as usize + 1;
+use crate::ids::ClientId;
 
-/// Maximum amount by which the published total of a thread may differ from its real total.
+/// Maximum amount by which a figure that a thread has reported may differ from the real one.
 const STEP_BYTES_MAX: usize = 256 << 10;
 
 /// The limit on the memory held for clients, and the amount in use. All threads of a server share one.
@@ -28,15 +24,17 @@ const STEP_BYTES_MAX: usize = 256 << 10;
 pub struct ClientMemory {
     limit_bytes: usize,
     used_bytes: AtomicUsize,
-    /// For each size class, the number of threads whose largest connection is in it.
-    threads_by_class: [AtomicUsize; CLASS_COUNT],
+    /// The number of threads that have opened an account.
+    threads: AtomicUsize,
+    /// The bytes that each thread has reported for each client. Small amounts are missing.
+    by_client: Mutex<BTreeMap<(ClientId, usize), usize>>,
 }
 
 impl ClientMemory {
     /// Creates a limit of `limit_bytes`, of which nothing is in use.
     pub fn new(limit_bytes: usize) -> ClientMemory {
-        let threads_by_class = std::array::from_fn(|_| AtomicUsize::new(0));
-        ClientMemory { limit_bytes, used_bytes: AtomicUsize::new(0), threads_by_class }
+        let [used_bytes, threads] = [0, 0].map(AtomicUsize::new);
+        ClientMemory { limit_bytes, used_bytes, threads, by_client: Mutex::default() }
     }
 
     /// Returns the limit in bytes.
@@ -49,31 +47,46 @@ impl ClientMemory {
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Relaxed)
     }
+
+    fn by_client(&self) -> MutexGuard<'_, BTreeMap<(ClientId, usize), usize>> {
+        self.by_client.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The memory that one thread holds for one client.
+#[derive(Debug, Default)]
+pub struct ClientBytes {
+    held: usize,
+    reported: usize,
+}
+
+impl ClientBytes {
+    /// Returns the exact number of bytes.
+    pub fn held(&self) -> usize {
+        self.held
+    }
 }
 
 /// The memory held for the clients of one thread.
 #[derive(Debug)]
 pub struct MemoryAccount {
     shared: Arc<ClientMemory>,
+    /// The number of this thread in [`ClientMemory::by_client`].
+    thread: usize,
     bytes: usize,
-    /// Number of connections in each size class. The count of class 0 has no meaning.
-    conns_by_class: [usize; CLASS_COUNT],
-    /// The change of `bytes` at which it is published.
+    reported_bytes: usize,
+    /// The change of a figure at which it is reported.
     step_bytes: usize,
-    published_bytes: usize,
-    published_class: usize,
 }
 
 impl MemoryAccount {
     pub fn new(shared: Arc<ClientMemory>) -> MemoryAccount {
-        shared.threads_by_class[0].fetch_add(1, Relaxed);
         MemoryAccount {
-            step_bytes: (shared.limit_bytes / 256).min(STEP_BYTES_MAX),
+            step_bytes: (shared.limit_bytes / 256).clamp(1, STEP_BYTES_MAX),
+            thread: shared.threads.fetch_add(1, Relaxed),
             shared,
             bytes: 0,
-            conns_by_class: [0; CLASS_COUNT],
-            published_bytes: 0,
-            published_class: 0,
+            reported_bytes: 0,
         }
     }
 
@@ -82,81 +95,147 @@ impl MemoryAccount {
         self.bytes
     }
 
-    /// Records that a connection now holds `new` bytes instead of `old`.
-    pub fn record(&mut self, old: usize, new: usize) {
-        debug_assert!(self.bytes >= old, "released {old} bytes, but only {} are accounted", self.bytes);
-        self.bytes = self.bytes - old + new;
-        self.conns_by_class[size_class(old)] -= usize::from(old > 0);
-        self.conns_by_class[size_class(new)] += usize::from(new > 0);
-        if self.bytes.abs_diff(self.published_bytes) >= self.step_bytes {
-            self.publish();
+    /// Returns the limit for all threads together, in bytes.
+    pub fn limit_bytes(&self) -> usize {
+        self.shared.limit_bytes
+    }
+
+    /// Returns the number of threads that share the limit.
+    pub fn threads(&self) -> usize {
+        self.shared.threads.load(Relaxed)
+    }
+
+    /// Returns the bytes in use on all threads, as far as this thread knows.
+    #[inline]
+    pub fn used_bytes(&self) -> usize {
+        self.shared.used_bytes() - self.reported_bytes + self.bytes
+    }
+
+    /// Records that a connection of the client `id` now holds `new` bytes instead of `old`.
+    #[inline]
+    pub fn record(&mut self, id: ClientId, client: &mut ClientBytes, old: usize, new: usize) {
+        debug_assert!(
+            old <= client.held && client.held <= self.bytes,
+            "{old} of {client:?} released in {self:?}"
+        );
+        (self.bytes, client.held) = (self.bytes - old + new, client.held - old + new);
+        if self.bytes.abs_diff(self.reported_bytes) >= self.step_bytes {
+            self.report_total();
+        }
+        if client.held.abs_diff(client.reported) >= self.step_bytes || client.held == 0 && client.reported > 0
+        {
+            self.report_client(id, client);
         }
     }
 
-    fn publish(&mut self) {
+    fn report_total(&mut self) {
         // The addition wraps around, so it also subtracts.
-        self.shared.used_bytes.fetch_add(self.bytes.wrapping_sub(self.published_bytes), Relaxed);
-        self.published_bytes = self.bytes;
-        let class = self.conns_by_class.iter().rposition(|&count| count > 0).unwrap_or(0);
-        self.shared.threads_by_class[class].fetch_add(1, Relaxed);
-        self.shared.threads_by_class[self.published_class].fetch_sub(1, Relaxed);
-        self.published_class = class;
+        self.shared.used_bytes.fetch_add(self.bytes.wrapping_sub(self.reported_bytes), Relaxed);
+        self.reported_bytes = self.bytes;
     }
 
-    /// Returns whether the limit is exceeded and this thread is the one that must free memory.
-    pub fn must_free(&mut self) -> bool {
-        let limit = self.shared.limit_bytes;
-        if self.shared.used_bytes() - self.published_bytes + self.bytes <= limit {
-            return false;
+    #[cold]
+    fn report_client(&self, id: ClientId, client: &mut ClientBytes) {
+        let mut by_client = self.shared.by_client();
+        let before = match client.held {
+            0 => by_client.remove(&(id, self.thread)),
+            held => by_client.insert((id, self.thread), held),
+        };
+        assert_eq!(before.unwrap_or(0), client.reported, "the report for {id:?} has changed");
+        client.reported = client.held;
+    }
+
+    /// Returns the client whose memory this thread must free while the limit is exceeded, or `None` if that is up
+    /// to other threads. `clients` are the clients of this thread.
+    #[cold]
+    pub fn choose_client<'a>(
+        &mut self,
+        clients: impl Iterator<Item = (ClientId, &'a ClientBytes)>,
+    ) -> Option<ClientId> {
+        self.report_total();
+        let mut elsewhere = BTreeMap::<ClientId, usize>::new();
+        for (&(id, _), bytes) in
+            self.shared.by_client().iter().filter(|((_, thread), _)| *thread != self.thread)
+        {
+            *elsewhere.entry(id).or_default() += bytes;
         }
-        self.publish();
-        let larger = &self.shared.threads_by_class[self.published_class + 1..];
-        let has_largest = self.bytes > 0 && larger.iter().all(|threads| threads.load(Relaxed) == 0);
-        // The second condition keeps a bound while the thread with the largest connection is stalled.
-        has_largest || self.bytes > limit
+        // A client of which this thread holds only a sliver is left to the threads that hold the rest.
+        let totals =
+            clients.map(|(id, client)| (client.held + elsewhere.get(&id).unwrap_or(&0), client.held, id));
+        let candidates = totals.filter(|(total, held, _)| *held > 0 && held * 2 * self.threads() >= *total);
+        let (total, _, id) = candidates.max()?;
+        // The other threads' figures are up to a step too high. The second condition keeps a bound while the
+        // thread with the largest client is stalled.
+        let is_largest = elsewhere.values().all(|&other| other <= total + self.step_bytes);
+        (is_largest || self.bytes > self.shared.limit_bytes).then_some(id)
     }
 }
 
 impl Drop for MemoryAccount {
     fn drop(&mut self) {
-        self.shared.used_bytes.fetch_sub(self.published_bytes, Relaxed);
-        self.shared.threads_by_class[self.published_class].fetch_sub(1, Relaxed);
+        self.shared.used_bytes.fetch_sub(self.reported_bytes, Relaxed);
+        self.shared.by_client().retain(|(_, thread), _| *thread != self.thread);
     }
-}
-
-fn size_class(bytes: usize) -> usize {
-    (usize::BITS - bytes.leading_zeros()) as usize
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_the_thread_with_the_largest_connection_frees_memory() {
-        let shared = Arc::new(ClientMemory::new(1000));
-        let [mut one_large, mut many_small] = [(); 2].map(|()| MemoryAccount::new(Arc::clone(&shared)));
-        one_large.record(0, 400);
-        (0..6).for_each(|_| many_small.record(0, 100));
-        assert_eq!((one_large.must_free(), many_small.must_free()), (false, false));
-        many_small.record(0, 100);
-        assert_eq!((one_large.must_free(), many_small.must_free()), (true, false));
-        // If the other thread does not act, this one does so before it alone exceeds the limit further.
-        (0..4).for_each(|_| many_small.record(0, 100));
-        assert!(many_small.must_free());
-        drop(many_small);
-        assert_eq!((shared.used_bytes(), one_large.must_free()), (400, false));
-        one_large.record(400, 0);
-        assert_eq!(shared.used_bytes(), 0);
+    /// A thread whose clients are numbered.
+    struct Thread(MemoryAccount, BTreeMap<u64, ClientBytes>);
+
+    impl Thread {
+        fn new(shared: &Arc<ClientMemory>) -> Thread {
+            Thread(MemoryAccount::new(Arc::clone(shared)), BTreeMap::new())
+        }
+
+        fn hold(&mut self, client: u64, bytes: usize) {
+            let held = self.1.entry(client).or_default();
+            self.0.record(ClientId::Name(client), held, held.held(), bytes);
+        }
+
+        fn choose(&mut self) -> Option<ClientId> {
+            self.0.choose_client(self.1.iter().map(|(client, bytes)| (ClientId::Name(*client), bytes)))
+        }
     }
 
     #[test]
-    fn small_changes_are_not_published() {
+    fn largest_client_is_found_across_threads() {
+        let shared = Arc::new(ClientMemory::new(1000));
+        let [mut first, mut second, mut third] = [(); 3].map(|()| Thread::new(&shared));
+        // Client 1 is the largest on its own thread, but client 2 holds more in total.
+        first.hold(1, 400);
+        first.hold(2, 250);
+        second.hold(2, 250);
+        third.hold(2, 10);
+        third.hold(3, 100);
+        let offender = Some(ClientId::Name(2));
+        assert_eq!([first.choose(), second.choose(), third.choose()], [offender, offender, None]);
+        drop(second);
+        assert_eq!((shared.used_bytes(), first.choose()), (760, Some(ClientId::Name(1))));
+    }
+
+    #[test]
+    fn thread_that_exceeds_the_limit_alone_does_not_wait_for_another() {
+        let shared = Arc::new(ClientMemory::new(1000));
+        let [mut stalled, mut busy] = [(); 2].map(|()| Thread::new(&shared));
+        stalled.hold(0, 400);
+        (1..=10).for_each(|client| busy.hold(client, 100));
+        assert_eq!(busy.choose(), None);
+        busy.hold(1, 110);
+        assert_eq!(busy.choose(), Some(ClientId::Name(1)));
+    }
+
+    #[test]
+    fn small_changes_are_not_reported() {
         let shared = Arc::new(ClientMemory::new(512 << 20));
-        let mut account = MemoryAccount::new(Arc::clone(&shared));
-        account.record(0, STEP_BYTES_MAX - 1);
-        assert_eq!(shared.used_bytes(), 0);
-        account.record(0, 1);
-        assert_eq!(shared.used_bytes(), STEP_BYTES_MAX);
+        let mut thread = Thread::new(&shared);
+        thread.hold(1, STEP_BYTES_MAX - 1);
+        assert_eq!((shared.used_bytes(), shared.by_client().len()), (0, 0));
+        thread.hold(1, STEP_BYTES_MAX);
+        assert_eq!((shared.used_bytes(), shared.by_client().len()), (STEP_BYTES_MAX, 1));
+        thread.hold(1, 0);
+        assert_eq!((shared.used_bytes(), shared.by_client().len()), (0, 0));
     }
 }

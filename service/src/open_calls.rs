@@ -117,7 +117,8 @@ impl OpenCalls {
             }
             Some(CallState::Watch(call)) => (self.watches.retained_bytes(call), false),
             Some(CallState::KeepAlive(call)) => (call.retained_bytes(), false),
-            Some(CallState::Concurrency { task_bytes, .. }) => (*task_bytes, true),
+            // The steps of the task are charged as local calls.
+            Some(CallState::Concurrency { request_bytes, .. }) => (*request_bytes, true),
             Some(CallState::Forwarded(call)) => {
                 self.forwarder.as_ref().map_or((0, false), |forwarder| forwarder.charge_of(*call))
             }
@@ -127,11 +128,11 @@ impl OpenCalls {
         server.charge(call_key.call, bytes, is_working_memory);
     }
 
-    /// Frees memory until the total is within the limit, or another thread has a larger connection. No
-    /// connection may be in use.
+    /// Frees memory until the total is within the limit or another thread must act, and grants the credit that
+    /// has become free. No connection may be in use.
     #[inline]
-    pub fn enforce_memory_limit(&mut self) {
-        while let Some((conn, connection)) = self.connections.shrink_largest() {
+    pub fn balance_memory(&mut self) {
+        while let Some((conn, connection)) = self.connections.balance_memory() {
             self.restore(conn, connection);
         }
     }
@@ -217,9 +218,28 @@ impl OpenCalls {
         identity: Identity,
         request: Option<(&[u8], bool)>,
     ) {
+        if let Some((caller, _)) = &identity.authenticated {
+            head.source.client = caller.client(head.source.client);
+        }
         head.identity = (identity.credentials != Credentials::default()).then(|| Box::new(identity));
         let call = self.forwarder().begin(call_key, head, request);
         self.calls.insert(call_key, CallState::Forwarded(call));
+    }
+
+    /// Returns whether this is a frontend thread whose requests the replica thread does not take fast enough.
+    pub fn is_congested(&self) -> bool {
+        self.forwarder.as_ref().is_some_and(Forwarder::is_congested)
+    }
+
+    /// Fails a call because its client has exceeded `limit`, which is logged. The call's connection must not be in
+    /// use.
+    pub fn reject(&mut self, call_key: CallKey, limit: &'static str) {
+        let Some(connection) = self.connections.take(call_key.conn) else { return };
+        if connection.server.is_live(call_key.call) {
+            self.connections.admission_mut().record_rejection(limit, connection.source(call_key.call).remote);
+        }
+        self.connections.put_back(call_key.conn, connection);
+        self.end(call_key, &RpcError::from(ApiError::TooManyRequests).into());
     }
 
     /// Returns the forwarder and the forwarded call of a client's call, or `None` if it is not forwarded.
@@ -239,7 +259,7 @@ impl OpenCalls {
             self.with_call(call_key, |open, server| {
                 open.relay(now, (call, call_key), response, data, server)
             });
-            self.enforce_memory_limit();
+            self.balance_memory();
         }
         batch.reset_if_empty();
     }
@@ -272,14 +292,20 @@ impl OpenCalls {
                 server.send_message(id, copy);
                 (None, started)
             }
-            ForwardedResponse::Unary(timings) => {
+            ForwardedResponse::Unary(mut timings) => {
+                // The response counts the slowdown, of which a call has at most one.
+                if let Some(stages) = server.timings(id) {
+                    stages.slowed_by = timings.slowed_by.take().or(stages.slowed_by);
+                }
                 server.send_message(id, copy);
                 (Some(Status::OK), timings)
             }
             ForwardedResponse::End(status, timings) => (Some(status), timings),
         };
         if let Some(stages) = server.timings(id) {
-            *stages = CallTimings { responded: timings.responded.or(stages.responded), ..timings };
+            let (responded, slowed_by) =
+                (timings.responded.or(stages.responded), timings.slowed_by.or(stages.slowed_by));
+            *stages = CallTimings { responded, slowed_by, ..timings };
         }
         if let Some(status) = status {
             self.forwarder().on_end(call);

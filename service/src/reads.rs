@@ -1,10 +1,9 @@
 //! The reads that outlast an iteration: it runs the scans, and decides how long a read may hold up reclaim.
 //!
-//! In each iteration, the scans get slices in round-robin order, as far as the scheduler allows. After a cache
+//! In each iteration, the scans get slices in round-robin order by client, as far as the scheduler allows. After a cache
 //! miss, a scan leaves the queue until the data has been loaded. The queue holds only call keys; the scans
 //! themselves are in the call table.
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use engine::mvcc::scan::Budget;
@@ -15,7 +14,8 @@ use engine::types::Revision;
 use net::grpc::{Code, Status};
 
 use crate::calls::{CallState, Calls, Wait};
-use crate::ids::CallKey;
+use crate::fair_queue::FairQueue;
+use crate::ids::{CallKey, ClientId};
 use crate::open_calls::OpenCalls;
 use crate::pins::Pins;
 use crate::rpc::scan::{ScanKind, Slice};
@@ -36,8 +36,8 @@ const URGENT_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The scans and the pinned revisions of one thread.
 #[derive(Debug, Default)]
 pub struct Reads {
-    /// Scans that are ready for their next slice, in round-robin order. It may contain calls that have ended.
-    scans: VecDeque<CallKey>,
+    /// Scans that are ready for their next slice. It may contain calls that have ended.
+    scans: FairQueue<CallKey>,
     pins: Pins,
     /// Time of the last check for stalled responses.
     stall_checked_at: Option<Instant>,
@@ -57,21 +57,20 @@ impl Reads {
     }
 
     /// Makes `scan` the state of a call that has none, pins the revision that it reads, and queues it.
-    pub fn start(&mut self, call_key: CallKey, scan: ScanKind, calls: &mut Calls) {
+    pub fn start(&mut self, call_key: CallKey, client: ClientId, scan: ScanKind, calls: &mut Calls) {
         let pin = scan.pinned_revision().map(|revision| self.pins.pin(revision));
-        calls.insert(call_key, CallState::Scanning { scan, _pin: pin });
-        self.resume(call_key);
+        calls.insert(call_key, CallState::Scanning { scan, client, _pin: pin });
+        self.resume(call_key, client);
     }
 
     /// Queues a scan for its next slice.
-    pub fn resume(&mut self, call_key: CallKey) {
-        debug_assert!(self.scans.back() != Some(&call_key), "{call_key:?} is queued twice");
-        self.scans.push_back(call_key);
+    pub fn resume(&mut self, call_key: CallKey, client: ClientId) {
+        self.scans.push(client, call_key);
     }
 
     /// Forgets all scans. Their calls must have ended.
     pub fn clear(&mut self) {
-        self.scans.clear();
+        self.scans = FairQueue::default();
     }
 
     /// Runs slices until a scan is complete, and returns its call and its response. Returns `None` once the
@@ -87,7 +86,7 @@ impl Reads {
         store: &mut impl ReadStore,
     ) -> Result<Option<(CallKey, Reply)>, Fatal> {
         while let Budget(left @ 1..) = store.scheduler().grant(Task::Scan)
-            && let Some(call_key) = self.scans.pop_front()
+            && let Some(call_key) = self.scans.pop()
         {
             let slice = left.min(QUANTUM);
             let mut budget = Budget(slice);
@@ -115,14 +114,14 @@ impl Reads {
         calls: &mut Calls,
         store: &mut impl ReadStore,
     ) -> Result<Option<Reply>, Fatal> {
-        let Some(CallState::Scanning { scan, .. }) = calls.get_mut(call_key) else {
+        let Some(&mut CallState::Scanning { ref mut scan, client, .. }) = calls.get_mut(call_key) else {
             unreachable!("the open call {call_key:?} is queued without a scan")
         };
         match scan.advance(now, store, budget) {
-            Ok(Slice::More) => self.resume(call_key),
+            Ok(Slice::More) => self.resume(call_key, client),
             Ok(Slice::Next(scan)) => {
                 calls.take(call_key);
-                self.start(call_key, scan, calls);
+                self.start(call_key, client, scan, calls);
             }
             Ok(Slice::Done(reply)) => return Ok(calls.take(call_key).map(|_| reply)),
             Err(Stop::Rejected(error)) => return Ok(calls.take(call_key).map(|_| Reply::Error(error))),

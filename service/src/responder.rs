@@ -3,9 +3,8 @@
 //! A small response is written to its connection at once. Every other one becomes a [`StreamedResponse`]. The
 //! first quantum of such a response, and of a watch stream that had nothing left to send, is foreground work: it
 //! runs as soon as the call is writable. Most calls need no more. Everything after that is bulk work, or
-//! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task.
-
-use std::collections::VecDeque;
+//! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task, in which the
+//! clients take turns.
 
 use engine::mvcc::history::cold::REQUESTED_RECORDS_MIN;
 use engine::mvcc::scan::Budget;
@@ -18,6 +17,7 @@ use net::grpc::Status;
 
 use crate::calls::{CallState, Calls, Wait};
 use crate::connections::Transport;
+use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ConnId};
 use crate::open_calls::OpenCalls;
 use crate::pins::{self, Pins};
@@ -41,7 +41,7 @@ const TASKS: [Task; 3] = [Task::Send, Task::Stream, Task::ClientSnapshot];
 #[derive(Debug)]
 pub struct Responder {
     /// The calls that wait for a turn, in one queue for each of [`TASKS`]. Some of them may have ended.
-    queues: [VecDeque<CallKey>; TASKS.len()],
+    queues: [FairQueue<CallKey>; TASKS.len()],
     /// The call that has just been taken from its queue.
     current: Option<CallKey>,
     pins: Pins,
@@ -166,7 +166,7 @@ impl Responder {
         }
         for task in TASKS {
             while store.scheduler().grant(task).0 > 0
-                && let Some(call_key) = self.queue(task).pop_front()
+                && let Some(call_key) = self.queue(task).pop()
             {
                 let Some((state, _)) = send_state(&mut open.calls, call_key) else { continue };
                 assert!(
@@ -180,7 +180,7 @@ impl Responder {
                 });
                 self.current = None;
                 filled.transpose()?;
-                open.enforce_memory_limit();
+                open.balance_memory();
             }
         }
         Ok(())
@@ -197,7 +197,7 @@ impl Responder {
         let Some(mut connection) = open.connections.take(conn) else { return Ok(()) };
         let outcome = self.fill_writable(conn, open, &mut connection.server, store);
         open.connections.put_back(conn, connection);
-        open.enforce_memory_limit();
+        open.balance_memory();
         outcome
     }
 
@@ -233,7 +233,7 @@ impl Responder {
                 )?;
             } else {
                 state.is_queued = true;
-                self.queue(task).push_back(call_key);
+                self.queue(task).push(server.client(call), call_key);
             }
         }
         Ok(())
@@ -268,8 +268,7 @@ impl Responder {
             TurnEnd::Miss(miss) => {
                 open.calls.wait(Wait::Resume(call_key), |id| store.fetch(miss, id))?;
                 loaded_bytes = SYSTEM_CALL_BYTES;
-                if let Some(CallState::Responding(response)) = open.calls.get_mut(call_key) {
-                    response.send.is_loading = true;
+                if let Some(CallState::Responding(response)) = open.calls.get(call_key) {
                     loaded_bytes += prefetch(response.upcoming_after_miss(), store)?;
                 }
             }
@@ -285,13 +284,14 @@ impl Responder {
         store.scheduler().charge(task, steps);
         store.scheduler().charge_bytes(task, bytes);
         if let Some((state, _)) = send_state(&mut open.calls, call_key) {
+            state.is_loading = matches!(end, TurnEnd::Miss(_));
             let used = state.used.saturating_add(steps + (bytes / BYTES_PER_UNIT) as u32);
             state.used = if matches!(end, TurnEnd::Drained) { 0 } else { used };
         }
         Ok(())
     }
 
-    fn queue(&mut self, task: Task) -> &mut VecDeque<CallKey> {
+    fn queue(&mut self, task: Task) -> &mut FairQueue<CallKey> {
         &mut self.queues[TASKS.iter().position(|other| *other == task).expect("the task produces output")]
     }
 

@@ -192,6 +192,12 @@ impl Route {
 }
 
 impl Method {
+    /// Returns whether a call of this method may wait for as long as another client holds a lock or is the leader
+    /// of an election.
+    pub fn waits_for_other_clients(self) -> bool {
+        matches!(self, Method::Lock | Method::ElectionCampaign | Method::ElectionObserve)
+    }
+
     /// Returns whether a learner serves this method.
     pub fn on_learner(self) -> OnLearner {
         match self {

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::auth::permission::Access;
-use crate::auth::{Auth, Principal};
+use crate::auth::{Auth, AuthRequest, Principal};
 use crate::error::ApiError;
 use crate::lease::record;
 use crate::mvcc::CacheMiss;
@@ -67,6 +67,33 @@ impl AuthorizeTask {
             Err(Stop::Missed(miss)) => Err(miss),
             Err(Stop::OutOfBudget) => Ok(Progress::More),
         }
+    }
+}
+
+/// Checks that `write` does not fail because `principal` is anonymous, does not exist or was authenticated at an
+/// outdated auth revision. Authentication must be enabled. The check takes constant time.
+///
+/// # Errors
+///
+/// Returns the error with which the write would be denied. An anonymous write is denied even if it has no effect,
+/// unless it is a login.
+pub fn check_credentials<R: ReadPages>(
+    auth: &Auth,
+    view: &View<'_, R>,
+    principal: Principal<'_>,
+    write: &Write<'_>,
+) -> Result<(), ApiError> {
+    match (principal, write) {
+        (_, Write::Auth(AuthRequest::Authenticate(..))) => Ok(()),
+        (Principal::Anonymous, _) => Err(ApiError::UserEmpty),
+        (Principal::User(name, revision), _) if revision < auth.revision || !auth.has_user(name) => {
+            // The first check of a key range fails, if the write has one.
+            match AuthorizeTask::default().advance(auth, view, principal, write, &mut Budget(1)) {
+                Ok(Progress::Done(decision)) => decision,
+                Ok(Progress::More) | Err(_) => Ok(()),
+            }
+        }
+        (Principal::User(..) | Principal::Member, _) => Ok(()),
     }
 }
 

@@ -138,6 +138,11 @@ impl Auth {
         }
     }
 
+    /// Returns whether a user with this name exists.
+    pub fn has_user(&self, name: &str) -> bool {
+        self.users.contains_key(name.as_bytes())
+    }
+
     /// Checks that the caller has presented credentials.
     ///
     /// # Errors

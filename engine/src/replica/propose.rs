@@ -24,7 +24,7 @@ use raft::{EntryKind, LogPosition, MemberId, ProposeError, Term};
 use super::pending::PendingRequests;
 use super::write_timings::{BatchTimings, WriteTimings};
 use super::{CallId, Caller, Event, InternalCall, Replica};
-use crate::apply::{ApplyResult, quota};
+use crate::apply::{ApplyResult, authorize, quota};
 use crate::auth::Principal;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
@@ -273,6 +273,36 @@ impl Replica {
         }
         self.raise_no_space_alarm(now);
         Err(ApiError::NoSpace)
+    }
+
+    /// Returns how many writes of its own clients this member should have pending, and their total size in bytes.
+    ///
+    /// Both are an eighth of the limits beyond which the leader rejects proposals, so that the members of a
+    /// cluster do not reach those limits together. Further writes should wait before they are admitted.
+    pub fn write_capacity(&self) -> (usize, usize) {
+        let raft = &self.config.raft;
+        (raft.apply_gap_max.div_ceil(8) as usize, raft.uncommitted_bytes_max.div_ceil(8) as usize)
+    }
+
+    /// Checks that `principal` has the credentials that `write` needs, so that a write without them need not be
+    /// proposed. The permissions of a valid user are checked only when the write is applied. `message_len` is the
+    /// size in bytes of the client's message.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which the write would fail if it were applied now. This member may lag behind a
+    /// change of the users, so the error is final only after a read index.
+    #[inline]
+    pub fn check_credentials(
+        &self,
+        principal: Principal<'_>,
+        write: &Write<'_>,
+        message_len: usize,
+    ) -> Result<(), ApiError> {
+        if !self.auth().enabled || message_len + PROPOSAL_OVERHEAD_BYTES > self.config.request_bytes_max {
+            return Ok(());
+        }
+        authorize::check_credentials(self.auth(), &self.view(), principal, write)
     }
 
     /// Admits a write on behalf of the member itself, which is exempt from authorization. See

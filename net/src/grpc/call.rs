@@ -12,7 +12,9 @@ use super::frame::PREFIX_LEN;
 use super::metadata::{Metadata, MethodId, MethodKind};
 use super::stats::{CallStats, CallTimings, CompletedCall};
 use super::status::Code;
-use crate::h2::abuse::{FREE_SLOT_COST_BYTES, STREAM_COST_BYTES, WARM_SLOT_COUNT_MAX};
+use crate::h2::abuse::{
+    FREE_SLOT_COST_BYTES, MESSAGE_PROGRESS_BYTES_MIN, STREAM_COST_BYTES, WARM_SLOT_COUNT_MAX,
+};
 use crate::h2::{Connection, StreamKey};
 use crate::usage::{CallOrigin, ClientInfo, Traffic};
 use std::rc::Rc;
@@ -83,6 +85,9 @@ pub(super) struct Call {
     /// Whether the server's heap of message deadlines has an entry for this streaming call, possibly for an
     /// earlier message.
     pub(super) has_timer: bool,
+    /// The length of `inbox` when the deadline of the message was last set, or `None` if the call has been granted
+    /// credit since.
+    pub(super) checked_len: Option<u32>,
     pub(super) half_closed: bool,
     pub(super) headers_sent: bool,
     /// Bytes of the response message announced by `begin_message` that have not been pushed yet.
@@ -113,6 +118,7 @@ impl Call {
             unmetered: Traffic::default(),
             message_deadline: None,
             has_timer: false,
+            checked_len: None,
             half_closed: false,
             headers_sent: false,
             message_left: 0,
@@ -202,6 +208,26 @@ impl Call {
     pub(super) fn needs_message_deadline(&self) -> bool {
         let has_partial_message = self.inbox.len() > self.inbox_read;
         self.kind == MethodKind::Streaming && has_partial_message && self.message_deadline.is_none()
+    }
+
+    /// Returns whether the incomplete message has made progress since the previous call of this method.
+    pub(super) fn take_progress(&mut self) -> bool {
+        let len = self.inbox.len() - self.inbox_read;
+        let before = self.checked_len.replace(len as u32);
+        before.is_none_or(|before| len >= before as usize + MESSAGE_PROGRESS_BYTES_MIN)
+    }
+
+    /// Appends to the inbox. Its capacity doubles as usual, but not beyond the end of a message that fills it.
+    pub(super) fn receive(&mut self, payload: &[u8]) {
+        let len = self.inbox.len() + payload.len();
+        if len > self.inbox.capacity()
+            && let Some(&[_, a, b, c, d]) = self.inbox[self.inbox_read..].first_chunk()
+            && let end = self.inbox_read + PREFIX_LEN + u32::from_be_bytes([a, b, c, d]) as usize
+            && (len..2 * self.inbox.capacity()).contains(&end)
+        {
+            self.inbox.reserve_exact(end - self.inbox.len());
+        }
+        self.inbox.extend_from_slice(payload);
     }
 
     /// Updates the connection's memory accounting with the memory that the call holds now.

@@ -5,7 +5,7 @@
 //! `service::http`, as it does for HTTP/1.1.
 
 use super::call::CallId;
-use crate::h2::{Connection, Reason, abuse::MEMORY_FULL};
+use crate::h2::{Connection, Reason, abuse::MEMORY_FULL, abuse::MESSAGE_PROGRESS_BYTES_MIN};
 use crate::hpack::{FieldList, FieldName};
 
 /// Maximum number of non-gRPC HTTP requests in flight on one connection. Further streams are refused.
@@ -95,8 +95,8 @@ impl HttpRequest {
 
 /// The non-gRPC HTTP requests of one connection whose responses have not ended yet.
 ///
-/// A request whose body never ends occupies one of the [`HTTP_REQUESTS_MAX`] entries, and its body counts
-/// towards the connection's memory limit.
+/// A request whose body is incomplete occupies one of the [`HTTP_REQUESTS_MAX`] entries, and its body counts
+/// towards the connection's memory limit. It has the same deadline as an incomplete gRPC message.
 #[derive(Debug, Default)]
 pub(super) struct HttpRequests(Vec<PendingRequest>);
 
@@ -109,6 +109,8 @@ struct PendingRequest {
     is_complete: bool,
     /// The memory accounted to the connection for the headers and the body.
     accounted_bytes: usize,
+    /// The length of the body when its progress was last checked, or `None` if it has been granted credit since.
+    checked_len: Option<usize>,
 }
 
 impl HttpRequests {
@@ -124,6 +126,7 @@ impl HttpRequests {
             request: Some(request),
             is_complete,
             accounted_bytes,
+            checked_len: None,
         });
     }
 
@@ -150,6 +153,34 @@ impl HttpRequests {
         http.account_memory(added, 0);
         pending.accounted_bytes += added;
         pending.is_complete = is_end || request.body.len() > len_max;
+        let len = request.body.len();
+        if pending.is_complete {
+            return http.end_message(call.0, len);
+        }
+        let room = len_max + 1 - len;
+        let missing = http.body_left(call.0).map_or(room, |left| left.min(room as u64) as usize);
+        http.expect_data(call.0, missing, len + missing);
+    }
+
+    /// Returns whether the body of a request has not ended.
+    pub(super) fn is_incomplete(&self, call: CallId) -> bool {
+        self.0.iter().any(|pending| pending.call == call && !pending.is_complete)
+    }
+
+    /// Returns whether the body of a request has made progress since the previous call of this method, or `None`
+    /// if no more of it is expected.
+    pub(super) fn take_progress(&mut self, call: CallId) -> Option<bool> {
+        let pending = self.0.iter_mut().rfind(|pending| pending.call == call && !pending.is_complete)?;
+        let len = pending.request.as_ref()?.body.len();
+        Some(pending.checked_len.replace(len).is_none_or(|before| len >= before + MESSAGE_PROGRESS_BYTES_MIN))
+    }
+
+    /// Records that a request has been granted credit, which counts as progress.
+    pub(super) fn on_credit(&mut self, call: CallId) {
+        self.0
+            .iter_mut()
+            .filter(|pending| pending.call == call)
+            .for_each(|pending| pending.checked_len = None);
     }
 
     /// Drops a request whose stream was reset. A request that the caller already has is kept until the caller

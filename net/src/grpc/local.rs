@@ -9,7 +9,9 @@
 //! [`UNREAD_BYTES_MAX`] bytes of complete messages wait for the caller.
 //!
 //! A caller that holds memory for its client, as the JSON gateway does, adds it to the call with
-//! [`LocalCall::charge`]. If the memory limit is exceeded and the call holds the most, it is *evicted*.
+//! [`LocalCall::charge`], and its work with [`LocalCall::charge_work`]. If the memory limit is exceeded, a call of
+//! the client that holds the most is *evicted*. Before a caller reads a large request, it waits for
+//! [`LocalCall::poll_reserved`], which takes the place of flow-control credit.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -22,8 +24,9 @@ use super::call::{Call, CallId, CallPhase};
 use super::frame::{self, PREFIX_LEN};
 use super::metadata::{Metadata, MethodId, MethodKind};
 use super::server::{DEADLINE_TEXT, Event};
-use super::stats::{CallStats, CallTimings};
+use super::stats::{CallStats, CallTimings, Resource};
 use super::status::{Code, Status};
+use crate::h2::BYTES_PER_UNIT;
 use crate::usage::{CallOrigin, ClientInfo};
 
 /// A streamed response pauses while this many bytes of complete messages have not been read.
@@ -31,9 +34,6 @@ pub const UNREAD_BYTES_MAX: usize = 64 << 10;
 
 /// The ID that every local call has within its [`LocalServer`].
 pub const LOCAL_CALL_ID: CallId = CallId::from_u64(1);
-
-/// Maximum number of request messages that one call delivers before other work gets a turn.
-const MESSAGES_PER_TURN: usize = 256;
 
 /// Estimated memory of a queued message in addition to its contents, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 48;
@@ -67,6 +67,11 @@ impl ReadyCalls {
     /// Returns the number of ready calls.
     pub fn count(&self) -> usize {
         self.keys.borrow().len()
+    }
+
+    /// Makes the call with this key ready again, after the service layer has put off its turn.
+    pub fn push(&self, key: u64) {
+        self.keys.borrow_mut().push_back(key);
     }
 
     /// Removes the oldest ready call and returns the key that was passed to [`LocalServer::open`].
@@ -118,6 +123,12 @@ struct Shared {
     input_bytes: usize,
     /// Whether either of these has grown since the service layer last compared it with the memory limit.
     is_charge_unchecked: bool,
+    /// The units of work that the caller has done since the last turn.
+    caller_work: u32,
+    /// The bytes for which the caller waits in [`LocalCall::poll_reserved`], or 0.
+    wanted_bytes: usize,
+    /// The bytes that have been reserved for the caller's request, until its response begins.
+    reserved_bytes: usize,
     /// The data of [`LocalCall::store`], of which the first `stored_taken` bytes have been returned.
     stored: Vec<u8>,
     stored_taken: usize,
@@ -234,6 +245,29 @@ impl LocalCall {
         }
     }
 
+    /// Charges `units` of work, of about 100 ns each, that the caller does for its client. [`Self::poll_charged`]
+    /// then waits until it is that client's turn.
+    pub fn charge_work(&self, units: u32) {
+        let mut shared = self.shared.borrow_mut();
+        (shared.caller_work, shared.is_charge_unchecked) = (shared.caller_work.saturating_add(units), true);
+        shared.wake_server();
+    }
+
+    /// Asks to receive a request of at most `bytes` bytes from the client, and releases any earlier reservation.
+    /// The new one lasts until the first response or the end of the call.
+    pub fn reserve(&self, bytes: usize) {
+        let mut shared = self.shared.borrow_mut();
+        (shared.wanted_bytes, shared.reserved_bytes) = (bytes, 0);
+        shared.wake_server();
+    }
+
+    /// Polls until the last [`Self::reserve`] has been granted, or the call has ended.
+    pub fn poll_reserved(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut shared = self.shared.borrow_mut();
+        shared.reader = Some(context.waker().clone());
+        if shared.wanted_bytes == 0 || shared.status.is_some() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
     /// Polls until the last [`Self::charge`] has been compared with the memory limit. The task is also woken
     /// if the call is evicted later.
     ///
@@ -304,8 +338,8 @@ pub struct LocalServer {
     stats: Rc<CallStats>,
     message_len_max: usize,
     deadline: Option<Instant>,
-    /// The number of request messages that may still be delivered in this turn.
-    messages_left: usize,
+    /// The units of work that may still be spent in this turn.
+    work_left: i64,
     /// The response message that is being assembled from chunks.
     partial: Vec<u8>,
     /// The total length of all responses so far, including their gRPC prefixes.
@@ -338,7 +372,7 @@ impl LocalServer {
             stats,
             message_len_max,
             deadline,
-            messages_left: 0,
+            work_left: 0,
             partial: Vec::new(),
             sent_bytes: 0,
             wants_writable: false,
@@ -347,20 +381,48 @@ impl LocalServer {
         (server, LocalCall { shared, has_ended: false })
     }
 
-    /// Starts a turn after the call was taken from [`ReadyCalls`]. Returns `false` if the caller has dropped
-    /// its end, in which case this end must be closed.
-    pub fn begin_turn(&mut self) -> bool {
-        self.messages_left = MESSAGES_PER_TURN;
+    /// Returns whether the caller has dropped its end, in which case this end must be closed.
+    pub fn is_dropped(&self) -> bool {
+        self.shared.borrow().is_dropped
+    }
+
+    /// Returns the units of work that may still be spent in this turn, for the service layer to lower.
+    pub fn work_left(&mut self) -> &mut i64 {
+        &mut self.work_left
+    }
+
+    /// Returns the bytes that the caller waits to reserve, or 0, and the bytes that it has reserved.
+    pub fn reservation(&self) -> (usize, usize) {
+        let shared = self.shared.borrow();
+        if self.is_live() { (shared.wanted_bytes, shared.reserved_bytes) } else { (0, 0) }
+    }
+
+    /// Grants the reservation for which the caller waits. If `has_waited` is set, the call counts as slowed down.
+    pub fn grant_credit(&mut self, has_waited: bool) {
+        self.call.timings.slowed_by = has_waited.then_some(Resource::Memory);
         let mut shared = self.shared.borrow_mut();
+        shared.reserved_bytes = std::mem::take(&mut shared.wanted_bytes);
+        shared.wake_caller();
+    }
+
+    /// Releases the reservation of a call whose response may not come for a long time.
+    pub fn release_credit(&mut self) {
+        self.shared.borrow_mut().reserved_bytes = 0;
+    }
+
+    /// Starts a turn of `units` units of work after the call was taken from [`ReadyCalls`]. The work that the
+    /// caller has charged comes first.
+    pub fn begin_turn(&mut self, units: i64) {
+        let mut shared = self.shared.borrow_mut();
+        self.work_left = units - i64::from(std::mem::take(&mut shared.caller_work));
         shared.is_ready = false;
         // The caller runs only after the turn, by which time the memory limit has been enforced.
         if std::mem::take(&mut shared.is_charge_unchecked) {
             shared.wake_caller();
         }
-        !shared.is_dropped
     }
 
-    /// Returns the next event of this turn.
+    /// Returns the next event of this turn. If the turn is used up, the service layer must start another one.
     pub fn poll_event(&mut self, now: Instant) -> Option<Event<'_>> {
         let (call, method) = (self.call.id, self.call.method);
         self.call.inbox = Vec::new();
@@ -379,16 +441,15 @@ impl LocalServer {
         if self.call.phase == CallPhase::Done || !has_input {
             return None;
         }
-        if self.messages_left == 0 {
-            shared.wake_server();
+        if self.work_left <= 0 {
             return None;
         }
-        self.messages_left -= 1;
         let Some(message) = shared.requests.pop() else {
             self.call.half_closed = true;
             return Some(Event::HalfClosed { call });
         };
         self.call.on_message(&message, &self.stats);
+        self.work_left -= (message.len() / BYTES_PER_UNIT) as i64;
         self.call.inbox = message;
         if self.call.kind == MethodKind::Streaming {
             return Some(Event::Message { call, method, message: &self.call.inbox });
@@ -486,6 +547,7 @@ impl LocalServer {
         self.sent_bytes += PREFIX_LEN;
         let mut shared = self.shared.borrow_mut();
         shared.responses.push(std::mem::take(&mut self.partial));
+        shared.reserved_bytes = 0;
         shared.wake_caller();
     }
 

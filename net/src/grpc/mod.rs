@@ -62,7 +62,8 @@
 //!
 //! The behaviour was compared frame by frame with grpc-go 1.71. The remaining differences are deliberate:
 //!
-//! - Flow-control credit is returned in larger steps, and no PINGs are sent to estimate the bandwidth.
+//! - Flow-control credit is returned in larger steps, and no PINGs are sent to estimate the bandwidth. The
+//!   caller may withhold it; see [`crate::h2::Connection::manage_credit`].
 //! - HTTP/2 rules are enforced more strictly. A `te` other than `trailers`, a missing `:path` or `:scheme`, a
 //!   wrong `content-length`, and frames for idle or closed streams are errors.
 //! - Binary (`-bin`) headers, which etcd does not use, are not decoded.

@@ -47,12 +47,13 @@ pub const WRITE_STALL_TIME_MAX: Duration = Duration::from_secs(120);
 /// pending output is first observed.
 pub const WRITE_STALL_CHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// Time allowed to receive one gRPC message.
+/// Time in which an incomplete request message must grow by [`MESSAGE_PROGRESS_BYTES_MIN`] or be completed.
 ///
-/// It is measured from the headers for a call with a single request, and from the first byte of each message
-/// for a streaming call. At 1 MB/s, the largest message allowed by default takes less than a tenth of this
-/// time.
+/// It is first measured from the headers for a call with a single request, and from the first byte of each
+/// message for a streaming call. Time in which the server withholds credit does not count.
 pub const MESSAGE_TIME_MAX: Duration = Duration::from_secs(60);
+/// The number of bytes that count as progress in receiving a message.
+pub const MESSAGE_PROGRESS_BYTES_MIN: usize = 16 << 10;
 
 /// Length of the interval to which the frame count limits apply. The counters restart after each interval.
 pub const COUNTER_INTERVAL: Duration = Duration::from_secs(10);
@@ -121,11 +122,15 @@ pub fn remedy(limit: &str) -> &'static str {
              or use more connections"
         }
         MEMORY_FULL_ALL => {
-            "this connection held the most memory; check that its client reads its responses, reduce its \
+            "this client held the most memory; check that it reads its responses, reduce its \
              watchers and concurrent requests, or raise --kontiki-client-memory-bytes"
         }
         "handshake timeout" | "header timeout" | MESSAGE_TIMEOUT => {
             "the client did not finish sending in time; check for a hung client or a slow network"
+        }
+        PASSWORD_QUEUE_FULL => {
+            "this client has the most logins waiting for a password check; make it reuse its token, or lower \
+             --bcrypt-cost and set the passwords again"
         }
         "write stalled" => "the client is not reading its responses; check whether it is hung or overloaded",
         "keepalive timeout" => {
@@ -141,9 +146,11 @@ pub const HEADERS_TOO_LARGE: &str = "header list too large";
 pub const TOO_MANY_STREAMS: &str = "too many streams";
 /// Limit name reported when a stream or message is rejected because of [`MEMORY_BYTES_MAX`].
 pub const MEMORY_FULL: &str = "connection holds too much memory";
-/// Limit name and GOAWAY debug data for the connection that holds the most memory when all connections
+/// Limit name and GOAWAY debug data for a connection of the client that holds the most memory when all clients
 /// together exceed their limit.
 pub const MEMORY_FULL_ALL: &str = "connections hold too much memory";
+/// Limit name reported when a call is rejected because too many passwords wait to be hashed or verified.
+pub const PASSWORD_QUEUE_FULL: &str = "password queue is full";
 /// Limit name reported when a call fails because of [`MESSAGE_TIME_MAX`].
 pub const MESSAGE_TIMEOUT: &str = "message timeout";
 

@@ -3,9 +3,10 @@
 //! A send window can become negative, because the peer may lower SETTINGS_INITIAL_WINDOW_SIZE after data has
 //! been sent.
 //!
-//! Receive windows are not used to limit memory: the message size limit and the connection's memory limit do
-//! that. Credit is therefore returned as soon as half of a window has been consumed. The window also doubles
-//! each time, up to a maximum, so that it soon stops limiting the speed of an upload.
+//! Credit for a receive window is normally returned as soon as half of it has been consumed. The window also
+//! doubles each time, up to a maximum, so that it soon stops limiting the speed of an upload. The connection
+//! withholds the credit of a stream while its client must be slowed down (see `connection::credit`), and a
+//! receive window can then become negative too.
 
 use super::settings::WINDOW_MAX;
 
@@ -43,7 +44,7 @@ impl SendWindow {
 /// The number of bytes that this side currently allows the peer to send.
 #[derive(Clone, Copy, Debug)]
 pub struct RecvWindow {
-    available: u32,
+    available: i64,
     /// Bytes received since credit was last returned. `available + consumed == size`, unless [`Self::ensure`]
     /// has granted extra credit.
     consumed: u32,
@@ -54,16 +55,34 @@ pub struct RecvWindow {
 impl RecvWindow {
     /// Creates a window of `size` bytes that may grow to `size_max` bytes. `size` must not exceed `size_max`.
     pub fn new(size: u32, size_max: u32) -> RecvWindow {
-        RecvWindow { available: size, consumed: 0, size, size_max }
+        RecvWindow { available: size.into(), consumed: 0, size, size_max }
     }
 
-    /// Records that `bytes` bytes were received. Returns `false` if the peer exceeded the window.
+    /// Records that `bytes` bytes were received. Returns `false` if the peer exceeded the window by more than `slack`
+    /// bytes, which is the size of a reduction that it may not have seen yet.
     #[must_use]
-    pub fn take(&mut self, bytes: usize) -> bool {
-        let Some(left) = (self.available as usize).checked_sub(bytes) else { return false };
-        self.available = left as u32;
-        self.consumed += bytes as u32;
+    pub fn take(&mut self, bytes: usize, slack: u32) -> bool {
+        if bytes > 0 && bytes as i64 > self.available + i64::from(slack) {
+            return false;
+        }
+        self.available -= bytes as i64;
+        self.consumed = self.consumed.saturating_add(bytes as u32).min(self.size_max);
         true
+    }
+
+    /// Applies a change of SETTINGS_INITIAL_WINDOW_SIZE by `bytes`.
+    pub fn shift(&mut self, bytes: i64) {
+        self.available += bytes;
+    }
+
+    /// Returns whether the peer may send at least `bytes` bytes.
+    pub fn allows(&self, bytes: usize) -> bool {
+        self.available >= bytes as i64
+    }
+
+    /// Keeps the window from growing beyond `size_max` bytes, or beyond its current size if that is more.
+    pub fn limit_growth(&mut self, size_max: u32) {
+        self.size_max = self.size_max.min(size_max).max(self.size);
     }
 
     /// Returns the WINDOW_UPDATE increment to send, if at least half of the window has been consumed. The
@@ -76,7 +95,7 @@ impl RecvWindow {
         self.size += growth;
         let increment = self.consumed + growth;
         self.consumed = 0;
-        self.available += increment;
+        self.available += i64::from(increment);
         Some(increment)
     }
 
@@ -85,8 +104,8 @@ impl RecvWindow {
     ///
     /// Returns the WINDOW_UPDATE increment to send, or `None` if the window is already large enough.
     pub fn ensure(&mut self, bytes: usize) -> Option<u32> {
-        let bytes = bytes.min(WINDOW_MAX as usize / 2) as u32;
-        let increment = bytes.checked_sub(self.available).filter(|missing| *missing > 0)?;
+        let bytes = bytes.min(WINDOW_MAX as usize / 2) as i64;
+        let increment = u32::try_from(bytes - self.available).ok().filter(|missing| *missing > 0)?;
         self.consumed = self.consumed.saturating_sub(increment);
         self.available = bytes;
         Some(increment)
@@ -117,14 +136,14 @@ mod tests {
     #[test]
     fn receive_window_refills_at_half_and_grows() {
         let mut window = RecvWindow::new(WINDOW_DEFAULT, 200_000);
-        assert!(window.take(30_000));
+        assert!(window.take(30_000, 0));
         assert_eq!(window.refill(), None);
-        assert!(window.take(10_000));
+        assert!(window.take(10_000, 0));
         assert_eq!(window.refill(), Some(40_000 + 65_535));
-        assert!(window.take(131_070));
+        assert!(window.take(131_070, 0));
         assert_eq!(window.refill(), Some(131_070 + 200_000 - 131_070));
-        assert!(window.take(200_000));
-        assert!(!window.take(1));
+        assert!(window.take(200_000, 0));
+        assert!(!window.take(1, 0));
     }
 
     #[test]
@@ -132,8 +151,8 @@ mod tests {
         let mut window = RecvWindow::new(WINDOW_DEFAULT, STREAM_WINDOW_MAX);
         assert_eq!(window.ensure(1000), None);
         assert_eq!(window.ensure(1_000_000), Some(1_000_000 - 65_535));
-        assert!(window.take(1_000_000));
-        assert!(!window.take(1));
+        assert!(window.take(1_000_000, 0));
+        assert!(!window.take(1, 0));
     }
 
     proptest::proptest! {
@@ -142,11 +161,11 @@ mod tests {
             let mut window = RecvWindow::new(WINDOW_DEFAULT, CONNECTION_WINDOW_MAX);
             for (kind, bytes) in steps {
                 match kind {
-                    0 => { let _ = window.take(bytes); }
+                    0 => { let _ = window.take(bytes, 0); }
                     1 => { window.refill(); }
                     _ => { window.ensure(bytes); }
                 }
-                assert!(window.available <= WINDOW_MAX);
+                assert!(window.available <= WINDOW_MAX.into());
             }
         }
     }

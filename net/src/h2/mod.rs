@@ -32,7 +32,8 @@ mod send;
 pub mod settings;
 pub mod stream;
 
-pub use connection::{Config, Connection, Event};
+pub(crate) use connection::BYTES_PER_UNIT;
+pub use connection::{Config, Connection, CreditRequest, Event, THROTTLED_WINDOW_BYTES};
 pub use error::{ConnectionError, Reason};
 pub use stream::StreamKey;
 

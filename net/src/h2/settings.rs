@@ -1,7 +1,6 @@
 //! SETTINGS frames (RFC 9113 §6.5): the values that Kontiki advertises, and the peer's values that affect it.
 //!
-//! The server never changes its settings after the first frame, so it does not wait for the peer's
-//! acknowledgement.
+//! After its first frame, the server changes only the initial window size, in order to slow a client down.
 
 use super::error::{ConnectionError, Reason};
 use super::frame::{self, NET_HTTP_PAYLOAD_LEN_MAX, PAYLOAD_LEN_MAX, kind};
@@ -96,6 +95,12 @@ pub fn put_net_http(out: &mut Vec<u8>, max_concurrent_streams: Option<u32>) {
         pairs.iter().flat_map(|(id, value)| [&id.to_be_bytes()[..], &value.to_be_bytes()].concat()).collect();
     frame::put(out, kind::SETTINGS, 0, 0, &payload);
     frame::put_window_update(out, 0, NET_HTTP_WINDOW - WINDOW_DEFAULT);
+}
+
+/// Appends a SETTINGS frame that changes the initial window size of the peer's streams to `bytes`.
+pub fn put_initial_window(out: &mut Vec<u8>, bytes: u32) {
+    let payload = [&id::INITIAL_WINDOW_SIZE.to_be_bytes()[..], &bytes.to_be_bytes()].concat();
+    frame::put(out, kind::SETTINGS, 0, 0, &payload);
 }
 
 fn fail(reason: Reason, text: &'static str) -> Result<(), ConnectionError> {

@@ -69,6 +69,14 @@ pub(super) struct Stream {
     pub(super) opened_at: Instant,
     pub(super) recv_window: RecvWindow,
     pub(super) send_window: SendWindow,
+    /// The bytes that the peer has yet to send of the message for which it needs credit, or 0 if there is none.
+    pub(super) missing_bytes: u32,
+    /// The whole length of that message.
+    pub(super) message_bytes: u32,
+    /// The part of [`Streams::reserved_bytes`] that belongs to this stream.
+    pub(super) reserved_bytes: u32,
+    /// Whether the stream is in the queue of those that wait for credit.
+    pub(super) in_credit_queue: bool,
     /// Bytes of the request body still expected according to `content-length`.
     pub(super) body_left: Option<u64>,
     /// Response data that could not be sent immediately. The first `queue_sent` bytes have been sent since.
@@ -94,6 +102,10 @@ impl Stream {
             opened_at: now,
             recv_window: RecvWindow::new(0, 0),
             send_window: SendWindow::new(0),
+            missing_bytes: 0,
+            message_bytes: 0,
+            reserved_bytes: 0,
+            in_credit_queue: false,
             body_left: None,
             queue: Vec::new(),
             queue_sent: 0,
@@ -103,6 +115,11 @@ impl Stream {
             wants_writable: false,
             in_writable_queue: false,
         }
+    }
+
+    /// Returns whether the stream needs credit that has not been granted.
+    pub(super) fn needs_credit(&self) -> bool {
+        self.missing_bytes > 0 && self.reserved_bytes == 0 && self.state == State::Open
     }
 
     pub(super) fn queued(&self) -> usize {
@@ -142,8 +159,12 @@ pub(super) struct Streams {
     reset: VecDeque<u32>,
     /// The most recent time passed to the connection.
     pub(super) now: Instant,
-    /// Initial receive window of a new stream, in bytes.
-    recv_window: u32,
+    /// The initial receive window of a stream that the connection started with, in bytes.
+    pub(super) recv_window: u32,
+    /// The amount by which the server has lowered that window, in bytes.
+    pub(super) window_reduction: u32,
+    /// The total length of the messages for which credit has been granted, until their responses begin.
+    pub(super) reserved_bytes: usize,
 }
 
 impl Streams {
@@ -151,6 +172,8 @@ impl Streams {
     pub(super) fn new(now: Instant, recv_window: u32) -> Streams {
         Streams {
             recv_window,
+            window_reduction: 0,
+            reserved_bytes: 0,
             slots: Vec::new(),
             free: Vec::new(),
             by_id: HashMap::default(),
@@ -194,6 +217,7 @@ impl Streams {
         stream.state = if end_stream { State::HalfClosedRemote } else { State::Open };
         stream.opened_at = self.now;
         stream.recv_window = RecvWindow::new(self.recv_window, STREAM_WINDOW_MAX);
+        stream.recv_window.shift(-i64::from(self.window_reduction));
         stream.send_window = SendWindow::new(send_window);
         stream.body_left = body;
         self.by_id.insert(id, slot);
@@ -258,6 +282,8 @@ impl Streams {
         stream.trailers = None;
         stream.reset_at_end = false;
         (stream.scheduled, stream.wants_writable, stream.in_writable_queue) = (false, false, false);
+        (stream.missing_bytes, stream.in_credit_queue) = (0, false);
+        self.reserved_bytes -= std::mem::take(&mut stream.reserved_bytes) as usize;
         self.by_id.remove(&key.id);
         self.free.push(key.slot);
     }

@@ -193,6 +193,11 @@ impl FieldList {
         self.size_bytes = 0;
     }
 
+    /// Returns the decoded size of the block in bytes, including the fields that were dropped.
+    pub fn size(&self) -> usize {
+        self.size_bytes
+    }
+
     /// Returns whether the block exceeded the size limit, in which case some fields are missing.
     pub fn overflowed(&self) -> bool {
         self.size_bytes > self.size_bytes_max

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
 use engine::replica::view::{ReadStore, StoreHandle};
-use net::h2::abuse::MEMORY_FULL_ALL;
 use service::{ConnId, ConnKind};
 
 use super::flush::Flusher;
@@ -98,10 +97,9 @@ impl<S: StoreHandle> Connections<S> {
         }
         self.context.state.borrow_mut().dispatcher.close(socket.id);
         self.table.borrow_mut().remove(socket.id);
-        // The next iteration tells the replica thread about the forwarded calls that have been cancelled.
-        if self.context.state.borrow().dispatcher.has_requests() {
-            self.context.wake();
-        }
+        // The next iteration tells the replica thread about the forwarded calls that have been cancelled,
+        // and passes the connection's flow-control credit on to others.
+        self.context.wake();
     }
 
     /// Sends the output of all connections. The event loop calls this once per iteration.
@@ -158,14 +156,16 @@ impl<S: StoreHandle> Connections<S> {
                 rejections.record(error.text, socket.remote);
                 socket.close_after_flush();
             }
-            if let Some(limit) = state.dispatcher.connections_mut().take_limit(socket.id) {
+            if let Some(limit) =
+                state.dispatcher.connections_mut().http2(socket.id).and_then(|server| server.take_limit())
+            {
                 rejections.record(limit, socket.remote);
             }
             self.context.wake();
         }
         state.dispatcher.handle_local_timeouts(now);
-        for remote in state.dispatcher.connections_mut().take_evicted_calls() {
-            rejections.record(MEMORY_FULL_ALL, remote);
+        for (limit, remote) in state.dispatcher.connections_mut().admission_mut().take_rejections() {
+            rejections.record(limit, remote);
         }
         drop((state, table));
         self.http1_timeouts.expire(now, |reason, remote| rejections.record(reason, remote));

@@ -38,10 +38,10 @@ impl<S: StoreHandle> Flusher<S> {
         !self.unblocked.borrow().is_empty()
     }
 
-    /// Closes the connections that the dispatcher has evicted to free memory, then flushes every connection
+    /// Closes the connections that the dispatcher has evicted to free memory and wakes those whose input may continue, then flushes every connection
     /// with new output and updates its timer.
     pub fn flush(self: &Rc<Self>, state: &mut LoopState<S>, table: &mut ConnTable) -> Result<(), Fatal> {
-        while let Some(conn) = state.dispatcher.connections_mut().poll_evicted() {
+        while let Some(conn) = state.dispatcher.connections_mut().admission_mut().poll_evicted() {
             // A request of the JSON gateway is a local call, which has no socket of its own.
             let socket = table.get(conn);
             self.context
@@ -50,6 +50,9 @@ impl<S: StoreHandle> Flusher<S> {
             if let Some(socket) = socket {
                 socket.close_after_flush();
             }
+        }
+        while let Some(conn) = state.dispatcher.connections_mut().admission_mut().poll_resumed() {
+            table.get(conn).inspect(|socket| socket.resume_input());
         }
         while let Some(conn) = state.dispatcher.connections_mut().poll_dirty() {
             if let Some(due) = state.dispatcher.connections_mut().next_timeout(conn) {

@@ -71,8 +71,8 @@ impl<H: ConnectionHandler> Reader<H> {
             self.socket.remote.and_then(|remote| slow_start.borrow().until(remote.ip()));
         loop {
             if !wants_input {
-                // Backpressure: too much output is pending, so input waits until it has been sent.
-                if !self.socket.wait_until_drained().await {
+                // Backpressure: too much output is pending, or the client has used up its share.
+                if !self.socket.wait_until_unblocked().await {
                     return Ok(());
                 }
                 wants_input = self.dispatch(0)?;
@@ -128,9 +128,13 @@ impl<H: ConnectionHandler> Reader<H> {
         let mut input = if len > 0 { &buffer[..self.unconsumed.len() + len] } else { &self.unconsumed[..] };
         let handled = dispatcher.handle_input(now, socket.id, &mut input, &mut store.pin());
         // Usually all input was consumed, and this does not allocate.
-        self.unconsumed = input.to_vec();
+        if len > 0 || input.len() < self.unconsumed.len() {
+            self.unconsumed = input.to_vec();
+        }
         let wants_input = dispatcher.connections().wants_input(socket.id);
-        if let Some(limit) = dispatcher.connections_mut().take_limit(socket.id) {
+        if let Some(limit) =
+            dispatcher.connections_mut().http2(socket.id).and_then(|server| server.take_limit())
+        {
             context.rejections.record(limit, socket.remote);
         }
         while let Some(request) = dispatcher.connections_mut().http(socket.id).poll_request() {
@@ -150,7 +154,7 @@ impl<H: ConnectionHandler> Reader<H> {
                 let _ = connections.flusher.try_send(socket, &mut state);
                 Err(io::Error::other(error.to_string()))
             }
-            Ok(Ok(())) => Ok(wants_input || self.unconsumed.is_empty()),
+            Ok(Ok(())) => Ok(wants_input),
         }
     }
 }

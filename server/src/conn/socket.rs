@@ -39,8 +39,8 @@ pub(super) struct Http2Socket {
     /// Whether the connection closes once its output has been sent.
     is_closing: Cell<bool>,
     is_shut_down: Cell<bool>,
-    /// Notified when all output has been sent or the socket is shut down.
-    output_drained: LocalNotify,
+    /// Notified when all output has been sent, paused input may continue, or the socket is shut down.
+    input_unblocked: LocalNotify,
 }
 
 impl Http2Socket {
@@ -53,7 +53,7 @@ impl Http2Socket {
             unflushed_bytes: Cell::new(0),
             is_closing: Cell::new(false),
             is_shut_down: Cell::new(false),
-            output_drained: LocalNotify::default(),
+            input_unblocked: LocalNotify::default(),
         }
     }
 
@@ -77,7 +77,7 @@ impl Http2Socket {
         loop {
             let output = dispatcher.output(self.id, &mut store.pin())?;
             if output.is_empty() {
-                self.output_drained.notify();
+                self.input_unblocked.notify();
                 return Ok(SendOutcome::Done);
             }
             let written = self.poll_write(context, output);
@@ -108,9 +108,14 @@ impl Http2Socket {
         Poll::Ready(Ok(self.unflushed_bytes.take()))
     }
 
-    /// Waits until all output has been sent. Returns `false` if the connection has been shut down.
-    pub async fn wait_until_drained(&self) -> bool {
-        self.output_drained.wait().await;
+    /// Wakes the reading task, because the dispatcher has resumed the connection's input.
+    pub fn resume_input(&self) {
+        self.input_unblocked.notify();
+    }
+
+    /// Waits until the dispatcher may accept input again. Returns `false` if the connection has been shut down.
+    pub async fn wait_until_unblocked(&self) -> bool {
+        self.input_unblocked.wait().await;
         !self.is_shut_down.get()
     }
 
@@ -131,7 +136,7 @@ impl Http2Socket {
     pub fn shutdown(&self) {
         self.is_closing.set(true);
         self.is_shut_down.set(true);
-        self.output_drained.notify();
+        self.input_unblocked.notify();
         self.stream.borrow_mut().shutdown();
     }
 }

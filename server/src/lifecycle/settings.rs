@@ -107,6 +107,7 @@ pub(super) fn dispatcher_config(
             progress_interval: config.watch_progress_notify_interval,
             ..engine::watch::Config::default()
         },
+        input_units: service::Config::INPUT_UNITS,
         no_leader_timeout: 3 * config.election_timeout,
         client_cert_auth: config.client_tls.client_cert_auth,
         jwt,

@@ -20,6 +20,7 @@ use engine::replica::view::ReadStore;
 use net::grpc::Metadata;
 
 use crate::config::Config;
+use crate::ids::ClientId;
 use crate::jwt::JwtVerifier;
 use crate::route::Method;
 
@@ -31,6 +32,8 @@ pub struct Credentials {
     common_name: Option<String>,
     /// Whether the member itself makes the call. Nothing that a client sends can set this.
     is_member: bool,
+    /// Whether a frontend thread has found the token to be invalid, so that the replica thread need not verify it.
+    is_rejected: bool,
 }
 
 /// The authenticated user of a call.
@@ -45,6 +48,13 @@ pub enum Caller {
 }
 
 impl Caller {
+    /// Returns the client to which the caller's requests are charged. `otherwise` is that of a caller who is not a
+    /// user.
+    #[inline]
+    pub fn client(&self, otherwise: ClientId) -> ClientId {
+        self.user_name().map_or(otherwise, ClientId::named)
+    }
+
     /// Returns the name of the user, if the caller is one.
     pub fn user_name(&self) -> Option<&str> {
         match self {
@@ -93,6 +103,7 @@ impl Credentials {
             token,
             common_name: common_name.filter(|_| !metadata.from_gateway()).cloned(),
             is_member,
+            is_rejected: false,
         }
     }
 
@@ -102,7 +113,13 @@ impl Credentials {
             token: token.map(|token| String::from_utf8_lossy(token).into_owned()),
             common_name: common_name.map(str::to_owned),
             is_member: false,
+            is_rejected: false,
         }
+    }
+
+    /// Records that the token is invalid.
+    pub fn set_rejected(&mut self) {
+        self.is_rejected = true;
     }
 
     /// Returns whether the member itself makes the call.
@@ -149,6 +166,12 @@ impl Authenticator {
         Authenticator { verifier: config.jwt.clone().map(JwtVerifier::new) }
     }
 
+    /// Returns the units of work that verifying tokens has taken since the previous call.
+    #[inline]
+    pub fn take_work(&mut self) -> u32 {
+        self.verifier.as_mut().map_or(0, JwtVerifier::take_work)
+    }
+
     /// Authenticates a new call of `method`. The caller is anonymous if the call needs no authentication.
     ///
     /// # Errors
@@ -176,6 +199,7 @@ impl Authenticator {
         };
         let name = match (&credentials.token, &mut self.verifier) {
             (None, _) => credentials.common_name.clone(),
+            (Some(_), _) if credentials.is_rejected => return Err(ApiError::InvalidAuthToken),
             (Some(token), Some(verifier)) => {
                 let claims = verifier.verify(token, config.clock.unix_seconds(now));
                 let claims = claims.ok_or(ApiError::InvalidAuthToken)?;

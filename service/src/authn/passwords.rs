@@ -3,20 +3,18 @@
 //! bcrypt takes about 100 ms and must not block the event loop. A request with a password therefore becomes a
 //! [`PasswordJob`], which the event loop runs on another thread.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
-use engine::error::ApiError;
-
-use crate::ids::CallKey;
+use crate::fair_queue::FairQueue;
+use crate::ids::{CallKey, ClientId};
 use crate::jwt::{Jwt, SignError};
 
 /// Maximum password length in bytes. bcrypt ignores any further bytes, and Go's implementation rejects longer
 /// passwords.
 pub const PASSWORD_LEN_MAX: usize = 72;
 
-/// Maximum number of queued password jobs, which amounts to minutes of work for one CPU. Further
-/// requests fail with [`ApiError::TooManyRequests`].
+/// Maximum number of queued password jobs, which amounts to minutes of work for one CPU. Beyond
+/// it, the client with the most jobs loses its newest one.
 const PASSWORD_JOBS_MAX: usize = 4096;
 
 /// A password that must be hashed or verified.
@@ -99,24 +97,28 @@ fn letter(random: u8) -> u8 {
     b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"[usize::from(random) % 52]
 }
 
-/// The password jobs that the event loop has not taken yet.
+/// The password jobs that the event loop has not taken yet. The clients take turns.
 #[derive(Debug, Default)]
 pub struct PasswordQueue {
-    jobs: VecDeque<PasswordJob>,
+    /// Some of the jobs may belong to calls that have ended.
+    jobs: FairQueue<PasswordJob>,
+    /// The calls whose jobs were removed because the queue was full.
+    displaced: Vec<CallKey>,
 }
 
 impl PasswordQueue {
-    /// Queues the work of a call.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ApiError::TooManyRequests`] if the queue is full.
-    pub fn push(&mut self, call_key: CallKey, work: PasswordWork) -> Result<(), ApiError> {
-        if self.jobs.len() >= PASSWORD_JOBS_MAX {
-            return Err(ApiError::TooManyRequests);
+    /// Queues the work of a call. If the queue is full, that displaces this call or another one.
+    pub fn push(&mut self, client: ClientId, call_key: CallKey, work: PasswordWork) {
+        assert!(work.password.len() <= PASSWORD_LEN_MAX, "a job keeps {} bytes", work.password.len());
+        self.jobs.push(client, PasswordJob { call_key, work });
+        if self.jobs.len() > PASSWORD_JOBS_MAX {
+            self.displaced.extend(self.jobs.remove_from_longest().map(|job| job.call_key));
         }
-        self.jobs.push_back(PasswordJob { call_key, work });
-        Ok(())
+    }
+
+    /// Returns the next call that must fail because it was displaced.
+    pub fn poll_displaced(&mut self) -> Option<CallKey> {
+        self.displaced.pop()
     }
 
     /// Returns whether no job is queued.
@@ -126,6 +128,6 @@ impl PasswordQueue {
 
     /// Returns the next job of a call for which `is_open` is true, and discards the jobs before it.
     pub fn pop(&mut self, is_open: impl Fn(CallKey) -> bool) -> Option<PasswordJob> {
-        std::iter::from_fn(|| self.jobs.pop_front()).find(|job| is_open(job.call_key))
+        std::iter::from_fn(|| self.jobs.pop()).find(|job| is_open(job.call_key))
     }
 }

@@ -5,16 +5,18 @@ use std::rc::Rc;
 
 use net::grpc::CallId;
 use net::usage::ClientInfo;
+use slotmap::SlotMap;
 
 use super::transport::Transport;
 use crate::authn::{Caller, Credentials};
+use crate::ids::{ClientId, Key, Source};
 
 /// The state of one HTTP/2 connection, one local call or one frontend thread.
 #[derive(Debug)]
 pub struct Connection {
     pub server: Transport,
-    /// Whether the calls come from the server itself or from a frontend thread. They are not admitted, counted
-    /// or charged here.
+    /// Whether the calls come from the server itself or from a frontend thread. They have already passed the
+    /// checks of a new call, and are not counted here.
     pub is_internal: bool,
     /// Whether this is a local call by [`LocalCaller::Member`](super::LocalCaller::Member).
     pub is_member: bool,
@@ -22,28 +24,90 @@ pub struct Connection {
     /// delegated local call, the name of its user.
     pub common_name: Option<String>,
     pub user_label: UserLabel,
+    /// Whether the connection has opened a `LeaseKeepAlive` stream.
+    pub renews_leases: bool,
+    pub(super) share: Share,
     /// Whether the connection is in a list of those that may have output.
     pub(super) is_dirty: bool,
-    /// Bytes that the memory account currently attributes to this connection.
-    pub(super) accounted_bytes: usize,
-    /// Whether the connection was evicted to free memory, and only waits to be closed.
-    pub(super) is_evicted: bool,
     /// The address of the client, if that is known.
     pub(super) remote: Option<SocketAddr>,
+    /// The client of the calls that have no user: the name of the certificate, or else the address.
+    pub(super) base_client: ClientId,
+}
+
+/// The connections of one thread. They are boxed because each one is moved out while it is being worked on.
+pub(super) type Table = SlotMap<Key, Box<Connection>>;
+
+/// What [`Admission`](super::Admission) has charged to a connection, and what the connection waits for.
+#[derive(Debug, Default)]
+pub(super) struct Share {
+    /// The entry of the connection's client, or `None` if the connection is not charged.
+    pub client: Option<Key>,
+    /// The bytes of memory that are charged.
+    pub memory_bytes: usize,
+    /// The total length of the requests that have been granted credit and have no response yet.
+    pub reserved_bytes: usize,
+    /// The amount of reservations at which the connection was last found to have enough.
+    pub reserved_bytes_max: usize,
+    /// While the input is paused, the units of work that its turn should have at most, and otherwise 0.
+    pub wanted_units: i64,
+    /// The units of a turn that has been given and not been used.
+    pub turn_units: i64,
+    /// Whether the current input is charged to the allowance for lease renewals.
+    pub is_renewing: bool,
+    /// Whether the connection is in the queue for credit.
+    pub is_credit_queued: bool,
+    /// Whether the input is not read until the connection has been granted credit.
+    pub awaits_credit: bool,
+    /// Whether the connection was evicted to free memory, and only waits to be closed.
+    pub is_evicted: bool,
+}
+
+impl Share {
+    /// Returns whether the connection's input must wait.
+    pub fn is_blocked(&self) -> bool {
+        self.wanted_units > 0 || self.awaits_credit
+    }
+
+    /// Returns whether the connection has a place in a queue, or a turn, that belongs to its current client.
+    pub fn is_queued(&self) -> bool {
+        self.wanted_units > 0 || self.turn_units > 0 || self.is_credit_queued
+    }
 }
 
 impl Connection {
-    pub(super) fn new(server: Transport, is_internal: bool) -> Connection {
+    pub(super) fn new(server: Transport, is_internal: bool, remote: Option<SocketAddr>) -> Connection {
         Connection {
             server,
             is_internal,
             is_member: false,
             common_name: None,
             user_label: UserLabel::default(),
+            renews_leases: false,
+            share: Share { reserved_bytes_max: usize::MAX, ..Share::default() },
             is_dirty: false,
-            accounted_bytes: 0,
-            is_evicted: false,
-            remote: None,
+            remote,
+            base_client: ClientId::at(remote),
+        }
+    }
+
+    /// Returns the client to which the connection's memory and input should be charged. That is the user of its
+    /// calls, unless there are none or several, as with a proxy. No client can then shift its costs to another.
+    #[inline]
+    pub(super) fn owner(&self) -> ClientId {
+        self.user_label.only_user.unwrap_or(self.base_client)
+    }
+
+    /// Returns whether the input that is being handled had to wait for a turn.
+    pub fn was_paused(&self) -> bool {
+        self.share.turn_units > 0
+    }
+
+    /// Returns the address of a call's client, and the client to which the call belongs if it has no user.
+    pub fn source(&self, call: CallId) -> Source {
+        match &self.server {
+            Transport::Frontend(frontend) => frontend.source(call),
+            _ => Source { client: self.base_client, remote: self.remote },
         }
     }
 
@@ -68,6 +132,8 @@ pub struct UserLabel {
     name: Option<Rc<str>>,
     /// Whether the name belongs to a call that has not been labelled yet.
     is_pending: bool,
+    /// The connection's user, if it has had exactly one.
+    only_user: Option<ClientId>,
 }
 
 impl UserLabel {
@@ -76,6 +142,9 @@ impl UserLabel {
     pub fn prepare(&mut self, caller: &Caller) {
         if let Caller::User(name, _) = caller {
             if self.name.as_deref() != Some(name) {
+                // A long name is cut off, and so never equals the stored one.
+                let user = Some(ClientId::named(name));
+                self.only_user = user.filter(|_| self.name.is_none() || self.only_user == user);
                 self.name = ClientInfo::name(name.as_bytes());
             }
             self.is_pending = true;

@@ -14,7 +14,7 @@ use std::time::Instant;
 use net::grpc::Metadata;
 use net::grpc::local::ReadyCalls;
 
-use crate::ids::{ConnId, Key};
+use crate::ids::{ClientId, ConnId, Key, Source};
 
 /// Maximum number of local calls whose input is handled in one event-loop iteration.
 const CALLS_PER_ITERATION_MAX: usize = 1024;
@@ -26,11 +26,29 @@ pub enum LocalCaller {
     /// and charged against the memory limit like a call from a socket.
     Client(Metadata, Option<SocketAddr>),
     /// The server, as one step of a client's call that has already been admitted and counted. The step is
-    /// authorized as the user with this name, whom the server has authenticated, or else as anonymous.
-    Delegated(Option<String>),
+    /// authorized and charged like that call.
+    Delegated(Delegation),
     /// The member itself. The call has all permissions, is not counted, and is exempt from the memory limit.
     /// It does not delay a shutdown, and it fails instead of waiting while the store is being replaced.
     Member,
+}
+
+/// The user and the client of a call that the server carries out in steps. The default is an anonymous one.
+#[derive(Clone, Debug, Default)]
+pub struct Delegation {
+    /// The name of the user, whom the server has authenticated.
+    pub(crate) user: Option<String>,
+    pub(crate) source: Source,
+}
+
+impl Delegation {
+    /// Returns the delegation of a user whom the caller has authenticated.
+    pub fn for_user(name: &str) -> Delegation {
+        Delegation {
+            user: Some(name.to_owned()),
+            source: Source { client: ClientId::named(name), remote: None },
+        }
+    }
 }
 
 /// The local calls of one dispatcher.
@@ -78,6 +96,11 @@ impl LocalCalls {
     pub(crate) fn poll_expired(&mut self, now: Instant) -> Option<ConnId> {
         self.deadlines.first().filter(|(deadline, _)| *deadline <= now)?;
         self.deadlines.pop_first().map(|(_, key)| ConnId(Key::from_u64(key)))
+    }
+
+    /// Makes a call whose input was paused ready again.
+    pub(super) fn resume(&self, conn: ConnId) {
+        self.ready.push(conn.0.to_u64());
     }
 
     pub(super) fn ready_calls(&self) -> Rc<ReadyCalls> {

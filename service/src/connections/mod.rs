@@ -3,6 +3,7 @@
 //! A *connection* is an HTTP/2 connection, a single [local call](LocalCaller), or a frontend thread as the
 //! replica thread sees it. This module knows nothing about the methods that are called on them.
 
+mod admission;
 mod connection;
 mod http;
 mod local;
@@ -10,32 +11,24 @@ mod member_call;
 mod transport;
 
 use core::net::SocketAddr;
-use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Instant;
 
-use engine::seeded::{self, Bug};
-use net::grpc::local::{LOCAL_CALL_ID, LocalCall};
-use net::grpc::{self, Code, Status, metadata};
+use net::grpc::local::{LocalCall, LocalServer};
+use net::grpc::{self, Status, metadata};
 use net::tls::names::CertNames;
 use net::usage::ClientInfo;
-use slotmap::SlotMap;
 
 use crate::config::Config;
 use crate::forward::{FrontendServer, ResponseBatch};
-use crate::ids::{ConnId, Key};
-use crate::memory::MemoryAccount;
+use crate::ids::{ClientId, ConnId, Source};
+pub use admission::Admission;
 pub(crate) use connection::Connection;
+use connection::Table;
 pub use http::HttpConnection;
-pub use local::{LocalCaller, LocalCalls};
+pub use local::{Delegation, LocalCaller, LocalCalls};
 pub use member_call::MemberCall;
 pub(crate) use transport::Transport;
-
-/// The message of a call that is ended to free memory.
-const LIMIT_MESSAGE: &str = "etcdserver: clients hold too much memory, and this connection holds the most; \
-    reduce its watchers and concurrent requests, or raise --kontiki-client-memory-bytes; a write may still \
-    take effect";
 
 /// The kinds of request that an HTTP/2 connection may carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,16 +50,11 @@ pub struct Connections {
     grpc: grpc::Config,
     /// Whether the common name of a client certificate identifies the user.
     client_cert_auth: bool,
-    /// The connections are boxed because each one is moved out of the table while it is being worked on.
-    conns: SlotMap<Key, Box<Connection>>,
+    conns: Table,
     /// HTTP/2 connections that may have output to send.
     dirty: Vec<ConnId>,
     local: LocalCalls,
-    memory: MemoryAccount,
-    /// HTTP/2 connections that were evicted and that the event loop has not taken yet.
-    evicted: VecDeque<ConnId>,
-    /// The client addresses of the local calls that were evicted since the last timer tick.
-    evicted_calls: Vec<Option<SocketAddr>>,
+    admission: Admission,
     call_stats: Rc<grpc::CallStats>,
 }
 
@@ -75,12 +63,10 @@ impl Connections {
         Connections {
             grpc: config.grpc,
             client_cert_auth: config.client_cert_auth,
-            conns: SlotMap::with_key(),
+            conns: Table::with_key(),
             dirty: Vec::new(),
             local: LocalCalls::default(),
-            memory: MemoryAccount::new(Arc::clone(&config.client_memory)),
-            evicted: VecDeque::new(),
-            evicted_calls: Vec::new(),
+            admission: Admission::new(config),
             call_stats: Rc::default(),
         }
     }
@@ -95,15 +81,16 @@ impl Connections {
         }
         let mut server = grpc::Server::with_stats(config, now, Rc::clone(&self.call_stats));
         server.update_client(|client| client.address = remote);
-        let connection = Connection { remote, ..Connection::new(Transport::Http2(server), false) };
-        ConnId(self.conns.insert(Box::new(connection)))
+        let mut connection = Box::new(Connection::new(Transport::Http2(server), false, remote));
+        self.admission.on_opened(&mut connection);
+        ConnId(self.conns.insert(connection))
     }
 
     /// Registers a frontend thread with the replica thread, and returns the ID under which its batches are
     /// exchanged. [`Dispatcher::close`](crate::Dispatcher::close) cancels all of its calls.
     pub fn accept_frontend(&mut self) -> ConnId {
         let server = Transport::Frontend(FrontendServer::new());
-        ConnId(self.conns.insert(Box::new(Connection::new(server, true))))
+        ConnId(self.conns.insert(Box::new(Connection::new(server, true, None))))
     }
 
     /// Opens a call of the method at `path`, such as `/etcdserverpb.KV/Range`, without a connection. The
@@ -123,32 +110,38 @@ impl Connections {
         path: &str,
         caller: LocalCaller,
     ) -> Result<(ConnId, LocalCall), Status> {
-        let is_member = matches!(caller, LocalCaller::Member);
         let method = metadata::lookup_path(path, self.grpc.route)?;
-        let (metadata, remote, user, is_internal, stats) = match caller {
+        let (is_member, is_internal) =
+            (matches!(caller, LocalCaller::Member), !matches!(caller, LocalCaller::Client(..)));
+        let stats = if is_internal { Rc::default() } else { Rc::clone(&self.call_stats) };
+        let (metadata, Delegation { user, source }) = match caller {
             LocalCaller::Client(metadata, remote) => {
-                (metadata, remote, None, false, Rc::clone(&self.call_stats))
+                (metadata, Delegation { user: None, source: Source { client: ClientId::at(remote), remote } })
             }
-            LocalCaller::Delegated(user) => (grpc::Metadata::default(), None, user, true, Rc::default()),
-            LocalCaller::Member => (grpc::Metadata::default(), None, None, true, Rc::default()),
+            LocalCaller::Delegated(delegation) => (grpc::Metadata::default(), delegation),
+            LocalCaller::Member => Default::default(),
         };
         let mut opened = None;
         let key = self.conns.insert_with_key(|key| {
             let (ready, key, len_max) = (self.local.ready_calls(), key.to_u64(), self.grpc.message_len_max);
-            let (server, call) =
-                grpc::local::LocalServer::open(now, method, metadata, len_max, stats, ready, key);
+            let (mut server, call) = LocalServer::open(now, method, metadata, len_max, stats, ready, key);
             self.local.on_opened(key, server.deadline(), is_member);
             opened = Some(call);
-            let mut server = Transport::Local(server);
-            if let Some(origin) = server.origin(LOCAL_CALL_ID) {
-                Rc::make_mut(&mut origin.client).address = remote;
+            if let Some(origin) = server.origin() {
+                Rc::make_mut(&mut origin.client).address = source.remote;
             }
-            Box::new(Connection {
+            let connection =
+                Connection::new(Transport::Local(server, source.client), is_internal, source.remote);
+            let mut connection = Box::new(Connection {
                 common_name: user,
                 is_member,
-                remote,
-                ..Connection::new(server, is_internal)
-            })
+                base_client: source.client,
+                ..connection
+            });
+            if !is_member {
+                self.admission.on_opened(&mut connection);
+            }
+            connection
         });
         Ok((ConnId(key), opened.expect("the slot map has called the closure")))
     }
@@ -171,6 +164,10 @@ impl Connections {
         let common_name = CertNames::of(certificate).common_name;
         if let Some(server) = connection.server.http2() {
             server.update_client(|client| client.certificate_name = ClientInfo::name(common_name.as_bytes()));
+        }
+        if !common_name.is_empty() {
+            connection.base_client = ClientId::named(&common_name);
+            self.admission.update_owner(connection);
         }
         connection.common_name = self.client_cert_auth.then_some(common_name);
     }
@@ -197,15 +194,12 @@ impl Connections {
         HttpConnection { connections: self, conn }
     }
 
-    /// Returns and clears the name of the limit in [`abuse`](net::h2::abuse) that the connection has
-    /// exceeded since the previous call, if any.
-    pub fn take_limit(&mut self, conn: ConnId) -> Option<&'static str> {
-        self.http2(conn)?.take_limit()
-    }
-
-    /// Returns whether the connection accepts more input before its pending output has been sent.
+    /// Returns whether the connection accepts more input now. If it does not, either its pending output must be
+    /// sent first, or [`Admission::poll_resumed`] will return it.
     pub fn wants_input(&self, conn: ConnId) -> bool {
-        self.conns.get(conn.0).is_some_and(|connection| connection.server.wants_input())
+        self.conns
+            .get(conn.0)
+            .is_some_and(|connection| connection.server.wants_input() && !connection.share.is_blocked())
     }
 
     /// Returns the time at which [`Dispatcher::handle_timeout`](crate::Dispatcher::handle_timeout) must next be
@@ -235,9 +229,9 @@ impl Connections {
         }
     }
 
-    /// Returns whether a connection may have output to send, or a local call has input.
+    /// Returns whether a connection may have output to send, or may continue its input.
     pub(crate) fn has_pending_work(&self) -> bool {
-        !self.dirty.is_empty() || self.local.has_pending_work()
+        !self.dirty.is_empty() || self.local.has_pending_work() || self.admission.has_pending_work()
     }
 
     /// Discards the first `bytes` bytes of the connection's output after they have been written to the
@@ -289,21 +283,25 @@ impl Connections {
         self.conns.get(conn.0).map_or(0, |connection| connection.server.memory_bytes())
     }
 
-    /// Returns the next connection that was evicted because all connections together used too much memory.
-    /// The caller must send its remaining output and then close it.
-    pub fn poll_evicted(&mut self) -> Option<ConnId> {
-        self.evicted.pop_front()
+    /// Returns the client to which a connection is charged, or `None` if it is closed or not charged.
+    pub fn client(&self, conn: ConnId) -> Option<ClientId> {
+        self.admission.client_of(self.conns.get(conn.0)?)
     }
 
-    /// Returns the client address of each local call that was evicted since the previous call of this method. The
-    /// event loop logs them on every timer tick. The holder of a call learns of its eviction by itself.
-    pub fn take_evicted_calls(&mut self) -> Vec<Option<SocketAddr>> {
-        std::mem::take(&mut self.evicted_calls)
+    /// Returns the shares of the clients.
+    pub(crate) fn admission(&self) -> &Admission {
+        &self.admission
     }
 
-    /// Returns the exact number of bytes that are charged to the clients of this thread.
-    pub(crate) fn accounted_bytes(&self) -> usize {
-        self.memory.bytes()
+    /// Returns the shares of the clients, from which the event loop takes the resumed and the evicted connections.
+    pub fn admission_mut(&mut self) -> &mut Admission {
+        &mut self.admission
+    }
+
+    /// Begins an event-loop iteration. If `is_congested` is set, the clients get no new shares of its time.
+    pub(crate) fn begin_iteration(&mut self, now: Instant, is_congested: bool) {
+        self.call_stats.advance(now);
+        self.admission.begin_iteration(now, is_congested, &mut self.conns, |conn| self.local.resume(conn));
     }
 
     /// Iterates over the connections that are not being worked on.
@@ -338,24 +336,17 @@ impl Connections {
     pub(crate) fn remove(&mut self, conn: ConnId) {
         let Some(mut closed) = self.conns.remove(conn.0) else { return };
         closed.server.on_closed();
-        if let Transport::Local(server) = &closed.server {
+        if let Transport::Local(server, _) = &closed.server {
             self.local.on_closed(conn.0.to_u64(), server.deadline(), closed.is_member);
         }
-        if !seeded::is(Bug::LeakClosedConnection) {
-            self.memory.record(closed.accounted_bytes, 0);
-        }
+        self.admission.on_closed(&mut closed);
     }
 
-    /// Updates the memory account with the current usage of a connection.
+    /// Charges a connection for what it holds now.
     #[inline]
     pub(crate) fn account(&mut self, conn: ConnId) {
-        // Memory for a forwarded call is accounted on the frontend thread, against the real client.
-        if let Some(connection) = self.conns.get_mut(conn.0)
-            && !connection.is_internal
-            && !connection.is_evicted
-        {
-            let bytes = connection.server.memory_bytes();
-            self.memory.record(std::mem::replace(&mut connection.accounted_bytes, bytes), bytes);
+        if let Some(connection) = self.conns.get_mut(conn.0) {
+            self.admission.account(conn, connection);
         }
     }
 
@@ -366,40 +357,18 @@ impl Connections {
         {
             match connection.server {
                 Transport::Http2(_) => self.dirty.push(conn),
-                Transport::Local(_) | Transport::Frontend(_) => self.local.dirty.push_back(conn),
+                Transport::Local(..) | Transport::Frontend(_) => self.local.dirty.push_back(conn),
             }
         }
     }
 
-    /// If the memory limit is exceeded and this thread has the largest connection, frees at least half of that
-    /// connection's memory, by ending its largest calls or else by evicting it.
-    ///
-    /// Returns the connection as [`Connections::take`] does. The caller must release its aborted calls.
+    /// Takes the next step towards the memory limit, by ending calls or else by granting the credit that has become
+    /// free. Returns the connection that has changed, as [`Connections::take`] does, or `None` if nothing is left
+    /// to do. No connection may be in use.
     #[inline]
-    pub(crate) fn shrink_largest(&mut self) -> Option<(ConnId, Box<Connection>)> {
-        if !self.memory.must_free() || seeded::is(Bug::IgnoreMemoryLimit) {
-            return None;
-        }
-        let (conn, _) = self.iter().max_by_key(|(_, connection)| {
-            let bytes = connection.accounted_bytes;
-            if seeded::is(Bug::ShrinkAnyConnection) { bytes.min(1) } else { bytes }
-        })?;
-        let mut connection = self.take(conn)?;
-        let target_bytes = connection.accounted_bytes / 2;
-        if let Some(server) = connection.server.http2() {
-            server.abort_largest_calls(target_bytes, &Status::new(Code::ResourceExhausted, LIMIT_MESSAGE));
-        }
-        if connection.server.memory_bytes() > target_bytes {
-            // The bytes are subtracted before the event loop closes the connection, so that no other client
-            // suffers for them.
-            self.memory.record(std::mem::take(&mut connection.accounted_bytes), 0);
-            connection.is_evicted = true;
-            connection.server.evict();
-            match connection.server {
-                Transport::Local(_) => self.evicted_calls.push(connection.remote),
-                _ => self.evicted.push_back(conn),
-            }
-        }
-        Some((conn, connection))
+    pub(crate) fn balance_memory(&mut self) -> Option<(ConnId, Box<Connection>)> {
+        let table = &mut self.conns;
+        let conn = self.admission.shrink_largest(table).or_else(|| self.admission.grant_credit(table))?;
+        Some((conn, self.take(conn)?))
     }
 }

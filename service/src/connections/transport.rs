@@ -12,13 +12,18 @@ use net::h2::{ConnectionError, Reason, abuse};
 use net::usage::CallOrigin;
 
 use crate::forward::FrontendServer;
+use crate::ids::ClientId;
+
+/// The memory charged for the state of a local call, in bytes. It covers the entry in the table of connections.
+const LOCAL_CALL_BYTES: usize = 2 << 10;
 
 /// The server side of an HTTP/2 connection, of a local call or of forwarded calls.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "a box would add an indirection to every client request")]
 pub enum Transport {
     Http2(grpc::Server),
-    Local(LocalServer),
+    /// A local call, and the client that has opened it.
+    Local(LocalServer, ClientId),
     Frontend(FrontendServer),
 }
 
@@ -27,7 +32,7 @@ impl Transport {
     pub fn http2(&mut self) -> Option<&mut grpc::Server> {
         match self {
             Http2(server) => Some(server),
-            Local(_) | Frontend(_) => None,
+            Local(..) | Frontend(_) => None,
         }
     }
 
@@ -39,7 +44,7 @@ impl Transport {
     pub fn frontend(&mut self) -> &mut FrontendServer {
         match self {
             Frontend(frontend) => frontend,
-            Http2(_) | Local(_) => panic!("the connection is not that of a frontend thread"),
+            Http2(_) | Local(..) => panic!("the connection is not that of a frontend thread"),
         }
     }
 
@@ -51,7 +56,7 @@ impl Transport {
     ) -> Result<Option<Event<'s>>, ConnectionError> {
         match self {
             Http2(server) => server.poll_event(now, input),
-            Local(local) => Ok(local.poll_event(now)),
+            Local(local, _) => Ok(local.poll_event(now)),
             Frontend(_) => Ok(None),
         }
     }
@@ -66,7 +71,7 @@ impl Transport {
     pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         match self {
             Http2(server) => server.send_message(id, encode),
-            Local(local) => local.send_message(encode),
+            Local(local, _) => local.send_message(encode),
             Frontend(frontend) => frontend.send_message(id, encode),
         }
     }
@@ -74,7 +79,7 @@ impl Transport {
     pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
         match self {
             Http2(server) => server.begin_message(id, len),
-            Local(local) => local.begin_message(len),
+            Local(local, _) => local.begin_message(len),
             Frontend(frontend) => frontend.begin_message(id, len),
         }
     }
@@ -82,7 +87,7 @@ impl Transport {
     pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         match self {
             Http2(server) => server.push_chunk(id, encode),
-            Local(local) => local.push_chunk(encode),
+            Local(local, _) => local.push_chunk(encode),
             Frontend(frontend) => frontend.push_chunk(id, encode),
         }
     }
@@ -90,7 +95,7 @@ impl Transport {
     pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
         match self {
             Http2(server) => server.finish(id, status),
-            Local(local) => local.finish(status),
+            Local(local, _) => local.finish(status),
             Frontend(frontend) => frontend.finish(id, status),
         }
     }
@@ -98,7 +103,7 @@ impl Transport {
     pub fn abort(&mut self, id: CallId, status: &Status) {
         match self {
             Http2(server) => server.abort(id, status),
-            Local(local) => local.abort(status),
+            Local(local, _) => local.abort(status),
             Frontend(frontend) => frontend.abort(id, status),
         }
     }
@@ -106,7 +111,7 @@ impl Transport {
     pub fn want_writable(&mut self, id: CallId) {
         match self {
             Http2(server) => server.want_writable(id),
-            Local(local) => local.want_writable(),
+            Local(local, _) => local.want_writable(),
             Frontend(frontend) => frontend.want_writable(id),
         }
     }
@@ -114,7 +119,7 @@ impl Transport {
     pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
         match self {
             Http2(server) => server.poll_writable(),
-            Local(local) => local.poll_writable(),
+            Local(local, _) => local.poll_writable(),
             Frontend(frontend) => frontend.poll_writable(),
         }
     }
@@ -122,7 +127,7 @@ impl Transport {
     pub fn queued(&mut self, id: CallId) -> usize {
         match self {
             Http2(server) => server.queued(id),
-            Local(local) => local.queued(),
+            Local(local, _) => local.queued(),
             Frontend(frontend) => frontend.queued(id),
         }
     }
@@ -130,7 +135,7 @@ impl Transport {
     pub fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
         match self {
             Http2(server) => server.can_send_unchunked(id, len),
-            Local(_) => len <= UNREAD_BYTES_MAX,
+            Local(..) => len <= UNREAD_BYTES_MAX,
             Frontend(frontend) => frontend.can_send_unchunked(id, len),
         }
     }
@@ -138,7 +143,7 @@ impl Transport {
     pub fn is_blocked_by_client(&mut self, id: CallId) -> bool {
         match self {
             Http2(server) => server.is_blocked_by_client(id),
-            Local(local) => local.queued() >= UNREAD_BYTES_MAX,
+            Local(local, _) => local.queued() >= UNREAD_BYTES_MAX,
             Frontend(frontend) => frontend.is_blocked_by_client(id),
         }
     }
@@ -146,7 +151,7 @@ impl Transport {
     pub fn is_live(&self, id: CallId) -> bool {
         match self {
             Http2(server) => server.is_live(id),
-            Local(local) => local.is_live(),
+            Local(local, _) => local.is_live(),
             Frontend(frontend) => frontend.method(id).is_some(),
         }
     }
@@ -154,7 +159,7 @@ impl Transport {
     pub fn method(&self, id: CallId) -> Option<MethodId> {
         match self {
             Http2(server) => server.method(id),
-            Local(local) => local.method(),
+            Local(local, _) => local.method(),
             Frontend(frontend) => frontend.method(id),
         }
     }
@@ -164,7 +169,7 @@ impl Transport {
     pub fn is_sending_message(&self, id: CallId) -> bool {
         match self {
             Http2(server) => server.is_sending_message(id),
-            Local(_) => false,
+            Local(..) => false,
             Frontend(frontend) => frontend.is_sending_message(id),
         }
     }
@@ -172,7 +177,7 @@ impl Transport {
     pub fn poll_cancelled(&mut self) -> Option<CallId> {
         match self {
             Http2(server) => server.poll_cancelled(),
-            Local(local) => local.poll_cancelled(),
+            Local(local, _) => local.poll_cancelled(),
             Frontend(frontend) => frontend.poll_cancelled(),
         }
     }
@@ -184,7 +189,7 @@ impl Transport {
         match self {
             Http2(server) if is_working_memory => server.charge_working_memory(id, bytes),
             Http2(server) => server.charge(id, bytes),
-            Local(local) => local.charge(bytes),
+            Local(local, _) => local.charge(bytes),
             Frontend(frontend) => frontend.charge(id, bytes, is_working_memory),
         }
     }
@@ -192,7 +197,7 @@ impl Transport {
     pub fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
         match self {
             Http2(server) => server.metadata(id),
-            Local(local) => local.metadata(),
+            Local(local, _) => local.metadata(),
             Frontend(frontend) => frontend.metadata(id),
         }
     }
@@ -200,7 +205,7 @@ impl Transport {
     pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
         match self {
             Http2(server) => server.timings(id),
-            Local(local) => local.timings(),
+            Local(local, _) => local.timings(),
             Frontend(frontend) => frontend.timings(id),
         }
     }
@@ -209,7 +214,7 @@ impl Transport {
     pub fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
         match self {
             Http2(server) => server.origin(id),
-            Local(local) => local.origin(),
+            Local(local, _) => local.origin(),
             Frontend(_) => None,
         }
     }
@@ -219,7 +224,7 @@ impl Transport {
     pub fn output_position(&self) -> usize {
         match self {
             Http2(server) => server.output().len(),
-            Local(local) => local.sent_bytes(),
+            Local(local, _) => local.sent_bytes(),
             Frontend(frontend) => frontend.sent_bytes(),
         }
     }
@@ -227,7 +232,7 @@ impl Transport {
     pub fn memory_bytes(&self) -> usize {
         match self {
             Http2(server) => server.memory_bytes(),
-            Local(local) => local.buffered_bytes(),
+            Local(local, _) => LOCAL_CALL_BYTES + local.buffered_bytes(),
             Frontend(_) => 0,
         }
     }
@@ -235,7 +240,7 @@ impl Transport {
     pub fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
         match self {
             Http2(server) => server.handle_timeout(now),
-            Local(local) => Ok(local.handle_timeout(now)),
+            Local(local, _) => Ok(local.handle_timeout(now)),
             Frontend(_) => Ok(false),
         }
     }
@@ -244,7 +249,7 @@ impl Transport {
     pub fn evict(&mut self) {
         match self {
             Http2(server) => server.close(Reason::EnhanceYourCalm, abuse::MEMORY_FULL_ALL.as_bytes()),
-            Local(local) => local.evict(),
+            Local(local, _) => local.evict(),
             Frontend(_) => unreachable!("forwarded calls are charged on their frontend thread"),
         }
     }
@@ -252,8 +257,75 @@ impl Transport {
     pub fn on_closed(&mut self) {
         match self {
             Http2(server) => server.on_closed(),
-            Local(local) => local.on_closed(),
+            Local(local, _) => local.on_closed(),
             Frontend(_) => {}
+        }
+    }
+
+    /// Returns the client of an open call.
+    pub fn client(&mut self, id: CallId) -> ClientId {
+        match self {
+            Http2(server) => server.origin(id).map_or(ClientId::Unknown, |origin| ClientId::of(origin)),
+            Local(_, client) => *client,
+            Frontend(frontend) => frontend.source(id).client,
+        }
+    }
+
+    /// Lets [`Transport::poll_event`] spend `units` units of work.
+    #[inline]
+    pub fn begin_input(&mut self, units: i64) {
+        match self {
+            Http2(server) => *server.http().work_left() = units,
+            Local(local, _) => local.begin_turn(units),
+            Frontend(_) => {}
+        }
+    }
+
+    /// Returns the part of those units that is left, for the caller to lower.
+    #[inline]
+    pub fn work_left(&mut self) -> Option<&mut i64> {
+        match self {
+            Http2(server) => Some(server.http().work_left()),
+            Local(local, _) => Some(local.work_left()),
+            Frontend(_) => None,
+        }
+    }
+
+    /// Returns how many bytes have arrived of the next request that waits for credit, or `None` if none waits.
+    #[inline]
+    pub fn received_of_next_request(&mut self) -> Option<usize> {
+        match self {
+            Http2(server) => server.http().next_credit_request().map(|request| request.received_bytes),
+            Local(local, _) => (local.reservation().0 > 0).then_some(0),
+            Frontend(_) => None,
+        }
+    }
+
+    /// Grants credit to that request. If `has_waited` is set, its call counts as slowed down.
+    pub fn grant_credit(&mut self, has_waited: bool) {
+        match self {
+            Http2(server) => server.grant_credit(has_waited),
+            Local(local, _) => local.grant_credit(has_waited),
+            Frontend(_) => {}
+        }
+    }
+
+    /// Releases the reservation of a call whose response may not come for a long time.
+    pub fn release_credit(&mut self, id: CallId) {
+        match self {
+            Http2(server) => server.release_credit(id),
+            Local(local, _) => local.release_credit(),
+            Frontend(_) => {}
+        }
+    }
+
+    /// Returns the total length of the requests that have been granted credit and have no response yet.
+    #[inline]
+    pub fn reserved_bytes(&self) -> usize {
+        match self {
+            Http2(server) => server.reserved_bytes(),
+            Local(local, _) => local.reservation().1,
+            Frontend(_) => 0,
         }
     }
 
@@ -261,7 +333,7 @@ impl Transport {
     pub fn wants_input(&self) -> bool {
         match self {
             Http2(server) => server.wants_input(),
-            Local(_) => false,
+            Local(..) => false,
             Frontend(frontend) => frontend.has_room(),
         }
     }

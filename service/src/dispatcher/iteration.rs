@@ -28,6 +28,7 @@ use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{CallId, Fatal, Replica};
 use engine::sched::{Scheduler, Task, Wakeup};
 use engine::types::Revision;
+use net::h2::abuse;
 
 use super::Dispatcher;
 use crate::calls::{CallState, Wait};
@@ -35,15 +36,29 @@ use crate::connections::Transport;
 use crate::ids::ConnId;
 use crate::reads::Reads;
 use crate::route::Method;
+use crate::write_queue::WriteQueue;
+
+/// The units of work that the writes which have waited for their turn may take in one iteration.
+const QUEUED_WRITES_UNITS_MAX: u32 = 64 << 10;
+
+/// The cost of proposing one such write, beyond that of decoding it.
+const QUEUED_WRITE_UNITS: u32 = 16;
 
 impl Dispatcher {
-    /// Begins an iteration on the replica thread: proposes new writes and applies committed ones.
+    /// Begins an iteration on the replica thread: proposes new and waiting writes, and applies committed ones.
     ///
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         self.handle_local_input(now, replica)?;
+        self.decode_units = 0;
+        while self.decode_units < QUEUED_WRITES_UNITS_MAX
+            && let Some(call_key) = self.writes.pop(replica.write_capacity())
+        {
+            self.decode_units += QUEUED_WRITE_UNITS;
+            self.resume_call(now, call_key, Ok(None), replica)?;
+        }
         if replica.needs_oldest_pin() {
             replica.set_oldest_pin(self.oldest_pin(now));
         }
@@ -61,13 +76,17 @@ impl Dispatcher {
         while let Some(event) = replica.poll_event() {
             self.on_event(now, event, replica)?;
         }
+        while let Some(call_key) = self.passwords.poll_displaced() {
+            self.open.reject(call_key, abuse::PASSWORD_QUEUE_FULL);
+        }
         Ok(())
     }
 
     /// Ends an iteration on the replica thread. It comes after all output, because producing output can cause
     /// cache misses and so give the replica new work.
     pub fn finish_replica_iteration(&mut self, replica: &mut Replica) -> Wakeup {
-        self.finish_iteration(replica.scheduler()).min(replica.next_wakeup())
+        let wakeup = self.finish_iteration(replica.scheduler()).min(replica.next_wakeup());
+        wakeup.or_now(self.writes.is_ready(replica.write_capacity()))
     }
 
     /// Begins an iteration on the replica thread while `replica` is closed and must not be advanced.
@@ -113,7 +132,9 @@ impl Dispatcher {
         scheduler.set_waiting_calls(Task::Scan, self.reads.ready_count());
         scheduler.set_backlog(Task::WatchMatch, self.open.watches.has_more());
         self.responder.report_backlog(scheduler);
-        scheduler.next_wakeup().or_now(self.open.connections.has_pending_work())
+        // A congested frontend thread is woken when the replica thread has taken a batch.
+        let can_resume = self.open.connections.admission().has_paused() && !self.open.is_congested();
+        scheduler.next_wakeup().or_now(can_resume || self.open.connections.has_pending_work())
     }
 
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts the
@@ -145,21 +166,23 @@ impl Dispatcher {
     }
 
     /// Serves the requests that local calls have sent, and cancels the calls that have been dropped. Every
-    /// iteration begins with this step, which also sets the end time of the calls that complete in it.
+    /// iteration begins with this step, which also gives the clients new shares of the event loop, and sets the end
+    /// time of the calls that complete in it.
     ///
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
     pub fn handle_local_input(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
-        self.open.connections.call_stats().advance(now);
+        let is_congested = self.open.is_congested();
+        self.open.connections.begin_iteration(now, is_congested);
         for _ in 0..self.open.connections.local().ready_count() {
             let Some(conn) = self.open.connections.local_mut().poll_ready() else { break };
-            let Some(Transport::Local(server)) = self.open.connections.server(conn) else { continue };
-            if server.begin_turn() {
+            let Some(Transport::Local(server, _)) = self.open.connections.server(conn) else { continue };
+            if server.is_dropped() {
+                self.open.close(conn);
+            } else {
                 self.handle_input(now, conn, &mut &[][..], store)?
                     .expect("only HTTP/2 connections have connection errors");
-            } else {
-                self.open.close(conn);
             }
         }
         Ok(())
@@ -178,10 +201,10 @@ impl Dispatcher {
         if !self.is_suspended {
             self.open.watches.advance(now, store)?;
             self.open.check_leader(now, self.config.no_leader_timeout, store);
-            // Another thread may have exceeded the limit while this one has the largest connection.
-            self.open.enforce_memory_limit();
             self.open.wake_watches();
         }
+        // Another thread may have exceeded the limit while this one has the largest client.
+        self.open.balance_memory();
         Ok(())
     }
 
@@ -197,7 +220,7 @@ impl Dispatcher {
         let Some((call, bytes)) = replica.partial_response() else { return };
         let Some(&Wait::Outcome(call_key, _)) = self.open.calls.find_wait(call) else { return };
         self.open.with_call(call_key, |_, server| server.charge(call_key.call, bytes, true));
-        self.open.enforce_memory_limit();
+        self.open.balance_memory();
         if self.open.with_call(call_key, |_, _| ()).is_none() {
             replica.drop_partial_response();
         }
@@ -213,6 +236,7 @@ impl Dispatcher {
     pub fn suspend(&mut self) {
         self.open.interrupt(std::mem::replace(&mut self.is_suspended, true));
         self.reads.clear();
+        self.writes = WriteQueue::default();
     }
 
     /// Returns whether [`Dispatcher::suspend`] has been called and the dispatcher has not resumed since.

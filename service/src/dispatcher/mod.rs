@@ -28,7 +28,7 @@ use crate::authn::passwords::{PasswordJob, PasswordQueue};
 use crate::authn::{Authenticator, AuthnResult, Credentials, RootCheck};
 use crate::calls::{ReplyKind, Wait};
 use crate::config::{Config, WallClock};
-use crate::connections::{Connection, Connections, LocalCaller, MemberCall, Transport};
+use crate::connections::{Connection, Connections, Delegation, LocalCaller, MemberCall, Transport};
 use crate::error::RpcError;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
 use crate::ids::{CallKey, ConnId};
@@ -40,13 +40,13 @@ use crate::route::Method;
 use crate::rpc::StreamAction;
 use crate::rpc::concurrency::cancel::CancelToken;
 use crate::stats::{Counters, Stats, Usage};
+use crate::write_queue::WriteQueue;
 
 /// A Lock or Election call that the event loop must run with [`serve`](crate::rpc::concurrency::serve).
 #[derive(Debug)]
 pub struct ConcurrencyCall {
     call_key: CallKey,
-    /// The name of the authenticated user, or `None` if the caller is anonymous.
-    user: Option<String>,
+    delegation: Delegation,
     /// The method that was called.
     pub method: Method,
     /// The encoded request.
@@ -58,7 +58,7 @@ pub struct ConcurrencyCall {
 impl ConcurrencyCall {
     /// Returns the caller with which each step of this call must be made.
     pub fn step_caller(&self) -> LocalCaller {
-        LocalCaller::Delegated(self.user.clone())
+        LocalCaller::Delegated(self.delegation.clone())
     }
 }
 
@@ -78,7 +78,10 @@ pub struct Dispatcher {
     responder: Responder,
     authn: Authenticator,
     passwords: PasswordQueue,
+    writes: WriteQueue,
     counters: Counters,
+    /// The units of work that decoding has taken since they were last charged.
+    decode_units: u32,
     /// Lock and Election calls that the event loop has not taken yet.
     concurrency_calls: VecDeque<ConcurrencyCall>,
     /// Whether the store is being replaced; see [`Dispatcher::suspend`].
@@ -97,7 +100,9 @@ impl Dispatcher {
             reads,
             authn: Authenticator::new(&config),
             passwords: PasswordQueue::default(),
+            writes: WriteQueue::default(),
             counters: Counters::default(),
+            decode_units: 0,
             concurrency_calls: VecDeque::new(),
             is_suspended: false,
             is_stopping: false,
@@ -148,10 +153,10 @@ impl Dispatcher {
     pub fn usage(&self) -> Usage {
         let forwarded_calls = |(_, connection): (ConnId, &Connection)| match &connection.server {
             Transport::Frontend(server) => server.call_count(),
-            Transport::Http2(_) | Transport::Local(_) => 0,
+            Transport::Http2(_) | Transport::Local(..) => 0,
         };
         Usage {
-            accounted_bytes: self.open.connections.accounted_bytes(),
+            accounted_bytes: self.open.connections.admission().accounted_bytes(),
             forwarded_calls: self.open.connections.iter().map(forwarded_calls).sum(),
             open_calls: self.open.calls.len(),
             states: self.open.calls.count_by_state(),
@@ -302,6 +307,7 @@ impl Dispatcher {
         let call_key = call.call_key;
         self.open
             .with_call(call_key, |open, server| open.apply(call_key, StreamAction::Message(message), server));
+        self.open.balance_memory();
     }
 
     /// Ends a Lock or Election call with the status that corresponds to `outcome`.

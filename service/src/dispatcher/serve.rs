@@ -7,7 +7,6 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use engine::auth::Principal;
 use engine::error::ApiError;
 use engine::lease::lessor::RenewalBlocker;
 use engine::membership::MemberChange;
@@ -15,11 +14,13 @@ use engine::replica::message::LeaseTimes;
 use engine::replica::view::ReadStore;
 use engine::replica::write_timings::WriteTimings;
 use engine::replica::{Event, Fatal, ReadStart, Replica};
-use engine::request::Write;
+use engine::request::{Compact, Write};
 use engine::response::Response;
+use engine::sched::BYTES_PER_UNIT;
 use engine::types::Revision;
 use engine::validate;
-use net::grpc::stats::CallProgress;
+use net::grpc::local::LOCAL_CALL_ID;
+use net::grpc::stats::{CallProgress, Resource};
 use net::grpc::{self, Metadata, MethodId};
 use net::h2::ConnectionError;
 use net::pb::wire::Malformed;
@@ -28,10 +29,10 @@ use super::{ConcurrencyCall, Dispatcher};
 use crate::authn::passwords::PasswordResult;
 use crate::authn::{AuthnResult, Caller, Credentials};
 use crate::calls::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
-use crate::connections::{Connection, Transport};
+use crate::connections::{Connection, Delegation, Transport};
 use crate::error::RpcError;
 use crate::forward::{CallHead, ForwardedRequest, Identity, RequestBatch};
-use crate::ids::{CallKey, ConnId};
+use crate::ids::{CallKey, ConnId, Source};
 use crate::responder::Responder;
 use crate::route::{self, Method};
 use crate::rpc::concurrency::cancel::CancelGuard;
@@ -42,12 +43,12 @@ use crate::rpc::{
 };
 use crate::streams::StreamStep;
 
-/// The memory charged for the task that serves a Lock or Election call and for its own local calls, in bytes.
-const TASK_BYTES: usize = 4 << 10;
+/// The fixed cost of a request or of a message of a stream, in units of work. The transport charges for its bytes.
+const REQUEST_UNITS: u32 = 8;
 
-/// Number of copies of such a request that are charged. The name of a lock or an election is repeated in several
-/// keys and ranges of the task's own requests.
-const REQUEST_COPIES: usize = 16;
+/// The number of bytes of a transaction that take one unit of work if it cannot be decoded. Its operations cannot
+/// be counted then, so they are assumed to be as small as possible.
+const MALFORMED_BYTES_PER_UNIT: usize = 1;
 
 /// One step of a call with a single request message.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +58,7 @@ struct Step<'a> {
     method: Method,
     message: &'a [u8],
     stage: Stage,
+    source: Source,
 }
 
 impl Step<'_> {
@@ -71,8 +73,8 @@ impl Step<'_> {
 enum Outcome {
     /// The response must be sent.
     Reply(Reply),
-    /// The call waits, and its state must be charged.
-    Waiting,
+    /// The call waits, and its state must be charged. If it waits for its share of a resource, that is named.
+    Waiting(Option<Resource>),
     /// The call waits for its write to be applied, and holds nothing.
     Proposed,
 }
@@ -83,10 +85,23 @@ impl<E: Into<RpcError>> From<E> for Outcome {
     }
 }
 
+/// Marks a call as slowed down by `resource`, if that is set.
+#[inline]
+fn set_slowed(server: &mut Transport, call: grpc::CallId, resource: Option<Resource>) {
+    if resource.is_some()
+        && let Some(stages) = server.timings(call)
+    {
+        stages.slowed_by = resource;
+    }
+}
+
 impl Dispatcher {
     /// Consumes bytes from the front of `input` and serves the requests that they contain.
     ///
     /// Some bytes may remain in `input`; [`grpc::Server`] describes when. The caller must pass them again.
+    /// If the client has used up its share of the event loop, [`wants_input`](crate::Connections::wants_input)
+    /// is false afterwards, and the rest waits until [`poll_resumed`](crate::Admission::poll_resumed) returns the
+    /// connection.
     ///
     /// # Errors
     ///
@@ -101,14 +116,26 @@ impl Dispatcher {
         store: &mut impl ReadStore,
     ) -> Result<Result<(), ConnectionError>, Fatal> {
         self.open.connections.call_stats().advance(now);
-        let Some(mut connection) = self.open.connections.take(conn) else { return Ok(Ok(())) };
-        let outcome = self.poll_events(now, conn, &mut connection, input, store);
-        self.open.restore(conn, connection);
-        self.open.enforce_memory_limit();
-        outcome
+        while let Some(mut connection) = self.open.connections.take(conn) {
+            let Some(units) =
+                self.open.connections.admission_mut().begin_input(conn, &mut connection, input.len())
+            else {
+                self.open.connections.put_back(conn, connection);
+                break;
+            };
+            let outcome = self.poll_events(now, conn, &mut connection, input, store);
+            let continues =
+                self.open.connections.admission_mut().end_input(now, conn, &mut connection, units);
+            self.open.restore(conn, connection);
+            self.open.balance_memory();
+            if !continues || !matches!(outcome, Ok(Ok(()))) {
+                return outcome;
+            }
+        }
+        Ok(Ok(()))
     }
 
-    /// Handles every gRPC event in `input`.
+    /// Handles the gRPC events in `input`, and charges each of them, until the connection has no units left.
     fn poll_events(
         &mut self,
         now: Instant,
@@ -117,8 +144,14 @@ impl Dispatcher {
         input: &mut &[u8],
         store: &mut impl ReadStore,
     ) -> Result<Result<(), ConnectionError>, Fatal> {
-        let Connection { server, is_internal, is_member, common_name, user_label, .. } = connection;
+        let (source, slowed_by) =
+            (connection.source(LOCAL_CALL_ID), connection.was_paused().then_some(Resource::EventLoop));
+        let Connection { server, is_internal, is_member, common_name, user_label, renews_leases, .. } =
+            connection;
+        // Work for calls that have resumed is not charged to this connection.
+        _ = (std::mem::take(&mut self.decode_units), self.authn.take_work());
         loop {
+            let output_before = server.output_position();
             let event = match server.poll_event(now, input) {
                 Ok(Some(event)) => event,
                 Ok(None) => return Ok(Ok(())),
@@ -127,13 +160,14 @@ impl Dispatcher {
             match event {
                 grpc::Event::Request { call, method: id, metadata, message } => {
                     let (call_key, method) = (CallKey { conn, call }, route::method_of(id));
-                    let step = Step { now, call_key, method, message, stage: Stage::New };
+                    let step = Step { now, call_key, method, message, stage: Stage::New, source };
                     let credentials = Credentials::from_call(*is_member, common_name.as_ref(), metadata);
                     let outcome = match self.admit(*is_internal, id, metadata, message, store) {
                         Ok(()) => {
                             let head = CallHead {
                                 method: id,
                                 requires_leader: metadata.requires_leader(),
+                                source,
                                 identity: None,
                             };
                             self.on_request(step, head, credentials, store, |caller| {
@@ -143,14 +177,23 @@ impl Dispatcher {
                         Err(error) => error.into(),
                     };
                     user_label.apply(server, call);
+                    set_slowed(server, call, slowed_by);
+                    if method.waits_for_other_clients() {
+                        server.release_credit(call);
+                    }
                     self.conclude(call_key, outcome, server, store);
                 }
                 grpc::Event::Call { call, method: id, metadata } => {
                     let (call_key, method) = (CallKey { conn, call }, route::method_of(id));
                     let credentials = Credentials::from_call(*is_member, common_name.as_ref(), metadata);
-                    let head =
-                        CallHead { method: id, requires_leader: metadata.requires_leader(), identity: None };
+                    let head = CallHead {
+                        method: id,
+                        requires_leader: metadata.requires_leader(),
+                        source,
+                        identity: None,
+                    };
                     let admitted = self.admit(*is_internal, id, metadata, &[], store);
+                    *renews_leases |= method == Method::LeaseKeepAlive;
                     // Each message of a stream is authenticated, so this only finds the name to report.
                     let identity = self.identify(now, method, credentials, store);
                     identity.authenticated.iter().for_each(|(caller, _)| user_label.prepare(caller));
@@ -174,6 +217,7 @@ impl Dispatcher {
                 grpc::Event::Message { call, message, .. } => {
                     let call_key = CallKey { conn, call };
                     let action = self.stream(now, call_key, store).on_message(message)?;
+                    set_slowed(server, call, slowed_by);
                     self.open.charge(call_key, server);
                     self.open.apply(call_key, action, server);
                 }
@@ -183,6 +227,13 @@ impl Dispatcher {
                     self.open.apply(call_key, action, server);
                 }
                 grpc::Event::Cancelled { call } => self.open.release(CallKey { conn, call }),
+            }
+            let units = REQUEST_UNITS
+                .saturating_add(std::mem::take(&mut self.decode_units))
+                .saturating_add(self.authn.take_work());
+            let output_units = (server.output_position() - output_before) / BYTES_PER_UNIT;
+            if let Some(left) = server.work_left() {
+                *left -= i64::from(units) + output_units as i64;
             }
         }
     }
@@ -241,10 +292,11 @@ impl Dispatcher {
             }
             ForwardedRequest::Unary { mut head, is_validated } => {
                 let method = route::method_of(head.method);
-                let step = Step { now, call_key, method, message: data, stage: Stage::New };
+                let step =
+                    Step { now, call_key, method, message: data, stage: Stage::New, source: head.source };
                 let caller = head.take_caller(replica.auth()).filter(|_| !self.is_suspended);
                 frontend.open(id, head, data);
-                let mut request = rpc::classify(method, data, self.config.txn_ops_max);
+                let mut request = self.classify(method, data);
                 if let Ok(Request::ForReplica(ReplicaRequest::Txn { is_validated: flag, .. })) = &mut request
                 {
                     *flag = is_validated;
@@ -316,18 +368,32 @@ impl Dispatcher {
         Ok(())
     }
 
+    /// Classifies a request, and notes the work of decoding it.
+    #[inline]
+    fn classify<'a>(&mut self, method: Method, message: &'a [u8]) -> Result<Request<'a>, Malformed> {
+        let request = rpc::classify(method, message, self.config.txn_ops_max);
+        let units =
+            request.as_ref().map_or((message.len() / MALFORMED_BYTES_PER_UNIT) as u32, Request::work_units);
+        self.decode_units = self.decode_units.saturating_add(units);
+        request
+    }
+
     /// Authenticates a call as far as this thread can without waiting or failing it.
     fn identify(
         &mut self,
         now: Instant,
         method: Method,
-        credentials: Credentials,
+        mut credentials: Credentials,
         store: &impl ReadStore,
     ) -> Identity {
         let result = (!self.is_suspended && store.auth().enabled)
             .then(|| self.authn.authenticate(now, method, &credentials, &self.config, store));
         let authenticated = match result {
             Some(Ok(AuthnResult::Resolved(caller))) => Some((caller, store.auth().revision)),
+            Some(Err(_)) if self.config.jwt.is_some() => {
+                credentials.set_rejected();
+                None
+            }
             _ => None,
         };
         Identity { credentials, authenticated }
@@ -344,7 +410,7 @@ impl Dispatcher {
         mut on_caller: impl FnMut(&Caller),
     ) -> Result<Outcome, Fatal> {
         let txn_ops_max = self.config.txn_ops_max;
-        match (rpc::classify(step.method, step.message, txn_ops_max), store.as_replica()) {
+        match (self.classify(step.method, step.message), store.as_replica()) {
             (Ok(Request::ForReplica(request)), None) => {
                 // The transaction had to be decoded, so it is also validated here. An invalid one is still
                 // forwarded, because the errors of authentication and of the quota take precedence.
@@ -352,7 +418,7 @@ impl Dispatcher {
                 let identity = self.identify(step.now, step.method, credentials, store);
                 identity.authenticated.iter().for_each(|(caller, _)| on_caller(caller));
                 self.open.forward(step.call_key, head, identity, Some((step.message, is_validated)));
-                Ok(Outcome::Waiting)
+                Ok(Outcome::Waiting(None))
             }
             (request, _) => self.authenticate_and_run(step, &credentials, request, store, on_caller),
         }
@@ -375,7 +441,7 @@ impl Dispatcher {
                 return Ok(ApiError::Reopening.into());
             }
             self.open.calls.insert(call_key, CallState::Suspended(step.hold(Stage::New)));
-            return Ok(Outcome::Waiting);
+            return Ok(Outcome::Waiting(None));
         }
         match self.authn.authenticate(now, method, credentials, &self.config, store) {
             Ok(AuthnResult::Resolved(caller)) => {
@@ -389,7 +455,7 @@ impl Dispatcher {
                     .wait_if(call_key, |id| store.read_index(now, id) == ReadStart::Waiting) =>
             {
                 self.open.calls.insert(call_key, CallState::Held(step.hold(Stage::New)));
-                Ok(Outcome::Waiting)
+                Ok(Outcome::Waiting(None))
             }
             // The member is up to date, and does not know the token.
             Ok(AuthnResult::NeedsReadIndex) => Ok(ApiError::InvalidAuthToken.into()),
@@ -453,13 +519,14 @@ impl Dispatcher {
                 return Ok(Some(Outcome::Reply(reply)));
             }
             Ok(Action::Submit(submission)) => {
-                let submitted =
-                    replica_of(store).map(|replica| self.submit(step, caller, submission, replica));
-                return Ok(Some(submitted.unwrap_or_else(Outcome::from)));
+                return Ok(match replica_of(store) {
+                    Ok(replica) => self.submit(step, caller, submission, replica),
+                    Err(error) => Some(error.into()),
+                });
             }
             Ok(Action::Scan(scan)) => {
-                self.reads.start(call_key, scan, calls);
-                return Ok(Some(Outcome::Waiting));
+                self.reads.start(call_key, caller.client(step.source.client), scan, calls);
+                return Ok(Some(Outcome::Waiting(None)));
             }
             Err(Stop::Miss(miss)) => {
                 calls.wait(Wait::Resume(call_key), |id| store.fetch(&miss, id))?;
@@ -488,26 +555,30 @@ impl Dispatcher {
                     _ => CallState::Held(step.hold(Stage::Ready)),
                 }
             }
-            Ok(Action::Defer(Job::Password(request, work))) => match self.passwords.push(call_key, *work) {
-                Ok(()) => CallState::Password(request),
-                Err(error) => return Ok(Some(error.into())),
-            },
+            Ok(Action::Defer(Job::Password(request, work))) => {
+                let slowed_by = (!self.passwords.is_empty()).then_some(Resource::Passwords);
+                self.passwords.push(caller.client(step.source.client), call_key, *work);
+                calls.insert(call_key, CallState::Password(request));
+                return Ok(Some(Outcome::Waiting(slowed_by)));
+            }
             Ok(Action::Defer(Job::Concurrency(message))) => {
-                let (guard, task_bytes) =
-                    (CancelGuard::default(), TASK_BYTES + REQUEST_COPIES * message.len());
-                let (user, cancel) = (caller.user_name().map(str::to_owned), guard.token());
-                self.concurrency_calls.push_back(ConcurrencyCall { call_key, user, method, message, cancel });
-                CallState::Concurrency { task_bytes, _guard: guard }
+                let (guard, request_bytes) = (CancelGuard::default(), message.len());
+                let source = Source { client: caller.client(step.source.client), ..step.source };
+                let delegation = Delegation { user: caller.user_name().map(str::to_owned), source };
+                let call = ConcurrencyCall { call_key, delegation, method, message, cancel: guard.token() };
+                self.concurrency_calls.push_back(call);
+                CallState::Concurrency { request_bytes, _guard: guard }
             }
             Ok(Action::Defer(Job::Reclaim(compacted))) => {
                 CallState::AwaitingReclaim(Box::new(ReclaimWaiter { compacted, response: None }))
             }
         };
         calls.insert(call_key, state);
-        Ok(Some(Outcome::Waiting))
+        Ok(Some(Outcome::Waiting(None)))
     }
 
-    /// Passes a request to the replica, whose outcome will be the response.
+    /// Passes a request to the replica, whose outcome will be the response. A write may have to wait for its turn
+    /// first. Returns `None` if the request must be checked again at once.
     #[inline]
     fn submit(
         &mut self,
@@ -515,38 +586,73 @@ impl Dispatcher {
         caller: &Caller,
         submission: Submission<'_>,
         replica: &mut Replica,
-    ) -> Outcome {
-        let Step { now, call_key, message, .. } = step;
-        let (kind, outcome) = match &submission {
-            Submission::Write(Write::Compact(compact)) if compact.physical => {
-                (ReplyKind::PhysicalCompaction(Revision(compact.revision)), Outcome::Proposed)
+    ) -> Option<Outcome> {
+        let Step { now, call_key, message, stage, .. } = step;
+        let calls = &mut self.open.calls;
+        let request;
+        let write = match submission {
+            Submission::Write(write) => write,
+            Submission::Auth(owned) => {
+                request = owned;
+                Write::Auth(request.request())
             }
-            Submission::Write(_) | Submission::Auth(..) => (ReplyKind::Plain, Outcome::Proposed),
-            Submission::MemberChange(MemberChange::Add(member)) => {
-                (ReplyKind::MemberAdd(Box::new(member.clone())), Outcome::Waiting)
+            Submission::MoveLeader(to) => {
+                let moved = calls
+                    .wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| replica.move_leader(now, id, to));
+                return Some(moved.map_or_else(Outcome::from, |()| Outcome::Waiting(None)));
             }
-            Submission::MemberChange(MemberChange::Promote(_)) => {
-                (ReplyKind::MemberPromote, Outcome::Waiting)
+            Submission::MemberChange(change) => {
+                let (kind, is_promotion) = match &change {
+                    MemberChange::Add(member) => (ReplyKind::MemberAdd(Box::new(member.clone())), false),
+                    MemberChange::Promote(_) => (ReplyKind::MemberPromote, true),
+                    _ => (ReplyKind::Plain, false),
+                };
+                let changed =
+                    calls.wait(Wait::Outcome(call_key, kind), |id| replica.change_member(now, id, change));
+                if let (Err(error), true) = (&changed, is_promotion) {
+                    self.counters.promotions.count(Some(error));
+                }
+                return Some(changed.map_or_else(Outcome::from, |()| Outcome::Waiting(None)));
             }
-            Submission::MemberChange(_) | Submission::MoveLeader(_) => (ReplyKind::Plain, Outcome::Waiting),
         };
-        let is_promotion = matches!(kind, ReplyKind::MemberPromote);
-        let submitted = self.open.calls.wait(Wait::Outcome(call_key, kind), |id| match submission {
-            Submission::Write(write) => {
-                replica.propose_as(now, id, caller.principal(), &write, message.len())
+        if let Err(error) = replica.check_credentials(caller.principal(), &write, message.len()) {
+            if stage != Stage::New {
+                return Some(error.into());
             }
-            Submission::Auth(request, as_member) => {
-                let principal = if as_member { Principal::Member } else { caller.principal() };
-                replica.propose_as(now, id, principal, &Write::Auth(request.request()), message.len())
-            }
-            Submission::MemberChange(change) => replica.change_member(now, id, change),
-            Submission::MoveLeader(to) => replica.move_leader(now, id, to),
-        });
-        let Err(error) = submitted else { return outcome };
-        if is_promotion {
-            self.counters.promotions.count(Some(&error));
+            // This member may lag behind an acknowledged change, such as the end of authentication.
+            return calls.wait_if(call_key, |id| replica.read_index(now, id) == ReadStart::Waiting).then(
+                || {
+                    calls.insert(call_key, CallState::Held(step.hold(Stage::Ready)));
+                    Outcome::Waiting(None)
+                },
+            );
         }
-        error.into()
+        if !self.writes.admits(replica.write_capacity())
+            && stage != Stage::Proposing
+            && *caller != Caller::Member
+        {
+            self.writes.push(caller.client(step.source.client), call_key, message.len());
+            calls.insert(call_key, CallState::Held(step.hold(Stage::Proposing)));
+            return Some(Outcome::Waiting(Some(Resource::Proposals)));
+        }
+        let kind = match &write {
+            Write::Compact(compact) if compact.physical => {
+                ReplyKind::PhysicalCompaction(Revision(compact.revision))
+            }
+            _ => ReplyKind::Write(message.len()),
+        };
+        let proposed = calls.wait(Wait::Outcome(call_key, kind), |id| {
+            replica.propose_as(now, id, caller.principal(), &write, message.len())
+        });
+        if let Err(error) = proposed {
+            return Some(error.into());
+        }
+        self.writes.on_proposed(if matches!(write, Write::Compact(Compact { physical: true, .. })) {
+            0
+        } else {
+            message.len()
+        });
+        Some(Outcome::Proposed)
     }
 
     /// Ends a step: sends the response, or charges the call for what it holds while it waits.
@@ -562,8 +668,9 @@ impl Dispatcher {
             Outcome::Reply(reply) => {
                 return self.responder.reply(call_key, reply, &mut self.open, server, store);
             }
-            Outcome::Waiting => {
+            Outcome::Waiting(slowed_by) => {
                 self.open.charge(call_key, server);
+                set_slowed(server, call_key.call, slowed_by);
                 CallProgress::Waited
             }
             Outcome::Proposed => {
@@ -610,8 +717,11 @@ impl Dispatcher {
         let Wait::Outcome(_, kind) = wait else {
             return self.resume_call(now, call_key, result.map(|_| lease_reply), store);
         };
-        if matches!(kind, ReplyKind::MemberPromote) {
-            self.counters.promotions.count(result.as_ref().err());
+        match kind {
+            ReplyKind::Write(len) => self.writes.on_completed(len),
+            ReplyKind::PhysicalCompaction(_) => self.writes.on_completed(0),
+            ReplyKind::MemberPromote => self.counters.promotions.count(result.as_ref().err()),
+            ReplyKind::Plain | ReplyKind::MemberAdd(_) => {}
         }
         let reply = match (kind, result) {
             (_, Err(error)) => error.into(),
@@ -647,8 +757,8 @@ impl Dispatcher {
         match self.open.calls.get(call_key) {
             // The call has ended in the meantime.
             None => return Ok(()),
-            Some(CallState::Scanning { .. }) => {
-                self.reads.resume(call_key);
+            Some(&CallState::Scanning { client, .. }) => {
+                self.reads.resume(call_key, client);
                 return Ok(());
             }
             Some(CallState::Responding(_) | CallState::Watch(_)) => {
@@ -680,9 +790,16 @@ impl Dispatcher {
             });
             let outcome = match resumed {
                 Ok((caller, stage)) => {
-                    let request = rpc::classify(method, &message, config.txn_ops_max);
+                    let request = dispatcher.classify(method, &message);
                     dispatcher.run(
-                        Step { now, call_key, method, message: &message, stage },
+                        Step {
+                            now,
+                            call_key,
+                            method,
+                            message: &message,
+                            stage,
+                            source: connection.source(call_key.call),
+                        },
                         &caller,
                         request,
                         store,
@@ -713,8 +830,10 @@ impl Dispatcher {
             Some(CallState::Password(request)) => request,
             Some(state) => unreachable!("a call in state {state:?} has run a password job"),
         };
-        let step = Step { now, call_key, method: request.method, message: &[], stage: Stage::Ready };
         self.with_connection(call_key, |dispatcher, connection| {
+            // The password job has already limited the rate of these writes, so they do not wait again.
+            let (method, source) = (request.method, connection.source(call_key.call));
+            let step = Step { now, call_key, method, message: &[], stage: Stage::Proposing, source };
             let credentials = connection.credentials(call_key.call);
             let outcome = match dispatcher.authn.reauthenticate(
                 now,

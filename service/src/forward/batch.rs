@@ -8,6 +8,7 @@ use net::grpc::stats::CallTimings;
 use net::grpc::{CallId, MethodId, Status};
 
 use crate::authn::{Caller, Credentials};
+use crate::ids::Source;
 
 /// A batch is full at this size. Its last item may take it beyond that by the length of one message.
 const BATCH_BYTES: usize = 256 << 10;
@@ -50,6 +51,7 @@ pub enum Request {
 pub struct CallHead {
     pub(crate) method: MethodId,
     pub(crate) requires_leader: bool,
+    pub(crate) source: Source,
     /// `None` if the call has no credentials.
     pub(crate) identity: Option<Box<Identity>>,
 }

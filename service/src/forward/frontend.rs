@@ -73,6 +73,11 @@ impl Forwarder {
         !self.backlog.is_empty()
     }
 
+    /// Returns whether requests arrive faster than the replica thread takes them.
+    pub fn is_congested(&self) -> bool {
+        self.backlog.full_batches() > 0
+    }
+
     /// Exchanges the empty `batch` for the next one. Returns `false` if there is none.
     pub fn poll(&mut self, batch: &mut RequestBatch) -> bool {
         let has_batch = self.backlog.poll(batch);

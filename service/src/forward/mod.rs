@@ -19,6 +19,8 @@
 //! - Requests that have not been polled wait in the frontend thread's *backlog*. Each one is charged to its
 //!   client's connection, and so is whatever the replica thread reports that it holds for the call. No call
 //!   fails because the backlog is long, unless the memory limit selects its client.
+//! - While a full batch waits in the backlog, the clients get no new shares of the frontend thread's time. Those
+//!   that send the most are then paused, so the backlog stays short for the others.
 //! - The replica thread takes no requests from a frontend thread, and encodes no streamed responses for it,
 //!   while a full batch of responses has not been polled.
 //! - A streamed response pauses while 64 KiB of it have not been passed on to the client.

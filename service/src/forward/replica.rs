@@ -9,6 +9,7 @@ use net::grpc::{CallId, Metadata, MethodId, Status, frame};
 use super::WINDOW_BYTES;
 use super::batch::{Backlog, CallHead, ITEM_BYTES, Response, ResponseBatch};
 use crate::authn::Credentials;
+use crate::ids::Source;
 
 /// The state of one forwarded call.
 #[derive(Debug)]
@@ -253,6 +254,10 @@ impl FrontendServer {
     /// Returns the headers of a call without its credentials.
     pub fn metadata(&self, id: CallId) -> Option<&Metadata> {
         self.call(id).map(|call| &self.metadata[usize::from(call.head.requires_leader)])
+    }
+
+    pub fn source(&self, id: CallId) -> Source {
+        self.call(id).map(|call| call.head.source).unwrap_or_default()
     }
 
     pub fn credentials(&self, id: CallId) -> Credentials {

@@ -11,7 +11,7 @@
 mod error;
 mod keys;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -168,38 +168,69 @@ fn decode_part<T: DeserializeOwned>(part: &str) -> Option<T> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
-/// Maximum number of cached tokens. The cache is cleared when it is full.
+/// Maximum number of cached tokens, and of remembered invalid ones. Each cache is cleared when it is full.
 const CACHED_TOKENS_MAX: usize = 4096;
 
-/// Verifies tokens for one thread. Verified tokens are cached, because a client sends its token with every
-/// call.
+/// The cost of verifying a signature with a public key, in the scheduler's units of work. It takes from tens of
+/// microseconds with RSA to milliseconds with the curve P-521.
+const PUBLIC_KEY_UNITS: u32 = 16 << 10;
+
+/// The number of bytes of a token that take one unit of work to hash.
+const HASHED_BYTES_PER_UNIT: usize = 8;
+
+/// Verifies tokens for one thread. The results are cached, because a client sends its token with every call.
 #[derive(Debug)]
 pub struct JwtVerifier {
     jwt: Arc<Jwt>,
     cache: HashMap<String, Claims>,
+    /// The SHA-256 digests of the tokens that were found to be invalid. They are kept apart, so that they cannot
+    /// displace valid tokens.
+    invalid: HashSet<[u8; 32]>,
+    /// The units of work since the last call of [`JwtVerifier::take_work`].
+    work: u32,
 }
 
 impl JwtVerifier {
-    /// Creates a verifier with an empty cache.
+    /// Creates a verifier with empty caches.
     pub fn new(jwt: Arc<Jwt>) -> JwtVerifier {
-        JwtVerifier { jwt, cache: HashMap::new() }
+        JwtVerifier { jwt, cache: HashMap::new(), invalid: HashSet::new(), work: 0 }
     }
 
-    /// Returns the shared configuration, which also signs tokens.
-    pub fn jwt(&self) -> &Arc<Jwt> {
-        &self.jwt
+    /// Returns the units of work that tokens which were not cached have taken since the previous call.
+    pub fn take_work(&mut self) -> u32 {
+        std::mem::take(&mut self.work)
     }
 
     /// Returns the claims of `token` if its signature is valid and `unix_seconds` is within its lifetime.
     pub fn verify(&mut self, token: &str, unix_seconds: u64) -> Option<&Claims> {
         if !self.cache.contains_key(token) {
-            let claims = self.jwt.verify(token)?;
+            let claims = self.verify_uncached(token)?;
             if self.cache.len() == CACHED_TOKENS_MAX {
                 self.cache.clear();
             }
             self.cache.insert(token.to_owned(), claims);
         }
         self.cache.get(token).filter(|claims| claims.is_valid_at(unix_seconds))
+    }
+
+    #[cold]
+    fn verify_uncached(&mut self, token: &str) -> Option<Claims> {
+        self.work = self.work.saturating_add((token.len() / HASHED_BYTES_PER_UNIT) as u32);
+        let digest = *ring::digest::digest(&ring::digest::SHA256, token.as_bytes()).as_ref().first_chunk()?;
+        if self.invalid.contains(&digest) {
+            return None;
+        }
+        if matches!(self.jwt.keys, Keys::Pair { .. }) {
+            self.work = self.work.saturating_add(PUBLIC_KEY_UNITS);
+        }
+        let claims = self.jwt.verify(token);
+        if claims.is_none() {
+            if self.invalid.len() == CACHED_TOKENS_MAX {
+                self.invalid.clear();
+            }
+            self.invalid.insert(digest);
+        }
+        claims
     }
 }
 

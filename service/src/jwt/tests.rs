@@ -53,7 +53,7 @@ fn private_key_alone_signs_and_verifies_in_every_method_and_format() {
     for (method, key) in METHODS.into_iter().chain([("RS256", "rsa4096")]) {
         for private in forms(key, &["", ".traditional", ".without-public"]) {
             let mut verifier = verifier(&format!("sign-method={method},priv-key={private},ttl=60s"));
-            let token = verifier.jwt().sign("ann", 7, 1000).unwrap();
+            let token = verifier.jwt.sign("ann", 7, 1000).unwrap();
             assert!(accepts(&mut verifier, &token, 1059), "{method} {private}");
             assert!(!accepts(&mut verifier, &token, 1060), "{method} {private}");
         }
@@ -67,7 +67,7 @@ fn public_key_in_every_format_verifies_but_does_not_sign() {
             let both = open(&format!("sign-method={method},priv-key={key},pub-key={public}")).unwrap();
             let mut verifier = verifier(&format!("sign-method={method},pub-key={public}"));
             assert!(accepts(&mut verifier, &both.sign("ann", 7, 1000).unwrap(), 1000), "{method} {public}");
-            assert_eq!(verifier.jwt().sign("ann", 7, 1000), Err(SignError::VerifyOnly));
+            assert_eq!(verifier.jwt.sign("ann", 7, 1000), Err(SignError::VerifyOnly));
         }
     }
 }
@@ -89,7 +89,7 @@ fn token_of_another_issuer_is_accepted_only_with_its_method_and_within_its_lifet
 fn signature_covers_the_whole_token() {
     for (method, key) in METHODS {
         let mut verifier = verifier(&format!("sign-method={method},priv-key={key}"));
-        let [token, other] = ["ann", "bob"].map(|user| verifier.jwt().sign(user, 7, 1000).unwrap());
+        let [token, other] = ["ann", "bob"].map(|user| verifier.jwt.sign(user, 7, 1000).unwrap());
         let (message, signature) = (other.rsplit_once('.').unwrap().0, token.rsplit_once('.').unwrap().1);
         for changed in [format!("{message}.{signature}"), format!("{message}."), format!("{token}AA")] {
             assert_eq!(verifier.verify(&changed, 1000), None, "{method}");
@@ -143,7 +143,7 @@ fn key_on_the_wrong_curve_is_loaded_but_does_not_sign() {
 #[test]
 fn disabled_tokens_are_neither_issued_nor_accepted() {
     let mut verifier = JwtVerifier::new(Arc::new(Jwt::disabled()));
-    assert_eq!(verifier.jwt().sign("ann", 7, 1000), Err(SignError::Disabled));
+    assert_eq!(verifier.jwt.sign("ann", 7, 1000), Err(SignError::Disabled));
     assert_eq!(verifier.verify(section("HS256.token").unwrap().trim(), 1000), None);
 }
 

@@ -49,6 +49,8 @@ pub enum Stage {
     New,
     /// The request has been checked, and the [`Condition`] that its handler named holds.
     Ready,
+    /// The request has been checked, and it is its turn to be proposed.
+    Proposing,
     /// The leader has replied to [`Condition::Lease`]. The value is `None` if the lease does not exist.
     LeaseTimes(Option<LeaseTimes>),
 }
@@ -103,8 +105,8 @@ impl From<ApiError> for Reply {
 pub enum Submission<'a> {
     /// A write on behalf of the caller.
     Write(Write<'a>),
-    /// A request of the Auth service. If the flag is set, the member proposes it in its own name.
-    Auth(Box<OwnedAuthRequest>, bool),
+    /// A request of the Auth service.
+    Auth(Box<OwnedAuthRequest>),
     /// A change of the cluster's membership.
     MemberChange(MemberChange),
     /// A transfer of the leadership to the member with this ID.

@@ -33,12 +33,15 @@ pub(super) fn handle(
     replica: &Replica,
 ) -> Result<Action<'static>, Stop> {
     let request = Box::new(decode(method, message)?);
-    let Some(password) = &request.password else {
-        // The member proposes a public request in its own name, so that every member applies the entry in the
-        // same way, whichever version it presents.
-        let is_public = method == Method::AuthStatus && context.config.etcd_version.has_public_auth_status();
-        return Ok(Action::Submit(Submission::Auth(request, is_public)));
-    };
+    if method == Method::AuthStatus && context.config.etcd_version.has_public_auth_status() {
+        // Anyone may ask, so the request is served as a read and does not reach the log.
+        let status = AuthResponse::Status(replica.auth().enabled, replica.auth().revision);
+        return Ok(match context.stage {
+            Stage::New => Action::Await(Condition::ReadIndex),
+            _ => Action::message(encode_response(Header::current(replica), &status)),
+        });
+    }
+    let Some(password) = &request.password else { return Ok(Action::Submit(Submission::Auth(request))) };
     if method != Method::Authenticate {
         if password.len() > PASSWORD_LEN_MAX {
             return Err(RpcError::new(Code::Unknown, "bcrypt: password length exceeds 72 bytes").into());
@@ -85,7 +88,7 @@ pub fn on_password(
             Ok(Action::message(encode_response(header, &response)))
         }
         PasswordOutcome::HashOrToken(text) => {
-            Ok(Action::Submit(Submission::Auth(Box::new(request.with_password_result(text)), false)))
+            Ok(Action::Submit(Submission::Auth(Box::new(request.with_password_result(text)))))
         }
     }
 }

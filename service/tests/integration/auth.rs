@@ -26,7 +26,7 @@ fn call_auth<M: Message + Default>(
 
 /// Enables authentication through a client of the first member. The users are `root` and `ann`, both with the
 /// password `pass`. `ann` may read and write the key `a`.
-fn enable_auth(cluster: &mut TestCluster, client: usize) {
+pub fn enable_auth(cluster: &mut TestCluster, client: usize) {
     fn call(cluster: &mut TestCluster, client: usize, method: &str, request: &impl Message) {
         cluster.call::<()>(0, client, &format!("/etcdserverpb.Auth/{method}"), request).unwrap();
     }

@@ -162,11 +162,14 @@ fn evicted_request_is_reported_with_the_address_of_its_client() {
     let call = node.dispatcher.connections_mut().call_local(node.now, PUT, caller).unwrap();
     call.charge(3 * SHARE_BYTES);
     node.run_until_idle();
-    assert_eq!(node.dispatcher.connections_mut().take_evicted_calls(), [remote]);
+    assert_eq!(
+        node.dispatcher.connections_mut().admission_mut().take_rejections(),
+        [(net::h2::abuse::MEMORY_FULL_ALL, remote)]
+    );
     assert_eq!(
         (
-            node.dispatcher.connections_mut().take_evicted_calls(),
-            node.dispatcher.connections_mut().poll_evicted()
+            node.dispatcher.connections_mut().admission_mut().take_rejections(),
+            node.dispatcher.connections_mut().admission_mut().poll_evicted()
         ),
         (vec![], None)
     );

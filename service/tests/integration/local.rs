@@ -185,9 +185,12 @@ fn local_calls_are_authenticated_and_authorized() {
         assert_eq!(read(client(&[("token", &token)])), Ok(()));
         assert_eq!(read(client(&[])), Err(Code::InvalidArgument));
         assert_eq!(read(client(&[("token", "unknown")])), Err(Code::Unauthenticated));
-        assert_eq!(read(LocalCaller::Delegated(Some("root".into()))), Ok(()));
-        assert_eq!(read(LocalCaller::Delegated(Some("alice".into()))), Err(Code::PermissionDenied));
-        assert_eq!(read(LocalCaller::Delegated(None)), Err(Code::InvalidArgument));
+        assert_eq!(read(LocalCaller::Delegated(service::Delegation::for_user("root"))), Ok(()));
+        assert_eq!(
+            read(LocalCaller::Delegated(service::Delegation::for_user("alice"))),
+            Err(Code::PermissionDenied)
+        );
+        assert_eq!(read(LocalCaller::Delegated(Default::default())), Err(Code::InvalidArgument));
     });
 }
 
@@ -204,7 +207,11 @@ impl concurrency::Host for Contest {
             return Err(Status::new(Code::ResourceExhausted, "etcdserver: too many requests"));
         }
         let node = &mut *self.node.borrow_mut();
-        node.dispatcher.connections_mut().call_local(node.now, path, LocalCaller::Delegated(None))
+        node.dispatcher.connections_mut().call_local(
+            node.now,
+            path,
+            LocalCaller::Delegated(Default::default()),
+        )
     }
 
     async fn sleep(&self, _: Duration) {}

@@ -11,6 +11,7 @@ mod call_table;
 mod client_memory;
 mod cluster;
 mod corruption;
+mod fairness;
 mod forward;
 mod frontend;
 mod frontend_auth;

@@ -38,7 +38,7 @@ fn check_offender(offend: impl Fn(&mut Node, usize) -> Vec<u32>) {
         assert!(memory.used_bytes() <= LIMIT_BYTES, "{} bytes are in use", memory.used_bytes());
         node.run_until_idle();
         assert!(streams.iter().any(|&stream| node.stream(offender, stream).status == RESOURCE_EXHAUSTED));
-        assert_eq!(node.dispatcher.connections_mut().poll_evicted(), None);
+        assert_eq!(node.dispatcher.connections_mut().admission_mut().poll_evicted(), None);
         node.call::<pb::PutResponse>(other, PUT, &put("a", "1")).unwrap();
         assert_eq!(node.messages::<pb::WatchResponse>(other, watch).len(), 2);
         node.call::<pb::RangeResponse>(offender, RANGE, &get("a")).unwrap();
@@ -117,7 +117,9 @@ fn calls_with_unread_responses_are_reset_without_closing_their_connection() {
         node.run_until_idle();
         assert!(memory.used_bytes() <= LIMIT_BYTES);
     }
-    assert!(node.open_calls() < 32 && node.dispatcher.connections_mut().poll_evicted().is_none());
+    assert!(
+        node.open_calls() < 32 && node.dispatcher.connections_mut().admission_mut().poll_evicted().is_none()
+    );
 }
 
 #[test]
@@ -145,14 +147,17 @@ fn connection_that_reads_no_responses_is_evicted_once() {
     let (conn, serializable) = (node.conn(offender), pb::RangeRequest { serializable: true, ..get("a") });
     let evicted = (0..400).find_map(|_| {
         let stream = node.open_stream(offender, RANGE, &[]);
-        node.dispatcher.connections_mut().poll_evicted().or_else(|| {
+        node.dispatcher.connections_mut().admission_mut().poll_evicted().or_else(|| {
             node.push(offender, stream, &serializable, true);
-            node.dispatcher.connections_mut().poll_evicted()
+            node.dispatcher.connections_mut().admission_mut().poll_evicted()
         })
     });
     assert_eq!(evicted, Some(conn));
     node.dispatcher.handle_timeout(node.now, conn).ok();
-    assert_eq!((node.dispatcher.connections_mut().poll_evicted(), memory.used_bytes()), (None, 0));
+    assert_eq!(
+        (node.dispatcher.connections_mut().admission_mut().poll_evicted(), memory.used_bytes()),
+        (None, 0)
+    );
     node.close(offender);
     node.call::<pb::RangeResponse>(other, RANGE, &get("a")).unwrap();
 }

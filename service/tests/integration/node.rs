@@ -4,11 +4,13 @@
 //! cases everything runs on the test's own thread.
 
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use engine::disk::mem::MemDisk;
 use engine::disk::{Disk, Op, Owner, Token};
 use engine::replica::view::{ReadStore, ReadView};
@@ -18,9 +20,9 @@ use engine::types::MemberId;
 use net::grpc;
 use net::h2;
 use prost::Message;
-use test_client::Stream;
 use test_client::frame::{self, FRAME_SIZE_MAX, FrameKind, setting};
 use test_client::grpc::frame_message;
+use test_client::{Stream, StreamEnd};
 
 use service::forward::{RequestBatch, ResponseBatch};
 use service::http::gateway;
@@ -39,6 +41,9 @@ thread_local! {
     pub static ON_FRONTEND: Cell<bool> = const { Cell::new(false) };
     /// Whether the nodes created by this test thread issue JWTs instead of simple tokens.
     pub static JWT: Cell<bool> = const { Cell::new(false) };
+    /// The share of the event loop that each client of the nodes of this test thread has. By default, a test's
+    /// input is never paused.
+    pub static INPUT_UNITS: Cell<u32> = const { Cell::new(u32::MAX) };
     /// The memory limit that the nodes created by this test thread share, instead of a large one for each.
     pub static CLIENT_MEMORY: RefCell<Option<Arc<ClientMemory>>> = const { RefCell::new(None) };
 }
@@ -82,6 +87,8 @@ pub struct Node {
     blocked_ops: (Option<Owner>, Vec<(Token, Op)>),
     /// The largest output buffer seen so far, in bytes.
     pub output_len_max: usize,
+    /// Whether password jobs stay in their queue.
+    pub holds_passwords: bool,
     config: replica::Config,
 }
 
@@ -131,6 +138,10 @@ struct Client {
     /// Whether the connection is never flushed, as in the server while its socket is full.
     is_socket_full: bool,
     closed: bool,
+    /// The request bodies of each stream that wait for credit, each with whether it ends the request.
+    unsent: BTreeMap<u32, VecDeque<(Bytes, bool)>>,
+    /// The bytes that have been sent and that the dispatcher has not consumed.
+    unread: Vec<u8>,
 }
 
 /// The gRPC status code and message of a failed call.
@@ -179,6 +190,7 @@ impl Node {
                 quota_bytes: 2 << 30,
                 clock: service::WallClock { at: now, unix_seconds: 1_800_000_000 },
                 watch: engine::watch::Config::default(),
+                input_units: INPUT_UNITS.get(),
                 no_leader_timeout: Duration::from_secs(3),
                 client_cert_auth: true,
                 client_memory: Arc::clone(&client_memory),
@@ -208,6 +220,7 @@ impl Node {
             clients,
             blocked_ops: held,
             output_len_max: 0,
+            holds_passwords: false,
             config,
         };
         node.run_until_idle();
@@ -236,6 +249,8 @@ impl Node {
             sends_window_updates: true,
             is_socket_full: false,
             closed: false,
+            unsent: BTreeMap::new(),
+            unread: Vec::new(),
         });
         self.write(client, |_| ());
         self.run_until_idle();
@@ -248,22 +263,28 @@ impl Node {
     }
 
     /// Runs `action` on a client, and delivers the client's output to the dispatcher.
-    fn write<T>(&mut self, client: usize, action: impl FnOnce(&mut test_client::Client) -> T) -> T {
+    pub fn write<T>(&mut self, client: usize, action: impl FnOnce(&mut test_client::Client) -> T) -> T {
         let result = action(&mut self.clients[client].http2);
         let output = std::mem::take(&mut self.clients[client].http2.output);
         self.feed(client, &output);
         result
     }
 
-    /// Delivers bytes from a client to the dispatcher.
+    /// Delivers bytes from a client to the dispatcher. What it does not consume stays in the socket.
     pub fn feed(&mut self, client: usize, bytes: &[u8]) {
-        let mut input = bytes;
-        let conn = self.clients[client].conn;
-        let now = self.now;
+        let Client { conn, unread, .. } = &mut self.clients[client];
+        let (conn, now, mut socket) = (*conn, self.now, std::mem::take(unread));
+        let was_empty = socket.is_empty();
+        if !was_empty {
+            socket.extend_from_slice(bytes);
+        }
+        let mut input = if was_empty { bytes } else { &socket[..] };
         with_dispatcher!(self, |dispatcher, store| dispatcher.handle_input(now, conn, &mut input, store))
             .unwrap()
             .unwrap();
-        assert!(input.is_empty(), "the dispatcher left {} bytes unconsumed", input.len());
+        let is_blocked = !self.dispatcher.connections().wants_input(conn);
+        assert!(input.is_empty() || is_blocked, "the dispatcher left {} bytes unconsumed", input.len());
+        self.clients[client].unread = input.to_vec();
     }
 
     /// Starts a call with a single request message and returns its stream ID.
@@ -293,16 +314,42 @@ impl Node {
         self.push_body(client, stream, &frame_message(&request.encode_to_vec(), false), ends);
     }
 
-    /// Sends raw request bytes in as many DATA frames as necessary, and ends the request if `ends` is set.
+    /// Sends raw request bytes as far as flow control allows, and ends the request if `ends` is set. The rest is
+    /// sent when the server grants credit.
     pub fn push_body(&mut self, client: usize, stream: u32, body: &[u8], ends: bool) {
-        let mut parts = body.chunks(FRAME_SIZE_MAX).peekable();
-        while let Some(part) = parts.next() {
-            let ends = ends && parts.peek().is_none();
-            self.write(client, |http2| http2.send_data(stream, part, ends));
-            if parts.peek().is_some() {
-                self.flush(client);
-            }
+        self.queue_body(client, stream, body.to_vec().into(), ends);
+        while self.send_frames(client) && !self.clients[client].unsent.is_empty() {
+            self.flush(client);
         }
+    }
+
+    /// Queues raw request bytes, which the client sends when it next receives output or pushes a body.
+    pub fn queue_body(&mut self, client: usize, stream: u32, body: Bytes, ends: bool) {
+        self.clients[client].unsent.entry(stream).or_default().push_back((body, ends));
+    }
+
+    /// Sends one frame of each stream that has queued bytes and credit, as Go's client does. Returns `false` if
+    /// there was none.
+    pub fn send_frames(&mut self, client: usize) -> bool {
+        let Client { http2, unsent, .. } = &mut self.clients[client];
+        unsent.retain(|&stream, bodies| {
+            if http2.streams.get(&stream).is_none_or(|stream| matches!(stream.end, Some(StreamEnd::Reset(_))))
+            {
+                return false;
+            }
+            let (body, ends) = bodies.front_mut().expect("an empty queue is removed");
+            let part = body.split_to(body.len().min(FRAME_SIZE_MAX).min(http2.send_window(stream)));
+            if !part.is_empty() || body.is_empty() {
+                http2.send_data(stream, &part, *ends && body.is_empty());
+            }
+            bodies.pop_front_if(|(body, _)| body.is_empty());
+            !bodies.is_empty()
+        });
+        let has_sent = !http2.output.is_empty();
+        if has_sent {
+            self.write(client, |_| ());
+        }
+        has_sent
     }
 
     /// Sends a request message and keeps the request stream open.
@@ -312,7 +359,7 @@ impl Node {
 
     /// Ends the request stream of a call.
     pub fn half_close(&mut self, client: usize, stream: u32) {
-        self.write(client, |http2| http2.send_data(stream, &[], true));
+        self.push_body(client, stream, &[], true);
     }
 
     /// Removes and decodes the complete messages that a call has received.
@@ -383,6 +430,12 @@ impl Node {
         std::iter::once(&mut self.dispatcher).chain(replica_dispatcher)
     }
 
+    /// Returns the dispatcher of the replica thread, and the replica.
+    pub fn replica_thread(&mut self) -> (&mut Dispatcher, &mut Replica) {
+        let Node { replica, dispatcher, frontend, .. } = self;
+        (frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher), replica)
+    }
+
     /// Returns the number of entries in the call tables of all threads.
     pub fn open_calls(&mut self) -> usize {
         self.dispatchers().map(|dispatcher| dispatcher.usage().open_calls).sum()
@@ -446,7 +499,9 @@ impl Node {
         dispatcher.advance_replica(self.now, replica).unwrap();
         progressed |= replica.has_more_work();
         dispatcher.serve_replica(self.now, replica).unwrap();
-        while let Some(work) = dispatcher.poll_password() {
+        while !self.holds_passwords
+            && let Some(work) = dispatcher.poll_password()
+        {
             dispatcher.on_password(self.now, work.run(4, [7; 16]), replica).unwrap();
             progressed = true;
         }
@@ -483,6 +538,13 @@ impl Node {
     /// Delivers the output of every dirty connection. Returns `false` if there was none.
     fn flush_dirty(&mut self) -> bool {
         let (mut dirty, mut progressed) = (Vec::new(), false);
+        while let Some(conn) = self.dispatcher.connections_mut().admission_mut().poll_resumed() {
+            if let Some(client) = self.clients.iter().position(|client| client.conn == conn && !client.closed)
+            {
+                self.feed(client, &[]);
+            }
+            progressed = true;
+        }
         while let Some(conn) = self.dispatcher.connections_mut().poll_dirty() {
             dirty.push(conn);
         }
@@ -570,6 +632,10 @@ impl Node {
             let len = output.len();
             assert!(len <= OUTPUT_LEN_MAX, "{len} bytes of output");
             self.output_len_max = self.output_len_max.max(len);
+            if len == 0 && self.send_frames(client) {
+                progressed = true;
+                continue;
+            }
             if len == 0 {
                 return progressed;
             }

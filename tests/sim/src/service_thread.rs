@@ -152,7 +152,7 @@ impl ServiceThread {
                 self.dispatcher.connections_mut().consume_output(now, conn, accepted);
             }
         }
-        while let Some(conn) = self.dispatcher.connections_mut().poll_evicted() {
+        while let Some(conn) = self.dispatcher.connections_mut().admission_mut().poll_evicted() {
             if let Some((&client, _)) = self.sockets.iter().find(|(_, socket)| socket.conn == conn) {
                 self.close(client, "evicted to free memory");
             }

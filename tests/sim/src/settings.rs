@@ -229,6 +229,7 @@ impl Settings {
             quota_bytes: 0,
             clock: WallClock { at: now, unix_seconds: 0 },
             watch,
+            input_units: service::Config::INPUT_UNITS,
             no_leader_timeout: Duration::from_secs(3),
             client_cert_auth: true,
             jwt: None,

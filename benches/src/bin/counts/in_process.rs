@@ -117,6 +117,7 @@ impl Member {
             quota_bytes: 2 << 30,
             clock: service::WallClock { at: now, unix_seconds: 0 },
             watch: engine::watch::Config::default(),
+            input_units: service::Config::INPUT_UNITS,
             no_leader_timeout: Duration::from_secs(3),
             client_cert_auth: false,
             client_memory: Arc::new(ClientMemory::new(512 << 20)),

@@ -9,7 +9,7 @@ use super::frame::{self, PREFIX_LEN};
 use super::gzip;
 use super::http::{HttpRequest, HttpRequests};
 use super::metadata::{Metadata, MethodId, Route};
-use super::stats::{CallStats, CallTimings};
+use super::stats::{CallStats, CallTimings, Resource};
 use super::status::{Code, Status, percent_encoded};
 use crate::h2::{self, Connection, ConnectionError, Reason};
 use crate::hpack::encode::Field;
@@ -153,6 +153,33 @@ impl Server {
         self.http.wants_input()
     }
 
+    /// Returns the HTTP/2 connection, through which the caller limits the work and the credit for the client's
+    /// input. It must not be used to read frames or to send responses.
+    #[inline]
+    pub fn http(&mut self) -> &mut Connection {
+        &mut self.http
+    }
+
+    /// Grants the credit of [`Connection::next_credit_request`]. If `has_waited` is set, the call counts as
+    /// slowed down.
+    pub fn grant_credit(&mut self, has_waited: bool) {
+        let Some(id) = self.http.grant_credit().map(CallId).filter(|_| has_waited) else { return };
+        match live_call_mut(&mut self.calls, id) {
+            Some(call) => (call.checked_len, call.timings.slowed_by) = (None, Some(Resource::Memory)),
+            None => self.http_requests.on_credit(id),
+        }
+    }
+
+    /// Returns [`Connection::reserved_bytes`].
+    pub fn reserved_bytes(&self) -> usize {
+        self.http.reserved_bytes()
+    }
+
+    /// Releases the reservation of a call whose response may not come for a long time.
+    pub fn release_credit(&mut self, id: CallId) {
+        self.http.end_message(id.0, 0);
+    }
+
     /// Sends the message that `encode` appends and ends the call successfully. Returns `false` if the call
     /// has already ended.
     ///
@@ -196,6 +223,8 @@ impl Server {
             true => frame::put(out, false, |_| {}),
             false => frame::put(out, true, |out| gzip::deflate(uncompressed, out)),
         });
+        // Compression is about fifty times slower than copying, and has a high fixed cost.
+        *self.http.work_left() -= (DEFLATE_UNITS + self.uncompressed.len()) as i64;
         self.uncompressed.shrink_to(RETAINED_BYTES_MAX);
         true
     }
@@ -590,6 +619,9 @@ fn trailers<'a>(status: &Status, message: &'a [u8]) -> [(&'static str, &'a [u8])
 /// The body of the response to a non-gRPC HTTP request on a gRPC-only HTTP/2 connection.
 const EXPLANATION: &[u8] = b"This port serves only gRPC over HTTP/2. \
       Use HTTP/1.1 (curl --http1.1) for /health, /version and /metrics.\n";
+
+/// The fixed cost of compressing a message, in units of work.
+const DEFLATE_UNITS: usize = 256;
 
 /// Size up to which a response is always sent in one piece, even if it has to be queued.
 const SMALL_RESPONSE_BYTES_MAX: usize = 512;

@@ -48,6 +48,9 @@ impl Server {
         self.release_borrowed();
         loop {
             if let Some(id) = self.draining {
+                if *self.http.work_left() <= 0 {
+                    return Ok(None);
+                }
                 if let Some(ready) = self.next_message(id) {
                     return Ok(Some(ready));
                 }
@@ -92,6 +95,9 @@ impl Server {
         {
             call.phase = CallPhase::Done;
             self.http_requests.begin(request, end_stream, &mut self.http);
+            if !end_stream {
+                self.incomplete_calls.push(id);
+            }
             return None;
         }
         match metadata::read(self.http.fields(), self.config.route, &mut call.metadata) {
@@ -141,7 +147,13 @@ impl Server {
         let mut incomplete_calls = std::mem::take(&mut self.incomplete_calls);
         let due = now + MESSAGE_TIME_MAX;
         for id in incomplete_calls.drain(..) {
-            let Some(call) = live_call_mut(&mut self.calls, id) else { continue };
+            let Some(call) = live_call_mut(&mut self.calls, id) else {
+                if self.http_requests.take_progress(id).is_some() {
+                    self.add_message_deadline(due, id);
+                }
+                continue;
+            };
+            call.take_progress();
             if call.needs_message_deadline() {
                 call.message_deadline = Some(due);
                 if !std::mem::replace(&mut call.has_timer, true) {
@@ -157,9 +169,10 @@ impl Server {
 
     /// Adds a heap entry for the deadline of the call's incomplete message.
     fn add_message_deadline(&mut self, due: Instant, id: CallId) {
-        let calls = &self.calls;
-        let is_waiting = |id: CallId| {
-            live_call(calls, id).is_some_and(|call| call.has_timer || call.phase == CallPhase::Receiving)
+        let (calls, http_requests) = (&self.calls, &self.http_requests);
+        let is_waiting = |id: CallId| match live_call(calls, id) {
+            Some(call) => call.has_timer || call.phase == CallPhase::Receiving,
+            None => http_requests.is_incomplete(id),
         };
         self.message_deadlines.add(due, id, self.http.stream_count(), is_waiting);
     }
@@ -168,11 +181,29 @@ impl Server {
     pub(super) fn expire_incomplete_messages(&mut self, now: Instant) -> bool {
         let mut ended = false;
         while let Some(id) = self.message_deadlines.poll_due(now) {
-            let Some(call) = live_call_mut(&mut self.calls, id) else { continue };
-            let due = match call.phase {
+            let is_waiting = self.http.is_waiting_for_credit(id.0);
+            let Some(call) = live_call_mut(&mut self.calls, id) else {
+                match self.http_requests.take_progress(id) {
+                    Some(has_progress) if has_progress || is_waiting => {
+                        self.add_message_deadline(now + MESSAGE_TIME_MAX, id)
+                    }
+                    Some(_) => {
+                        self.http.record_limit(MESSAGE_TIMEOUT);
+                        self.http.reset(id.0, h2::Reason::Cancel);
+                        self.http_requests.end(id, &mut self.http);
+                    }
+                    None => {}
+                }
+                continue;
+            };
+            let mut due = match call.phase {
                 CallPhase::Receiving => Some(now),
                 _ => call.message_deadline,
             };
+            if due.is_some_and(|due| due <= now) && (call.take_progress() || is_waiting) {
+                due = Some(now + MESSAGE_TIME_MAX);
+                call.message_deadline = due;
+            }
             call.has_timer = due.is_some_and(|due| due > now);
             match due {
                 Some(due) if due <= now => {
@@ -180,7 +211,7 @@ impl Server {
                     self.abort(id, &Status::new(Code::DeadlineExceeded, MESSAGE_TIMEOUT));
                     ended = true;
                 }
-                // The entry was for a message that has since arrived. Set a new one for the current message.
+                // The message has made progress, or the entry was for a message that has since arrived.
                 Some(due) => self.add_message_deadline(due, id),
                 None => {}
             }
@@ -229,7 +260,7 @@ impl Server {
             self.abort(id, &Status::new(Code::ResourceExhausted, FULL_TEXT));
             return None;
         }
-        call.inbox.extend_from_slice(payload);
+        call.receive(payload);
         call.account_memory(&mut self.http);
         self.draining = Some(id);
         None
@@ -263,6 +294,8 @@ impl Server {
         };
         let start = call.inbox_read + PREFIX_LEN;
         call.inbox_read = start + len;
+        // A write holds its memory until it is answered, whereas a message of a stream is handled at once.
+        self.http.end_message(id.0, if call.kind == MethodKind::OneMessage { usize::MAX } else { 0 });
         let location = if compressed {
             if let Err(status) = self.inflate(id, start..start + len) {
                 self.abort(id, &status);
@@ -294,7 +327,11 @@ impl Server {
             if call.needs_message_deadline() {
                 self.incomplete_calls.push(id);
             }
-            self.http.expect_data(id.0, missing);
+            // The missing bytes are only those of the prefix until that is complete.
+            match call.inbox.len() - call.inbox_read + missing {
+                len if empty || len <= h2::THROTTLED_WINDOW_BYTES => self.http.expect_small_message(id.0),
+                len => self.http.expect_data(id.0, missing, len),
+            }
             return None;
         }
         match (call.kind, empty) {
@@ -315,7 +352,12 @@ impl Server {
             let text = "grpc: compressed flag set with identity or empty encoding";
             return Err(Status::new(Code::Internal, text));
         }
-        gzip::inflate(&call.inbox[message], self.config.message_len_max, &mut self.inflated)
+        let outcome =
+            gzip::inflate(&call.inbox[message.clone()], self.config.message_len_max, &mut self.inflated);
+        // Decompression is about sixteen times slower than copying, also if it fails in the end.
+        *self.http.work_left() -=
+            (GZIP_UNITS + 16 * (message.len() + self.inflated.len()) / h2::BYTES_PER_UNIT) as i64;
+        outcome
     }
 
     /// Frees the buffered message that the previous event borrowed.
@@ -360,4 +402,6 @@ impl Server {
 const TIMEOUT_MIN: Duration = Duration::from_micros(10);
 /// Capacity that `incomplete_calls` retains between inputs.
 const INCOMPLETE_CALLS_RETAINED_MAX: usize = 256;
+/// The fixed cost of decompressing a message, in units of work.
+const GZIP_UNITS: usize = 64;
 const FULL_TEXT: &str = "grpc: connection holds too much memory";

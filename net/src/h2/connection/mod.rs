@@ -1,6 +1,7 @@
 //! The HTTP/2 connection state machine: its public interface, the preface, shutdown and timeouts. The
-//! handlers for received frames are in `receive.rs`.
+//! handlers for received frames are in `receive.rs`, and `credit.rs` slows a client down.
 
+mod credit;
 mod receive;
 
 use super::abuse::{self, AbuseCounters, PingPolicy};
@@ -11,7 +12,15 @@ use super::send::Sender;
 use super::settings;
 use super::stream::{State, StreamKey, Streams};
 use crate::hpack::{Decoder, FieldList, encode::Field};
+use credit::Credit;
+pub use credit::{CreditRequest, THROTTLED_WINDOW_BYTES};
 use std::time::{Duration, Instant};
+
+/// The fixed cost of a frame, in units of work. A unit is about 100 ns.
+const FRAME_UNITS: i64 = 2;
+
+/// The number of bytes that take one unit of work to copy.
+pub(crate) const BYTES_PER_UNIT: usize = 64;
 
 /// The configuration of an HTTP/2 connection.
 #[derive(Clone, Copy, Debug)]
@@ -85,6 +94,9 @@ pub struct Connection {
     streams: Streams,
     sender: Sender,
     recv_window: RecvWindow,
+    credit: Credit,
+    /// The units of work that may still be spent on input; see [`Connection::work_left`].
+    work_left: i64,
     /// Used only if [`Config::serves_http`] is set.
     frame_reader: FrameReader,
     counters: AbuseCounters,
@@ -156,6 +168,8 @@ impl Connection {
             streams: Streams::new(now, window),
             sender,
             recv_window: RecvWindow::new(window, CONNECTION_WINDOW_MAX),
+            credit: Credit::new(),
+            work_left: i64::MAX,
             frame_reader: FrameReader::default(),
             counters: AbuseCounters::new(now),
             ping_policy: PingPolicy::new(config.ping_interval_min),
@@ -174,7 +188,8 @@ impl Connection {
     /// Consumes frames from the front of `input` until one produces an event.
     ///
     /// Returns `None` if `input` has no further complete frame, or if [`Self::wants_input`] is false. In the
-    /// second case, send the output and then call this again with the remaining input.
+    /// second case, send the output and then call this again with the remaining input. It also returns `None` if
+    /// the caller has set a limit with [`Self::work_left`] or [`Self::manage_credit`], and must act on it.
     ///
     /// # Errors
     ///
@@ -186,12 +201,25 @@ impl Connection {
         input: &mut &'i [u8],
     ) -> Result<Option<Event<'i>>, ConnectionError> {
         self.advance(now);
+        self.end_throttle_if_due(now);
         let before = input.len();
         let polled = self.poll_frames(input);
         if input.len() < before {
             self.read_at = now;
         }
         polled.map_err(|error| self.fail(error))
+    }
+
+    /// Returns the units of work that may still be spent on input, for the caller to set or lower. Each frame
+    /// lowers the number by its cost, and [`Self::poll_event`] consumes no input while it is not positive. It is
+    /// unlimited at first.
+    pub fn work_left(&mut self) -> &mut i64 {
+        &mut self.work_left
+    }
+
+    /// Returns the bytes of the stream's request body that are still expected according to `content-length`.
+    pub fn body_left(&mut self, key: StreamKey) -> Option<u64> {
+        self.streams.get_mut(key)?.body_left
     }
 
     /// Returns the headers of the stream opened by the last [`Event::Headers`].
@@ -217,6 +245,9 @@ impl Connection {
     pub fn send_headers(&mut self, key: StreamKey, fields: &[Field<'_>]) {
         debug_assert!(self.is_writable(key), "cannot send headers: {key:?} is not writable");
         self.sender.headers(key.id, fields, false);
+        if self.streams.reserved_bytes > 0 && self.streams.expect_mut(key).missing_bytes == 0 {
+            self.end_message(key, 0);
+        }
     }
 
     /// Sends the bytes that `fill` appends, and queues the part that flow control does not allow yet.
@@ -274,17 +305,6 @@ impl Connection {
         self.sender.poll_writable(&mut self.streams)
     }
 
-    /// Opens the stream's receive window far enough for the peer to send `bytes` more bytes without waiting.
-    pub fn expect_data(&mut self, key: StreamKey, bytes: usize) {
-        let Some(stream) = self.streams.get_mut(key) else { return };
-        if stream.state != State::Open {
-            return;
-        }
-        if let Some(increment) = stream.recv_window.ensure(bytes) {
-            frame::put_window_update(&mut self.sender.out.buf, key.id, increment);
-        }
-    }
-
     /// Changes the memory accounted to the caller for this connection by `added - released` bytes.
     pub fn account_memory(&mut self, added: usize, released: usize) {
         self.held_bytes += added;
@@ -328,6 +348,11 @@ impl Connection {
     /// Returns the number of response bytes that are queued on all streams together.
     pub fn total_queued(&self) -> usize {
         self.sender.queued_bytes
+    }
+
+    /// Returns the part of [`Self::buffered_bytes`] that the caller has accounted for requests and other state.
+    pub fn held_bytes(&self) -> usize {
+        self.held_bytes
     }
 
     /// Returns how many bytes the stream can send without queueing.
@@ -491,11 +516,12 @@ impl Connection {
         if self.phase == Phase::Preface && !self.take_preface(input)? {
             return Ok(None);
         }
-        while self.wants_input() {
+        while self.wants_input() && self.work_left > 0 && !self.credit.has_new_request {
             let taken =
                 if self.config.serves_http { self.frame_reader.take(input)? } else { Frame::take(input)? };
             let Some(frame) = taken else { return Ok(None) };
             self.ping_sent_at = None;
+            self.work_left -= FRAME_UNITS + (frame.payload.len() / BYTES_PER_UNIT) as i64;
             match self.on_frame(frame) {
                 Ok(None) => {}
                 Ok(event) => return Ok(event),

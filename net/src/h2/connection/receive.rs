@@ -6,7 +6,7 @@ use super::super::error::{ConnectionError, FrameError, Reason, connection_error}
 use super::super::frame::{self, Frame, flag, kind};
 use super::super::request;
 use super::super::stream::{State, Stream, StreamKey, Streams};
-use super::{Connection, Event, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown};
+use super::{BYTES_PER_UNIT, Connection, Event, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown};
 
 impl Connection {
     pub(super) fn on_frame<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
@@ -70,7 +70,7 @@ impl Connection {
             return connection_error(Reason::ProtocolError, "DATA padding");
         };
         let flow_len = frame.payload.len() + frame.padding;
-        if !self.recv_window.take(flow_len) {
+        if !self.recv_window.take(flow_len, 0) {
             return connection_error(Reason::FlowControlError, "connection window overrun");
         }
         if let Some(increment) = self.recv_window.refill() {
@@ -97,11 +97,12 @@ impl Connection {
         payload: &'i [u8],
         end_stream: bool,
     ) -> Result<Option<Event<'i>>, FrameError> {
+        let (slack, is_throttled) = (self.window_slack(), self.is_throttled());
         let stream = self.streams.expect_mut(key);
         if stream.state == State::HalfClosedRemote {
             return Err(FrameError::Stream(key.id, Reason::StreamClosed));
         }
-        if !stream.recv_window.take(flow_len) {
+        if !stream.recv_window.take(flow_len, slack) {
             return Err(FrameError::Stream(key.id, Reason::FlowControlError));
         }
         if let Some(left) = &mut stream.body_left {
@@ -114,7 +115,10 @@ impl Connection {
         let response_finished = stream.state == State::HalfClosedLocal;
         if end_stream {
             self.streams.end_remote(key, &mut self.sender.out.buf);
-        } else if let Some(increment) = stream.recv_window.refill() {
+        } else if !is_throttled
+            && !stream.needs_credit()
+            && let Some(increment) = stream.recv_window.refill()
+        {
             frame::put_window_update(&mut self.sender.out.buf, key.id, increment);
         }
         Ok((!response_finished).then_some(Event::Data { stream: key, payload, end_stream }))
@@ -188,7 +192,10 @@ impl Connection {
     /// Decodes a complete header block into `self.fields`. Blocks of rejected streams must be decoded too, to
     /// keep the HPACK table synchronized with the peer's.
     fn decode(&mut self, block: &[u8]) -> Result<(), FrameError> {
-        match self.decoder.decode(block, &mut self.fields) {
+        let decoded = self.decoder.decode(block, &mut self.fields);
+        // One byte can name a long field of the table, or be a field of its own.
+        self.work_left -= (block.len() / 8 + self.fields.size() / BYTES_PER_UNIT) as i64;
+        match decoded {
             Ok(()) => Ok(()),
             Err(_) => connection_error(Reason::CompressionError, "broken header block"),
         }
@@ -312,6 +319,7 @@ impl Connection {
         }
         self.counters.on_settings()?;
         if frame.has(flag::ACK) {
+            self.credit.unacknowledged_settings = self.credit.unacknowledged_settings.saturating_sub(1);
             let empty = frame.payload.is_empty();
             return if empty {
                 Ok(())
@@ -338,6 +346,7 @@ impl Connection {
 
     /// Adjusts the send window of every stream after a change of SETTINGS_INITIAL_WINDOW_SIZE (§6.9.2).
     fn adjust_stream_windows(&mut self, delta: i64) -> Result<(), FrameError> {
+        self.work_left -= self.streams.count() as i64;
         let mut opened = Vec::new();
         for (key, stream) in self.streams.iter_mut() {
             if !stream.send_window.adjust(delta) {

@@ -20,7 +20,7 @@ impl<H: Host> Session<'_, H> {
         let lease = self.lease(request.lease).await?;
         let prefix = key_prefix(&request.name);
         let key = contender_key(&prefix, lease);
-        // The response is kept while the call waits, so it must not contain values, which may be large.
+        // The values may be large, and are not needed.
         let key_only = |range| Request::RequestRange(RangeRequest { keys_only: true, ..range });
         let holder = key_only(first_by_create_revision(&prefix, SortOrder::Ascend));
         let queue = vec![Request::RequestPut(put(&key, b"", lease)), holder.clone()];
@@ -36,6 +36,8 @@ impl<H: Host> Session<'_, H> {
             }
             return Ok(LockResponse { header: response.header, key: key.into() });
         }
+        // The holder's key may be much longer than this request, for which the task is charged.
+        drop(response);
         let waited = cancel.run_until_cancelled(async {
             self.wait_for_older(&prefix, own_revision - 1).await?;
             self.range(&get(&key)).await

@@ -34,7 +34,7 @@ use crate::route::Method;
 /// The services that locks and elections need from the event loop.
 pub trait Host {
     /// Opens a local call of the method at `path`, as one step of the call that is being served. The step is
-    /// authorized as the user of that call.
+    /// authorized and charged like that call.
     ///
     /// # Errors
     ///
@@ -77,7 +77,7 @@ pub async fn serve(
     cancel: &CancelToken,
     mut send: impl FnMut(Vec<u8>),
 ) -> Result<(), Status> {
-    let session = Session { host };
+    let session = Session { host, request_bytes: message.len() };
     let outcome = match method {
         Method::Lock => session.lock(message, cancel).await.map(|response| response.encode_to_vec()),
         Method::Unlock => session.unlock(message).await.map(|response| response.encode_to_vec()),

@@ -28,9 +28,18 @@ const WITHDRAW_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of such retries. Together they last about as long as a request may.
 const WITHDRAW_RETRIES_MAX: u32 = 140;
 
+/// The memory charged for the task that serves a call, in bytes.
+const TASK_BYTES: usize = 4 << 10;
+
+/// Number of copies of the request that are charged for it. The name of a lock or an election is repeated in
+/// several keys and ranges.
+const REQUEST_COPIES: usize = 12;
+
 /// Makes calls to this server on behalf of one user.
 pub struct Session<'a, H> {
     pub host: &'a H,
+    /// The length of the request that is being served, in bytes.
+    pub request_bytes: usize,
 }
 
 /// An open `Watch` call with one watcher.
@@ -39,6 +48,8 @@ pub struct WatchStream(LocalCall);
 impl<H: Host> Session<'_, H> {
     fn begin(&self, path: &str, request: &impl Message) -> Result<LocalCall, ConcurrencyError> {
         let call = self.host.call_local(path).map_err(ConcurrencyError::Call)?;
+        // The task always waits for one step, even after its own call has ended, so each step is charged for it.
+        call.charge(TASK_BYTES + REQUEST_COPIES * self.request_bytes);
         call.send(request.encode_to_vec());
         Ok(call)
     }

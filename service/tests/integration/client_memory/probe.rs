@@ -38,7 +38,11 @@ const REQUEST_COPIES: usize = 3;
 impl concurrency::Host for Member {
     fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
         let now = self.0.borrow().now;
-        self.replica_dispatcher().connections_mut().call_local(now, path, LocalCaller::Delegated(None))
+        self.replica_dispatcher().connections_mut().call_local(
+            now,
+            path,
+            LocalCaller::Delegated(Default::default()),
+        )
     }
 
     async fn sleep(&self, _: Duration) {

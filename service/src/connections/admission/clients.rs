@@ -1,0 +1,81 @@
+//! The table of the clients that have a connection on this thread, with what each of them uses.
+
+use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
+
+use slotmap::SlotMap;
+
+use crate::ids::{ClientId, Key};
+use crate::memory::ClientBytes;
+
+/// What one client uses on all of its connections to this thread.
+#[derive(Debug, Default)]
+pub struct Client {
+    pub id: ClientId,
+    connections: usize,
+    pub memory: ClientBytes,
+    /// The total length of its requests that have been granted credit and have no response yet.
+    pub reserved_bytes: usize,
+    /// The round of input turns to which the next two fields refer.
+    pub round: u64,
+    /// The units of work that it has used or been promised. The part beyond its share carries over to later rounds.
+    pub used_units: i64,
+    /// The units that its connections with lease renewals have used in addition.
+    pub renewal_units: i64,
+}
+
+/// The clients of one thread. A client has an entry for as long as it has a connection.
+#[derive(Debug, Default)]
+pub struct Clients {
+    entries: SlotMap<Key, Client>,
+    by_id: BTreeMap<ClientId, Key>,
+}
+
+impl Clients {
+    /// Counts a further connection of the client `id`, and returns the key of its entry.
+    pub fn join(&mut self, id: ClientId) -> Key {
+        let key =
+            *self.by_id.entry(id).or_insert_with(|| self.entries.insert(Client { id, ..Client::default() }));
+        self.entries[key].connections += 1;
+        key
+    }
+
+    /// Counts one connection less. That connection must no longer be charged for anything.
+    pub fn leave(&mut self, key: Key) {
+        let client = &mut self.entries[key];
+        client.connections -= 1;
+        if client.connections == 0 {
+            assert_eq!(
+                (client.memory.held(), client.reserved_bytes),
+                (0, 0),
+                "{client:?} has left with charges"
+            );
+            self.by_id.remove(&client.id);
+            self.entries.remove(key);
+        }
+        assert_eq!(self.entries.len(), self.by_id.len(), "a client is missing from the index");
+    }
+
+    /// Returns the entry of the client `id`, or `None` if it has no connections.
+    pub fn find(&mut self, id: ClientId) -> Option<&mut Client> {
+        self.by_id.get(&id).map(|&key| &mut self.entries[key])
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Client> {
+        self.entries.values()
+    }
+}
+
+impl Index<Key> for Clients {
+    type Output = Client;
+
+    fn index(&self, key: Key) -> &Client {
+        &self.entries[key]
+    }
+}
+
+impl IndexMut<Key> for Clients {
+    fn index_mut(&mut self, key: Key) -> &mut Client {
+        &mut self.entries[key]
+    }
+}
