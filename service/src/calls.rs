@@ -282,3 +282,68 @@ impl Calls {
         self.waits.len()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(conn: u64, call: u64) -> CallKey {
+        CallKey::from_map_key((conn << 32 | 1, call))
+    }
+
+    fn start(calls: &mut Calls, wait: Wait) -> CallId {
+        let mut started = None;
+        assert_eq!(calls.wait(wait, |id| started.replace(id).map_or(Ok(()), Err)), Ok(()));
+        started.unwrap()
+    }
+
+    #[test]
+    fn states_are_found_by_connection_and_by_kind_until_they_are_taken() {
+        let mut calls = Calls::default();
+        let waiter = ReclaimWaiter { compacted: Revision(5), response: None };
+        calls.insert(call(1, 1), CallState::HealthWatch);
+        calls.insert(call(2, 1), CallState::AwaitingReclaim(Box::new(waiter)));
+        calls.insert(call(2, 3), CallState::HealthWatch);
+        assert_eq!(calls.calls_of(call(2, 0).conn), [call(2, 1), call(2, 3)]);
+        assert!(calls.awaiting_reclaim().map(|(call_key, _)| call_key).eq([call(2, 1)]));
+        assert!(calls.take(call(2, 1)).is_some() && calls.take(call(2, 1)).is_none());
+        assert_eq!(
+            (calls.awaiting_reclaim().count(), calls.count_by_state()),
+            (0, [("HealthWatch", 2)].into())
+        );
+    }
+
+    #[test]
+    fn wait_that_does_not_start_leaves_nothing_behind() {
+        let mut calls = Calls::default();
+        assert_eq!(calls.wait(Wait::Outcome(call(1, 1), ReplyKind::Plain), |_| Err("full")), Err("full"));
+        assert!(!calls.wait_if(call(1, 1), |_| false));
+        assert_eq!(calls.wait_count(), 0);
+        assert!(calls.wait_if(call(1, 1), |_| true));
+    }
+
+    #[test]
+    fn late_event_finds_no_later_wait_of_the_same_call() {
+        let mut calls = Calls::default();
+        let first = start(&mut calls, Wait::Resume(call(1, 1)));
+        assert_eq!(calls.end_all_waits(), [call(1, 1)]);
+        let second = start(&mut calls, Wait::Resume(call(1, 1)));
+        assert!(calls.end_wait(first).is_none());
+        assert_eq!(calls.end_wait(second).map(|wait| wait.call_key()), Some(call(1, 1)));
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "already waits to be resumed")]
+    fn call_cannot_wait_to_be_resumed_twice() {
+        let mut calls = Calls::default();
+        (0..2).for_each(|_| _ = start(&mut calls, Wait::Resume(call(1, 1))));
+    }
+
+    #[test]
+    #[should_panic(expected = "already has a state")]
+    fn call_cannot_have_two_states() {
+        let mut calls = Calls::default();
+        (0..2).for_each(|_| calls.insert(call(1, 1), CallState::HealthWatch));
+    }
+}

@@ -53,6 +53,8 @@ pub mod route;
 pub mod rpc;
 pub mod stats;
 mod streams;
+#[cfg(test)]
+mod testing;
 mod turn;
 pub mod version;
 mod watch;

@@ -200,3 +200,49 @@ impl Reads {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use engine::response::Response;
+
+    use super::*;
+    use crate::responder::Responder;
+    use crate::testing::{self, NoStore};
+
+    #[test]
+    fn scans_wait_for_a_grant_and_then_run_by_client_unless_their_call_has_ended() {
+        let (now, mut store, mut reads) = (Instant::now(), NoStore::new(), Reads::default());
+        let mut open = OpenCalls::new(&testing::config(now));
+        let calls =
+            [1, 1, 1, 2].map(|host| (testing::open_call(&mut open, now, host), ClientId::Name(host.into())));
+        for ((call_key, _), client) in &calls {
+            // Without a replica, this scan ends in its first slice.
+            let scan = ScanKind::SnapshotLeases(Box::default(), Default::default());
+            reads.start(*call_key, *client, scan, &mut open.calls);
+        }
+        let keys = calls.each_ref().map(|((call_key, _), _)| *call_key);
+        open.end(keys[1], &Status::OK);
+        assert!(reads.poll(now, &mut open, &mut store).unwrap().is_none());
+        store.scheduler().begin(now, 0);
+        let finished = std::iter::from_fn(|| reads.poll(now, &mut open, &mut store).unwrap());
+        assert!(finished.map(|(call_key, _)| call_key).eq([keys[0], keys[3], keys[2]]));
+        assert_eq!((open.calls.len(), reads.ready_count()), (0, 0));
+    }
+
+    #[test]
+    fn response_that_makes_no_progress_loses_its_pin() {
+        let (now, mut reads) = (Instant::now(), Reads::default());
+        let (mut open, mut responder) =
+            (OpenCalls::new(&testing::config(now)), Responder::new(reads.pins().clone()));
+        let (call_key, mut call) = testing::open_call(&mut open, now, 1);
+        let reply = Reply::Response(Response::Compact { revision: Revision(7) });
+        open.with_call(call_key, |open, server| {
+            responder.reply(call_key, reply, open, server, &NoStore::new())
+        });
+        for time in [Duration::ZERO, STALL_TIMEOUT - STALL_CHECK_INTERVAL] {
+            assert_eq!(reads.oldest_pin(now + time, &mut open), Some(Revision(7)));
+        }
+        assert_eq!(reads.oldest_pin(now + STALL_TIMEOUT, &mut open), None);
+        assert_eq!(testing::response(&mut call).unwrap().unwrap_err().code, Code::DeadlineExceeded);
+    }
+}

@@ -331,3 +331,52 @@ fn prefetch(seqs: &[Seq], store: &mut impl ReadStore) -> Result<usize, Fatal> {
     }
     Ok(PREFETCH_BYTES_MAX - left)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use engine::error::ApiError;
+
+    use super::*;
+    use crate::testing::{self, NoStore};
+
+    #[test]
+    fn encoded_responses_and_errors_are_sent_at_once_and_leave_no_state() {
+        let now = Instant::now();
+        let (mut open, mut responder) =
+            (OpenCalls::new(&testing::config(now)), Responder::new(Pins::default()));
+        let failure = crate::RpcError::from(ApiError::NoLeader).into();
+        for (reply, expected) in
+            [(Reply::Message(vec![7]), Ok(vec![7])), (ApiError::NoLeader.into(), Err(failure))]
+        {
+            let (call_key, mut call) = testing::open_call(&mut open, now, 1);
+            open.with_call(call_key, |open, server| {
+                responder.reply(call_key, reply, open, server, &NoStore::new())
+            });
+            assert_eq!((testing::response(&mut call), open.calls.len()), (Some(expected), 0));
+        }
+    }
+
+    #[test]
+    fn streamed_responses_wait_for_a_grant_and_hold_their_pins_until_they_are_sent() {
+        let (now, mut store, pins) = (Instant::now(), NoStore::new(), Pins::default());
+        let (mut open, mut responder) = (OpenCalls::new(&testing::config(now)), Responder::new(pins.clone()));
+        let mut calls = [1, 1, 2].map(|host| testing::open_call(&mut open, now, host));
+        for &(call_key, _) in &calls {
+            let reply = Reply::Response(Response::Compact { revision: Revision(7) });
+            open.with_call(call_key, |open, server| responder.reply(call_key, reply, open, server, &store));
+        }
+        responder.run(&mut open, &mut store).unwrap();
+        assert_eq!((responder.queue(Task::Send).len(), responder.queue(Task::Send).client_count()), (3, 2));
+        assert_eq!((pins.count(), responder.can_run(store.scheduler())), (3, false));
+        open.end(calls[1].0, &Status::OK);
+        store.scheduler().begin(now, 0);
+        responder.run(&mut open, &mut store).unwrap();
+        assert_eq!(
+            calls.each_mut().map(|(_, call)| testing::response(call).unwrap().is_ok()),
+            [true, false, true]
+        );
+        assert_eq!((pins.count(), open.calls.len(), responder.can_run(store.scheduler())), (0, 0, false));
+    }
+}

@@ -119,6 +119,7 @@ impl Credentials {
 
     /// Records that the token is invalid.
     pub fn set_rejected(&mut self) {
+        assert!(!self.is_member, "the member itself has no token that could be invalid");
         self.is_rejected = true;
     }
 
@@ -197,6 +198,10 @@ impl Authenticator {
             Some(revision) if needs_auth => revision,
             _ => return Ok(AuthnResult::Resolved(Caller::Anonymous)),
         };
+        debug_assert!(
+            credentials.token.is_some() || !credentials.is_rejected,
+            "a missing token was rejected"
+        );
         let name = match (&credentials.token, &mut self.verifier) {
             (None, _) => credentials.common_name.clone(),
             (Some(_), _) if credentials.is_rejected => return Err(ApiError::InvalidAuthToken),
@@ -232,5 +237,78 @@ impl Authenticator {
             AuthnResult::Resolved(caller) => Ok(caller),
             AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::jwt::Jwt;
+    use crate::testing;
+
+    /// A member at this auth revision, which knows the token of `ann` and has not applied the token `new`.
+    struct FakeUsers(Option<u64>);
+
+    impl Users for FakeUsers {
+        fn auth_revision(&self) -> Option<u64> {
+            self.0
+        }
+
+        fn find_token(&self, _: Instant, token: &str) -> Result<TokenLookup, ApiError> {
+            match token {
+                "ann" => Ok(TokenLookup::User("ann".into())),
+                "new" => Ok(TokenLookup::NotYetApplied),
+                _ => Err(ApiError::InvalidAuthToken),
+            }
+        }
+    }
+
+    fn user(name: &str, revision: u64) -> Result<AuthnResult, ApiError> {
+        Ok(AuthnResult::Resolved(Caller::User(name.into(), revision)))
+    }
+
+    #[test]
+    fn token_takes_precedence_over_the_certificate_and_both_count_only_where_they_are_needed() {
+        let (now, anonymous) = (Instant::now(), Ok(AuthnResult::Resolved(Caller::Anonymous)));
+        let config = testing::config(now);
+        let check = |revision, method, token: Option<&str>, name| {
+            let credentials = Credentials::from_parts(token.map(str::as_bytes), name);
+            Authenticator::new(&config).authenticate(now, method, &credentials, &config, &FakeUsers(revision))
+        };
+        assert_eq!(check(Some(4), Method::Status, Some("ann"), Some("bob")), user("ann", 4));
+        assert_eq!(check(Some(4), Method::Status, None, Some("bob")), user("bob", 4));
+        assert_eq!(check(Some(4), Method::Status, Some("old"), Some("bob")), Err(ApiError::InvalidAuthToken));
+        assert_eq!(check(Some(4), Method::Status, None, None), anonymous);
+        assert_eq!(check(Some(4), Method::Authenticate, Some("old"), None), anonymous);
+        assert_eq!(check(None, Method::Status, Some("old"), Some("bob")), anonymous);
+    }
+
+    #[test]
+    fn unknown_token_is_invalid_only_after_the_call_has_waited() {
+        let (now, users, credentials) =
+            (Instant::now(), FakeUsers(Some(4)), Credentials::from_parts(Some(b"new"), None));
+        let config = testing::config(now);
+        let mut authn = Authenticator::new(&config);
+        let first = authn.authenticate(now, Method::Status, &credentials, &config, &users);
+        let second = authn.reauthenticate(now, Method::Status, &credentials, &config, &users);
+        assert_eq!((first, second), (Ok(AuthnResult::NeedsReadIndex), Err(ApiError::InvalidAuthToken)));
+    }
+
+    #[test]
+    fn token_that_another_thread_has_rejected_is_not_verified_again() {
+        let (now, users) = (Instant::now(), FakeUsers(Some(4)));
+        let jwt = Arc::new(Jwt::open("sign-method=HS256,priv-key=x", |_| Ok(b"secret".to_vec())).unwrap());
+        let token = jwt.sign("ann", 3, 1_800_000_000).unwrap();
+        let config = Config { jwt: Some(jwt), ..testing::config(now) };
+        let mut credentials = Credentials::from_parts(Some(token.as_bytes()), None);
+        let check = |credentials: &Credentials| {
+            let mut authn = Authenticator::new(&config);
+            (authn.authenticate(now, Method::Status, credentials, &config, &users), authn.take_work() > 0)
+        };
+        assert_eq!(check(&credentials), (user("ann", 3), true));
+        credentials.set_rejected();
+        assert_eq!(check(&credentials), (Err(ApiError::InvalidAuthToken), false));
     }
 }

@@ -176,3 +176,19 @@ fn invalid_options_are_named_in_the_error() {
         assert!(error.starts_with(expected), "{options}: {error}");
     }
 }
+
+#[test]
+fn signature_is_verified_and_charged_once_whether_or_not_it_is_valid() {
+    let mut verifier = verifier("sign-method=ES256,priv-key=p256");
+    let valid = verifier.jwt.sign("ann", 7, 1000).unwrap();
+    let invalid = format!("x{valid}");
+    for (token, is_valid) in [(&valid, true), (&invalid, false)] {
+        for is_first in [true, false] {
+            assert_eq!(accepts(&mut verifier, token, 1000), is_valid);
+            assert_eq!(verifier.take_work() >= PUBLIC_KEY_UNITS, is_first);
+        }
+    }
+    // Invalid tokens displace only each other.
+    (0..=CACHED_TOKENS_MAX).for_each(|number| _ = verifier.verify(&number.to_string(), 1000));
+    assert!(verifier.cache.contains_key(&valid) && verifier.invalid.len() <= CACHED_TOKENS_MAX);
+}

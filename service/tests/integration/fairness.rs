@@ -295,15 +295,14 @@ fn anonymous_write_on_a_lagging_member_succeeds_once_authentication_is_disabled(
     let root = cluster.call::<pb::AuthenticateResponse>(0, admin, AUTHENTICATE, &login).unwrap().token;
     cluster.run_for(Duration::from_secs(1));
     assert!(cluster.nodes[2].replica.auth().enabled);
-    // No messages are delivered in between, so the write arrives before the member has applied the change.
-    cluster.nodes[0].send_with(admin, "/etcdserverpb.Auth/AuthDisable", &[("token", &root)], &());
-    cluster.nodes[0].run_until_idle();
-    cluster.nodes[2].block_wal(true);
-    cluster.run_for(Duration::from_millis(200));
-    assert!(!cluster.nodes[0].replica.auth().enabled && cluster.nodes[2].replica.auth().enabled);
+    cluster.unreachable_member = Some(cluster.nodes[2].replica.member());
+    let disable =
+        cluster.nodes[0].send_with(admin, "/etcdserverpb.Auth/AuthDisable", &[("token", &root)], &());
+    cluster.run_until_idle();
+    assert_succeeded(&mut cluster.nodes[0], admin, &[disable]);
+    assert!(cluster.nodes[2].replica.auth().enabled);
     let write = cluster.nodes[2].send(client, PUT, &put("a", "1"));
-    cluster.run_for(Duration::from_millis(200));
-    cluster.nodes[2].block_wal(false);
+    cluster.unreachable_member = None;
     cluster.run_for(Duration::from_secs(1));
     assert_succeeded(&mut cluster.nodes[2], client, &[write]);
 }

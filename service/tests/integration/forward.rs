@@ -202,8 +202,9 @@ fn write_that_the_memory_limit_ends_is_not_reported_as_dropped() {
     assert!(status.message.contains("may still take effect"), "{}", status.message);
 
     node.block_wal(true);
-    let writes = (0..20).map(|n| {
-        let stream = node.send(client, PUT, &put(&n.to_string(), &"v".repeat(10_000)));
+    // Larger writes would wait for flow-control credit. The ones that the limit ends are the first and longest.
+    let writes = (0..100).map(|n| {
+        let stream = node.send(client, PUT, &put(&n.to_string(), &"v".repeat(1000 - n)));
         node.run_until_idle();
         (n, stream)
     });

@@ -267,6 +267,9 @@ impl Connection {
     /// The stream must be [writable](Self::is_writable). Panics if it has closed.
     pub fn finish(&mut self, key: StreamKey, fields: &[Field<'_>]) {
         debug_assert!(self.is_writable(key), "cannot finish the response: {key:?} is not writable");
+        if self.streams.reserved_bytes > 0 {
+            self.end_message(key, 0);
+        }
         self.sender.finish(&mut self.streams, key, fields);
     }
 

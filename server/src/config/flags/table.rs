@@ -423,7 +423,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
              damage. The first pass starts at most five minutes after startup. 0 disables the scrub."),
         define("kontiki-client-memory-bytes", Uint, "536870912", Supported,
             "Maximum memory that all threads together hold for client connections, in bytes. Above it, \
-             calls of the connection that holds the most fail with RESOURCE_EXHAUSTED. A value below four \
+             calls of the client that holds the most fail with RESOURCE_EXHAUSTED. A value below four \
              times the size limit of a gRPC message is raised to that."),
         define("kontiki-history-cache-bytes", Uint, "16777216", Supported,
             "Size of the most recently written keys and values that the server keeps in its own memory, in \

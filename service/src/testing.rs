@@ -1,0 +1,101 @@
+//! What the unit tests of the dispatcher's components need instead of a replica and sockets.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use engine::auth::Auth;
+use engine::error::ApiError;
+use engine::mvcc::CacheMiss;
+use engine::mvcc::view::View;
+use engine::replica::view::{MemberStatus, ReadStore};
+use engine::replica::{CallId, Fatal, ReadStart, Replica, TokenLookup};
+use engine::sched::{Policy, Scheduler};
+use net::grpc::local::LOCAL_CALL_ID;
+use net::grpc::{self, LocalCall, Metadata, Status};
+
+use crate::ids::CallKey;
+use crate::open_calls::OpenCalls;
+use crate::{ClientMemory, Config, LocalCaller, WallClock};
+
+pub fn config(now: Instant) -> Config {
+    Config {
+        grpc: grpc::Config {
+            http: Default::default(),
+            message_len_max: 1 << 20,
+            route: crate::route::lookup,
+        },
+        txn_ops_max: 128,
+        range_chunk_bytes: 1 << 20,
+        etcd_version: Default::default(),
+        quota_bytes: 0,
+        clock: WallClock { at: now, unix_seconds: 1_800_000_000 },
+        watch: Default::default(),
+        no_leader_timeout: Duration::from_secs(3),
+        client_cert_auth: true,
+        jwt: None,
+        client_memory: Arc::new(ClientMemory::new(1 << 20)),
+        input_units: Config::INPUT_UNITS,
+    }
+}
+
+/// Opens a local call from the address that ends in `host`.
+pub fn open_call(open: &mut OpenCalls, now: Instant, host: u8) -> (CallKey, LocalCall) {
+    let caller = LocalCaller::Client(Metadata::default(), Some(([192, 0, 2, host], 5000).into()));
+    let (conn, call) = open.connections.open_local(now, "/etcdserverpb.KV/Range", caller).unwrap();
+    (CallKey { conn, call: LOCAL_CALL_ID }, call)
+}
+
+/// Returns the response of a unary call, if it has one.
+pub fn response(call: &mut LocalCall) -> Option<Result<Vec<u8>, Status>> {
+    match call.poll_unary(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(response) => Some(response),
+        Poll::Pending => None,
+    }
+}
+
+/// A store that has a scheduler and no data.
+pub struct NoStore(Scheduler);
+
+impl NoStore {
+    /// Returns a store whose scheduler has not begun an iteration, and so grants nothing.
+    pub fn new() -> NoStore {
+        NoStore(Scheduler::new(Policy::DEFAULT))
+    }
+}
+
+impl ReadStore for NoStore {
+    type Pages = engine::pager::Writer;
+
+    fn view(&self) -> View<'_, Self::Pages> {
+        panic!("the store has no data")
+    }
+
+    fn status(&self) -> MemberStatus {
+        MemberStatus::default()
+    }
+
+    fn auth(&self) -> &Auth {
+        panic!("the store has no users")
+    }
+
+    fn lookup_token(&self, _: Instant, _: &str) -> Result<TokenLookup, ApiError> {
+        panic!("the store has no tokens")
+    }
+
+    fn fetch(&mut self, miss: &CacheMiss, _: CallId) -> Result<(), Fatal> {
+        panic!("the store cannot load {miss:?}")
+    }
+
+    fn read_index(&mut self, _: Instant, _: CallId) -> ReadStart {
+        ReadStart::Ready
+    }
+
+    fn scheduler(&mut self) -> &mut Scheduler {
+        &mut self.0
+    }
+
+    fn as_replica(&mut self) -> Option<&mut Replica> {
+        None
+    }
+}
