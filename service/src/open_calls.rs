@@ -7,16 +7,17 @@
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
+use engine::replica::Replica;
 use engine::replica::view::ReadStore;
 use net::grpc::stats::CallTimings;
 use net::grpc::{Code, Status};
 
-use crate::authn::Credentials;
-use crate::calls::{CallState, Calls};
+use crate::authn::{Credentials, Identity};
+use crate::calls::{CallState, Calls, Wait};
 use crate::config::Config;
 use crate::connections::{Connection, Connections, Transport};
 use crate::error::RpcError;
-use crate::forward::{CallHead, ForwardedCall, ForwardedResponse, Forwarder, Identity, ResponseBatch};
+use crate::forward::{CallHead, ForwardedCall, ForwardedResponse, Forwarder, ResponseBatch};
 use crate::ids::{CallKey, ConnId};
 use crate::leader_check::LeaderCheck;
 use crate::route::{self, KvMethod, Method};
@@ -126,6 +127,18 @@ impl OpenCalls {
             Some(CallState::AwaitingReclaim(_) | CallState::HealthWatch) | None => (0, false),
         };
         server.charge(call_key.call, bytes, is_working_memory);
+    }
+
+    /// Charges the response of a partly applied write to its call. If the call has ended, for example because
+    /// of the limit, the replica stops building the response. The write takes full effect in either case.
+    pub fn charge_partial_response(&mut self, replica: &mut Replica) {
+        let Some((call, bytes)) = replica.partial_response() else { return };
+        let Some(&Wait::Outcome(call_key, _)) = self.calls.find_wait(call) else { return };
+        self.with_call(call_key, |_, server| server.charge(call_key.call, bytes, true));
+        self.balance_memory();
+        if self.with_call(call_key, |_, _| ()).is_none() {
+            replica.drop_partial_response();
+        }
     }
 
     /// Frees memory until the total is within the limit or another thread must act, and grants the credit that

@@ -1,4 +1,4 @@
-//! What the unit tests of the dispatcher's components need instead of a replica and sockets.
+//! Stand-ins for a replica and for sockets in the unit tests of the dispatcher's components.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};

@@ -26,7 +26,7 @@ pub struct SendState {
     pub is_loading: bool,
 }
 
-/// What a call may still do in its turn.
+/// The remaining budget of a call's turn.
 #[derive(Debug)]
 pub struct Turn {
     /// The keys or records that the call may still visit.

@@ -1,6 +1,6 @@
 //! Limits on the certificates that the other side presents, which bound the work of verifying them.
 //!
-//! Anyone who can connect chooses these certificates, so [`trust`](super::trust) applies the limits before it
+//! An unauthenticated client chooses these certificates, so [`trust`](super::trust) applies the limits before it
 //! builds a chain or checks a signature. webpki then checks at most 100 signatures.
 
 use rustls::pki_types::CertificateDer;

@@ -48,7 +48,7 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// Returns the client to which the caller's requests are charged. `otherwise` is that of a caller who is not a
+    /// Returns the client to which the caller's requests are charged. `otherwise` is that of a caller that is not a
     /// user.
     #[inline]
     pub fn client(&self, otherwise: ClientId) -> ClientId {
@@ -91,6 +91,16 @@ pub enum RootCheck {
     /// The token may have been issued by an entry that this member has not applied yet. The check must be
     /// repeated after a linearizable read.
     NeedsReadIndex,
+}
+
+/// The user of a forwarded call.
+#[derive(Debug)]
+pub(crate) struct Identity {
+    /// The replica thread needs these to authenticate the call again after it has waited.
+    pub credentials: Credentials,
+    /// The result of authenticating the call on the frontend thread, and the auth revision that was used. It is
+    /// `None` if that thread could not accept the credentials, in which case the replica thread decides.
+    pub authenticated: Option<(Caller, u64)>,
 }
 
 impl Credentials {
@@ -237,6 +247,29 @@ impl Authenticator {
             AuthnResult::Resolved(caller) => Ok(caller),
             AuthnResult::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
         }
+    }
+
+    /// Authenticates a call as far as this thread can without waiting or failing it. `users` is `None` while the
+    /// store is being replaced.
+    #[inline]
+    pub fn identify(
+        &mut self,
+        now: Instant,
+        method: Method,
+        mut credentials: Credentials,
+        config: &Config,
+        users: Option<&impl Users>,
+    ) -> Identity {
+        let authenticated = users.and_then(|users| {
+            let revision = users.auth_revision()?;
+            match self.authenticate(now, method, &credentials, config, users) {
+                Ok(AuthnResult::Resolved(caller)) => return Some((caller, revision)),
+                Err(_) if config.jwt.is_some() => credentials.set_rejected(),
+                Ok(AuthnResult::NeedsReadIndex) | Err(_) => {}
+            }
+            None
+        });
+        Identity { credentials, authenticated }
     }
 }
 

@@ -50,7 +50,7 @@ pub struct PasswordResult {
     pub(crate) outcome: PasswordOutcome,
 }
 
-/// What a [`PasswordJob`] has found or computed.
+/// The result of a [`PasswordJob`].
 #[derive(Debug)]
 pub enum PasswordOutcome {
     /// The hash of a new password or, if a password was verified, the random letters for a simple token.

@@ -38,7 +38,7 @@ pub struct Connection {
 /// The connections of one thread. They are boxed because each one is moved out while it is being worked on.
 pub(super) type Table = SlotMap<Key, Box<Connection>>;
 
-/// What [`Admission`](super::Admission) has charged to a connection, and what the connection waits for.
+/// The charges that [`Admission`](super::Admission) has made to a connection, and the connection's waits.
 #[derive(Debug, Default)]
 pub(super) struct Share {
     /// The entry of the connection's client, or `None` if the connection is not charged.

@@ -36,13 +36,13 @@ pub enum LocalCaller {
 /// The user and the client of a call that the server carries out in steps. The default is an anonymous one.
 #[derive(Clone, Debug, Default)]
 pub struct Delegation {
-    /// The name of the user, whom the server has authenticated.
+    /// The name of the authenticated user.
     pub(crate) user: Option<String>,
     pub(crate) source: Source,
 }
 
 impl Delegation {
-    /// Returns the delegation of a user whom the caller has authenticated.
+    /// Returns the delegation of a user that the caller has authenticated.
     pub fn for_user(name: &str) -> Delegation {
         Delegation {
             user: Some(name.to_owned()),

@@ -31,7 +31,7 @@ use engine::types::Revision;
 use net::h2::abuse;
 
 use super::Dispatcher;
-use crate::calls::{CallState, Wait};
+use crate::calls::CallState;
 use crate::connections::Transport;
 use crate::ids::ConnId;
 use crate::reads::Reads;
@@ -71,7 +71,7 @@ impl Dispatcher {
     ///
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
     pub fn serve_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
-        self.charge_partial_response(replica);
+        self.open.charge_partial_response(replica);
         self.serve_reads(now, replica)?;
         while let Some(event) = replica.poll_event() {
             self.on_event(now, event, replica)?;
@@ -211,18 +211,6 @@ impl Dispatcher {
     pub(super) fn respond_to_reclaim_waiters(&mut self, store: &mut impl ReadStore) {
         for (call_key, reply) in Reads::take_reclaimed(&mut self.open.calls, store) {
             self.deliver(call_key, reply, store);
-        }
-    }
-
-    /// Charges the response of a partly applied write to its call. If the call has ended, for example because
-    /// of the limit, the replica stops building the response. The write takes full effect in either case.
-    fn charge_partial_response(&mut self, replica: &mut Replica) {
-        let Some((call, bytes)) = replica.partial_response() else { return };
-        let Some(&Wait::Outcome(call_key, _)) = self.open.calls.find_wait(call) else { return };
-        self.open.with_call(call_key, |_, server| server.charge(call_key.call, bytes, true));
-        self.open.balance_memory();
-        if self.open.with_call(call_key, |_, _| ()).is_none() {
-            replica.drop_partial_response();
         }
     }
 

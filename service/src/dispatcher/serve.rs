@@ -31,7 +31,7 @@ use crate::authn::{AuthnResult, Caller, Credentials};
 use crate::calls::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
 use crate::connections::{Connection, Delegation, Transport};
 use crate::error::RpcError;
-use crate::forward::{CallHead, ForwardedRequest, Identity, RequestBatch};
+use crate::forward::{CallHead, ForwardedRequest, RequestBatch};
 use crate::ids::{CallKey, ConnId, Source};
 use crate::responder::Responder;
 use crate::route::{self, Method};
@@ -68,7 +68,7 @@ impl Step<'_> {
     }
 }
 
-/// What a step leaves to be done once the request no longer borrows the call's transport.
+/// The part of a step that remains once the request no longer borrows the call's transport.
 #[derive(Debug)]
 enum Outcome {
     /// The response must be sent.
@@ -195,7 +195,8 @@ impl Dispatcher {
                     let admitted = self.admit(*is_internal, id, metadata, &[], store);
                     *renews_leases |= method == Method::LeaseKeepAlive;
                     // Each message of a stream is authenticated, so this only finds the name to report.
-                    let identity = self.identify(now, method, credentials, store);
+                    let users = (!self.is_suspended).then_some(&*store);
+                    let identity = self.authn.identify(now, method, credentials, &self.config, users);
                     identity.authenticated.iter().for_each(|(caller, _)| user_label.prepare(caller));
                     user_label.apply(server, call);
                     match admitted {
@@ -378,27 +379,6 @@ impl Dispatcher {
         request
     }
 
-    /// Authenticates a call as far as this thread can without waiting or failing it.
-    fn identify(
-        &mut self,
-        now: Instant,
-        method: Method,
-        mut credentials: Credentials,
-        store: &impl ReadStore,
-    ) -> Identity {
-        let result = (!self.is_suspended && store.auth().enabled)
-            .then(|| self.authn.authenticate(now, method, &credentials, &self.config, store));
-        let authenticated = match result {
-            Some(Ok(AuthnResult::Resolved(caller))) => Some((caller, store.auth().revision)),
-            Some(Err(_)) if self.config.jwt.is_some() => {
-                credentials.set_rejected();
-                None
-            }
-            _ => None,
-        };
-        Identity { credentials, authenticated }
-    }
-
     /// Forwards or serves an admitted request. `on_caller` receives the caller if it is known without waiting.
     #[inline]
     fn on_request(
@@ -415,7 +395,8 @@ impl Dispatcher {
                 // The transaction had to be decoded, so it is also validated here. An invalid one is still
                 // forwarded, because the errors of authentication and of the quota take precedence.
                 let is_validated = matches!(&request, ReplicaRequest::Txn { txn, .. } if validate::check_txn(txn, txn_ops_max).is_ok());
-                let identity = self.identify(step.now, step.method, credentials, store);
+                let users = (!self.is_suspended).then_some(&*store);
+                let identity = self.authn.identify(step.now, step.method, credentials, &self.config, users);
                 identity.authenticated.iter().for_each(|(caller, _)| on_caller(caller));
                 self.open.forward(step.call_key, head, identity, Some((step.message, is_validated)));
                 Ok(Outcome::Waiting(None))

@@ -7,7 +7,7 @@ use engine::auth::Auth;
 use net::grpc::stats::CallTimings;
 use net::grpc::{CallId, MethodId, Status};
 
-use crate::authn::{Caller, Credentials};
+use crate::authn::{Caller, Identity};
 use crate::ids::Source;
 
 /// A batch is full at this size. Its last item may take it beyond that by the length of one message.
@@ -54,16 +54,6 @@ pub struct CallHead {
     pub(crate) source: Source,
     /// `None` if the call has no credentials.
     pub(crate) identity: Option<Box<Identity>>,
-}
-
-/// The user of a forwarded call.
-#[derive(Debug)]
-pub(crate) struct Identity {
-    /// The replica thread needs these to authenticate the call again after it has waited.
-    pub credentials: Credentials,
-    /// The result of authenticating the call on the frontend thread, and the auth revision that was used. It is
-    /// `None` if that thread could not accept the credentials, in which case the replica thread decides.
-    pub authenticated: Option<(Caller, u64)>,
 }
 
 impl CallHead {

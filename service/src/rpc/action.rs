@@ -1,4 +1,4 @@
-//! What a handler receives and returns.
+//! The arguments and the results of the handlers.
 //!
 //! A handler neither waits nor sends anything. It returns an [`Action`], which the dispatcher carries out and
 //! charges to the call's client.

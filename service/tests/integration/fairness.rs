@@ -263,8 +263,8 @@ fn writes_without_valid_credentials_do_not_reach_the_log() {
             let delete = pb::AuthUserDeleteRequest { name: "ann".into() };
             node.send_with(client, "/etcdserverpb.Auth/UserDelete", &[("token", &root)], &delete);
             node.run_until_idle();
-            let stranger = node.connect(WINDOW);
-            let conn = node.conn(stranger);
+            let unknown = node.connect(WINDOW);
+            let conn = node.conn(unknown);
             node.dispatcher.connections_mut().set_client_cert(conn, &super::certificate("nobody"));
             let last_index = node.replica.raft().last_index();
             let mut check = |client, headers: &[(&'static str, &str)], code| {
@@ -275,7 +275,7 @@ fn writes_without_valid_credentials_do_not_reach_the_log() {
             check(client, &[], 3);
             check(client, &[("token", "letters.99999")], 16);
             check(client, &[("token", &outdated)], if uses_jwt { 3 } else { 16 });
-            check(stranger, &[], 7);
+            check(unknown, &[], 7);
             // An empty message is a valid request of most methods, and only logins may be proposed anonymously.
             for route in service::route::ROUTES {
                 node.send(client, route.path, &());

@@ -150,7 +150,7 @@ fn local_stream_pauses_until_its_caller_reads() {
 #[test]
 fn long_request_stream_is_served_over_several_iterations() {
     // Each of these messages takes eight units.
-    super::node::INPUT_UNITS.set(8 * 256);
+    super::node::INPUT_UNITS.set(8 * 257);
     on_both_threads(|mut node| {
         let path = "/etcdserverpb.Lease/LeaseKeepAlive";
         let mut stream = node.dispatcher.connections_mut().call_local(node.now, path, client(&[])).unwrap();

@@ -8,7 +8,7 @@ use slotmap::SlotMap;
 use crate::ids::{ClientId, Key};
 use crate::memory::ClientBytes;
 
-/// What one client uses on all of its connections to this thread.
+/// The resources that one client uses on all of its connections to this thread.
 #[derive(Debug, Default)]
 pub struct Client {
     pub id: ClientId,

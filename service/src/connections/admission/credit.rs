@@ -1,4 +1,4 @@
-//! Shares the memory for large requests between clients, by deciding who gets flow-control credit.
+//! Shares the memory for large requests between clients, by deciding which gets flow-control credit.
 //!
 //! A request that does not arrive in one frame needs a *reservation* for its whole length, which lasts until its
 //! response begins (see [`manage_credit`](net::h2::Connection::manage_credit)). A quarter of the memory limit is
@@ -17,7 +17,7 @@ use crate::memory::MemoryAccount;
 /// The most that one connection may reserve, in bytes. It is well below the limit on a connection's memory.
 const CONNECTION_BYTES_MAX: usize = 16 << 20;
 
-/// If nobody has been granted credit for this long, every waiting client without a reservation gets one. Clients
+/// If no credit has been granted for this long, every waiting client without a reservation gets one. Clients
 /// that reserve memory and then stall can therefore not shut the others out.
 const STALL_TIME: Duration = Duration::from_secs(1);
 
@@ -69,7 +69,7 @@ impl CreditPool {
         }
     }
 
-    /// Grants the credit that a connection's input has asked for if that overtakes nobody, and otherwise
+    /// Grants the credit that a connection's input has asked for if that overtakes no client, and otherwise
     /// throttles the connection.
     #[inline]
     pub fn on_input(

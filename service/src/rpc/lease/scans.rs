@@ -22,7 +22,7 @@ use crate::rpc::header::Header;
 #[derive(Debug)]
 pub struct LeaseKeyScan {
     id: LeaseId,
-    /// The user who must be allowed to read each key.
+    /// The user that must be allowed to read each key.
     caller: Caller,
     /// The leader's reply, in which `None` means that the lease does not exist. The outer option is `None` if
     /// this member is the leader.
@@ -89,7 +89,7 @@ const LEASE_COST: u32 = 8;
 /// A lease that is granted or revoked during the scan may or may not be included.
 #[derive(Debug)]
 pub struct LeaseListScan {
-    /// The user who must be allowed to read the keys of every lease.
+    /// The user that must be allowed to read the keys of every lease.
     caller: Caller,
     /// The last lease collected, after which the scan resumes.
     last: Option<LeaseId>,
