@@ -261,6 +261,12 @@ impl LocalCall {
         shared.wake_server();
     }
 
+    /// Returns whether a reservation has been granted and has not been released.
+    pub fn has_reservation(&self) -> bool {
+        let shared = self.shared.borrow();
+        shared.reserved_bytes > 0 && shared.status.is_none()
+    }
+
     /// Polls until the last [`Self::reserve`] has been granted, or the call has ended.
     pub fn poll_reserved(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut shared = self.shared.borrow_mut();
@@ -389,6 +395,11 @@ impl LocalServer {
     /// Returns the units of work that may still be spent in this turn, for the service layer to lower.
     pub fn work_left(&mut self) -> &mut i64 {
         &mut self.work_left
+    }
+
+    /// Returns the units of work that the caller has charged since the last turn.
+    pub fn caller_work(&self) -> u32 {
+        self.shared.borrow().caller_work
     }
 
     /// Returns the bytes that the caller waits to reserve, or 0, and the bytes that it has reserved.

@@ -291,6 +291,14 @@ impl Transport {
         }
     }
 
+    /// Returns the units of work that the caller of a local call has charged for its next turn.
+    pub fn caller_work(&self) -> u32 {
+        match self {
+            Local(local, _) => local.caller_work(),
+            Http2(_) | Frontend(_) => 0,
+        }
+    }
+
     /// Returns how many bytes have arrived of the next request that waits for credit, or `None` if none waits.
     #[inline]
     pub fn received_of_next_request(&mut self) -> Option<usize> {

@@ -80,7 +80,10 @@ impl InputTurns {
         if share.is_renewing {
             return Some(allowance);
         }
-        self.pause(conn, connection, TURN_UNITS_MIN + (input_len / INPUT_BYTES_PER_UNIT) as i64, clients);
+        // The caller of a local call does the work that it has charged as soon as its turn has begun.
+        let wanted_units =
+            (input_len / INPUT_BYTES_PER_UNIT) as i64 + i64::from(connection.server.caller_work());
+        self.pause(conn, connection, TURN_UNITS_MIN + wanted_units, clients);
         None
     }
 
