@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use net::grpc::{CallId, HttpRequest};
-use service::http::endpoints::{Port, Request, Response};
-use service::http::gateway::{GatewayResponse, JsonStream};
+use service::http::endpoints::{Port, Response};
+use service::http::gateway::{self, GatewayResponse, JsonStream};
 use service::http::serve;
 use service::{ConnId, HttpConnection};
 
@@ -34,15 +34,15 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
     port: &Port,
     mut request: HttpRequest,
 ) {
-    let host = &endpoints.host;
-    let context = &*host.handler.connections().context;
-    if let Some(response) = serve::call_status_http2(&request, port, endpoints).await {
-        return send_response(context, conn, &request, &response);
-    }
+    let context = &*endpoints.host.handler.connections().context;
     let body = std::mem::take(&mut request.body);
-    let mut call =
-        pin!(serve::call_gateway_http2(&request, body, port, host.gateway.request_bytes_max, host));
-    let gateway_response = loop {
+    if !body.is_empty() && gateway::path_of(&request.target).is_none() {
+        // A scrape reserves memory, and must not wait for the reservation of its own body.
+        context.state.borrow_mut().dispatcher.connections_mut().http(conn).release_credit(request.call);
+        context.wake();
+    }
+    let mut call = pin!(serve::respond_http2(&request, body, port, endpoints));
+    let response = loop {
         if let Some(response) = context.runtime.timeout(DISCONNECT_POLL_INTERVAL, call.as_mut()).await {
             break response;
         }
@@ -53,22 +53,30 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
             return dispatcher.connections_mut().http(conn).end_response(request.call);
         }
     };
-    let response = match gateway_response {
-        Some(GatewayResponse::Streamed(head, lines)) => {
-            return stream_response(context, conn, request.call, head, lines).await;
+    match response {
+        GatewayResponse::Complete(response) => send_response(context, conn, &request, response),
+        GatewayResponse::Streamed(head, lines) => {
+            stream_response(context, conn, request.call, head, lines).await
         }
-        // From here on, the body is charged to the HTTP/2 connection.
-        Some(GatewayResponse::Complete(response) | GatewayResponse::Large(response, _)) => response,
-        None => serve::call_endpoint(&Request::from_http2(&request), port, endpoints).await,
-    };
-    send_response(context, conn, &request, &response);
+        GatewayResponse::Large(response, call) => {
+            // From here on, the body is charged to the HTTP/2 connection.
+            send_response(context, conn, &request, response);
+            call.charge(0);
+            // The client's further scrapes wait until it has read this one.
+            let queued =
+                || context.state.borrow_mut().dispatcher.connections_mut().http(conn).queued(request.call);
+            while call.has_reservation() && queued() > 0 {
+                context.runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
+            }
+        }
+    }
 }
 
 /// Sends a complete response.
-fn send_response<S>(context: &ThreadContext<S>, conn: ConnId, request: &HttpRequest, response: &Response) {
+fn send_response<S>(context: &ThreadContext<S>, conn: ConnId, request: &HttpRequest, response: Response) {
     let dispatcher = &mut context.state.borrow_mut().dispatcher;
     let mut http = dispatcher.connections_mut().http(conn);
-    begin_response(&mut http, request.call, response, Some(response.body.len()));
+    begin_response(&mut http, request.call, &response, Some(response.body.len()));
     if request.method != "HEAD" {
         http.push_body(request.call, &response.body);
     }

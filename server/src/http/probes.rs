@@ -32,7 +32,7 @@ pub(crate) trait ReplicaQueries {
 
 /// The server as the HTTP endpoints see it.
 pub(crate) struct HealthProbes<H> {
-    /// Serves the JSON gateway requests of an HTTP/1 connection.
+    /// Opens the local calls of the requests, and runs their background work.
     pub host: GatewayHost<H>,
     pub status: Arc<StatusSource>,
     /// The user that the client certificate of the connection identifies.
@@ -84,7 +84,7 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
         Cluster { id: self.status.cluster_id, members: self.status.members.clone() }
     }
 
-    fn metrics(&self) -> String {
+    fn metrics(&self) -> Box<dyn FnOnce() -> String + Send> {
         let context = &self.server.host.handler.connections().context;
         context.metrics.shared.set_slowed_clients(&context.usage.member_report(Instant::now()));
         context.metrics.scrape(&context.state.borrow().dispatcher)

@@ -24,7 +24,7 @@ pub enum JobKind {
     PeerHandshake,
     /// A bcrypt operation, which takes about 100 ms.
     Password,
-    /// The conversion of a large message to or from JSON.
+    /// The conversion of a large message to or from JSON, or the rendering of `/metrics`.
     JsonConversion,
     /// The DNS lookup for an outbound peer connection. It blocks for about 30 s if the name server is down.
     PeerLookup,

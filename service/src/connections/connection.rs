@@ -20,6 +20,8 @@ pub struct Connection {
     pub is_internal: bool,
     /// Whether this is a local call by [`LocalCaller::Member`](super::LocalCaller::Member).
     pub is_member: bool,
+    /// Whether this is a local call for which a shutdown waits.
+    pub(super) delays_shutdown: bool,
     /// Common name of the client certificate, if client certificate authentication is enabled. For a
     /// delegated local call, the name of its user.
     pub common_name: Option<String>,
@@ -81,6 +83,7 @@ impl Connection {
             server,
             is_internal,
             is_member: false,
+            delays_shutdown: false,
             common_name: None,
             user_label: UserLabel::default(),
             renews_leases: false,

@@ -21,6 +21,16 @@ impl HttpConnection<'_> {
         self.connections.http2(self.conn)?.poll_http_request()
     }
 
+    /// Releases the reservation of a request's body, which would otherwise last until the response begins.
+    pub fn release_credit(&mut self, request: grpc::CallId) {
+        self.update(|server| server.release_credit(request));
+    }
+
+    /// Returns the bytes of a response that wait for the client's flow-control credit, even if it has been ended.
+    pub fn queued(&mut self, request: grpc::CallId) -> usize {
+        self.connections.http2(self.conn).map_or(0, |server| server.queued(request))
+    }
+
     /// Starts a response by sending its status and headers.
     pub fn begin_response<'h>(
         &mut self,

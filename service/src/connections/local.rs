@@ -19,6 +19,10 @@ use crate::ids::{ClientId, ConnId, Key, Source};
 /// Maximum number of local calls whose input is handled in one event-loop iteration.
 const CALLS_PER_ITERATION_MAX: usize = 1024;
 
+/// The method of the calls that only carry the charges of an HTTP request, and are never sent. The gateway does not
+/// offer it. Such a call does not delay a shutdown.
+pub const HTTP_REQUEST_PATH: &str = "/grpc.health.v1.Health/List";
+
 /// The party on whose behalf a local call is made.
 #[derive(Debug)]
 pub enum LocalCaller {
@@ -73,7 +77,8 @@ impl LocalCalls {
         self.ready.set_waker(wake);
     }
 
-    /// Returns the number of local calls that have been opened for clients and not yet dropped.
+    /// Returns the number of local calls that have been opened for clients and not yet dropped, which a shutdown
+    /// waits for. The calls that only carry the charges of HTTP requests are not included.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -107,16 +112,16 @@ impl LocalCalls {
         Rc::clone(&self.ready)
     }
 
-    pub(super) fn on_opened(&mut self, key: u64, deadline: Option<Instant>, is_member: bool) {
+    pub(super) fn on_opened(&mut self, key: u64, deadline: Option<Instant>, is_counted: bool) {
         self.deadlines.extend(deadline.map(|deadline| (deadline, key)));
-        self.count += usize::from(!is_member);
+        self.count += usize::from(is_counted);
     }
 
-    pub(super) fn on_closed(&mut self, key: u64, deadline: Option<Instant>, is_member: bool) {
+    pub(super) fn on_closed(&mut self, key: u64, deadline: Option<Instant>, is_counted: bool) {
         if let Some(deadline) = deadline {
             self.deadlines.remove(&(deadline, key));
         }
-        assert!(is_member || self.count > 0, "local call {key} was closed, but none is open");
-        self.count -= usize::from(!is_member);
+        assert!(!is_counted || self.count > 0, "local call {key} was closed, but none is open");
+        self.count -= usize::from(is_counted);
     }
 }

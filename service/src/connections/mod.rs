@@ -26,6 +26,7 @@ pub use admission::Admission;
 pub(crate) use connection::Connection;
 use connection::Table;
 pub use http::HttpConnection;
+pub(crate) use local::HTTP_REQUEST_PATH;
 pub use local::{Delegation, LocalCaller, LocalCalls};
 pub use member_call::MemberCall;
 pub(crate) use transport::Transport;
@@ -121,11 +122,11 @@ impl Connections {
             LocalCaller::Delegated(delegation) => (grpc::Metadata::default(), delegation),
             LocalCaller::Member => Default::default(),
         };
-        let mut opened = None;
+        let (delays_shutdown, mut opened) = (!is_member && path != HTTP_REQUEST_PATH, None);
         let key = self.conns.insert_with_key(|key| {
             let (ready, key, len_max) = (self.local.ready_calls(), key.to_u64(), self.grpc.message_len_max);
             let (mut server, call) = LocalServer::open(now, method, metadata, len_max, stats, ready, key);
-            self.local.on_opened(key, server.deadline(), is_member);
+            self.local.on_opened(key, server.deadline(), delays_shutdown);
             opened = Some(call);
             if let Some(origin) = server.origin() {
                 Rc::make_mut(&mut origin.client).address = source.remote;
@@ -135,6 +136,7 @@ impl Connections {
             let mut connection = Box::new(Connection {
                 common_name: user,
                 is_member,
+                delays_shutdown,
                 base_client: source.client,
                 ..connection
             });
@@ -337,7 +339,7 @@ impl Connections {
         let Some(mut closed) = self.conns.remove(conn.0) else { return };
         closed.server.on_closed();
         if let Transport::Local(server, _) = &closed.server {
-            self.local.on_closed(conn.0.to_u64(), server.deadline(), closed.is_member);
+            self.local.on_closed(conn.0.to_u64(), server.deadline(), closed.delays_shutdown);
         }
         self.admission.on_closed(&mut closed);
     }

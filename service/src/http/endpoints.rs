@@ -55,8 +55,9 @@ pub trait Probe {
     /// Returns the cluster ID and the members to report at `/members`.
     fn cluster(&self) -> Cluster;
 
-    /// Returns the body of `/metrics`, in the Prometheus text format 0.0.4.
-    fn metrics(&self) -> String;
+    /// Brings this thread's metrics up to date, and returns the function that renders the body of `/metrics` in the
+    /// Prometheus text format 0.0.4. That function is called on a background thread.
+    fn metrics(&self) -> Box<dyn FnOnce() -> String + Send>;
 
     /// Returns the JSON body of `/debug/vars`.
     fn debug_vars(&self) -> String;
@@ -202,6 +203,8 @@ pub enum Reply {
     Done(Response),
     /// The caller must perform a linearizable read and then call [`PendingResponse::resume`].
     NeedsRead(PendingResponse),
+    /// The caller must render [`Probe::metrics`] as the body of this response.
+    NeedsMetrics(Response),
 }
 
 /// A response that is waiting for the result of a linearizable read.
@@ -240,6 +243,7 @@ impl Port {
         match self.route(request, probe) {
             Reply::Done(response) => Reply::Done(response.with_cors(cors)),
             Reply::NeedsRead(pending) => Reply::NeedsRead(PendingResponse { cors, ..pending }),
+            Reply::NeedsMetrics(head) => Reply::NeedsMetrics(head.with_cors(cors)),
         }
     }
 
@@ -270,7 +274,7 @@ fn is_informational(path: &str) -> bool {
 
 fn route(request: &Request<'_>, probe: &impl Probe, client: bool) -> Reply {
     if request.path == "/metrics" {
-        return Reply::Done(Response::new(200, probe.metrics()).with("content-type", METRICS));
+        return Reply::NeedsMetrics(Response::new(200, "").with("content-type", METRICS));
     }
     let respond = match request.path {
         "/health" => health,
@@ -452,8 +456,8 @@ pub(crate) mod tests {
             Cluster { id: 0xcdf8a0b1, members: vec![own, other] }
         }
 
-        fn metrics(&self) -> String {
-            "a_metric 1\n".into()
+        fn metrics(&self) -> Box<dyn FnOnce() -> String + Send> {
+            Box::new(|| "a_metric 1\n".into())
         }
 
         fn debug_vars(&self) -> String {
@@ -479,6 +483,9 @@ pub(crate) mod tests {
         match reply {
             Reply::Done(response) => (response, false),
             Reply::NeedsRead(pending) => (pending.resume(read, &FakeProbe::default()), true),
+            Reply::NeedsMetrics(head) => {
+                (Response { body: FakeProbe::default().metrics()().into(), ..head }, false)
+            }
         }
     }
 

@@ -104,7 +104,7 @@ mod tests {
         };
         match Port::Peer.respond(&request, &FakeProbe::default()) {
             Reply::Done(response) => response,
-            Reply::NeedsRead(_) => panic!("{path} must not need a linearizable read"),
+            reply => panic!("{path} must be answered at once, but needs more: {reply:?}"),
         }
     }
 

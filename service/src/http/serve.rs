@@ -1,5 +1,5 @@
-//! Serves an HTTP/1.1 connection with `hyper`, and routes each request to the JSON gateway or to the other
-//! endpoints. The routing functions are also used for requests that arrive over HTTP/2.
+//! Serves an HTTP/1.1 connection with `hyper`, and the requests that arrive over HTTP/2. Each request is charged to
+//! its client, and is passed to the router in that client's turn.
 //!
 //! A connection can use any stream that implements hyper's I/O traits. It stays on one thread, so nothing
 //! needs to be `Send`. The caller enforces timeouts (see [`super::timeouts`]), because it owns the clock.
@@ -16,19 +16,21 @@ use bytes::Bytes;
 use engine::error::ApiError;
 use hyper::Version;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{ACCEPT_ENCODING, EXPECT, HOST, HeaderName, HeaderValue};
+use hyper::header::{ACCEPT_ENCODING, CONNECTION, EXPECT, HOST, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::rt::{Read, Write};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use net::grpc::{Code, HttpRequest, LocalCall, Status, gzip};
+use net::grpc::{Code, HttpRequest, LocalCall, Status};
 
-use super::access::{AccessPolicy, Initiator};
-use super::endpoints::{Port, Probe, Reply, Request, Response};
+use super::access::Initiator;
+use super::charge::{RequestCall, WorkMeter, wait_for_turn};
+use super::endpoints::{Port, Probe, Request, Response};
 use super::gateway::{self, GatewayResponse, Host, JsonStream, websocket};
 use super::io::Rewind;
 use super::path;
-use super::status::{self, StatusBackend, StatusRequest};
+use super::router::{self, RequestBody};
+use super::status::StatusBackend;
 
 /// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
 pub const HEAD_LEN_MAX: usize = 64 << 10;
@@ -70,10 +72,10 @@ pub trait HttpBackend {
 pub enum RequestPhase {
     /// The request line and headers have arrived.
     Headers,
-    /// The request body is being read.
+    /// The request body, or a large message of a WebSocket, is being read.
     Body,
-    /// The request is complete and is waiting for its gRPC call, which may block indefinitely, for example on
-    /// a lock.
+    /// The request is waiting for the memory to read its body, or for its gRPC call. That call may block
+    /// indefinitely, for example on a lock.
     Call,
     /// A streamed JSON response is being sent, or the connection is a WebSocket. It lasts as long as the call does.
     Streaming,
@@ -117,7 +119,7 @@ where
     let Some((upgrade, len_max)) = upgrade.take() else { return Ok(()) };
     let http1::Parts { io, read_buf, .. } = connection.into_parts();
     // The box keeps the state of a WebSocket out of every other connection.
-    Box::pin(websocket::serve(Rewind::new(read_buf, io), upgrade, len_max, &backend.host())).await
+    Box::pin(websocket::serve(Rewind::new(read_buf, io), upgrade, len_max, &backend.host(), &*on_phase)).await
 }
 
 /// Responds to one request. If it opens a WebSocket, `upgrade` receives the accepted handshake and the maximum
@@ -130,11 +132,13 @@ async fn respond<N: HttpBackend>(
     upgrade: &Cell<Option<(websocket::Upgrade, usize)>>,
 ) -> hyper::Response<HttpBody<N::Host>> {
     let (head, incoming) = request.into_parts();
+    let call = match RequestCall::admit(&backend.host(), head_len(&head)).await {
+        Ok(call) => call,
+        Err(status) => return closing_response(gateway::call_error_response(&status), head.version),
+    };
     if let Err(response) = check_head(&head) {
         return closing_response(response, head.version);
     }
-    let is_withheld = head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT);
-    let mut body = RequestBody { incoming, is_skippable: !is_withheld, has_ended: false };
     let header = |name: HeaderName| head.headers.get(name).and_then(|value| value.to_str().ok());
     let request = Request {
         method: head.method.as_str(),
@@ -145,27 +149,10 @@ async fn respond<N: HttpBackend>(
         initiator: Initiator::from_headers(&head.headers),
         accept_encoding: header(ACCEPT_ENCODING).unwrap_or_default(),
     };
-    let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
-    if let Some(request) = StatusRequest::new(&request, port) {
-        let read_body = async || body.read_small(status::BODY_BYTES_MAX, &**on_phase).await;
-        // The box keeps the state of this rare request out of every connection.
-        let response = Box::pin(request.respond(header, read_body, backend.status(), &backend.host())).await;
-        return match body.skip_rest(&**on_phase).await {
-            true => to_hyper_response(response),
-            false => closing_response(response, head.version),
-        };
-    }
-    let Some((access, len_max)) = gateway_access(&request, port, backend.gateway_len_max()) else {
-        let is_reusable = body.skip_rest(&**on_phase).await;
-        let response = call_endpoint(&request, port, backend).await;
-        return if is_reusable {
-            to_hyper_response(response)
-        } else {
-            closing_response(response, head.version)
-        };
-    };
-    let request = Request { path: &path::decode(request.path), ..request };
-    if websocket::is_requested(&head.headers) {
+    if websocket::is_requested(&head.headers)
+        && let Some((access, len_max)) = router::gateway_access(&request, port, backend.gateway_len_max())
+    {
+        let request = Request { path: &path::decode(request.path), ..request };
         let response = websocket::accept(&request, &head, access).map(|(response, accepted)| {
             upgrade.set(Some((accepted, len_max)));
             on_phase(RequestPhase::Streaming);
@@ -173,35 +160,60 @@ async fn respond<N: HttpBackend>(
         });
         return to_hyper_response(response.unwrap_or_else(|rejection| rejection));
     }
-    let read_body = async |call: &LocalCall| {
-        on_phase(RequestPhase::Body);
-        let read = body.read(len_max, call).await;
-        on_phase(RequestPhase::Call);
-        read
-    };
-    match call_gateway(&request, access, header, read_body, &backend.host()).await {
-        GatewayResponse::Complete(response) => match body.skip_rest(&**on_phase).await {
-            true => to_hyper_response(response),
-            false => closing_response(response, head.version),
-        },
+    let is_withheld = head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT);
+    let mut body =
+        Http1Body { incoming, on_phase: &**on_phase, is_skippable: !is_withheld, has_ended: false };
+    let header = |name| head.headers.get(name).map(|value: &HeaderValue| value.as_bytes());
+    let response = router::respond(&call, &request, header, &mut body, port, backend).await;
+    let is_reusable = body.skip_rest(&call).await;
+    let mut response = match call.finish(response) {
+        GatewayResponse::Complete(response) => to_hyper_response(response),
         GatewayResponse::Large(mut response, call) => {
             let text = std::mem::take(&mut response.body);
-            let (head, _) = to_hyper_response::<N::Host>(response).into_parts();
             let left = text.len();
             call.store(text);
-            hyper::Response::from_parts(head, HttpBody::Large { call, left })
+            to_hyper_response::<N::Host>(response).map(|_| HttpBody::Large { call, left })
         }
         GatewayResponse::Streamed(response, lines) => {
-            let (mut parts, _) = to_hyper_response::<N::Host>(response).into_parts();
+            let body = HttpBody::Streamed { lines, left: 0, on_phase: Rc::clone(on_phase) };
+            let mut response = to_hyper_response::<N::Host>(response).map(|_| body);
             // HTTP/1.0 has no chunks, so its stream ends with the connection. This keeps `hyper` from promising
             // otherwise.
-            parts.version = head.version;
-            hyper::Response::from_parts(
-                parts,
-                HttpBody::Streamed { lines, left: 0, on_phase: Rc::clone(on_phase) },
-            )
+            *response.version_mut() = head.version;
+            response
         }
+    };
+    if !is_reusable {
+        close_after(&mut response, head.version);
     }
+    response
+}
+
+/// Responds to a request that arrived over HTTP/2, whose body has been moved to `body`.
+///
+/// The caller must hold the call of a [`GatewayResponse::Large`] until the body is charged to the connection. If
+/// that call has a reservation, the caller must hold it until the body has been sent.
+pub async fn respond_http2<N: HttpBackend>(
+    request: &HttpRequest,
+    mut body: Vec<u8>,
+    port: &Port,
+    backend: &N,
+) -> GatewayResponse<N::Host> {
+    // The headers are charged to the connection, but the router may copy the target.
+    let call = match RequestCall::admit(&backend.host(), request.target.len()).await {
+        Ok(call) => call,
+        Err(status) => return GatewayResponse::Complete(gateway::call_error_response(&status)),
+    };
+    let header = |name| request.header(name);
+    let response =
+        router::respond(&call, &Request::from_http2(request), header, &mut body, port, backend).await;
+    call.finish(response)
+}
+
+/// Returns the approximate length of the request line and the headers, in bytes.
+fn head_len(head: &Parts) -> usize {
+    let target_len = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
+    target_len + head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>()
 }
 
 /// Applies the rules of HTTP/1.1 that Go's server enforces and `hyper` does not. The error is the response to send.
@@ -218,57 +230,70 @@ fn check_head(head: &Parts) -> Result<(), Response> {
 }
 
 /// The body of an HTTP/1 request. The connection can serve another request only after all of it has been received.
-struct RequestBody {
+struct Http1Body<'a> {
     incoming: Incoming,
+    on_phase: &'a dyn Fn(RequestPhase),
     /// Whether the rest of the body can be received. That is not so while the client waits for `100 Continue`, or
     /// after invalid framing.
     is_skippable: bool,
     has_ended: bool,
 }
 
-impl RequestBody {
-    /// Reads the body with [`gateway::read_body`].
+impl RequestBody for Http1Body<'_> {
     async fn read(&mut self, len_max: usize, call: &LocalCall) -> Result<Vec<u8>, Status> {
-        let read = gateway::read_body(&mut self.incoming, len_max, call).await;
+        let read = gateway::read_body(&mut self.incoming, len_max, call, self.on_phase).await;
+        (self.on_phase)(RequestPhase::Call);
         self.has_ended = read.is_ok();
         self.is_skippable = !matches!(&read, Err(status) if status.code == Code::InvalidArgument);
         read
     }
 
-    /// Reads a body that is too small to be charged to a call. Returns `None` if it exceeds `len_max` bytes or the
-    /// connection breaks.
-    async fn read_small(&mut self, len_max: usize, on_phase: &dyn Fn(RequestPhase)) -> Option<Vec<u8>> {
-        on_phase(RequestPhase::Body);
+    async fn read_small(&mut self, len_max: usize, call: &RequestCall) -> Option<Vec<u8>> {
         let mut text = Vec::new();
-        while let Some(frame) = poll_fn(|context| Pin::new(&mut self.incoming).poll_frame(context)).await {
+        let append = |data: &[u8]| {
+            let fits = text.len() + data.len() <= len_max;
+            text.extend_from_slice(if fits { data } else { &[] });
+            fits
+        };
+        self.receive(call, append).await;
+        self.has_ended.then_some(text)
+    }
+}
+
+impl Http1Body<'_> {
+    /// Passes the chunks of the body to `consume`, until the body ends or fails, or `consume` returns `false`.
+    async fn receive(&mut self, call: &RequestCall, mut consume: impl FnMut(&[u8]) -> bool) {
+        let (mut work, mut has_waited) = (WorkMeter::default(), false);
+        while !self.has_ended && wait_for_turn(call.local()).await.is_ok() {
+            let next = poll_fn(|context| {
+                let next = Pin::new(&mut self.incoming).poll_frame(context);
+                // A client that has sent its whole body may have closed its side, which this phase does not allow.
+                if next.is_pending() && !std::mem::replace(&mut has_waited, true) {
+                    (self.on_phase)(RequestPhase::Body);
+                }
+                next
+            });
+            let frame = next.await.transpose();
             self.is_skippable = frame.is_ok();
-            let data = frame.ok()?.into_data().unwrap_or_default();
-            if text.len() + data.len() > len_max {
-                return None;
+            let Ok(frame) = frame else { break };
+            let data = frame.map(|frame| frame.into_data().unwrap_or_default());
+            work.add_received(call.local(), data.as_ref().map_or(0, Bytes::len));
+            if data.as_ref().is_some_and(|data| !consume(data)) {
+                break;
             }
-            text.extend_from_slice(&data);
+            self.has_ended = data.is_none() || self.incoming.is_end_stream();
         }
-        self.has_ended = true;
-        on_phase(RequestPhase::Responding);
-        Some(text)
+        (self.on_phase)(RequestPhase::Responding);
     }
 
     /// Receives and discards what is left of the body, and returns whether the connection can be reused.
     ///
     /// Closing the connection instead would reset it while the client is still sending, and most clients then report
     /// that failure in place of the response.
-    async fn skip_rest(&mut self, on_phase: &dyn Fn(RequestPhase)) -> bool {
+    async fn skip_rest(&mut self, call: &RequestCall) -> bool {
         self.has_ended |= self.incoming.is_end_stream();
         if self.is_skippable && !self.has_ended {
-            on_phase(RequestPhase::Body);
-            let mut next = async || poll_fn(|context| Pin::new(&mut self.incoming).poll_frame(context)).await;
-            self.has_ended = loop {
-                match next().await {
-                    Some(Ok(_)) => {}
-                    end => break end.is_none(),
-                }
-            };
-            on_phase(RequestPhase::Responding);
+            self.receive(call, |_| true).await;
         }
         self.has_ended
     }
@@ -276,100 +301,15 @@ impl RequestBody {
 
 /// Converts a response after which the connection is closed. `version` is that of the request.
 fn closing_response<H: Host>(response: Response, version: Version) -> hyper::Response<HttpBody<H>> {
-    let mut response = to_hyper_response(response.with("connection", "close"));
+    let mut response = to_hyper_response(response);
+    close_after(&mut response, version);
+    response
+}
+
+/// Makes `hyper` close the connection after `response`. `version` is that of the request.
+fn close_after<B>(response: &mut hyper::Response<B>, version: Version) {
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     *response.version_mut() = version;
-    response
-}
-
-/// Returns the access policy and the body size limit if the gateway is enabled and should handle this
-/// request.
-fn gateway_access<'a>(
-    request: &Request<'_>,
-    port: &'a Port,
-    len_max: Option<usize>,
-) -> Option<(&'a AccessPolicy, usize)> {
-    let Port::Client(access, _) = port else { return None };
-    let is_gateway_path =
-        path::clean(request.path).is_none() && gateway::path_of(&path::decode(request.path)).is_some();
-    let is_gateway_request = request.method != "OPTIONS" && is_gateway_path;
-    Some((access, len_max.filter(|_| is_gateway_request)?))
-}
-
-/// Applies the access policy to a gateway request, whose path has been decoded, and runs it. Used for both HTTP/1.1 and HTTP/2.
-async fn call_gateway<'a, H: Host>(
-    request: &Request<'_>,
-    access: &AccessPolicy,
-    header: impl Fn(&'static str) -> Option<&'a [u8]>,
-    body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
-    host: &H,
-) -> GatewayResponse<H> {
-    if let Err(response) = access.check_host(request.host).and_then(|()| access.check_origin(request)) {
-        return GatewayResponse::Complete(response);
-    }
-    let cors = access.cors(request.initiator);
-    let path = gateway::path_of(request.path).expect("the caller checked that this is a gateway path");
-    match gateway::respond(request.method, path, header, body, host).await {
-        GatewayResponse::Complete(response) => GatewayResponse::Complete(response.with_cors(cors)),
-        GatewayResponse::Large(response, call) => GatewayResponse::Large(response.with_cors(cors), call),
-        GatewayResponse::Streamed(head, lines) => GatewayResponse::Streamed(head.with_cors(cors), lines),
-    }
-}
-
-/// Handles a gateway request that arrived over HTTP/2. `len_max` is the maximum body size in bytes.
-///
-/// Returns `None` if the request is not for the gateway, or if `len_max` is `None` because the gateway is
-/// disabled.
-pub async fn call_gateway_http2<H: Host>(
-    http_request: &HttpRequest,
-    body: Vec<u8>,
-    port: &Port,
-    len_max: Option<usize>,
-    host: &H,
-) -> Option<GatewayResponse<H>> {
-    let request = Request::from_http2(http_request);
-    let (access, len_max) = gateway_access(&request, port, len_max)?;
-    let request = Request { path: &path::decode(request.path), ..request };
-    let header = |name| http_request.header(name);
-    let body = async |_: &LocalCall| gateway::check_body_len(body, len_max);
-    Some(call_gateway(&request, access, header, body, host).await)
-}
-
-/// Handles a request for a status endpoint that arrived over HTTP/2. Returns `None` for any other request.
-pub async fn call_status_http2(
-    http_request: &HttpRequest,
-    port: &Port,
-    backend: &impl HttpBackend,
-) -> Option<Response> {
-    let request = StatusRequest::new(&Request::from_http2(http_request), port)?;
-    let body =
-        async || (http_request.body.len() <= status::BODY_BYTES_MAX).then(|| http_request.body.clone());
-    let header = |name| http_request.header(name);
-    Some(Box::pin(request.respond(header, body, backend.status(), &backend.host())).await)
-}
-
-/// Handles a request that is not for the gateway or the status endpoints, performing a linearizable read if the
-/// endpoint needs one. Used for both HTTP/1.1 and HTTP/2.
-pub async fn call_endpoint(request: &Request<'_>, port: &Port, backend: &impl HttpBackend) -> Response {
-    let path = path::decode(request.path);
-    let mut response = match backend.probe(&path).await {
-        None => Response::text(503, &ApiError::Stopped.to_string()),
-        Some(probe) => match port.respond(request, &probe) {
-            Reply::Done(response) => response,
-            Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
-        },
-    };
-    backend.on_response(&path, response.status);
-    if path == "/metrics" && response.status == 200 && !response.body.is_empty() && request.prefers_gzip() {
-        let text = std::mem::take(&mut response.body);
-        let compress = move || {
-            let mut compressed = Vec::new();
-            gzip::deflate(&text, &mut compressed);
-            compressed
-        };
-        response.body = backend.host().in_background(compress).await;
-        response = response.with("content-encoding", "gzip");
-    }
-    response
 }
 
 fn to_hyper_response<H: Host>(response: Response) -> hyper::Response<HttpBody<H>> {
@@ -386,7 +326,7 @@ fn to_hyper_response<H: Host>(response: Response) -> hyper::Response<HttpBody<H>
 enum HttpBody<H: Host> {
     /// A body that is available in full.
     Complete(Bytes),
-    /// A large JSON response, of which `left` bytes are still stored in its call.
+    /// A large response, of which `left` bytes are still stored in its call.
     Large { call: LocalCall, left: usize },
     /// A streamed JSON response, sent one line at a time. `left` bytes of a long line are stored in its call.
     Streamed { lines: Box<JsonStream<H>>, left: usize, on_phase: Rc<dyn Fn(RequestPhase)> },
@@ -431,6 +371,7 @@ impl<H: Host> Body for HttpBody<H> {
 
     fn is_end_stream(&self) -> bool {
         matches!(self, HttpBody::Complete(data) if data.is_empty())
+            || matches!(self, HttpBody::Large { left: 0, .. })
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -451,6 +392,8 @@ pub(crate) mod tests {
     use crate::http::io::{Rewind, Stream};
     use crate::http::status::tests::FakeStatus;
     use futures_io::{AsyncRead, AsyncWrite};
+    use net::grpc::local::LocalServer;
+    use std::cell::RefCell;
     use std::io;
     use std::pin::pin;
     use std::task::Waker;
@@ -495,13 +438,22 @@ pub(crate) mod tests {
         }
     }
 
-    /// A placeholder host for tests that run without the gateway.
+    thread_local! {
+        /// The server's ends of the calls of [`NoGateway`].
+        static CALLS: RefCell<Vec<LocalServer>> = const { RefCell::new(Vec::new()) };
+    }
+
+    /// The host of tests that run without the gateway. Its calls are never answered.
     #[derive(Clone)]
     pub struct NoGateway;
 
     impl Host for NoGateway {
-        fn call_local(&self, _: &str, _: net::grpc::Metadata) -> Result<LocalCall, Status> {
-            unreachable!("the gateway is disabled in these tests")
+        fn call_local(&self, path: &str, metadata: net::grpc::Metadata) -> Result<LocalCall, Status> {
+            let method = net::grpc::metadata::lookup_path(path, crate::route::lookup)?;
+            let now = std::time::Instant::now();
+            let (server, call) = LocalServer::open(now, method, metadata, 0, Rc::default(), Rc::default(), 0);
+            CALLS.with_borrow_mut(|calls| calls.push(server));
+            Ok(call)
         }
 
         async fn in_background<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -554,7 +506,10 @@ pub(crate) mod tests {
             let io = Rewind::new(Bytes::copy_from_slice(head.as_bytes()), Stream(&mut client));
             let mut connection = pin!(serve(io, port, &backend, |_| ()));
             let mut context = Context::from_waker(Waker::noop());
-            let done = (0..100).any(|_| connection.as_mut().poll(&mut context).is_ready());
+            let done = (0..100).any(|_| {
+                CALLS.with_borrow_mut(|calls| calls.iter_mut().for_each(|call| call.begin_turn(i64::MAX)));
+                connection.as_mut().poll(&mut context).is_ready()
+            });
             assert!(done, "the connection did not end");
         }
         let text = String::from_utf8(client.received).unwrap();

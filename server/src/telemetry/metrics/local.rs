@@ -202,18 +202,21 @@ impl ThreadMetrics {
         }
     }
 
-    /// Returns the body of a `/metrics` response. The replica is described as of the latest call of
-    /// [`ThreadMetrics::report_replica`].
-    pub fn scrape(&self, dispatcher: &Dispatcher) -> String {
+    /// Flushes this thread's metrics, and returns the function that renders the body of a `/metrics` response on
+    /// any thread. The replica is described as of the latest call of [`ThreadMetrics::report_replica`].
+    pub fn scrape(&self, dispatcher: &Dispatcher) -> Box<dyn FnOnce() -> String + Send> {
         self.flush(dispatcher);
-        let process = ProcessStats::read();
-        {
-            let _guard = self.shared.lock();
-            self.shared.set_process_stats(&process);
-        }
-        // The registry is read by one scrape at a time.
-        self.shared.scrapes_in_flight.set(1.0);
-        self.shared.render()
+        let shared = Arc::clone(&self.shared);
+        Box::new(move || {
+            let process = ProcessStats::read();
+            {
+                let _guard = shared.lock();
+                shared.set_process_stats(&process);
+            }
+            // The registry is read by one scrape at a time.
+            shared.scrapes_in_flight.set(1.0);
+            shared.render()
+        })
     }
 
     /// Sets the gauge of each alarm in `active` to 1, and that of every earlier alarm to 0.

@@ -39,6 +39,11 @@ impl Method {
         self.descriptor.is_server_streaming()
     }
 
+    /// Returns whether the method takes a stream of messages.
+    pub fn is_client_streaming(&self) -> bool {
+        self.descriptor.is_client_streaming()
+    }
+
     /// Converts a request body to encoded protobuf messages.
     ///
     /// A client-streaming method accepts a sequence of JSON values, which ends before the first invalid one, as in
@@ -50,7 +55,7 @@ impl Method {
     pub fn parse_request(&self, mut text: &[u8]) -> Result<Vec<Vec<u8>>, JsonError> {
         let descriptor = self.descriptor.input();
         let first = request::encode_next(&descriptor, &mut text)?;
-        if !self.descriptor.is_client_streaming() {
+        if !self.is_client_streaming() {
             return Ok(vec![first.unwrap_or_default()]);
         }
         Ok(std::iter::successors(first, |_| request::encode_next(&descriptor, &mut text).ok()?).collect())

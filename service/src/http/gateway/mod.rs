@@ -6,7 +6,9 @@
 //! does.
 //!
 //! The request body and large responses are charged to the call, so they count against the memory limit for
-//! clients. A request that is evicted gets HTTP 429, unless its response has already started.
+//! clients. A request that is evicted gets HTTP 429, unless its response has already started. A large body is read only
+//! after its memory has been reserved, so concurrent uploads wait for each other. Conversions on the event loop are
+//! charged as work.
 //!
 //! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
 //! `request.rs` for requests and `transcode.rs` for responses.
@@ -20,16 +22,18 @@ mod transcode;
 pub mod websocket;
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use hyper::body::Body;
 use json::Method;
 use net::grpc::{Code, LocalCall, Metadata, Status};
 
+use super::charge::{WorkMeter, reserve, unless_evicted, wait_for_turn};
 use super::endpoints::Response;
+use super::serve::RequestPhase;
 
 /// The path prefix of the gateway.
 pub(super) const ROOT: &str = "/v3/";
@@ -67,7 +71,23 @@ const INLINE_LEN_MAX: usize = 16 << 10;
 /// background thread.
 const INLINE_MEMORY_BYTES_MAX: usize = 192 << 10;
 
-/// The response to a gateway request.
+/// A request of at most this many bytes is read without a reservation, like one that fits in an HTTP/2 frame.
+const UNRESERVED_LEN_MAX: usize = 16 << 10;
+
+/// The bytes that are reserved for each byte of a larger request. They cover the spare capacity of its buffer and
+/// the copies that [`json::parse_memory_bytes`] counts.
+const RESERVED_BYTES_PER_BYTE: usize = 5;
+
+/// The fixed cost of converting a message, in units of work.
+const CONVERSION_UNITS: usize = 16;
+
+/// The number of bytes of a response message whose conversion takes one unit of work.
+const RESPONSE_BYTES_PER_UNIT: usize = 4;
+
+/// The number of bytes of [`json::parse_memory_bytes`] for which the conversion of a request takes one unit of work.
+const PARSE_BYTES_PER_UNIT: usize = 16;
+
+/// The response to a gateway request, or to any other HTTP request that has been charged to its client.
 pub enum GatewayResponse<H: Host> {
     /// A response whose body is available in full.
     Complete(Response),
@@ -110,18 +130,14 @@ pub async fn respond<'a, H: Host>(
         };
         // etcd sends no content type for a stream without messages.
         let head = if first.is_some() { success_response(String::new()) } else { Response::new(200, "") };
-        let lines = JsonStream {
-            call: Rc::new(call),
-            method: grpc_method,
-            first,
-            host: host.clone(),
-            converting: None,
-            has_failed: false,
-        };
+        let lines = JsonStream { first, ..JsonStream::new(call, grpc_method, host) };
         return GatewayResponse::Streamed(head, Box::new(lines));
     }
     let text = match poll_fn(|context| call.poll_unary(context)).await {
-        Ok(message) => to_json(&call, &grpc_method, message, host).await,
+        Ok(message) => {
+            WorkMeter::default().add(&call, to_json_units(&message));
+            to_json(&call, &grpc_method, message, host).await
+        }
         Err(status) => Err(status),
     };
     match text {
@@ -131,7 +147,13 @@ pub async fn respond<'a, H: Host>(
     }
 }
 
-/// Converts a response to JSON. The text of a large one is measured first, so that it can be charged to `call`
+/// Returns the units of work that [`to_json`] takes on the event loop.
+fn to_json_units(message: &[u8]) -> usize {
+    let inline_len = if message.len() <= INLINE_LEN_MAX { message.len() } else { 0 };
+    CONVERSION_UNITS + inline_len / RESPONSE_BYTES_PER_UNIT
+}
+
+/// Converts a response to JSON, in its client's turn. The text of a large one is measured first, so that it can be charged to `call`
 /// before it is allocated. The text stays charged.
 async fn to_json(
     call: &LocalCall,
@@ -140,6 +162,7 @@ async fn to_json(
     host: &impl Host,
 ) -> Result<String, Status> {
     if message.len() <= INLINE_LEN_MAX {
+        wait_for_turn_holding(call, message.capacity()).await?;
         return Ok(method.response_to_json(&message, 2 * message.len()));
     }
     let (method, message_bytes) = (method.clone(), message.capacity());
@@ -176,26 +199,41 @@ async fn start_call<'a, H: Host>(
             call.charge(memory_bytes + text.capacity() - text.len());
             unless_evicted(&call, host.in_background(move || method.parse_request(&text))).await?
         }
-        false => method.parse_request(&text),
+        false => {
+            WorkMeter::default().add(&call, parse_units(memory_bytes));
+            wait_for_turn_holding(&call, text.capacity()).await?;
+            method.parse_request(&text)
+        }
     };
     let messages = messages.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
     call.charge(0);
     messages.into_iter().for_each(|message| call.send(message));
     call.close_send();
+    if method.is_client_streaming() {
+        // A stream may never have a response, which would end the reservation.
+        call.reserve(0);
+    }
     Ok(call)
 }
 
-/// Runs `work` once the memory limit has admitted the call's charge. Drops it if the call is evicted first.
-async fn unless_evicted<T>(call: &LocalCall, work: impl Future<Output = T>) -> Result<T, Status> {
-    let mut work = pin!(work);
-    poll_fn(|context| {
-        ready!(call.poll_charged(context))?;
-        work.as_mut().poll(context).map(Ok)
-    })
-    .await
+/// Returns the units of work for converting a request whose [`json::parse_memory_bytes`] are `memory_bytes`.
+fn parse_units(memory_bytes: usize) -> usize {
+    CONVERSION_UNITS + memory_bytes / PARSE_BYTES_PER_UNIT
+}
+
+/// Waits for the turn of the client of `call`. The `bytes` that the caller holds are charged only if it has to wait,
+/// because a higher charge would itself make it wait.
+async fn wait_for_turn_holding(call: &LocalCall, bytes: usize) -> Result<(), Status> {
+    if call.poll_charged(&mut Context::from_waker(Waker::noop())).is_pending() {
+        call.charge(bytes);
+    }
+    wait_for_turn(call).await
 }
 
 /// Reads a request body in full, and charges the received part to `call` while more is expected.
+///
+/// A large body is read only after the memory for it and for its conversion has been reserved. If its length is not
+/// known, that is the memory for `len_max` bytes. `on_phase` learns whether the client or the server is waited for.
 ///
 /// # Errors
 ///
@@ -204,24 +242,35 @@ pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
     mut body: B,
     len_max: usize,
     call: &LocalCall,
+    on_phase: &dyn Fn(RequestPhase),
 ) -> Result<Vec<u8>, Status> {
-    let mut text = Vec::new();
+    let len = body.size_hint().exact().map(|len| usize::try_from(len).unwrap_or(usize::MAX));
+    check_body_len(len.unwrap_or(0), len_max)?;
+    let (mut text, mut work, mut is_reserved) = (Vec::new(), WorkMeter::default(), false);
+    on_phase(RequestPhase::Body);
     while !body.is_end_stream() {
         call.charge(text.capacity());
+        if len.unwrap_or(text.len()) > UNRESERVED_LEN_MAX && !std::mem::replace(&mut is_reserved, true) {
+            on_phase(RequestPhase::Call);
+            reserve(call, len.unwrap_or(len_max).saturating_mul(RESERVED_BYTES_PER_BYTE)).await;
+            on_phase(RequestPhase::Body);
+        }
         let next = poll_fn(|context| Pin::new(&mut body).poll_frame(context));
         let Some(frame) = unless_evicted(call, next).await? else { break };
         let frame =
             frame.map_err(|_| Status::new(Code::InvalidArgument, "failed to read the request body"))?;
-        text.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
-        text = check_body_len(text, len_max)?;
+        let data = frame.into_data().unwrap_or_default();
+        work.add_received(call, data.len());
+        check_body_len(text.len() + data.len(), len_max)?;
+        text.extend_from_slice(&data);
     }
     Ok(text)
 }
 
-/// Returns `text` unchanged, or etcd's "request is too large" error if it exceeds `len_max` bytes.
-pub(super) fn check_body_len(text: Vec<u8>, len_max: usize) -> Result<Vec<u8>, Status> {
-    match text.len() <= len_max {
-        true => Ok(text),
+/// Returns etcd's "request is too large" error if `len` exceeds `len_max`.
+pub(super) fn check_body_len(len: usize, len_max: usize) -> Result<(), Status> {
+    match len <= len_max {
+        true => Ok(()),
         false => Err(Status::new(Code::ResourceExhausted, "etcdserver: request is too large")),
     }
 }
@@ -240,9 +289,15 @@ pub struct JsonStream<H: Host> {
     converting: Option<Conversion>,
     /// Whether the stream has ended because a line could not be converted within the memory limit.
     has_failed: bool,
+    work: WorkMeter,
 }
 
 impl<H: Host> JsonStream<H> {
+    fn new(call: LocalCall, method: Method, host: &H) -> JsonStream<H> {
+        let (call, host, work) = (Rc::new(call), host.clone(), WorkMeter::default());
+        JsonStream { call, method, first: None, host, converting: None, has_failed: false, work }
+    }
+
     /// Returns the call. A large line is charged to it until the next line is polled.
     pub fn call(&self) -> &LocalCall {
         &self.call
@@ -276,6 +331,7 @@ impl<H: Host> JsonStream<H> {
                     );
                 }
             };
+            self.work.add(&self.call, to_json_units(&message));
             let (call, method, host) = (Rc::clone(&self.call), self.method.clone(), self.host.clone());
             self.converting = Some(Box::pin(async move { to_json(&call, &method, message, &host).await }));
         }
@@ -311,7 +367,8 @@ fn error_response(http_status: u16, status: &Status) -> Response {
     Response::new(http_status, status_json(status)).with("content-type", "application/json")
 }
 
-fn call_error_response(status: &Status) -> Response {
+/// Builds the response to a request whose call has failed with `status`.
+pub(super) fn call_error_response(status: &Status) -> Response {
     let response = error_response(http_status_of(status.code), status);
     match status.code {
         Code::Unauthenticated => response.with("www-authenticate", status.message.clone()),

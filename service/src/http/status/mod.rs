@@ -33,6 +33,7 @@ use assets::{ASSETS, Asset};
 use net::grpc::LocalCall;
 
 use super::access::AccessPolicy;
+use super::charge::RequestCall;
 use super::endpoints::{Port, Request, Response};
 use super::gateway::{self, GatewayResponse, Host};
 
@@ -111,17 +112,19 @@ impl<'a> StatusRequest<'a> {
     /// request body, and returns `None` if it is longer than [`BODY_BYTES_MAX`] or cannot be read.
     pub async fn respond<'h>(
         self,
+        call: &RequestCall,
         header: impl Fn(&'static str) -> Option<&'h [u8]>,
         body: impl AsyncFnOnce() -> Option<Vec<u8>>,
         backend: &impl StatusBackend,
         host: &impl Host,
     ) -> Response {
-        let response = self.try_respond(header, body, backend, host).await;
+        let response = self.try_respond(call, header, body, backend, host).await;
         response.unwrap_or_else(|rejection| rejection).with("cache-control", "no-store")
     }
 
     async fn try_respond<'h>(
         self,
+        call: &RequestCall,
         header: impl Fn(&'static str) -> Option<&'h [u8]>,
         body: impl AsyncFnOnce() -> Option<Vec<u8>>,
         backend: &impl StatusBackend,
@@ -149,6 +152,7 @@ impl<'a> StatusRequest<'a> {
             Resource::Directory => Ok(Response::new(307, "").with("location", "../status")),
             Resource::Data => {
                 authorize().await?;
+                call.admit_report().await.map_err(|status| gateway::call_error_response(&status))?;
                 Ok(json(&backend.report().await.ok_or_else(|| rejection(ApiError::Stopped))?))
             }
             Resource::Config => authorize().await.map(|()| json(&backend.flags())),

@@ -8,7 +8,8 @@
 //! `handshake.rs` accepts the upgrade, and `decoder.rs` assembles the client's messages. This file moves
 //! messages between the socket and the call. Requests and responses take turns, and nothing is read while the
 //! socket cannot be written, so a client that does not read cannot make the server queue responses or pongs.
-//! Incomplete requests and long responses are charged to the call.
+//! Incomplete requests and long responses are charged to the call, and so is the work for each frame. A large
+//! message is read only after its memory has been reserved.
 
 mod decoder;
 mod handshake;
@@ -16,7 +17,6 @@ mod handshake;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -29,7 +29,12 @@ use tungstenite::protocol::frame::{Frame, FrameHeader};
 use tungstenite::{Error, Message};
 
 use super::json::{self, Method};
-use super::{Host, INLINE_MEMORY_BYTES_MAX, JsonStream, error_text, status_json, unless_evicted};
+use super::{
+    Host, INLINE_MEMORY_BYTES_MAX, JsonStream, RESERVED_BYTES_PER_BYTE, UNRESERVED_LEN_MAX, error_text,
+    parse_units, status_json,
+};
+use crate::http::charge::{WorkMeter, unless_evicted, wait_for_turn};
+use crate::http::serve::RequestPhase;
 pub use handshake::{Upgrade, accept, is_requested};
 
 /// Maximum number of bytes per read from the socket.
@@ -43,7 +48,8 @@ const WRITE_LEN: usize = 32 << 10;
 const STEPS_PER_TURN: usize = 64;
 
 /// Serves the call that `upgrade` names on `io`, whose handshake is complete, until the call ends or the
-/// client leaves. A message from the client may have at most `message_len_max` bytes.
+/// client leaves. A message from the client may have at most `message_len_max` bytes. `on_phase` learns when a
+/// large message is being read, so that a client cannot keep its reservation for ever.
 ///
 /// # Errors
 ///
@@ -53,8 +59,11 @@ pub async fn serve<I: Read + Write + Unpin>(
     upgrade: Upgrade,
     message_len_max: usize,
     host: &impl Host,
+    on_phase: &dyn Fn(RequestPhase),
 ) -> io::Result<()> {
-    let mut socket = Socket { io, decoder: Decoder::new(message_len_max), output: Vec::new() };
+    let (decoder, work) = (Decoder::new(message_len_max), WorkMeter::default());
+    let mut socket =
+        Socket { io, decoder, output: Vec::new(), work, reservation: Reservation::None, on_phase };
     match open_call(&upgrade, host) {
         Ok(mut responses) => {
             socket.exchange(&mut responses).await?;
@@ -73,9 +82,9 @@ fn open_call<H: Host>(upgrade: &Upgrade, host: &H) -> Result<JsonStream<H>, Stat
     let method = Method::find(&upgrade.path).ok_or_else(|| Status::new(Code::NotFound, "Not Found"))?;
     let metadata =
         Metadata::from_headers(|name| upgrade.authorization.as_deref().filter(|_| name == "authorization"))?;
-    let call = Rc::new(host.call_local(method.path, metadata)?);
+    let call = host.call_local(method.path, metadata)?;
     call.start();
-    Ok(JsonStream { call, method, first: None, host: host.clone(), converting: None, has_failed: false })
+    Ok(JsonStream::new(call, method, host))
 }
 
 /// The next thing that a connection has to handle.
@@ -96,15 +105,28 @@ enum Event {
     TooLong,
 }
 
+/// The state of the reservation for the message that is being received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reservation {
+    /// The message is not known to be large.
+    None,
+    /// The message is not read until its memory has been reserved.
+    Requested,
+    Granted,
+}
+
 /// The server's end of a WebSocket.
-struct Socket<I> {
+struct Socket<'a, I> {
     io: I,
     decoder: Decoder,
     /// Encoded frames that have not been written yet.
     output: Vec<u8>,
+    work: WorkMeter,
+    reservation: Reservation,
+    on_phase: &'a dyn Fn(RequestPhase),
 }
 
-impl<I: Read + Write + Unpin> Socket<I> {
+impl<I: Read + Write + Unpin> Socket<'_, I> {
     /// Passes messages in both directions until the connection should close. The last frames remain queued.
     async fn exchange<H: Host>(&mut self, responses: &mut JsonStream<H>) -> io::Result<()> {
         let mut step = 0;
@@ -163,39 +185,69 @@ impl<I: Read + Write + Unpin> Socket<I> {
         if self.output.is_empty() { Poll::Pending } else { Poll::Ready(Ok(Event::Idle)) }
     }
 
-    /// Decodes one frame, or else reads from the socket once the memory limit has admitted the input so far.
+    /// Decodes one frame or else reads from the socket, once the charges for the input so far have been admitted.
     fn poll_input(&mut self, context: &mut Context<'_>, call: &LocalCall) -> Poll<io::Result<Event>> {
+        ready!(poll_admitted(call, context));
         let event = match self.decoder.next_frame() {
             Ok(Decoded::Message(message)) => Event::Message(message),
             Ok(Decoded::Fragment) => Event::Progress,
             Ok(Decoded::Incomplete) => {
                 call.charge_input(self.decoder.memory_bytes());
-                return match ready!(call.poll_charged(context)) {
-                    Ok(()) => self.poll_read(context),
-                    // The call has been evicted, so its last response is ready and reports that.
-                    Err(_) => Poll::Pending,
-                };
+                ready!(self.poll_reserved(context, call));
+                ready!(poll_admitted(call, context));
+                return self.poll_read(context, call);
             }
             Err(Error::Capacity(_)) => Event::TooLong,
             Err(Error::Utf8(_)) => Event::Violation(CloseCode::Invalid),
             Err(_) => Event::Violation(CloseCode::Protocol),
         };
+        self.work.add_received(call, 0);
         Poll::Ready(Ok(event))
     }
 
-    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Event>> {
+    /// Polls until the rest of the incomplete message may be read.
+    fn poll_reserved(&mut self, context: &mut Context<'_>, call: &LocalCall) -> Poll<()> {
+        if self.reservation == Reservation::None
+            && let Some(len) = self.decoder.len_bound_beyond(UNRESERVED_LEN_MAX)
+        {
+            call.reserve(len.saturating_mul(RESERVED_BYTES_PER_BYTE));
+            self.reservation = Reservation::Requested;
+        }
+        if self.reservation == Reservation::Requested {
+            ready!(call.poll_reserved(context));
+            self.reservation = Reservation::Granted;
+            (self.on_phase)(RequestPhase::Body);
+        }
+        Poll::Ready(())
+    }
+
+    fn poll_read(&mut self, context: &mut Context<'_>, call: &LocalCall) -> Poll<io::Result<Event>> {
         let mut bytes = [0; READ_LEN];
         let mut buffer = ReadBuf::new(&mut bytes);
         ready!(Pin::new(&mut self.io).poll_read(context, buffer.unfilled()))?;
         self.decoder.push(buffer.filled());
+        self.work.add_received(call, buffer.filled().len());
         Poll::Ready(Ok(if buffer.filled().is_empty() { Event::Disconnected } else { Event::Progress }))
     }
 
     /// Converts the requests in one message and sends them to the call. A blank message holds none.
-    async fn forward<H: Host>(&self, text: Bytes, responses: &JsonStream<H>) -> Result<(), Status> {
-        if text.trim_ascii().is_empty() {
-            return Ok(());
+    async fn forward<H: Host>(&mut self, text: Bytes, responses: &JsonStream<H>) -> Result<(), Status> {
+        let is_reserved = std::mem::replace(&mut self.reservation, Reservation::None) != Reservation::None;
+        if is_reserved {
+            (self.on_phase)(RequestPhase::Streaming);
         }
+        let is_blank = text.trim_ascii().is_empty();
+        if !is_blank {
+            self.send_requests(text, responses).await?;
+        }
+        // The response to any other message ends its reservation.
+        if is_reserved && (is_blank || responses.method.is_client_streaming()) {
+            responses.call().reserve(0);
+        }
+        Ok(())
+    }
+
+    async fn send_requests<H: Host>(&mut self, text: Bytes, responses: &JsonStream<H>) -> Result<(), Status> {
         let (call, method) = (responses.call(), responses.method.clone());
         let memory_bytes = json::parse_memory_bytes(&text);
         let parse = move || method.parse_request(&text);
@@ -205,6 +257,8 @@ impl<I: Read + Write + Unpin> Socket<I> {
             call.charge_input(self.decoder.memory_bytes());
             requests
         } else {
+            self.work.add(call, parse_units(memory_bytes));
+            wait_for_turn(call).await?;
             parse()
         };
         let requests = requests.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
@@ -266,6 +320,12 @@ impl<I: Read + Write + Unpin> Socket<I> {
         })
         .await
     }
+}
+
+/// Polls until the charges of `call` have been admitted. That never happens after an eviction, which the call's last
+/// response reports.
+fn poll_admitted(call: &LocalCall, context: &mut Context<'_>) -> Poll<()> {
+    if ready!(call.poll_charged(context)).is_ok() { Poll::Ready(()) } else { Poll::Pending }
 }
 
 /// Writes and flushes `unsent`, and removes from it the bytes that `io` has accepted.

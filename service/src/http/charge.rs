@@ -1,0 +1,159 @@
+//! Charges HTTP requests to their clients, for memory and for work.
+//!
+//! The dispatcher shares the event loop and the memory between *connections*, and a [`LocalCall`] is one. Every HTTP
+//! request therefore opens a [`RequestCall`], which is never sent and so appears in no gRPC metric. The router
+//! runs no endpoint without that value, and a request gets it only in its client's turn.
+//!
+//! The gRPC call of a gateway request or a WebSocket is a second local call, to which the messages are charged.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::ready;
+
+use net::grpc::{LocalCall, Metadata, Status};
+
+use super::gateway::{self, GatewayResponse, Host};
+use crate::connections::HTTP_REQUEST_PATH;
+
+/// The fixed cost of a request, in units of work. It includes a remainder that a [`WorkMeter`] has not charged.
+const REQUEST_UNITS: usize = 512;
+
+/// The number of bytes of a request line and headers that take one unit of work.
+const HEAD_BYTES_PER_UNIT: usize = 16;
+
+/// The memory charged for the task that serves a request, in bytes.
+const TASK_BYTES: usize = 4 << 10;
+
+/// The cost of collecting the member's figures for `/metrics` or `/status/data` on the event loop, in units of work.
+const REPORT_UNITS: u32 = 4 << 10;
+
+/// The memory that is reserved for one scrape and charged while it is rendered, in bytes. It covers the gathered
+/// series, their text and its compression.
+///
+/// A client can reserve at most 32 MiB, so at most 16 of its scrapes wait for a background thread.
+const SCRAPE_BYTES: usize = 2 << 20;
+
+/// A response body of at most this many bytes is handed to the connection at once.
+const UNCHARGED_BODY_LEN_MAX: usize = 16 << 10;
+
+/// The fixed cost of receiving a chunk of a body or a frame of a WebSocket, in units of work.
+const FRAME_UNITS: usize = 8;
+
+/// The local call to which one HTTP request is charged.
+#[derive(Debug)]
+pub(super) struct RequestCall {
+    call: LocalCall,
+    /// The memory charged for the task and for copies of the request's target, in bytes.
+    base_bytes: usize,
+}
+
+impl RequestCall {
+    /// Charges a request whose line and headers have `head_len` bytes, and waits for the turn of its client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is evicted in the meantime.
+    pub async fn admit(host: &impl Host, head_len: usize) -> Result<RequestCall, Status> {
+        let call = host.call_local(HTTP_REQUEST_PATH, Metadata::default())?;
+        let base_bytes = TASK_BYTES + head_len;
+        call.charge(base_bytes);
+        call.charge_work(saturate(REQUEST_UNITS + head_len / HEAD_BYTES_PER_UNIT));
+        wait_for_turn(&call).await?;
+        Ok(RequestCall { call, base_bytes })
+    }
+
+    /// Returns the call, for further charges of work.
+    pub fn local(&self) -> &LocalCall {
+        &self.call
+    }
+
+    /// Runs an endpoint, which is suspended whenever one of its charges has not been admitted yet. If the request
+    /// is evicted, the endpoint is cancelled and the response has status 429.
+    pub async fn run<H: Host>(
+        &self,
+        endpoint: impl AsyncFnOnce() -> GatewayResponse<H>,
+    ) -> GatewayResponse<H> {
+        // The box keeps the state of the endpoints out of idle connections.
+        let response = unless_evicted(&self.call, Box::pin(endpoint())).await;
+        response.unwrap_or_else(|status| GatewayResponse::Complete(gateway::call_error_response(&status)))
+    }
+
+    /// Waits until the endpoint may collect the member's figures. Fails if the request is evicted in the meantime.
+    pub async fn admit_report(&self) -> Result<(), Status> {
+        self.call.charge_work(REPORT_UNITS);
+        wait_for_turn(&self.call).await
+    }
+
+    /// Waits until the endpoint may render the metrics. The reservation lasts until the response has been written, so
+    /// a client that scrapes faster than it reads is slowed down.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the request is evicted in the meantime.
+    pub async fn admit_scrape(&self) -> Result<(), Status> {
+        reserve(&self.call, SCRAPE_BYTES).await;
+        self.call.charge(self.base_bytes + SCRAPE_BYTES);
+        self.admit_report().await
+    }
+
+    /// Charges the body of `response` until it has been written, unless it is small or belongs to a gRPC call.
+    pub fn finish<H: Host>(self, response: GatewayResponse<H>) -> GatewayResponse<H> {
+        match response {
+            GatewayResponse::Complete(mut response)
+                if response.body.len() > UNCHARGED_BODY_LEN_MAX || self.call.has_reservation() =>
+            {
+                response.body.shrink_to_fit();
+                self.call.charge(self.base_bytes + response.body.len());
+                GatewayResponse::Large(response, self.call)
+            }
+            response => response,
+        }
+    }
+}
+
+/// Adds up small amounts of work, so that their client need not wait for a turn after each of them.
+#[derive(Debug, Default)]
+pub(super) struct WorkMeter {
+    units: usize,
+}
+
+impl WorkMeter {
+    /// Records `units` of work, and charges the sum to `call` once it is as much as that of a request. The caller
+    /// must wait for [`LocalCall::poll_charged`] before it does more.
+    pub fn add(&mut self, call: &LocalCall, units: usize) {
+        self.units += units;
+        if self.units >= REQUEST_UNITS {
+            call.charge_work(saturate(std::mem::take(&mut self.units)));
+        }
+    }
+
+    /// Works like [`WorkMeter::add`] for receiving a chunk or a frame of `len` bytes.
+    pub fn add_received(&mut self, call: &LocalCall, len: usize) {
+        self.add(call, FRAME_UNITS + len / engine::sched::BYTES_PER_UNIT);
+    }
+}
+
+fn saturate(units: usize) -> u32 {
+    u32::try_from(units).unwrap_or(u32::MAX)
+}
+
+/// Waits until `bytes` bytes have been reserved for `call`, or the call has ended.
+pub(super) async fn reserve(call: &LocalCall, bytes: usize) {
+    call.reserve(bytes);
+    poll_fn(|context| call.poll_reserved(context)).await;
+}
+
+/// Waits until the charges of `call` have been admitted. Fails if the call is evicted.
+pub(super) async fn wait_for_turn(call: &LocalCall) -> Result<(), Status> {
+    poll_fn(|context| call.poll_charged(context)).await
+}
+
+/// Runs `work` while the charges of `call` are admitted. Drops it if the call is evicted first.
+pub(super) async fn unless_evicted<T>(call: &LocalCall, work: impl Future<Output = T>) -> Result<T, Status> {
+    let mut work = pin!(work);
+    poll_fn(|context| {
+        ready!(call.poll_charged(context))?;
+        work.as_mut().poll(context).map(Ok)
+    })
+    .await
+}

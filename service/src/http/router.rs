@@ -1,0 +1,133 @@
+//! Passes a request to the status endpoints, the JSON gateway or the other endpoints, over HTTP/1 and HTTP/2 alike.
+//!
+//! [`respond`] is the only way to an endpoint. It needs the [`RequestCall`] of the request, so a new endpoint is
+//! charged to its client without doing anything itself.
+
+use engine::error::ApiError;
+use net::grpc::{LocalCall, Status, gzip};
+
+use super::access::AccessPolicy;
+use super::charge::RequestCall;
+use super::endpoints::{Port, Probe, Reply, Request, Response};
+use super::gateway::{self, GatewayResponse, Host};
+use super::path;
+use super::serve::HttpBackend;
+use super::status::{self, StatusRequest};
+
+/// The body of a request, which an endpoint may read once.
+pub(super) trait RequestBody {
+    /// Reads the body of a gateway request and charges it to `call`. Fails if it exceeds `len_max` bytes.
+    async fn read(&mut self, len_max: usize, call: &LocalCall) -> Result<Vec<u8>, Status>;
+
+    /// Reads a body whose memory is too small to be charged. Returns `None` if it exceeds `len_max` bytes or the
+    /// connection breaks.
+    async fn read_small(&mut self, len_max: usize, call: &RequestCall) -> Option<Vec<u8>>;
+}
+
+/// The body of an HTTP/2 request. It is complete, and its stream holds its reservation until the response begins.
+/// Reserving again would make the request wait for itself.
+impl RequestBody for Vec<u8> {
+    async fn read(&mut self, len_max: usize, _: &LocalCall) -> Result<Vec<u8>, Status> {
+        gateway::check_body_len(self.len(), len_max).map(|()| std::mem::take(self))
+    }
+
+    async fn read_small(&mut self, len_max: usize, _: &RequestCall) -> Option<Vec<u8>> {
+        (self.len() <= len_max).then(|| std::mem::take(self))
+    }
+}
+
+/// Runs the endpoint that `request` names. `header` looks up a request header by its lowercase name.
+pub(super) async fn respond<'h, N: HttpBackend>(
+    call: &RequestCall,
+    request: &Request<'_>,
+    header: impl Fn(&'static str) -> Option<&'h [u8]>,
+    body: &mut impl RequestBody,
+    port: &Port,
+    backend: &N,
+) -> GatewayResponse<N::Host> {
+    let host = backend.host();
+    if let Some(request) = StatusRequest::new(request, port) {
+        let body = async || body.read_small(status::BODY_BYTES_MAX, call).await;
+        let respond = async || request.respond(call, header, body, backend.status(), &host).await;
+        return call.run(async || GatewayResponse::Complete(respond().await)).await;
+    }
+    let Some((access, len_max)) = gateway_access(request, port, backend.gateway_len_max()) else {
+        let respond = async || call_endpoint(call, request, port, backend).await;
+        return call.run(async || GatewayResponse::Complete(respond().await)).await;
+    };
+    let request = Request { path: &path::decode(request.path), ..*request };
+    let body = async |grpc_call: &LocalCall| body.read(len_max, grpc_call).await;
+    call.run(async || call_gateway(&request, access, header, body, &host).await).await
+}
+
+/// Returns the access policy and the body size limit if the gateway is enabled and should handle this
+/// request.
+pub(super) fn gateway_access<'a>(
+    request: &Request<'_>,
+    port: &'a Port,
+    len_max: Option<usize>,
+) -> Option<(&'a AccessPolicy, usize)> {
+    let Port::Client(access, _) = port else { return None };
+    let is_gateway_path =
+        path::clean(request.path).is_none() && gateway::path_of(&path::decode(request.path)).is_some();
+    let is_gateway_request = request.method != "OPTIONS" && is_gateway_path;
+    Some((access, len_max.filter(|_| is_gateway_request)?))
+}
+
+/// Applies the access policy to a gateway request, whose path has been decoded, and runs it.
+async fn call_gateway<'a, H: Host>(
+    request: &Request<'_>,
+    access: &AccessPolicy,
+    header: impl Fn(&'static str) -> Option<&'a [u8]>,
+    body: impl AsyncFnOnce(&LocalCall) -> Result<Vec<u8>, Status>,
+    host: &H,
+) -> GatewayResponse<H> {
+    if let Err(response) = access.check_host(request.host).and_then(|()| access.check_origin(request)) {
+        return GatewayResponse::Complete(response);
+    }
+    let cors = access.cors(request.initiator);
+    let path = gateway::path_of(request.path).expect("the caller checked that this is a gateway path");
+    match gateway::respond(request.method, path, header, body, host).await {
+        GatewayResponse::Complete(response) => GatewayResponse::Complete(response.with_cors(cors)),
+        GatewayResponse::Large(response, call) => GatewayResponse::Large(response.with_cors(cors), call),
+        GatewayResponse::Streamed(head, lines) => GatewayResponse::Streamed(head.with_cors(cors), lines),
+    }
+}
+
+/// Handles a request that is not for the gateway or the status endpoints, performing a linearizable read if the
+/// endpoint needs one.
+async fn call_endpoint(
+    call: &RequestCall,
+    request: &Request<'_>,
+    port: &Port,
+    backend: &impl HttpBackend,
+) -> Response {
+    let path = path::decode(request.path);
+    if path == "/metrics"
+        && let Err(status) = call.admit_scrape().await
+    {
+        return gateway::call_error_response(&status);
+    }
+    let response = match backend.probe(&path).await {
+        None => Response::text(503, &ApiError::Stopped.to_string()),
+        Some(probe) => match port.respond(request, &probe) {
+            Reply::Done(response) => response,
+            Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
+            Reply::NeedsMetrics(head) => {
+                let (render, is_compressed) = (probe.metrics(), request.prefers_gzip());
+                backend.host().in_background(move || with_metrics(head, render(), is_compressed)).await
+            }
+        },
+    };
+    backend.on_response(&path, response.status);
+    response
+}
+
+/// Completes the response of `/metrics` with its `text`.
+fn with_metrics(mut response: Response, text: String, is_compressed: bool) -> Response {
+    if !is_compressed {
+        return Response { body: text.into_bytes(), ..response };
+    }
+    gzip::deflate(text.as_bytes(), &mut response.body);
+    response.with("content-encoding", "gzip")
+}
