@@ -1,5 +1,6 @@
 //! Tests that the JSON gateway's requests and responses count against the memory limit for clients.
 
+mod admission;
 mod websocket;
 
 use std::cell::{Cell, RefCell};
@@ -27,6 +28,9 @@ use service::{ClientMemory, LocalCaller};
 /// The memory that each of the other clients holds.
 const SHARE_BYTES: usize = 128 << 10;
 const LIMIT_BYTES: usize = 32 * SHARE_BYTES;
+
+/// The fixed charge of a local call.
+const CALL_BYTES: usize = 2 << 10;
 
 /// The socket of an HTTP/1 client that has sent its request, and that reads only while `is_reading` is set.
 #[derive(Default)]
@@ -100,7 +104,7 @@ impl Member {
 
     /// Lets other clients hold all memory except for two shares.
     fn fill_memory(&self) -> Vec<LocalCall> {
-        (2..LIMIT_BYTES / SHARE_BYTES).map(|_| self.hold(SHARE_BYTES)).collect()
+        (2..LIMIT_BYTES / SHARE_BYTES).map(|_| self.hold(SHARE_BYTES - CALL_BYTES)).collect()
     }
 
     fn run<T>(&self, work: impl Future<Output = T>) -> T {
@@ -117,7 +121,7 @@ impl Member {
 
     fn post(&self, path: &str, text: &str, stalls: bool) -> GatewayResponse<Member> {
         let upload = Upload { text: Some(Bytes::copy_from_slice(text.as_bytes())), stalls };
-        let body = async |call: &LocalCall| gateway::read_body(upload, usize::MAX, call).await;
+        let body = async |call: &LocalCall| gateway::read_body(upload, LIMIT_BYTES, call, &|_| ()).await;
         self.run(gateway::respond("POST", path, |_| None, body, self))
     }
 
@@ -209,6 +213,7 @@ fn stored_response_is_charged_until_it_is_taken_or_evicted() {
     let (taken, stalled) = (member.hold(0), member.hold(0));
     taken.store(b"abc".to_vec());
     assert_eq!((taken.take_stored(2), taken.take_stored(2)), (Ok(b"ab".to_vec()), Ok(b"c".to_vec())));
+    drop(taken);
     stalled.store(vec![0; 3 * SHARE_BYTES]);
     let others = member.fill_memory();
     assert_eq!(stalled.take_stored(1).unwrap_err().code, Code::ResourceExhausted);
@@ -241,8 +246,8 @@ fn http1_response_stays_charged_until_its_client_has_read_it() {
             assert_eq!(is_closed(), is_memory_full, "{path}");
             let is_complete = socket.received.borrow().contains(r#"dnZ2"}"#);
             assert_eq!(is_complete, !is_memory_full, "{path}");
-            // A watch that is still open remains charged for the record of its watcher.
-            let watcher_bytes = 512 * member.0.borrow().dispatcher.stats().watches.watchers;
+            // A watch that is still open remains charged for its call and for the record of its watcher.
+            let watcher_bytes = (CALL_BYTES + 512) * member.0.borrow().dispatcher.stats().watches.watchers;
             assert!(
                 charged() < others.len() * SHARE_BYTES + watcher_bytes + 100,
                 "{path}: {} bytes are charged",

@@ -2,7 +2,10 @@
 
 use engine::error::ApiError;
 use engine::request::AlarmKind;
-use service::http::endpoints::{Cluster, Probe, Versions};
+use net::grpc::HttpRequest;
+use net::grpc::local::LOCAL_CALL_ID;
+use service::http::access::AccessPolicy;
+use service::http::endpoints::{Cluster, Port, Probe, Traffic, Versions};
 use service::http::serve::HttpBackend;
 use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
 
@@ -10,6 +13,26 @@ use super::node::Member;
 
 /// The length of the text of `/metrics`.
 pub const METRICS_BYTES: usize = 256 << 10;
+
+/// Returns a client port with the default access policy.
+pub fn client_port() -> Port {
+    Port::Client(AccessPolicy::default(), Traffic::Both)
+}
+
+/// Returns a `GET` request as it arrives over HTTP/2.
+pub fn http2_request(target: &str, token: Option<&str>) -> HttpRequest {
+    HttpRequest {
+        call: LOCAL_CALL_ID,
+        method: "GET".into(),
+        target: target.into(),
+        host: "localhost".into(),
+        origin: None,
+        fetch_site: None,
+        accept_encoding: String::new(),
+        forwarded_headers: token.into_iter().map(|token| ("authorization", token.into())).collect(),
+        body: Vec::new(),
+    }
+}
 
 impl HttpBackend for Member {
     type Host = Member;
@@ -60,8 +83,8 @@ impl Probe for Member {
         Cluster { id: 1, members: Vec::new() }
     }
 
-    fn metrics(&self) -> String {
-        "#".repeat(METRICS_BYTES)
+    fn metrics(&self) -> Box<dyn FnOnce() -> String + Send> {
+        Box::new(|| "#".repeat(METRICS_BYTES))
     }
 
     fn debug_vars(&self) -> String {

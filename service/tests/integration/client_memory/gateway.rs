@@ -17,18 +17,21 @@ use crate::node::Member;
 
 /// Handles a request up to the point where its response would be written to a socket that is full. A stream
 /// stops at its second line, because the first line of a watch has no events.
-async fn post(member: Member, path: &str, text: Rc<str>, status: u16) {
+async fn post(member: Member, path: &str, text: Rc<str>, token: Option<String>, status: Option<u16>) {
     let body = async |call: &LocalCall| {
         // This is what `read_body` does while it receives the text.
         call.charge(text.len());
         poll_fn(|context| call.poll_charged(context)).await?;
         Ok(text.as_bytes().to_vec())
     };
-    let mut response = gateway::respond("POST", path, |_| None, body, &member).await;
+    let header = |name| token.as_deref().filter(|_| name == "authorization").map(str::as_bytes);
+    let mut response = gateway::respond("POST", path, header, body, &member).await;
     let (GatewayResponse::Complete(head)
     | GatewayResponse::Large(head, _)
     | GatewayResponse::Streamed(head, _)) = &response;
-    assert_eq!(head.status, status, "{path}: {}", head.body.escape_ascii());
+    // Without credentials, a method fails with "user name is empty", or reports that in its stream.
+    let statuses = status.map_or([200, 400], |status| [status; 2]);
+    assert!(statuses.contains(&head.status), "{path}: {}", head.body.escape_ascii());
     let mut _unsent_line = None;
     if let GatewayResponse::Streamed(_, lines) = &mut response {
         for _ in 0..2 {
@@ -48,7 +51,8 @@ fn requests(
     Scenario::new(format!("JSON {path}: {what}"), move |probe, scale| {
         let text: Rc<str> = text(scale).into();
         for _ in 0..2 {
-            probe.spawn(|member| post(member, path, Rc::clone(&text), status));
+            let (token, status) = (probe.token.clone(), (!probe.lacks_credentials()).then_some(status));
+            probe.spawn(|member| post(member, path, Rc::clone(&text), token, status));
         }
         probe.run();
     })
@@ -72,8 +76,8 @@ fn incomplete_http2_requests() -> Scenario {
 #[test]
 fn memory_of_gateway_requests_is_charged() {
     // The descriptors of the messages are loaded once for the whole process, by the first request.
-    let member = Member(Rc::new(store::empty().into()));
-    let first_request = std::pin::pin!(post(member, "kv/range", "{}".into(), 400));
+    let member = Member(Rc::new(store::empty(false).into()));
+    let first_request = std::pin::pin!(post(member, "kv/range", "{}".into(), None, Some(400)));
     _ = first_request.poll(&mut std::task::Context::from_waker(std::task::Waker::noop()));
 
     // "aw==" and "bA==" are the base64 encodings of "k" and "l".

@@ -1,4 +1,4 @@
-//! Runs a scenario at three sizes, and compares the heap with the accounted memory after each step.
+//! Runs a scenario at three sizes and with different credentials, and compares the heap with the accounted memory after each step.
 
 use std::cell::{RefCell, RefMut};
 use std::fmt::Write;
@@ -8,17 +8,39 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use net::grpc::{LocalCall, Status};
+use net::h2::THROTTLED_WINDOW_BYTES;
 use service::rpc::concurrency;
-use service::{ConcurrencyCall, Dispatcher, LocalCaller};
+use service::{ConcurrencyCall, Dispatcher};
 use test_client::frame::FRAME_SIZE_MAX;
 use test_client::grpc::frame_message;
 
 use super::store;
 use crate::node::{Member, Node, ON_FRONTEND};
 
-/// The runs of each scenario: the factor by which it multiplies its numbers of calls and its sizes, and whether
-/// its client is on a frontend thread.
-const RUNS: [(usize, bool); 4] = [(1, false), (4, false), (16, false), (16, true)];
+/// What the client of a run presents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Credentials {
+    /// Authentication is disabled.
+    NotNeeded,
+    /// The client has a token of `root`.
+    Valid,
+    /// Authentication is enabled, and the client has no token.
+    Missing,
+}
+
+/// The runs of each scenario: the factor by which it multiplies its numbers of calls and its sizes, whether its
+/// client is on a frontend thread, and its credentials.
+const RUNS: [(usize, bool, Credentials); 6] = [
+    (1, false, Credentials::NotNeeded),
+    (4, false, Credentials::NotNeeded),
+    (16, false, Credentials::NotNeeded),
+    (16, true, Credentials::NotNeeded),
+    (16, false, Credentials::Valid),
+    (16, false, Credentials::Missing),
+];
+
+/// The gRPC status of a call without credentials, whose message is `user name is empty`.
+const USER_EMPTY_STATUS: u32 = 3;
 
 /// The heap that may be held without being charged, in bytes. It covers the connection itself, and the buffers
 /// and tables that a thread reuses.
@@ -35,14 +57,14 @@ fn constant_bytes() -> i64 {
 /// request at a time, so this scratch memory does not add up.
 const REQUEST_COPIES: usize = 3;
 
-impl concurrency::Host for Member {
+/// Opens the steps of one Lock or Election call, as the server does.
+struct Steps<'a>(&'a Member, &'a ConcurrencyCall);
+
+impl concurrency::Host for Steps<'_> {
     fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
-        let now = self.0.borrow().now;
-        self.replica_dispatcher().connections_mut().call_local(
-            now,
-            path,
-            LocalCaller::Delegated(Default::default()),
-        )
+        let Steps(member, call) = self;
+        let now = member.0.borrow().now;
+        member.replica_dispatcher().connections_mut().call_local(now, path, call.step_caller())
     }
 
     async fn sleep(&self, _: Duration) {
@@ -58,7 +80,8 @@ impl Member {
 
     async fn serve(self, call: ConcurrencyCall) {
         let send = |message: Vec<u8>| self.replica_dispatcher().send_concurrency_response(&call, message);
-        let outcome = concurrency::serve(call.method, &call.message, &self, &call.cancel, send).await;
+        let outcome =
+            concurrency::serve(call.method, &call.message, &Steps(&self, &call), &call.cancel, send).await;
         self.replica_dispatcher().end_concurrency_call(&call, outcome);
     }
 
@@ -74,10 +97,12 @@ type Client = dyn Fn(&mut Probe, usize);
 
 /// One way in which a client holds memory.
 pub struct Scenario {
-    name: String,
+    pub name: String,
     prepare: fn(&mut Node, usize),
     hold: Box<Client>,
     grows_store: bool,
+    cancels: bool,
+    queues_writes: bool,
     scratch_bytes: usize,
     status: Option<u32>,
 }
@@ -86,7 +111,16 @@ impl Scenario {
     /// Creates a scenario in which `hold` plays the client. Its second argument is the scale.
     pub fn new(name: impl Into<String>, hold: impl Fn(&mut Probe, usize) + 'static) -> Scenario {
         let (name, hold) = (name.into(), Box::new(hold));
-        Scenario { name, prepare: |_, _| (), hold, grows_store: false, scratch_bytes: 0, status: None }
+        Scenario {
+            name,
+            prepare: |_, _| (),
+            hold,
+            grows_store: false,
+            cancels: false,
+            queues_writes: false,
+            scratch_bytes: 0,
+            status: None,
+        }
     }
 
     /// Fills the store for the given scale before the measurement starts.
@@ -100,6 +134,17 @@ impl Scenario {
         Scenario { grows_store: true, ..self }
     }
 
+    /// Turns the scenario into a flood whose calls are all cancelled before the event loop has continued them, while
+    /// no write completes. It runs only at the largest scale.
+    pub fn cancelled_at_once(self) -> Scenario {
+        Scenario { name: self.name + ", cancelled", cancels: true, grows_store: true, ..self }
+    }
+
+    /// Lets only one write be in flight, so that the others wait in the write queue.
+    pub fn in_the_write_queue(self) -> Scenario {
+        Scenario { name: self.name + ", queued", queues_writes: true, ..self }
+    }
+
     /// Allows one step to use `scratch_bytes` for each unit of scale before it frees or charges them, in addition
     /// to [`REQUEST_COPIES`].
     pub fn with_scratch(self, scratch_bytes: usize) -> Scenario {
@@ -108,6 +153,7 @@ impl Scenario {
 
     /// Declares that the first call ends with this gRPC status. Otherwise it must still be open at the end,
     /// which shows that the server has not simply rejected the scenario's requests.
+    /// A call without credentials may also be rejected for that reason.
     pub fn ending_with(self, status: u32) -> Scenario {
         Scenario { status: Some(status), ..self }
     }
@@ -131,6 +177,12 @@ impl Sample {
 pub struct Probe {
     pub member: Member,
     pub client: usize,
+    /// The token that the client presents.
+    pub token: Option<String>,
+    /// A token for the other clients of a scenario, if authentication is enabled.
+    pub root_token: Option<String>,
+    /// If the client cancels each call as soon as it has sent its requests, the calls that are still open.
+    to_cancel: Option<Vec<u32>>,
     /// The tasks of Lock and Election calls.
     server_tasks: Vec<Task>,
     /// The tasks that end when the client disconnects.
@@ -166,22 +218,38 @@ impl Probe {
     /// Opens a call and returns its stream ID.
     pub fn open(&mut self, path: &str, headers: &[(&'static str, &str)]) -> u32 {
         let (client, is_first) = (self.client, self.first_stream.is_none());
+        let token = self.token.clone().filter(|_| headers.iter().all(|(name, _)| *name != "token"));
+        let headers = [headers, token.as_deref().map(|token| ("token", token)).as_slice()].concat();
         let stream = self.on_node(|node| {
-            let stream = node.open_stream(client, path, headers);
+            let stream = node.open_stream(client, path, &headers);
             if !is_first {
                 node.forget_stream(client, stream);
             }
             stream
         });
         self.first_stream.get_or_insert(stream);
+        self.to_cancel.iter_mut().for_each(|streams| streams.push(stream));
         stream
+    }
+
+    fn cancel_open_calls(&mut self) {
+        let client = self.client;
+        for stream in self.to_cancel.as_mut().map(std::mem::take).unwrap_or_default() {
+            self.on_node(|node| node.cancel(client, stream));
+        }
     }
 
     /// Sends raw bytes of a request, with one step for each frame.
     pub fn send_bytes(&mut self, stream: u32, bytes: &[u8], ends: bool) {
         let (client, mut parts) = (self.client, bytes.chunks(FRAME_SIZE_MAX).peekable());
         while let Some(part) = parts.next() {
-            self.on_node(|node| node.push_body(client, stream, part, ends && parts.peek().is_none()));
+            self.on_node(|node| {
+                // The client has forgotten most of its streams, and so their windows. It relies on getting credit.
+                let conn = node.conn(client);
+                let server = node.dispatcher.connections_mut().http2(conn).expect("the connection is open");
+                assert!(part.len() < THROTTLED_WINDOW_BYTES || !server.http().is_throttled());
+                node.write(client, |http2| http2.send_data(stream, part, ends && parts.peek().is_none()));
+            });
         }
     }
 
@@ -189,6 +257,14 @@ impl Probe {
     pub fn send(&mut self, stream: u32, message: &[u8], count: usize, ends: bool) {
         self.request_len_max = self.request_len_max.max(message.len());
         self.send_bytes(stream, &frame_message(message, false).repeat(count), ends);
+        if ends {
+            self.cancel_open_calls();
+        }
+    }
+
+    /// Returns whether the server rejects the client because it has no credentials.
+    pub fn lacks_credentials(&self) -> bool {
+        self.root_token.is_some() && self.token.is_none()
     }
 
     /// Starts a task that serves the client, such as the handler of an HTTP request.
@@ -198,6 +274,7 @@ impl Probe {
 
     /// Runs the event loop and the tasks until none of them makes progress.
     pub fn run(&mut self) {
+        self.cancel_open_calls();
         loop {
             let progressed = self.on_node(Node::run_once);
             self.step(Probe::poll_tasks);
@@ -245,14 +322,19 @@ fn worst(samples: impl Iterator<Item = Sample>) -> Sample {
     samples.max_by_key(|sample| (sample.excess().max(constant_bytes()), sample.heap)).unwrap_or_default()
 }
 
-fn measure(scenario: &Scenario, scale: usize) -> Outcome {
-    let mut node = store::empty();
+fn measure(scenario: &Scenario, scale: usize, credentials: Credentials) -> Outcome {
+    let mut node = store::empty(scenario.queues_writes);
     (scenario.prepare)(&mut node, scale);
+    let root_token = (credentials != Credentials::NotNeeded).then(|| store::root_token(&mut node));
     let client = node.connect(0);
     node.set_window_updates(client, false);
+    node.block_wal(scenario.cancels);
     let mut probe = Probe {
         member: Member(Rc::new(RefCell::new(node))),
         client,
+        token: root_token.clone().filter(|_| credentials == Credentials::Valid),
+        root_token,
+        to_cancel: scenario.cancels.then(Vec::new),
         server_tasks: Vec::new(),
         client_tasks: Vec::new(),
         first_stream: None,
@@ -292,11 +374,20 @@ pub fn check(scenarios: impl IntoIterator<Item = Scenario>) {
     let mut table = format!("{:<52} scale  KiB: held charged    peak charged    left\n", "scenario");
     let mut failures = String::new();
     for scenario in scenarios {
-        for (scale, on_frontend) in RUNS {
+        for (scale, on_frontend, credentials) in
+            RUNS.into_iter().filter(|run| run.0 == 16 || !scenario.cancels)
+        {
             ON_FRONTEND.set(on_frontend);
-            let Outcome { held, peak, left, status } = measure(&scenario, scale);
-            let mut row =
-                format!("{:<52} {scale:>5} {} ", scenario.name, if on_frontend { 'F' } else { ' ' });
+            let Outcome { held, peak, left, status } = measure(&scenario, scale, credentials);
+            let mark = match credentials {
+                Credentials::NotNeeded if on_frontend => 'F',
+                Credentials::NotNeeded => ' ',
+                Credentials::Valid => 'T',
+                Credentials::Missing => 'N',
+            };
+            let mut row = format!("{:<52} {scale:>5} {mark} ", scenario.name);
+            let is_rejected = credentials == Credentials::Missing && status == Some(USER_EMPTY_STATUS);
+            let is_expected = status == scenario.status || is_rejected || scenario.cancels;
             for bytes in [held.heap, held.accounted, peak.heap, peak.accounted, left.heap] {
                 write!(row, "{:>8}", bytes.max(0) >> 10).unwrap();
             }
@@ -305,7 +396,7 @@ pub fn check(scenarios: impl IntoIterator<Item = Scenario>) {
                 (peak.excess() <= constant_bytes(), "the peak is too high"),
                 (left.heap <= constant_bytes(), "memory is not freed"),
                 (left.accounted == 0, "a charge is not released"),
-                (status == scenario.status, &format!("the first call has the status {status:?}")),
+                (is_expected, &format!("the first call has the status {status:?}")),
             ];
             for (_, problem) in rules.iter().filter(|(holds, _)| !holds) {
                 writeln!(failures, "{row}  {problem}").unwrap();

@@ -14,6 +14,7 @@ use service::route::{Method, ROUTES, Route};
 
 use super::probe::{Probe, Scenario, check};
 use super::store::{self, LEASE, long_key, op};
+use crate::node::Node;
 
 /// One slice of a snapshot copies a large record, or all users and roles, into pages and then into the output.
 /// Both buffers may grow while it does so.
@@ -164,7 +165,10 @@ fn scenarios_of(route: &'static Route) -> Vec<Scenario> {
         }
         ElectionLeader | ElectionObserve => {
             let request = |_| v3electionpb::LeaderRequest { name: "k".into() };
-            vec![unread(route, "large value", FEW, request).on(store::large_value).growing_the_store()]
+            let mut scenarios =
+                vec![unread(route, "large value", |scale| 2 * scale, request).on(store::large_value)];
+            scenarios.extend((route.method == ElectionObserve).then(|| observed_changes(route)));
+            scenarios
         }
     }
 }
@@ -192,6 +196,7 @@ fn kv_scenarios(route: &'static Route, method: KvMethod) -> Vec<Scenario> {
             };
             vec![
                 waiting(route, move |scale| put(scale << 10)),
+                blocked(route, move |scale| put(scale << 10)).in_the_write_queue(),
                 unread(route, "previous values", MANY, move |scale| put(scale << 9)).growing_the_store(),
             ]
         }
@@ -207,8 +212,18 @@ fn kv_scenarios(route: &'static Route, method: KvMethod) -> Vec<Scenario> {
             let get = || pb::RangeRequest { key: "a".into(), ..Default::default() };
             let empty =
                 || pb::TxnRequest { success: vec![pb::RequestOp::default(); 128], ..Default::default() };
+            let write = |scale: usize| {
+                txn(
+                    8,
+                    Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                        key: long_key(scale << 7),
+                        ..Default::default()
+                    }),
+                )
+            };
             vec![
                 unread(route, "large reads", |_| 2, move |_| txn(8, range(all_keys()))).on(store::keys),
+                blocked(route, write).in_the_write_queue(),
                 unread(route, "many reads", |scale| scale, move |_| txn(128, range(get()))).on(store::keys),
                 unread(route, "long bounds", FEW, move |scale| txn(8, range(long_bounds(scale << 8)))),
                 unread(
@@ -293,7 +308,8 @@ fn watch_scenarios(route: &'static Route) -> Vec<Scenario> {
                 probe.send(stream, &create("a".into(), 0), 32, false);
             }
             let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-            probe.on_node(|node| store::call_all(node, "/etcdserverpb.KV/Put", vec![put; 4 * scale]));
+            let (token, puts) = (probe.root_token.clone(), vec![put; 4 * scale]);
+            probe.on_node(|node| store::call_all_as(node, token.as_deref(), "/etcdserverpb.KV/Put", puts));
             probe.run();
         })
         .growing_the_store(),
@@ -323,7 +339,7 @@ fn keep_alive_scenarios(route: &'static Route) -> Vec<Scenario> {
     ]
 }
 
-/// Returns a scenario of Lock or Election calls whose first write does not complete.
+/// Returns a scenario of calls whose first write does not complete.
 fn blocked<M: Message>(route: &'static Route, request: impl Fn(usize) -> M + 'static) -> Scenario {
     let hold = move |probe: &mut Probe, scale| {
         probe.on_node(|node| node.block_wal(true));
@@ -338,12 +354,27 @@ fn contender_scenarios(route: &'static Route) -> Vec<Scenario> {
     let contender = |name, lease| v3lockpb::LockRequest { name, lease };
     vec![
         blocked(route, move |scale| contender(long_key(scale << 10), LEASE)),
+        blocked(route, move |scale| contender(long_key(scale << 10), LEASE)).in_the_write_queue(),
         unread(route, "many waiters", |scale| 6 * scale, move |_| contender("k".into(), 0))
             .on(store::large_value)
             .growing_the_store(),
         unread(route, "waiters with long names", FEW, move |scale| contender(long_key(scale << 10), 0))
             .growing_the_store(),
     ]
+}
+
+/// Returns a scenario of observers that do not read while the leader proclaims large values.
+fn observed_changes(route: &'static Route) -> Scenario {
+    let hold = move |probe: &mut Probe, scale| {
+        pipeline(probe, route, 2 * scale, &v3electionpb::LeaderRequest { name: "k".into() });
+        probe.run();
+        let put = pb::PutRequest { key: "k/1".into(), value: long_key(scale << 12), ..Default::default() };
+        let (token, puts) = (probe.root_token.clone(), vec![put; 3]);
+        probe.on_node(|node| store::call_all_as(node, token.as_deref(), "/etcdserverpb.KV/Put", puts));
+        probe.run();
+    };
+    let small_value = |node: &mut Node, _| store::large_value(node, 0);
+    Scenario::new("Observe: changes of a large value", hold).on(small_value).growing_the_store()
 }
 
 /// Returns a scenario whose requests stop just after a size at which their buffers have doubled.
@@ -371,9 +402,10 @@ fn closed_streams() -> Scenario {
 
 fn check_routes(is_selected: impl Fn(&Route) -> bool) {
     check(ROUTES.iter().filter(|route| is_selected(route)).flat_map(|route| {
-        let scenarios = scenarios_of(route);
-        assert!(!scenarios.is_empty(), "{} has no scenario", route.path);
-        scenarios.into_iter().chain([incomplete_requests(route)])
+        // The first scenario of a streaming method sends no request.
+        let flood = scenarios_of(route).into_iter().find(|scenario| !scenario.name.contains("idle streams"));
+        let flood = flood.unwrap_or_else(|| panic!("{} has no scenario", route.path)).cancelled_at_once();
+        scenarios_of(route).into_iter().chain([flood, incomplete_requests(route)])
     }));
 }
 
@@ -395,7 +427,7 @@ fn memory_of_closed_streams_is_charged() {
 /// The set of live records reaches the constant of the other tests only in a store of a million records.
 #[test]
 fn hash_task_reports_the_memory_of_its_live_records() {
-    let mut node = store::empty();
+    let mut node = store::empty(false);
     store::compacted_keys(&mut node, 16);
     let view = node.replica.view();
     let mut task = HashTask::new(&view, 0).unwrap();

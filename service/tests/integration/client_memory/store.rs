@@ -13,9 +13,13 @@ pub const LEASE: i64 = 1;
 /// The length of the value of [`large_value`] at a scale of 1.
 pub const LARGE_VALUE_BYTES: usize = 32 << 10;
 
-/// Starts a member with small files and tables, because filling them would take most of the time of the tests.
-pub fn empty() -> Node {
+/// Starts a member with small files and tables, because filling them would take most of the time of the tests. If
+/// `queues_writes` is set, only one write may be in flight, and the others wait in the write queue.
+pub fn empty(queues_writes: bool) -> Node {
     Node::with(|config| {
+        if queues_writes {
+            config.raft.apply_gap_max = 8;
+        }
         config.reserve_bytes = 0;
         (config.index_limits.page_count_max, config.index_limits.frame_count_max) = (1 << 14, 1 << 14);
         config.wal.entry_bytes_max = 600 << 10;
@@ -41,8 +45,21 @@ pub fn op(request: Request) -> pb::RequestOp {
 
 /// Makes the calls on a connection of their own. All of them must succeed.
 pub fn call_all<M: Message>(node: &mut Node, path: &str, requests: impl IntoIterator<Item = M>) {
-    let client = node.connect(1 << 20);
-    let streams: Vec<u32> = requests.into_iter().map(|request| node.send(client, path, &request)).collect();
+    call_all_as(node, None, path, requests);
+}
+
+/// Works like [`call_all`] for the user of `token`.
+pub fn call_all_as<M: Message>(
+    node: &mut Node,
+    token: Option<&str>,
+    path: &str,
+    requests: impl IntoIterator<Item = M>,
+) {
+    let (client, headers) = (node.connect(1 << 20), token.map(|token| ("token", token)));
+    let streams: Vec<u32> = requests
+        .into_iter()
+        .map(|request| node.send_with(client, path, headers.as_slice(), &request))
+        .collect();
     node.run_until_idle();
     for stream in streams {
         node.take_response::<()>(client, stream).unwrap();
@@ -119,4 +136,17 @@ pub fn authentication(node: &mut Node, _: usize) {
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     call_all(node, "/etcdserverpb.Auth/UserGrantRole", [grant]);
     call_all(node, "/etcdserverpb.Auth/AuthEnable", [()]);
+}
+
+/// Enables [`authentication`] if it is disabled, and returns a token of `root`.
+pub fn root_token(node: &mut Node) -> String {
+    let login = pb::AuthenticateRequest { name: "root".into(), password: "p".into() };
+    let client = node.connect(1 << 20);
+    let log_in = |node: &mut Node| node.call(client, "/etcdserverpb.Auth/Authenticate", &login);
+    let response: pb::AuthenticateResponse = log_in(node).unwrap_or_else(|_| {
+        authentication(node, 1);
+        log_in(node).unwrap()
+    });
+    node.close(client);
+    response.token
 }

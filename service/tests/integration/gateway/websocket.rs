@@ -13,29 +13,29 @@ use serde_json::{Value, json};
 use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 use tungstenite::protocol::frame::{Frame, FrameHeader};
 
-use super::{GET_KEY, LIMIT_BYTES, Member, Node, SHARE_BYTES};
+use super::{CALL_BYTES, GET_KEY, LIMIT_BYTES, Member, Node, SHARE_BYTES};
 use service::http::access::AccessPolicy;
 use service::http::endpoints::{Port, Traffic};
 use service::http::serve::serve;
 
 const WATCH_KEY: &str = r#"{"create_request":{"key":"a2V5"}}"#;
 const REPLAY_KEY: &str = r#"{"create_request":{"key":"a2V5","start_revision":1}}"#;
-const TEXT: OpCode = OpCode::Data(Data::Text);
+pub const TEXT: OpCode = OpCode::Data(Data::Text);
 const CONTINUE: OpCode = OpCode::Data(Data::Continue);
-const PING: OpCode = OpCode::Control(Control::Ping);
+pub const PING: OpCode = OpCode::Control(Control::Ping);
 
 /// A socket in memory.
 #[derive(Default)]
-struct Pipe {
-    to_server: RefCell<VecDeque<u8>>,
-    to_client: RefCell<Vec<u8>>,
+pub struct Pipe {
+    pub to_server: RefCell<VecDeque<u8>>,
+    pub to_client: RefCell<Vec<u8>>,
     /// Whether the socket accepts no output from the server.
-    is_full: Cell<bool>,
+    pub is_full: Cell<bool>,
     /// Whether the client has closed the socket.
     is_closed: Cell<bool>,
 }
 
-struct ServerEnd(Rc<Pipe>);
+pub struct ServerEnd(pub Rc<Pipe>);
 
 impl Read for ServerEnd {
     fn poll_read(
@@ -69,16 +69,16 @@ impl Write for ServerEnd {
 }
 
 /// The client of a connection that a member serves.
-struct Client {
+pub struct Client {
     member: Member,
-    pipe: Rc<Pipe>,
+    pub pipe: Rc<Pipe>,
     /// The server's task, or `None` after it has ended.
     connection: Option<Pin<Box<dyn Future<Output = io::Result<()>>>>>,
 }
 
 impl Client {
     /// Sends a handshake with the additional header lines `headers`, but does not run the server yet.
-    fn connect(member: &Member, path: &str, headers: &str) -> Client {
+    pub fn connect(member: &Member, path: &str, headers: &str) -> Client {
         let pipe = Rc::<Pipe>::default();
         let handshake = format!(
             "GET /v3/{path} HTTP/1.1\r\nHost: member:2379\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
@@ -92,21 +92,25 @@ impl Client {
         Client { member: member.clone(), pipe, connection: Some(Box::pin(connection)) }
     }
 
-    fn open(member: &Member, path: &str) -> Client {
+    pub fn open(member: &Member, path: &str) -> Client {
         let mut client = Client::connect(member, path, "");
         assert_eq!(client.status(), 101);
         client
     }
 
-    fn poll(&mut self) {
+    pub fn poll_without_event_loop(&mut self) {
         let context = &mut Context::from_waker(Waker::noop());
         self.connection.take_if(|connection| connection.as_mut().poll(context).is_ready());
+    }
+
+    fn poll(&mut self) {
+        self.poll_without_event_loop();
         self.member.0.borrow_mut().run_until_idle();
     }
 
     /// Runs the server for longer than any test needs, and returns whether the connection is still open.
     fn run(&mut self) -> bool {
-        (0..200).for_each(|_| self.poll());
+        (0..500).for_each(|_| self.poll());
         self.connection.is_some()
     }
 
@@ -118,7 +122,7 @@ impl Client {
         String::from_utf8(output.drain(..len).collect()).unwrap()[9..12].parse().unwrap()
     }
 
-    fn send_bytes(&self, bytes: &[u8]) {
+    pub fn send_bytes(&self, bytes: &[u8]) {
         self.pipe.to_server.borrow_mut().extend(bytes);
     }
 
@@ -127,7 +131,7 @@ impl Client {
     }
 
     /// Runs the server and returns its complete frames. A close frame becomes its code, and a pong `"pong"`.
-    fn receive(&mut self) -> Vec<Value> {
+    pub fn receive(&mut self) -> Vec<Value> {
         self.run();
         let mut output = Cursor::new(self.pipe.to_client.take());
         let mut frames = Vec::new();
@@ -161,7 +165,7 @@ fn header(opcode: OpCode, is_final: bool) -> FrameHeader {
     FrameHeader { opcode, is_final, mask: Some([1, 2, 3, 4]), ..FrameHeader::default() }
 }
 
-fn frame(opcode: OpCode, is_final: bool, payload: &[u8]) -> Vec<u8> {
+pub fn frame(opcode: OpCode, is_final: bool, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     Frame::from_payload(header(opcode, is_final), payload.to_vec().into()).format(&mut bytes).unwrap();
     bytes
@@ -259,12 +263,12 @@ fn incomplete_message_is_charged_for_the_bytes_that_have_arrived() {
         let member = Member::with_value(1);
         let mut client = Client::open(&member, "watch");
         client.send_bytes(&start[..20]);
-        assert!(client.run() && client.charged_bytes() < 1000);
+        assert!(client.run() && client.charged_bytes() < CALL_BYTES + 1000);
         client.send_bytes(&start[20..]);
         assert!(client.run() && client.charged_bytes() > padding.len());
         if let Some(end) = end {
             client.send_bytes(&frame(CONTINUE, true, end.as_bytes()));
-            assert!(client.receive().len() == 1 && client.charged_bytes() < 1000);
+            assert!(client.receive().len() == 1 && client.charged_bytes() < CALL_BYTES + 1000);
             client.send_bytes(&start);
             client.run();
         }
