@@ -493,6 +493,11 @@ impl Dispatcher {
                 None => {
                     assert_eq!(step.stage, Stage::New, "{:?} awaits a condition that holds", step.method);
                     step.stage = Stage::Ready;
+                    // The handler has consumed a decoded transaction.
+                    if matches!(request, Request::ForReplica(_)) {
+                        request =
+                            self.classify(step.method, step.message).expect("it has been classified before");
+                    }
                 }
             }
         }
