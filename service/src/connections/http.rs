@@ -26,7 +26,8 @@ impl HttpConnection<'_> {
         self.update(|server| server.release_credit(request));
     }
 
-    /// Returns the bytes of a response that wait for the client's flow-control credit, even if it has been ended.
+    /// Returns the bytes of a response that wait for the client's flow-control credit, even if it has been
+    /// ended.
     pub fn queued(&mut self, request: grpc::CallId) -> usize {
         self.connections.http2(self.conn).map_or(0, |server| server.queued(request))
     }

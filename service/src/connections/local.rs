@@ -19,8 +19,8 @@ use crate::ids::{ClientId, ConnId, Key, Source};
 /// Maximum number of local calls whose input is handled in one event-loop iteration.
 const CALLS_PER_ITERATION_MAX: usize = 1024;
 
-/// The method of the calls that only carry the charges of an HTTP request, and are never sent. The gateway does not
-/// offer it. Such a call does not delay a shutdown.
+/// The method of the calls that only carry the charges of an HTTP request, and are never sent. The gateway
+/// does not offer it. Such a call does not delay a shutdown.
 pub const HTTP_REQUEST_PATH: &str = "/grpc.health.v1.Health/List";
 
 /// The party on whose behalf a local call is made.
@@ -77,8 +77,8 @@ impl LocalCalls {
         self.ready.set_waker(wake);
     }
 
-    /// Returns the number of local calls that have been opened for clients and not yet dropped, which a shutdown
-    /// waits for. The calls that only carry the charges of HTTP requests are not included.
+    /// Returns the number of local calls that have been opened for clients and not yet dropped, which a
+    /// shutdown waits for. The calls that only carry the charges of HTTP requests are not included.
     pub fn count(&self) -> usize {
         self.count
     }

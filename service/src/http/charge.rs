@@ -1,10 +1,11 @@
 //! Charges HTTP requests to their clients, for memory and for work.
 //!
-//! The dispatcher shares the event loop and the memory between *connections*, and a [`LocalCall`] is one. Every HTTP
-//! request therefore opens a [`RequestCall`], which is never sent and so appears in no gRPC metric. The router
-//! runs no endpoint without that value, and a request gets it only in its client's turn.
+//! The dispatcher shares the event loop and the memory between *connections*, and a [`LocalCall`] is one.
+//! Every HTTP request therefore opens a [`RequestCall`], which is never sent and so appears in no gRPC
+//! metric. The router runs no endpoint without that value, and a request gets it only in its client's turn.
 //!
-//! The gRPC call of a gateway request or a WebSocket is a second local call, to which the messages are charged.
+//! The gRPC call of a gateway request or a WebSocket is a second local call, to which the messages are
+//! charged.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -15,7 +16,8 @@ use net::grpc::{LocalCall, Metadata, Status};
 use super::gateway::{self, GatewayResponse, Host};
 use crate::connections::HTTP_REQUEST_PATH;
 
-/// The fixed cost of a request, in units of work. It includes a remainder that a [`WorkMeter`] has not charged.
+/// The fixed cost of a request, in units of work. It includes a remainder that a [`WorkMeter`] has not
+/// charged.
 const REQUEST_UNITS: usize = 512;
 
 /// The number of bytes of a request line and headers that take one unit of work.
@@ -24,11 +26,12 @@ const HEAD_BYTES_PER_UNIT: usize = 16;
 /// The memory charged for the task that serves a request, in bytes.
 const TASK_BYTES: usize = 4 << 10;
 
-/// The cost of collecting the member's figures for `/metrics` or `/status/data` on the event loop, in units of work.
+/// The cost of collecting the member's figures for `/metrics` or `/status/data` on the event loop, in units
+/// of work.
 const REPORT_UNITS: u32 = 4 << 10;
 
-/// The memory that is reserved for one scrape and charged while it is rendered, in bytes. It covers the gathered
-/// series, their text and its compression.
+/// The memory that is reserved for one scrape and charged while it is rendered, in bytes. It covers the
+/// gathered series, their text and its compression.
 ///
 /// A client can reserve at most 32 MiB, so at most 16 of its scrapes wait for a background thread.
 const SCRAPE_BYTES: usize = 2 << 20;
@@ -67,8 +70,8 @@ impl RequestCall {
         &self.call
     }
 
-    /// Runs an endpoint, which is suspended whenever one of its charges has not been admitted yet. If the request
-    /// is evicted, the endpoint is cancelled and the response has status 429.
+    /// Runs an endpoint, which is suspended whenever one of its charges has not been admitted yet. If the
+    /// request is evicted, the endpoint is cancelled and the response has status 429.
     pub async fn run<H: Host>(
         &self,
         endpoint: impl AsyncFnOnce() -> GatewayResponse<H>,
@@ -78,14 +81,15 @@ impl RequestCall {
         response.unwrap_or_else(|status| GatewayResponse::Complete(gateway::call_error_response(&status)))
     }
 
-    /// Waits until the endpoint may collect the member's figures. Fails if the request is evicted in the meantime.
+    /// Waits until the endpoint may collect the member's figures. Fails if the request is evicted in the
+    /// meantime.
     pub async fn admit_report(&self) -> Result<(), Status> {
         self.call.charge_work(REPORT_UNITS);
         wait_for_turn(&self.call).await
     }
 
-    /// Waits until the endpoint may render the metrics. The reservation lasts until the response has been written, so
-    /// a client that scrapes faster than it reads is slowed down.
+    /// Waits until the endpoint may render the metrics. The reservation lasts until the response has been
+    /// written, so a client that scrapes faster than it reads is slowed down.
     ///
     /// # Errors
     ///
@@ -96,7 +100,8 @@ impl RequestCall {
         self.admit_report().await
     }
 
-    /// Charges the body of `response` until it has been written, unless it is small or belongs to a gRPC call.
+    /// Charges the body of `response` until it has been written, unless it is small or belongs to a gRPC
+    /// call.
     pub fn finish<H: Host>(self, response: GatewayResponse<H>) -> GatewayResponse<H> {
         match response {
             GatewayResponse::Complete(mut response)
@@ -118,8 +123,8 @@ pub(super) struct WorkMeter {
 }
 
 impl WorkMeter {
-    /// Records `units` of work, and charges the sum to `call` once it is as much as that of a request. The caller
-    /// must wait for [`LocalCall::poll_charged`] before it does more.
+    /// Records `units` of work, and charges the sum to `call` once it is as much as that of a request. The
+    /// caller must wait for [`LocalCall::poll_charged`] before it does more.
     pub fn add(&mut self, call: &LocalCall, units: usize) {
         self.units += units;
         if self.units >= REQUEST_UNITS {

@@ -55,8 +55,8 @@ pub trait Probe {
     /// Returns the cluster ID and the members to report at `/members`.
     fn cluster(&self) -> Cluster;
 
-    /// Brings this thread's metrics up to date, and returns the function that renders the body of `/metrics` in the
-    /// Prometheus text format 0.0.4. That function is called on a background thread.
+    /// Brings this thread's metrics up to date, and returns the function that renders the body of `/metrics`
+    /// in the Prometheus text format 0.0.4. That function is called on a background thread.
     fn metrics(&self) -> Box<dyn FnOnce() -> String + Send>;
 
     /// Returns the JSON body of `/debug/vars`.

@@ -1,7 +1,8 @@
-//! Passes a request to the status endpoints, the JSON gateway or the other endpoints, over HTTP/1 and HTTP/2 alike.
+//! Passes a request to the status endpoints, the JSON gateway or the other endpoints, over HTTP/1 and HTTP/2
+//! alike.
 //!
-//! [`respond`] is the only way to an endpoint. It needs the [`RequestCall`] of the request, so a new endpoint is
-//! charged to its client without doing anything itself.
+//! [`respond`] is the only way to an endpoint. It needs the [`RequestCall`] of the request, so a new endpoint
+//! is charged to its client without doing anything itself.
 
 use engine::error::ApiError;
 use net::grpc::{LocalCall, Status, gzip};
@@ -19,13 +20,13 @@ pub(super) trait RequestBody {
     /// Reads the body of a gateway request and charges it to `call`. Fails if it exceeds `len_max` bytes.
     async fn read(&mut self, len_max: usize, call: &LocalCall) -> Result<Vec<u8>, Status>;
 
-    /// Reads a body whose memory is too small to be charged. Returns `None` if it exceeds `len_max` bytes or the
-    /// connection breaks.
+    /// Reads a body whose memory is too small to be charged. Returns `None` if it exceeds `len_max` bytes or
+    /// the connection breaks.
     async fn read_small(&mut self, len_max: usize, call: &RequestCall) -> Option<Vec<u8>>;
 }
 
-/// The body of an HTTP/2 request. It is complete, and its stream holds its reservation until the response begins.
-/// Reserving again would make the request wait for itself.
+/// The body of an HTTP/2 request. It is complete, and its stream holds its reservation until the response
+/// begins. Reserving again would make the request wait for itself.
 impl RequestBody for Vec<u8> {
     async fn read(&mut self, len_max: usize, _: &LocalCall) -> Result<Vec<u8>, Status> {
         gateway::check_body_len(self.len(), len_max).map(|()| std::mem::take(self))
@@ -94,8 +95,8 @@ async fn call_gateway<'a, H: Host>(
     }
 }
 
-/// Handles a request that is not for the gateway or the status endpoints, performing a linearizable read if the
-/// endpoint needs one.
+/// Handles a request that is not for the gateway or the status endpoints, performing a linearizable read if
+/// the endpoint needs one.
 async fn call_endpoint(
     call: &RequestCall,
     request: &Request<'_>,

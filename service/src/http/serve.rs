@@ -1,5 +1,5 @@
-//! Serves an HTTP/1.1 connection with `hyper`, and the requests that arrive over HTTP/2. Each request is charged to
-//! its client, and is passed to the router in that client's turn.
+//! Serves an HTTP/1.1 connection with `hyper`, and the requests that arrive over HTTP/2. Each request is
+//! charged to its client, and is passed to the router in that client's turn.
 //!
 //! A connection can use any stream that implements hyper's I/O traits. It stays on one thread, so nothing
 //! needs to be `Send`. The caller enforces timeouts (see [`super::timeouts`]), because it owns the clock.
@@ -191,8 +191,8 @@ async fn respond<N: HttpBackend>(
 
 /// Responds to a request that arrived over HTTP/2, whose body has been moved to `body`.
 ///
-/// The caller must hold the call of a [`GatewayResponse::Large`] until the body is charged to the connection. If
-/// that call has a reservation, the caller must hold it until the body has been sent.
+/// The caller must hold the call of a [`GatewayResponse::Large`] until the body is charged to the connection.
+/// If that call has a reservation, the caller must hold it until the body has been sent.
 pub async fn respond_http2<N: HttpBackend>(
     request: &HttpRequest,
     mut body: Vec<u8>,
@@ -261,13 +261,15 @@ impl RequestBody for Http1Body<'_> {
 }
 
 impl Http1Body<'_> {
-    /// Passes the chunks of the body to `consume`, until the body ends or fails, or `consume` returns `false`.
+    /// Passes the chunks of the body to `consume`, until the body ends or fails, or `consume` returns
+    /// `false`.
     async fn receive(&mut self, call: &RequestCall, mut consume: impl FnMut(&[u8]) -> bool) {
         let (mut work, mut has_waited) = (WorkMeter::default(), false);
         while !self.has_ended && wait_for_turn(call.local()).await.is_ok() {
             let next = poll_fn(|context| {
                 let next = Pin::new(&mut self.incoming).poll_frame(context);
-                // A client that has sent its whole body may have closed its side, which this phase does not allow.
+                // A client that has sent its whole body may have closed its side, which this phase does not
+                // allow.
                 if next.is_pending() && !std::mem::replace(&mut has_waited, true) {
                     (self.on_phase)(RequestPhase::Body);
                 }

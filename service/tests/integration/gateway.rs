@@ -20,7 +20,7 @@ use super::node::{CLIENT_MEMORY, Member, Node};
 use super::{PUT, WINDOW, put};
 use service::http::access::AccessPolicy;
 use service::http::endpoints::{Port, Traffic};
-use service::http::gateway::{self, GatewayResponse, Host};
+use service::http::gateway::{self, GatewayResponse};
 use service::http::io::Rewind;
 use service::http::serve::serve;
 use service::{ClientMemory, LocalCaller};
@@ -94,9 +94,11 @@ impl Member {
         Member(Rc::new(RefCell::new(node)))
     }
 
-    /// Charges a new call with `bytes` bytes, without allocating them.
-    fn hold(&self, bytes: usize) -> LocalCall {
-        let call = self.call_local(PUT, Metadata::default()).unwrap();
+    /// Charges a new call of the client with the number `client` with `bytes` bytes, without allocating them.
+    fn hold(&self, client: usize, bytes: usize) -> LocalCall {
+        let caller = LocalCaller::Client(Metadata::default(), Some(([10, 0, 0, client as u8], 1).into()));
+        let now = self.0.borrow().now;
+        let call = self.0.borrow_mut().dispatcher.connections_mut().call_local(now, PUT, caller).unwrap();
         call.charge(bytes);
         self.0.borrow_mut().run_until_idle();
         call
@@ -104,7 +106,7 @@ impl Member {
 
     /// Lets other clients hold all memory except for two shares.
     fn fill_memory(&self) -> Vec<LocalCall> {
-        (2..LIMIT_BYTES / SHARE_BYTES).map(|_| self.hold(SHARE_BYTES - CALL_BYTES)).collect()
+        (2..LIMIT_BYTES / SHARE_BYTES).map(|client| self.hold(client, SHARE_BYTES - CALL_BYTES)).collect()
     }
 
     fn run<T>(&self, work: impl Future<Output = T>) -> T {
@@ -210,7 +212,7 @@ fn stream_over_the_memory_limit_ends_with_an_error_line() {
 #[test]
 fn stored_response_is_charged_until_it_is_taken_or_evicted() {
     let member = Member::with_value(1);
-    let (taken, stalled) = (member.hold(0), member.hold(0));
+    let (taken, stalled) = (member.hold(0, 0), member.hold(1, 0));
     taken.store(b"abc".to_vec());
     assert_eq!((taken.take_stored(2), taken.take_stored(2)), (Ok(b"ab".to_vec()), Ok(b"c".to_vec())));
     drop(taken);

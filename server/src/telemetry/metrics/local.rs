@@ -202,8 +202,8 @@ impl ThreadMetrics {
         }
     }
 
-    /// Flushes this thread's metrics, and returns the function that renders the body of a `/metrics` response on
-    /// any thread. The replica is described as of the latest call of [`ThreadMetrics::report_replica`].
+    /// Flushes this thread's metrics, and returns the function that renders the body of a `/metrics` response
+    /// on any thread. The replica is described as of the latest call of [`ThreadMetrics::report_replica`].
     pub fn scrape(&self, dispatcher: &Dispatcher) -> Box<dyn FnOnce() -> String + Send> {
         self.flush(dispatcher);
         let shared = Arc::clone(&self.shared);

@@ -6,9 +6,9 @@
 //! does.
 //!
 //! The request body and large responses are charged to the call, so they count against the memory limit for
-//! clients. A request that is evicted gets HTTP 429, unless its response has already started. A large body is read only
-//! after its memory has been reserved, so concurrent uploads wait for each other. Conversions on the event loop are
-//! charged as work.
+//! clients. A request that is evicted gets HTTP 429, unless its response has already started. A large body is
+//! read only after its memory has been reserved, so concurrent uploads wait for each other. Conversions on
+//! the event loop are charged as work.
 //!
 //! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
 //! `request.rs` for requests and `transcode.rs` for responses.
@@ -74,8 +74,8 @@ const INLINE_MEMORY_BYTES_MAX: usize = 192 << 10;
 /// A request of at most this many bytes is read without a reservation, like one that fits in an HTTP/2 frame.
 const UNRESERVED_LEN_MAX: usize = 16 << 10;
 
-/// The bytes that are reserved for each byte of a larger request. They cover the spare capacity of its buffer and
-/// the copies that [`json::parse_memory_bytes`] counts.
+/// The bytes that are reserved for each byte of a larger request. They cover the spare capacity of its buffer
+/// and the copies that [`json::parse_memory_bytes`] counts.
 const RESERVED_BYTES_PER_BYTE: usize = 5;
 
 /// The fixed cost of converting a message, in units of work.
@@ -84,7 +84,8 @@ const CONVERSION_UNITS: usize = 16;
 /// The number of bytes of a response message whose conversion takes one unit of work.
 const RESPONSE_BYTES_PER_UNIT: usize = 4;
 
-/// The number of bytes of [`json::parse_memory_bytes`] for which the conversion of a request takes one unit of work.
+/// The number of bytes of [`json::parse_memory_bytes`] for which the conversion of a request takes one unit
+/// of work.
 const PARSE_BYTES_PER_UNIT: usize = 16;
 
 /// The response to a gateway request, or to any other HTTP request that has been charged to its client.
@@ -153,8 +154,8 @@ fn to_json_units(message: &[u8]) -> usize {
     CONVERSION_UNITS + inline_len / RESPONSE_BYTES_PER_UNIT
 }
 
-/// Converts a response to JSON, in its client's turn. The text of a large one is measured first, so that it can be charged to `call`
-/// before it is allocated. The text stays charged.
+/// Converts a response to JSON, in its client's turn. The text of a large one is measured first, so that it
+/// can be charged to `call` before it is allocated. The text stays charged.
 async fn to_json(
     call: &LocalCall,
     method: &Method,
@@ -221,8 +222,8 @@ fn parse_units(memory_bytes: usize) -> usize {
     CONVERSION_UNITS + memory_bytes / PARSE_BYTES_PER_UNIT
 }
 
-/// Waits for the turn of the client of `call`. The `bytes` that the caller holds are charged only if it has to wait,
-/// because a higher charge would itself make it wait.
+/// Waits for the turn of the client of `call`. The `bytes` that the caller holds are charged only if it has
+/// to wait, because a higher charge would itself make it wait.
 async fn wait_for_turn_holding(call: &LocalCall, bytes: usize) -> Result<(), Status> {
     if call.poll_charged(&mut Context::from_waker(Waker::noop())).is_pending() {
         call.charge(bytes);
@@ -232,8 +233,9 @@ async fn wait_for_turn_holding(call: &LocalCall, bytes: usize) -> Result<(), Sta
 
 /// Reads a request body in full, and charges the received part to `call` while more is expected.
 ///
-/// A large body is read only after the memory for it and for its conversion has been reserved. If its length is not
-/// known, that is the memory for `len_max` bytes. `on_phase` learns whether the client or the server is waited for.
+/// A large body is read only after the memory for it and for its conversion has been reserved. If its length
+/// is not known, that is the memory for `len_max` bytes. `on_phase` learns whether the client or the server
+/// is waited for.
 ///
 /// # Errors
 ///

@@ -11,7 +11,7 @@ use crate::http_backend::{client_port, http2_request};
 /// Returns a scenario of many requests for `path` whose responses are not read.
 fn unread(path: &'static str) -> Scenario {
     Scenario::new(format!("HTTP {path}: unread responses"), move |probe, scale| {
-        for _ in 0..16 * scale {
+        for n in 1..=16 * scale {
             let token = probe.token.clone();
             probe.spawn(|member| async move {
                 let request = http2_request(path, token.as_deref());
@@ -22,8 +22,11 @@ fn unread(path: &'static str) -> Scenario {
                     pending().await
                 }
             });
+            // A task is charged from the next iteration on, and one iteration receives only so many requests.
+            if n % 16 == 0 {
+                probe.run();
+            }
         }
-        probe.run();
     })
 }
 

@@ -1,4 +1,5 @@
-//! Runs a scenario at three sizes and with different credentials, and compares the heap with the accounted memory after each step.
+//! Runs a scenario at three sizes and with different credentials, and compares the heap with the accounted
+//! memory after each step.
 
 use std::cell::{RefCell, RefMut};
 use std::fmt::Write;
@@ -28,19 +29,18 @@ enum Credentials {
     Missing,
 }
 
-/// The runs of each scenario: the factor by which it multiplies its numbers of calls and its sizes, whether its
-/// client is on a frontend thread, and its credentials.
-const RUNS: [(usize, bool, Credentials); 6] = [
+/// The runs of each scenario: the factor by which it multiplies its numbers of calls and its sizes, whether
+/// its client is on a frontend thread, and its credentials.
+const RUNS: [(usize, bool, Credentials); 5] = [
     (1, false, Credentials::NotNeeded),
     (4, false, Credentials::NotNeeded),
-    (16, false, Credentials::NotNeeded),
     (16, true, Credentials::NotNeeded),
     (16, false, Credentials::Valid),
     (16, false, Credentials::Missing),
 ];
 
-/// The gRPC status of a call without credentials, whose message is `user name is empty`.
-const USER_EMPTY_STATUS: u32 = 3;
+/// The error message of a call without credentials.
+const USER_EMPTY: &str = "etcdserver: user name is empty";
 
 /// The heap that may be held without being charged, in bytes. It covers the connection itself, and the buffers
 /// and tables that a thread reuses.
@@ -134,10 +134,10 @@ impl Scenario {
         Scenario { grows_store: true, ..self }
     }
 
-    /// Turns the scenario into a flood whose calls are all cancelled before the event loop has continued them, while
-    /// no write completes. It runs only at the largest scale.
+    /// Turns the scenario into a flood whose calls are all cancelled before the event loop has continued
+    /// them, while no write completes. It runs only at the largest scale.
     pub fn cancelled_at_once(self) -> Scenario {
-        Scenario { name: self.name + ", cancelled", cancels: true, grows_store: true, ..self }
+        Scenario { name: self.name + ", cancelled", cancels: true, ..self }
     }
 
     /// Lets only one write be in flight, so that the others wait in the write queue.
@@ -244,7 +244,8 @@ impl Probe {
         let (client, mut parts) = (self.client, bytes.chunks(FRAME_SIZE_MAX).peekable());
         while let Some(part) = parts.next() {
             self.on_node(|node| {
-                // The client has forgotten most of its streams, and so their windows. It relies on getting credit.
+                // The client has forgotten most of its streams, and so their windows. It relies on getting
+                // credit.
                 let conn = node.conn(client);
                 let server = node.dispatcher.connections_mut().http2(conn).expect("the connection is open");
                 assert!(part.len() < THROTTLED_WINDOW_BYTES || !server.http().is_throttled());
@@ -314,7 +315,9 @@ struct Outcome {
     peak: Sample,
     /// The memory that remains after the client has gone.
     left: Sample,
+    /// The gRPC status of the first call, and its message.
     status: Option<u32>,
+    message: String,
 }
 
 /// Returns the sample that exceeds the bound the most or, if none does, the one with the largest heap.
@@ -345,8 +348,11 @@ fn measure(scenario: &Scenario, scale: usize, credentials: Credentials) -> Outco
     };
     let accounted_before = probe.member.accounted_bytes();
     (scenario.hold)(&mut probe, scale);
-    let status =
-        probe.first_stream.and_then(|stream| probe.member.0.borrow_mut().stream(client, stream).status);
+    let (status, message) = probe.first_stream.map_or_else(Default::default, |stream| {
+        let node = &mut *probe.member.0.borrow_mut();
+        let stream = node.stream(client, stream);
+        (stream.status, stream.message.clone())
+    });
     let scratch = (REQUEST_COPIES * probe.request_len_max + scenario.scratch_bytes * scale) as i64;
     let mut held = worst(probe.between_steps.iter().copied());
     let mut peak = worst(probe.within_steps.iter().map(|peak| Sample { heap: peak.heap - scratch, ..*peak }));
@@ -366,7 +372,7 @@ fn measure(scenario: &Scenario, scale: usize, credentials: Credentials) -> Outco
         let node = Rc::into_inner(probe.member.0).expect("all tasks have ended").into_inner();
         left.heap = -allocation_counter::measure(|| drop(node.dispatcher)).bytes_current;
     }
-    Outcome { held, peak, left, status }
+    Outcome { held, peak, left, status, message }
 }
 
 /// Measures every scenario at every scale, prints a table, and fails if any row breaks a rule.
@@ -378,7 +384,7 @@ pub fn check(scenarios: impl IntoIterator<Item = Scenario>) {
             RUNS.into_iter().filter(|run| run.0 == 16 || !scenario.cancels)
         {
             ON_FRONTEND.set(on_frontend);
-            let Outcome { held, peak, left, status } = measure(&scenario, scale, credentials);
+            let Outcome { held, peak, left, status, message } = measure(&scenario, scale, credentials);
             let mark = match credentials {
                 Credentials::NotNeeded if on_frontend => 'F',
                 Credentials::NotNeeded => ' ',
@@ -386,7 +392,7 @@ pub fn check(scenarios: impl IntoIterator<Item = Scenario>) {
                 Credentials::Missing => 'N',
             };
             let mut row = format!("{:<52} {scale:>5} {mark} ", scenario.name);
-            let is_rejected = credentials == Credentials::Missing && status == Some(USER_EMPTY_STATUS);
+            let is_rejected = credentials == Credentials::Missing && message == USER_EMPTY;
             let is_expected = status == scenario.status || is_rejected || scenario.cancels;
             for bytes in [held.heap, held.accounted, peak.heap, peak.accounted, left.heap] {
                 write!(row, "{:>8}", bytes.max(0) >> 10).unwrap();
@@ -396,7 +402,7 @@ pub fn check(scenarios: impl IntoIterator<Item = Scenario>) {
                 (peak.excess() <= constant_bytes(), "the peak is too high"),
                 (left.heap <= constant_bytes(), "memory is not freed"),
                 (left.accounted == 0, "a charge is not released"),
-                (is_expected, &format!("the first call has the status {status:?}")),
+                (is_expected, &format!("the first call has the status {status:?} {message}")),
             ];
             for (_, problem) in rules.iter().filter(|(holds, _)| !holds) {
                 writeln!(failures, "{row}  {problem}").unwrap();

@@ -13,8 +13,8 @@ pub const LEASE: i64 = 1;
 /// The length of the value of [`large_value`] at a scale of 1.
 pub const LARGE_VALUE_BYTES: usize = 32 << 10;
 
-/// Starts a member with small files and tables, because filling them would take most of the time of the tests. If
-/// `queues_writes` is set, only one write may be in flight, and the others wait in the write queue.
+/// Starts a member with small files and tables, because filling them would take most of the time of the
+/// tests. If `queues_writes` is set, only one write may be in flight, and the others wait in the write queue.
 pub fn empty(queues_writes: bool) -> Node {
     Node::with(|config| {
         if queues_writes {

@@ -1,4 +1,5 @@
-//! Tests that HTTP requests wait for their client's share of the event loop and of the memory, instead of failing.
+//! Tests that HTTP requests wait for their client's share of the event loop and of the memory, instead of
+//! failing.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -70,7 +71,8 @@ impl Backend {
         (Box::pin(async move { serve(io, &client_port(), &backend, on_phase).await.unwrap() }), pipe, phase)
     }
 
-    /// Runs `count` iterations of the event loop and of `tasks`, and returns the results of those that complete.
+    /// Runs `count` iterations of the event loop and of `tasks`, and returns the results of those that
+    /// complete.
     fn iterate<T>(&self, count: usize, tasks: &mut Vec<Task<T>>) -> Vec<T> {
         let (mut results, context) = (Vec::new(), &mut Context::from_waker(Waker::noop()));
         for _ in 0..count {
@@ -209,7 +211,7 @@ fn concurrent_scrapes_wait_for_memory_and_leave_room_for_other_clients() {
     let [flooder, other] = Backend::pair(LIMIT_BYTES);
     flooder.holds_jobs.set(true);
     let mut flood: Vec<_> = (0..COUNT).map(|_| flooder.get(Port::Metrics, "/metrics")).collect();
-    assert_eq!(flooder.iterate(50, &mut flood), []);
+    assert_eq!(flooder.iterate(100, &mut flood), []);
     assert_eq!(flooder.jobs.get(), 2);
     let mut scrape = vec![other.get(Port::Metrics, "/metrics"), flooder.get(Port::Metrics, "/livez")];
     assert_eq!(other.iterate(5, &mut scrape), [(200, 3), (200, METRICS_BYTES)]);

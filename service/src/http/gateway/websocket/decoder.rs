@@ -23,8 +23,8 @@ pub struct Decoder {
     protocol: WebSocketContext,
     /// The total length of the fragments of an incomplete message that `protocol` holds, in bytes.
     fragment_bytes: usize,
-    /// The length that the frame headers have announced for the incomplete message so far, and whether the last
-    /// of them is among these.
+    /// The length that the frame headers have announced for the incomplete message so far, and whether the
+    /// last of them is among these.
     announced: (usize, bool),
     message_len_max: usize,
 }
@@ -63,7 +63,8 @@ impl Decoder {
         self.input.capacity() + 4 * self.fragment_bytes
     }
 
-    /// If the incomplete message is known to have more than `len` bytes, returns an upper bound on its length.
+    /// If the incomplete message is known to have more than `len` bytes, returns an upper bound on its
+    /// length.
     pub fn len_bound_beyond(&self, len: usize) -> Option<usize> {
         let (announced, is_final) = self.announced;
         (announced > len).then_some(if is_final { announced } else { self.message_len_max })

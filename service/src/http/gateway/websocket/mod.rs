@@ -48,8 +48,8 @@ const WRITE_LEN: usize = 32 << 10;
 const STEPS_PER_TURN: usize = 64;
 
 /// Serves the call that `upgrade` names on `io`, whose handshake is complete, until the call ends or the
-/// client leaves. A message from the client may have at most `message_len_max` bytes. `on_phase` learns when a
-/// large message is being read, so that a client cannot keep its reservation for ever.
+/// client leaves. A message from the client may have at most `message_len_max` bytes. `on_phase` learns when
+/// a large message is being read, so that a client cannot keep its reservation for ever.
 ///
 /// # Errors
 ///
@@ -185,7 +185,8 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
         if self.output.is_empty() { Poll::Pending } else { Poll::Ready(Ok(Event::Idle)) }
     }
 
-    /// Decodes one frame or else reads from the socket, once the charges for the input so far have been admitted.
+    /// Decodes one frame or else reads from the socket, once the charges for the input so far have been
+    /// admitted.
     fn poll_input(&mut self, context: &mut Context<'_>, call: &LocalCall) -> Poll<io::Result<Event>> {
         ready!(poll_admitted(call, context));
         let event = match self.decoder.next_frame() {
@@ -322,8 +323,8 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
     }
 }
 
-/// Polls until the charges of `call` have been admitted. That never happens after an eviction, which the call's last
-/// response reports.
+/// Polls until the charges of `call` have been admitted. That never happens after an eviction, which the
+/// call's last response reports.
 fn poll_admitted(call: &LocalCall, context: &mut Context<'_>) -> Poll<()> {
     if ready!(call.poll_charged(context)).is_ok() { Poll::Ready(()) } else { Poll::Pending }
 }
