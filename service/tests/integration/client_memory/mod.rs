@@ -4,8 +4,8 @@
 //! and a member under test runs entirely on its test's thread, so the figures are
 //! exact and repeatable. Run it with `--nocapture` to see them.
 //!
-//! `probe` takes and judges the measurements, `routes` has the scenarios of each gRPC method, `gateway` has
-//! those of the JSON gateway, and `http` has those of the other HTTP endpoints.
+//! `probe` takes and judges the measurements. The scenarios of the gRPC methods are in `routes`, those of the
+//! JSON gateway in `gateway`, and those of the other HTTP endpoints in `http`.
 //! `docs/internals/testing/client-memory.md` describes the rules.
 
 mod gateway;

@@ -18,7 +18,7 @@ use test_client::grpc::frame_message;
 use super::store;
 use crate::node::{Member, Node, ON_FRONTEND};
 
-/// What the client of a run presents.
+/// The credentials that the client of a run presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Credentials {
     /// Authentication is disabled.
