@@ -1,5 +1,6 @@
 //! Tests that the JSON gateway's requests and responses count against the memory limit for clients.
 
+mod admission;
 mod websocket;
 
 use std::cell::{Cell, RefCell};
@@ -19,7 +20,7 @@ use super::node::{CLIENT_MEMORY, Member, Node};
 use super::{PUT, WINDOW, put};
 use service::http::access::AccessPolicy;
 use service::http::endpoints::{Port, Traffic};
-use service::http::gateway::{self, GatewayResponse, Host};
+use service::http::gateway::{self, GatewayResponse};
 use service::http::io::Rewind;
 use service::http::serve::serve;
 use service::{ClientMemory, LocalCaller};
@@ -27,6 +28,9 @@ use service::{ClientMemory, LocalCaller};
 /// The memory that each of the other clients holds.
 const SHARE_BYTES: usize = 128 << 10;
 const LIMIT_BYTES: usize = 32 * SHARE_BYTES;
+
+/// The fixed charge of a local call.
+const CALL_BYTES: usize = 2 << 10;
 
 /// The socket of an HTTP/1 client that has sent its request, and that reads only while `is_reading` is set.
 #[derive(Default)]
@@ -90,9 +94,11 @@ impl Member {
         Member(Rc::new(RefCell::new(node)))
     }
 
-    /// Charges a new call with `bytes` bytes, without allocating them.
-    fn hold(&self, bytes: usize) -> LocalCall {
-        let call = self.call_local(PUT, Metadata::default()).unwrap();
+    /// Charges a new call of the client with the number `client` with `bytes` bytes, without allocating them.
+    fn hold(&self, client: usize, bytes: usize) -> LocalCall {
+        let caller = LocalCaller::Client(Metadata::default(), Some(([10, 0, 0, client as u8], 1).into()));
+        let now = self.0.borrow().now;
+        let call = self.0.borrow_mut().dispatcher.connections_mut().call_local(now, PUT, caller).unwrap();
         call.charge(bytes);
         self.0.borrow_mut().run_until_idle();
         call
@@ -100,7 +106,7 @@ impl Member {
 
     /// Lets other clients hold all memory except for two shares.
     fn fill_memory(&self) -> Vec<LocalCall> {
-        (2..LIMIT_BYTES / SHARE_BYTES).map(|_| self.hold(SHARE_BYTES)).collect()
+        (2..LIMIT_BYTES / SHARE_BYTES).map(|client| self.hold(client, SHARE_BYTES - CALL_BYTES)).collect()
     }
 
     fn run<T>(&self, work: impl Future<Output = T>) -> T {
@@ -117,7 +123,7 @@ impl Member {
 
     fn post(&self, path: &str, text: &str, stalls: bool) -> GatewayResponse<Member> {
         let upload = Upload { text: Some(Bytes::copy_from_slice(text.as_bytes())), stalls };
-        let body = async |call: &LocalCall| gateway::read_body(upload, usize::MAX, call).await;
+        let body = async |call: &LocalCall| gateway::read_body(upload, LIMIT_BYTES, call, &|_| ()).await;
         self.run(gateway::respond("POST", path, |_| None, body, self))
     }
 
@@ -206,9 +212,10 @@ fn stream_over_the_memory_limit_ends_with_an_error_line() {
 #[test]
 fn stored_response_is_charged_until_it_is_taken_or_evicted() {
     let member = Member::with_value(1);
-    let (taken, stalled) = (member.hold(0), member.hold(0));
+    let (taken, stalled) = (member.hold(0, 0), member.hold(1, 0));
     taken.store(b"abc".to_vec());
     assert_eq!((taken.take_stored(2), taken.take_stored(2)), (Ok(b"ab".to_vec()), Ok(b"c".to_vec())));
+    drop(taken);
     stalled.store(vec![0; 3 * SHARE_BYTES]);
     let others = member.fill_memory();
     assert_eq!(stalled.take_stored(1).unwrap_err().code, Code::ResourceExhausted);
@@ -241,8 +248,8 @@ fn http1_response_stays_charged_until_its_client_has_read_it() {
             assert_eq!(is_closed(), is_memory_full, "{path}");
             let is_complete = socket.received.borrow().contains(r#"dnZ2"}"#);
             assert_eq!(is_complete, !is_memory_full, "{path}");
-            // A watch that is still open remains charged for the record of its watcher.
-            let watcher_bytes = 512 * member.0.borrow().dispatcher.stats().watches.watchers;
+            // A watch that is still open remains charged for its call and for the record of its watcher.
+            let watcher_bytes = (CALL_BYTES + 512) * member.0.borrow().dispatcher.stats().watches.watchers;
             assert!(
                 charged() < others.len() * SHARE_BYTES + watcher_bytes + 100,
                 "{path}: {} bytes are charged",
