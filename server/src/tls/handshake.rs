@@ -99,12 +99,11 @@ impl Steps<'_> {
         let abandoned = async {
             loop {
                 self.tls.runtime.sleep(DISCONNECT_POLL_INTERVAL).await;
-                if let Err(failure) = check() {
-                    return Err(failure);
-                }
+                check()?;
             }
         };
-        let (_step, slot) = future::or(reserved, abandoned).await?;
+        let reserved: Result<_, HandshakeFailure> = future::or(reserved, abandoned).await;
+        let (_step, slot) = reserved?;
         check()?;
         Ok(slot.run(self.tls.runtime, work).await)
     }

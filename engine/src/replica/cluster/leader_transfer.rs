@@ -117,7 +117,7 @@ pub fn choose_transferee(
     excluded: &[MemberId],
 ) -> Option<MemberId> {
     raft.transfer_candidates()
-        .filter(|(id, _)| !excluded.contains(&id))
+        .filter(|(id, _)| !excluded.contains(id))
         .filter_map(|(id, lag)| Some((lag, liveness.reachable_since(now, id)?, id)))
         .min()
         .map(|(_, _, id)| id)

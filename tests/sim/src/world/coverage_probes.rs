@@ -79,7 +79,7 @@ impl CoverageProbes {
                 sometimes!(self.coverage, SnapshotChunkSent, true);
                 sometimes!(self.coverage, SnapshotChunkResent, is_repeated);
                 if start == Seq(0) {
-                    sometimes!(self.coverage, SnapshotRestarted, self.restarted.remove(&*to));
+                    sometimes!(self.coverage, SnapshotRestarted, self.restarted.remove(to));
                     self.receiving.insert(*to);
                 }
             }
