@@ -129,6 +129,15 @@ raft::seeded_bugs! {
     LeakClosedConnection,
     /// When clients hold too much memory, the service layer ends the calls of any connection, not the largest.
     ShrinkAnyConnection,
+    /// When clients hold too much memory, the service layer ends the calls of the largest connection, whichever
+    /// client it belongs to.
+    ShrinkLargestConnection,
+    /// All input of a connection is handled at once, without a budget.
+    UnlimitedInput,
+    /// Waiting writes and password jobs are served in order of arrival, whichever client they belong to.
+    FifoQueues,
+    /// The steps of locks and elections are charged to no client.
+    UnchargedLockSteps,
     /// An empty member votes and campaigns although a peer shows that the cluster was restored or imported.
     IgnoreRestoredPeer,
     /// An imported member has no founding.

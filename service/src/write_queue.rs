@@ -4,6 +4,8 @@
 //! keeps only a limited amount of writes in flight. Further writes wait in the call table, where they are charged
 //! to their clients, and the clients take turns at the room that becomes free.
 
+use engine::seeded::{self, Bug};
+
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 
@@ -46,6 +48,7 @@ impl WriteQueue {
 
     /// Makes a write whose message has `len` bytes wait for the turn of its client.
     pub fn push(&mut self, client: ClientId, call_key: CallKey, len: usize) {
+        let client = if seeded::is(Bug::FifoQueues) { ClientId::Unknown } else { client };
         self.waiting.push(client, (call_key, len));
     }
 

@@ -14,6 +14,7 @@ use core::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
+use engine::seeded::{self, Bug};
 use net::grpc::local::{LocalCall, LocalServer};
 use net::grpc::{self, Status, metadata};
 use net::tls::names::CertNames;
@@ -140,7 +141,7 @@ impl Connections {
                 base_client: source.client,
                 ..connection
             });
-            if !is_member {
+            if !(is_member || is_internal && seeded::is(Bug::UnchargedLockSteps)) {
                 self.admission.on_opened(&mut connection);
             }
             connection
@@ -283,6 +284,20 @@ impl Connections {
     /// Returns the bytes that a connection holds now.
     pub fn held_bytes(&self, conn: ConnId) -> usize {
         self.conns.get(conn.0).map_or(0, |connection| connection.server.memory_bytes())
+    }
+
+    /// Returns the client of each HTTP/2 connection and local call, with the bytes that it holds now. It
+    /// leaves out the member's own calls and the connections that have been evicted.
+    pub fn holdings(&self) -> impl Iterator<Item = (ClientId, usize)> {
+        let is_held = |connection: &&Connection| {
+            !(connection.is_member
+                || connection.share.is_evicted
+                || matches!(connection.server, Transport::Frontend(_)))
+        };
+        self.iter().map(|(_, connection)| connection).filter(is_held).map(|connection| {
+            let client = self.admission.client_of(connection).unwrap_or(connection.base_client);
+            (client, connection.server.memory_bytes())
+        })
     }
 
     /// Returns the client to which a connection is charged, or `None` if it is closed or not charged.

@@ -50,6 +50,8 @@ pub struct Admission {
     clients: Clients,
     memory: MemoryAccount,
     turns: InputTurns,
+    /// The units of work that all input has taken.
+    input_units: u64,
     credit: CreditPool,
     /// HTTP/2 connections whose input may continue and that the event loop has not taken yet.
     resumed: VecDeque<ConnId>,
@@ -65,6 +67,7 @@ impl Admission {
             clients: Clients::default(),
             memory: MemoryAccount::new(Arc::clone(&config.client_memory)),
             turns: InputTurns::new(config.input_units),
+            input_units: 0,
             credit: CreditPool::new(config.client_memory.limit_bytes()),
             resumed: VecDeque::new(),
             evicted: VecDeque::new(),
@@ -95,6 +98,11 @@ impl Admission {
         if self.rejections.len() < REJECTIONS_MAX {
             self.rejections.push((limit, remote));
         }
+    }
+
+    /// Returns the units of work that the input of all connections has taken so far.
+    pub fn input_units(&self) -> u64 {
+        self.input_units
     }
 
     /// Returns the exact number of bytes that are charged to the clients of this thread.
@@ -160,6 +168,7 @@ impl Admission {
         units: i64,
     ) -> bool {
         let left = connection.server.work_left().map_or(units, |left| *left);
+        self.input_units += (units - left) as u64;
         self.turns.end(connection, units - left, &mut self.clients);
         self.update_owner(connection);
         if left <= 0 {
@@ -247,6 +256,7 @@ impl Admission {
             let share = &connection.share;
             match seeded::is(Bug::ShrinkAnyConnection) {
                 true => (true, share.memory_bytes.min(1)),
+                false if seeded::is(Bug::ShrinkLargestConnection) => (true, share.memory_bytes),
                 false => (self.client_of(connection) == Some(largest), share.memory_bytes),
             }
         })?;

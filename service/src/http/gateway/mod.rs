@@ -34,6 +34,7 @@ use net::grpc::{Code, LocalCall, Metadata, Status};
 use super::charge::{WorkMeter, reserve, unless_evicted, wait_for_turn};
 use super::endpoints::Response;
 use super::serve::RequestPhase;
+pub use paths::PATHS;
 
 /// The path prefix of the gateway.
 pub(super) const ROOT: &str = "/v3/";
