@@ -8,6 +8,7 @@ use raft::seeded::Bug as RaftBug;
 
 use crate::cluster;
 use crate::directed::{self, Scenario};
+use crate::fairness;
 use crate::faults;
 use crate::operator;
 use crate::outcome::Summary;
@@ -16,7 +17,8 @@ use crate::seeds;
 /// Number of seeds to try before a bug is reported as not found.
 pub const SEEDS_MAX: u64 = 2_000;
 
-/// Number of seeds to try for a bug that has a directed scenario. The first one should be enough.
+/// Number of seeds to try for a bug that has a directed scenario or needs a fairness run. One of the first
+/// should be enough.
 const DIRECTED_SEEDS_MAX: u64 = 10;
 
 /// A seeded bug in either of the crates under test.
@@ -62,6 +64,14 @@ const OPERATOR_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::AwaitHashOfLaggingPeer),
     SeededBug::Engine(Bug::ResendOversizedSnapshot),
     SeededBug::Engine(Bug::ExportWithoutSalvage),
+];
+
+/// Bugs that only have an effect while a hostile client competes with a well-behaved one.
+const FAIRNESS_BUGS: &[SeededBug] = &[
+    SeededBug::Engine(Bug::ShrinkLargestConnection),
+    SeededBug::Engine(Bug::UnlimitedInput),
+    SeededBug::Engine(Bug::FifoQueues),
+    SeededBug::Engine(Bug::UnchargedLockSteps),
 ];
 
 /// The bugs that random faults rarely expose, each with the directed scenario that does.
@@ -158,6 +168,7 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("client memory exceeds", "client memory is limited"),
     ("all clients have gone", "client memory is released"),
     ("an ordinary client was refused", "hostile clients harm only themselves"),
+    ("an ordinary client was delayed", "delays are bounded"),
     ("exceeded its budget", "iterations are bounded"),
     ("a class is starving", "no class starves"),
     ("voted for both", "one vote per term"),
@@ -207,14 +218,16 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 /// Enables `bug` and tries up to [`SEEDS_MAX`] seeds. Returns the first failure, or `None` if all runs pass.
 ///
 /// A bug that has a directed scenario is tested with a few seeds of that scenario. A bug that needs a data
-/// loss is tested with recovery runs, one that needs an operator with operator runs, and one that needs a
-/// cluster with cluster runs. Any other bug is tested with single-member runs, and every tenth seed also
-/// tries some crash points, bit flips and lost files.
+/// loss is tested with recovery runs, one that needs an operator with operator runs, one that needs competing
+/// clients with fairness runs, and one that needs a cluster with cluster runs. Any other bug is tested with
+/// single-member runs, and every tenth seed also tries some crash points, bit flips and lost files.
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     let try_seed = if DATA_LOSS_BUGS.contains(&bug) {
         try_recovery_seed
     } else if OPERATOR_BUGS.contains(&bug) {
         try_operator_seed
+    } else if FAIRNESS_BUGS.contains(&bug) {
+        try_fairness_seed
     } else if bug.needs_cluster() {
         try_cluster_seed
     } else {
@@ -227,7 +240,8 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
         SeededBug::enable(None);
         detection
     };
-    let seeds = if bug.scenario().is_some() { DIRECTED_SEEDS_MAX } else { SEEDS_MAX };
+    let is_targeted = bug.scenario().is_some() || FAIRNESS_BUGS.contains(&bug);
+    let seeds = if is_targeted { DIRECTED_SEEDS_MAX } else { SEEDS_MAX };
     // A seed that also fails without the bug has not detected it.
     (0..seeds).find_map(|seed| run(Some(bug), seed).filter(|_| run(None, seed).is_none()))
 }
@@ -246,6 +260,11 @@ fn try_recovery_seed(seed: u64) -> Option<Detection> {
 fn try_operator_seed(seed: u64) -> Option<Detection> {
     let message = operator::run(seed).err()?;
     Some(Detection { case: format!("operator {seed}"), message })
+}
+
+fn try_fairness_seed(seed: u64) -> Option<Detection> {
+    let message = fairness::run(seed).err()?;
+    Some(Detection { case: format!("fairness {seed}"), message })
 }
 
 fn try_cluster_seed(seed: u64) -> Option<Detection> {

@@ -4,15 +4,15 @@
 //! clients may misbehave: they may leave a message unfinished, withhold flow-control credit, or stop reading
 //! from the socket. The socket has no latency.
 //!
-//! The client ignores the server's flow-control windows. The server returns credit as it reads each frame, so
-//! the windows are never exceeded at the time when it reads.
+//! A client obeys the server's flow-control windows, and interleaves the frames of its streams as Go's client
+//! does. The exception is a client that never reads: it cannot see the windows, and sends everything at once.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use engine::error::{ApiError, Code};
 use net::h2::Reason;
-use test_client::frame::{self, FrameKind, WINDOW_DEFAULT, WINDOW_MAX, setting};
+use test_client::frame::{self, FRAME_SIZE_MAX, FrameKind, WINDOW_DEFAULT, WINDOW_MAX, setting};
 use test_client::grpc::{PREFIX_LEN, frame_message};
 use test_client::{Client, Stream, StreamEnd};
 
@@ -72,6 +72,10 @@ pub struct Connection {
     client: Client,
     /// The tags of the calls in flight.
     tags: BTreeMap<u32, usize>,
+    /// The request bytes of each stream that wait for credit, each with whether they end the request.
+    unsent: BTreeMap<u32, VecDeque<(Bytes, bool)>>,
+    /// The token that new calls carry.
+    token: Option<String>,
     ended: VecDeque<EndedCall>,
     /// The number of bytes that the server has written and the client has not read.
     unread_bytes: usize,
@@ -83,13 +87,28 @@ impl Connection {
         let mut client = Client::new(&[(setting::INITIAL_WINDOW_SIZE, window)]);
         // No run receives 2 GiB, so the window of the connection never needs another update.
         client.grant(0, WINDOW_MAX - WINDOW_DEFAULT);
-        Connection { reading, window, client, tags: BTreeMap::new(), ended: VecDeque::new(), unread_bytes: 0 }
+        Connection {
+            reading,
+            window,
+            client,
+            tags: BTreeMap::new(),
+            unsent: BTreeMap::new(),
+            token: None,
+            ended: VecDeque::new(),
+            unread_bytes: 0,
+        }
+    }
+
+    /// Sets the token that later calls carry.
+    pub fn set_token(&mut self, token: Option<&str>) {
+        self.token = token.map(str::to_owned);
     }
 
     /// Starts a call of the method at `path`, and returns its stream ID. `tag` identifies the call in the
     /// [`EndedCall`].
     pub fn begin(&mut self, path: &str, tag: usize) -> u32 {
-        let stream = self.client.open_call(path, &[]);
+        let token = self.token.as_deref().map(|token| ("token", token));
+        let stream = self.client.open_call(path, token.as_slice());
         self.tags.insert(stream, tag);
         stream
     }
@@ -97,19 +116,47 @@ impl Connection {
     /// Starts a call that has a single request message, and returns its stream ID.
     pub fn call(&mut self, path: &str, tag: usize, message: &[u8]) -> u32 {
         let stream = self.begin(path, tag);
-        self.client.send_data(stream, &frame_message(message, false), true);
+        self.write(stream, frame_message(message, false), true);
         stream
     }
 
     /// Sends a request message and keeps the request stream open.
     pub fn send(&mut self, stream: u32, message: &[u8]) {
-        self.client.send_data(stream, &frame_message(message, false), false);
+        self.write(stream, frame_message(message, false), false);
     }
 
     /// Announces a message of twice the length of `half`, and sends only `half`.
     pub fn send_half(&mut self, stream: u32, half: &[u8]) {
-        let whole = frame_message(&half.repeat(2), false);
-        self.client.send_data(stream, &whole[..PREFIX_LEN + half.len()], false);
+        let mut body = frame_message(&half.repeat(2), false);
+        body.truncate(PREFIX_LEN + half.len());
+        self.write(stream, body, false);
+    }
+
+    fn write(&mut self, stream: u32, body: Vec<u8>, ends: bool) {
+        let fits = !self.unsent.contains_key(&stream) && body.len() <= self.client.send_window(stream);
+        if fits || self.reading == Reading::Never {
+            return self.client.send_data(stream, &body, ends);
+        }
+        self.unsent.entry(stream).or_default().push_back((body.into(), ends));
+        self.send_frames();
+    }
+
+    /// Sends one frame of each waiting stream in turn, for as long as any of them has credit.
+    fn send_frames(&mut self) {
+        let Connection { client, unsent, .. } = self;
+        let mut has_sent = true;
+        while std::mem::take(&mut has_sent) {
+            unsent.retain(|&stream, bodies| {
+                let (body, ends) = bodies.front_mut().expect("an empty queue is removed");
+                let part = body.split_to(body.len().min(FRAME_SIZE_MAX).min(client.send_window(stream)));
+                if !part.is_empty() {
+                    client.send_data(stream, &part, *ends && body.is_empty());
+                    has_sent = true;
+                }
+                bodies.pop_front_if(|(body, _)| body.is_empty());
+                !bodies.is_empty() && client.streams.contains_key(&stream)
+            });
+        }
     }
 
     /// Cancels a call. It produces no [`EndedCall`].
@@ -144,6 +191,11 @@ impl Connection {
         &self.client.output
     }
 
+    /// Returns whether the server has read everything that the client wants to send.
+    pub fn is_flushed(&self) -> bool {
+        self.unsent.is_empty() && self.client.output.is_empty()
+    }
+
     /// Records that the server has read the first `bytes` bytes of [`Connection::sent`].
     pub fn consume_sent(&mut self, bytes: usize) {
         self.client.output.drain(..bytes);
@@ -171,6 +223,7 @@ impl Connection {
                 _ => {}
             }
         }
+        self.send_frames();
         output.len()
     }
 

@@ -3,7 +3,7 @@
 //! An *attack* is a series of bursts of requests that follow one [`Tactic`]. All requests are valid, and none
 //! changes the store, so the checker of replies need not know about them. The writes go through the Raft log
 //! but take the branch of a transaction that only reads. [`crate::world`] decides when and where each burst
-//! is sent.
+//! is sent. The hostile clients of [`crate::fairness`] call every method instead.
 
 use bytes::Bytes;
 use engine::disk::pcg::Pcg;
@@ -67,6 +67,10 @@ pub struct Attack {
     pub tactic: Tactic,
     /// The number of bursts that remain to be sent.
     pub bursts_left: u64,
+    /// Whether the client opens a further connection for each burst.
+    pub uses_many_connections: bool,
+    /// The number of the current connection.
+    pub connection: usize,
     reading: Reading,
     window: u32,
     /// The calls on the current connection that the client may cancel.
@@ -83,6 +87,8 @@ impl Attack {
             bursts_left: 1 + rng.below(BURSTS_MAX),
             reading: [Reading::Eager, Reading::OnRequest, Reading::Never][rng.below(3) as usize],
             window: [0, 20_000, 1 << 30][rng.below(3) as usize],
+            uses_many_connections: Pcg::new(rng.clone().next_u64()).one_in(3),
+            connection: 0,
             streams: Vec::new(),
             watch_stream: None,
         }

@@ -5,7 +5,7 @@
 //! a reference model of etcd. A run uses one thread and takes all its randomness from one seed, so every
 //! failure can be reproduced.
 //!
-//! TLS, HTTP/1 and the peer transport are not simulated; the differential tests and the process tests cover them.
+//! TLS and the peer transport are not simulated; the differential tests and the process tests cover them.
 //! Running a whole system on one thread from one seed is FoundationDB's idea, and specifying the faults that
 //! each file may suffer is TigerBeetle's. `docs/internals/testing/simulator.md` describes the design and the
 //! command line.
@@ -31,6 +31,7 @@
 //! - [`cluster`] runs three or five members under network, process and disk faults.
 //! - [`directed`] steers a cluster into situations that random faults rarely produce.
 //! - [`operator`] restores, imports and wipes members. It has its own event loop and checks.
+//! - [`fairness`] attacks every method while well-behaved clients use locks, elections and the gateway.
 //! - [`faults`] injects one kind of fault at many points of a single member's run.
 //! - `bugs` checks that deliberately seeded bugs are detected. It needs the `seeded-bugs` feature.
 //!
@@ -39,6 +40,7 @@
 //! - [`world`] is the event loop. It uses a [`clock`] for each node, a [`network`] and random [`settings`].
 //! - [`workload`] generates the requests defined in [`call`], and [`wire`] converts them to protobuf.
 //! - A [`connection`] carries them to a [`service_thread`], which holds a real dispatcher.
+//! - Each thread has [`tasks`], which serve locks, elections and [`http`] connections.
 //! - [`watch_clients`] and [`hostile`] simulate the other clients.
 //!
 //! Checkers decide whether a run is correct. They report a violation as a message for the developer:
@@ -65,9 +67,11 @@ pub mod consensus;
 pub mod coverage;
 pub mod directed;
 pub mod dump;
+pub mod fairness;
 pub mod faults;
 pub mod hash;
 pub mod hostile;
+pub mod http;
 pub mod leader_stickiness;
 pub mod memory_checker;
 pub mod model;
@@ -79,6 +83,7 @@ pub mod scheduler_checker;
 pub mod seeds;
 pub mod service_thread;
 pub mod settings;
+pub mod tasks;
 pub mod trace;
 pub mod watch_clients;
 pub mod watchers;

@@ -13,7 +13,7 @@ use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
 use sim::trace::abbreviate;
 use sim::world::{RunError, World};
-use sim::{faults, operator};
+use sim::{fairness, faults, operator};
 
 /// The single-member seeds that are run when no option is given.
 const DEFAULT_SEEDS: Range<u64> = 0..200;
@@ -63,6 +63,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     operator: Option<SeedSelection>,
 
+    /// Run seeds in which hostile clients attack every method, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    fairness: Option<SeedSelection>,
+
     /// Run every directed scenario with a range of seeds, or run one scenario and print its trace
     #[arg(long, value_name = "A..B|NAME:N", value_parser = parse_directed_selection)]
     directed: Option<DirectedSelection>,
@@ -79,7 +85,7 @@ struct Args {
     bugs: Option<Option<String>>,
 }
 
-/// The value of `--cluster`, `--disk-faults`, `--recovery` or `--operator`.
+/// The value of `--cluster`, `--disk-faults`, `--recovery`, `--operator` or `--fairness`.
 #[derive(Clone, Debug)]
 enum SeedSelection {
     /// Run this seed once and print its trace.
@@ -109,6 +115,10 @@ fn main() -> ExitCode {
         Args { recovery: Some(SeedSelection::Many(seeds)), .. } => run_recoveries(seeds),
         Args { operator: Some(SeedSelection::One(seed)), .. } => print_operator_trace(seed),
         Args { operator: Some(SeedSelection::Many(seeds)), .. } => run_operators(seeds),
+        Args { fairness: Some(SeedSelection::One(seed)), .. } => {
+            print_trace(fairness::world(seed), seed, fairness::run_in)
+        }
+        Args { fairness: Some(SeedSelection::Many(seeds)), .. } => run_fairness(seeds),
         Args { directed: Some(DirectedSelection::One(scenario, seed)), .. } => {
             print_trace(directed::world(seed), seed, |world| {
                 scenario.run_in(world).map(|progress| println!("sim: {progress}"))
@@ -255,6 +265,19 @@ fn run_operators(seeds: Range<u64>) -> bool {
         println!("| {name} | {} | {} |", count(true), count(false));
     }
     println!("sim: ran {} operator seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    failed == 0
+}
+
+/// Runs a range of fairness seeds, and prints the failures. Returns whether all runs passed.
+fn run_fairness(seeds: Range<u64>) -> bool {
+    let (start, mut failed) = (Instant::now(), 0);
+    run_all(seeds.clone(), fairness::run, |seed, result| {
+        if let Err(error) = result {
+            println!("fairness {seed}: {}", abbreviate(&error));
+            failed += 1;
+        }
+    });
+    println!("sim: ran {} fairness seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
     failed == 0
 }
 

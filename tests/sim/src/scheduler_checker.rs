@@ -19,9 +19,15 @@ const WAIT_MAX: Duration = Duration::from_millis(15);
 pub struct SchedulerChecker {
     /// For each class that has a backlog, the time since which it has done no work.
     waiting_since: [Option<Instant>; Class::ALL.len()],
+    work_units: u64,
 }
 
 impl SchedulerChecker {
+    /// Returns the units of work that all classes have done in the iterations that were checked.
+    pub fn work_units(&self) -> u64 {
+        self.work_units
+    }
+
     /// Checks the iteration that began at `now` and has just ended with `wakeup`.
     ///
     /// # Errors
@@ -32,6 +38,7 @@ impl SchedulerChecker {
         for (class, waiting_since) in Class::ALL.into_iter().zip(&mut self.waiting_since) {
             let (used, used_max, work) =
                 (scheduler.used(class), scheduler.used_max(class), scheduler.take_work(class));
+            self.work_units += work;
             if used > used_max || work > u64::from(used_max) + INDIVISIBLE_UNITS_MAX {
                 return Err(format!(
                     "an iteration exceeded its budget: {class:?} may use {used_max} units, but used {used}, \

@@ -1,9 +1,10 @@
 //! A simulated server thread that serves clients: the real [`Dispatcher`] and the sockets of its connections.
 //!
-//! This module moves bytes between the two, as the server's connection tasks do. [`crate::world`] runs the
-//! thread's event loop and decides what the clients send.
+//! This module moves bytes between the two, as the server's connection tasks do, and runs the thread's
+//! [`Tasks`]. [`crate::world`] runs the thread's event loop and decides what the clients send.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Instant;
 
@@ -12,7 +13,9 @@ use engine::replica::view::ReadStore;
 use service::{ConnId, ConnKind, Dispatcher};
 
 use crate::connection::Connection;
+use crate::http::{self, HttpConnection};
 use crate::scheduler_checker::SchedulerChecker;
+use crate::tasks::Tasks;
 
 /// The DER encoding of a client certificate for the user `root`. Only its name is ever read, so the random
 /// key does not affect a run.
@@ -23,7 +26,7 @@ static ROOT_CERTIFICATE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     params.self_signed(&key).expect("the certificate can be signed").der().to_vec()
 });
 
-/// Identifies a client. A client has at most one connection to each thread.
+/// Identifies the connection of a client to a thread. Only a hostile client has more than one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientId {
     /// The key-value client with this index.
@@ -32,8 +35,25 @@ pub enum ClientId {
     Watch(usize),
     /// The client through which the simulator reads a store that it inspects.
     Inspector,
-    /// The hostile client with this index. All other clients are called *ordinary*.
-    Hostile(usize),
+    /// The well-behaved client with this index in a [fairness run](crate::fairness).
+    Scripted(usize),
+    /// A connection of a hostile client. The fields are the index of the client and the number of the
+    /// connection. All other clients are called *ordinary*.
+    Hostile(usize, usize),
+}
+
+impl ClientId {
+    /// Returns the address of the client. Each client has its own host.
+    fn address(self) -> SocketAddr {
+        let (kind, index) = match self {
+            ClientId::Kv(index) => (0, index),
+            ClientId::Watch(index) => (1, index),
+            ClientId::Inspector => (2, 0),
+            ClientId::Scripted(index) => (3, index),
+            ClientId::Hostile(index, _) => (4, index),
+        };
+        ([10, 0, kind, u8::try_from(index).expect("a run has few clients")], 5000).into()
+    }
 }
 
 /// Both ends of a connection.
@@ -46,6 +66,8 @@ pub struct Socket {
     /// Whether the server has had a reason to break off a response or a watch stream on this connection:
     /// it has replaced its store, or has had to reclaim space urgently.
     pub may_be_interrupted: bool,
+    /// Whether the dispatcher must be called even if the client has sent nothing more.
+    is_resumed: bool,
 }
 
 /// The replica thread or a frontend thread of one process.
@@ -59,12 +81,24 @@ pub struct ServiceThread {
     pub closed: Vec<(ClientId, &'static str)>,
     /// Checks the work in the thread's iterations.
     pub scheduler_checker: SchedulerChecker,
+    /// The tasks that serve Lock calls, Election calls and HTTP/1 connections.
+    pub tasks: Tasks,
+    /// The number of password jobs that have completed.
+    pub password_jobs: u64,
+    /// Whether ordinary clients present a certificate for `root`.
+    uses_root_certificate: bool,
 }
 
 impl ServiceThread {
     /// Creates a thread without connections.
-    pub fn new(config: service::Config) -> ServiceThread {
+    ///
+    /// If `uses_root_certificate` is set, the ordinary clients present a certificate for `root`. They are
+    /// then served whether or not auth is enabled, but count as one client.
+    pub fn new(config: service::Config, uses_root_certificate: bool) -> ServiceThread {
         ServiceThread {
+            tasks: Tasks::new(&config),
+            password_jobs: 0,
+            uses_root_certificate,
             dispatcher: Dispatcher::new(config),
             sockets: BTreeMap::new(),
             closed: Vec::new(),
@@ -73,8 +107,6 @@ impl ServiceThread {
     }
 
     /// Returns the connection of `client`. If there is none, it accepts the one that `connect` returns.
-    ///
-    /// The client presents a certificate for `root`, so it is served whether or not auth is enabled.
     pub fn connection(
         &mut self,
         now: Instant,
@@ -82,11 +114,27 @@ impl ServiceThread {
         connect: impl FnOnce() -> Connection,
     ) -> &mut Connection {
         let socket = self.sockets.entry(client).or_insert_with(|| {
-            let conn = self.dispatcher.connections_mut().accept(now, ConnKind::Grpc, None);
-            self.dispatcher.connections_mut().set_client_cert(conn, &ROOT_CERTIFICATE);
-            Socket { conn, client: connect(), may_be_interrupted: false }
+            let connections = self.dispatcher.connections_mut();
+            let conn = connections.accept(now, ConnKind::Grpc, Some(client.address()));
+            if self.uses_root_certificate && !matches!(client, ClientId::Hostile(..)) {
+                connections.set_client_cert(conn, &ROOT_CERTIFICATE);
+            }
+            Socket { conn, client: connect(), may_be_interrupted: false, is_resumed: false }
         });
         &mut socket.client
+    }
+
+    /// Accepts an HTTP/1 connection on which `client` has sent `request`, and returns the client's end.
+    /// Unless `reads` is set, the client never reads the response.
+    pub fn connect_http(&mut self, client: ClientId, request: Vec<u8>, reads: bool) -> HttpConnection {
+        let (connection, task) = http::connect(self.tasks.host(), client.address(), request, reads);
+        self.tasks.spawn(task);
+        connection
+    }
+
+    /// Returns the units of work that input has taken so far.
+    pub fn input_units(&mut self) -> u64 {
+        self.dispatcher.connections_mut().admission_mut().input_units()
     }
 
     /// Closes the connection of `client`, if it has one. Unread bytes are lost in both directions.
@@ -101,16 +149,21 @@ impl ServiceThread {
         self.closed.push((client, reason));
     }
 
-    /// Passes the bytes that clients have sent to the dispatcher.
+    /// Runs the tasks that are ready, and passes the bytes that clients have sent to the dispatcher.
     ///
     /// # Errors
     ///
     /// Returns [`Fatal`] if a request encounters corrupt data.
     pub fn read_sockets(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        self.tasks.run(now, &mut self.dispatcher);
+        while let Some(conn) = self.dispatcher.connections_mut().admission_mut().poll_resumed() {
+            self.sockets.values_mut().for_each(|socket| socket.is_resumed |= socket.conn == conn);
+        }
         let mut failed = Vec::new();
         for (client, socket) in &mut self.sockets {
             let mut input = socket.client.sent();
-            if input.is_empty() || !self.dispatcher.connections().wants_input(socket.conn) {
+            let is_readable = !input.is_empty() && self.dispatcher.connections().wants_input(socket.conn);
+            if !std::mem::take(&mut socket.is_resumed) && !is_readable {
                 continue;
             }
             if let Err(error) = self.dispatcher.handle_input(now, socket.conn, &mut input, store)? {
@@ -129,6 +182,9 @@ impl ServiceThread {
     ///
     /// Returns [`Fatal`] if a response encounters corrupt data.
     pub fn write_sockets(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        while let Some(call) = self.dispatcher.poll_concurrency_call() {
+            self.tasks.spawn_concurrency_call(call);
+        }
         self.flush(now, store)?;
         loop {
             self.dispatcher.run_streams(store)?;
@@ -162,6 +218,7 @@ impl ServiceThread {
 
     /// Runs the timers of the connections, and closes those that have timed out.
     pub fn handle_timeouts(&mut self, now: Instant) {
+        self.dispatcher.handle_local_timeouts(now);
         let mut failed = Vec::new();
         for (client, socket) in &self.sockets {
             if self.dispatcher.connections_mut().next_timeout(socket.conn).is_some_and(|due| due <= now)
@@ -173,9 +230,9 @@ impl ServiceThread {
         failed.into_iter().for_each(|(client, reason)| self.close(client, reason));
     }
 
-    /// Returns whether a client has sent bytes that the dispatcher is ready to read.
+    /// Returns whether a task is ready, or a client has sent bytes that the dispatcher is ready to read.
     pub fn has_input(&mut self) -> bool {
         let mut unread = self.sockets.values().filter(|socket| !socket.client.sent().is_empty());
-        unread.any(|socket| self.dispatcher.connections().wants_input(socket.conn))
+        self.tasks.has_ready() || unread.any(|socket| self.dispatcher.connections().wants_input(socket.conn))
     }
 }

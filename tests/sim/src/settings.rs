@@ -36,6 +36,12 @@ pub struct Settings {
     pub frontends: usize,
     /// The limit on the memory that each member holds for its clients, in bytes.
     client_memory_bytes: usize,
+    /// The share of each client in an event-loop iteration, in units of work.
+    pub input_units: u32,
+    /// Whether an administrator may enable auth, or may have done so in an earlier process on the same disk.
+    pub may_enable_auth: bool,
+    /// Whether disks and frontend threads respond within one iteration, and few writes may be in flight.
+    pub is_for_fairness: bool,
     /// How long a client waits for a reply. With `None` it waits until the member responds or exits.
     pub client_timeout: Option<Duration>,
     /// The mean latency of a disk operation, in microseconds.
@@ -61,7 +67,7 @@ pub struct Settings {
 }
 
 /// The maximum size of a request, in bytes.
-const REQUEST_BYTES_MAX: usize = 48 << 10;
+pub const REQUEST_BYTES_MAX: usize = 48 << 10;
 
 /// The lowest limit on client memory in runs with hostile clients, in bytes. Two bursts of an attack can reach
 /// it, and it is many times the flow-control window of an ordinary client.
@@ -89,6 +95,12 @@ impl Settings {
             disk_faults: false,
             frontends: [0, 0, 1, 2][rng.clone().below(4) as usize],
             client_memory_bytes: 512 << 20,
+            input_units: {
+                let mut forked_rng = Pcg::new(rng.clone().next_u64());
+                [24, 400, service::Config::INPUT_UNITS][forked_rng.below(3) as usize]
+            },
+            may_enable_auth: false,
+            is_for_fairness: false,
             client_timeout: None,
             disk_us: [20, 100, 1_000][rng.below(3) as usize],
             stall_one_in: 10 + rng.below(200),
@@ -167,6 +179,16 @@ impl Settings {
         self.disk_us = 20;
     }
 
+    /// Chooses the small limits of a [fairness run](crate::fairness), and removes the latencies. A call then
+    /// takes a number of iterations that depends only on the server, so the work in them measures its delay.
+    pub fn use_for_fairness(&mut self, input_units: u32, client_memory_bytes: usize) {
+        (self.is_for_fairness, self.may_enable_auth) = (true, false);
+        (self.input_units, self.client_memory_bytes) = (input_units, client_memory_bytes);
+        (self.disk_us, self.stall_one_in) = (1, u64::MAX);
+        (self.foreground_divisor, self.background_divisor) = (64, 16);
+        (self.checkpoint_entries, self.checkpoint_idle) = (1_000, Duration::from_secs(2));
+    }
+
     /// Returns the replica configuration for these settings.
     pub fn replica_config(&self) -> Config {
         let mut config = Config::new(0xc1, MemberId(FIRST_MEMBER_ID), 1);
@@ -184,6 +206,9 @@ impl Settings {
         config.raft.append_bytes_max = self.append_bytes_max.unwrap_or(config.raft.append_bytes_max);
         config.raft.inflight_count_max = self.inflight_count_max.unwrap_or(config.raft.inflight_count_max);
         config.raft.kept_entries_max = self.kept_entries_max.unwrap_or(config.raft.kept_entries_max);
+        if self.is_for_fairness {
+            (config.raft.apply_gap_max, config.raft.uncommitted_bytes_max) = (256, 1 << 20);
+        }
         config.corruption_checks = self.corruption_checks;
         config.scrub_interval = self.scrub_interval;
         if self.disk_faults {
@@ -229,7 +254,7 @@ impl Settings {
             quota_bytes: 0,
             clock: WallClock { at: now, unix_seconds: 0 },
             watch,
-            input_units: service::Config::INPUT_UNITS,
+            input_units: self.input_units,
             no_leader_timeout: Duration::from_secs(3),
             client_cert_auth: true,
             jwt: None,

@@ -72,6 +72,8 @@ impl WatchClients {
         let config = watch::Config {
             progress_interval: Duration::from_millis(1 + rng.below(progress_ms_max)),
             queue_max: 1 + rng.below(12) as usize,
+            total_queued_max: [2, 8, watch::Config::default().total_queued_max]
+                [Pcg::new(seed ^ 0x70a1).below(3) as usize],
             batch_revisions_max: 1 + rng.below(5) as u32,
             // Simulated clients stall for longer than the production limit allows, so raise the limit.
             lag: watch::LagLimits { time_max: Duration::from_secs(3600), ..watch::LagLimits::default() },
@@ -131,7 +133,7 @@ impl WatchClients {
             if thread.dispatcher.is_suspended() {
                 // The watchers will start again in the new store.
                 client.all_watchers().for_each(|watcher| watcher.compacted = None);
-            } else if socket.client.sent().is_empty() {
+            } else if socket.client.is_flushed() && thread.dispatcher.connections().wants_input(socket.conn) {
                 client.all_watchers().for_each(|watcher| _ = watcher.compacted.get_or_insert(compacted));
             }
             let (messages, status) = match socket.client.poll_ended() {

@@ -23,7 +23,8 @@ const REQUEST_ONE_IN: u64 = 12;
 pub struct Administrator {
     /// A separate generator, so that the administrator's choices do not shift the other random draws.
     rng: Pcg,
-    enabled: bool,
+    /// Whether the run has an administrator.
+    pub enabled: bool,
     /// The node that is handling the request in flight, if any.
     pending_node: Option<usize>,
     /// Whether the administrator has ever asked for auth to be enabled.

@@ -76,7 +76,7 @@ impl World {
         self.schedule(after, Event::Hostile(client));
     }
 
-    /// Sends a hostile client's next burst, or closes its connection after the last one. Selects the node
+    /// Sends a hostile client's next burst, or closes its connections after the last one. Selects the node
     /// under attack, and returns whether a process is running there.
     pub(super) fn continue_attack(&mut self, client: usize) -> bool {
         let (attack, node, thread) = self.hostile.attacks[client].take().expect("the attack is in progress");
@@ -84,9 +84,9 @@ impl World {
         if !self.is_running() {
             return false;
         }
-        let (now, id, mut attack) = (self.now(), ClientId::Hostile(client), attack);
+        let (now, mut attack) = (self.now(), attack);
         self.trace.record(format_args!(
-            "{} node {node} thread {thread} {id:?} {:?} {}\n",
+            "{} node {node} thread {thread} hostile {client} {:?} {}\n",
             self.now.as_micros(),
             attack.tactic,
             attack.bursts_left
@@ -94,9 +94,11 @@ impl World {
         let rng = &mut self.hostile.rng;
         let target = &mut self.nodes[node].process.as_mut().expect("the process runs").threads[thread];
         if attack.bursts_left == 0 || rng.one_in(12) {
-            target.disconnect(id);
+            (0..=attack.connection).for_each(|number| target.disconnect(ClientId::Hostile(client, number)));
         }
         if attack.bursts_left > 0 {
+            attack.connection += usize::from(attack.uses_many_connections);
+            let id = ClientId::Hostile(client, attack.connection);
             let connection = target.connection(now, id, || attack.connect());
             attack.send_burst(rng, connection);
             self.hostile.attacks[client] = Some((attack, node, thread));

@@ -157,7 +157,7 @@ impl World {
     pub(super) fn deliver_to_clients(&mut self, index: usize) -> Result<(), RunError> {
         let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
         let Process { threads, replica, inspection, stage, .. } = process.as_mut().expect("the process runs");
-        if self.hostile.is_enabled() {
+        if self.hostile.is_enabled() || self.settings.is_for_fairness {
             memory_checker::check_limit(threads, index).map_err(RunError::Violation)?;
         }
         let thread = &mut threads[index];
@@ -168,21 +168,24 @@ impl World {
         watch_clients.receive(thread, compacted.0).map_err(RunError::Violation)?;
         let (mut replies, mut reached) = (Vec::new(), Vec::new());
         for (client, reason) in thread.closed.drain(..) {
-            if !matches!(client, ClientId::Hostile(_)) {
+            if !matches!(client, ClientId::Hostile(..)) {
                 let message = format!("an ordinary client was refused: {client:?} was closed: {reason}");
                 return Err(RunError::Violation(message));
             }
             reached.push(CoveragePoint::HostileCallRefused);
         }
-        for (client, socket) in &mut thread.sockets {
+        // A scripted client takes its own responses.
+        for (client, socket) in
+            thread.sockets.iter_mut().filter(|(id, _)| !matches!(id, ClientId::Scripted(_)))
+        {
             while let Some(ended) = socket.client.poll_ended() {
                 match client {
                     ClientId::Kv(_) => replies.push((ended, socket.may_be_interrupted)),
                     ClientId::Inspector => inspection.response = Some(ended),
-                    ClientId::Hostile(_) if ended.status.is_err_and(|failure| failure.is_refusal()) => {
+                    ClientId::Hostile(..) if ended.status.is_err_and(|failure| failure.is_refusal()) => {
                         reached.push(CoveragePoint::HostileCallRefused);
                     }
-                    ClientId::Hostile(_) | ClientId::Watch(_) => {}
+                    ClientId::Hostile(..) | ClientId::Watch(_) | ClientId::Scripted(_) => {}
                 }
             }
         }

@@ -109,6 +109,7 @@ impl World {
     pub(super) fn wake_frontend(&mut self, index: usize) {
         if !std::mem::replace(&mut self.process().frontends[index].iteration_scheduled, true) {
             let after = [1, 30, 2_000][self.service_rng.below(3) as usize];
+            let after = if self.settings.is_for_fairness { 5 } else { after };
             let after = Duration::from_micros(1 + self.service_rng.below(after));
             self.schedule_in_process(after, ProcessEvent::Frontend(index));
         }

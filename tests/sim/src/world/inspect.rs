@@ -220,13 +220,13 @@ impl World {
 
     /// Closes all connections to the selected node, and checks that it then holds nothing for its clients.
     /// The watch clients reconnect afterwards.
-    fn disconnect_clients(&mut self) -> Result<(), RunError> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`World::step`], or a violation that says what is still held.
+    pub fn disconnect_clients(&mut self) -> Result<(), RunError> {
         let until = self.now + DRAIN_TIME_MAX;
-        self.nodes[self.selected].watch_clients.is_away = true;
-        for thread in &mut self.process().threads {
-            let clients: Vec<ClientId> = thread.sockets.keys().copied().collect();
-            clients.into_iter().for_each(|client| thread.disconnect(client));
-        }
+        self.dismiss_clients(self.selected);
         (0..self.settings.frontends).for_each(|index| self.wake_frontend(index));
         self.run_once()?;
         while let Err(message) = memory_checker::check_released(&self.process().threads) {

@@ -16,6 +16,7 @@
 //!
 //! - `clients` and `administrator` send key-value requests and auth requests.
 //! - `attacks` runs the hostile clients.
+//! - `scripted` gives the clients of a [fairness run](crate::fairness) access to the threads.
 //! - `replica_thread` and `frontend` are the event loops of a member's threads.
 //! - `reopen` replaces a member's replica when it has received a Raft snapshot.
 //! - `cluster` delivers messages and runs the recovery phase (see [`crate::cluster`]).
@@ -40,6 +41,7 @@ mod inspect;
 pub mod members;
 mod reopen;
 mod replica_thread;
+mod scripted;
 mod store_damage;
 
 use std::cmp::Reverse;
@@ -100,6 +102,8 @@ enum Event {
     Hostile(usize),
     /// The message with this delivery number arrives.
     Message(u64),
+    /// A time for which a scripted client waits has come.
+    Wakeup,
 }
 
 /// Identifies a process by its node and by the number of times that the node has started.
@@ -260,13 +264,15 @@ impl World {
 
     /// Creates one node for each disk and clock in `nodes`. No process is running yet.
     pub fn with_nodes(
-        settings: Settings,
+        mut settings: Settings,
         seed: u64,
         nodes: Vec<(MemDisk, Clock)>,
         checker: Checker,
     ) -> World {
         let mut rng = Pcg::new(seed ^ 0x5eed);
         let workload = Workload::new(&mut rng);
+        let administrator = Administrator::new(seed);
+        settings.may_enable_auth |= administrator.enabled;
         let now = checker.now;
         let node = |(index, (disk, clock)): (usize, (MemDisk, Clock))| {
             let index = index as u64;
@@ -288,7 +294,7 @@ impl World {
             rng,
             service_rng: Pcg::new(seed ^ 0xe15e),
             hostile: HostileClients::new(seed),
-            administrator: Administrator::new(seed),
+            administrator,
             wal_writes: Vec::new(),
             workload,
             settings,
@@ -382,12 +388,13 @@ impl World {
         let now = self.now();
         let node = &mut self.nodes[self.selected];
         let config = self.settings.service_config(now, node.watch_clients.config);
-        let (mut threads, mut frontends) = (vec![ServiceThread::new(config.clone())], Vec::new());
+        let new_thread = || ServiceThread::new(config.clone(), self.settings.may_enable_auth);
+        let (mut threads, mut frontends) = (vec![new_thread()], Vec::new());
         for _ in 0..self.settings.frontends {
             let read_view = replica.add_read_view()?.expect("a new replica has no apply in progress");
             frontends
                 .push(Frontend::new(read_view, threads[0].dispatcher.connections_mut().accept_frontend()));
-            threads.push_mut(ServiceThread::new(config.clone())).dispatcher.start_forwarding();
+            threads.push_mut(new_thread()).dispatcher.start_forwarding();
         }
         node.incarnation += 1;
         node.watch_clients.resume_activity();
@@ -508,6 +515,7 @@ impl World {
                     return Ok(true);
                 }
             }
+            Event::Wakeup => return Ok(true),
             Event::Message(number) => {
                 let Some(to) = self.network.receiver(number) else { return Ok(true) };
                 self.selected = to;

@@ -82,7 +82,7 @@ impl World {
     }
 
     /// Schedules the replica thread's next iteration, unless an earlier one is in the queue.
-    fn schedule_iteration(&mut self, wakeup: Wakeup) {
+    pub(super) fn schedule_iteration(&mut self, wakeup: Wakeup) {
         let after = match wakeup {
             Wakeup::Now => Duration::from_micros(5),
             Wakeup::At(due) => self.time_until(due),
@@ -158,6 +158,7 @@ impl World {
         let now = self.now();
         let Process { threads, password_job, replica, .. } = self.process();
         let result = password_job.take().expect("a password job is running").run(BCRYPT_COST, [0; 16]);
+        threads[0].password_jobs += 1;
         Ok(threads[0].dispatcher.on_password(now, result, replica)?)
     }
 }

@@ -6,6 +6,7 @@
 mod data_loss;
 mod directed;
 mod disks;
+mod fairness;
 mod members;
 mod operator;
 mod random_runs;
