@@ -392,6 +392,12 @@ impl LocalServer {
         self.shared.borrow().is_dropped
     }
 
+    /// Records that the call was taken from [`ReadyCalls`]. The caller's next action then makes it ready again,
+    /// even if the call has to wait for its turn.
+    pub fn on_polled(&mut self) {
+        self.shared.borrow_mut().is_ready = false;
+    }
+
     /// Returns the units of work that may still be spent in this turn, for the service layer to lower.
     pub fn work_left(&mut self) -> &mut i64 {
         &mut self.work_left

@@ -146,6 +146,8 @@ impl Connections {
             }
             connection
         });
+        // The caller may wait for its client without ever using the call.
+        self.account(ConnId(key));
         Ok((ConnId(key), opened.expect("the slot map has called the closure")))
     }
 

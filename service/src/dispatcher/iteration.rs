@@ -178,6 +178,8 @@ impl Dispatcher {
         for _ in 0..self.open.connections.local().ready_count() {
             let Some(conn) = self.open.connections.local_mut().poll_ready() else { break };
             let Some(Transport::Local(server, _)) = self.open.connections.server(conn) else { continue };
+            // The memory that the caller adds while the call is paused must be accounted too.
+            server.on_polled();
             if server.is_dropped() {
                 self.open.close(conn);
             } else {
