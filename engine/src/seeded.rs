@@ -129,8 +129,8 @@ raft::seeded_bugs! {
     LeakClosedConnection,
     /// When clients hold too much memory, the service layer ends the calls of any connection, not the largest.
     ShrinkAnyConnection,
-    /// When clients hold too much memory, the service layer ends the calls of the largest connection, whichever
-    /// client it belongs to.
+    /// When clients hold too much memory, the service layer ends the calls of the largest connection,
+    /// whichever client it belongs to.
     ShrinkLargestConnection,
     /// All input of a connection is handled at once, without a budget.
     UnlimitedInput,

@@ -392,8 +392,8 @@ impl LocalServer {
         self.shared.borrow().is_dropped
     }
 
-    /// Records that the call was taken from [`ReadyCalls`]. The caller's next action then makes it ready again,
-    /// even if the call has to wait for its turn.
+    /// Records that the call was taken from [`ReadyCalls`]. The caller's next action then makes it ready
+    /// again, even if the call has to wait for its turn.
     pub fn on_polled(&mut self) {
         self.shared.borrow_mut().is_ready = false;
     }

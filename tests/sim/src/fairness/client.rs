@@ -14,8 +14,8 @@ use crate::{http, wire};
 /// The flow-control window of a client's streams, in bytes.
 const WINDOW: u32 = 64 << 10;
 
-/// The kind of wait that a call has, which determines its longest delay. No bound depends on how much the
-/// hostile clients send. Every call must also end within [`WAIT_MAX`].
+/// The kind of wait that a call has, which determines its longest delay. Every call must also end within
+/// [`WAIT_MAX`].
 #[derive(Clone, Copy, Debug)]
 pub enum Bound {
     /// The call needs only a turn of its own thread.
@@ -37,9 +37,14 @@ const TURN_INPUT_UNITS_MAX: u64 = 5_000;
 /// hostile client at the log, which is 256 small writes long.
 const STEP_INPUT_UNITS_MAX: u64 = 40_000;
 
-/// The most work under the scheduler during each step. It includes applying those writes, and indivisible
+/// The most work under the scheduler while a call waits that needs only a turn. It covers a few indivisible
 /// pieces of background work.
-const STEP_SCHEDULED_UNITS_MAX: u64 = 150_000;
+const TURN_SCHEDULED_UNITS_MAX: u64 = 50_000;
+
+/// The most work under the scheduler during each step of another call. The turns at the log are measured in
+/// bytes, so each of the hostile writes above may be a transaction that reads the keys of all contenders for
+/// a lock.
+const STEP_SCHEDULED_UNITS_MAX: u64 = 2_000_000;
 
 /// The most password jobs that may complete during a login: the running one, its own, and one for the user
 /// and for the address of each hostile client.
@@ -74,7 +79,7 @@ impl Work {
     fn is_within(self, bound: Bound) -> bool {
         let Work { input_units, scheduled_units, password_jobs } = self;
         match bound {
-            Bound::Turn => input_units <= TURN_INPUT_UNITS_MAX && scheduled_units <= STEP_SCHEDULED_UNITS_MAX,
+            Bound::Turn => input_units <= TURN_INPUT_UNITS_MAX && scheduled_units <= TURN_SCHEDULED_UNITS_MAX,
             Bound::Steps(steps) => {
                 input_units <= steps * STEP_INPUT_UNITS_MAX
                     && scheduled_units <= steps * STEP_SCHEDULED_UNITS_MAX

@@ -81,10 +81,13 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
     let run = Run { world: RefCell::new(world), rng: RefCell::new(rng) };
     run.block_on(run_episodes(&run))?;
     let world = run.world.into_inner();
-    (0..world.nodes()).try_for_each(|node| {
+    for node in 0..world.nodes() {
         world.select_node(node);
-        world.disconnect_clients()
-    })
+        world.disconnect_clients()?;
+        // The watch clients have no credentials, so they must not reconnect while the next member is checked.
+        world.dismiss_clients(node);
+    }
+    Ok(())
 }
 
 async fn run_episodes(run: &Run<'_>) -> Result<(), RunError> {

@@ -4,5 +4,5 @@ use sim::{fairness, seeds};
 
 #[test]
 fn fairness_run_passes_and_is_deterministic() {
-    seeds::check_deterministic(0, fairness::run).unwrap();
+    seeds::check_deterministic(3, fairness::run).unwrap();
 }
