@@ -52,6 +52,12 @@ impl<T> FairQueue<T> {
         self.order.front().copied()
     }
 
+    /// Returns the current client and its oldest item.
+    pub fn peek(&self) -> Option<(ClientId, &T)> {
+        let client = self.current()?;
+        Some((client, self.queues[&client].front()?))
+    }
+
     /// Adds an item after the other items of its client. A client without items gets the last turn.
     pub fn push(&mut self, client: ClientId, item: T) {
         self.queue_for_new_item(client).push_back(item);

@@ -2,7 +2,10 @@
 //!
 //! The Raft log is first-in, first-out, and rejects proposals when too many are pending. The member therefore
 //! keeps only a limited amount of writes in flight. Further writes wait in the call table, where they are charged
-//! to their clients, and the clients take turns at the room that becomes free.
+//! to their clients, and the clients take turns at the room that becomes free. A waiting write times out only if
+//! no other write is applied for as long as the request timeout, for example because there is no quorum.
+
+use std::time::Instant;
 
 use engine::seeded::{self, Bug};
 
@@ -23,8 +26,10 @@ pub struct WriteQueue {
     in_flight: usize,
     /// The total length of their messages.
     in_flight_bytes: usize,
-    /// The waiting calls with the lengths of their messages. Some of them may have ended.
-    waiting: FairQueue<(CallKey, usize)>,
+    /// The waiting calls with the lengths of their messages and their arrival times. Some of them may have ended.
+    waiting: FairQueue<(CallKey, usize, Instant)>,
+    /// The last time at which a write of this member was applied.
+    applied_at: Option<Instant>,
     /// The bytes that the current client has used of its turn.
     turn_bytes: usize,
 }
@@ -47,21 +52,28 @@ impl WriteQueue {
     }
 
     /// Makes a write whose message has `len` bytes wait for the turn of its client.
-    pub fn push(&mut self, client: ClientId, call_key: CallKey, len: usize) {
+    pub fn push(&mut self, now: Instant, client: ClientId, call_key: CallKey, len: usize) {
         let client = if seeded::is(Bug::FifoQueues) { ClientId::Unknown } else { client };
-        self.waiting.push(client, (call_key, len));
+        self.waiting.push(client, (call_key, len, now));
     }
 
-    /// Returns the next call that may propose its write.
-    pub fn pop(&mut self, capacity: (usize, usize)) -> Option<CallKey> {
+    /// Returns the next call that may propose its write, and the time since which it has waited without any write
+    /// being applied.
+    pub fn pop(&mut self, capacity: (usize, usize)) -> Option<(CallKey, Instant)> {
         let client = self.waiting.current().filter(|_| self.has_room(capacity))?;
-        let (call_key, len) = self.waiting.take()?;
+        let (call_key, len, queued_at) = self.waiting.take()?;
         self.turn_bytes += len + WRITE_OVERHEAD_BYTES;
         if self.turn_bytes >= TURN_BYTES || self.waiting.current() != Some(client) {
             self.turn_bytes = 0;
             self.waiting.end_turn(client);
         }
-        Some(call_key)
+        Some((call_key, self.applied_at.map_or(queued_at, |applied_at| applied_at.max(queued_at))))
+    }
+
+    /// Records that a write has been applied, which is progress for all that wait.
+    #[inline]
+    pub fn on_applied(&mut self, now: Instant) {
+        self.applied_at = Some(now);
     }
 
     /// Records that a write whose message has `len` bytes has been proposed.
@@ -89,16 +101,18 @@ mod tests {
     #[test]
     fn waiting_clients_get_equal_numbers_of_bytes_as_room_becomes_free() {
         let (mut queue, capacity) = (WriteQueue::default(), (1000, 1 << 20));
+        let now = Instant::now();
         let call = |number: u64| CallKey::from_map_key((1, number));
         assert!(queue.admits(capacity));
         queue.on_proposed(1 << 20);
         assert!(!queue.admits(capacity));
-        (0..10).for_each(|number| queue.push(ClientId::named("large"), call(number), TURN_BYTES));
-        (100..400).for_each(|number| queue.push(ClientId::named("small"), call(number), 0));
+        (0..10).for_each(|number| queue.push(now, ClientId::named("large"), call(number), TURN_BYTES));
+        (100..400).for_each(|number| queue.push(now, ClientId::named("small"), call(number), 0));
         assert_eq!(queue.pop(capacity), None);
         queue.on_completed(1 << 20);
         assert!(queue.is_ready(capacity) && !queue.admits(capacity), "a new write must not overtake");
-        let order: Vec<u64> = std::iter::from_fn(|| queue.pop(capacity)).map(|key| key.map_key().1).collect();
+        let order: Vec<u64> =
+            std::iter::from_fn(|| queue.pop(capacity)).map(|(key, _)| key.map_key().1).collect();
         let expected = (0..1).chain(100..356).chain(1..2).chain(356..400).chain(2..10);
         assert_eq!(order, expected.collect::<Vec<u64>>());
     }

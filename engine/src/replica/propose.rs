@@ -284,6 +284,11 @@ impl Replica {
         (raft.apply_gap_max.div_ceil(8) as usize, raft.uncommitted_bytes_max.div_ceil(8) as usize)
     }
 
+    /// Returns the time after which a write that has no outcome fails with [`ApiError::Timeout`].
+    pub fn request_timeout(&self) -> std::time::Duration {
+        self.config.request_timeout
+    }
+
     /// Checks that `principal` has the credentials that `write` needs, so that a write without them need not be
     /// proposed. The permissions of a valid user are checked only when the write is applied. `message_len` is the
     /// size in bytes of the client's message.

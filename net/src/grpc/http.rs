@@ -160,6 +160,10 @@ impl HttpRequests {
         let room = len_max + 1 - len;
         let missing = http.body_left(call.0).map_or(room, |left| left.min(room as u64) as usize);
         http.expect_data(call.0, missing, len + missing);
+        if missing == 0 {
+            // nghttp2 does not send even the empty frame that ends the stream while the window is closed.
+            http.expect_small_message(call.0);
+        }
     }
 
     /// Returns whether the body of a request has not ended.

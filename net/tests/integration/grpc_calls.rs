@@ -547,6 +547,18 @@ fn http_request_is_reported_when_its_body_is_complete() {
     assert!(!client.server.push_http_body(range.call, b"more"), "the response has already ended");
 }
 
+/// nghttp2 sends no DATA frame at all while the window of the stream is closed.
+#[test]
+fn throttled_http_request_has_credit_left_for_the_frame_that_ends_it() {
+    let mut client = Client::serving_http();
+    client.server.http().manage_credit(1 << 20);
+    client.server.http().throttle(client.now);
+    let json = [("content-type", "application/json"), ("content-length", "1024")];
+    let head = client.headers(1, "/v3/kv/put", &json, 0);
+    client.feed(&[head, data(1, &[b' '; 1024], 0)].concat());
+    assert!(client.transcript().contains("< window 1 +"));
+}
+
 /// A reset releases the body's memory, and an oversized body is cut off.
 #[test]
 fn http_request_bodies_use_bounded_memory() {

@@ -36,8 +36,7 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
 ) {
     let context = &*endpoints.host.handler.connections().context;
     let body = std::mem::take(&mut request.body);
-    if !body.is_empty() && gateway::path_of(&request.target).is_none() {
-        // A scrape reserves memory, and must not wait for the reservation of its own body.
+    if !body.is_empty() && !gateway::keeps_reservation(&request.target) {
         context.state.borrow_mut().dispatcher.connections_mut().http(conn).release_credit(request.call);
         context.wake();
     }

@@ -299,12 +299,15 @@ impl Transport {
         }
     }
 
-    /// Returns how many bytes have arrived of the next request that waits for credit, or `None` if none waits.
+    /// Returns the next request that waits for credit.
     #[inline]
-    pub fn received_of_next_request(&mut self) -> Option<usize> {
+    pub fn next_credit_request(&mut self) -> Option<net::h2::CreditRequest> {
         match self {
-            Http2(server) => server.http().next_credit_request().map(|request| request.received_bytes),
-            Local(local, _) => (local.reservation().0 > 0).then_some(0),
+            Http2(server) => server.http().next_credit_request(),
+            Local(local, _) => {
+                let (message_bytes, _) = local.reservation();
+                (message_bytes > 0).then_some(net::h2::CreditRequest { message_bytes, received_bytes: 0 })
+            }
             Frontend(_) => None,
         }
     }

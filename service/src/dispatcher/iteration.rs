@@ -54,10 +54,16 @@ impl Dispatcher {
         self.handle_local_input(now, replica)?;
         self.decode_units = 0;
         while self.decode_units < QUEUED_WRITES_UNITS_MAX
-            && let Some(call_key) = self.writes.pop(replica.write_capacity())
+            && let Some((call_key, stalled_since)) = self.writes.pop(replica.write_capacity())
         {
             self.decode_units += QUEUED_WRITE_UNITS;
-            self.resume_call(now, call_key, Ok(None), replica)?;
+            let has_expired = now >= stalled_since + replica.request_timeout();
+            self.resume_call(
+                now,
+                call_key,
+                if has_expired { Err(ApiError::Timeout) } else { Ok(None) },
+                replica,
+            )?;
         }
         if replica.needs_oldest_pin() {
             replica.set_oldest_pin(self.oldest_pin(now));
@@ -96,7 +102,9 @@ impl Dispatcher {
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
     pub fn serve_closed(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         replica.scheduler().begin(now, 0);
-        self.handle_local_input(now, replica)
+        self.handle_local_input(now, replica)?;
+        self.open.balance_memory();
+        Ok(())
     }
 
     /// Begins an iteration on a frontend thread: continues reads and watches on the latest version.

@@ -617,7 +617,7 @@ impl Dispatcher {
             && stage != Stage::Proposing
             && *caller != Caller::Member
         {
-            self.writes.push(caller.client(step.source.client), call_key, message.len());
+            self.writes.push(now, caller.client(step.source.client), call_key, message.len());
             calls.insert(call_key, CallState::Held(step.hold(Stage::Proposing)));
             return Some(Outcome::Waiting(Some(Resource::Proposals)));
         }
@@ -683,7 +683,10 @@ impl Dispatcher {
     /// Returns [`Fatal`] if stored data that the call needs is corrupt.
     pub fn on_event(&mut self, now: Instant, event: Event, store: &mut impl ReadStore) -> Result<(), Fatal> {
         let (id, result, lease_reply, timings) = match event {
-            Event::Applied { call, result, timings } => (call, result.map(Some), None, timings),
+            Event::Applied { call, result, timings } => {
+                self.writes.on_applied(now);
+                (call, result.map(Some), None, timings)
+            }
             Event::Resume { call } => {
                 (call, Ok(None), None, WriteTimings { submitted_at: Some(now), durable_at: None })
             }

@@ -187,21 +187,79 @@ fn throttled_connection_keeps_its_streams_going_and_gets_its_window_back() {
     });
 }
 
+/// Starts three puts of 1 MB that never continue.
+fn stall_uploads(node: &mut Node, host: u8) {
+    let prefix = [&[0][..], &1_000_000u32.to_be_bytes(), &[0]].concat();
+    let client = connect(node, host);
+    for _ in 0..3 {
+        let stream = node.open_stream(client, PUT, &[]);
+        node.push_body(client, stream, &prefix, false);
+    }
+}
+
+#[test]
+fn client_within_its_equal_part_does_not_wait_for_the_stalled_uploads_of_others() {
+    on_both_threads(|| {
+        limit_memory(8 << 20);
+        let mut node = Node::new();
+        (10..20).for_each(|host| stall_uploads(&mut node, host));
+        let client = connect(&mut node, 1);
+        let uploads = start_uploads(&mut node, client, 20, 50_000);
+        node.run_until_idle();
+        assert_succeeded(&mut node, client, &uploads);
+    });
+}
+
+#[test]
+fn stalled_upload_delays_another_connection_of_its_client_by_a_second() {
+    on_both_threads(|| {
+        limit_memory(8 << 20);
+        let mut node = Node::new();
+        (0..if ON_FRONTEND.get() { 1 } else { 2 }).for_each(|_| stall_uploads(&mut node, 1));
+        let client = connect(&mut node, 1);
+        let uploads = start_uploads(&mut node, client, 1, 100_000);
+        node.run_until_idle();
+        assert_eq!(ended(&mut node, client, &uploads), 0);
+        node.advance_time(Duration::from_secs(1));
+        node.run_until_idle();
+        assert_succeeded(&mut node, client, &uploads);
+    });
+}
+
+#[test]
+fn only_requests_that_cannot_wait_for_other_clients_keep_their_reservation_over_http2() {
+    let keeps = service::http::gateway::keeps_reservation;
+    assert!(keeps("/v3/kv/put") && keeps("/v3beta/election/proclaim?a=b"));
+    for target in ["/v3/lock/lock", "/v3/election/campaign?a=b", "/v3/lock/%6cock", "/v3/none", "/metrics"] {
+        assert!(!keeps(target), "{target}");
+    }
+}
+
+#[test]
+fn queued_writes_time_out_together_if_nothing_is_applied() {
+    on_both_threads(|| {
+        let mut node = Node::with(|config| config.raft.uncommitted_bytes_max = 64 << 10);
+        let client = connect(&mut node, 1);
+        node.block_wal(true);
+        let writes = burst(&mut node, client, PUT, &[], &put("a", &"v".repeat(2000)), 30);
+        node.run_until_idle();
+        node.advance_time(Duration::from_secs(8));
+        node.run_until_idle();
+        for stream in writes {
+            let timed_out = failure(14, "etcdserver: request timed out");
+            assert_eq!(node.take_response::<()>(client, stream), Err(timed_out));
+        }
+    });
+}
+
 #[test]
 fn clients_that_reserve_memory_and_stall_do_not_shut_others_out() {
     on_both_threads(|| {
         limit_memory(8 << 20);
         let mut node = Node::new();
-        let prefix = [&[0][..], &1_000_000u32.to_be_bytes(), &[0]].concat();
-        for host in 10..20 {
-            let offender = connect(&mut node, host);
-            for _ in 0..3 {
-                let stream = node.open_stream(offender, PUT, &[]);
-                node.push_body(offender, stream, &prefix, false);
-            }
-        }
+        (10..20).for_each(|host| stall_uploads(&mut node, host));
         let client = connect(&mut node, 1);
-        let uploads = start_uploads(&mut node, client, 1, 100_000);
+        let uploads = start_uploads(&mut node, client, 1, 900_000);
         for _ in 0..2 {
             node.run_until_idle();
             node.advance_time(Duration::from_secs(1));

@@ -77,7 +77,6 @@ impl WatchClients {
             batch_revisions_max: 1 + rng.below(5) as u32,
             // Simulated clients stall for longer than the production limit allows, so raise the limit.
             lag: watch::LagLimits { time_max: Duration::from_secs(3600), ..watch::LagLimits::default() },
-            ..watch::Config::default()
         };
         WatchClients {
             rng,

@@ -5,6 +5,9 @@
 //! divided equally among the threads for this purpose. One client may reserve half of its thread's pool, and one
 //! connection half of that. Each limit may be exceeded by one request, so that a request of any size can be
 //! received. Further requests wait on their client's host, and the clients take turns as reservations end.
+//!
+//! Slow uploads can keep the pool full for a long time. A client may therefore always reserve an *equal part*: the
+//! size of the pool divided by one more than the number of clients that have reservations.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +20,8 @@ use crate::memory::MemoryAccount;
 /// The most that one connection may reserve, in bytes. It is well below the limit on a connection's memory.
 const CONNECTION_BYTES_MAX: usize = 16 << 20;
 
-/// If no credit has been granted for this long, every waiting client without a reservation gets one. Clients
-/// that reserve memory and then stall can therefore not shut the others out.
+/// If the pool has had no room for this long, each waiting client may get one reservation beyond it. Requests
+/// that reserve memory and then stall can therefore not shut out those that are larger than an equal part.
 const STALL_TIME: Duration = Duration::from_secs(1);
 
 /// The reservations of one thread, and the connections that wait for one.
@@ -27,14 +30,16 @@ pub struct CreditPool {
     /// The memory limit of all threads together, in bytes.
     limit_bytes: usize,
     reserved_bytes: usize,
+    /// The number of clients that have reservations.
+    holders: usize,
     /// The connections that need credit. Some of them may have closed, or no longer need it.
     waiting: FairQueue<ConnId>,
     /// Whether anything has changed since no waiting connection could be granted credit.
     has_changed: bool,
-    /// The time since which connections have been waiting without any grant.
+    /// The time since which connections have been waiting without any grant from the pool.
     stalled_since: Option<Instant>,
-    /// Whether that has lasted for [`STALL_TIME`].
-    is_stalled: bool,
+    /// After that has lasted for [`STALL_TIME`], the number of waiting clients that have yet to be considered.
+    stall_turns: usize,
 }
 
 impl CreditPool {
@@ -42,10 +47,11 @@ impl CreditPool {
         CreditPool {
             limit_bytes,
             reserved_bytes: 0,
+            holders: 0,
             waiting: FairQueue::default(),
             has_changed: false,
             stalled_since: None,
-            is_stalled: false,
+            stall_turns: 0,
         }
     }
 
@@ -63,14 +69,16 @@ impl CreditPool {
                 old <= client.reserved_bytes && client.reserved_bytes <= self.reserved_bytes,
                 "{old} bytes of {client:?}"
             );
+            self.holders -= usize::from(client.reserved_bytes > 0);
             client.reserved_bytes = client.reserved_bytes - old + bytes;
+            self.holders += usize::from(client.reserved_bytes > 0);
             self.reserved_bytes = self.reserved_bytes - old + bytes;
             self.has_changed |= bytes < old;
         }
     }
 
-    /// Grants the credit that a connection's input has asked for if that overtakes no client, and otherwise
-    /// throttles the connection.
+    /// Grants the credit that a connection's input has asked for if that is within its client's equal part or
+    /// overtakes no client. Otherwise it throttles the connection.
     #[inline]
     pub fn on_input(
         &mut self,
@@ -81,11 +89,12 @@ impl CreditPool {
     ) {
         let Some(client) = connection.share.client.map(|client| &mut clients[client]) else { return };
         let mut is_waiting = false;
-        while !is_waiting && connection.server.received_of_next_request().is_some() {
+        while !is_waiting && let Some(request) = connection.server.next_credit_request() {
             self.record(&mut connection.share, client, connection.server.reserved_bytes());
-            is_waiting = self.may_grant()
+            let is_due = self.is_within_equal_part(client, request.message_bytes, memory)
+                || !self.may_grant() && self.has_room(client, memory);
+            is_waiting = !is_due
                 || self.waiting.contains(client.id)
-                || !self.has_room(client, memory)
                 || connection.share.reserved_bytes >= self.connection_bytes_max(memory);
             if !is_waiting {
                 connection.server.grant_credit(false);
@@ -110,28 +119,29 @@ impl CreditPool {
     /// Queues a connection if it needs credit. Returns whether its input has stopped waiting for credit.
     #[inline]
     pub fn update_queue(&mut self, conn: ConnId, connection: &mut Connection, clients: &Clients) -> bool {
-        let (received, share) = (connection.server.received_of_next_request(), &mut connection.share);
-        if let (Some(received), Some(client)) = (received, share.client)
+        let (request, share) = (connection.server.next_credit_request(), &mut connection.share);
+        if let (Some(request), Some(client)) = (request, share.client)
             && !share.is_credit_queued
             && share.reserved_bytes < share.reserved_bytes_max
         {
             (share.is_credit_queued, self.has_changed) = (true, true);
             // What arrived before the connection was throttled already takes memory, so it is completed first.
-            match received > 2 * net::h2::THROTTLED_WINDOW_BYTES {
+            match request.received_bytes > 2 * net::h2::THROTTLED_WINDOW_BYTES {
                 true => self.waiting.push_front(clients[client].id, conn),
                 false => self.waiting.push(clients[client].id, conn),
             }
         }
-        (received.is_none() || share.reserved_bytes > 0) && std::mem::take(&mut share.awaits_credit)
+        (request.is_none() || share.reserved_bytes > 0) && std::mem::take(&mut share.awaits_credit)
     }
 
     /// Notes whether the waiting connections have made progress. It is called in every iteration.
     #[inline]
     pub fn check_progress(&mut self, now: Instant) {
         if self.waiting.is_empty() {
-            (self.stalled_since, self.is_stalled) = (None, false);
+            (self.stalled_since, self.stall_turns) = (None, 0);
         } else if now >= *self.stalled_since.get_or_insert(now) + STALL_TIME {
-            (self.stalled_since, self.is_stalled, self.has_changed) = (Some(now), true, true);
+            (self.stalled_since, self.has_changed) = (Some(now), true);
+            self.stall_turns = self.waiting.client_count();
         }
     }
 
@@ -148,32 +158,52 @@ impl CreditPool {
         }
         let mut skipped = 0;
         while skipped < self.waiting.client_count()
-            && (self.is_stalled || self.reserved_bytes < self.pool_bytes(memory))
-            && let Some(id) = self.waiting.current()
+            && let Some((id, &conn)) = self.waiting.peek()
         {
-            let is_due = |client: &mut Client| {
-                self.has_room(client, memory) || self.is_stalled && client.reserved_bytes == 0
-            };
-            if !clients.find(id).is_none_or(is_due) {
-                self.waiting.end_turn(id);
-                skipped += 1;
+            let Some(connection) = table.get_mut(conn.0) else {
+                self.waiting.take();
                 continue;
-            }
-            let conn = self.waiting.pop()?;
-            let Some(connection) = table.get_mut(conn.0) else { continue };
-            assert!(
-                std::mem::take(&mut connection.share.is_credit_queued),
-                "{conn:?} did not wait for credit"
-            );
+            };
+            assert!(connection.share.is_credit_queued, "{conn:?} did not wait for credit");
             connection.share.reserved_bytes_max = self.connection_bytes_max(memory);
-            if connection.share.reserved_bytes < connection.share.reserved_bytes_max {
+            let is_full = connection.share.reserved_bytes >= connection.share.reserved_bytes_max;
+            if let Some(request) = connection.server.next_credit_request().filter(|_| !is_full) {
+                let is_due = self.take_turn(clients.find(id).as_deref(), request.message_bytes, memory);
+                if !is_due {
+                    self.waiting.end_turn(id);
+                    skipped += 1;
+                    continue;
+                }
                 connection.server.grant_credit(true);
-                self.stalled_since = None;
+                self.waiting.pop();
+            } else {
+                self.waiting.take();
             }
+            connection.share.is_credit_queued = false;
             return Some(conn);
         }
-        (self.has_changed, self.is_stalled) = (false, false);
+        (self.has_changed, self.stall_turns) = (false, 0);
         None
+    }
+
+    /// Returns whether the client whose turn it is may reserve `bytes` more bytes.
+    fn take_turn(&mut self, client: Option<&Client>, bytes: usize, memory: &MemoryAccount) -> bool {
+        let is_stalled = self.stall_turns > 0;
+        self.stall_turns -= usize::from(is_stalled);
+        let Some(client) = client.filter(|client| !self.has_room(client, memory)) else {
+            self.stalled_since = None;
+            return true;
+        };
+        // Reservations take no memory until their requests arrive, so stalled ones leave room for more.
+        let has_spare_memory =
+            memory.used_bytes() < self.limit_bytes / 4 && client.reserved_bytes < 2 * self.pool_bytes(memory);
+        self.is_within_equal_part(client, bytes, memory)
+            || is_stalled && (client.reserved_bytes == 0 || has_spare_memory)
+    }
+
+    fn is_within_equal_part(&self, client: &Client, bytes: usize, memory: &MemoryAccount) -> bool {
+        let part_bytes = self.pool_bytes(memory) / (self.holders + 1).max(2);
+        client.reserved_bytes + bytes <= part_bytes.min(2 * self.connection_bytes_max(memory))
     }
 
     fn pool_bytes(&self, memory: &MemoryAccount) -> usize {

@@ -157,8 +157,8 @@ impl Admission {
     }
 
     /// Charges the work that a connection has spent of the `units` from [`Admission::begin_input`], and pauses it
-    /// if none is left. Also grants or withholds the credit that it has asked for. Returns whether the rest of the
-    /// input must be handled now.
+    /// if none is left. Also grants or withholds the credit that it has asked for. Returns whether such a request
+    /// has interrupted the input, which must then be begun again.
     #[inline]
     pub(crate) fn end_input(
         &mut self,
@@ -177,7 +177,7 @@ impl Admission {
         let was_interrupted =
             connection.server.http2().is_some_and(|server| server.http().take_new_credit_request());
         self.credit.on_input(now, connection, &mut self.clients, &self.memory);
-        was_interrupted && !connection.share.is_blocked()
+        was_interrupted
     }
 
     /// Moves a connection to the client that it now belongs to, unless it waits in a queue of the previous one.

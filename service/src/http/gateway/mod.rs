@@ -47,6 +47,16 @@ pub fn path_of(path: &str) -> Option<&str> {
     path.strip_prefix(ROOT).or_else(|| path.strip_prefix(OLD_ROOT))
 }
 
+/// Returns whether the body of an HTTP/2 request for `target` may stay reserved until its response begins. That
+/// is not so if the request can wait for a lock or an election, or if it is not for the gateway. A scrape, for
+/// example, would wait for the reservation of its own body.
+pub fn keeps_reservation(target: &str) -> bool {
+    let path = super::path::decode(target.split('?').next().unwrap_or_default());
+    let method = path_of(&path).and_then(|path| PATHS.iter().find(|(gateway_path, _)| *gateway_path == path));
+    let route = method.and_then(|(_, path)| crate::route::find(path.as_bytes()).ok());
+    route.is_some_and(|route| !route.method.waits_for_other_clients())
+}
+
 /// The services that the gateway needs from the server process. Cloning must be cheap.
 pub trait Host: Clone + 'static {
     /// Opens a client's call with [`call_local`](crate::Connections::call_local) on the current
