@@ -65,7 +65,8 @@ pub(super) fn begin(
 /// # Errors
 ///
 /// Returns the status with which the call fails. As in etcd, an underlying error keeps its text but has the
-/// code `UNKNOWN`. The exception is server shutdown, which is `UNAVAILABLE`.
+/// code `UNKNOWN`. The exceptions are server shutdown, which is `UNAVAILABLE`, and the limit on client
+/// memory, which is `RESOURCE_EXHAUSTED` as for every other method.
 ///
 /// # Panics
 ///
@@ -96,10 +97,40 @@ pub async fn serve(
     outcome.map(send).map_err(to_status)
 }
 
+/// Returns whether the limit on client memory has ended a step with `status`. The code alone does not say so,
+/// because some of etcd's errors have it too, such as that of a full quota.
+fn is_eviction(status: &Status) -> bool {
+    status.code == Code::ResourceExhausted && status.message.contains("too much memory")
+}
+
 fn to_status(error: ConcurrencyError) -> Status {
-    let text = error.to_string();
+    let text = match error {
+        ConcurrencyError::Call(status) if is_eviction(&status) => return status,
+        error => error.to_string(),
+    };
     // When etcd stops, the connection breaks and clients that wait for a lock retry on another member.
     // `UNAVAILABLE` has the same effect.
     let code = if text == ApiError::Stopped.text() { Code::Unavailable } else { Code::Unknown };
     Status::new(code, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn step_keeps_its_code_only_if_the_memory_limit_has_ended_it() {
+        for (text, expected) in [
+            (
+                "etcdserver: the call was ended because the server holds too much memory",
+                Code::ResourceExhausted,
+            ),
+            ("etcdserver: clients hold too much memory", Code::ResourceExhausted),
+            (ApiError::NoSpace.text(), Code::Unknown),
+            (ApiError::TooManyRequests.text(), Code::Unknown),
+        ] {
+            let status = to_status(ConcurrencyError::Call(Status::new(Code::ResourceExhausted, text)));
+            assert_eq!(status, Status::new(expected, text));
+        }
+    }
 }
