@@ -1,7 +1,7 @@
 //! Fetches the status page and its reports from the members, for `kontiki status --web`.
 //!
-//! Only HTTP is used, so an endpoint may also be one of `--listen-client-http-urls`. The password is sent only
-//! when a member asks for credentials, which is also how an expired token is renewed.
+//! The page needs only HTTP, so an endpoint may also be one of `--listen-client-http-urls`. The password is
+//! sent only when a member asks for credentials, which is also how an expired token is renewed.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::json;
 use service::http::status::{DATA_PATH, LOGIN_PATH};
 
-use crate::cluster::{CommandError, RequestError, advertised_endpoints};
+use crate::cluster::{CommandError, RequestError, advertised_endpoints, http_failure, member_status};
 use crate::output::printable;
 
 /// The reason why a member has not provided a resource.
@@ -22,6 +22,9 @@ use crate::output::printable;
 pub(super) enum UpstreamError {
     #[error("{0}")]
     Request(RequestError),
+    /// The member serves gRPC at the endpoint, but has failed an HTTP request there.
+    #[error("{}: {}", .0, printable(http_failure(.1).as_bytes()))]
+    OnlyGrpc(Endpoint, client::Error),
     #[error("this member has no client URL that the command can use; add one to --endpoints")]
     NoEndpoint,
     #[error(
@@ -30,8 +33,43 @@ pub(super) enum UpstreamError {
     NotRoot(Endpoint),
     #[error("{0}: cannot log in: {1}")]
     Login(Endpoint, String),
+    #[error(
+        "{0}: cannot log in: {1}\nLogging in needs a quorum, which the cluster may have lost. To see the \
+         page without a quorum, authenticate with --cert and --key."
+    )]
+    LoginStalled(Endpoint, String),
     #[error("{0}: {DATA_PATH} responded with status {1} and no report; only Kontiki has a status page")]
     NoReport(Endpoint, u16),
+}
+
+impl UpstreamError {
+    /// Returns the error for a login that `endpoint` has rejected with the response `body`.
+    fn from_rejected_login(endpoint: &Endpoint, body: &[u8]) -> UpstreamError {
+        #[derive(Deserialize)]
+        struct Rejection {
+            message: String,
+        }
+        let message = match serde_json::from_slice::<Rejection>(body) {
+            Ok(rejection) => printable(rejection.message.as_bytes()),
+            Err(_) => printable(body.trim_ascii()),
+        };
+        if message == "etcdserver: no leader" || message.starts_with("etcdserver: request timed out") {
+            UpstreamError::LoginStalled(endpoint.clone(), message)
+        } else {
+            UpstreamError::Login(endpoint.clone(), message)
+        }
+    }
+
+    /// Explains the failure of a login request. The member has just responded to a request that needs no
+    /// quorum, so a timeout points to the quorum.
+    fn during_login(self) -> UpstreamError {
+        match self {
+            UpstreamError::Request(RequestError { endpoint, error: error @ client::Error::Timeout(_) }) => {
+                UpstreamError::LoginStalled(endpoint, error.to_string())
+            }
+            other => other,
+        }
+    }
 }
 
 /// The parts of a status report that say where the members are. The rest may differ between releases.
@@ -139,9 +177,10 @@ impl Upstream {
         let body =
             Bytes::from(json!({ "name": credentials.user, "password": credentials.password }).to_string());
         let log_in_at = async |endpoint: &Endpoint| {
-            let response = self.send(endpoint, LOGIN_PATH, None, Some(body.clone())).await?;
+            let response = self.send(endpoint, LOGIN_PATH, None, Some(body.clone())).await;
+            let response = response.map_err(UpstreamError::during_login)?;
             let issued = serde_json::from_slice::<Issued>(&response.body);
-            let rejected = |_| UpstreamError::Login(endpoint.clone(), printable(response.body.trim_ascii()));
+            let rejected = |_| UpstreamError::from_rejected_login(endpoint, &response.body);
             issued.map(|issued| issued.token).map_err(rejected)
         };
         let mut result = log_in_at(first).await;
@@ -160,7 +199,62 @@ impl Upstream {
         token: Option<&str>,
         json: Option<Bytes>,
     ) -> Result<HttpResponse, UpstreamError> {
-        let response = self.client.http(endpoint, path, token, json).await;
-        response.map_err(|error| UpstreamError::Request(RequestError::new(endpoint, error)))
+        match self.client.http(endpoint, path, token, json).await {
+            Ok(response) => Ok(response),
+            Err(error @ client::Error::Http(_)) if self.serves_grpc(endpoint).await => {
+                Err(UpstreamError::OnlyGrpc(endpoint.clone(), error))
+            }
+            Err(error) => Err(UpstreamError::Request(RequestError::new(endpoint, error))),
+        }
+    }
+
+    /// Returns whether a member responds to gRPC at `endpoint`. A port that serves only gRPC closes an HTTP
+    /// connection just as a port with other TLS settings does, and this tells the two apart.
+    async fn serves_grpc(&self, endpoint: &Endpoint) -> bool {
+        let anonymous = Client { credentials: None, token: None, ..self.client.clone() };
+        let Ok(mut connection) = anonymous.connect(endpoint).await else { return false };
+        member_status(&mut connection).await.err().is_none_or(|error| error.is_from_server())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn endpoint() -> Endpoint {
+        Endpoint::parse("a:1", false)
+    }
+
+    #[test]
+    fn rejected_login_shows_only_the_message() {
+        for body in [r#"{"code":3,"message":"wrong password"}"#, "wrong password\n"] {
+            let error = UpstreamError::from_rejected_login(&endpoint(), body.as_bytes());
+            assert_eq!(error.to_string(), "http://a:1: cannot log in: wrong password");
+        }
+    }
+
+    #[test]
+    fn login_without_a_quorum_suggests_a_certificate() {
+        let timeout = RequestError::new(&endpoint(), client::Error::Timeout(Duration::from_secs(5)));
+        for error in [
+            UpstreamError::Request(timeout).during_login(),
+            UpstreamError::from_rejected_login(&endpoint(), br#"{"message":"etcdserver: no leader"}"#),
+            UpstreamError::from_rejected_login(
+                &endpoint(),
+                br#"{"message":"etcdserver: request timed out"}"#,
+            ),
+        ] {
+            let text = error.to_string();
+            assert!(text.contains("needs a quorum") && text.contains("--cert"), "{text}");
+            assert!(!text.contains("--command-timeout"), "{text}");
+        }
+    }
+
+    #[test]
+    fn port_that_serves_only_grpc_gets_no_advice_about_tls() {
+        let text = UpstreamError::OnlyGrpc(endpoint(), client::Error::Http("closed".into())).to_string();
+        assert!(text.contains("--listen-client-http-urls") && !text.contains("TLS"), "{text}");
     }
 }
