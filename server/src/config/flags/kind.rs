@@ -5,7 +5,7 @@
 //! read.
 
 use net::gocompat::duration::GoDuration;
-use net::gocompat::url::Url;
+use net::gocompat::url::{Url, UrlError};
 
 use super::error::ValueError;
 use super::gates;
@@ -64,7 +64,14 @@ impl ValueKind {
             ValueKind::Duration => GoDuration::parse(text).map(drop).map_err(|_| ValueError::Syntax),
             ValueKind::Urls if text.is_empty() => Ok(()),
             ValueKind::Origins if text == "*" => Ok(()),
-            ValueKind::Urls | ValueKind::Origins => {
+            ValueKind::Origins => Url::parse_list(text).map(drop).map_err(|error| match error {
+                // A browser shows an origin without its default port, so the port is easy to forget.
+                UrlError::NotHostPort(_) => {
+                    ValueError::Url(format!("{error} (write the port, as in https://app.example.com:443)"))
+                }
+                _ => ValueError::Url(error.to_string()),
+            }),
+            ValueKind::Urls => {
                 Url::parse_list(text).map(drop).map_err(|error| ValueError::Url(error.to_string()))
             }
             ValueKind::OneOf(words) if words.contains(&text) => Ok(()),
@@ -104,6 +111,15 @@ mod tests {
             (ValueKind::Urls, "", None),
             (ValueKind::Urls, "http://a:1,foo", Some("URL scheme must be http, https, unix, or unixs: foo")),
             (ValueKind::Origins, "*", None),
+            (ValueKind::Origins, "https://a:443", None),
+            (
+                ValueKind::Origins,
+                "https://a",
+                Some(
+                    "URL address does not have the form \"host:port\": https://a (write the port, as in \
+                     https://app.example.com:443)",
+                ),
+            ),
             (ValueKind::Origins, "", Some("URL scheme must be http, https, unix, or unixs: ")),
             (ValueKind::Origins, "foo", Some("URL scheme must be http, https, unix, or unixs: foo")),
             (ValueKind::OneOf(&["new", "existing"]), "new", None),
