@@ -274,10 +274,15 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),
         Ok(Command::Bench(args)) => bench::run(&args).unwrap_or_else(report_error),
         Ok(Command::Man(args)) => man::run(args, Cli::command()).unwrap_or_else(report_error),
+        // A usage error repeats the user's argument, which `note` makes safe to print.
+        Err(error) if error.use_stderr() => {
+            note(error.to_string().trim_end());
+            ExitCode::from(2)
+        }
         // clap also represents a request for help as an error, with exit status 0.
-        Err(error) => {
-            let _ = error.print();
-            if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS }
+        Err(help) => {
+            let _ = help.print();
+            ExitCode::SUCCESS
         }
     }
 }

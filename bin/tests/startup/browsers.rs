@@ -121,3 +121,13 @@ fn commands_escape_text_from_the_server_but_pipe_values_exactly() {
         assert!(output.is_ascii() && output.contains(r"a\u202eb\u009bc/"), "{output:?}");
     }
 }
+
+#[test]
+fn usage_errors_escape_the_arguments_that_they_repeat() {
+    for args in [&["get", "a", "--consistency"][..], &["get", "a", "--rev"], &["completion"]] {
+        let output = Command::new(kontiki()).args(args).arg("a\u{202e}b\u{9b}c").output().unwrap();
+        let text = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{text:?}");
+        assert!(text.is_ascii() && text.contains(r"a\u202eb\u009bc"), "{text:?}");
+    }
+}
