@@ -3,7 +3,7 @@
 //! The sockets are created here because some of their options must be set
 //! before connecting. [`dial`] starts a non-blocking connect and returns
 //! immediately. The first write then waits until the connection is established, or returns the connect error.
-//! The same code therefore serves both backends, and both TCP and Unix sockets.
+//! One implementation therefore serves both backends, and both TCP and Unix sockets.
 
 use std::io;
 use std::net::SocketAddr;

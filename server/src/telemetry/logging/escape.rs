@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 
 /// Returns whether `character` is a control character, or changes the appearance of text without being visible.
 ///
-/// These are Unicode's categories Cc, Cf, Zl and Zp, and its default ignorable code points. The two selectors
-/// that choose the style of an emoji are not included.
+/// The set consists of Unicode's categories Cc, Cf, Zl and Zp, and its default ignorable code points. The two
+/// selectors that choose the style of an emoji are not included.
 fn is_unprintable(character: char) -> bool {
     matches!(
         u32::from(character),

@@ -4,7 +4,7 @@
 //! and a member under test runs entirely on its test's thread, so the figures are
 //! exact and repeatable. Run it with `--nocapture` to see them.
 //!
-//! `probe` takes and judges the measurements. The scenarios of the gRPC methods are in `routes`, those of the
+//! `probe` takes and checks the measurements. The scenarios of the gRPC methods are in `routes`, those of the
 //! JSON gateway in `gateway`, and those of the other HTTP endpoints in `http`.
 //! `docs/internals/testing/client-memory.md` describes the rules.
 
