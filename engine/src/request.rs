@@ -1,7 +1,7 @@
 //! The engine's representation of client requests, independent of protobuf.
 //!
-//! Requests do not own their keys and values. They borrow from the receive buffer when `service::api` builds them
-//! from protobuf, and from the log entry when [`command`](crate::command) decodes them to be applied.
+//! Requests do not own their keys and values. They borrow from the receive buffer when `service::api` builds
+//! them from protobuf, and from the log entry when [`command`](crate::command) decodes them to be applied.
 //!
 //! Enums whose protobuf value a client can set to an undefined number keep that number in an `Unknown`
 //! variant, because etcd defines a response for each case (see [`validate`](crate::validate)).

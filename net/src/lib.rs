@@ -1,8 +1,9 @@
 //! The network protocols of Kontiki: everything between the bytes on a socket and a gRPC call.
 //!
-//! The crate depends on no other crate of the workspace, so clients can use it as well as the server. Its code is
-//! sans-IO. It takes received bytes and the current time, and returns events and bytes to send. Sockets, threads,
-//! event loops and timers belong to the `server` crate, and the handlers of the calls to the `service` crate.
+//! The crate depends on no other crate of the workspace, so clients can use it as well as the server. Its
+//! code is sans-IO. It takes received bytes and the current time, and returns events and bytes to send.
+//! Sockets, threads, event loops and timers belong to the `server` crate, and the handlers of the calls to
+//! the `service` crate.
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 //!

@@ -3,9 +3,9 @@
 //! A call has at most one [`CallState`]. A read that is answered at once, and a write that only waits to be
 //! applied, hold nothing and therefore never enter the call table.
 //!
-//! A [`Wait`] says how a call continues when the replica reports an event. It can outlive its call, so it holds
-//! no resources, and the code that continues a call first checks that it is still open. Other structures, such
-//! as the queue of scans, also refer to a call only by its key.
+//! A [`Wait`] says how a call continues when the replica reports an event. It can outlive its call, so it
+//! holds no resources, and the code that continues a call first checks that it is still open. Other
+//! structures, such as the queue of scans, also refer to a call only by its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,8 @@ use crate::watch::WatchCall;
 /// The stage that an open call has reached, with the resources that it holds there.
 #[derive(Debug)]
 pub enum CallState {
-    /// The request waits for a read index, a cache miss, the leader or its turn to be proposed. Its handler then runs again.
+    /// The request waits for a read index, a cache miss, the leader or its turn to be proposed. Its handler
+    /// then runs again.
     Held(HeldRequest),
     /// The request arrived while the store was being replaced, and has not been authenticated.
     Suspended(HeldRequest),
@@ -248,7 +249,8 @@ impl Calls {
         start(id).inspect_err(|_| drop(self.end_wait(id)))
     }
 
-    /// Lets a call wait to be resumed if `start` returns `true` for the ID of that wait, and returns that result.
+    /// Lets a call wait to be resumed if `start` returns `true` for the ID of that wait, and returns that
+    /// result.
     #[inline]
     pub fn wait_if(&mut self, call_key: CallKey, start: impl FnOnce(CallId) -> bool) -> bool {
         self.wait(Wait::Resume(call_key), |id| if start(id) { Ok(()) } else { Err(()) }).is_ok()

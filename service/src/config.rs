@@ -52,7 +52,8 @@ pub struct Config {
     pub jwt: Option<Arc<Jwt>>,
     /// The limit on the memory held for clients, which the dispatchers of all threads share.
     pub client_memory: Arc<ClientMemory>,
-    /// The units of work that the input of one client may take in one event-loop iteration. It must be positive.
+    /// The units of work that the input of one client may take in one event-loop iteration. It must be
+    /// positive.
     pub input_units: u32,
 }
 

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::ids::ClientId;
 
-/// One first-in, first-out queue for each client that has items. The client whose turn it is is the *current* one.
+/// One first-in, first-out queue for each client that has items. The client whose turn it is is the *current*
+/// one.
 #[derive(Debug)]
 pub struct FairQueue<T> {
     queues: BTreeMap<ClientId, VecDeque<T>>,
@@ -88,8 +89,8 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Removes the newest item of the client that has the most. Among equals, the client whose turn is furthest
-    /// away loses. It takes time in proportion to the number of clients.
+    /// Removes the newest item of the client that has the most. Among equals, the client whose turn is
+    /// furthest away loses. It takes time in proportion to the number of clients.
     pub fn remove_from_longest(&mut self) -> Option<T> {
         let position =
             (0..self.order.len()).max_by_key(|&position| self.queues[&self.order[position]].len())?;

@@ -53,8 +53,9 @@ impl CallKey {
     }
 }
 
-/// Identifies a *client*, which is the unit between which the server shares its resources: a user or the name of
-/// a certificate, and otherwise a source address. A client may have any number of connections on any thread.
+/// Identifies a *client*, which is the unit between which the server shares its resources: a user or the name
+/// of a certificate, and otherwise a source address. A client may have any number of connections on any
+/// thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientId {
     /// All clients without a name or an address, such as those of a Unix socket.

@@ -4,8 +4,8 @@
 //! in which its responses are computed, and its unsent responses. The tests in `client_memory` compare these
 //! charges with the real heap.
 //!
-//! When the total exceeds the limit, the client that holds the most, on all of its connections and on all threads
-//! together, must give some up. This module finds that client.
+//! When the total exceeds the limit, the client that holds the most, on all of its connections and on all
+//! threads together, must give some up. This module finds that client.
 //!
 //! The threads share a [`ClientMemory`], but a request must not pay for writing to it. Each thread therefore
 //! keeps exact figures in its own [`MemoryAccount`], and reports a figure only when it has moved by a step.
@@ -145,8 +145,8 @@ impl MemoryAccount {
         client.reported = client.held;
     }
 
-    /// Returns the client whose memory this thread must free while the limit is exceeded, or `None` if that is up
-    /// to other threads. `clients` are the clients of this thread.
+    /// Returns the client whose memory this thread must free while the limit is exceeded, or `None` if that
+    /// is up to other threads. `clients` are the clients of this thread.
     #[cold]
     pub fn choose_client<'a>(
         &mut self,

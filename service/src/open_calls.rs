@@ -1,8 +1,8 @@
 //! The open calls of one thread together with their connections, and the ways in which a call ends.
 //!
 //! [`OpenCalls::release`] is the only way in which a call that ends early loses its state, whether the client
-//! cancelled it, its deadline passed, its connection closed or the server ended it. [`OpenCalls::charge`] is the
-//! only place that says how much memory each state holds.
+//! cancelled it, its deadline passed, its connection closed or the server ended it. [`OpenCalls::charge`] is
+//! the only place that says how much memory each state holds.
 
 use std::time::{Duration, Instant};
 
@@ -69,7 +69,8 @@ impl OpenCalls {
         outcome
     }
 
-    /// Returns a connection to its table, releases its aborted calls, accounts its memory, and marks it dirty.
+    /// Returns a connection to its table, releases its aborted calls, accounts its memory, and marks it
+    /// dirty.
     pub fn restore(&mut self, conn: ConnId, mut connection: Box<Connection>) {
         while let Some(call) = connection.server.poll_cancelled() {
             self.release(CallKey { conn, call });
@@ -141,8 +142,8 @@ impl OpenCalls {
         }
     }
 
-    /// Frees memory until the total is within the limit or another thread must act, and grants the credit that
-    /// has become free. No connection may be in use.
+    /// Frees memory until the total is within the limit or another thread must act, and grants the credit
+    /// that has become free. No connection may be in use.
     #[inline]
     pub fn balance_memory(&mut self) {
         while let Some((conn, connection)) = self.connections.balance_memory() {
@@ -244,8 +245,8 @@ impl OpenCalls {
         self.forwarder.as_ref().is_some_and(Forwarder::is_congested)
     }
 
-    /// Fails a call because its client has exceeded `limit`, which is logged. The call's connection must not be in
-    /// use.
+    /// Fails a call because its client has exceeded `limit`, which is logged. The call's connection must not
+    /// be in use.
     pub fn reject(&mut self, call_key: CallKey, limit: &'static str) {
         let Some(connection) = self.connections.take(call_key.conn) else { return };
         if connection.server.is_live(call_key.call) {

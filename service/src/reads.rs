@@ -1,8 +1,8 @@
 //! The reads that outlast an iteration: it runs the scans, and decides how long a read may hold up reclaim.
 //!
-//! In each iteration, the scans get slices in round-robin order by client, as far as the scheduler allows. After a cache
-//! miss, a scan leaves the queue until the data has been loaded. The queue holds only call keys; the scans
-//! themselves are in the call table.
+//! In each iteration, the scans get slices in round-robin order by client, as far as the scheduler allows.
+//! After a cache miss, a scan leaves the queue until the data has been loaded. The queue holds only call
+//! keys; the scans themselves are in the call table.
 
 use std::time::{Duration, Instant};
 
@@ -105,7 +105,8 @@ impl Reads {
         Ok(None)
     }
 
-    /// Advances one scan, and then returns its response, requeues it, or starts loading the data that it missed.
+    /// Advances one scan, and then returns its response, requeues it, or starts loading the data that it
+    /// missed.
     fn run_slice(
         &mut self,
         now: Instant,
@@ -158,8 +159,8 @@ impl Reads {
         open.watches.expedite_reclaim(now, revision);
     }
 
-    /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts the
-    /// responses that their clients have stopped reading.
+    /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts
+    /// the responses that their clients have stopped reading.
     pub fn oldest_pin(&mut self, now: Instant, open: &mut OpenCalls) -> Option<Revision> {
         if self.stall_checked_at.is_none_or(|at| now.saturating_duration_since(at) >= STALL_CHECK_INTERVAL) {
             self.stall_checked_at = Some(now);

@@ -1,10 +1,10 @@
 //! Sends responses, and decides when streamed responses and watch streams may produce output.
 //!
 //! A small response is written to its connection at once. Every other one becomes a [`StreamedResponse`]. The
-//! first quantum of such a response, and of a watch stream that had nothing left to send, is foreground work: it
-//! runs as soon as the call is writable. Most calls need no more. Everything after that is bulk work, or
-//! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task, in which the
-//! clients take turns.
+//! first quantum of such a response, and of a watch stream that had nothing left to send, is foreground work:
+//! it runs as soon as the call is writable. Most calls need no more. Everything after that is bulk work, or
+//! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task, in which
+//! the clients take turns.
 
 use engine::mvcc::history::cold::REQUESTED_RECORDS_MIN;
 use engine::mvcc::scan::Budget;
@@ -100,8 +100,8 @@ impl Responder {
         open.charge(call_key, server);
     }
 
-    /// Sends an engine response if it is small. Otherwise starts its message, and returns the state from which
-    /// the rest is sent.
+    /// Sends an engine response if it is small. Otherwise starts its message, and returns the state from
+    /// which the rest is sent.
     #[inline]
     fn send_response(
         &mut self,
@@ -112,8 +112,8 @@ impl Responder {
     ) -> Option<CallState> {
         self.scratch.clear();
         let ids = HeaderIds::of(store);
-        // An encoded response that cannot be sent now would be buffered in full. A streamed response holds only
-        // references to its records, so it needs less memory while it waits.
+        // An encoded response that cannot be sent now would be buffered in full. A streamed response holds
+        // only references to its records, so it needs less memory while it waits.
         if kv::encode_small(ids, &response, &StoreRecords(store), &mut self.scratch)
             && server.can_send_unchunked(call, self.scratch.len())
         {

@@ -88,8 +88,8 @@ impl StreamedResponse {
         }
     }
 
-    /// Returns whether [`StreamedResponse::held_bytes`] can grow. That of a single message cannot, and finding
-    /// it takes time.
+    /// Returns whether [`StreamedResponse::held_bytes`] can grow. That of a single message cannot, and
+    /// finding it takes time.
     pub fn can_grow(&self) -> bool {
         !matches!(self.body, ResponseBody::Message(_))
     }

@@ -101,8 +101,8 @@ impl<S: ReadStore> StreamStep<'_, S> {
         })
     }
 
-    /// Handles the end of the request stream. A `LeaseKeepAlive` call ends once all requests have been answered.
-    /// As in etcd, a `Watch` call continues until the client resets it.
+    /// Handles the end of the request stream. A `LeaseKeepAlive` call ends once all requests have been
+    /// answered. As in etcd, a `Watch` call continues until the client resets it.
     pub fn on_half_close(&mut self) -> StreamAction {
         match self.open.calls.get_mut(self.call_key) {
             Some(CallState::AwaitingAuth(stream)) => stream.half_closed = true,

@@ -1,9 +1,10 @@
 //! Shares the member's budget for proposals between clients.
 //!
 //! The Raft log is first-in, first-out, and rejects proposals when too many are pending. The member therefore
-//! keeps only a limited amount of writes in flight. Further writes wait in the call table, where they are charged
-//! to their clients, and the clients take turns at the room that becomes free. A waiting write times out only if
-//! no other write is applied for as long as the request timeout, for example because there is no quorum.
+//! keeps only a limited amount of writes in flight. Further writes wait in the call table, where they are
+//! charged to their clients, and the clients take turns at the room that becomes free. A waiting write times
+//! out only if no other write succeeds for as long as the request timeout, for example because there is no
+//! quorum.
 
 use std::time::Instant;
 
@@ -12,8 +13,8 @@ use engine::seeded::{self, Bug};
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 
-/// The size of one client's turn in bytes. A client with small writes thus gets as many bytes as one with large
-/// writes.
+/// The size of one client's turn in bytes. A client with small writes thus gets as many bytes as one with
+/// large writes.
 const TURN_BYTES: usize = 256 << 10;
 
 /// The size at which a write counts towards a turn in addition to its message, in bytes.
@@ -26,10 +27,11 @@ pub struct WriteQueue {
     in_flight: usize,
     /// The total length of their messages.
     in_flight_bytes: usize,
-    /// The waiting calls with the lengths of their messages and their arrival times. Some of them may have ended.
+    /// The waiting calls with the lengths of their messages and their arrival times. Some of them may have
+    /// ended.
     waiting: FairQueue<(CallKey, usize, Instant)>,
-    /// The last time at which a write of this member was applied.
-    applied_at: Option<Instant>,
+    /// The last time at which a write of this member succeeded.
+    succeeded_at: Option<Instant>,
     /// The bytes that the current client has used of its turn.
     turn_bytes: usize,
 }
@@ -57,8 +59,8 @@ impl WriteQueue {
         self.waiting.push(client, (call_key, len, now));
     }
 
-    /// Returns the next call that may propose its write, and the time since which it has waited without any write
-    /// being applied.
+    /// Returns the next call that may propose its write, and the time since which it has waited without any
+    /// write succeeding.
     pub fn pop(&mut self, capacity: (usize, usize)) -> Option<(CallKey, Instant)> {
         let client = self.waiting.current().filter(|_| self.has_room(capacity))?;
         let (call_key, len, queued_at) = self.waiting.take()?;
@@ -67,13 +69,13 @@ impl WriteQueue {
             self.turn_bytes = 0;
             self.waiting.end_turn(client);
         }
-        Some((call_key, self.applied_at.map_or(queued_at, |applied_at| applied_at.max(queued_at))))
+        Some((call_key, self.succeeded_at.map_or(queued_at, |succeeded_at| succeeded_at.max(queued_at))))
     }
 
-    /// Records that a write has been applied, which is progress for all that wait.
+    /// Records that a write has succeeded, which is progress for all that wait.
     #[inline]
-    pub fn on_applied(&mut self, now: Instant) {
-        self.applied_at = Some(now);
+    pub fn on_succeeded(&mut self, now: Instant) {
+        self.succeeded_at = Some(now);
     }
 
     /// Records that a write whose message has `len` bytes has been proposed.

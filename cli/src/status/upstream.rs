@@ -89,8 +89,8 @@ struct DirectoryEntry {
 pub(super) struct Upstream {
     client: Client,
     token: RefCell<Option<String>>,
-    /// The given endpoints that have responded. They are preferred, because an advertised URL may not work from
-    /// this host.
+    /// The given endpoints that have responded. They are preferred, because an advertised URL may not work
+    /// from this host.
     given: HashMap<u64, Endpoint>,
     /// The advertised endpoints in the latest report.
     advertised: RefCell<HashMap<u64, Vec<Endpoint>>>,
@@ -167,8 +167,8 @@ impl Upstream {
         if is_denied(&response) { Err(UpstreamError::NotRoot(endpoint.clone())) } else { Ok(response) }
     }
 
-    /// Returns a new token. A learner or a member without a leader issues none, so the given endpoints are tried
-    /// after `first`. The error is that of `first`.
+    /// Returns a new token. A learner or a member without a leader issues none, so the given endpoints are
+    /// tried after `first`. The error is that of `first`.
     async fn log_in(&self, first: &Endpoint, credentials: &Credentials) -> Result<String, UpstreamError> {
         #[derive(Deserialize)]
         struct Issued {

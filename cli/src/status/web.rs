@@ -1,8 +1,8 @@
 //! `kontiki status --web`: a read-only proxy on localhost for the status pages of the members.
 //!
 //! The proxy holds the operator's certificate and password, so that the browser needs neither. A page is at
-//! `/SECRET/member/ID/status`, and its relative URLs keep that prefix. The secret keeps out the other users of
-//! this host. It is not a cookie, because a browser would send that to every port of localhost.
+//! `/SECRET/member/ID/status`, and its relative URLs keep that prefix. The secret keeps out the other users
+//! of this host. It is not a cookie, because a browser would send that to every port of localhost.
 //!
 //! Nothing of the browser's request is forwarded except a path from a fixed list.
 
@@ -109,8 +109,8 @@ async fn respond(
 
 /// Decides whether `request` may be forwarded, and returns the member and the path that it asks for.
 fn admit<'a, B>(request: &'a Request<B>, secret: &str) -> Result<(u64, &'a str), Rejection> {
-    // Another name may be that of a web site which resolves to this host (DNS rebinding). Any port is accepted,
-    // because an SSH tunnel may change it.
+    // Another name may be that of a web site which resolves to this host (DNS rebinding). Any port is
+    // accepted, because an SSH tunnel may change it.
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let name =
         host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);

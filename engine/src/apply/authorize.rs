@@ -70,13 +70,13 @@ impl AuthorizeTask {
     }
 }
 
-/// Checks that `write` does not fail because `principal` is anonymous, does not exist or was authenticated at an
-/// outdated auth revision. Authentication must be enabled. The check takes constant time.
+/// Checks that `write` does not fail because `principal` is anonymous, does not exist or was authenticated at
+/// an outdated auth revision. Authentication must be enabled. The check takes constant time.
 ///
 /// # Errors
 ///
-/// Returns the error with which the write would be denied. An anonymous write is denied even if it has no effect,
-/// unless it is a login.
+/// Returns the error with which the write would be denied. An anonymous write is denied even if it has no
+/// effect, unless it is a login.
 pub fn check_credentials<R: ReadPages>(
     auth: &Auth,
     view: &View<'_, R>,

@@ -191,6 +191,16 @@ impl Proposals {
         self.pending.remove(id).map(|caller| (caller, self.timings.get(id)))
     }
 
+    /// Returns whether the pending requests of the batch have more than `bytes_max` bytes. It drops those
+    /// that have timed out if they would make a difference.
+    fn batch_exceeds(&mut self, bytes_max: u64) -> bool {
+        if self.batch_bytes as u64 > bytes_max {
+            self.batch.retain(|(id, _)| self.pending.contains(*id));
+            self.batch_bytes = self.batch.iter().map(|(_, data)| data.len()).sum();
+        }
+        self.batch_bytes as u64 > bytes_max
+    }
+
     /// Removes and returns the requests of the batch, omitting those that are no longer pending.
     fn take_batch(&mut self) -> Vec<EncodedRequest> {
         self.batch_bytes = 0;
@@ -275,7 +285,8 @@ impl Replica {
         Err(ApiError::NoSpace)
     }
 
-    /// Returns how many writes of its own clients this member should have pending, and their total size in bytes.
+    /// Returns how many writes of its own clients this member should have pending, and their total size in
+    /// bytes.
     ///
     /// Both are an eighth of the limits beyond which the leader rejects proposals, so that the members of a
     /// cluster do not reach those limits together. Further writes should wait before they are admitted.
@@ -289,9 +300,9 @@ impl Replica {
         self.config.request_timeout
     }
 
-    /// Checks that `principal` has the credentials that `write` needs, so that a write without them need not be
-    /// proposed. The permissions of a valid user are checked only when the write is applied. `message_len` is the
-    /// size in bytes of the client's message.
+    /// Checks that `principal` has the credentials that `write` needs, so that a write without them need not
+    /// be proposed. The permissions of a valid user are checked only when the write is applied. `message_len`
+    /// is the size in bytes of the client's message.
     ///
     /// # Errors
     ///
@@ -366,7 +377,7 @@ impl Replica {
         }
         self.check_cluster_version(EntryType::of_write(write))?;
         // The batch grows this large only while it cannot be proposed.
-        if self.proposals.batch_bytes as u64 > self.config.raft.uncommitted_bytes_max {
+        if self.proposals.batch_exceeds(self.config.raft.uncommitted_bytes_max) {
             return Err(ApiError::TooManyRequests);
         }
         let deadline = now + self.config.request_timeout;
@@ -633,6 +644,16 @@ mod tests {
         admit(&mut proposals, client(2), deadline, b"bc").unwrap();
         assert_eq!(proposals.withdraw(revoke), 1);
         assert_eq!(proposals.take_batch(), [(RequestId(11), Bytes::from_static(b"bc"))]);
+    }
+
+    #[test]
+    fn requests_that_have_timed_out_do_not_fill_the_batch() {
+        let (mut proposals, deadline) = (Proposals::new(10), Clock::new().at(0));
+        (1..=3).for_each(|call| admit(&mut proposals, client(call), deadline, b"ab").unwrap());
+        assert!(proposals.batch_exceeds(4));
+        proposals.remove(RequestId(10)).unwrap();
+        assert!(!proposals.batch_exceeds(4));
+        assert_eq!(proposals.take_batch().len(), 2);
     }
 
     #[test]

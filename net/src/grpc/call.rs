@@ -85,8 +85,8 @@ pub(super) struct Call {
     /// Whether the server's heap of message deadlines has an entry for this streaming call, possibly for an
     /// earlier message.
     pub(super) has_timer: bool,
-    /// The length of `inbox` when the deadline of the message was last set, or `None` if the call has been granted
-    /// credit since.
+    /// The length of `inbox` when the deadline of the message was last set, or `None` if the call has been
+    /// granted credit since.
     pub(super) checked_len: Option<u32>,
     pub(super) half_closed: bool,
     pub(super) headers_sent: bool,
@@ -217,7 +217,8 @@ impl Call {
         before.is_none_or(|before| len >= before as usize + MESSAGE_PROGRESS_BYTES_MIN)
     }
 
-    /// Appends to the inbox. Its capacity doubles as usual, but not beyond the end of a message that fills it.
+    /// Appends to the inbox. Its capacity doubles as usual, but not beyond the end of a message that fills
+    /// it.
     pub(super) fn receive(&mut self, payload: &[u8]) {
         let len = self.inbox.len() + payload.len();
         if len > self.inbox.capacity()

@@ -109,7 +109,8 @@ struct PendingRequest {
     is_complete: bool,
     /// The memory accounted to the connection for the headers and the body.
     accounted_bytes: usize,
-    /// The length of the body when its progress was last checked, or `None` if it has been granted credit since.
+    /// The length of the body when its progress was last checked, or `None` if it has been granted credit
+    /// since.
     checked_len: Option<usize>,
 }
 
@@ -171,8 +172,8 @@ impl HttpRequests {
         self.0.iter().any(|pending| pending.call == call && !pending.is_complete)
     }
 
-    /// Returns whether the body of a request has made progress since the previous call of this method, or `None`
-    /// if no more of it is expected.
+    /// Returns whether the body of a request has made progress since the previous call of this method, or
+    /// `None` if no more of it is expected.
     pub(super) fn take_progress(&mut self, call: CallId) -> Option<bool> {
         let pending = self.0.iter_mut().rfind(|pending| pending.call == call && !pending.is_complete)?;
         let len = pending.request.as_ref()?.body.len();

@@ -9,8 +9,8 @@
 //! [`UNREAD_BYTES_MAX`] bytes of complete messages wait for the caller.
 //!
 //! A caller that holds memory for its client, as the JSON gateway does, adds it to the call with
-//! [`LocalCall::charge`], and its work with [`LocalCall::charge_work`]. If the memory limit is exceeded, a call of
-//! the client that holds the most is *evicted*. Before a caller reads a large request, it waits for
+//! [`LocalCall::charge`], and its work with [`LocalCall::charge_work`]. If the memory limit is exceeded, a
+//! call of the client that holds the most is *evicted*. Before a caller reads a large request, it waits for
 //! [`LocalCall::poll_reserved`], which takes the place of flow-control credit.
 
 use std::cell::{OnceCell, RefCell};
@@ -245,16 +245,16 @@ impl LocalCall {
         }
     }
 
-    /// Charges `units` of work, of about 100 ns each, that the caller does for its client. [`Self::poll_charged`]
-    /// then waits until it is that client's turn.
+    /// Charges `units` of work, of about 100 ns each, that the caller does for its client.
+    /// [`Self::poll_charged`] then waits until it is that client's turn.
     pub fn charge_work(&self, units: u32) {
         let mut shared = self.shared.borrow_mut();
         (shared.caller_work, shared.is_charge_unchecked) = (shared.caller_work.saturating_add(units), true);
         shared.wake_server();
     }
 
-    /// Asks to receive a request of at most `bytes` bytes from the client, and releases any earlier reservation.
-    /// The new one lasts until the first response or the end of the call.
+    /// Asks to receive a request of at most `bytes` bytes from the client, and releases any earlier
+    /// reservation. The new one lasts until the first response or the end of the call.
     pub fn reserve(&self, bytes: usize) {
         let mut shared = self.shared.borrow_mut();
         (shared.wanted_bytes, shared.reserved_bytes) = (bytes, 0);
@@ -414,7 +414,8 @@ impl LocalServer {
         if self.is_live() { (shared.wanted_bytes, shared.reserved_bytes) } else { (0, 0) }
     }
 
-    /// Grants the reservation for which the caller waits. If `has_waited` is set, the call counts as slowed down.
+    /// Grants the reservation for which the caller waits. If `has_waited` is set, the call counts as slowed
+    /// down.
     pub fn grant_credit(&mut self, has_waited: bool) {
         self.call.timings.slowed_by = has_waited.then_some(Resource::Memory);
         let mut shared = self.shared.borrow_mut();

@@ -146,8 +146,8 @@ pub const HEADERS_TOO_LARGE: &str = "header list too large";
 pub const TOO_MANY_STREAMS: &str = "too many streams";
 /// Limit name reported when a stream or message is rejected because of [`MEMORY_BYTES_MAX`].
 pub const MEMORY_FULL: &str = "connection holds too much memory";
-/// Limit name and GOAWAY debug data for a connection of the client that holds the most memory when all clients
-/// together exceed their limit.
+/// Limit name and GOAWAY debug data for a connection of the client that holds the most memory when all
+/// clients together exceed their limit.
 pub const MEMORY_FULL_ALL: &str = "connections hold too much memory";
 /// Limit name reported when a call is rejected because too many passwords wait to be hashed or verified.
 pub const PASSWORD_QUEUE_FULL: &str = "password queue is full";

@@ -58,8 +58,8 @@ impl RecvWindow {
         RecvWindow { available: size.into(), consumed: 0, size, size_max }
     }
 
-    /// Records that `bytes` bytes were received. Returns `false` if the peer exceeded the window by more than `slack`
-    /// bytes, which is the size of a reduction that it may not have seen yet.
+    /// Records that `bytes` bytes were received. Returns `false` if the peer exceeded the window by more than
+    /// `slack` bytes, which is the size of a reduction that it may not have seen yet.
     #[must_use]
     pub fn take(&mut self, bytes: usize, slack: u32) -> bool {
         if bytes > 0 && bytes as i64 > self.available + i64::from(slack) {

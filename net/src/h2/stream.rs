@@ -69,7 +69,8 @@ pub(super) struct Stream {
     pub(super) opened_at: Instant,
     pub(super) recv_window: RecvWindow,
     pub(super) send_window: SendWindow,
-    /// The bytes that the peer has yet to send of the message for which it needs credit, or 0 if there is none.
+    /// The bytes that the peer has yet to send of the message for which it needs credit, or 0 if there is
+    /// none.
     pub(super) missing_bytes: u32,
     /// The whole length of that message.
     pub(super) message_bytes: u32,

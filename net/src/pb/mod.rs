@@ -3,8 +3,8 @@
 //! `prost` generates types for all messages from the definitions in `proto/`.
 //!
 //! [`wire`] implements the protobuf wire format, and [`reverse`] writes nested messages from back to front.
-//! The `service` crate uses them to decode the most frequent requests without copying, and to encode responses
-//! that contain stored records.
+//! The `service` crate uses them to decode the most frequent requests without copying, and to encode
+//! responses that contain stored records.
 
 pub mod reverse;
 pub mod wire;

@@ -1,7 +1,7 @@
 //! Limits on the certificates that the other side presents, which bound the work of verifying them.
 //!
-//! An unauthenticated client chooses these certificates, so [`trust`](super::trust) applies the limits before it
-//! builds a chain or checks a signature. webpki then checks at most 100 signatures.
+//! An unauthenticated client chooses these certificates, so [`trust`](super::trust) applies the limits before
+//! it builds a chain or checks a signature. webpki then checks at most 100 signatures.
 
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
@@ -47,8 +47,8 @@ impl ChainLimits {
     }
 }
 
-/// Subtracts from `budget` the number of paths that start at the name `wanted`, or returns `None` if there are
-/// more. `unused` holds the subject and the issuer of each certificate that is not in the path yet.
+/// Subtracts from `budget` the number of paths that start at the name `wanted`, or returns `None` if there
+/// are more. `unused` holds the subject and the issuer of each certificate that is not in the path yet.
 fn count_down<'a>(wanted: &[u8], unused: &mut Vec<(&'a [u8], &'a [u8])>, mut budget: usize) -> Option<usize> {
     for at in 0..unused.len() {
         if unused[at].0 == wanted {

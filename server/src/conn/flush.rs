@@ -38,8 +38,8 @@ impl<S: StoreHandle> Flusher<S> {
         !self.unblocked.borrow().is_empty()
     }
 
-    /// Closes the connections that the dispatcher has evicted to free memory and wakes those whose input may continue, then flushes every connection
-    /// with new output and updates its timer.
+    /// Closes the connections that the dispatcher has evicted to free memory and wakes those whose input may
+    /// continue, then flushes every connection with new output and updates its timer.
     pub fn flush(self: &Rc<Self>, state: &mut LoopState<S>, table: &mut ConnTable) -> Result<(), Fatal> {
         while let Some(conn) = state.dispatcher.connections_mut().admission_mut().poll_evicted() {
             // A request of the JSON gateway is a local call, which has no socket of its own.

@@ -113,7 +113,8 @@ impl Http2Socket {
         self.input_unblocked.notify();
     }
 
-    /// Waits until the dispatcher may accept input again. Returns `false` if the connection has been shut down.
+    /// Waits until the dispatcher may accept input again. Returns `false` if the connection has been shut
+    /// down.
     pub async fn wait_until_unblocked(&self) -> bool {
         self.input_unblocked.wait().await;
         !self.is_shut_down.get()

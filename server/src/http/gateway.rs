@@ -1,8 +1,8 @@
 //! Provides the JSON gateway with local gRPC calls and with background threads.
 //!
-//! The gateway (`service::http::gateway`) serves etcd's API as JSON over HTTP, under `/v3/`. It translates each
-//! request into a gRPC call, but cannot reach the dispatcher or start a thread itself. [`GatewayHost`] does both
-//! for it. The call goes to the dispatcher of the thread that received the HTTP request.
+//! The gateway (`service::http::gateway`) serves etcd's API as JSON over HTTP, under `/v3/`. It translates
+//! each request into a gRPC call, but cannot reach the dispatcher or start a thread itself. [`GatewayHost`]
+//! does both for it. The call goes to the dispatcher of the thread that received the HTTP request.
 
 use std::net::SocketAddr;
 use std::rc::Rc;

@@ -5,7 +5,8 @@
 //! requests that arrived together are proposed, written to the WAL and acknowledged together. An iteration
 //! ends with one send per connection, followed by those of streamed responses.
 //!
-//! The dispatcher defines the order of the steps (see `service::Dispatcher`). This file adds the I/O between them.
+//! The dispatcher defines the order of the steps (see `service::Dispatcher`). This file adds the I/O between
+//! them.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,7 +1,8 @@
 //! Shares the blocking pool's slots for handshakes fairly between remote addresses.
 //!
-//! The queue for the slots is first in, first out. Each address may have only a few steps in it, and its other
-//! steps wait in a queue of their own. The addresses therefore take turns, however many connections each has.
+//! The queue for the slots is first in, first out. Each address may have only a few steps in it, and its
+//! other steps wait in a queue of their own. The addresses therefore take turns, however many connections
+//! each has.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -12,7 +13,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::runtime::{BlockingPool, BlockingSlot, JobKind};
 
-/// Maximum number of steps of one address that have a slot or wait for one. It lets one address use all slots.
+/// Maximum number of steps of one address that have a slot or wait for one. It lets one address use all
+/// slots.
 const STEPS_PER_ADDRESS_MAX: usize = 2;
 
 /// The handshake steps of one thread that are waiting or running. There is at most one for each connection.

@@ -32,7 +32,8 @@ pub struct Credentials {
     common_name: Option<String>,
     /// Whether the member itself makes the call. Nothing that a client sends can set this.
     is_member: bool,
-    /// Whether a frontend thread has found the token to be invalid, so that the replica thread need not verify it.
+    /// Whether a frontend thread has found the token to be invalid, so that the replica thread need not
+    /// verify it.
     is_rejected: bool,
 }
 
@@ -48,8 +49,8 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// Returns the client to which the caller's requests are charged. `otherwise` is that of a caller that is not a
-    /// user.
+    /// Returns the client to which the caller's requests are charged. `otherwise` is that of a caller that is
+    /// not a user.
     #[inline]
     pub fn client(&self, otherwise: ClientId) -> ClientId {
         self.user_name().map_or(otherwise, ClientId::named)
@@ -83,7 +84,8 @@ pub enum AuthnResult {
     NeedsReadIndex,
 }
 
-/// The outcome of [`Dispatcher::check_root`](crate::Dispatcher::check_root) for credentials that were not rejected.
+/// The outcome of [`Dispatcher::check_root`](crate::Dispatcher::check_root) for credentials that were not
+/// rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RootCheck {
     /// The caller has the root role, or authentication is disabled.
@@ -98,8 +100,8 @@ pub enum RootCheck {
 pub(crate) struct Identity {
     /// The replica thread needs these to authenticate the call again after it has waited.
     pub credentials: Credentials,
-    /// The result of authenticating the call on the frontend thread, and the auth revision that was used. It is
-    /// `None` if that thread could not accept the credentials, in which case the replica thread decides.
+    /// The result of authenticating the call on the frontend thread, and the auth revision that was used. It
+    /// is `None` if that thread could not accept the credentials, in which case the replica thread decides.
     pub authenticated: Option<(Caller, u64)>,
 }
 
@@ -228,8 +230,8 @@ impl Authenticator {
         Ok(AuthnResult::Resolved(name.map_or(Caller::Anonymous, |name| Caller::User(name, revision))))
     }
 
-    /// Authenticates a call again after it has waited, or for a further message of its request stream, because
-    /// its token may have been revoked since.
+    /// Authenticates a call again after it has waited, or for a further message of its request stream,
+    /// because its token may have been revoked since.
     ///
     /// # Errors
     ///
@@ -249,8 +251,8 @@ impl Authenticator {
         }
     }
 
-    /// Authenticates a call as far as this thread can without waiting or failing it. `users` is `None` while the
-    /// store is being replaced.
+    /// Authenticates a call as far as this thread can without waiting or failing it. `users` is `None` while
+    /// the store is being replaced.
     #[inline]
     pub fn identify(
         &mut self,

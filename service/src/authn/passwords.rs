@@ -45,7 +45,8 @@ pub struct PasswordJob {
     work: PasswordWork,
 }
 
-/// The result of a [`PasswordJob`], to be passed to [`Dispatcher::on_password`](crate::Dispatcher::on_password).
+/// The result of a [`PasswordJob`], to be passed to
+/// [`Dispatcher::on_password`](crate::Dispatcher::on_password).
 #[derive(Debug)]
 pub struct PasswordResult {
     pub(crate) call_key: CallKey,

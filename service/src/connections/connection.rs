@@ -94,8 +94,9 @@ impl Connection {
         }
     }
 
-    /// Returns the client to which the connection's memory and input should be charged. That is the user of its
-    /// calls, unless there are none or several, as with a proxy. No client can then shift its costs to another.
+    /// Returns the client to which the connection's memory and input should be charged. That is the user of
+    /// its calls, unless there are none or several, as with a proxy. No client can then shift its costs to
+    /// another.
     #[inline]
     pub(super) fn owner(&self) -> ClientId {
         self.user_label.only_user.unwrap_or(self.base_client)
@@ -127,8 +128,8 @@ impl Connection {
 
 /// Passes the user of a connection's newest call on to the usage report and the slow request log.
 ///
-/// The user is determined while the request still borrows the connection's transport, so the call can be labelled
-/// only afterwards. Consecutive calls of one user share one copy of the name.
+/// The user is determined while the request still borrows the connection's transport, so the call can be
+/// labelled only afterwards. Consecutive calls of one user share one copy of the name.
 #[derive(Debug, Default)]
 pub struct UserLabel {
     /// The name of the connection's latest authenticated user.

@@ -1,10 +1,10 @@
-//! Calls that come from the dispatcher's own thread: those of the JSON gateway, locks, elections and the member
-//! itself.
+//! Calls that come from the dispatcher's own thread: those of the JSON gateway, locks, elections and the
+//! member itself.
 //!
-//! [`Connections::call_local`](super::Connections::call_local) adds an entry to the table of connections whose transport is a single
-//! [local call](net::grpc::local). Admission, authentication, forwarding, the handlers and the memory limit
-//! therefore treat it like any other call. It needs no file descriptor and does not count against the limit
-//! on client connections.
+//! [`Connections::call_local`](super::Connections::call_local) adds an entry to the table of connections
+//! whose transport is a single [local call](net::grpc::local). Admission, authentication, forwarding, the
+//! handlers and the memory limit therefore treat it like any other call. It needs no file descriptor and does
+//! not count against the limit on client connections.
 
 use core::net::SocketAddr;
 use std::collections::{BTreeSet, VecDeque};
@@ -26,8 +26,8 @@ pub const HTTP_REQUEST_PATH: &str = "/grpc.health.v1.Health/List";
 /// The party on whose behalf a local call is made.
 #[derive(Debug)]
 pub enum LocalCaller {
-    /// A client with these request headers and, if it is known, this address. The call is admitted, authenticated, counted in the metrics
-    /// and charged against the memory limit like a call from a socket.
+    /// A client with these request headers and, if it is known, this address. The call is admitted,
+    /// authenticated, counted in the metrics and charged against the memory limit like a call from a socket.
     Client(Metadata, Option<SocketAddr>),
     /// The server, as one step of a client's call that has already been admitted and counted. The step is
     /// authorized and charged like that call.
@@ -67,8 +67,8 @@ pub struct LocalCalls {
 }
 
 impl LocalCalls {
-    /// Sets the function that requests an event-loop iteration when the holder of a local call has sent or read
-    /// a message, or has dropped the call.
+    /// Sets the function that requests an event-loop iteration when the holder of a local call has sent or
+    /// read a message, or has dropped the call.
     ///
     /// # Panics
     ///

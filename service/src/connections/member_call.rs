@@ -1,4 +1,5 @@
-//! The local calls that a member makes on its own behalf: for health checks, automatic compaction and startup.
+//! The local calls that a member makes on its own behalf: for health checks, automatic compaction and
+//! startup.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

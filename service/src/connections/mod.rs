@@ -45,8 +45,8 @@ pub enum ConnKind {
 
 /// The connections of one [`Dispatcher`](crate::Dispatcher).
 ///
-/// The event loop uses the public methods for everything that does not involve a call or the store. Methods that
-/// take a [`ConnId`] ignore that of a closed connection.
+/// The event loop uses the public methods for everything that does not involve a call or the store. Methods
+/// that take a [`ConnId`] ignore that of a closed connection.
 #[derive(Debug)]
 pub struct Connections {
     grpc: grpc::Config,
@@ -73,8 +73,8 @@ impl Connections {
         }
     }
 
-    /// Registers a newly accepted connection that has been identified as HTTP/2. `remote` is the address of its
-    /// client, or `None` for a Unix socket.
+    /// Registers a newly accepted connection that has been identified as HTTP/2. `remote` is the address of
+    /// its client, or `None` for a Unix socket.
     pub fn accept(&mut self, now: Instant, kind: ConnKind, remote: Option<SocketAddr>) -> ConnId {
         let mut config = self.grpc;
         config.http.serves_http = matches!(kind, ConnKind::GrpcAndHttp | ConnKind::Http);
@@ -199,16 +199,16 @@ impl Connections {
         HttpConnection { connections: self, conn }
     }
 
-    /// Returns whether the connection accepts more input now. If it does not, either its pending output must be
-    /// sent first, or [`Admission::poll_resumed`] will return it.
+    /// Returns whether the connection accepts more input now. If it does not, either its pending output must
+    /// be sent first, or [`Admission::poll_resumed`] will return it.
     pub fn wants_input(&self, conn: ConnId) -> bool {
         self.conns
             .get(conn.0)
             .is_some_and(|connection| connection.server.wants_input() && !connection.share.is_blocked())
     }
 
-    /// Returns the time at which [`Dispatcher::handle_timeout`](crate::Dispatcher::handle_timeout) must next be
-    /// called for the connection.
+    /// Returns the time at which [`Dispatcher::handle_timeout`](crate::Dispatcher::handle_timeout) must next
+    /// be called for the connection.
     pub fn next_timeout(&mut self, conn: ConnId) -> Option<Instant> {
         self.http2(conn)?.next_timeout()
     }
@@ -312,7 +312,8 @@ impl Connections {
         &self.admission
     }
 
-    /// Returns the shares of the clients, from which the event loop takes the resumed and the evicted connections.
+    /// Returns the shares of the clients, from which the event loop takes the resumed and the evicted
+    /// connections.
     pub fn admission_mut(&mut self) -> &mut Admission {
         &mut self.admission
     }
@@ -328,8 +329,8 @@ impl Connections {
         self.conns.iter().map(|(key, connection)| (ConnId(key), &**connection))
     }
 
-    /// Returns the transport of a connection. After changing it, the caller must call [`Connections::account`]
-    /// and [`Connections::mark_dirty`].
+    /// Returns the transport of a connection. After changing it, the caller must call
+    /// [`Connections::account`] and [`Connections::mark_dirty`].
     pub(crate) fn server(&mut self, conn: ConnId) -> Option<&mut Transport> {
         self.conns.get_mut(conn.0).map(|connection| &mut connection.server)
     }
@@ -381,9 +382,9 @@ impl Connections {
         }
     }
 
-    /// Takes the next step towards the memory limit, by ending calls or else by granting the credit that has become
-    /// free. Returns the connection that has changed, as [`Connections::take`] does, or `None` if nothing is left
-    /// to do. No connection may be in use.
+    /// Takes the next step towards the memory limit, by ending calls or else by granting the credit that has
+    /// become free. Returns the connection that has changed, as [`Connections::take`] does, or `None` if
+    /// nothing is left to do. No connection may be in use.
     #[inline]
     pub(crate) fn balance_memory(&mut self) -> Option<(ConnId, Box<Connection>)> {
         let table = &mut self.conns;

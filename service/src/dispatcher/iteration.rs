@@ -8,8 +8,8 @@
 //! 2. [`Dispatcher::serve_replica`]. The driver then starts the replica's work and other jobs, and sends the
 //!    [`Dispatcher::output`] of every connection that [`poll_dirty`](crate::Connections::poll_dirty) returns.
 //! 3. [`Dispatcher::run_streams`], after which the driver sends output again. It repeats this step for as
-//!    long as [`Dispatcher::can_run_streams`], because a grant can be larger than a connection's buffer. Large
-//!    responses come last, so that they delay neither the WAL nor small responses.
+//!    long as [`Dispatcher::can_run_streams`], because a grant can be larger than a connection's buffer.
+//!    Large responses come last, so that they delay neither the WAL nor small responses.
 //! 4. [`Dispatcher::finish_replica_iteration`], which returns when to run the next iteration.
 //!
 //! On a frontend thread, [`Dispatcher::serve_view`] replaces the first two steps and
@@ -45,7 +45,8 @@ const QUEUED_WRITES_UNITS_MAX: u32 = 64 << 10;
 const QUEUED_WRITE_UNITS: u32 = 16;
 
 impl Dispatcher {
-    /// Begins an iteration on the replica thread: proposes new and waiting writes, and applies committed ones.
+    /// Begins an iteration on the replica thread: proposes new and waiting writes, and applies committed
+    /// ones.
     ///
     /// # Errors
     ///
@@ -61,7 +62,7 @@ impl Dispatcher {
             self.resume_call(
                 now,
                 call_key,
-                if has_expired { Err(ApiError::Timeout) } else { Ok(None) },
+                if has_expired { Err(ApiError::DeadlineExceeded) } else { Ok(None) },
                 replica,
             )?;
         }
@@ -145,8 +146,8 @@ impl Dispatcher {
         scheduler.next_wakeup().or_now(can_resume || self.open.connections.has_pending_work())
     }
 
-    /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts the
-    /// responses that their clients have stopped reading.
+    /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts
+    /// the responses that their clients have stopped reading.
     pub fn oldest_pin(&mut self, now: Instant) -> Option<Revision> {
         self.reads.oldest_pin(now, &mut self.open)
     }
@@ -174,8 +175,8 @@ impl Dispatcher {
     }
 
     /// Serves the requests that local calls have sent, and cancels the calls that have been dropped. Every
-    /// iteration begins with this step, which also gives the clients new shares of the event loop, and sets the end
-    /// time of the calls that complete in it.
+    /// iteration begins with this step, which also gives the clients new shares of the event loop, and sets
+    /// the end time of the calls that complete in it.
     ///
     /// # Errors
     ///
@@ -224,13 +225,13 @@ impl Dispatcher {
         }
     }
 
-    /// Stops using the store, which a Raft snapshot is about to replace, but keeps the connections open. Every
-    /// call that waits for the replica or refers to the store's records fails with [`ApiError::Reopening`]. The
-    /// caller must pass no further events from the old store.
+    /// Stops using the store, which a Raft snapshot is about to replace, but keeps the connections open.
+    /// Every call that waits for the replica or refers to the store's records fails with
+    /// [`ApiError::Reopening`]. The caller must pass no further events from the old store.
     ///
-    /// A *suspended* dispatcher reads nothing from the index or the history, and gives the replica no work. New
-    /// calls wait in the call table, where they are charged to their client and end at their deadline. Watch
-    /// streams stay open but send nothing. An open stream that asks for a new watcher is ended.
+    /// A *suspended* dispatcher reads nothing from the index or the history, and gives the replica no work.
+    /// New calls wait in the call table, where they are charged to their client and end at their deadline.
+    /// Watch streams stay open but send nothing. An open stream that asks for a new watcher is ended.
     pub fn suspend(&mut self) {
         self.open.interrupt(std::mem::replace(&mut self.is_suspended, true));
         self.reads.clear();

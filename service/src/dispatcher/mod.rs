@@ -2,8 +2,8 @@
 //!
 //! Each thread that serves clients has one [`Dispatcher`]. It responds to a request immediately if that reads
 //! data which is in memory. Otherwise it submits the request to the `Replica`, and responds when the matching
-//! event arrives. Responses accumulate in each connection's output buffer, so that the event loop can send one
-//! batch per connection and iteration.
+//! event arrives. Responses accumulate in each connection's output buffer, so that the event loop can send
+//! one batch per connection and iteration.
 //!
 //! The dispatcher only decides the order of steps; its components hold the state. This file has the type and
 //! its interface to the tasks of the event loop. `serve` takes a call from its arrival to its response, and
@@ -210,13 +210,14 @@ impl Dispatcher {
         }
     }
 
-    /// Checks that the sender of a request outside gRPC has the root role. `common_name` is the user of its client
-    /// certificate, which counts only if there is no `token`.
+    /// Checks that the sender of a request outside gRPC has the root role. `common_name` is the user of its
+    /// client certificate, which counts only if there is no `token`.
     ///
     /// # Errors
     ///
-    /// Returns the error with which an administrative gRPC call would be rejected. It also fails while `store`
-    /// cannot be trusted to say whether authentication is enabled, for example because it is quarantined.
+    /// Returns the error with which an administrative gRPC call would be rejected. It also fails while
+    /// `store` cannot be trusted to say whether authentication is enabled, for example because it is
+    /// quarantined.
     pub fn check_root(
         &mut self,
         now: Instant,
@@ -291,8 +292,8 @@ impl Dispatcher {
         !self.passwords.is_empty()
     }
 
-    /// Returns the next password job. The event loop takes one only when it can run it, so that no work is done
-    /// for a call that has ended. It passes the result to [`Dispatcher::on_password`].
+    /// Returns the next password job. The event loop takes one only when it can run it, so that no work is
+    /// done for a call that has ended. It passes the result to [`Dispatcher::on_password`].
     pub fn poll_password(&mut self) -> Option<PasswordJob> {
         self.passwords.pop(|call_key| self.open.calls.get(call_key).is_some())
     }

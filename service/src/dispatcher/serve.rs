@@ -43,11 +43,12 @@ use crate::rpc::{
 };
 use crate::streams::StreamStep;
 
-/// The fixed cost of a request or of a message of a stream, in units of work. The transport charges for its bytes.
+/// The fixed cost of a request or of a message of a stream, in units of work. The transport charges for its
+/// bytes.
 const REQUEST_UNITS: u32 = 8;
 
-/// The number of bytes of a transaction that take one unit of work if it cannot be decoded. Its operations cannot
-/// be counted then, so they are assumed to be as small as possible.
+/// The number of bytes of a transaction that take one unit of work if it cannot be decoded. Its operations
+/// cannot be counted then, so they are assumed to be as small as possible.
 const MALFORMED_BYTES_PER_UNIT: usize = 1;
 
 /// One step of a call with a single request message.
@@ -99,9 +100,9 @@ impl Dispatcher {
     /// Consumes bytes from the front of `input` and serves the requests that they contain.
     ///
     /// Some bytes may remain in `input`; [`grpc::Server`] describes when. The caller must pass them again.
-    /// If the client has used up its share of the event loop, [`wants_input`](crate::Connections::wants_input)
-    /// is false afterwards, and the rest waits until [`poll_resumed`](crate::Admission::poll_resumed) returns the
-    /// connection.
+    /// If the client has used up its share of the event loop,
+    /// [`wants_input`](crate::Connections::wants_input) is false afterwards, and the rest waits until
+    /// [`poll_resumed`](crate::Admission::poll_resumed) returns the connection.
     ///
     /// # Errors
     ///
@@ -241,8 +242,9 @@ impl Dispatcher {
 
     /// Serves the requests in a batch from a frontend thread.
     ///
-    /// Requests remain in `batch` if [`wants_input`](crate::Connections::wants_input) is false for `frontend`. The caller must pass
-    /// them again after [`poll_responses`](crate::Connections::poll_responses), and before any later batch.
+    /// Requests remain in `batch` if [`wants_input`](crate::Connections::wants_input) is false for
+    /// `frontend`. The caller must pass them again after
+    /// [`poll_responses`](crate::Connections::poll_responses), and before any later batch.
     ///
     /// # Errors
     ///
@@ -337,9 +339,10 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Applies the checks that precede every handler: the state of the member, the restrictions on learners, the
-    /// client API version, and the client's request for a leader. Also counts the call under its client API
-    /// version. An internal call is part of one that has passed these checks, or belongs to the member itself.
+    /// Applies the checks that precede every handler: the state of the member, the restrictions on learners,
+    /// the client API version, and the client's request for a leader. Also counts the call under its client
+    /// API version. An internal call is part of one that has passed these checks, or belongs to the member
+    /// itself.
     #[inline]
     fn admit(
         &mut self,
@@ -379,7 +382,8 @@ impl Dispatcher {
         request
     }
 
-    /// Forwards or serves an admitted request. `on_caller` receives the caller if it is known without waiting.
+    /// Forwards or serves an admitted request. `on_caller` receives the caller if it is known without
+    /// waiting.
     #[inline]
     fn on_request(
         &mut self,
@@ -484,7 +488,8 @@ impl Dispatcher {
         }
     }
 
-    /// Carries out the result of a handler. Returns `None` if the handler awaits a condition that already holds.
+    /// Carries out the result of a handler. Returns `None` if the handler awaits a condition that already
+    /// holds.
     #[inline]
     fn carry_out(
         &mut self,
@@ -563,8 +568,8 @@ impl Dispatcher {
         Ok(Some(Outcome::Waiting(None)))
     }
 
-    /// Passes a request to the replica, whose outcome will be the response. A write may have to wait for its turn
-    /// first. Returns `None` if the request must be checked again at once.
+    /// Passes a request to the replica, whose outcome will be the response. A write may have to wait for its
+    /// turn first. Returns `None` if the request must be checked again at once.
     #[inline]
     fn submit(
         &mut self,
@@ -684,7 +689,9 @@ impl Dispatcher {
     pub fn on_event(&mut self, now: Instant, event: Event, store: &mut impl ReadStore) -> Result<(), Fatal> {
         let (id, result, lease_reply, timings) = match event {
             Event::Applied { call, result, timings } => {
-                self.writes.on_applied(now);
+                if result.is_ok() {
+                    self.writes.on_succeeded(now);
+                }
                 (call, result.map(Some), None, timings)
             }
             Event::Resume { call } => {
@@ -734,8 +741,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Continues a call from its state after its wait has ended with `outcome`. A successful outcome has a value
-    /// if it is the leader's reply about a lease.
+    /// Continues a call from its state after its wait has ended with `outcome`. A successful outcome has a
+    /// value if it is the leader's reply about a lease.
     pub(super) fn resume_call(
         &mut self,
         now: Instant,

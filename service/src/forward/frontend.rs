@@ -1,4 +1,5 @@
-//! The frontend thread's side of forwarding: it queues requests, and tracks the credit and the memory of each call.
+//! The frontend thread's side of forwarding: it queues requests, and tracks the credit and the memory of each
+//! call.
 
 use std::collections::HashSet;
 

@@ -127,8 +127,8 @@ pub enum Condition {
 /// Work that happens outside the dispatcher.
 #[derive(Debug)]
 pub enum Job {
-    /// A password is hashed or verified, and then [`auth::on_password`](super::auth::on_password) continues the
-    /// request.
+    /// A password is hashed or verified, and then [`auth::on_password`](super::auth::on_password) continues
+    /// the request.
     Password(Box<OwnedAuthRequest>, Box<PasswordWork>),
     /// A task serves this encoded Lock or Election request with [`serve`](super::concurrency::serve).
     Concurrency(Bytes),

@@ -1,9 +1,9 @@
-//! The RPCs of etcd's services. Each module decodes the requests of one service, handles them, and encodes the
-//! responses.
+//! The RPCs of etcd's services. Each module decodes the requests of one service, handles them, and encodes
+//! the responses.
 //!
-//! A handler is a function from a request and the store to an [`Action`]. It keeps no state and cannot reach a
-//! connection, so it can neither wait on its own nor hold memory that is not charged. To add an RPC, write its
-//! handler, add its row to the [route table](crate::route), and name it in [`on_replica`].
+//! A handler is a function from a request and the store to an [`Action`]. It keeps no state and cannot reach
+//! a connection, so it can neither wait on its own nor hold memory that is not charged. To add an RPC, write
+//! its handler, add its row to the [route table](crate::route), and name it in [`on_replica`].
 //!
 //! Checks run in the same order as in etcd, so that clients get the same error: decoding, the quota,
 //! validation of the request's fields, and finally the checks that depend on stored state.
@@ -88,8 +88,8 @@ fn txn_units(txn: &Txn<'_>) -> u32 {
 
 /// Decides which thread can serve a request. `txn_ops_max` is `--max-txn-ops`.
 ///
-/// As in etcd, a transaction is a read if both branches contain only ranges. A nested transaction always makes
-/// it a write. The request is not validated, because the errors of authentication and of the quota take
+/// As in etcd, a transaction is a read if both branches contain only ranges. A nested transaction always
+/// makes it a write. The request is not validated, because the errors of authentication and of the quota take
 /// precedence.
 ///
 /// # Errors

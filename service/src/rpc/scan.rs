@@ -78,7 +78,8 @@ impl ScanKind {
     ///
     /// # Errors
     ///
-    /// Returns the error with which the call fails, or a cache miss. The scan can continue after a cache miss.
+    /// Returns the error with which the call fails, or a cache miss. The scan can continue after a cache
+    /// miss.
     pub fn advance(
         &mut self,
         now: Instant,

@@ -1,5 +1,5 @@
-//! Tests that one client cannot hurt another, and that a valid client is slowed down instead of failed. They use
-//! small limits, and each runs on the replica thread and on a frontend thread.
+//! Tests that one client cannot hurt another, and that a valid client is slowed down instead of failed. They
+//! use small limits, and each runs on the replica thread and on a frontend thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -236,7 +236,7 @@ fn only_requests_that_cannot_wait_for_other_clients_keep_their_reservation_over_
 }
 
 #[test]
-fn queued_writes_time_out_together_if_nothing_is_applied() {
+fn queued_writes_time_out_together_if_none_succeeds() {
     on_both_threads(|| {
         let mut node = Node::with(|config| config.raft.uncommitted_bytes_max = 64 << 10);
         let client = connect(&mut node, 1);
@@ -245,10 +245,11 @@ fn queued_writes_time_out_together_if_nothing_is_applied() {
         node.run_until_idle();
         node.advance_time(Duration::from_secs(8));
         node.run_until_idle();
-        for stream in writes {
-            let timed_out = failure(14, "etcdserver: request timed out");
-            assert_eq!(node.take_response::<()>(client, stream), Err(timed_out));
-        }
+        assert_eq!(ended(&mut node, client, &writes), writes.len());
+        // Only the outcome of a write that has been proposed is unknown.
+        let [first, last] = [0, 29].map(|at| node.take_response::<()>(client, writes[at]));
+        assert_eq!(first, Err(failure(14, "etcdserver: request timed out")));
+        assert_eq!(last, Err(failure(4, "context deadline exceeded")));
     });
 }
 
@@ -334,7 +335,8 @@ fn writes_without_valid_credentials_do_not_reach_the_log() {
             check(client, &[("token", "letters.99999")], 16);
             check(client, &[("token", &outdated)], if uses_jwt { 3 } else { 16 });
             check(unknown, &[], 7);
-            // An empty message is a valid request of most methods, and only logins may be proposed anonymously.
+            // An empty message is a valid request of most methods, and only logins may be proposed
+            // anonymously.
             for route in service::route::ROUTES {
                 node.send(client, route.path, &());
             }

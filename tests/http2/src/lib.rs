@@ -1,8 +1,8 @@
 //! The HTTP/2 and gRPC client of all tests. It is sans-IO, and it can also violate the protocols.
 //!
 //! [`Client`] tracks the streams of one connection. The black-box tests connect it to a socket, and the
-//! simulator and the tests of `service` connect it directly to the service layer. A test that scripts every frame
-//! uses only the encoders in [`frame`], [`hpack`] and [`grpc`].
+//! simulator and the tests of `service` connect it directly to the service layer. A test that scripts every
+//! frame uses only the encoders in [`frame`], [`hpack`] and [`grpc`].
 //!
 //! This crate shares no code with the server, so that a bug in the server's codec cannot hide itself.
 

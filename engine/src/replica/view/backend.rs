@@ -86,8 +86,8 @@ pub trait ReadStore {
     /// Returns the scheduler of the current thread's event loop.
     fn scheduler(&mut self) -> &mut Scheduler;
 
-    /// Returns the replica, for the calls that only the replica thread can serve. Returns `None` on a frontend
-    /// thread, which must forward such calls instead.
+    /// Returns the replica, for the calls that only the replica thread can serve. Returns `None` on a
+    /// frontend thread, which must forward such calls instead.
     fn as_replica(&mut self) -> Option<&mut Replica>;
 }
 

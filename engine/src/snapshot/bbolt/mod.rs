@@ -10,8 +10,8 @@
 //! - [`read`] parses a file written by etcd or Kontiki, and [`restore`] creates a data directory from it.
 //! - [`status`] computes the numbers that `etcdutl snapshot status` prints.
 //!
-//! The gRPC messages are in the `service` crate. The format and its names come from go.etcd.io/bbolt (`page.go`,
-//! `meta.go`) and etcd's `server/storage/schema`.
+//! The gRPC messages are in the `service` crate. The format and its names come from go.etcd.io/bbolt
+//! (`page.go`, `meta.go`) and etcd's `server/storage/schema`.
 
 pub mod contents;
 pub mod image;

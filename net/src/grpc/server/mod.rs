@@ -153,8 +153,8 @@ impl Server {
         self.http.wants_input()
     }
 
-    /// Returns the HTTP/2 connection, through which the caller limits the work and the credit for the client's
-    /// input. It must not be used to read frames or to send responses.
+    /// Returns the HTTP/2 connection, through which the caller limits the work and the credit for the
+    /// client's input. It must not be used to read frames or to send responses.
     #[inline]
     pub fn http(&mut self) -> &mut Connection {
         &mut self.http

@@ -1,14 +1,14 @@
 //! Slows a client down by withholding flow-control credit, so that its requests wait on its own host.
 //!
 //! A client interleaves the frames of its streams. If every stream had credit, a hundred large requests would
-//! all be incomplete at the same time, and together exceed any limit. Closing the window of the connection does
-//! not help, because then none of them could be completed. Instead, credit is granted for one whole message at
-//! a time, and the length of that message stays *reserved* until its response begins.
+//! all be incomplete at the same time, and together exceed any limit. Closing the window of the connection
+//! does not help, because then none of them could be completed. Instead, credit is granted for one whole
+//! message at a time, and the length of that message stays *reserved* until its response begins.
 //!
-//! The caller decides when to grant credit, after it has called [`Connection::manage_credit`]. If it cannot do so
-//! at once, it *throttles* the connection: a SETTINGS frame lowers the initial window of all streams to 1 KiB
-//! (RFC 9113 §6.9.2). Small requests then still pass, and a larger one can send little more than its length.
-//! The window is restored after a second in which no stream had to wait.
+//! The caller decides when to grant credit, after it has called [`Connection::manage_credit`]. If it cannot
+//! do so at once, it *throttles* the connection: a SETTINGS frame lowers the initial window of all streams to
+//! 1 KiB (RFC 9113 §6.9.2). Small requests then still pass, and a larger one can send little more than its
+//! length. The window is restored after a second in which no stream had to wait.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -63,15 +63,15 @@ pub struct CreditRequest {
 }
 
 impl Connection {
-    /// Makes streams wait for [`Self::grant_credit`]. The peer may have at most `in_flight_bytes_max` bytes on
-    /// their way, or the initial window of the connection if that is more.
+    /// Makes streams wait for [`Self::grant_credit`]. The peer may have at most `in_flight_bytes_max` bytes
+    /// on their way, or the initial window of the connection if that is more.
     pub fn manage_credit(&mut self, in_flight_bytes_max: usize) {
         self.credit.is_managed = true;
         self.recv_window.limit_growth(u32::try_from(in_flight_bytes_max).unwrap_or(u32::MAX));
     }
 
-    /// Asks for the credit with which the peer can send the `missing` last bytes of a message of `len` bytes. It
-    /// may be called again whenever more of the message has arrived.
+    /// Asks for the credit with which the peer can send the `missing` last bytes of a message of `len` bytes.
+    /// It may be called again whenever more of the message has arrived.
     pub fn expect_data(&mut self, key: StreamKey, missing: usize, len: usize) {
         let Some(stream) = self.streams.get_mut(key).filter(|stream| stream.state == State::Open) else {
             return;
@@ -90,7 +90,8 @@ impl Connection {
         }
     }
 
-    /// Keeps a stream from running out of credit while it sends messages of at most [`THROTTLED_WINDOW_BYTES`].
+    /// Keeps a stream from running out of credit while it sends messages of at most
+    /// [`THROTTLED_WINDOW_BYTES`].
     pub fn expect_small_message(&mut self, key: StreamKey) {
         let is_throttled = self.is_throttled();
         let Some(stream) = self.streams.get_mut(key).filter(|stream| stream.state == State::Open) else {
@@ -110,8 +111,8 @@ impl Connection {
         self.streams.reserved_bytes -= released;
     }
 
-    /// Returns whether a stream has asked for credit since the previous call. [`Self::poll_event`] consumes no
-    /// input in the meantime, so that the caller can decide first.
+    /// Returns whether a stream has asked for credit since the previous call. [`Self::poll_event`] consumes
+    /// no input in the meantime, so that the caller can decide first.
     pub fn take_new_credit_request(&mut self) -> bool {
         std::mem::take(&mut self.credit.has_new_request)
     }
@@ -165,8 +166,8 @@ impl Connection {
         self.credit.throttled_at.is_some()
     }
 
-    /// Returns the bytes by which the peer may exceed the window of a stream, because it may not have seen that
-    /// the connection is throttled.
+    /// Returns the bytes by which the peer may exceed the window of a stream, because it may not have seen
+    /// that the connection is throttled.
     pub fn window_slack(&self) -> u32 {
         if self.credit.unacknowledged_settings > 0 { self.streams.window_reduction } else { 0 }
     }

@@ -188,8 +188,8 @@ impl Connection {
     /// Consumes frames from the front of `input` until one produces an event.
     ///
     /// Returns `None` if `input` has no further complete frame, or if [`Self::wants_input`] is false. In the
-    /// second case, send the output and then call this again with the remaining input. It also returns `None` if
-    /// the caller has set a limit with [`Self::work_left`] or [`Self::manage_credit`], and must act on it.
+    /// second case, send the output and then call this again with the remaining input. It also returns `None`
+    /// if the caller has set a limit with [`Self::work_left`] or [`Self::manage_credit`], and must act on it.
     ///
     /// # Errors
     ///
@@ -211,8 +211,8 @@ impl Connection {
     }
 
     /// Returns the units of work that may still be spent on input, for the caller to set or lower. Each frame
-    /// lowers the number by its cost, and [`Self::poll_event`] consumes no input while it is not positive. It is
-    /// unlimited at first.
+    /// lowers the number by its cost, and [`Self::poll_event`] consumes no input while it is not positive. It
+    /// is unlimited at first.
     pub fn work_left(&mut self) -> &mut i64 {
         &mut self.work_left
     }
@@ -353,7 +353,8 @@ impl Connection {
         self.sender.queued_bytes
     }
 
-    /// Returns the part of [`Self::buffered_bytes`] that the caller has accounted for requests and other state.
+    /// Returns the part of [`Self::buffered_bytes`] that the caller has accounted for requests and other
+    /// state.
     pub fn held_bytes(&self) -> usize {
         self.held_bytes
     }

@@ -4,7 +4,8 @@
 
 use std::fmt::Write as _;
 
-/// Returns whether `character` is a control character, or changes the appearance of text without being visible.
+/// Returns whether `character` is a control character, or changes the appearance of text without being
+/// visible.
 ///
 /// The set consists of Unicode's categories Cc, Cf, Zl and Zp, and its default ignorable code points. The two
 /// selectors that choose the style of an emoji are not included.

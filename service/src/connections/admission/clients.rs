@@ -18,7 +18,8 @@ pub struct Client {
     pub reserved_bytes: usize,
     /// The round of input turns to which the next two fields refer.
     pub round: u64,
-    /// The units of work that it has used or been promised. The part beyond its share carries over to later rounds.
+    /// The units of work that it has used or been promised. The part beyond its share carries over to later
+    /// rounds.
     pub used_units: i64,
     /// The units that its connections with lease renewals have used in addition.
     pub renewal_units: i64,

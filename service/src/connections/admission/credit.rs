@@ -1,13 +1,14 @@
 //! Shares the memory for large requests between clients, by deciding which gets flow-control credit.
 //!
-//! A request that does not arrive in one frame needs a *reservation* for its whole length, which lasts until its
-//! response begins (see [`manage_credit`](net::h2::Connection::manage_credit)). A quarter of the memory limit is
-//! divided equally among the threads for this purpose. One client may reserve half of its thread's pool, and one
-//! connection half of that. Each limit may be exceeded by one request, so that a request of any size can be
-//! received. Further requests wait on their client's host, and the clients take turns as reservations end.
+//! A request that does not arrive in one frame needs a *reservation* for its whole length, which lasts until
+//! its response begins (see [`manage_credit`](net::h2::Connection::manage_credit)). A quarter of the memory
+//! limit is divided equally among the threads for this purpose. One client may reserve half of its thread's
+//! pool, and one connection half of that. Each limit may be exceeded by one request, so that a request of any
+//! size can be received. Further requests wait on their client's host, and the clients take turns as
+//! reservations end.
 //!
-//! Slow uploads can keep the pool full for a long time. A client may therefore always reserve an *equal part*: the
-//! size of the pool divided by one more than the number of clients that have reservations.
+//! Slow uploads can keep the pool full for a long time. A client may therefore always reserve an *equal
+//! part*: the size of the pool divided by one more than the number of clients that have reservations.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +39,8 @@ pub struct CreditPool {
     has_changed: bool,
     /// The time since which connections have been waiting without any grant from the pool.
     stalled_since: Option<Instant>,
-    /// After that has lasted for [`STALL_TIME`], the number of waiting clients that have yet to be considered.
+    /// After that has lasted for [`STALL_TIME`], the number of waiting clients that have yet to be
+    /// considered.
     stall_turns: usize,
 }
 
@@ -125,7 +127,8 @@ impl CreditPool {
             && share.reserved_bytes < share.reserved_bytes_max
         {
             (share.is_credit_queued, self.has_changed) = (true, true);
-            // What arrived before the connection was throttled already takes memory, so it is completed first.
+            // What arrived before the connection was throttled already takes memory, so it is completed
+            // first.
             match request.received_bytes > 2 * net::h2::THROTTLED_WINDOW_BYTES {
                 true => self.waiting.push_front(clients[client].id, conn),
                 false => self.waiting.push(clients[client].id, conn),

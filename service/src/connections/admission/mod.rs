@@ -1,9 +1,9 @@
 //! The one place at which connections are charged for memory and for work, and at which their clients are
 //! slowed down.
 //!
-//! Every call arrives on a connection: gRPC on an HTTP/2 connection, and HTTP requests, WebSockets and the steps
-//! of locks on a local call. A connection belongs to one [client](ClientId), and [`Admission`] shares three
-//! resources between the clients of a thread:
+//! Every call arrives on a connection: gRPC on an HTTP/2 connection, and HTTP requests, WebSockets and the
+//! steps of locks on a local call. A connection belongs to one [client](ClientId), and [`Admission`] shares
+//! three resources between the clients of a thread:
 //!
 //! | Resource | A client that wants more than its share | Module |
 //! |---|---|---|
@@ -75,20 +75,20 @@ impl Admission {
         }
     }
 
-    /// Returns the next HTTP/2 connection whose input was paused and may continue. The event loop must then call
-    /// [`Dispatcher::handle_input`](crate::Dispatcher::handle_input) for it, even if no bytes are left.
+    /// Returns the next HTTP/2 connection whose input was paused and may continue. The event loop must then
+    /// call [`Dispatcher::handle_input`](crate::Dispatcher::handle_input) for it, even if no bytes are left.
     pub fn poll_resumed(&mut self) -> Option<ConnId> {
         self.resumed.pop_front()
     }
 
-    /// Returns the next connection that was evicted because all clients together used too much memory. The event
-    /// loop must send its remaining output and then close it.
+    /// Returns the next connection that was evicted because all clients together used too much memory. The
+    /// event loop must send its remaining output and then close it.
     pub fn poll_evicted(&mut self) -> Option<ConnId> {
         self.evicted.pop_front()
     }
 
-    /// Returns the limits in [`abuse`] that local and forwarded calls have exceeded since the previous call of this
-    /// method, each with the address of the client. The event loop logs them on every timer tick.
+    /// Returns the limits in [`abuse`] that local and forwarded calls have exceeded since the previous call
+    /// of this method, each with the address of the client. The event loop logs them on every timer tick.
     pub fn take_rejections(&mut self) -> Vec<(&'static str, Option<SocketAddr>)> {
         std::mem::take(&mut self.rejections)
     }
@@ -139,8 +139,8 @@ impl Admission {
         }
     }
 
-    /// Sets the work that a connection may now spend on its input, of which `input_len` bytes are at hand, and
-    /// returns it in units. Returns `None` if the input must wait.
+    /// Sets the work that a connection may now spend on its input, of which `input_len` bytes are at hand,
+    /// and returns it in units. Returns `None` if the input must wait.
     #[inline]
     pub(crate) fn begin_input(
         &mut self,
@@ -156,9 +156,9 @@ impl Admission {
         Some(units)
     }
 
-    /// Charges the work that a connection has spent of the `units` from [`Admission::begin_input`], and pauses it
-    /// if none is left. Also grants or withholds the credit that it has asked for. Returns whether such a request
-    /// has interrupted the input, which must then be begun again.
+    /// Charges the work that a connection has spent of the `units` from [`Admission::begin_input`], and
+    /// pauses it if none is left. Also grants or withholds the credit that it has asked for. Returns whether
+    /// such a request has interrupted the input, which must then be begun again.
     #[inline]
     pub(crate) fn end_input(
         &mut self,
@@ -180,7 +180,8 @@ impl Admission {
         was_interrupted
     }
 
-    /// Moves a connection to the client that it now belongs to, unless it waits in a queue of the previous one.
+    /// Moves a connection to the client that it now belongs to, unless it waits in a queue of the previous
+    /// one.
     #[inline]
     pub(super) fn update_owner(&mut self, connection: &mut Connection) {
         let Some(previous) = connection.share.client else { return };
@@ -215,8 +216,8 @@ impl Admission {
         self.credit.record(share, client, reserved_bytes);
     }
 
-    /// Begins an event-loop iteration, and gives turns to the paused connections unless `is_congested` is set.
-    /// `resume_local` receives the local calls among them.
+    /// Begins an event-loop iteration, and gives turns to the paused connections unless `is_congested` is
+    /// set. `resume_local` receives the local calls among them.
     #[inline]
     pub(super) fn begin_iteration(
         &mut self,
@@ -234,15 +235,16 @@ impl Admission {
         }
     }
 
-    /// Grants credit to the next waiting connection that may have some, and returns that connection. The caller
-    /// must account it and send its output.
+    /// Grants credit to the next waiting connection that may have some, and returns that connection. The
+    /// caller must account it and send its output.
     #[inline]
     pub(super) fn grant_credit(&mut self, table: &mut Table) -> Option<ConnId> {
         self.credit.grant_next(table, &mut self.clients, &self.memory)
     }
 
-    /// If the memory limit is exceeded and this thread must act, frees at least half of the memory of the largest
-    /// connection of the largest client. It ends the largest calls of that connection, or else evicts it.
+    /// If the memory limit is exceeded and this thread must act, frees at least half of the memory of the
+    /// largest connection of the largest client. It ends the largest calls of that connection, or else evicts
+    /// it.
     ///
     /// Returns the connection, whose aborted calls the caller must release.
     #[inline]

@@ -1,14 +1,14 @@
 //! Shares the time that the event loop spends on input between clients.
 //!
-//! Time is counted in the scheduler's units of work, and in *rounds*, which are normally event-loop iterations. In
-//! one round a client may use its *share* of units on all of its connections together, and all clients may use
-//! four shares. A connection that finds either used up is *paused*: its input stays in the socket, and it waits
-//! for a *turn*. Each round begins by giving turns to the paused connections, in round-robin order by client.
-//! Work that cannot be divided, such as verifying a signature, may exceed the share. The client then repays the
-//! excess in the following rounds.
+//! Time is counted in the scheduler's units of work, and in *rounds*, which are normally event-loop
+//! iterations. In one round a client may use its *share* of units on all of its connections together, and all
+//! clients may use four shares. A connection that finds either used up is *paused*: its input stays in the
+//! socket, and it waits for a *turn*. Each round begins by giving turns to the paused connections, in
+//! round-robin order by client. Work that cannot be divided, such as verifying a signature, may exceed the
+//! share. The client then repays the excess in the following rounds.
 //!
-//! Rounds follow each other without delay while anything is paused, so a lone client still gets the whole thread.
-//! This is deficit round robin (Shreedhar and Varghese, 1996).
+//! Rounds follow each other without delay while anything is paused, so a lone client still gets the whole
+//! thread. This is deficit round robin (Shreedhar and Varghese, 1996).
 //!
 //! A connection that renews leases has an allowance beyond these limits for small amounts of input, so that a
 //! saturated server does not let leases expire.

@@ -16,8 +16,8 @@ use net::pb::etcdserverpb::{
 use net::pb::mvccpb::{Event, event::EventType};
 use prost::Message;
 
-use super::Host;
 use super::error::ConcurrencyError;
+use super::{Host, is_eviction};
 
 /// TTL in seconds of the lease that is granted when a request does not name one.
 const DEFAULT_TTL_SECONDS: i64 = 60;
@@ -96,8 +96,8 @@ impl<H: Host> Session<'_, H> {
     /// Deletes the key of a contender that has failed or was cancelled, so that it does not block later
     /// contenders. The key is kept if it no longer has `create_revision`.
     ///
-    /// The deletion is retried while the member is overloaded, as it is when thousands of waiters give up at
-    /// once. It is not retried after a timeout. By the time that the cluster has a quorum again, the client
+    /// The deletion is retried while the member is overloaded or short of memory, as when thousands of waiters give
+    /// up at once. It is not retried after a timeout. By the time that the cluster has a quorum again, the client
     /// may have used the same key to acquire the lock through another member. In that case, the key remains
     /// until its lease ends.
     pub async fn withdraw(&self, key: &[u8], create_revision: i64) {
@@ -105,7 +105,9 @@ impl<H: Host> Session<'_, H> {
         let request = if_create_revision(key, create_revision, remove, Vec::new());
         for _ in 0..=WITHDRAW_RETRIES_MAX {
             match self.txn(&request).await {
-                Err(ConcurrencyError::Call(status)) if status.message == ApiError::TooManyRequests.text() => {
+                Err(ConcurrencyError::Call(status))
+                    if status.message == ApiError::TooManyRequests.text() || is_eviction(&status) =>
+                {
                     self.host.sleep(WITHDRAW_RETRY_DELAY).await;
                 }
                 _ => return,

@@ -1,7 +1,7 @@
 //! Compares the heap that the server holds for a client with the memory that it charges to that client.
 //!
-//! `allocation_counter` replaces the global allocator of the test binary. That allocator counts for each thread,
-//! and a member under test runs entirely on its test's thread, so the figures are
+//! `allocation_counter` replaces the global allocator of the test binary. That allocator counts for each
+//! thread, and a member under test runs entirely on its test's thread, so the figures are
 //! exact and repeatable. Run it with `--nocapture` to see them.
 //!
 //! `probe` takes and checks the measurements. The scenarios of the gRPC methods are in `routes`, those of the

@@ -1,7 +1,7 @@
 //! The event loop of a simulated replica thread, and its timer.
 //!
-//! An iteration runs the steps that [`service::Dispatcher`] defines for the server's event loop. The simulator does the
-//! I/O between them, and then checks its invariants.
+//! An iteration runs the steps that [`service::Dispatcher`] defines for the server's event loop. The
+//! simulator does the I/O between them, and then checks its invariants.
 
 use std::time::{Duration, Instant};
 
