@@ -26,11 +26,11 @@ fn main() -> std::io::Result<()> {
 
 /// Accepts any service and method, so that any client works. The service `foo.Bar` and the method `Nope` are
 /// unknown, for testing errors. A method called `Stream` echoes each message, and all others are unary.
-fn route(service: &str, method: &str) -> Lookup {
+fn route(service: &[u8], method: &[u8]) -> Lookup {
     match (service, method) {
-        ("foo.Bar", _) => Lookup::UnknownService,
-        (_, "Nope") => Lookup::UnknownMethod,
-        (_, "Stream") => Lookup::Method(MethodId(1), MethodKind::Streaming),
+        (b"foo.Bar", _) => Lookup::UnknownService,
+        (_, b"Nope") => Lookup::UnknownMethod,
+        (_, b"Stream") => Lookup::Method(MethodId(1), MethodKind::Streaming),
         _ => Lookup::Method(MethodId(0), MethodKind::OneMessage),
     }
 }

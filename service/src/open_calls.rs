@@ -71,6 +71,7 @@ impl OpenCalls {
 
     /// Returns a connection to its table, releases its aborted calls, accounts its memory, and marks it
     /// dirty.
+    #[inline]
     pub fn restore(&mut self, conn: ConnId, mut connection: Box<Connection>) {
         while let Some(call) = connection.server.poll_cancelled() {
             self.release(CallKey { conn, call });

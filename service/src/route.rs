@@ -226,8 +226,7 @@ pub fn find(path: &[u8]) -> Result<&'static Route, RpcError> {
 
 /// Looks up a method by its service and method name, and returns its index in [`ROUTES`] and its route.
 #[inline]
-pub fn find_parts(service: &str, method: &str) -> Option<(usize, &'static Route)> {
-    let (service, method) = (service.as_bytes(), method.as_bytes());
+pub fn find_parts(service: &[u8], method: &[u8]) -> Option<(usize, &'static Route)> {
     // Read the hashed bytes, which are counted from the end of `/service/method`, without building that path.
     let from_end = |n: usize| match method.len().checked_sub(n) {
         Some(at) => Some(method[at]),
@@ -245,7 +244,7 @@ pub fn find_parts(service: &str, method: &str) -> Option<(usize, &'static Route)
 }
 
 /// Resolves a service and method name for the gRPC layer.
-pub fn lookup(service: &str, method: &str) -> Lookup {
+pub fn lookup(service: &[u8], method: &[u8]) -> Lookup {
     match find_parts(service, method) {
         Some((row, route)) => {
             let row = u16::try_from(row).expect("the route table has fewer than 65,536 rows");
@@ -279,8 +278,8 @@ pub fn kind_of(row: MethodId) -> RpcKind {
 }
 
 /// Returns whether the route table contains a method of `service`.
-pub fn has_service(service: &str) -> bool {
-    ROUTES.iter().any(|route| route.service() == service)
+pub fn has_service(service: &[u8]) -> bool {
+    ROUTES.iter().any(|route| route.service().as_bytes() == service)
 }
 
 /// Returns grpc-go's error for a path that is not in the route table.
@@ -292,7 +291,7 @@ fn unknown(path: &[u8]) -> RpcError {
     };
     let service = String::from_utf8_lossy(&inner[..slash]);
     let name = String::from_utf8_lossy(&inner[slash + 1..]);
-    if has_service(&service) {
+    if has_service(service.as_bytes()) {
         unknown_method(&name, &service)
     } else {
         RpcError::new(Code::Unimplemented, format!("unknown service {service}"))

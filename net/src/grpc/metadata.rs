@@ -34,7 +34,7 @@ pub enum Lookup {
 }
 
 /// The caller's route table. It looks up a service and a method name, such as `etcdserverpb.KV` and `Put`.
-pub type Route = fn(service: &str, method: &str) -> Lookup;
+pub type Route = fn(service: &[u8], method: &[u8]) -> Lookup;
 
 /// The request headers that are kept for the lifetime of a call.
 #[derive(Debug, Default)]
@@ -260,10 +260,7 @@ fn find_method(path: &[u8], route: Route) -> Result<(MethodId, MethodKind), RpcE
         return Err(unimplemented(format!("malformed method name: {}", quoted(path))));
     };
     let (service, method) = (&name[..slash], &name[slash + 1..]);
-    let lookup = match (std::str::from_utf8(service), std::str::from_utf8(method)) {
-        (Ok(service), Ok(method)) => route(service, method),
-        _ => Lookup::UnknownService,
-    };
+    let lookup = route(service, method);
     if let Lookup::Method(id, kind) = lookup {
         return Ok((id, kind));
     }
@@ -353,10 +350,10 @@ mod tests {
     use super::*;
     use crate::hpack::{Decoder, Encoder};
 
-    fn route(service: &str, method: &str) -> Lookup {
+    fn route(service: &[u8], method: &[u8]) -> Lookup {
         match (service, method) {
-            ("a.KV", "Put") => Lookup::Method(MethodId(7), MethodKind::OneMessage),
-            ("a.KV", _) => Lookup::UnknownMethod,
+            (b"a.KV", b"Put") => Lookup::Method(MethodId(7), MethodKind::OneMessage),
+            (b"a.KV", _) => Lookup::UnknownMethod,
             _ => Lookup::UnknownService,
         }
     }

@@ -218,6 +218,7 @@ impl<'a> Fields<'a> {
         Ok(open_groups)
     }
 
+    #[inline]
     fn len_delimited(&mut self) -> Result<&'a [u8], Malformed> {
         let len = i64::try_from(self.varint()?).map_err(|_| Malformed::NegativeLength)?;
         self.take(usize::try_from(len).map_err(|_| Malformed::UnexpectedEof)?)

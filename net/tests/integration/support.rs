@@ -30,14 +30,14 @@ pub struct Client {
     unread: Vec<u8>,
 }
 
-pub fn route(service: &str, method: &str) -> Lookup {
+pub fn route(service: &[u8], method: &[u8]) -> Lookup {
     let found = |id, kind| Lookup::Method(MethodId(id), kind);
     match (service, method) {
-        ("t.T", "Echo") => found(0, MethodKind::OneMessage),
-        ("t.T", "Hold") => found(1, MethodKind::OneMessage),
-        ("t.T", "Big") => found(2, MethodKind::OneMessage),
-        ("t.T", "Chat") => found(3, MethodKind::Streaming),
-        ("t.T", _) => Lookup::UnknownMethod,
+        (b"t.T", b"Echo") => found(0, MethodKind::OneMessage),
+        (b"t.T", b"Hold") => found(1, MethodKind::OneMessage),
+        (b"t.T", b"Big") => found(2, MethodKind::OneMessage),
+        (b"t.T", b"Chat") => found(3, MethodKind::Streaming),
+        (b"t.T", _) => Lookup::UnknownMethod,
         _ => Lookup::UnknownService,
     }
 }

@@ -319,6 +319,7 @@ impl Connections {
     }
 
     /// Begins an event-loop iteration. If `is_congested` is set, the clients get no new shares of its time.
+    #[inline]
     pub(crate) fn begin_iteration(&mut self, now: Instant, is_congested: bool) {
         self.call_stats.advance(now);
         self.admission.begin_iteration(now, is_congested, &mut self.conns, |conn| self.local.resume(conn));
@@ -331,22 +332,26 @@ impl Connections {
 
     /// Returns the transport of a connection. After changing it, the caller must call
     /// [`Connections::account`] and [`Connections::mark_dirty`].
+    #[inline]
     pub(crate) fn server(&mut self, conn: ConnId) -> Option<&mut Transport> {
         self.conns.get_mut(conn.0).map(|connection| &mut connection.server)
     }
 
     /// Returns the gRPC server of an HTTP/2 connection.
+    #[inline]
     pub fn http2(&mut self, conn: ConnId) -> Option<&mut grpc::Server> {
         self.server(conn)?.http2()
     }
 
     /// Moves a connection out of the table, so that it and the table can both be borrowed mutably. The caller
     /// must return it with [`Connections::put_back`].
+    #[inline]
     pub(crate) fn take(&mut self, conn: ConnId) -> Option<Box<Connection>> {
         self.conns.detach(conn.0)
     }
 
     /// Returns a connection to the table and accounts its memory.
+    #[inline]
     pub(crate) fn put_back(&mut self, conn: ConnId, connection: Box<Connection>) {
         self.conns.reattach(conn.0, connection);
         self.account(conn);
@@ -371,6 +376,7 @@ impl Connections {
     }
 
     /// Records that a connection may have output to send.
+    #[inline]
     pub(crate) fn mark_dirty(&mut self, conn: ConnId) {
         if let Some(connection) = self.conns.get_mut(conn.0)
             && !std::mem::replace(&mut connection.is_dirty, true)

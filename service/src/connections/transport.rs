@@ -202,6 +202,7 @@ impl Transport {
         }
     }
 
+    #[inline]
     pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
         match self {
             Http2(server) => server.timings(id),
@@ -221,6 +222,7 @@ impl Transport {
 
     /// Returns a number that grows by the length of each response. Only the difference between two values
     /// has a meaning, and only if no output was consumed in between.
+    #[inline]
     pub fn output_position(&self) -> usize {
         match self {
             Http2(server) => server.output().len(),
@@ -229,6 +231,7 @@ impl Transport {
         }
     }
 
+    #[inline]
     pub fn memory_bytes(&self) -> usize {
         match self {
             Http2(server) => server.memory_bytes(),

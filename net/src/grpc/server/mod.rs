@@ -171,6 +171,7 @@ impl Server {
     }
 
     /// Returns [`Connection::reserved_bytes`].
+    #[inline]
     pub fn reserved_bytes(&self) -> usize {
         self.http.reserved_bytes()
     }
@@ -380,6 +381,7 @@ impl Server {
     }
 
     /// Returns the bytes that are waiting to be written to the socket.
+    #[inline]
     pub fn output(&self) -> &[u8] {
         self.http.output()
     }
@@ -482,6 +484,7 @@ impl Server {
     }
 
     /// Returns the memory accounted to the connection, in bytes.
+    #[inline]
     pub fn memory_bytes(&self) -> usize {
         self.http.memory_bytes()
     }
@@ -493,6 +496,7 @@ impl Server {
 
     /// Returns whether a response of `len` bytes can be sent without queueing, or is small enough for
     /// queueing not to matter. Other responses should be sent in chunks, because queued data occupies memory.
+    #[inline]
     pub fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
         len <= SMALL_RESPONSE_BYTES_MAX || self.http.send_capacity(id.0) >= PREFIX_LEN + len
     }
@@ -542,11 +546,13 @@ impl Server {
     }
 
     /// Returns the timings of a call for the caller to update, or `None` if the call has ended.
+    #[inline]
     pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
         live_call_mut(&mut self.calls, id).map(|call| &mut call.timings)
     }
 
     /// Returns the user and key of a call for the caller to update, or `None` if the call has ended.
+    #[inline]
     pub fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
         live_call_mut(&mut self.calls, id).map(|call| &mut call.origin)
     }

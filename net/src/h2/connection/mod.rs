@@ -332,6 +332,7 @@ impl Connection {
     }
 
     /// Returns the memory accounted to the connection, in bytes.
+    #[inline]
     pub fn memory_bytes(&self) -> usize {
         self.limited_bytes() + self.exempt_bytes + self.sender.spare_bytes + self.streams.free_slot_bytes()
     }
@@ -376,6 +377,7 @@ impl Connection {
     }
 
     /// Returns the bytes that are waiting to be written to the socket.
+    #[inline]
     pub fn output(&self) -> &[u8] {
         self.sender.out.pending()
     }

@@ -201,7 +201,10 @@ impl Admission {
         if connection.share.client.is_none() || connection.share.is_evicted {
             return;
         }
-        self.record(connection, connection.server.memory_bytes(), connection.server.reserved_bytes());
+        let charges = (connection.server.memory_bytes(), connection.server.reserved_bytes());
+        if charges != (connection.share.memory_bytes, connection.share.reserved_bytes) {
+            self.record(connection, charges.0, charges.1);
+        }
         if self.credit.update_queue(conn, connection, &self.clients) {
             self.resumed.push_back(conn);
         }

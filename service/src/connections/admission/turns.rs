@@ -130,6 +130,9 @@ impl InputTurns {
         mut resume: impl FnMut(ConnId, &Connection),
     ) {
         (self.round, self.used_units) = (self.round + 1, 0);
+        if self.paused.is_empty() {
+            return;
+        }
         let (round_units, waiting) = (SHARES_PER_ROUND * self.share_units, self.paused.client_count());
         // The part of one further client is left for the input that arrives during the round.
         let part = (round_units / (waiting as i64 + 1).min(CLIENTS_PER_ROUND_MAX)).max(1);
