@@ -85,7 +85,8 @@ impl Reads {
         open: &mut OpenCalls,
         store: &mut impl ReadStore,
     ) -> Result<Option<(CallKey, Reply)>, Fatal> {
-        while let Budget(left @ 1..) = store.scheduler().grant(Task::Scan)
+        while !self.scans.is_empty()
+            && let Budget(left @ 1..) = store.scheduler().grant(Task::Scan)
             && let Some(call_key) = self.scans.pop()
         {
             let slice = left.min(QUANTUM);

@@ -165,7 +165,8 @@ impl Responder {
             self.fill_connection(conn, open, store)?;
         }
         for task in TASKS {
-            while store.scheduler().grant(task).0 > 0
+            while !self.queue(task).is_empty()
+                && store.scheduler().grant(task).0 > 0
                 && let Some(call_key) = self.queue(task).pop()
             {
                 let Some((state, _)) = send_state(&mut open.calls, call_key) else { continue };

@@ -70,12 +70,14 @@ impl Clients {
 impl Index<Key> for Clients {
     type Output = Client;
 
+    #[inline]
     fn index(&self, key: Key) -> &Client {
         &self.entries[key]
     }
 }
 
 impl IndexMut<Key> for Clients {
+    #[inline]
     fn index_mut(&mut self, key: Key) -> &mut Client {
         &mut self.entries[key]
     }
