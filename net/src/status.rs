@@ -175,7 +175,7 @@ pub struct ScrubReport {
 /// The progress of a backup process, which it sends to `POST /status/backup` on every member every few seconds.
 ///
 /// A member keeps only the latest report, and only in memory. The JSON text may be at most
-/// [`BODY_BYTES_MAX`](super::BODY_BYTES_MAX) bytes long.
+/// 4 KiB long.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupReport {
     /// The newest revision that can be restored from the backup.
