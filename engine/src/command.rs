@@ -311,6 +311,15 @@ pub fn request_id(bytes: &[u8]) -> Result<RequestId, Undecodable> {
     Ok(RequestId(reader.u64()?))
 }
 
+/// Returns the lease that an entry revokes, or `None` for all other entries.
+pub fn revoked_lease(bytes: &[u8]) -> Option<LeaseId> {
+    if bytes.get(1) != Some(&LEASE_REVOKE) {
+        return None;
+    }
+    let mut reader = Reader { remaining: bytes };
+    reader.header().and_then(|_| reader.lease()).ok()
+}
+
 /// Returns the first key that a put, a delete or a transaction names, without decoding or validating the rest
 /// of the entry. The result is `None` for all other entries.
 pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {

@@ -117,6 +117,10 @@ raft::seeded_bugs! {
     KeepRevocation,
     /// A leader reports that a lease does not exist without confirming that it is still the leader.
     DenyLeaseWithoutRound,
+    /// The leader renews a lease from memory although its revocation is in the log.
+    RenewDuringRevocation,
+    /// A read keeps waiting for an uncommitted read index after the leader has changed.
+    KeepUncommittedReads,
     /// WAL replay passes membership changes to Raft although its configuration already includes them.
     ApplyConfChangeTwice,
     /// The scheduler grants work without regard to the budget of the iteration.

@@ -175,6 +175,9 @@ fn payload(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Payload> {
             let last_index = LogIndex(body.last_index());
             Payload::TermReport { nonce: body.nonce(), last_index, recovering: body.recovering() }
         }
+        Body::DurableIndex => {
+            Payload::DurableIndex { index: LogIndex(envelope.body_as_durable_index()?.index()) }
+        }
         Body::TimeoutNow => Payload::TimeoutNow,
         Body::Propose => {
             let body = envelope.body_as_propose()?;

@@ -121,6 +121,7 @@ fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
             let (nonce, last_index, recovering) = (*nonce, last_index.0, *recovering);
             body!(builder, TermReport, TermReportArgs { nonce, last_index, recovering })
         }
+        Payload::DurableIndex { index } => body!(builder, DurableIndex, DurableIndexArgs { index: index.0 }),
         Payload::TimeoutNow => body!(builder, TimeoutNow, TimeoutNowArgs {}),
         Payload::Propose { number, kind: entry_kind, data } => {
             let lengths = builder.create_vector_from_iter(data.iter().map(|data| data.len() as u32));

@@ -90,10 +90,10 @@ impl ::flatbuffers::SimpleToVerifyInSlice for Kind {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_BODY: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_BODY: u8 = 27;
+pub const ENUM_MAX_BODY: u8 = 28;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_BODY: [Body; 28] = [
+pub const ENUM_VALUES_BODY: [Body; 29] = [
   Body::NONE,
   Body::PreVote,
   Body::PreVoteReply,
@@ -122,6 +122,7 @@ pub const ENUM_VALUES_BODY: [Body; 28] = [
   Body::TermRequest,
   Body::TermReport,
   Body::SnapshotRequest,
+  Body::DurableIndex,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -157,9 +158,10 @@ impl Body {
   pub const TermRequest: Self = Self(25);
   pub const TermReport: Self = Self(26);
   pub const SnapshotRequest: Self = Self(27);
+  pub const DurableIndex: Self = Self(28);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 27;
+  pub const ENUM_MAX: u8 = 28;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::NONE,
     Self::PreVote,
@@ -189,6 +191,7 @@ impl Body {
     Self::TermRequest,
     Self::TermReport,
     Self::SnapshotRequest,
+    Self::DurableIndex,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -221,6 +224,7 @@ impl Body {
       Self::TermRequest => Some("TermRequest"),
       Self::TermReport => Some("TermReport"),
       Self::SnapshotRequest => Some("SnapshotRequest"),
+      Self::DurableIndex => Some("DurableIndex"),
       _ => None,
     }
   }
@@ -1785,6 +1789,102 @@ impl ::core::fmt::Debug for Snapshot<'_> {
       ds.field("term", &self.term());
       ds.field("voters", &self.voters());
       ds.field("learners", &self.learners());
+      ds.finish()
+  }
+}
+pub enum DurableIndexOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct DurableIndex<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for DurableIndex<'a> {
+  type Inner = DurableIndex<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> DurableIndex<'a> {
+  pub const VT_INDEX: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    DurableIndex { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args DurableIndexArgs
+  ) -> ::flatbuffers::WIPOffset<DurableIndex<'bldr>> {
+    let mut builder = DurableIndexBuilder::new(_fbb);
+    builder.add_index(args.index);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn index(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(DurableIndex::VT_INDEX, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for DurableIndex<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("index", Self::VT_INDEX, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct DurableIndexArgs {
+    pub index: u64,
+}
+impl<'a> Default for DurableIndexArgs {
+  #[inline]
+  fn default() -> Self {
+    DurableIndexArgs {
+      index: 0,
+    }
+  }
+}
+
+pub struct DurableIndexBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DurableIndexBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_index(&mut self, index: u64) {
+    self.fbb_.push_slot::<u64>(DurableIndex::VT_INDEX, index, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DurableIndexBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    DurableIndexBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<DurableIndex<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for DurableIndex<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("DurableIndex");
+      ds.field("index", &self.index());
       ds.finish()
   }
 }
@@ -4188,6 +4288,20 @@ impl<'a> Envelope<'a> {
     }
   }
 
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_durable_index(&self) -> Option<DurableIndex<'a>> {
+    if self.body_type() == Body::DurableIndex {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { DurableIndex::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
 }
 
 impl ::flatbuffers::Verifiable for Envelope<'_> {
@@ -4228,6 +4342,7 @@ impl ::flatbuffers::Verifiable for Envelope<'_> {
           Body::TermRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermRequest>>("Body::TermRequest", pos),
           Body::TermReport => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermReport>>("Body::TermReport", pos),
           Body::SnapshotRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotRequest>>("Body::SnapshotRequest", pos),
+          Body::DurableIndex => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<DurableIndex>>("Body::DurableIndex", pos),
           _ => Ok(()),
         }
      })?
@@ -4488,6 +4603,13 @@ impl ::core::fmt::Debug for Envelope<'_> {
         },
         Body::SnapshotRequest => {
           if let Some(x) = self.body_as_snapshot_request() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::DurableIndex => {
+          if let Some(x) = self.body_as_durable_index() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")

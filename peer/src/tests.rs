@@ -108,6 +108,7 @@ fn payload() -> impl Strategy<Value = Payload> {
         }),
         round().prop_map(|round| Payload::HeartbeatReply { round }),
         snapshot().prop_map(|meta| Payload::Snapshot { meta }),
+        index().prop_map(|index| Payload::DurableIndex { index }),
         Just(Payload::TimeoutNow),
         (any::<u64>(), kind(), vec(data(), 0..8)).prop_map(|(number, kind, data)| Payload::Propose {
             number,

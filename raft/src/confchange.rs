@@ -153,6 +153,13 @@ impl Raft {
         self.has_committed_in_term() && self.transfer.is_none() && !self.has_pending_conf_change()
     }
 
+    /// Returns whether this member is the leader and the only voter, and no membership change is under way.
+    /// A member that is being added may apply its addition, and serve clients, before the leader has applied
+    /// it.
+    pub fn is_sole_voter(&self) -> bool {
+        self.is_leader() && self.conf.voters == [self.config.id] && !self.has_pending_conf_change()
+    }
+
     /// Returns whether the leader's log may hold a membership change that it has not applied.
     fn has_pending_conf_change(&self) -> bool {
         self.pending_conf_index > self.log.applied() && !seeded::is(Bug::OverlapConfChanges)

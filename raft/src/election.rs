@@ -92,8 +92,7 @@ impl Raft {
     /// progress.
     pub(crate) fn abort_transfer(&mut self) {
         for data in self.take_forwarded() {
-            // As with any forwarded proposal, a rejection is not reported to the follower.
-            let _ = self.propose(data);
+            self.propose_forwarded(data);
         }
     }
 
@@ -277,6 +276,7 @@ impl Raft {
         if self.is_leader() {
             self.reads.drop_all();
         }
+        self.announcements.clear();
         self.role = role;
         self.leader = leader;
         self.votes.clear();

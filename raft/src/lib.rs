@@ -97,6 +97,7 @@
 //! | `config`, `restore` | the settings and the stored state from which a member starts |
 //! | `raft`, `step` | the [`Raft`] type, and the dispatch of incoming messages |
 //! | `election`, `propose`, `replicate`, `confchange`, `read_index` | the protocol rules |
+//! | `follower_commit` | commits on a follower that precede the leader's |
 //! | `recovery` | the state of a member that has lost acknowledged data |
 //! | `log`, `progress`, `inflights`, `quorum`, `random` | the data structures that the rules use |
 //! | `outbox`, `status` | pending outputs, and diagnostics |
@@ -111,6 +112,7 @@ mod cases;
 mod confchange;
 mod config;
 mod election;
+mod follower_commit;
 mod inflights;
 mod log;
 mod lost_state;

@@ -38,6 +38,8 @@ pub(crate) struct RaftLog {
     commit: LogIndex,
     applying: LogIndex,
     applied: LogIndex,
+    /// No entry after this one is a membership change.
+    conf_change_bound: LogIndex,
 }
 
 /// A write in flight. When `position` is durable, every entry up to `last` is durable.
@@ -56,7 +58,9 @@ impl RaftLog {
         commit: LogIndex,
         applied: LogIndex,
     ) -> Self {
+        let conf_change = entries.iter().rfind(|entry| entry.kind == EntryKind::ConfChange);
         let mut log = Self {
+            conf_change_bound: conf_change.map_or(LogIndex(0), |entry| entry.index),
             boundary,
             entries: entries.into(),
             writes: VecDeque::new(),
@@ -148,6 +152,9 @@ impl RaftLog {
             self.last_term()
         );
         let index = self.last_index().next();
+        if kind == EntryKind::ConfChange {
+            self.conf_change_bound = index;
+        }
         self.entries.push_back(Entry { term, index, kind, data });
         self.entries.back().expect("an entry was just appended")
     }
@@ -179,6 +186,7 @@ impl RaftLog {
         assert!(from > self.commit, "cannot truncate at {from}: entries up to {} are committed", self.commit);
         self.entries.truncate(from.prev().since(self.boundary.0) as usize);
         self.stable = self.stable.min(from.prev());
+        self.conf_change_bound = self.conf_change_bound.min(from.prev());
         for write in &mut self.writes {
             write.last = write.last.min(from.prev());
         }
@@ -226,6 +234,12 @@ impl RaftLog {
         );
         self.commit = index;
         true
+    }
+
+    /// Returns whether an unapplied entry, committed or not, may be a membership change. If a change has
+    /// been truncated, the result stays true until the entries before it are applied.
+    pub(crate) fn may_have_unapplied_conf_change(&self) -> bool {
+        self.conf_change_bound > self.applied
     }
 
     /// Returns whether a snapshot has replaced the log but the caller has not reported it as applied yet.
@@ -292,6 +306,7 @@ impl RaftLog {
             self.commit
         );
         self.entries.clear();
+        self.conf_change_bound = LogIndex(0);
         self.boundary = boundary;
         self.commit = boundary.0;
         self.applying = boundary.0;

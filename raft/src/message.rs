@@ -9,6 +9,7 @@
 //! | `AppendReply` | follower to leader | accepts or rejects an `Append` | all writes |
 //! | `Heartbeat` | leader to all | sent on every tick, and for reads (§6.4) | nothing |
 //! | `HeartbeatReply` | follower to leader | acknowledges a heartbeat | the term |
+//! | `DurableIndex` | leader to voters | lets a follower commit | the announced entries |
 //! | `Snapshot` | leader to follower | replaces compacted entries (§5) | nothing |
 //! | `TimeoutNow` | leader to voter | leader transfer (§3.10) | nothing |
 //! | `Propose` | follower to leader | forwards client writes | nothing |
@@ -118,6 +119,12 @@ pub enum Payload {
         /// The read round of the heartbeat, or zero while the follower is recovering.
         round: ReadRound,
     },
+    /// Announces how much of the leader's log is durable on its own disk. With two or three voters, a
+    /// follower that also stores those entries may commit them.
+    DurableIndex {
+        /// The last entry that the announcement covers.
+        index: LogIndex,
+    },
     /// Replaces the follower's log with a snapshot. The caller passes this message to
     /// [`Raft::step`](crate::Raft::step) only after it has received and verified all of the snapshot's data.
     Snapshot {
@@ -137,7 +144,8 @@ pub enum Payload {
         /// The data of each proposed entry, in order.
         data: Vec<Bytes>,
     },
-    /// Asks the leader for the index that the follower's linearizable reads must wait for.
+    /// Asks the leader for the index that the follower's linearizable reads must wait for. It also proves
+    /// that the follower was still in the leader's term after those reads began.
     ReadIndex {
         /// The follower's own read round, which identifies the request.
         round: ReadRound,

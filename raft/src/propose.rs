@@ -176,13 +176,20 @@ impl Raft {
                 Some(transfer) if transfer.forwarded.len() < FORWARDS_WAITING_MAX => {
                     transfer.forwarded.push(data)
                 }
-                _ => drop(self.propose(data)),
+                _ => self.propose_forwarded(data),
             },
             EntryKind::ConfChange => {
                 for change in data.iter().flat_map(ConfChange::decode) {
                     let _ = self.propose_conf_change(&change);
                 }
             }
+        }
+    }
+
+    /// Proposes a batch that a follower has forwarded. A rejection is not reported to the follower.
+    pub(crate) fn propose_forwarded(&mut self, data: Vec<Bytes>) {
+        if let Ok(proposed) = self.propose(data) {
+            self.on_forwarded(proposed.last);
         }
     }
 

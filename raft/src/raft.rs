@@ -1,7 +1,7 @@
 //! The [`Raft`] type: its state, constructors, completion callbacks and polled outputs.
 //!
 //! The protocol rules are methods of the same type in `step.rs`, `election.rs`, `propose.rs`, `replicate.rs`,
-//! `confchange.rs`, `read_index.rs` and `recovery.rs`. A member moves between four roles:
+//! `follower_commit.rs`, `confchange.rs`, `read_index.rs` and `recovery.rs`. A member moves between four roles:
 //!
 //! ```text
 //!                times out                 majority would vote           majority votes
@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::config::Config;
+use crate::follower_commit::Announcements;
 use crate::log::RaftLog;
 use crate::lost_state::LostState;
 use crate::message::{Message, Payload};
@@ -65,6 +66,9 @@ pub struct Raft {
     pub(crate) quota_released_index: LogIndex,
     pub(crate) reads: ReadRounds,
     pub(crate) forwards: ForwardSequence,
+    pub(crate) announcements: Announcements,
+    /// See [`Raft::allow_announcements`].
+    pub(crate) may_announce: bool,
     /// Set while this member is recovering from the loss of acknowledged data.
     pub(crate) recovering: Option<RecoveryTarget>,
     pub(crate) term_reports: TermReports,
@@ -144,6 +148,8 @@ impl Raft {
             quota_released_index: LogIndex(0),
             reads: ReadRounds::new(config.nonce),
             forwards: ForwardSequence::new(config.nonce),
+            announcements: Announcements::default(),
+            may_announce: false,
             recovering,
             term_reports: TermReports::new(),
             lost_state: None,
@@ -225,6 +231,9 @@ impl Raft {
         if self.is_leader() {
             self.maybe_commit();
             self.release_quota();
+            self.announce_durable();
+        } else {
+            self.commit_announced();
         }
     }
 

@@ -3,14 +3,19 @@
 //! Reads are confirmed in numbered batches called *read rounds*:
 //!
 //! 1. A new read joins the open round.
-//! 2. The leader closes the round and records its current commit index. From then on, every `Append` and
-//!    `Heartbeat` carries that round number or a later one. Under write load this needs no extra messages; an
-//!    idle leader sends one heartbeat to each voter.
+//! 2. The leader closes the round and records its read index, which covers every entry that any member may
+//!    have committed. From then on, every `Append` and `Heartbeat` carries that round number or a later one.
+//!    Under write load this needs no extra messages; an idle leader sends one heartbeat to each voter.
 //! 3. Each follower echoes the number that it received. When a majority of the voters has echoed `r`, this
 //!    member was still the leader after round `r` was closed, so every round up to `r` is confirmed.
 //!
-//! A follower numbers its own rounds and sends the leader one `ReadIndex` request for each. The request joins
-//! the leader's open round.
+//! Rounds overlap: the leader does not wait for one to be confirmed before it closes the next, so a read
+//! waits for one round trip and not for the rest of the previous one as well.
+//!
+//! A follower numbers its own rounds and sends the leader one `ReadIndex` request for each. The request shows
+//! that the follower was in the leader's term after its reads began, just as an echo would. If the two members
+//! are a majority, the leader therefore responds at once. Otherwise the request joins the open round. A
+//! request never confirms another member's reads, because it may have been sent before they began.
 //!
 //! A round number is never reused, not even for a retry; such reuse caused the stale read in etcd #20418. An
 //! echo counts only in the leader's current term, and never from a learner or a recovering member. No round
@@ -31,7 +36,9 @@ use crate::types::{LogIndex, MemberId, NUMBER_MAX, ReadRound};
 pub struct ReadState {
     /// The newest round that is confirmed.
     pub round: ReadRound,
-    /// The index that must be applied before the reads are served.
+    /// The index that must be applied before the reads are served. It may be above the commit index. The
+    /// caller must then start the reads again if the term or the leader changes, because the log of the next
+    /// leader may never reach it.
     pub index: LogIndex,
 }
 
@@ -71,7 +78,7 @@ struct Readers {
 #[derive(Debug)]
 struct PendingRound {
     round: ReadRound,
-    /// The commit index when the round was closed.
+    /// The leader's read index when the round was closed.
     index: LogIndex,
     readers: Readers,
 }
@@ -94,7 +101,7 @@ impl ReadRounds {
         self.open.local || !self.open.remote.is_empty()
     }
 
-    /// Closes the open round at commit index `index`, unless it has no readers or [`PENDING_MAX`] rounds are
+    /// Closes the open round at read index `index`, unless it has no readers or [`PENDING_MAX`] rounds are
     /// already waiting.
     fn close(&mut self, index: LogIndex) {
         if !self.has_readers() || self.pending.len() == PENDING_MAX {
@@ -147,9 +154,17 @@ impl Raft {
         Ok(round)
     }
 
-    /// On the leader, adds the `ReadIndex` request of follower `from` to the open round.
+    /// On the leader, responds to the `ReadIndex` request of follower `from`, or adds it to the open round.
     pub(crate) fn handle_read_index(&mut self, from: MemberId, round: ReadRound) {
-        if !self.peers.contains_key(&from) {
+        let is_majority = self.is_majority_with_leader(from) || seeded::is(Bug::ConfirmReadByMinority);
+        let has_committed_in_term = self.has_committed_in_term();
+        let Some(progress) = self.peers.get_mut(&from) else { return };
+        if is_majority && progress.counts_for_quorum && has_committed_in_term {
+            if seeded::is(Bug::RequestConfirmsSharedRound) {
+                progress.round_acked = self.reads.closed;
+                self.confirm_reads();
+            }
+            self.send(from, Payload::ReadIndexReply { round, index: self.current_read_index() });
             return;
         }
         let newest = self.reads.open.remote.entry(from).or_default();
@@ -170,12 +185,13 @@ impl Raft {
     /// round.
     pub(crate) fn flush_reads(&mut self) {
         if self.role == Role::Leader {
-            if self.reads.pending.is_empty() {
+            if self.reads.has_readers() {
                 self.close_round();
             }
             self.broadcast_round();
         } else if let Some(leader) = self.leader
             && self.reads.open.local
+            && self.recovering.is_none()
         {
             self.reads.open.local = false;
             self.reads.closed = self.reads.closed.next();
@@ -187,7 +203,7 @@ impl Raft {
     /// has committed an entry in its term.
     pub(crate) fn close_round(&mut self) {
         if self.has_committed_in_term() || seeded::is(Bug::ReadBeforeCommitInTerm) {
-            self.reads.close(self.log.commit());
+            self.reads.close(self.current_read_index());
         }
     }
 
@@ -213,6 +229,8 @@ impl Raft {
                 self.peers.get(&id).map_or(ReadRound(0), |p| p.round_acked)
             }
         });
+        let confirms_all = seeded::is(Bug::EchoConfirmsLaterRounds) && self.reads.pending[0].round <= echoed;
+        let echoed = if confirms_all { own } else { echoed };
         while self.reads.pending.front().is_some_and(|pending| pending.round <= echoed) {
             let PendingRound { round, index, readers } =
                 self.reads.pending.pop_front().expect("the queue is not empty");
@@ -240,4 +258,4 @@ impl Raft {
 
 /// The maximum number of closed, unconfirmed rounds. At this limit the open round stays open, and new reads
 /// keep joining it.
-const PENDING_MAX: usize = 64;
+const PENDING_MAX: usize = 256;

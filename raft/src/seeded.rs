@@ -110,4 +110,16 @@ seeded_bugs! {
     /// An emptied member takes its own bootstrap entries for the restored state at the start of the leader's
     /// log.
     TrustBootstrapEntries,
+    /// The leader responds to a follower's read at once, even if the two are not a majority.
+    ConfirmReadByMinority,
+    /// A follower's `ReadIndex` request counts as its echo of the leader's newest round.
+    RequestConfirmsSharedRound,
+    /// The echo of a round also confirms the later rounds that overlap with it.
+    EchoConfirmsLaterRounds,
+    /// The leader announces entries before they are durable.
+    AnnounceUnwritten,
+    /// A follower takes an announcement from an earlier term for one of the current leader.
+    KeepAnnouncement,
+    /// A read index covers only the leader's commit index, and not its announcements.
+    ReadBelowAnnouncement,
 }

@@ -165,6 +165,7 @@ impl Raft {
                 self.handle_heartbeat(from, commit, (match_index, match_term), round);
             }
             Payload::HeartbeatReply { round } => self.handle_heartbeat_reply(from, round),
+            Payload::DurableIndex { index } => self.handle_durable_index(from, index),
             Payload::Snapshot { meta } => self.handle_snapshot(from, meta),
             Payload::TimeoutNow => self.handle_timeout_now(from),
             Payload::Propose { number, kind, data } => self.handle_propose(from, number, kind, data),

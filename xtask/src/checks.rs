@@ -41,7 +41,7 @@ impl Check {
     /// Returns the queue in which the release check runs this check.
     pub fn queue(&self) -> Queue {
         match self.group() {
-            "lint" | "simulator" | "loom" | "miri" | "tour" => Queue::Background,
+            "lint" | "simulator" | "model" | "loom" | "miri" | "tour" => Queue::Background,
             "packages" | "kubeadm" => Queue::Packages,
             "etcd-common" | "kubernetes" | "envtest" => Queue::BorrowedSuites,
             _ => Queue::Servers,
@@ -158,11 +158,13 @@ pub fn release() -> Vec<Check> {
     checks.extend(compatibility_checks(server));
     checks.extend([
         check("simulator/cluster", program("sim", &["--cluster", "0..300"])),
+        check("simulator/cluster-long", program("sim", &["--cluster-once", "0..2000"])),
         check("simulator/fairness-long", program("sim", &["--fairness", "0..60"])),
         check("simulator/operator-long", program("sim", &["--operator", "0..20000"])),
         check("simulator/campaigns", program("sim", &["--faults"])),
         check("simulator/seeded-bugs", [xtask(&["sim", "--bugs"])]),
         server.check("power-cut", [xtask(&["power-cut", "--server", &server.path()])]),
+        check("model", [Step::new("bash", ["raft/model/run.sh"])]),
         check("tour", [xtask(&["tour"])]),
     ]);
     checks.extend(unsafe_code_checks());

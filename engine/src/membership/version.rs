@@ -12,13 +12,16 @@ use std::fmt;
 use super::MemberChange;
 use crate::request::Write;
 
-/// A version of the set of log entry types. Each version includes the types of all earlier ones.
+/// A version of the set of log entry types and peer messages. Each version includes those of all earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterVersion(pub u32);
 
 impl ClusterVersion {
     /// The version of a new cluster, which every release supports.
     pub const INITIAL: ClusterVersion = ClusterVersion(1);
+
+    /// The version from which the leader announces its durable index, so that followers can commit entries.
+    pub const FOLLOWER_COMMIT: ClusterVersion = ClusterVersion(2);
 }
 
 impl Default for ClusterVersion {
@@ -105,7 +108,8 @@ pub struct VersionSupport {
 
 impl VersionSupport {
     /// The cluster versions that this release supports.
-    pub const CURRENT: VersionSupport = VersionSupport { latest: ClusterVersion(1), imitated_new_type: None };
+    pub const CURRENT: VersionSupport =
+        VersionSupport { latest: ClusterVersion::FOLLOWER_COMMIT, imitated_new_type: None };
 
     /// Returns whether an entry of type `entry` may be proposed in a cluster of version `cluster`.
     pub fn allows(&self, entry: EntryType, cluster: ClusterVersion) -> bool {

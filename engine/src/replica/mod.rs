@@ -343,6 +343,9 @@ impl Replica {
             if append.snapshot.is_some() {
                 self.snapshot_receiver.on_wal_mark(append.position);
             }
+            if self.raft.is_leader() {
+                self.leases.on_appended(&append.entries);
+            }
             self.log.append(append, self.cluster.active_conf.index(), &mut self.raft);
         }
         // Accepting a snapshot also ends Raft's recovery, but that counts only once the snapshot is
@@ -381,10 +384,14 @@ impl Replica {
 
     /// Brings the reads, leases and leader transfers up to date with Raft's current leader.
     fn track_leadership(&mut self, now: Instant) {
-        if self.cluster.leader.observe(now, self.raft.leader()) {
-            self.reads.on_new_leader(now, &mut self.raft, &mut self.events);
-            self.lease_forwarder.on_new_leader();
+        if self.cluster.leader.observe(now, self.raft.term(), self.raft.leader()) {
+            self.reads.restart_uncommitted(now, &mut self.raft);
+            if self.raft.leader().is_some() {
+                self.reads.on_new_leader(now, &mut self.raft, &mut self.events);
+                self.lease_forwarder.on_new_leader();
+            }
         }
+        self.leases.on_published(self.applies.published().index);
         // Only a caught-up leader knows every lease, so only it may let leases expire.
         match (self.is_caught_up_leader(), self.leases.lessor().is_primary()) {
             (true, false) => self.leases.promote(now, &mut self.events),
@@ -412,9 +419,8 @@ impl Replica {
         }
         self.views.set_status(self.status());
         // If the only voter is a caught-up leader, no other member can have committed anything.
-        let is_sole_voter = self.raft.conf_state().voters == [self.config.member];
-        let is_linearizable =
-            self.is_caught_up_leader() && (is_sole_voter || seeded::is(Bug::LocalReadWithOtherVoters));
+        let is_sole_voter = self.raft.is_sole_voter() || seeded::is(Bug::LocalReadWithOtherVoters);
+        let is_linearizable = self.is_caught_up_leader() && is_sole_voter;
         self.views.set_local_reads_linearizable(is_linearizable && !self.is_removed());
     }
 

@@ -31,6 +31,7 @@ use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::version::EntryType;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
+use crate::response::Response;
 
 /// Bytes that etcd's internal request adds to the client's message before etcd checks the size limit: the
 /// header, the request ID, and the field that holds the message.
@@ -524,7 +525,7 @@ impl Replica {
     }
 
     /// Proposes the queued membership changes on the leader, or forwards them on a follower. On a removed
-    /// member, fails all pending proposals, reads and forwarded lease requests with [`ApiError::Stopped`].
+    /// member, fails all other proposals, reads and forwarded lease requests with [`ApiError::Stopped`].
     pub(super) fn propose_conf_changes(&mut self, now: Instant) {
         if !self.stopping && self.cluster.attributes.poll(&mut self.raft, self.store.members()) {
             self.proposals.set_recently_proposed(true);
@@ -549,6 +550,13 @@ impl Replica {
             self.fail_proposal(id, error);
         }
         if self.is_removed() {
+            // The leader stops replicating to a member when it applies its removal, so the member often
+            // learns of it only from a peer's notification. The request has succeeded all the same.
+            while let Some(id) = self.cluster.conf_changes.sent_own_removal() {
+                let others = self.store.members().members().filter(|member| member.id != self.config.member);
+                let (revision, members) = (self.store.published_revision(), others.cloned().collect());
+                self.complete_proposal(id, Ok(Response::Members { revision, members }));
+            }
             while let Some((_, id)) = self.proposals.pending.oldest() {
                 self.fail_proposal(id, ApiError::Stopped);
             }

@@ -1,9 +1,9 @@
 //! Linearizable reads, using Raft's ReadIndex protocol (Raft thesis, section 6.4).
 //!
 //! A read first joins a *round*, in which the leader confirms with a quorum that it is still the leader. All
-//! reads of a round get the leader's commit index as their read index. A read resumes when this member has
-//! published that index. The replica only makes the read wait; the caller then reads from the published
-//! version itself.
+//! reads of a round get the same read index, which covers every write that any member has acknowledged. A
+//! read resumes when this member has published that index. The replica only makes the read wait; the caller
+//! then reads from the published version itself.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -112,6 +112,24 @@ impl Reads {
         while let Some((_, call)) = self.awaiting_apply.pop_front_if(|(index, _)| *index <= published_index) {
             events.push_back(Event::Resume { call });
         }
+    }
+
+    /// Takes the read index from the reads that wait for an uncommitted entry, after the term or the leader
+    /// has changed. The next leader may lack that entry, and without writes its log would never grow that long.
+    pub fn restart_uncommitted(&mut self, now: Instant, raft: &mut Raft) {
+        if seeded::is(Bug::KeepUncommittedReads) {
+            return;
+        }
+        while let Some(state) = raft.poll_read() {
+            self.confirm(state);
+        }
+        let (committed, deadline) = (raft.commit_index().0, now + self.timeout);
+        self.awaiting_apply.retain(|&(index, caller)| {
+            if index > committed {
+                self.awaiting_leader.push_back((caller, deadline));
+            }
+            index <= committed
+        });
     }
 
     /// Moves the unconfirmed reads to a round with the new leader, since the previous leader will not

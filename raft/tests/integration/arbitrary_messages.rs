@@ -106,6 +106,7 @@ fn payload() -> impl Strategy<Value = Payload> {
             recovering
         }),
         round().prop_map(|round| Payload::HeartbeatReply { round }),
+        index().prop_map(|index| Payload::DurableIndex { index }),
         snapshot(),
         Just(Payload::TimeoutNow),
         (0u64..4, kind(), proptest::collection::vec(data(), 0..3))

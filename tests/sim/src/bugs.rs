@@ -89,6 +89,14 @@ const DIRECTED_BUGS: &[(SeededBug, Scenario)] = &[
     (SeededBug::Raft(RaftBug::CountRemovedMember), directed::membership::LEADER_WITH_REMOVED_MEMBER),
     (SeededBug::Raft(RaftBug::OverlapConfChanges), directed::membership::TWO_REMOVALS),
     (SeededBug::Engine(Bug::ApplyConfChangeTwice), directed::membership::REPLAY_OF_REMOVAL),
+    (SeededBug::Raft(RaftBug::ConfirmReadByMinority), directed::shortcuts::READ_IN_MINORITY),
+    (SeededBug::Raft(RaftBug::RequestConfirmsSharedRound), directed::shortcuts::DELAYED_READ_REQUEST),
+    (SeededBug::Raft(RaftBug::EchoConfirmsLaterRounds), directed::shortcuts::DELAYED_ECHO),
+    (SeededBug::Raft(RaftBug::AnnounceUnwritten), directed::shortcuts::FORWARD_TO_STALLED_DISK),
+    (SeededBug::Raft(RaftBug::KeepAnnouncement), directed::shortcuts::ANNOUNCEMENT_FROM_OLDER_TERM),
+    (SeededBug::Raft(RaftBug::ReadBelowAnnouncement), directed::shortcuts::READ_AFTER_FOLLOWER_COMMIT),
+    (SeededBug::Engine(Bug::RenewDuringRevocation), directed::shortcuts::RENEWAL_AFTER_FOLLOWER_COMMIT),
+    (SeededBug::Engine(Bug::KeepUncommittedReads), directed::shortcuts::READ_OF_LOST_ENTRIES),
 ];
 
 impl SeededBug {

@@ -56,6 +56,8 @@ pub struct ConsensusChecker {
     /// The nodes that were rolled back and have not replied to a leader since. They may not know of their
     /// loss.
     hidden_losses: BTreeSet<usize>,
+    /// For each term, the last entry that was durable on its leader while it led.
+    durable_on_leader: BTreeMap<Term, LogIndex>,
     /// Each observed configuration, by the index of the entry that created it.
     configurations: BTreeMap<u64, ConfState>,
 }
@@ -251,6 +253,12 @@ impl ConsensusChecker {
                 raft.last_index()
             ));
         }
+        if raft.is_leader() {
+            self.durable_on_leader.insert(now.0, raft.durable_index());
+        } else if now.1.0 > self.initial_member_count.max(self.committed.len() as u64) && now.1 > known.commit
+        {
+            check_follower_commit(node, raft, &before, self.durable_on_leader.get(&now.0).copied())?;
+        }
         let unchanged = (known.term, known.commit) == (now.0, now.1) && !became_leader;
         (known.term, known.commit, known.applied) = now;
         known.is_leader = raft.is_leader();
@@ -397,6 +405,27 @@ fn check_quorum(
         Some(_) => Ok(()),
         None => Err(format!("node {node} {action} without a majority of {configurations:?}")),
     }
+}
+
+/// Checks a follower with the configuration `conf` that has committed an entry before any other member. The
+/// entry must be of the current term, and the follower and the leader must be a majority that stores it.
+fn check_follower_commit(
+    node: usize,
+    raft: &Raft,
+    conf: &ConfState,
+    durable_on_leader: Option<LogIndex>,
+) -> Result<(), String> {
+    let index = raft.commit_index();
+    let is_majority = conf.voters.len() <= 3 && conf.is_voter(id_of(node)) && !raft.is_recovering();
+    let is_stored = raft.durable_index() >= index && durable_on_leader >= Some(index);
+    if is_majority && is_stored && raft.term_at(index) == Some(raft.term()) {
+        return Ok(());
+    }
+    Err(format!(
+        "node {node} committed entry {index} as a follower without a majority of {conf:?}: it stores the \
+         entries up to {}, and the leader those up to {durable_on_leader:?}",
+        raft.durable_index()
+    ))
 }
 
 /// Returns whether `member` durably stores the entry at the commit index of `leader`.

@@ -21,7 +21,7 @@ const DEFAULT_SEEDS: Range<u64> = 0..200;
 /// A range of at least this many cluster seeds fails unless it reaches every coverage point.
 const COVERAGE_SEEDS_MIN: u64 = 1000;
 
-/// A range of recovery or operator seeds prints its progress after this many.
+/// A range of seeds that run only once prints its progress after this many.
 const PROGRESS_SEEDS: u64 = 1000;
 
 /// The maximum number of failures that are printed for each fault scenario.
@@ -46,6 +46,10 @@ struct Args {
     /// Run a range of cluster seeds, or run one and print its trace
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     cluster: Option<SeedSelection>,
+
+    /// Run a range of cluster seeds only once each and without a trace, which is faster than --cluster
+    #[arg(long, value_name = "A..B", value_parser = parse_range)]
+    cluster_once: Option<Range<u64>>,
 
     /// Like --cluster, but disks also fail, fill up, suffer bit rot and are wiped or rolled back
     #[arg(long, alias = "rough", value_name = "A..B|N", value_parser = parse_seed_selection)]
@@ -108,6 +112,7 @@ fn main() -> ExitCode {
         Args { seed: Some(seed), .. } => print_trace(World::new(seed), seed, seeds::run_in),
         Args { seeds: Some(seeds), .. } => run_seeds(seeds),
         Args { cluster: Some(selection), .. } => run_cluster_selection(selection, false),
+        Args { cluster_once: Some(seeds), .. } => run_clusters_once(seeds),
         Args { disk_faults: Some(selection), .. } => run_cluster_selection(selection, true),
         Args { recovery: Some(SeedSelection::One(seed)), .. } => {
             print_trace(recovery::world(seed), seed, |world| recovery::run_in(world, seed))
@@ -191,6 +196,22 @@ fn run_clusters(seeds: Range<u64>, disk_faults: bool) -> bool {
         println!("sim: coverage points never reached: {missed:?}");
     }
     missed.is_empty() || !is_long
+}
+
+/// Runs a range of cluster seeds without checking that they are deterministic. Returns whether all passed.
+fn run_clusters_once(seeds: Range<u64>) -> bool {
+    let (start, mut failed) = (Instant::now(), 0);
+    run_all(seeds.clone(), cluster::run_untraced, |seed, result| {
+        if let Err(error) = result {
+            println!("cluster {seed}: {}", abbreviate(&error));
+            failed += 1;
+        }
+        if (seed + 1 - seeds.start).is_multiple_of(PROGRESS_SEEDS) {
+            println!("sim: reached seed {seed} after {:.1?}", start.elapsed());
+        }
+    });
+    println!("sim: ran {} cluster seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    failed == 0
 }
 
 /// Runs a range of recovery seeds, and prints the failures and the outcomes of each fault. Returns whether

@@ -6,6 +6,8 @@ pub struct Trace {
     hash: u64,
     /// The lines of the trace. They are collected only if the caller sets this to `Some`.
     pub lines: Option<Vec<String>>,
+    /// Whether to ignore all lines, which saves the time to format them.
+    pub is_disabled: bool,
 }
 
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
@@ -13,13 +15,16 @@ const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
 impl Default for Trace {
     fn default() -> Trace {
-        Trace { hash: FNV_OFFSET_BASIS, lines: None }
+        Trace { hash: FNV_OFFSET_BASIS, lines: None, is_disabled: false }
     }
 }
 
 impl Trace {
     /// Appends `line`, which should end with a newline.
     pub fn record(&mut self, line: std::fmt::Arguments<'_>) {
+        if self.is_disabled {
+            return;
+        }
         let _ = std::fmt::write(self, line);
         if let Some(lines) = &mut self.lines {
             lines.push(line.to_string());

@@ -44,12 +44,14 @@ impl AttributeProposer {
         self.peer_versions.remove(&peer);
     }
 
-    /// Proposes new attributes if this member is the leader and they are due. Returns whether it did.
+    /// On the leader, enables the messages of the current cluster version, and proposes new attributes if
+    /// they are due. Returns whether it proposed any.
     pub fn poll(&self, raft: &mut Raft, members: &ClusterMembers) -> bool {
         if !raft.is_leader() {
             return false;
         }
         let current = members.attributes();
+        raft.allow_announcements(current.version >= ClusterVersion::FOLLOWER_COMMIT);
         let attributes = ClusterAttributes {
             version: self.next_version(members),
             founding: self.next_founding(current, raft.last_index().next()),

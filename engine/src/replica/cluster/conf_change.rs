@@ -135,6 +135,14 @@ impl ConfChanges {
         self.local.get(&request).is_some_and(|local| local.stage == Stage::Sent)
     }
 
+    /// Returns a pending local change that removes this member and has been proposed or forwarded.
+    pub fn sent_own_removal(&self) -> Option<RequestId> {
+        let is_own_removal = |local: &LocalChange| {
+            local.stage == Stage::Sent && local.proposal.change == MemberChange::Remove(self.local_id)
+        };
+        self.local.iter().find(|(_, local)| is_own_removal(local)).map(|(request, _)| *request)
+    }
+
     /// Forgets `request`, which has received its response. It need not be a membership change.
     pub fn on_completed(&mut self, request: RequestId) {
         self.local.remove(&request);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use raft::{MemberId, Raft};
+use raft::{MemberId, Raft, Term};
 
 use crate::error::ApiError;
 use crate::replica::Config;
@@ -12,6 +12,7 @@ use crate::replica::Config;
 pub struct LeaderTracker {
     local_id: MemberId,
     election_timeout: Duration,
+    term: Term,
     leader: Option<MemberId>,
     /// When a new leader was last observed.
     elected_at: Option<Instant>,
@@ -23,20 +24,22 @@ impl LeaderTracker {
         LeaderTracker {
             local_id: config.member,
             election_timeout: config.election_timeout(),
+            term: Term(0),
             leader: None,
             elected_at: None,
             late_heartbeat_count: 0,
         }
     }
 
-    /// Records Raft's current leader. Returns true if there is one and it differs from the previous
-    /// observation.
-    pub fn observe(&mut self, now: Instant, leader: Option<MemberId>) -> bool {
-        let is_new = std::mem::replace(&mut self.leader, leader) != leader && leader.is_some();
-        if is_new {
+    /// Records Raft's current term and leader. Returns whether either differs from the previous observation.
+    /// A follower can miss an election, so the same leader in a later term counts as a new one.
+    pub fn observe(&mut self, now: Instant, term: Term, leader: Option<MemberId>) -> bool {
+        let has_changed = (self.term, self.leader) != (term, leader);
+        (self.term, self.leader) = (term, leader);
+        if has_changed && leader.is_some() {
             self.elected_at = Some(now);
         }
-        is_new
+        has_changed
     }
 
     /// Returns the error for a proposed request that was admitted at `admitted_at` and has timed out.
@@ -76,9 +79,10 @@ mod tests {
     #[test]
     fn only_requests_from_shortly_before_an_election_blame_the_previous_leader() {
         let (clock, mut tracker) = (Clock::new(), LeaderTracker::new(&config()));
-        assert!(tracker.observe(clock.at(5000), Some(MemberId(2))));
-        assert!(!tracker.observe(clock.at(6000), Some(MemberId(2))));
-        assert!(!tracker.observe(clock.at(7000), None));
+        assert!(tracker.observe(clock.at(1000), Term(2), Some(MemberId(2))));
+        assert!(tracker.observe(clock.at(5000), Term(3), Some(MemberId(2))));
+        assert!(!tracker.observe(clock.at(6000), Term(3), Some(MemberId(2))));
+        assert!(tracker.observe(clock.at(7000), Term(3), None));
         let errors = [3000, 3001, 5000].map(|millis| tracker.timeout_error(clock.at(millis)));
         assert_eq!(errors, [ApiError::Timeout, ApiError::TimeoutLeaderFailed, ApiError::Timeout]);
     }

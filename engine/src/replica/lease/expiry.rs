@@ -7,7 +7,10 @@
 
 use std::time::{Duration, Instant};
 
+use raft::Entry;
+
 use super::Authority;
+use super::revocations::Revocations;
 use crate::error::ApiError;
 use crate::lease::ids::LeaseIds;
 use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
@@ -29,6 +32,7 @@ const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct LeaseExpiry {
     lessor: Lessor,
     ids: LeaseIds,
+    revocations: Revocations,
     /// One and a half election timeouts, rounded up, so that no lease expires while a new leader is elected.
     ttl_min_seconds: i64,
     election_timeout: Duration,
@@ -44,6 +48,7 @@ impl LeaseExpiry {
         LeaseExpiry {
             lessor: Lessor::new(leases, now, config.request_timeout, config.lease_checkpoint_interval),
             ids: LeaseIds::new(config.member, nonce),
+            revocations: Revocations::default(),
             ttl_min_seconds,
             election_timeout: config.election_timeout(),
         }
@@ -76,10 +81,28 @@ impl LeaseExpiry {
                 Renewal::NotFound if !seeded::is(Bug::DenyLeaseWithoutRound) => {
                     Renewal::Blocked(RenewalBlocker::LeadershipCheck)
                 }
+                Renewal::Renewed(_) if self.may_be_revoked(id) => {
+                    Renewal::Blocked(RenewalBlocker::LeadershipCheck)
+                }
                 renewal => renewal,
             },
             Authority::SoleVoter => self.lessor.renew(now, id),
         }
+    }
+
+    /// Returns whether a follower may have acknowledged a revocation of `id` that the lessor does not know.
+    pub fn may_be_revoked(&self, id: LeaseId) -> bool {
+        self.revocations.contains(id) && !seeded::is(Bug::RenewDuringRevocation)
+    }
+
+    /// Takes note of the `entries` that this member has appended as the leader.
+    pub fn on_appended(&mut self, entries: &[Entry]) {
+        self.revocations.on_appended(entries);
+    }
+
+    /// Records that the lessor knows the effects of all entries up to `index`.
+    pub fn on_published(&mut self, index: u64) {
+        self.revocations.on_published(index);
     }
 
     /// Makes `caller` wait until the lessor is primary, for at most one second.
@@ -117,6 +140,7 @@ impl LeaseExpiry {
     /// They must not be forwarded to the next leader, which may have extended the leases.
     pub fn demote(&mut self, proposals: &mut Proposals, events: &mut EventQueue) {
         resume(self.lessor.demote(), events);
+        self.revocations = Revocations::default();
         if !seeded::is(Bug::KeepRevocation) {
             for _ in 0..proposals.withdraw(Caller::Internal(InternalCall::LeaseRevoke)) {
                 self.on_revoke_completed(false);

@@ -218,8 +218,10 @@ impl LeaseForwarder {
         } else if request.renew {
             renewal_result(leases.renew(now, request.lease, authority))
         } else {
-            // A lease that was just granted may have been applied by the peer but not yet by this member.
-            leases.lessor().times(now, request.lease).map(Some).ok_or(RenewalBlocker::LeadershipCheck)
+            // The peer may have applied a grant or a revocation that this member has not applied yet.
+            let times = leases.lessor().times(now, request.lease);
+            let times = times.filter(|_| !leases.may_be_revoked(request.lease));
+            times.map(Some).ok_or(RenewalBlocker::LeadershipCheck)
         };
         match result {
             Ok(times) => {

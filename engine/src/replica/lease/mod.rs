@@ -6,6 +6,7 @@
 
 pub mod expiry;
 pub mod forward;
+mod revocations;
 
 use std::time::{Duration, Instant};
 
@@ -42,7 +43,7 @@ impl Authority {
         let voters = &raft.conf_state().voters;
         if !raft.is_leader() {
             Authority::NotLeader
-        } else if voters.len() <= 1 {
+        } else if raft.is_sole_voter() {
             Authority::SoleVoter
         } else if now > next_tick + PAUSED_TICKS * tick || !liveness.has_recent_quorum(now, voters) {
             Authority::UnconfirmedLeader

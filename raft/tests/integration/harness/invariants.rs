@@ -403,13 +403,14 @@ impl Invariants {
         }
     }
 
-    /// Invariant 6: a vote, vote request or acknowledgement is sent only after the state that it depends on
-    /// is durable.
+    /// Invariant 6: a vote, vote request, acknowledgement or announcement is sent only after the state that
+    /// it depends on is durable.
     fn check_durable_before_send(&self, message: &Message, disk: &Disk) {
         let durable = disk.hard_state;
         let log = match message.payload {
             Payload::AppendReply { outcome: AppendOutcome::Matched { index }, .. } => index,
             Payload::Vote { last_index, .. } => last_index,
+            Payload::DurableIndex { index } => index,
             Payload::VoteReply { granted: true, .. } => {
                 let is_durable = (durable.term, durable.vote) == (message.term, Some(message.to));
                 assert!(
@@ -439,6 +440,7 @@ impl Invariants {
             }
             Payload::HeartbeatReply { round } => round > ReadRound(0),
             Payload::VoteReply { .. } | Payload::Vote { .. } | Payload::PreVote { .. } => true,
+            Payload::ReadIndex { .. } => true,
             Payload::PreVoteReply { granted, .. } => granted,
             _ => false,
         };

@@ -131,7 +131,8 @@ impl Cluster {
         self.insert(id, raft, Disk { incarnation: disk.incarnation + 1, ..disk });
     }
 
-    fn insert(&mut self, id: u64, raft: Raft, disk: Disk) {
+    fn insert(&mut self, id: u64, mut raft: Raft, disk: Disk) {
+        raft.allow_announcements(true);
         self.invariants.on_start(id, &raft, &disk);
         let node = Node {
             raft,

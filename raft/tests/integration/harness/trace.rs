@@ -87,6 +87,7 @@ fn format_payload(payload: &Payload) -> String {
         Payload::TermReport { last_index, recovering, .. } => {
             format!("TermReport last {last_index}{}", if *recovering { " recovering" } else { "" })
         }
+        Payload::DurableIndex { index } => format!("DurableIndex {index}"),
         Payload::TimeoutNow => "TimeoutNow".into(),
         Payload::Propose { data, .. } => format!("Propose {} entries", data.len()),
         Payload::ReadIndex { round } => format!("ReadIndex round {round}"),

@@ -87,3 +87,67 @@ fn follower_read_requires_a_known_leader_and_is_sent_to_it() {
         "{sent:?}"
     );
 }
+
+/// The leader of `voters` voters and the learner 9 receives a read request from member `from`.
+fn follower_read_is(voters: u64, from: u64, is_recovering: bool, is_answered_at_once: bool) {
+    let mut raft = leader(voters, 2, &[1]);
+    raft.apply_conf_change(&change_of(ConfChangeOp::AddLearner, 9));
+    (2..=voters).for_each(|from| drop(step(&mut raft, from, 2, matched(2))));
+    if is_recovering {
+        step(&mut raft, from, 2, heartbeat_reply(ReadRound(0)));
+    }
+    let sent = step(&mut raft, from, 2, Payload::ReadIndex { round: ReadRound(5) });
+    let reply = Payload::ReadIndexReply { round: ReadRound(5), index: LogIndex(2) };
+    assert_eq!(sent.iter().any(|message| message.payload == reply), is_answered_at_once, "{sent:?}");
+}
+
+cases! {
+    follower_read_is {
+        answered_at_once_with_two_voters: (2, 2, false, true);
+        answered_at_once_with_three_voters: (3, 2, false, true);
+        queued_with_four_voters: (4, 2, false, false);
+        queued_for_a_learner: (3, 9, false, false);
+        queued_for_a_recovering_member: (3, 2, true, false);
+    }
+}
+
+#[test]
+fn new_leader_answers_no_follower_before_its_first_commit() {
+    let mut raft = leader(3, 2, &[1]);
+    let sent = step(&mut raft, 2, 2, Payload::ReadIndex { round: ReadRound(5) });
+    assert!(!sent.iter().any(|message| matches!(message.payload, Payload::ReadIndexReply { .. })));
+}
+
+#[test]
+fn follower_request_does_not_confirm_the_reads_of_the_leader() {
+    let mut raft = leader(3, 2, &[1]);
+    step(&mut raft, 2, 2, matched(2));
+    let round = raft.read_index().unwrap();
+    run(&mut raft);
+    step(&mut raft, 2, 2, Payload::ReadIndex { round });
+    assert_eq!(raft.poll_read(), None);
+}
+
+#[test]
+fn rounds_overlap_and_each_needs_its_own_echo() {
+    let mut raft = leader(3, 2, &[1]);
+    step(&mut raft, 2, 2, matched(2));
+    let rounds = [(); 2].map(|()| {
+        let round = raft.read_index().unwrap();
+        assert_eq!(run(&mut raft).len(), 2, "each voter is sent the round at once");
+        round
+    });
+    for round in rounds {
+        step(&mut raft, 2, 2, heartbeat_reply(round));
+        assert_eq!((raft.poll_read().map(|read| read.round), raft.poll_read()), (Some(round), None));
+    }
+}
+
+#[test]
+fn follower_sends_no_request_once_it_has_learnt_of_a_data_loss() {
+    let mut raft = member(3, 2, &[1]);
+    step(&mut raft, 2, 2, heartbeat(0));
+    raft.read_index().unwrap();
+    raft.report_data_loss();
+    assert_eq!(run(&mut raft), []);
+}

@@ -65,6 +65,17 @@ pub fn run(seed: u64) -> Result<RunReport, String> {
     run_world(world(seed, false))
 }
 
+/// Works like [`run`], but is faster because it records no trace.
+///
+/// # Errors
+///
+/// Returns the same errors as [`run`].
+pub fn run_untraced(seed: u64) -> Result<(), String> {
+    let mut world = world(seed, false);
+    world.trace.is_disabled = true;
+    run_world(world).map(drop)
+}
+
 /// Runs the cluster scenario for `seed` with disk faults enabled.
 ///
 /// # Errors

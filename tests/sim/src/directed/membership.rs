@@ -82,6 +82,16 @@ fn replay_of_removal(script: &mut Script<'_>) -> Step {
     script.settle()
 }
 
+/// A follower is asked to remove itself, and learns of the result only from a peer's notification.
+pub const FOLLOWER_REMOVES_ITSELF: Scenario =
+    Scenario { name: "follower-removes-itself", steps: follower_removes_itself };
+
+fn follower_removes_itself(script: &mut Script<'_>) -> Step {
+    let [_, follower, _] = start(script)?;
+    script.hold(move |message| message.to == id(follower));
+    script.change(follower, remove(follower))
+}
+
 /// Starts a cluster whose members have names and URLs. Returns the leader and its followers.
 fn start(script: &mut Script<'_>) -> Step<[usize; 3]> {
     script.world.membership.enabled = true;

@@ -12,6 +12,7 @@ pub mod leases;
 pub mod membership;
 pub mod replication;
 pub mod script;
+pub mod shortcuts;
 
 use std::fmt;
 
@@ -34,6 +35,15 @@ pub const SCENARIOS: &[Scenario] = &[
     membership::LEADER_WITH_REMOVED_MEMBER,
     membership::TWO_REMOVALS,
     membership::REPLAY_OF_REMOVAL,
+    membership::FOLLOWER_REMOVES_ITSELF,
+    shortcuts::READ_IN_MINORITY,
+    shortcuts::DELAYED_READ_REQUEST,
+    shortcuts::DELAYED_ECHO,
+    shortcuts::FORWARD_TO_STALLED_DISK,
+    shortcuts::ANNOUNCEMENT_FROM_OLDER_TERM,
+    shortcuts::READ_AFTER_FOLLOWER_COMMIT,
+    shortcuts::RENEWAL_AFTER_FOLLOWER_COMMIT,
+    shortcuts::READ_OF_LOST_ENTRIES,
 ];
 
 /// The lowest number of clients, which is the number of calls that a script may have in flight.

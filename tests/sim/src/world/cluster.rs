@@ -8,6 +8,7 @@ use std::time::Duration;
 use engine::disk::FileName;
 use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
+use engine::membership::version::VersionSupport;
 use engine::replica::CallId;
 use engine::types::LeaseId;
 use raft::{ConfState, MemberId};
@@ -54,6 +55,8 @@ impl World {
         let World { stickiness, nodes, selected, .. } = self;
         let raft = nodes[*selected].process.as_ref().expect("the process runs").replica.raft();
         stickiness.on_receive(*selected, local_time, &message, raft);
+        // In a server, a handshake with the sender's version precedes its messages.
+        self.process().replica.on_peer_version(message.from(), VersionSupport::CURRENT.latest);
         // The replica may reject a message that the network has delayed or duplicated. That is not a failure.
         let _ = self.process().replica.step(now, message);
         true

@@ -1,0 +1,122 @@
+//! Lets a follower commit entries without waiting for the leader's commit index.
+//!
+//! With two or three voters, the leader and one follower are a majority. An entry of the current term is
+//! therefore committed as soon as both store it, and the follower can know that one round trip before the
+//! leader could tell it. The leader only has to *announce* how much of its own log is durable:
+//!
+//! ```text
+//!   follower  --Propose-->  leader
+//!             <--Append---          both write the entry
+//!             <--DurableIndex--     the leader's write has completed
+//!   commits and responds
+//! ```
+//!
+//! The leader announces only up to the last entry that a follower has forwarded, because no other client
+//! waits at a follower. An announcement is not repeated: if it is lost, the leader's commit index follows.
+//!
+//! The leader's commit index no longer covers every acknowledged write, so each read index also covers all
+//! announcements of the term. `docs/internals/raft.md` has the safety argument, and `raft/model` checks it.
+
+use crate::message::Payload;
+use crate::raft::Raft;
+use crate::seeded::{self, Bug};
+use crate::types::{LogIndex, MemberId};
+
+/// The announcements of the current term. The state is cleared whenever the term or the role changes.
+#[derive(Debug, Default)]
+pub(crate) struct Announcements {
+    /// On the leader, the last entry that a follower has forwarded.
+    forwarded: LogIndex,
+    /// On the leader, the highest index that it has announced.
+    sent: LogIndex,
+    /// On a follower, the highest index that the leader has announced.
+    received: LogIndex,
+}
+
+impl Announcements {
+    pub(crate) fn clear(&mut self) {
+        let received = if seeded::is(Bug::KeepAnnouncement) { self.received } else { LogIndex(0) };
+        *self = Self { received, ..Self::default() };
+    }
+}
+
+impl Raft {
+    /// Sets whether this member may send [`Payload::DurableIndex`] as the leader. A new member does not.
+    ///
+    /// Allow it only if every other member understands that message.
+    pub fn allow_announcements(&mut self, is_allowed: bool) {
+        self.may_announce = is_allowed;
+    }
+
+    /// Returns the read index for reads that the leader confirms now. No member has committed a later entry
+    /// in this term. The entry itself may be uncommitted, and can be lost in a leader change.
+    pub(crate) fn current_read_index(&self) -> LogIndex {
+        if seeded::is(Bug::ReadBelowAnnouncement) {
+            return self.log.commit();
+        }
+        self.log.commit().max(self.announcements.sent)
+    }
+
+    /// Returns whether the leader and `follower` together are a majority of the voters.
+    pub(crate) fn is_majority_with_leader(&self, follower: MemberId) -> bool {
+        let is_voter = |id| self.conf.is_voter(id);
+        self.conf.voters.len() <= 3 && is_voter(follower) && self.leader.is_some_and(is_voter)
+    }
+
+    /// On the leader, records that the entries up to `last` include some that a follower has forwarded.
+    pub(crate) fn on_forwarded(&mut self, last: LogIndex) {
+        self.announcements.forwarded = last;
+        if seeded::is(Bug::AnnounceUnwritten) {
+            self.announce(last);
+        }
+    }
+
+    /// On the leader, announces the forwarded entries that have become durable and are not committed yet.
+    pub(crate) fn announce_durable(&mut self) {
+        self.announce(self.log.stable().min(self.announcements.forwarded));
+    }
+
+    /// Announces `index` to every voter, not only to the one that forwarded it: the read indexes cover it
+    /// from now on, so the reads on the other follower would wait for the leader's commit index.
+    fn announce(&mut self, index: LogIndex) {
+        if !self.may_announce || index <= self.log.commit().max(self.announcements.sent) {
+            return;
+        }
+        for at in 0..self.conf.voters.len() {
+            let to = self.conf.voters[at];
+            if to != self.config.id && self.is_majority_with_leader(to) {
+                self.announcements.sent = index;
+                self.send(to, Payload::DurableIndex { index });
+            }
+        }
+    }
+
+    /// On a follower, records an announcement of the current term. It may arrive before its entries.
+    pub(crate) fn handle_durable_index(&mut self, from: MemberId, index: LogIndex) {
+        if self.leader == Some(from) {
+            self.announcements.received = self.announcements.received.max(index);
+            self.commit_announced();
+        }
+    }
+
+    /// On a follower, commits the entries that are durable both here and on the leader.
+    ///
+    /// The last of them must be of the current term. That proves that the two logs match up to it, and it is
+    /// the condition under which a leader may count replicas (thesis §3.6.2).
+    pub(crate) fn commit_announced(&mut self) {
+        let index = self.announcements.received.min(self.log.stable());
+        if index > self.log.commit() && self.log.matches(index, self.term) && self.may_commit_as_follower() {
+            self.commit_to(index);
+        }
+    }
+
+    /// Returns whether this member's own copy counts, and whether it knows which voters are a majority. An
+    /// unapplied membership change may already be in effect on the other members.
+    fn may_commit_as_follower(&self) -> bool {
+        self.is_majority_with_leader(self.config.id)
+            && self.recovering.is_none()
+            && !self.has_lost_state()
+            && !self.log.is_installing()
+            && !self.log.may_have_unapplied_conf_change()
+    }
+}
