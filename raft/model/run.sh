@@ -15,7 +15,7 @@ declare -A configurations=(
   [data-loss]="3 2 2 0 1 7 7 7"
   [removal-and-loss]="3 2 2 1 1 7 3 3"
   [fourth-voter]="4 2 2 1 0 7 15 15"
-  [replacement]="4 2 3 2 0 7 5 13"
+  [two-removals]="3 2 3 2 0 7 5 4"
 )
 
 check() { # CONFIGURATION BUG
@@ -23,7 +23,7 @@ check() { # CONFIGURATION BUG
   read -ra values <<<"${configurations[$1]}"
   for i in "${!parameters[@]}"; do defines+=("-D${parameters[i]}=${values[i]}"); done
   spin "${defines[@]}" "-DBUG=$2" -a "$model"
-  cc -O1 -w -DSAFETY -DNOFAIR -DNOREDUCE -DMEMLIM=4096 -o pan pan.c
+  cc -O2 -w -DSAFETY -DNOFAIR -DNOREDUCE -DMEMLIM=4096 -o pan pan.c
   ./pan -m100000 -w24 -n >output
   if grep -q 'assertion violated' output; then
     verdict=violated
@@ -40,11 +40,11 @@ check three-terms ANNOUNCE_UNWRITTEN
 check three-terms KEEP_ANNOUNCEMENT
 check three-terms COMMIT_OLDER_TERM
 check fourth-voter COMMIT_IN_MINORITY
-check replacement COMMIT_DURING_CHANGE
+check two-removals COMMIT_DURING_CHANGE
 check data-loss COMMIT_WHILE_RECOVERING
 check three-terms READ_BELOW_ANNOUNCEMENT
 check fourth-voter READ_IN_MINORITY
 check three-terms REQUEST_AS_ECHO
-for configuration in three-terms data-loss removal-and-loss fourth-voter replacement; do
+for configuration in three-terms data-loss removal-and-loss fourth-voter two-removals; do
   check "$configuration" NONE
 done

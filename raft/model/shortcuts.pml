@@ -10,8 +10,7 @@
  *
  * These things are simplified:
  *
- * - An election is one step, in which a majority votes. A member may also enter a later term on its own, as
- *   after an election that nobody has won.
+ * - An election is one step, in which a majority votes. It may skip terms, as after elections that nobody won.
  * - A follower's writes are durable at once. Only a leader's log has a part that a crash can lose.
  * - Announcements reach every member, and not only the voters.
  * - A member that loses its data gets the term reports at that moment, which is when they demand the least.
@@ -76,7 +75,7 @@ byte committed[ENTRIES + 1];
 byte committed_last;
 
 /* The read. It must see the entries up to `read_needs`. */
-mtype = { idle, requested, in_round, done };
+mtype = { idle, requested, in_round };
 mtype read = idle;
 byte reader, read_term, read_needs, read_index, echoes;
 
@@ -89,7 +88,7 @@ bool holds;
 #define WITH_LEADER(other) IS_MAJORITY((1 << (other)) | (1 << leader[term[m]]))
 /* The first leader has committed an entry before the model starts. */
 #define HAS_COMMITTED_IN_TERM (term[m] == 1 || TERM_OF(LOG(m, commit[m])) == term[m])
-#define READ_INDEX (BUG == READ_BELOW_ANNOUNCEMENT -> commit[m] : MAX(commit[m], announced[term[m]]))
+#define READ_INDEX MAX(sent_commit[term[m]], (BUG == READ_BELOW_ANNOUNCEMENT -> 0 : announced[term[m]]))
 
 /* Sets n to the number of membership changes up to index `upto` in the log of member m. */
 inline count_changes(upto) {
@@ -125,11 +124,10 @@ inline append(is_change) {
     sent_last[term[m]] = last[m]
 }
 
-/* Member m wins the next term with the votes of `quorum`. */
+/* Member m wins term t with the votes of `quorum`. */
 inline elect() {
-    t = term[m] + 1;
     j = commit[m]; count_changes(j);
-    holds = t <= TERMS && last[m] < ENTRIES && n == applied_changes[m] && HAS(quorum, m) &&
+    holds = last[m] < ENTRIES && n == applied_changes[m] && HAS(quorum, m) &&
         (quorum & VOTERS) == quorum && IS_MAJORITY(quorum);
     FOR(i, 0, MEMBERS - 1)
         n = last[i];
@@ -235,9 +233,13 @@ inline recover() {
     fi
 }
 
+inline end_read() {
+    read = idle; reader = 0; read_term = 0; read_needs = 0; read_index = 0; echoes = 0
+}
+
 inline serve_read(index) {
     assert(index >= read_needs);
-    read = done; reader = 0; read_term = 0; read_needs = 0; read_index = 0; echoes = 0
+    end_read()
 }
 
 inline leader_step() {
@@ -258,7 +260,8 @@ inline leader_step() {
     :: read == requested && read_term == term[m] && HAS_COMMITTED_IN_TERM ->
         if
         :: reader != m && (WITH_LEADER(reader) || BUG == READ_IN_MINORITY) -> j = READ_INDEX; serve_read(j)
-        :: read = in_round; reader = 0; read_index = READ_INDEX; echoes = 1 << m
+        :: READ_INDEX < read_needs -> read = in_round; reader = 0; read_index = READ_INDEX; echoes = 1 << m
+        :: else
         fi
     :: read == in_round && read_term == term[m] && IS_MAJORITY(echoes) -> serve_read(read_index)
     :: else
@@ -278,10 +281,30 @@ inline follower_step() {
         :: k <= MAX(announced[term[m]], announced[t]) -> d_step { commit_as_follower() }
         :: else
         fi
-    :: CHOOSE(quorum, 1, (1 << MEMBERS) - 1); d_step { elect() }
+    :: term[m] < TERMS -> CHOOSE(t, term[m] + 1, TERMS); CHOOSE(quorum, 1, (1 << MEMBERS) - 1); d_step { elect() }
     :: recovering[m] && term[m] >= reported_term && leader[term[m]] != m && TERM_OF(LOG(m, last[m])) == term[m] ->
         d_step { recover() }
     fi
+}
+
+/* Clears the values that can have no further effect, which makes the state space much smaller. */
+inline forget() {
+    FOR(t, 1, TERMS)
+        holds = leader[t] < MEMBERS && leads[leader[t]] && term[leader[t]] == t;
+        FOR(i, 0, MEMBERS - 1)
+            if :: !holds || ACKNOWLEDGED(t, i) <= sent_commit[t] -> ACKNOWLEDGED(t, i) = 0 :: else fi
+        NEXT(i);
+        if
+        :: read != idle && read_term == t && leader[t] < MEMBERS && !holds -> end_read()
+        :: else
+        fi;
+        if :: announced[t] <= sent_commit[t] -> announced[t] = 0 :: else fi
+    NEXT(t);
+    /* A follower's commit index matters only for the membership changes that it may apply. */
+    FOR(m, 0, MEMBERS - 1)
+        do :: !leads[m] && commit[m] > 0 && !IS_CHANGE(LOG(m, commit[m])) -> commit[m]-- :: else -> break od
+    NEXT(m);
+    m = 0; t = 0; k = 0; quorum = 0; i = 0; j = 0; n = 0; holds = false
 }
 
 init {
@@ -292,15 +315,15 @@ init {
         if
         :: leads[m] -> leader_step()
         :: !leads[m] -> follower_step()
-        :: term[m] < TERMS && !recovering[m] -> t = term[m] + 1; enter_term(m, t)
         :: CHANGES > 0 -> d_step { apply_change() }
         :: losses < LOSSES -> d_step { lose_data() }
-        :: read == idle && !recovering[m] ->
+        /* The read index of a term only grows, so a read is of no interest if it is already high enough. */
+        :: read == idle && !recovering[m] && READ_INDEX < committed_last ->
             read = requested; reader = m; read_term = term[m]; read_needs = committed_last
         :: read == in_round && !recovering[m] &&
             (term[m] == read_term || BUG == REQUEST_AS_ECHO && term[m] > read_term) -> echoes = echoes | (1 << m)
         fi;
-        m = 0; t = 0; k = 0; quorum = 0; i = 0; j = 0; n = 0; holds = false
+        d_step { forget() }
        }
     od
 }

@@ -87,7 +87,7 @@ mod core {
         learner_does_not_confirm_a_read,
         new_leader_confirms_reads_after_its_first_commit,
         member_removal_confirms_a_waiting_read,
-        concurrent_reads_share_a_round,
+        concurrent_reads_overlap,
         late_echoes_do_not_confirm_a_later_round,
         durable_vote_survives_a_crash,
         member_votes_again_if_its_vote_was_not_durable,
