@@ -219,7 +219,7 @@ inline lose_data() {
     FOR(i, 0, MEMBERS - 1) reported_term = MAX(reported_term, term[i]) NEXT(i);
     n = leader[reported_term];
     if
-    :: n < MEMBERS -> reported_last = last[n]
+    :: n < MEMBERS -> reported_last = (leads[n] -> last[n] : ENTRIES + 1)
     :: else
     fi
 }

@@ -167,7 +167,7 @@ pub enum Payload {
     TermReport {
         /// The nonce of the request.
         nonce: u64,
-        /// The index of the sender's last entry.
+        /// The index of the sender's last entry, or 2^62 if it may have led this term and has stopped.
         last_index: LogIndex,
         /// Whether the sender is recovering from data loss itself.
         recovering: bool,

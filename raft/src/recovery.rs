@@ -28,10 +28,10 @@ use std::collections::BTreeMap;
 use crate::confchange::{ConfChange, ConfChangeOp};
 use crate::message::Payload;
 use crate::quorum;
-use crate::raft::Raft;
+use crate::raft::{Raft, Role};
 use crate::restore::BOOTSTRAP_TERM;
 use crate::seeded::{self, Bug};
-use crate::types::{Entry, EntryKind, LogIndex, MemberId, Term};
+use crate::types::{Entry, EntryKind, LogIndex, MemberId, NUMBER_MAX, Term};
 
 /// The highest term and index that a member may have acknowledged before it lost data. See
 /// [`Restored::recovering`](crate::Restored::recovering).
@@ -118,8 +118,15 @@ impl Raft {
         }
     }
 
+    /// Reports the term and the end of the log.
+    ///
+    /// A former leader of the current term reports an index that no log reaches. It may have lost entries in a
+    /// crash that the other members had committed, so the sender must catch up with a later leader.
     pub(crate) fn handle_term_request(&mut self, from: MemberId, nonce: u64) {
-        let (last_index, recovering) = (self.log.last_index(), self.is_recovering());
+        let may_have_led =
+            self.vote == Some(self.config.id) && !matches!(self.role, Role::Leader | Role::Candidate);
+        let last_index = if may_have_led { LogIndex(NUMBER_MAX) } else { self.log.last_index() };
+        let recovering = self.is_recovering();
         self.send_in_term(from, Payload::TermReport { nonce, last_index, recovering });
     }
 

@@ -224,3 +224,18 @@ fn member_in_the_last_valid_term_does_not_campaign() {
     tick(&mut raft, 50);
     assert_eq!(raft.term(), Term(1 << 62));
 }
+
+#[test]
+fn former_leader_does_not_report_a_log_that_a_crash_may_have_shortened() {
+    let reported = |raft: &mut Raft| {
+        step(raft, 2, 2, Payload::TermRequest { nonce: 1 }).iter().find_map(|message| match message.payload {
+            Payload::TermReport { last_index, .. } => Some(last_index),
+            _ => None,
+        })
+    };
+    let mut raft = leader(3, 2, &[1]);
+    assert_eq!(reported(&mut raft), Some(LogIndex(2)));
+    tick(&mut raft, 10);
+    assert_eq!((raft.role(), raft.term()), (Role::Follower, Term(2)));
+    assert_eq!(reported(&mut raft), Some(LogIndex(1 << 62)));
+}
