@@ -161,6 +161,8 @@ raft::seeded_bugs! {
     AwaitHashOfLaggingPeer,
     /// The leader sends a snapshot again at once although it does not fit on the recipient's disk.
     ResendOversizedSnapshot,
+    /// The leader sends snapshot chunks again after a silence, without evidence that they were lost.
+    ResendChunksAfterSilence,
     /// An export gives up at the first damaged record.
     ExportWithoutSalvage,
 }

@@ -99,8 +99,24 @@ pub struct MemberReport {
     /// The number of committed entries that this follower has not acknowledged. Only the leader knows it, and
     /// only after the follower has acknowledged an entry in the current term.
     pub lag_entries: Option<u64>,
-    /// Whether the reporting member is sending a Raft snapshot to this one.
+    /// Whether this member is receiving a Raft snapshot. Only the leader and the member itself know it.
     pub is_receiving_snapshot: bool,
+    /// The progress of the snapshot that this member is receiving.
+    pub snapshot: Option<SnapshotReport>,
+}
+
+/// The progress of a Raft snapshot on its way to a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotReport {
+    /// The bytes that the member has received.
+    pub bytes: u64,
+    /// The estimated size of the snapshot, which is at least `bytes`.
+    pub size_bytes: u64,
+    /// The time since the transfer began.
+    pub elapsed_ms: u64,
+    /// Whether the transfer has made no progress for several election timeouts.
+    pub is_stalled: bool,
 }
 
 /// An active alarm.

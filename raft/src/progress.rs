@@ -17,6 +17,7 @@
 
 use crate::config::Config;
 use crate::inflights::Inflights;
+use crate::seeded::{self, Bug};
 use crate::types::{LogIndex, ReadRound};
 
 /// The mode in which the leader replicates to a follower.
@@ -55,6 +56,8 @@ pub(crate) struct Progress {
     /// messages.
     awaiting_heartbeat_reply: bool,
     inflights: Inflights,
+    /// Whether a probe has been sent for the current value of `next`.
+    has_probed: bool,
     /// Whether sending is paused because a probe is outstanding or the window is full. A reply to an `Append`
     /// or to the next periodic heartbeat resumes it.
     paused: bool,
@@ -74,6 +77,7 @@ impl Progress {
             sent_commit: LogIndex(0),
             awaiting_heartbeat_reply: false,
             inflights: Inflights::new(config.inflight_count_max, config.inflight_bytes_max),
+            has_probed: false,
             paused: false,
         }
     }
@@ -96,8 +100,16 @@ impl Progress {
         }
     }
 
+    /// Returns whether the next `Append` must be empty.
+    ///
+    /// A probe is repeated after each heartbeat, but only the first carries entries. On a slow link it may
+    /// still be on its way, and further copies would arrive faster than the link can deliver them.
     pub(crate) fn window_is_full(&self) -> bool {
-        self.state == ProgressState::Replicate && self.inflights.is_full()
+        match self.state {
+            ProgressState::Probe => self.has_probed && !seeded::is(Bug::RepeatProbeEntries),
+            ProgressState::Replicate => self.inflights.is_full(),
+            ProgressState::Snapshot => false,
+        }
     }
 
     pub(crate) fn inflight_count(&self) -> usize {
@@ -132,7 +144,7 @@ impl Progress {
                 // whether the messages in the window were lost.
                 self.paused = self.inflights.is_full();
             }
-            ProgressState::Probe => self.paused = true,
+            ProgressState::Probe => (self.paused, self.has_probed) = (true, true),
             ProgressState::Snapshot => {
                 unreachable!("an Append was sent to a follower that is waiting for a snapshot")
             }
@@ -179,7 +191,7 @@ impl Progress {
             _ if prev_index == self.match_index && prev_index > LogIndex(0) => false,
             _ => {
                 self.next = prev_index.min(hint.next()).max(self.match_index.next());
-                self.paused = false;
+                (self.paused, self.has_probed) = (false, false);
                 true
             }
         }
@@ -228,7 +240,7 @@ impl Progress {
 
     fn reset_state(&mut self, state: ProgressState) {
         self.state = state;
-        self.paused = false;
+        (self.paused, self.has_probed) = (false, false);
         self.inflights.clear();
     }
 }
@@ -306,6 +318,7 @@ mod tests {
         probe.on_tick();
         assert!(probe.on_heartbeat_reply());
         assert!(!probe.is_paused());
+        assert!(probe.window_is_full(), "a repeated probe carries no entries");
 
         let mut replicate = progress(Replicate, 0, 1);
         replicate.on_sent(3, 30);

@@ -76,6 +76,8 @@ seeded_bugs! {
     SkipConsistencyCheck,
     /// A follower keeps entries that conflict with the leader's log.
     KeepConflict,
+    /// The leader repeats the entries of a probe after each heartbeat.
+    RepeatProbeEntries,
     /// A late or duplicated `Append` truncates the entries after it.
     TruncateRepeated,
     /// Entries are applied as soon as they are durable locally, even if they are not committed.

@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use clap::Args;
 use client::Client;
 use serde_json::{Value, json};
+use service::http::status::SnapshotReport;
 
 use crate::cluster::{CommandError, RequestError};
 use crate::connection::ConnectionArgs;
@@ -50,7 +51,11 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     if args.web {
         return client::block_on(web::serve(client, args.web_port));
     }
-    let (survey, mut problems) = client::block_on(survey_even_without_login(&client))?;
+    let (survey, mut problems) = client::block_on(async {
+        let (mut survey, problems) = survey_even_without_login(&client).await?;
+        survey.find_snapshots(&client).await;
+        Ok::<_, CommandError>((survey, problems))
+    })?;
     problems.extend(survey.problems());
     let printed = match args.output.format {
         Format::Json => print_line(to_json(&survey)),
@@ -137,7 +142,17 @@ fn to_table(survey: &Survey) -> String {
         cells.map(|cell| cell.map_or("-".to_owned(), |text| printable(text.as_bytes()))).to_vec()
     };
     let header = ["NAME", "ENDPOINT", "ROLE", "VERSION", "LAG", "SIZE", "QUOTA", "ALARMS"];
-    table(&header, &[4, 5, 6], survey.members.iter().map(row))
+    let snapshots = survey.members.iter().filter_map(|report| {
+        Some(format!("\n\n{}", describe_snapshot(&report.name(), survey.snapshots.get(&report.member.id)?)))
+    });
+    table(&header, &[4, 5, 6], survey.members.iter().map(row)) + &snapshots.collect::<String>()
+}
+
+fn describe_snapshot(name: &str, snapshot: &SnapshotReport) -> String {
+    let (received, total, seconds) =
+        (size(snapshot.bytes), size(snapshot.size_bytes), snapshot.elapsed_ms / 1000);
+    let stall = if snapshot.is_stalled { " The transfer has stalled." } else { "" };
+    format!("Member {name} is receiving a snapshot: {received} of about {total} after {seconds} s.{stall}")
 }
 
 /// Returns the array of `etcdctl endpoint status -w json`, with more fields besides `Endpoint` and `Status`.
@@ -152,6 +167,7 @@ fn to_json(survey: &Survey) -> Value {
             "Role": report.role(),
             "KontikiVersion": report.kontiki_version,
             "Lag": survey.lag(report),
+            "Snapshot": survey.snapshots.get(&report.member.id),
             "Alarms": alarms_of(survey, report),
         })
     };

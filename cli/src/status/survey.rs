@@ -2,12 +2,14 @@
 //!
 //! No request here needs a quorum, except the one that exchanges a password for a token.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use client::{AuthToken, Client, Endpoint};
 use futures_util::future::{join, join_all};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, StatusResponse};
 use serde::Deserialize;
+use service::http::status::{DATA_PATH, SnapshotReport, StatusReport};
 
 use crate::cluster::{self, CommandError, NoClientUrl, RequestError};
 
@@ -20,6 +22,29 @@ pub(crate) struct Survey {
     pub(crate) foreign_endpoints: Vec<Endpoint>,
     /// The token with which the members were asked, if the client has logged in.
     pub(crate) token: Option<AuthToken>,
+    /// The snapshots that the leader is sending, by the ID of their recipient. See [`Survey::find_snapshots`].
+    pub(crate) snapshots: BTreeMap<u64, SnapshotReport>,
+}
+
+impl Survey {
+    /// Asks the leader which snapshots it is sending, if a member may need one. The result stays empty if the
+    /// leader is etcd, or if the client may not read its status page.
+    pub(super) async fn find_snapshots(&mut self, client: &Client) {
+        let is_current = |report: &MemberReport| {
+            self.lag(report) == Some(0) && report.status.as_ref().is_ok_and(|status| status.errors.is_empty())
+        };
+        let is_leader =
+            |report: &&MemberReport| report.role() == "leader" && report.kontiki_version.is_some();
+        let leader = self.members.iter().find(is_leader).and_then(|leader| leader.endpoint.as_ref());
+        let Some(endpoint) = leader.filter(|_| !self.members.iter().all(is_current)) else { return };
+        let token = self.token.as_ref().map(|token| token.0.as_str());
+        let Ok(response) = client.http(endpoint, DATA_PATH, token, None).await else { return };
+        let members = serde_json::from_slice::<StatusReport>(&response.body).unwrap_or_default().members;
+        self.snapshots = members
+            .into_iter()
+            .filter_map(|member| Some((u64::from_str_radix(&member.id, 16).ok()?, member.snapshot?)))
+            .collect();
+    }
 }
 
 #[derive(Debug)]
@@ -89,7 +114,7 @@ pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
     let mut members = join_all(known.contacts[0].members.iter().map(|member| known.ask(member))).await;
     members.sort_by(|a, b| a.member.name.cmp(&b.member.name));
     let foreign_endpoints = foreign.into_iter().map(|contact| contact.endpoint).collect();
-    Ok(Survey { members, foreign_endpoints, token: known.client.token })
+    Ok(Survey { members, foreign_endpoints, token: known.client.token, snapshots: BTreeMap::new() })
 }
 
 async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, RequestError> {

@@ -10,7 +10,8 @@ use raft::{MemberId, Raft};
 use super::lease::Authority;
 use super::view::MemberStatus;
 use super::{
-    CallId, Direction, EndedTransfer, Event, NoOtherVoter, Notice, Replica, ScrubStatus, TokenLookup, Urgency,
+    CallId, EndedTransfer, Event, NoOtherVoter, Notice, Replica, ScrubStatus, TokenLookup, TransferProgress,
+    Urgency,
 };
 use crate::auth::Auth;
 use crate::error::ApiError;
@@ -165,10 +166,9 @@ impl Replica {
         self.snapshot_receiver.set_free_bytes(free_bytes);
     }
 
-    /// Returns the direction and the other member's ID of each snapshot transfer in progress.
-    pub fn snapshot_transfers(&self) -> impl Iterator<Item = (Direction, MemberId)> {
-        let sends = self.snapshot_sender.recipients().map(|to| (Direction::Send, to));
-        sends.chain(self.snapshot_receiver.sender().map(|from| (Direction::Receive, from)))
+    /// Returns the state of each snapshot transfer in progress.
+    pub fn snapshot_transfers(&self, now: Instant) -> impl Iterator<Item = TransferProgress> {
+        self.snapshot_sender.progress(now).chain(self.snapshot_receiver.progress(now))
     }
 
     /// Returns the next snapshot transfer that has ended. Only a limited number is kept, so a driver that
@@ -296,7 +296,7 @@ impl Replica {
     /// transferee declines, disconnects or takes too long, the next call tries another voter.
     pub fn transfer_before_shutdown(&mut self, now: Instant) -> Option<MemberId> {
         let shutdown = self.cluster.shutdown.get_or_insert_default();
-        shutdown.poll(now, &mut self.raft, &self.cluster.liveness)
+        shutdown.poll(now, self.config.retry_interval(), &mut self.raft, &self.cluster.liveness)
     }
 }
 

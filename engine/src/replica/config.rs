@@ -153,6 +153,12 @@ impl Config {
         self.raft.election_ticks * self.heartbeat
     }
 
+    /// Returns how long a request to a peer may go without a response before it counts as lost. It is half an
+    /// election timeout, which the operator has chosen to be several round trips.
+    pub fn retry_interval(&self) -> Duration {
+        self.election_timeout() / 2
+    }
+
     /// Returns whether this member is the only initial member of its cluster.
     pub(super) fn is_sole_initial_member(&self) -> bool {
         self.initial_members.len() == 1

@@ -76,7 +76,8 @@ pub enum SnapshotBody {
         bytes: Bytes,
     },
     /// Acknowledges the header and all records before this sequence number. Zero means that the recipient
-    /// does not have the header.
+    /// does not have the header. The position of a probe means that it has every chunk, but has not made them
+    /// durable yet.
     Ack(Seq),
     /// Ends the transfer, because the snapshot does not fit on the recipient's disk.
     NoSpace(SpaceShortage),

@@ -120,8 +120,8 @@ pub use config::Config;
 pub use event::{Event, Fatal, Work};
 pub use maintenance::checkpoint::{CheckpointJob, Urgency};
 pub use maintenance::scrub::ScrubStatus;
-pub use read_index::{READ_INDEX_RETRY_INTERVAL, ReadStart};
-pub use snapshot::transfers::{Direction, EndedTransfer};
+pub use read_index::ReadStart;
+pub use snapshot::transfers::{Direction, EndedTransfer, TransferProgress};
 
 /// Maximum bytes of committed entries to take from Raft in one batch.
 const APPLY_BYTES_MAX: u64 = 16 << 20;
@@ -305,7 +305,7 @@ impl Replica {
         self.update_markers(now);
         self.expire_proposals(now);
         self.cluster.local_member.probe_membership(now, &self.raft, &mut self.outbox);
-        self.reads.retry(now, &mut self.raft);
+        self.reads.retry(now, self.config.retry_interval(), &mut self.raft);
         self.reads.expire(now, &mut self.events);
         self.check_disk_stall(now);
         self.handle_disk_full(now);

@@ -17,9 +17,6 @@ use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::seeded::{self, Bug};
 
-/// How long a read round may remain unconfirmed before another is started (etcd's `readIndexRetryTime`).
-pub const READ_INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
 /// A read that waits longer than this for its read index is counted as slow, as in etcd.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
@@ -136,7 +133,7 @@ impl Reads {
 
     /// Starts another round if a request or its response may have been lost. The new round also confirms the
     /// earlier ones. A round number is never reused (see etcd issue 20418).
-    pub fn retry(&mut self, now: Instant, raft: &mut Raft) {
+    pub fn retry(&mut self, now: Instant, interval: Duration, raft: &mut Raft) {
         if !self.awaiting_leader.is_empty()
             && let Ok(round) = raft.read_index()
         {
@@ -145,7 +142,7 @@ impl Reads {
             let reads = self.awaiting_leader.drain(..).chain(in_rounds).collect();
             self.assign_round(now, round, reads);
         }
-        let is_due = self.requested_at.is_none_or(|at| now >= at + READ_INDEX_RETRY_INTERVAL);
+        let is_due = self.requested_at.is_none_or(|at| now >= at + interval);
         if !self.awaiting_round.is_empty() && is_due {
             self.requested_at = Some(now);
             // If there is no leader, `on_new_leader` restarts the reads later.

@@ -6,12 +6,12 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-use engine::replica::Direction;
+use engine::replica::{Direction, TransferProgress};
 use engine::types::Member;
 use net::usage::UsageReport;
 use service::http::status::{
     AlarmReport, BackupReport, FlagReport, MemberReport, RaftReport, ReceivedBackup, ScrubReport,
-    StatusReport, StoreReport,
+    SnapshotReport, StatusReport, StoreReport,
 };
 use tuning::profile::IoBackendKind;
 
@@ -116,6 +116,10 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
     // A new leader starts with a match index of zero, whatever the follower has.
     let match_index = follower.map(|follower| follower.match_index.0).filter(|index| *index > 0);
     let redact = |urls: &[String]| urls.iter().map(|url| redact_urls(url).into_owned()).collect();
+    let transfer = status.snapshot_transfers.iter().find(|transfer| match transfer.direction {
+        Direction::Send => transfer.peer == member.id,
+        Direction::Receive => status.member_id == member.id,
+    });
     MemberReport {
         id: hex(member.id),
         name: member.name.clone(),
@@ -125,7 +129,17 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
         is_connected: member.id == status.member_id || connected_peers.contains(&hex(member.id)),
         is_inactive: status.inactive_followers.contains(&member.id),
         lag_entries: match_index.map(|index| status.commit_index.saturating_sub(index)),
-        is_receiving_snapshot: status.snapshot_transfers.contains(&(Direction::Send, member.id)),
+        is_receiving_snapshot: transfer.is_some(),
+        snapshot: transfer.map(snapshot_report),
+    }
+}
+
+fn snapshot_report(transfer: &TransferProgress) -> SnapshotReport {
+    SnapshotReport {
+        bytes: transfer.bytes,
+        size_bytes: transfer.size_bytes,
+        elapsed_ms: transfer.started_at.elapsed().as_millis() as u64,
+        is_stalled: transfer.is_stalled,
     }
 }
 

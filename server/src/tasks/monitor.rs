@@ -12,6 +12,7 @@ use crate::telemetry::cluster_events::ClusterEventLog;
 use crate::telemetry::rate_limit::LogRateLimiter;
 use crate::telemetry::repairs::RepairLog;
 use crate::telemetry::status::ReplicaStatus;
+use crate::telemetry::transfers::TransferLog;
 
 /// Maximum number of peers for which a lack of disk space is logged per minute.
 const SHORTAGES_MAX: usize = 8;
@@ -21,6 +22,7 @@ pub(crate) struct ReplicaMonitor {
     context: Rc<ThreadContext<Replica>>,
     events: RefCell<ClusterEventLog>,
     repairs: RefCell<RepairLog>,
+    transfers: RefCell<TransferLog>,
     /// The last status of the replica that the current one has replaced.
     replaced: RefCell<Option<ReplicaStatus>>,
     /// Whether it has been logged that the current replica could not lock its index in memory.
@@ -37,6 +39,7 @@ impl ReplicaMonitor {
             context,
             events: RefCell::new(events),
             repairs: RefCell::new(repairs),
+            transfers: RefCell::default(),
             replaced: RefCell::default(),
             has_logged_lock_failure: Cell::new(false),
             shortages: RefCell::new(LogRateLimiter::new(SHORTAGES_MAX)),
@@ -51,6 +54,10 @@ impl ReplicaMonitor {
         while let Some(transfer) = replica.poll_ended_transfer() {
             metrics.peers.on_transfer_ended(now, &transfer);
             self.report_shortage(now, &transfer);
+            self.transfers.borrow_mut().on_ended(now, &transfer, &self.context.log);
+        }
+        for transfer in replica.snapshot_transfers(now) {
+            self.transfers.borrow_mut().observe(now, &transfer, &self.context.log);
         }
         let has_lock_failed = replica.store().pages().has_lock_failed();
         if !self.has_logged_lock_failure.replace(has_lock_failed) && has_lock_failed {
@@ -94,6 +101,7 @@ impl ReplicaMonitor {
     /// Prepares for a new replica, whose counters start at zero. The old one must still be in place.
     pub fn on_replacing(&self) {
         self.replaced.replace(Some(self.status()));
+        self.transfers.take();
         self.events.borrow_mut().on_replica_replaced();
         self.repairs.borrow_mut().on_replica_replaced();
     }

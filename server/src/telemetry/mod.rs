@@ -2,8 +2,8 @@
 //!
 //! [`logging`] writes log messages in etcd's format, and `metrics` exports Prometheus metrics under etcd's
 //! names. The state machines neither log nor export anything themselves, so the other modules derive
-//! messages from their state: `cluster_events` for leader changes, alarms and membership, and
-//! `slow_requests` for slow calls. `usage` collects the busiest clients and key prefixes.
+//! messages from their state: `cluster_events` for leader changes, alarms and membership, `transfers`
+//! for snapshots, and `slow_requests` for slow calls. `usage` collects the busiest clients and key prefixes.
 //! `status` defines the summary of the replica that health checks and
 //! metrics read, and `rate_limit` keeps repeated warnings from flooding the log.
 
@@ -14,4 +14,5 @@ pub(crate) mod rate_limit;
 pub(crate) mod repairs;
 pub(crate) mod slow_requests;
 pub(crate) mod status;
+pub(crate) mod transfers;
 pub(crate) mod usage;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use engine::replica::{Direction, Replica, ScrubStatus};
+use engine::replica::{Replica, ScrubStatus, TransferProgress};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId, Revision};
 use service::Dispatcher;
@@ -30,8 +30,8 @@ pub(crate) struct ReplicaStatus {
     pub inactive_followers: Vec<MemberId>,
     /// Peer messages that were rejected because their term was too far ahead.
     pub terms_rejected: u64,
-    /// The direction and the other member's ID of each Raft snapshot transfer in progress.
-    pub snapshot_transfers: Vec<(Direction, MemberId)>,
+    /// The Raft snapshot transfers in progress.
+    pub snapshot_transfers: Vec<TransferProgress>,
     pub is_installing_snapshot: bool,
     pub commit_index: u64,
     pub applied_index: u64,
@@ -106,7 +106,7 @@ impl ReplicaStatus {
             recovering_followers: replica.recovering_followers(),
             inactive_followers: replica.inactive_followers(Instant::now()),
             terms_rejected: replica.rejected_terms(),
-            snapshot_transfers: replica.snapshot_transfers().collect(),
+            snapshot_transfers: replica.snapshot_transfers(Instant::now()).collect(),
             is_installing_snapshot: replica.is_installing_snapshot(),
             commit_index: raft.commit_index().0,
             applied_index: raft.applied_index().0,

@@ -13,10 +13,6 @@ use crate::replica::{Caller, Event};
 /// Maximum number of calls that may wait for a transfer at the same time.
 const PENDING_MAX: usize = 64;
 
-/// How long a stopping leader waits for one transferee before it tries the next. A transfer normally takes
-/// two round trips and a sync. Moving on much sooner would let two transferees split the vote.
-const SHUTDOWN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The calls that wait for a particular member to become the leader.
 #[derive(Debug, Default)]
 pub struct LeaderTransfers {
@@ -83,7 +79,16 @@ pub struct ShutdownTransfer {
 impl ShutdownTransfer {
     /// Starts a transfer to the next voter unless the current one can still succeed, and returns the current
     /// transferee. Returns `None` if this member is not the leader or no voter is left to try.
-    pub fn poll(&mut self, now: Instant, raft: &mut Raft, liveness: &PeerLiveness) -> Option<MemberId> {
+    ///
+    /// Each transferee gets `timeout`. A transfer normally takes two round trips and a sync, and moving on much
+    /// sooner would let two transferees split the vote.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        timeout: Duration,
+        raft: &mut Raft,
+        liveness: &PeerLiveness,
+    ) -> Option<MemberId> {
         // A leader accepts proposals again when Raft has abandoned the transfer.
         let is_transferring = raft.is_leader() && !raft.accepts_proposals();
         self.attempt.take_if(|(to, deadline)| {
@@ -94,7 +99,7 @@ impl ShutdownTransfer {
             raft.transfer(to).ok()?;
             assert!(!self.tried.contains(&to), "member {to:x} is among those tried, {:?}", self.tried);
             self.tried.push(to);
-            self.attempt = Some((to, now + SHUTDOWN_ATTEMPT_TIMEOUT));
+            self.attempt = Some((to, now + timeout));
         }
         self.attempt.map(|(to, _)| to)
     }
@@ -186,11 +191,12 @@ mod tests {
 
     #[test]
     fn stopping_leader_tries_the_next_voter_after_each_kind_of_failure() {
+        let timeout = Duration::from_millis(500);
         for failure in ["timeout", "disconnect", "decline"] {
             let (clock, mut raft, mut shutdown) = (Clock::new(), leader(), ShutdownTransfer::default());
             let mut liveness = active_peers(clock.at(0), &[MemberId(2), MemberId(3)]);
             for ms in [0, 100] {
-                assert_eq!(shutdown.poll(clock.at(ms), &mut raft, &liveness), Some(MemberId(2)));
+                assert_eq!(shutdown.poll(clock.at(ms), timeout, &mut raft, &liveness), Some(MemberId(2)));
             }
             let mut now = clock.at(100);
             match failure {
@@ -198,10 +204,10 @@ mod tests {
                 "disconnect" => liveness.on_disconnected(MemberId(2)),
                 _ => shutdown.on_declined(MemberId(2)),
             }
-            assert_eq!(shutdown.poll(now, &mut raft, &liveness), Some(MemberId(3)), "{failure}");
+            assert_eq!(shutdown.poll(now, timeout, &mut raft, &liveness), Some(MemberId(3)), "{failure}");
             assert_eq!(raft.status().transferring_to, Some(MemberId(3)));
             shutdown.on_declined(MemberId(3));
-            assert_eq!(shutdown.poll(now, &mut raft, &liveness), None, "every voter has been tried");
+            assert_eq!(shutdown.poll(now, timeout, &mut raft, &liveness), None, "every voter has been tried");
         }
     }
 }

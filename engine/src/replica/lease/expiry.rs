@@ -21,9 +21,6 @@ use crate::sched::Budget;
 use crate::seeded::{self, Bug};
 use crate::types::LeaseId;
 
-/// How long a renewal waits for a new leader to apply the entries that its predecessors committed.
-const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The lessor, and the rules for granting and renewing leases in a cluster.
 #[derive(Debug)]
 pub struct LeaseExpiry {
@@ -82,9 +79,9 @@ impl LeaseExpiry {
         }
     }
 
-    /// Makes `caller` wait until the lessor is primary, for at most one second.
+    /// Makes `caller` wait until the lessor is primary, for at most an election timeout.
     pub fn wait_for_primary(&mut self, now: Instant, caller: Caller) {
-        self.lessor.wait_for_primary(caller, now + PRIMARY_TIMEOUT);
+        self.lessor.wait_for_primary(caller, now + self.election_timeout);
     }
 
     /// Updates the lessor after a command has been published, and resumes the renewals that waited for it.

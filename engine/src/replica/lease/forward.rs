@@ -22,9 +22,6 @@ use crate::replica::message::{LeaseBody, LeaseTimes, Outbox};
 use crate::replica::{Caller, Config, Event, InternalCall};
 use crate::types::LeaseId;
 
-/// How long a forwarded request may go without a response before it is sent again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
 /// Maximum number of peer requests that may wait on the leader. Further ones are dropped, and their senders
 /// repeat them.
 const WAITING_MAX: usize = 10_000;
@@ -34,6 +31,7 @@ const WAITING_MAX: usize = 10_000;
 pub struct LeaseForwarder {
     local_id: MemberId,
     request_timeout: Duration,
+    retry_interval: Duration,
     /// The local requests that wait for the leader's response, by request ID.
     forwarded: BTreeMap<u64, ForwardedRequest>,
     next_request_id: u64,
@@ -80,6 +78,7 @@ impl LeaseForwarder {
         LeaseForwarder {
             local_id: config.member,
             request_timeout: config.request_timeout,
+            retry_interval: config.retry_interval(),
             forwarded: BTreeMap::new(),
             next_request_id: first_request_id,
             waiting: BTreeMap::new(),
@@ -158,7 +157,7 @@ impl LeaseForwarder {
                 return false;
             }
             if let Some(leader) = leader
-                && request.sent_at.is_none_or(|at| now >= at + RETRY_INTERVAL)
+                && request.sent_at.is_none_or(|at| now >= at + self.retry_interval)
             {
                 request.sent_at = Some(now);
                 outbox.send_lease(

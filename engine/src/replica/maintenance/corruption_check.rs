@@ -29,9 +29,6 @@ use crate::replica::{Caller, Config, Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};
 use crate::types::{MemberId, Revision};
 
-/// How long a hash request may go without a response before it is sent again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
 /// The member ID that stands for the whole cluster in an alarm.
 const ALL_MEMBERS: MemberId = MemberId(0);
 
@@ -52,6 +49,7 @@ pub(in crate::replica) struct CorruptionChecker {
     schedule: CheckSchedule,
     election_timeout: Duration,
     request_timeout: Duration,
+    retry_interval: Duration,
     revision_check_at: Option<Instant>,
     compaction_check_at: Option<Instant>,
     in_progress: Option<Check>,
@@ -127,6 +125,7 @@ impl CorruptionChecker {
             schedule: config.corruption_checks,
             election_timeout: config.election_timeout(),
             request_timeout: config.request_timeout,
+            retry_interval: config.retry_interval(),
             last_request_id: nonce,
             ..CorruptionChecker::default()
         }
@@ -346,7 +345,7 @@ impl CorruptionChecker {
         if awaited.is_empty() || now >= first_sent_at + self.request_timeout {
             return Some(compare_hashes(self.local_id, local_hash, &peers, &check.responses));
         }
-        if check.sent_at.is_none() || now >= last_sent_at + RETRY_INTERVAL {
+        if check.sent_at.is_none() || now >= last_sent_at + self.retry_interval {
             check.sent_at = Some((first_sent_at, now));
             for peer in awaited {
                 outbox.send_hash(peer, check.request_id, HashBody::Request(check.revision));

@@ -25,7 +25,8 @@ use crate::replica::cluster::disk_stall::transfer_round_time;
 use crate::replica::cluster::liveness::PeerLiveness;
 use crate::replica::message::{MembershipBody, Outbox};
 
-/// How long a peer's report of a full disk remains valid. The peer repeats it four times within this period.
+/// How long a peer's report of a full disk remains valid, unless two election timeouts are longer. The peer
+/// repeats it four times within this period.
 const REPORT_TTL: Duration = Duration::from_secs(2);
 
 /// How long a voter that is needed for a quorum may be down, while another's disk is full, before the alarm
@@ -123,7 +124,7 @@ impl DiskSpaceMonitor {
         voters: &[MemberId],
         liveness: &PeerLiveness,
     ) -> bool {
-        self.peer_reports.retain(|_, at| now < *at + REPORT_TTL);
+        self.peer_reports.retain(|_, at| now < *at + REPORT_TTL.max(2 * self.election_timeout));
         let is_full = |voter: &MemberId| {
             self.peer_reports.contains_key(voter) || (is_blocked && *voter == self.local_id)
         };

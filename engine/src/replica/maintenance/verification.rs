@@ -20,7 +20,7 @@
 //! to catch up has no hash to compare, and counts as down.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use raft::{MemberId, Term};
 
@@ -30,9 +30,6 @@ use crate::replica::message::HashBody;
 use crate::replica::{Caller, Fatal, InternalCall, ReadStart, Replica};
 use crate::seeded::{self, Bug};
 use crate::types::Revision;
-
-/// How long a hash request may go without a hash before it is sent again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The progress of a member's verification.
 #[derive(Debug)]
@@ -197,7 +194,7 @@ impl Replica {
                 return Step::Verified;
             }
         }
-        if request.sent_at.is_none_or(|at| now >= at + RETRY_INTERVAL) {
+        if request.sent_at.is_none_or(|at| now >= at + self.config.heartbeat) {
             request.sent_at = Some(now);
             for peer in peers {
                 self.outbox.send_hash(peer, request.id, HashBody::CURRENT_REVISION);

@@ -2,9 +2,11 @@
 //!
 //! A snapshot is a header, which contains the metadata tables, followed by the live records of the history in
 //! order of sequence number. The leader sends it in chunks, with a sliding window and cumulative
-//! acknowledgements. [`send`] is the leader's side and [`receive`] the follower's. The chunk format, the
-//! files on the receiving side and the installation are in [`crate::snapshot::transfer`].
+//! acknowledgements. [`send`] is the leader's side and [`receive`] the follower's. `window` is the flow
+//! control. The chunk format, the files on the receiving side and the installation are in
+//! [`crate::snapshot::transfer`].
 
 pub mod receive;
 pub mod send;
 pub mod transfers;
+mod window;

@@ -20,13 +20,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raft::{LogPosition, Raft};
 
-use super::transfers::{Direction, EndedTransfer, EndedTransfers};
+use super::transfers::{Direction, EndedTransfer, EndedTransfers, TransferMeter, TransferProgress};
+use super::window::TransferTimes;
 use crate::deletion::{self, Evidence};
 use crate::disk::{FileName, Op, Outcome, Owner, Token};
 use crate::mvcc::history::History;
 use crate::pager::PagerError;
-use crate::replica::Fatal;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
+use crate::replica::{Config, Fatal};
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::SnapshotChunk;
 use crate::snapshot::transfer::spool::{Spool, Stage};
@@ -52,6 +53,7 @@ struct Pause {
 #[derive(Debug, Default)]
 pub struct SnapshotReceiver {
     local_id: MemberId,
+    times: TransferTimes,
     spool: Option<Spool>,
     /// The files of abandoned spools. They are deleted before the next spool writes anything, since it reuses
     /// their names. The spool file goes last, because it shows that the history files belong to a transfer.
@@ -66,8 +68,8 @@ pub struct SnapshotReceiver {
     pause: Option<Pause>,
     /// The WAL position of the snapshot mark, once Raft has accepted the snapshot.
     mark: Option<LogPosition>,
-    /// The sender and the start time of the transfer, until Raft has accepted the snapshot.
-    receiving: Option<(MemberId, Instant)>,
+    /// The progress of the transfer, until Raft has accepted the snapshot.
+    receiving: Option<TransferMeter>,
     ended: EndedTransfers,
 }
 
@@ -89,8 +91,12 @@ pub struct CompleteSnapshot {
 }
 
 impl SnapshotReceiver {
-    pub fn new(local_id: MemberId) -> SnapshotReceiver {
-        SnapshotReceiver { local_id, ..SnapshotReceiver::default() }
+    pub fn new(config: &Config) -> SnapshotReceiver {
+        SnapshotReceiver {
+            local_id: config.member,
+            times: TransferTimes::new(config),
+            ..SnapshotReceiver::default()
+        }
     }
 
     /// Checks that every state which needs a spool has one.
@@ -110,9 +116,9 @@ impl SnapshotReceiver {
         self.mark.is_some()
     }
 
-    /// Returns the ID of the member from which a transfer is in progress.
-    pub fn sender(&self) -> Option<MemberId> {
-        self.receiving.map(|(from, _)| from)
+    /// Returns the progress of the transfer, if there is one.
+    pub fn progress(&self, now: Instant) -> Option<TransferProgress> {
+        self.receiving.map(|meter| meter.progress(now))
     }
 
     /// Returns the next transfer that has ended.
@@ -202,7 +208,8 @@ impl SnapshotReceiver {
             _ if chunk.start() != Seq(0) => return ack(Seq(0)),
             _ => {
                 self.abandon();
-                self.receiving = Some((from, now));
+                self.receiving =
+                    Some(TransferMeter::new(now, (Direction::Receive, from), size_bytes, self.times));
                 let free_bytes = self.free_bytes.unwrap_or(u64::MAX);
                 self.space = Some(SpaceShortage { needed_bytes: size_bytes.max(1), free_bytes });
                 if !self.has_space(now, size_bytes) {
@@ -211,8 +218,12 @@ impl SnapshotReceiver {
                 self.spool.insert(Spool::new(raft_message, transfer_id, history.begin_import()))
             }
         };
+        let expected = spool.next();
         if let Some(next) = spool.receive(&chunk) {
             ack(next);
+        }
+        if let Some(meter) = self.receiving.as_mut().filter(|_| spool.next() > expected) {
+            meter.on_progress(now, bytes.len());
         }
     }
 
@@ -315,10 +326,8 @@ impl SnapshotReceiver {
 
     /// Records the outcome of the transfer in progress, if there is one.
     fn end(&mut self, outcome: Result<(), Option<SpaceShortage>>) {
-        if let Some((peer, started_at)) = self.receiving.take() {
-            let (direction, is_success, shortage) =
-                (Direction::Receive, outcome.is_ok(), outcome.err().flatten());
-            self.ended.push(EndedTransfer { direction, peer, started_at, is_success, shortage });
+        if let Some(meter) = self.receiving.take() {
+            self.ended.push(meter.end(outcome));
         }
     }
 
@@ -336,7 +345,7 @@ mod tests {
     use super::*;
     use crate::replica::message::Message;
     use crate::replica::tests::fixtures::{
-        Clock, disk_full, follower, snapshot_header, snapshot_message, take_messages,
+        Clock, config, disk_full, follower, snapshot_header, snapshot_message, take_messages,
     };
 
     /// Offers the header of a snapshot of 1000 bytes, and returns whether the receiver has begun to store it.
@@ -350,13 +359,13 @@ mod tests {
         let (bytes, history) =
             (SnapshotChunk::Header(Box::new(header)).encode(), History::new(<_>::default()));
         receiver.on_chunk(now, (7, message, 1000), &bytes, &mut raft, &history, outbox);
-        receiver.sender().is_some()
+        receiver.progress(now).is_some()
     }
 
     #[test]
     fn snapshot_that_does_not_fit_is_refused_before_anything_is_written() {
         let (now, mut receiver, mut outbox) =
-            (Clock::new().at(0), SnapshotReceiver::new(MemberId(1)), Outbox::new(MemberId(1)));
+            (Clock::new().at(0), SnapshotReceiver::new(&config()), Outbox::new(MemberId(1)));
         assert!(
             !receiver.accepts(MemberId(3), &snapshot_message(MemberId(2), MemberId(1), 100)),
             "the Raft message names another sender"
@@ -379,7 +388,7 @@ mod tests {
     #[test]
     fn pause_after_a_full_disk_doubles_and_ends_when_space_is_freed() {
         let (clock, mut receiver, mut outbox) =
-            (Clock::new(), SnapshotReceiver::new(MemberId(1)), Outbox::new(MemberId(1)));
+            (Clock::new(), SnapshotReceiver::new(&config()), Outbox::new(MemberId(1)));
         receiver.set_free_bytes(Some(1100));
         for (start, pause) in [(0, 5_000), (5_000, 10_000), (15_000, 20_000)] {
             assert!(offer(&mut receiver, clock.at(start), &mut outbox));
@@ -395,27 +404,28 @@ mod tests {
     #[test]
     fn abandoned_transfer_is_reported_once_as_failed() {
         let started_at = Clock::new().at(0);
-        let mut receiver = SnapshotReceiver {
-            receiving: Some((MemberId(2), started_at)),
-            ..SnapshotReceiver::new(MemberId(1))
-        };
-        assert_eq!(receiver.sender(), Some(MemberId(2)));
+        let mut receiver = SnapshotReceiver::new(&config());
+        assert!(offer(&mut receiver, started_at, &mut Outbox::new(MemberId(1))));
+        let TransferProgress { bytes, is_stalled, .. } = receiver.progress(started_at).unwrap();
+        assert!(bytes > 0 && !is_stalled);
+        assert!(receiver.progress(started_at + Duration::from_secs(5)).unwrap().is_stalled);
         receiver.abandon();
         receiver.abandon();
         let failed = EndedTransfer {
             direction: Direction::Receive,
             peer: MemberId(2),
             started_at,
+            bytes,
             is_success: false,
             shortage: None,
         };
         assert_eq!((receiver.poll_ended(), receiver.poll_ended()), (Some(failed), None));
-        assert_eq!(receiver.sender(), None);
+        assert_eq!(receiver.progress(started_at), None);
     }
 
     #[test]
     fn wal_positions_from_the_snapshot_mark_on_are_not_reported_as_persisted() {
-        let receiver = SnapshotReceiver { mark: Some(LogPosition(10)), ..SnapshotReceiver::new(MemberId(1)) };
+        let receiver = SnapshotReceiver { mark: Some(LogPosition(10)), ..SnapshotReceiver::new(&config()) };
         assert_eq!([8, 10, 12].map(|durable| receiver.limit_persisted(LogPosition(durable)).0), [8, 9, 9]);
     }
 }

@@ -1,15 +1,18 @@
 //! The leader's side of a Raft snapshot transfer.
 //!
 //! The sender does not copy the store. It records the published state in a header, holds back reclaim at the
-//! header's watermark, and reads the records from the history while it sends them. If no acknowledgement
-//! arrives, it resends everything from the last acknowledged record.
+//! header's watermark, and reads the records from the history while it sends them. A [`SendWindow`] decides
+//! how much it may send, and when it must go back to the last acknowledged record.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
 
-use super::transfers::{Direction, EndedTransfer, EndedTransfers};
+use super::transfers::{Direction, EndedTransfer, EndedTransfers, TransferMeter, TransferProgress};
+use super::window::{SendWindow, TransferTimes};
 use crate::checkpoint_meta::IndexedConfState;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::ALIGN;
@@ -17,29 +20,17 @@ use crate::mvcc::index::table::Table;
 use crate::pager::page::PAGE_SIZE;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
-use crate::replica::{Fatal, WritableStore};
+use crate::replica::{Config, Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};
 use crate::seeded::{self, Bug};
-use crate::snapshot::transfer::chunk::METADATA_TABLES;
+use crate::snapshot::transfer::chunk::{METADATA_TABLES, PROBE_POSITION};
 use crate::snapshot::transfer::{SnapshotChunk, SnapshotHeader};
 use crate::types::{Revision, Seq};
 use crate::wal::EntryId;
 
-/// Maximum number of unacknowledged chunks per transfer.
-const WINDOW_CHUNKS: usize = 8;
-
-/// A chunk is full once it holds this many bytes of records.
-const CHUNK_BYTES: usize = 256 << 10;
-
 /// Maximum number of records to examine for one chunk. After a compaction most may be obsolete, and those add
 /// no bytes.
 const CHUNK_RECORDS_MAX: usize = 4096;
-
-/// Unacknowledged chunks are sent again when this long has passed since the last chunk was sent.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A transfer fails when it has had no acknowledgement for this long.
-const ACK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the leader keeps the log entries after a delivered snapshot. The recipient must first build an
 /// index, which takes several minutes for a hundred million records.
@@ -55,6 +46,7 @@ const TRANSFERS_MAX: usize = 2;
 /// The snapshot transfers from this member to its followers.
 #[derive(Debug, Default)]
 pub struct SnapshotSender {
+    times: TransferTimes,
     /// The followers that need a snapshot and whose transfer has not begun.
     requested: Vec<MemberId>,
     /// The members of `requested` that asked for the snapshot themselves, to replace a damaged store.
@@ -91,11 +83,8 @@ struct OutgoingTransfer {
     acked: Seq,
     /// The position at which the next chunk starts.
     next: Seq,
-    /// The start positions of the unacknowledged chunks.
-    in_flight: Vec<Seq>,
-    started_at: Instant,
-    sent_at: Instant,
-    acked_at: Instant,
+    window: SendWindow,
+    meter: TransferMeter,
     /// Whether the next chunk waits for a load after a cache miss.
     blocked: bool,
 }
@@ -103,24 +92,24 @@ struct OutgoingTransfer {
 impl SnapshotSender {
     /// Creates an idle sender. Transfer IDs count up from `nonce`, which must be far from the IDs of every
     /// other process run.
-    pub fn new(nonce: u64) -> SnapshotSender {
-        SnapshotSender { last_transfer_id: nonce, ..SnapshotSender::default() }
+    pub fn new(config: &Config, nonce: u64) -> SnapshotSender {
+        SnapshotSender {
+            times: TransferTimes::new(config),
+            last_transfer_id: nonce,
+            ..SnapshotSender::default()
+        }
     }
 
     /// Checks the limits and the window of each transfer.
     pub fn debug_check(&self) {
         debug_assert!(self.transfers.len() <= TRANSFERS_MAX, "{} transfers run", self.transfers.len());
-        for OutgoingTransfer { id, acked, next, in_flight, .. } in self.transfers.values() {
+        for OutgoingTransfer { id, acked, next, window, .. } in self.transfers.values() {
             debug_assert!(*id <= self.last_transfer_id, "transfer ID {id} would be used twice");
             debug_assert!(
                 acked <= next,
                 "transfer {id} continues at {next}, before the acknowledged {acked}"
             );
-            debug_assert!(in_flight.len() <= WINDOW_CHUNKS, "transfer {id} has {in_flight:?} in flight");
-            debug_assert!(
-                in_flight.iter().all(|start| start >= acked),
-                "transfer {id} has {in_flight:?} in flight, before the acknowledged {acked}"
-            );
+            window.debug_check(*acked, *next);
         }
     }
 
@@ -144,9 +133,9 @@ impl SnapshotSender {
         in_progress.chain(self.delivered.iter().map(|snapshot| snapshot.index)).min()
     }
 
-    /// Returns the IDs of the members to which a transfer is in progress.
-    pub fn recipients(&self) -> impl Iterator<Item = MemberId> {
-        self.transfers.keys().copied()
+    /// Returns the progress of each transfer.
+    pub fn progress(&self, now: Instant) -> impl Iterator<Item = TransferProgress> {
+        self.transfers.values().map(move |transfer| transfer.meter.progress(now))
     }
 
     /// Returns the next transfer that has ended.
@@ -213,7 +202,7 @@ impl SnapshotSender {
             }
             let conf = IndexedConfState { conf_state: raft.conf_state().clone(), index: conf_index };
             match build_header(store, published, conf) {
-                Ok(header) => self.begin(now, to, header, raft, outbox),
+                Ok(header) => self.begin(now, to, (header, live_history_bytes(store)), raft, outbox),
                 Err(miss) => {
                     loader.request_load(store, &miss)?;
                     self.requested.push(to);
@@ -227,7 +216,7 @@ impl SnapshotSender {
         &mut self,
         now: Instant,
         to: MemberId,
-        header: SnapshotHeader,
+        (header, size_bytes): (SnapshotHeader, u64),
         raft: &mut Raft,
         outbox: &mut Outbox,
     ) {
@@ -253,15 +242,15 @@ impl SnapshotSender {
         };
         self.end(to, Err(None));
         self.last_transfer_id += 1;
-        self.transfers.insert(to, OutgoingTransfer::new(now, self.last_transfer_id, raft_message, header));
+        let transfer =
+            OutgoingTransfer::new(now, self.last_transfer_id, raft_message, (header, size_bytes), self.times);
+        self.transfers.insert(to, transfer);
     }
 
     /// Removes the transfer to `to`, if there is one, and records its outcome.
     fn end(&mut self, to: MemberId, outcome: Result<(), Option<SpaceShortage>>) {
-        if let Some(OutgoingTransfer { started_at, .. }) = self.transfers.remove(&to) {
-            let (direction, is_success, shortage) =
-                (Direction::Send, outcome.is_ok(), outcome.err().flatten());
-            self.ended.push(EndedTransfer { direction, peer: to, started_at, is_success, shortage });
+        if let Some(transfer) = self.transfers.remove(&to) {
+            self.ended.push(transfer.meter.end(outcome));
         }
     }
 
@@ -284,13 +273,15 @@ impl SnapshotSender {
         let (mut failed, mut misses) = (Vec::new(), Vec::new());
         let has_grant = scheduler.grant(Task::RaftSnapshot).0 > 0;
         for (&to, transfer) in &mut self.transfers {
-            if !raft.is_leader() || now >= transfer.acked_at + ACK_TIMEOUT {
+            if !raft.is_leader() || transfer.window.has_timed_out(now) {
                 failed.push(to);
                 continue;
             }
-            if !transfer.in_flight.is_empty() && now >= transfer.sent_at + RETRY_INTERVAL {
-                transfer.next = transfer.acked;
-                transfer.in_flight.clear();
+            if transfer.window.poll_probe(now) {
+                transfer.send(SnapshotChunk::probe().encode(), store, outbox);
+                if seeded::is(Bug::ResendChunksAfterSilence) {
+                    transfer.on_repeated_ack(now);
+                }
             }
             if !has_grant || !transfer.can_send() {
                 continue;
@@ -298,14 +289,11 @@ impl SnapshotSender {
             match transfer.read_chunk(store) {
                 Ok(chunk) => {
                     debug_assert_eq!(chunk.start(), transfer.next, "transfer {} skips records", transfer.id);
-                    transfer.in_flight.push(chunk.start());
-                    transfer.next = chunk.end();
-                    transfer.sent_at = now;
                     let bytes = chunk.encode();
+                    transfer.next = chunk.end();
+                    transfer.window.on_sent(now, chunk.end(), bytes.len());
                     scheduler.charge_bytes(Task::RaftSnapshot, bytes.len());
-                    let (meta, size_bytes) = (transfer.raft_message.clone(), estimate_size(store));
-                    let body = SnapshotBody::Chunk { meta, size_bytes, bytes };
-                    outbox.send_snapshot(to, transfer.id, body);
+                    transfer.send(bytes, store, outbox);
                 }
                 Err(miss) => {
                     transfer.blocked = true;
@@ -349,23 +337,26 @@ impl SnapshotSender {
         else {
             return;
         };
-        if next == Seq(0) {
-            // If the follower never had the header, the next retry sends it again. Otherwise the follower has
-            // lost its data, perhaps because its disk is full. Restarting the same snapshot would hold back
-            // reclaim for as long as that lasts, so abort and let Raft request a newer one.
-            if transfer.acked > next {
-                self.abort(from, raft);
-            }
-            return;
+        if next == PROBE_POSITION {
+            // The follower has every chunk, and is making them durable.
+            return transfer.window.on_response(now);
         }
-        if next >= transfer.acked {
+        if next == Seq(0) && transfer.acked > next {
+            // The follower has lost its data, perhaps because its disk is full. Restarting the same snapshot
+            // would hold back reclaim for as long as that lasts, so abort and let Raft request a newer one.
+            return self.abort(from, raft);
+        }
+        match next.cmp(&transfer.acked) {
             // A delayed acknowledgement may have claimed more than the follower now has. Its later
             // acknowledgements are then lower and do not reset the timer, so the stuck transfer times out.
-            transfer.acked_at = now;
+            Ordering::Less => {}
+            Ordering::Equal => transfer.on_repeated_ack(now),
+            Ordering::Greater => {
+                (transfer.acked, transfer.next) = (next, transfer.next.max(next));
+                let bytes = transfer.window.on_progress(now, next);
+                transfer.meter.on_progress(now, bytes);
+            }
         }
-        transfer.acked = transfer.acked.max(next);
-        transfer.next = transfer.next.max(next);
-        transfer.in_flight.retain(|start| *start >= transfer.acked);
         if next > transfer.header.last_seq {
             let index = LogIndex(transfer.header.applied.index);
             self.end(from, Ok(()));
@@ -376,24 +367,45 @@ impl SnapshotSender {
 }
 
 impl OutgoingTransfer {
-    fn new(now: Instant, id: u64, raft_message: raft::Message, header: SnapshotHeader) -> OutgoingTransfer {
+    fn new(
+        now: Instant,
+        id: u64,
+        raft_message: raft::Message,
+        (header, size_bytes): (SnapshotHeader, u64),
+        times: TransferTimes,
+    ) -> OutgoingTransfer {
         OutgoingTransfer {
             id,
+            meter: TransferMeter::new(now, (Direction::Send, raft_message.to), size_bytes, times),
             raft_message,
             header: Box::new(header),
             last_seq_at_watermark: None,
             acked: Seq(0),
             next: Seq(0),
-            in_flight: Vec::new(),
-            started_at: now,
-            sent_at: now,
-            acked_at: now,
+            window: SendWindow::new(now, times),
             blocked: false,
         }
     }
 
     fn can_send(&self) -> bool {
-        !self.blocked && self.in_flight.len() < WINDOW_CHUNKS && self.next <= self.header.last_seq
+        !self.blocked && self.window.is_open() && self.next <= self.header.last_seq
+    }
+
+    /// Sends the encoded chunk `bytes`.
+    fn send(&self, bytes: Bytes, store: &WritableStore, outbox: &mut Outbox) {
+        let (meta, size_bytes) = (self.raft_message.clone(), estimate_size(store));
+        outbox.send_snapshot(meta.to, self.id, SnapshotBody::Chunk { meta, size_bytes, bytes });
+    }
+
+    /// Handles an acknowledgement of the same position as before, and goes back there if it shows a loss.
+    fn on_repeated_ack(&mut self, now: Instant) {
+        // A follower that does not even have the header is not taking part in the transfer.
+        if self.acked > Seq(0) {
+            self.window.on_response(now);
+        }
+        if self.window.on_repeated_ack(now) {
+            self.next = self.acked;
+        }
     }
 
     /// Builds the chunk that starts at `self.next`, from the records that are live at the header's watermark.
@@ -411,8 +423,8 @@ impl OutgoingTransfer {
         };
         let (start, last) = (self.next, self.header.last_seq);
         debug_assert!(start <= last, "a chunk starts at {start}, after the last record, {last}");
-        let (mut bytes, mut end, mut examined) =
-            (Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8), start, 0);
+        let full_bytes = self.window.chunk_bytes();
+        let (mut bytes, mut end, mut examined) = (Vec::with_capacity(full_bytes + full_bytes / 8), start, 0);
         // Copies one run of adjacent records, and returns whether to continue with the next run.
         let mut copy_run = || -> Result<bool, CacheMiss> {
             let run = history.run(end)?;
@@ -422,7 +434,7 @@ impl OutgoingTransfer {
             let run_end = run.end_seq;
             for record in run.through(last) {
                 let record = record?;
-                if bytes.len() >= CHUNK_BYTES || examined == CHUNK_RECORDS_MAX {
+                if bytes.len() >= full_bytes || examined == CHUNK_RECORDS_MAX {
                     return Ok(false);
                 }
                 examined += 1;
@@ -451,7 +463,12 @@ impl OutgoingTransfer {
 /// Returns the disk space that a copy of the store needs without its obsolete records, in bytes.
 fn estimate_size(store: &WritableStore) -> u64 {
     let index_bytes = u64::from(store.pages().usage().live) * PAGE_SIZE as u64;
-    index_bytes + store.history().size() - store.history().obsolete_bytes()
+    index_bytes + live_history_bytes(store)
+}
+
+/// Returns the size of the history without its obsolete records, which is about what a transfer sends.
+fn live_history_bytes(store: &WritableStore) -> u64 {
+    store.history().size() - store.history().obsolete_bytes()
 }
 
 /// Builds the header for a snapshot of the published version, which includes the entries up to `applied`.
@@ -489,14 +506,14 @@ fn build_header(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::fixtures::{Clock, leader, snapshot_header, snapshot_message};
+    use crate::replica::tests::fixtures::{Clock, config, leader, snapshot_header, snapshot_message};
 
     const FOLLOWER: MemberId = MemberId(2);
 
     /// Returns a sender whose transfer 7 holds eight records and the entries up to 1.
     fn sender(now: Instant) -> SnapshotSender {
-        let transfer =
-            OutgoingTransfer::new(now, 7, snapshot_message(MemberId(1), MemberId(2), 1), snapshot_header(1));
+        let (message, times) = (snapshot_message(MemberId(1), FOLLOWER, 1), TransferTimes::new(&config()));
+        let transfer = OutgoingTransfer::new(now, 7, message, (snapshot_header(1), 1000), times);
         SnapshotSender { transfers: [(FOLLOWER, transfer)].into(), ..SnapshotSender::default() }
     }
 
@@ -514,6 +531,21 @@ mod tests {
         assert_eq!(sender.oldest_revision(), None);
         assert_eq!(sender.retain_log_after(now, |_| Some(LogIndex(0))), Some(LogIndex(1)));
         assert_eq!(sender.retain_log_after(now, |_| Some(LogIndex(1))), None);
+    }
+
+    #[test]
+    fn chunks_are_sent_again_only_if_the_response_to_a_probe_shows_a_loss() {
+        for (response, next) in [(Seq(4), Seq(4)), (Seq(6), Seq(9)), (PROBE_POSITION, Seq(9))] {
+            let clock = Clock::new();
+            let mut sender = sender(clock.at(0));
+            sender.on_ack(clock.at(0), FOLLOWER, 7, Seq(4), &mut leader());
+            let transfer = sender.transfers.get_mut(&FOLLOWER).unwrap();
+            transfer.next = Seq(9);
+            [6, 9].into_iter().for_each(|end| transfer.window.on_sent(clock.at(0), Seq(end), 100));
+            assert!(transfer.window.poll_probe(clock.at(500)));
+            sender.on_ack(clock.at(600), FOLLOWER, 7, response, &mut leader());
+            assert_eq!(sender.transfers[&FOLLOWER].next, next, "after the response {response}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::chunk::{self, SnapshotChunk, SnapshotHeader};
+use super::chunk::{self, PROBE_POSITION, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
 use crate::disk::{Durability, FileName, Op};
 use crate::mvcc::history::import::HistoryImporter;
@@ -107,8 +107,9 @@ impl Spool {
     /// spool does not acknowledge the last chunk; the caller decides when to report completion.
     pub fn receive(&mut self, chunk: &SnapshotChunk) -> Option<Seq> {
         if self.is_complete() {
-            // Repeat the last acknowledgement so that the sender does not time out during the final sync.
-            return Some(self.acknowledged);
+            // A response keeps the sender from timing out during the final sync. A sender that probes would
+            // take a repeated acknowledgement for the loss of the last chunk, so it gets its own position back.
+            return Some(if chunk.start() == PROBE_POSITION { PROBE_POSITION } else { self.acknowledged });
         }
         let accept_duplicate = seeded::is(Bug::ProcessChunkTwice) && chunk.start() < self.next;
         if chunk.start() != self.next && !accept_duplicate {

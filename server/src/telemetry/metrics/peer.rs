@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use engine::replica::{Direction, EndedTransfer};
+use engine::replica::{Direction, EndedTransfer, TransferProgress};
 use engine::types::MemberId;
 use prometheus::Gauge;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
@@ -115,9 +115,9 @@ impl PeerMetrics {
     }
 
     /// Sets the gauge of each snapshot transfer in `active` to 1, and that of every earlier one to 0.
-    pub(super) fn set_transfers(&self, active: &[(Direction, MemberId)]) {
+    pub(super) fn set_transfers(&self, active: &[TransferProgress]) {
         [&self.sending, &self.receiving].into_iter().for_each(|all| all.for_each(|gauge| gauge.set(0.0)));
-        active.iter().for_each(|(direction, peer)| self.in_flight(*direction, *peer).set(1.0));
+        active.iter().for_each(|transfer| self.in_flight(transfer.direction, transfer.peer).set(1.0));
     }
 
     fn in_flight(&self, direction: Direction, peer: MemberId) -> Rc<Gauge> {
@@ -188,6 +188,7 @@ mod tests {
         metrics.set_transfers(&[(Direction::Send, MemberId(0xb))]);
         for is_success in [false, true] {
             let transfer = EndedTransfer {
+                bytes: 0,
                 direction: Direction::Send,
                 peer: MemberId(0xb),
                 started_at,

@@ -26,7 +26,7 @@ use serde::Serialize;
 
 pub use net::status::{
     AlarmReport, BackupReport, FlagReport, HistogramReport, MemberReport, RaftReport, ReceivedBackup,
-    ScrubReport, StatusReport, StoreReport, WatchReport,
+    ScrubReport, SnapshotReport, StatusReport, StoreReport, WatchReport,
 };
 
 use assets::{ASSETS, Asset};

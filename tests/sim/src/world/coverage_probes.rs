@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::replica::READ_INDEX_RETRY_INTERVAL;
 use engine::replica::message::{HashBody, Message, SnapshotBody};
 use engine::snapshot::transfer::SnapshotChunk;
+use engine::snapshot::transfer::chunk::PROBE_POSITION;
 use engine::types::Seq;
 use raft::{LogIndex, MemberId, Payload, Raft, ReadRound, Role, Term};
 
@@ -18,6 +18,9 @@ use super::World;
 use crate::call::{FIRST_MEMBER_ID, Reply};
 use crate::coverage::{Coverage, CoveragePoint};
 use crate::sometimes;
+
+/// The time after which a member repeats a read index request, which is half the default election timeout.
+const READ_INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The state of one node after its last event.
 #[derive(Clone, Debug, Default)]
@@ -75,6 +78,9 @@ impl CoverageProbes {
             }
             Message::Snapshot { request_id: number, to, body: SnapshotBody::Chunk { bytes, .. }, .. } => {
                 let start = SnapshotChunk::decode(bytes).map_or(Seq(0), |chunk| chunk.start());
+                if start == PROBE_POSITION {
+                    return;
+                }
                 let is_repeated = !self.sent_chunks.insert((*number, start));
                 sometimes!(self.coverage, SnapshotChunkSent, true);
                 sometimes!(self.coverage, SnapshotChunkResent, is_repeated);

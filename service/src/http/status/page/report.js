@@ -52,8 +52,12 @@ export function findings(report) {
     const headline = `${new Intl.ListFormat('en').format(lost)} ${lost.length > 1 ? 'are' : 'is'} unreachable.`;
     found.push(['warning', headline, raft.leader_id ? reach : '']);
   }
-  for (const { id, is_connected, is_inactive, lag_entries } of members) {
-    if (is_connected && is_inactive) {
+  for (const { id, is_connected, is_inactive, lag_entries, snapshot } of members) {
+    if (snapshot) {
+      const state = snapshot.is_stalled ? 'is waiting for a snapshot that has stalled' : 'is receiving a snapshot';
+      const progress = `It has ${bytes(snapshot.bytes)} of about ${bytes(snapshot.size_bytes)}.`;
+      found.push(['warning', `${nameOf(report, id)} ${state}.`, progress]);
+    } else if (is_connected && is_inactive) {
       found.push(['warning', `${nameOf(report, id)} is inactive.`, 'It is connected, but silent or repairing its data.']);
     } else if (is_connected && lag_entries >= LAG_WARNING_ENTRIES) {
       found.push(['warning', `${nameOf(report, id)} is behind.`, `It lacks ${number(lag_entries)} committed entries.`]);
