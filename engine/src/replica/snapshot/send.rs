@@ -403,7 +403,7 @@ impl OutgoingTransfer {
         if self.acked > Seq(0) {
             self.window.on_response(now);
         }
-        if self.window.on_repeated_ack(now) {
+        if self.window.on_repeated_ack(now, self.acked) {
             self.next = self.acked;
         }
     }

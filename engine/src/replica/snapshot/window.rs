@@ -46,6 +46,9 @@ const BYTES_PER_SECOND_MIN: u32 = 16 << 10;
 /// The longest time between two probes, in election timeouts.
 const PROBE_ELECTION_TIMEOUTS_MAX: u32 = 4;
 
+/// Maximum number of probes whose responses are awaited. Beyond it, the oldest is forgotten.
+const AWAITED_PROBES_MAX: usize = 16;
+
 /// The times from which a transfer derives its timers.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TransferTimes {
@@ -99,6 +102,9 @@ pub struct SendWindow {
     probes: u32,
     /// Whether a probe was sent behind the chunks that are now the oldest in flight.
     is_probing: bool,
+    /// For each probe without a response, oldest first: the position that the response names if nothing was
+    /// lost.
+    awaited_probes: VecDeque<Seq>,
 }
 
 impl SendWindow {
@@ -115,6 +121,7 @@ impl SendWindow {
             silent_since: now,
             probes: 0,
             is_probing: false,
+            awaited_probes: VecDeque::new(),
         }
     }
 
@@ -155,6 +162,7 @@ impl SendWindow {
     pub fn on_progress(&mut self, now: Instant, next: Seq) -> usize {
         self.on_response(now);
         (self.probes, self.is_probing) = (0, false);
+        self.awaited_probes.retain(|position| *position >= next);
         let (before, mut newest) = (self.in_flight_bytes, None);
         while let Some(chunk) = self.in_flight.pop_front_if(|chunk| chunk.end <= next) {
             self.in_flight_bytes -= chunk.bytes;
@@ -171,16 +179,21 @@ impl SendWindow {
         (self.responded_at, self.silent_since) = (now, now);
     }
 
-    /// Handles a repeated acknowledgement. Returns whether it shows that the oldest chunk was lost. The
-    /// recipient has discarded the later ones, so the window is then empty and all must be sent again.
+    /// Handles a repeated acknowledgement of `next`. Returns whether it shows that the oldest chunk was lost.
+    /// The recipient has discarded the later ones, so the window is then empty and all must be sent again.
     ///
     /// Each chunk behind a lost one also causes a repeated acknowledgement. Those do not count, because they
     /// keep arriving after the lost chunk has been sent again.
-    pub fn on_repeated_ack(&mut self, now: Instant) -> bool {
+    pub fn on_repeated_ack(&mut self, now: Instant, next: Seq) -> bool {
         self.silent_since = now;
+        if self.awaited_probes.pop_front_if(|position| *position == next).is_some() {
+            // This may be the late response to a probe that was sent before the oldest chunk.
+            return false;
+        }
         let is_lost = std::mem::take(&mut self.is_probing);
         if is_lost {
             self.in_flight.clear();
+            self.awaited_probes.clear();
             self.in_flight_bytes = 0;
             self.limit_bytes /= 2;
         }
@@ -189,15 +202,19 @@ impl SendWindow {
 
     /// Returns whether a probe must be sent now.
     pub fn poll_probe(&mut self, now: Instant) -> bool {
-        // Within two round trips, the response to an earlier probe could be taken for that to this one.
+        // A silence that is not much longer than a round trip is normal.
         let interval = self.times.retry_interval.max(2 * self.last_round_trip);
         let interval = interval.saturating_mul(2_u32.saturating_pow(self.probes));
         let interval = interval.min(PROBE_ELECTION_TIMEOUTS_MAX * self.times.election_timeout);
-        let is_due = !self.in_flight.is_empty() && now >= self.silent_since + interval;
-        if is_due {
-            (self.silent_since, self.probes, self.is_probing) = (now, self.probes.saturating_add(1), true);
+        let Some(newest) = self.in_flight.back().filter(|_| now >= self.silent_since + interval) else {
+            return false;
+        };
+        if self.awaited_probes.len() == AWAITED_PROBES_MAX {
+            self.awaited_probes.pop_front();
         }
-        is_due
+        self.awaited_probes.push_back(newest.end);
+        (self.silent_since, self.probes, self.is_probing) = (now, self.probes.saturating_add(1), true);
+        true
     }
 
     /// Returns whether the recipient has been silent for so long that the transfer must be given up.
@@ -216,7 +233,7 @@ impl SendWindow {
         if chunk.is_flight_minimal {
             // A delay that remains at the smallest window comes from other traffic or from a longer route.
             // Giving way to it would starve the transfer.
-            let own_time = Duration::from_secs_f64(chunk.flight_bytes as f64 / self.peak_rate);
+            let own_time = Duration::from_secs_f64(chunk.bytes as f64 / self.peak_rate);
             self.base_round_trip = self.base_round_trip.max(round_trip.saturating_sub(own_time));
         }
         let goal = self.base_round_trip + self.base_round_trip.max(self.times.heartbeat);
@@ -280,13 +297,26 @@ mod tests {
         let clock = Clock::new();
         let mut window = window(clock.at(0));
         (1..=3).for_each(|end| window.on_sent(clock.at(0), Seq(end), 100));
-        assert!(!window.on_repeated_ack(clock.at(0)), "no probe was sent");
+        assert!(!window.on_repeated_ack(clock.at(0), Seq(0)), "no probe was sent");
         assert!(!window.poll_probe(clock.at(499)) && window.poll_probe(clock.at(500)));
         assert_eq!(window.on_progress(clock.at(600), Seq(1)), 100);
-        assert!(!window.on_repeated_ack(clock.at(600)), "the chunks were only slow");
+        assert!(!window.on_repeated_ack(clock.at(600), Seq(1)), "the chunks were only slow");
         assert!(!window.poll_probe(clock.at(1_799)) && window.poll_probe(clock.at(1_800)));
-        assert!(window.on_repeated_ack(clock.at(1_900)));
-        assert!(!window.on_repeated_ack(clock.at(1_900)), "each loss is repaired once");
+        assert!(window.on_repeated_ack(clock.at(1_900), Seq(1)));
+        assert!(!window.on_repeated_ack(clock.at(1_900), Seq(1)), "each loss is repaired once");
+    }
+
+    #[test]
+    fn late_response_to_an_earlier_probe_shows_no_loss() {
+        let clock = Clock::new();
+        let mut window = window(clock.at(0));
+        window.on_sent(clock.at(0), Seq(1), 100);
+        assert!(window.poll_probe(clock.at(500)));
+        window.on_progress(clock.at(600), Seq(1));
+        window.on_sent(clock.at(600), Seq(2), 100);
+        assert!(window.poll_probe(clock.at(2_000)));
+        assert!(!window.on_repeated_ack(clock.at(3_000), Seq(1)), "this responds to the first probe");
+        assert!(window.on_repeated_ack(clock.at(3_000), Seq(1)));
     }
 
     #[test]
