@@ -127,6 +127,7 @@ pub fn quick(server: Server) -> Vec<Check> {
         check("simulator/long-runs", [Step::cargo(["test", "--workspace", "--test", "long_runs"])]),
         check("simulator/single-member", program("sim", &["--seeds", "200..600"])),
         check("simulator/fairness", program("sim", &["--fairness", "1..3"])),
+        check("simulator/catch-up", program("sim", &["--catch-up", "0..16"])),
         check("simulator/directed", program("sim", &["--directed", "0..20"])),
         check("simulator/disk-faults", program("sim", &["--disk-faults", "0..60"])),
         check("simulator/recovery", program("sim", &["--recovery", "0..300"])),
@@ -157,6 +158,7 @@ pub fn release() -> Vec<Check> {
     checks.extend(slow_process_checks(server));
     checks.extend(compatibility_checks(server));
     checks.extend([
+        check("simulator/catch-up-long", program("sim", &["--catch-up", "0..300"])),
         check("simulator/cluster", program("sim", &["--cluster", "0..300"])),
         check("simulator/fairness-long", program("sim", &["--fairness", "0..60"])),
         check("simulator/operator-long", program("sim", &["--operator", "0..20000"])),

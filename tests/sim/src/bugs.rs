@@ -6,6 +6,7 @@
 use engine::seeded::Bug;
 use raft::seeded::Bug as RaftBug;
 
+use crate::catch_up;
 use crate::cluster;
 use crate::directed::{self, Scenario};
 use crate::fairness;
@@ -41,6 +42,10 @@ const CLUSTER_ONLY_BUGS: [Bug; 8] = [
     Bug::SnapshotWithoutUsers,
     Bug::RepairDropsEntries,
 ];
+
+/// Bugs that only have an effect on a slow link.
+const SLOW_LINK_BUGS: &[SeededBug] =
+    &[SeededBug::Engine(Bug::ResendChunksAfterSilence), SeededBug::Raft(RaftBug::RepeatProbeEntries)];
 
 /// Bugs that only have an effect after a member has lost data.
 const DATA_LOSS_BUGS: &[SeededBug] = &[
@@ -113,6 +118,7 @@ impl SeededBug {
     /// Returns whether the bug only has an effect in a cluster of several members.
     pub fn needs_cluster(self) -> bool {
         match self {
+            _ if SLOW_LINK_BUGS.contains(&self) => true,
             SeededBug::Engine(bug) => {
                 CLUSTER_ONLY_BUGS.contains(&bug) || OPERATOR_BUGS.contains(&self) || self.scenario().is_some()
             }
@@ -165,6 +171,8 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("the data of its founding", "members serve the data of their founding"),
     ("an intact store was quarantined", "intact stores are kept"),
     ("that does not fit", "snapshots back off"),
+    ("was sent twice", "data is sent once"),
+    ("did not catch up", "every member catches up"),
     ("client memory exceeds", "client memory is limited"),
     ("all clients have gone", "client memory is released"),
     ("an ordinary client was refused", "hostile clients harm only themselves"),
@@ -224,6 +232,8 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     let try_seed = if DATA_LOSS_BUGS.contains(&bug) {
         try_recovery_seed
+    } else if SLOW_LINK_BUGS.contains(&bug) {
+        try_catch_up_seed
     } else if OPERATOR_BUGS.contains(&bug) {
         try_operator_seed
     } else if FAIRNESS_BUGS.contains(&bug) {
@@ -255,6 +265,11 @@ fn try_directed_seed(scenario: Scenario, seed: u64) -> Option<Detection> {
 fn try_recovery_seed(seed: u64) -> Option<Detection> {
     let message = cluster::recovery::run(seed).err()?;
     Some(Detection { case: format!("recovery {seed}"), message })
+}
+
+fn try_catch_up_seed(seed: u64) -> Option<Detection> {
+    let message = catch_up::run(seed).err()?;
+    Some(Detection { case: format!("catch-up {seed}"), message })
 }
 
 fn try_operator_seed(seed: u64) -> Option<Detection> {

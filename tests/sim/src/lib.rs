@@ -29,6 +29,7 @@
 //!
 //! - [`seeds`] restarts and crashes a single member.
 //! - [`cluster`] runs three or five members under network, process and disk faults.
+//! - [`catch_up`] returns a member to a busy cluster over a slow or distant link.
 //! - [`directed`] steers a cluster into situations that random faults rarely produce.
 //! - [`operator`] restores, imports and wipes members. It has its own event loop and checks.
 //! - [`fairness`] attacks every method while well-behaved clients use locks, elections and the gateway.
@@ -58,6 +59,7 @@ pub mod auth_checker;
 #[cfg(feature = "seeded-bugs")]
 pub mod bugs;
 pub mod call;
+pub mod catch_up;
 pub mod checker;
 pub mod clock;
 pub mod cluster;

@@ -13,7 +13,7 @@ use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
 use sim::trace::abbreviate;
 use sim::world::{RunError, World};
-use sim::{fairness, faults, operator};
+use sim::{catch_up, fairness, faults, operator};
 
 /// The single-member seeds that are run when no option is given.
 const DEFAULT_SEEDS: Range<u64> = 0..200;
@@ -42,6 +42,12 @@ struct Args {
     /// Run a range of single-member seeds
     #[arg(long, value_name = "A..B", value_parser = parse_range)]
     seeds: Option<Range<u64>>,
+
+    /// Run seeds in which a member catches up over a slow or distant link, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    catch_up: Option<SeedSelection>,
 
     /// Run a range of cluster seeds, or run one and print its trace
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
@@ -107,6 +113,12 @@ fn main() -> ExitCode {
     let success = match Args::parse() {
         Args { seed: Some(seed), .. } => print_trace(World::new(seed), seed, seeds::run_in),
         Args { seeds: Some(seeds), .. } => run_seeds(seeds),
+        Args { catch_up: Some(SeedSelection::One(seed)), .. } => {
+            print_trace(catch_up::world(seed), seed, catch_up::run_in)
+        }
+        Args { catch_up: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("catch-up", seeds, catch_up::run)
+        }
         Args { cluster: Some(selection), .. } => run_cluster_selection(selection, false),
         Args { disk_faults: Some(selection), .. } => run_cluster_selection(selection, true),
         Args { recovery: Some(SeedSelection::One(seed)), .. } => {
@@ -118,7 +130,9 @@ fn main() -> ExitCode {
         Args { fairness: Some(SeedSelection::One(seed)), .. } => {
             print_trace(fairness::world(seed), seed, fairness::run_in)
         }
-        Args { fairness: Some(SeedSelection::Many(seeds)), .. } => run_fairness(seeds),
+        Args { fairness: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("fairness", seeds, fairness::run)
+        }
         Args { directed: Some(DirectedSelection::One(scenario, seed)), .. } => {
             print_trace(directed::world(seed), seed, |world| {
                 scenario.run_in(world).map(|progress| println!("sim: {progress}"))
@@ -268,16 +282,16 @@ fn run_operators(seeds: Range<u64>) -> bool {
     failed == 0
 }
 
-/// Runs a range of fairness seeds, and prints the failures. Returns whether all runs passed.
-fn run_fairness(seeds: Range<u64>) -> bool {
+/// Runs each seed once, and prints the failures. Returns whether all runs passed.
+fn run_once_each(label: &str, seeds: Range<u64>, run: fn(u64) -> Result<RunReport, String>) -> bool {
     let (start, mut failed) = (Instant::now(), 0);
-    run_all(seeds.clone(), fairness::run, |seed, result| {
+    run_all(seeds.clone(), run, |seed, result| {
         if let Err(error) = result {
-            println!("fairness {seed}: {}", abbreviate(&error));
+            println!("{label} {seed}: {}", abbreviate(&error));
             failed += 1;
         }
     });
-    println!("sim: ran {} fairness seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    println!("sim: ran {} {label} seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
     failed == 0
 }
 
