@@ -4,11 +4,14 @@
 //! real servers with the harness of the tests, prints each figure next to its target, and fails if one is
 //! missed. `benches/README.md` lists the targets.
 
+mod catch_up;
 mod interference;
 mod lifecycle;
 mod peer_latency;
 mod report;
+mod round_trips;
 mod scenarios;
+mod side_by_side;
 mod switch_outage;
 mod tls;
 mod write_gap;
@@ -33,7 +36,7 @@ use report::Report;
 #[derive(Debug, Parser)]
 #[command(name = "targets")]
 struct Args {
-    /// The measurements to take [default: all except partitions, soak and switch-outage]
+    /// The measurements to take [default: all except partitions, soak and those that need etcd]
     measurements: Vec<Measurement>,
 
     /// Use large stores and many samples, and remove the allowances for noise from the targets
@@ -55,6 +58,11 @@ struct Args {
     /// For switch-outage: the size of etcd's database. The disk needs space for 15 times as much
     #[arg(long, value_name = "N", default_value_t = 1024)]
     database_mib: u64,
+
+    /// For round-trips, catch-up, log-memory and slow-link: the sizes, rates and durations, in percent of
+    /// those for which the targets are set
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+    size_percent: u64,
 
     /// Flags for the server, such as --kontiki-io-backend=epoll
     #[arg(last = true, value_name = "SERVER_FLAG")]
@@ -96,12 +104,21 @@ enum Measurement {
     Soak,
     /// The pause in writes during a switch from etcd, which has no target (needs etcd)
     SwitchOutage,
+    /// The network round trips per request, with 40 ms between members (needs etcd)
+    RoundTrips,
+    /// The return of a member to a busy cluster over a limited link (needs etcd)
+    CatchUp,
+    /// The memory of a cluster member after many small puts, against a single member's (needs etcd)
+    LogMemory,
+    /// The bytes that are sent for a snapshot over a slow link (needs etcd)
+    SlowLink,
 }
 
 impl Measurement {
     /// Returns whether the measurement runs when none is named.
     fn is_default(&self) -> bool {
-        !matches!(self, Measurement::Partitions | Measurement::Soak | Measurement::SwitchOutage)
+        use Measurement::{CatchUp, LogMemory, Partitions, RoundTrips, SlowLink, Soak, SwitchOutage};
+        !matches!(self, Partitions | Soak | SwitchOutage | RoundTrips | CatchUp | LogMemory | SlowLink)
     }
 
     fn take(self, binary: &Binary, args: &Args, report: &mut Report) -> Result<()> {
@@ -127,6 +144,10 @@ impl Measurement {
                 )
             }
             Measurement::SwitchOutage => switch_outage::run(binary, args.database_mib),
+            Measurement::RoundTrips => round_trips::run(binary, args.size_percent, report),
+            Measurement::CatchUp => catch_up::under_writes(binary, args.size_percent, report),
+            Measurement::LogMemory => catch_up::log_memory(binary, args.size_percent, report),
+            Measurement::SlowLink => catch_up::slow_link(binary, args.size_percent, report),
         }
     }
 }

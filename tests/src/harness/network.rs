@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rustix::thread::UnshareFlags;
 
-use crate::harness::relay::{self, TrafficLog};
+use crate::harness::relay::{self, Downlink, TrafficLog};
 use crate::harness::scratch::free_ports;
 
 /// Host number of the bridge itself, from which clients connect. Member N has host number N + 1.
@@ -56,6 +56,8 @@ pub enum Network {
     Delayed(Duration),
     /// Ports on 127.0.0.1, with the bytes that members send on their outgoing peer connections recorded.
     Recorded(TrafficLog),
+    /// Ports on 127.0.0.1, where the member with this number receives its peer traffic over the link.
+    Limited(usize, Downlink),
 }
 
 /// The addresses of one member.
@@ -94,13 +96,16 @@ impl Network {
     /// Fails if no ports are free, or if the relay or the namespace cannot be set up.
     pub fn allocate_addrs(&self, number: usize) -> io::Result<MemberAddrs> {
         match self {
-            Network::Loopback | Network::Delayed(_) | Network::Recorded(_) => {
+            Network::Loopback | Network::Delayed(_) | Network::Recorded(_) | Network::Limited(..) => {
                 let [client, peer_listen] =
                     free_ports()?.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
                 let peer = match self {
                     Network::Delayed(one_way) => relay::open(peer_listen, *one_way, None)?,
                     Network::Recorded(traffic) => {
                         relay::open(peer_listen, Duration::ZERO, Some(traffic.clone()))?
+                    }
+                    Network::Limited(member, link) => {
+                        relay::open_with_downlink(peer_listen, link.clone(), number == *member)?
                     }
                     _ => peer_listen,
                 };
@@ -127,7 +132,9 @@ impl Network {
     /// Returns the command prefix that runs a program in the member's network namespace, if it has one.
     pub fn launcher(&self, addrs: &MemberAddrs) -> Vec<String> {
         match self {
-            Network::Loopback | Network::Delayed(_) | Network::Recorded(_) => Vec::new(),
+            Network::Loopback | Network::Delayed(_) | Network::Recorded(_) | Network::Limited(..) => {
+                Vec::new()
+            }
             Network::Bridge => {
                 vec!["nsenter".into(), format!("--net=/run/netns/{}", namespace(addrs.number))]
             }

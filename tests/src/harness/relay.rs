@@ -1,13 +1,13 @@
 //! A TCP proxy that adds a fixed latency, to simulate distance between members.
 //!
 //! The proxy never loses or reorders bytes. It can also record what the connecting side sends, so that a test
-//! can replay it later.
+//! can replay it later, or limit the bandwidth towards one member.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::num::NonZeroU64;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -35,6 +35,68 @@ impl TrafficLog {
     }
 }
 
+/// The time by which a limited link may run ahead after a thread has overslept.
+const BURST_TIME: Duration = Duration::from_millis(5);
+
+/// The link over which one member receives from all others. Clones share the link.
+///
+/// The limit covers every byte that the member receives, whichever side has opened the connection. That
+/// matters for a comparison: Kontiki's leader connects to a follower to send it entries, whereas etcd's
+/// follower connects to the leader to fetch them.
+#[derive(Clone, Debug, Default)]
+pub struct Downlink(Arc<Mutex<Option<DownlinkLimit>>>);
+
+#[derive(Debug)]
+struct DownlinkLimit {
+    bytes_per_second: u64,
+    /// The time at which the bytes so far have passed.
+    free_at: Instant,
+    bytes: u64,
+}
+
+impl Downlink {
+    /// Limits the link from now on. Call it while the member is stopped and the others are connected to each
+    /// other, because every later connection to those is taken to come from the member.
+    pub fn limit(&self, bytes_per_second: u64) {
+        *self.lock() = Some(DownlinkLimit { bytes_per_second, free_at: Instant::now(), bytes: 0 });
+    }
+
+    /// Returns the bytes that have passed since the link was limited.
+    pub fn bytes(&self) -> u64 {
+        self.lock().as_ref().map_or(0, |limit| limit.bytes)
+    }
+
+    /// Waits until `len` more bytes have passed.
+    fn pass(&self, len: usize) {
+        let now = Instant::now();
+        let passed_at = self.lock().as_mut().map_or(now, |limit| {
+            let time = Duration::from_secs_f64(len as f64 / limit.bytes_per_second as f64);
+            limit.bytes += len as u64;
+            limit.free_at = limit.free_at.max(now - BURST_TIME) + time;
+            limit.free_at
+        });
+        thread::sleep(passed_at.saturating_duration_since(now));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<DownlinkLimit>> {
+        self.0.lock().expect("the lock should not be poisoned")
+    }
+}
+
+/// Starts a proxy without a delay like [`open`]. `is_behind_link` is whether `to` is the member that receives
+/// over `link`.
+///
+/// # Errors
+///
+/// Fails if no port can be bound.
+pub fn open_with_downlink(to: SocketAddr, link: Downlink, is_behind_link: bool) -> io::Result<SocketAddr> {
+    listen(move |downstream| {
+        let link = Some(link.clone()).filter(|link| link.lock().is_some());
+        let links = if is_behind_link { [link, None] } else { [None, link] };
+        start_forwarding(downstream, to, Duration::ZERO, None, links)
+    })
+}
+
 /// Starts a proxy to `to` on a free port of 127.0.0.1 and returns the proxy's address.
 ///
 /// Every byte is delayed by `one_way`, in both directions. The proxy runs until the process exits.
@@ -43,12 +105,16 @@ impl TrafficLog {
 ///
 /// Fails if no port can be bound.
 pub fn open(to: SocketAddr, one_way: Duration, traffic: Option<TrafficLog>) -> io::Result<SocketAddr> {
+    listen(move |downstream| start_forwarding(downstream, to, one_way, traffic.as_ref(), [None, None]))
+}
+
+fn listen(forward: impl Fn(TcpStream) -> io::Result<()> + Send + 'static) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for downstream in listener.incoming().flatten() {
             // If the destination is unreachable, the client sees its connection close.
-            let _ = start_forwarding(downstream, to, one_way, traffic.as_ref());
+            let _ = forward(downstream);
         }
     });
     Ok(address)
@@ -59,15 +125,17 @@ fn start_forwarding(
     to: SocketAddr,
     one_way: Duration,
     traffic: Option<&TrafficLog>,
+    [request_link, response_link]: [Option<Downlink>; 2],
 ) -> io::Result<()> {
     let upstream = TcpStream::connect(to)?;
     let record = traffic.map(|traffic| traffic.record(to));
-    for (from, to, record) in
-        [(downstream.try_clone()?, upstream.try_clone()?, record), (upstream, downstream, None)]
-    {
+    for (from, to, record, link) in [
+        (downstream.try_clone()?, upstream.try_clone()?, record, request_link),
+        (upstream, downstream, None, response_link),
+    ] {
         to.set_nodelay(true)?;
         let (sender, receiver) = mpsc::channel();
-        thread::spawn(move || read_chunks(from, &sender, one_way, record));
+        thread::spawn(move || read_chunks(from, &sender, one_way, record, link));
         thread::spawn(move || deliver_chunks(to, &receiver));
     }
     Ok(())
@@ -81,11 +149,13 @@ fn read_chunks(
     sender: &Sender<DelayedChunk>,
     one_way: Duration,
     record: Option<impl Fn(&[u8])>,
+    link: Option<Downlink>,
 ) {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let len = from.read(&mut buffer).unwrap_or(0);
         record.iter().for_each(|record| record(&buffer[..len]));
+        link.iter().for_each(|link| link.pass(len));
         if sender.send((Instant::now() + one_way, buffer[..len].to_vec())).is_err() || len == 0 {
             return;
         }

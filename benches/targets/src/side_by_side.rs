@@ -1,0 +1,36 @@
+//! Takes one measurement of etcd and of the server under test, with the same flags and the same load.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kontiki_tests::harness::server::Binary;
+use load::{LoadMode, Plan, Summary, Workload};
+
+/// Calls `measure` for etcd and then for `subject`, each with `flags` added. Returns the subject's figures,
+/// to which the targets apply. A failure of etcd is printed, and does not end the measurement.
+pub fn measure_both<T>(
+    subject: &Binary,
+    flags: &[&str],
+    measure: impl Fn(&Binary) -> Result<T>,
+) -> Result<T> {
+    let etcd = Binary::etcd()?.with_flags(flags);
+    println!("  {}", etcd.path.display());
+    if let Err(error) = measure(&etcd) {
+        println!("    failed: {error:#}");
+    }
+    println!("  {}", subject.path.display());
+    measure(&subject.clone().with_flags(flags))
+}
+
+/// Returns a plan for one connection that runs for `duration`.
+pub fn plan(workload: Workload, mode: LoadMode, duration: Duration) -> Plan {
+    Plan { workload, connections: 1, mode, duration, requests: None, seed: 1 }
+}
+
+/// Runs `plan` against the member at `address`, and fails if a request does.
+pub fn run_load(address: SocketAddr, plan: &Plan) -> Result<Summary> {
+    let summary = load::run(&address.into(), plan)?;
+    ensure!(summary.failures == 0, "{} requests failed: {:?}", summary.failures, summary.first_failure);
+    Ok(summary)
+}
