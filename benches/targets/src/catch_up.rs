@@ -33,7 +33,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(150);
 /// The time after which filling a store is considered to hang.
 const FILL_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// What the return of a member has taken.
+/// The cost of bringing a returning member up to date.
 #[derive(Debug)]
 struct Return {
     /// The snapshots that the leader has sent completely.
@@ -121,8 +121,9 @@ fn return_member(binary: &Binary, keys: u64, link_rate: u64, puts_per_second: u6
     let (bytes_ratio, leader_memory_mb) =
         (link.bytes() as f64 / (keys * VALUE_BYTES) as f64, memory / 1_000_000);
     println!(
-        "    caught up after {took:.1?} under {:.1} MB/s of writes; snapshots: {snapshots}; received {:.1} MB \
-         ({bytes_ratio:.2} times the store); the leader's anonymous memory: {leader_memory_mb} MB",
+        "    caught up after {took:.1?} under {:.1} MB/s of writes; snapshots: {snapshots}; \
+         received {:.1} MB ({bytes_ratio:.2} times the store); \
+         the leader's anonymous memory: {leader_memory_mb} MB",
         write_rate / 1e6,
         link.bytes() as f64 / 1e6,
     );

@@ -22,7 +22,7 @@ pub(crate) struct Survey {
     pub(crate) foreign_endpoints: Vec<Endpoint>,
     /// The token with which the members were asked, if the client has logged in.
     pub(crate) token: Option<AuthToken>,
-    /// The snapshots that the leader is sending, by the ID of their recipient. See [`Survey::find_snapshots`].
+    /// The snapshots that the leader is sending, by recipient ID. See [`Survey::find_snapshots`].
     pub(crate) snapshots: BTreeMap<u64, SnapshotReport>,
 }
 

@@ -25,7 +25,7 @@ struct Logged {
     was_stalled: bool,
 }
 
-/// What to log about a transfer in progress.
+/// The kind of message about a transfer in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Report {
     Started,

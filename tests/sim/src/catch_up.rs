@@ -148,7 +148,7 @@ fn check_traffic(Traffic { transfers, snapshot, entries }: &Traffic) -> Result<(
     if 10 * snapshot.sent_bytes > 11 * snapshot.distinct_bytes.max(MISSED_WRITES * VALUE_BYTES) {
         return Err(format!("too much of the snapshot was sent twice: {snapshot:?}"));
     }
-    // The probes before and after the snapshot may each be in vain.
+    // The probes before and after the snapshot may each be wasted.
     if 10 * entries.sent_bytes > 11 * (entries.distinct_bytes + 2 * APPEND_BYTES_MAX) {
         return Err(format!("too much of the log was sent twice: {entries:?}"));
     }

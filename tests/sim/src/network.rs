@@ -235,7 +235,7 @@ impl Network {
         self.cuts.insert((from, to));
     }
 
-    /// Gives the link from `from` to `to` a bandwidth and a delay. It no longer has the faults of the profile.
+    /// Gives the link from `from` to `to` a bandwidth and a delay. The profile no longer applies to it.
     pub fn set_link(&mut self, from: usize, to: usize, link: Link) {
         let state = LinkState {
             link,

@@ -80,8 +80,8 @@ impl ShutdownTransfer {
     /// Starts a transfer to the next voter unless the current one can still succeed, and returns the current
     /// transferee. Returns `None` if this member is not the leader or no voter is left to try.
     ///
-    /// Each transferee gets `timeout`. A transfer normally takes two round trips and a sync, and moving on much
-    /// sooner would let two transferees split the vote.
+    /// Each transferee gets `timeout`. A transfer normally takes two round trips and a sync, and moving on
+    /// much sooner would let two transferees split the vote.
     pub fn poll(
         &mut self,
         now: Instant,

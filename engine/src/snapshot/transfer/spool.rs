@@ -108,7 +108,7 @@ impl Spool {
     pub fn receive(&mut self, chunk: &SnapshotChunk) -> Option<Seq> {
         if self.is_complete() {
             // A response keeps the sender from timing out during the final sync. A sender that probes would
-            // take a repeated acknowledgement for the loss of the last chunk, so it gets its own position back.
+            // take a repeated acknowledgement for the loss of the last chunk, so it gets its position back.
             return Some(if chunk.start() == PROBE_POSITION { PROBE_POSITION } else { self.acknowledged });
         }
         let accept_duplicate = seeded::is(Bug::ProcessChunkTwice) && chunk.start() < self.next;
