@@ -153,7 +153,7 @@ impl Raft {
         self.has_committed_in_term() && self.transfer.is_none() && !self.has_pending_conf_change()
     }
 
-    /// Returns whether this member is the leader and the only voter, and no membership change is under way.
+    /// Returns whether this member is the leader and the only voter, and no membership change is pending.
     /// A member that is being added may apply its addition, and serve clients, before the leader has applied
     /// it.
     pub fn is_sole_voter(&self) -> bool {

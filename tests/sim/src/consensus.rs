@@ -255,7 +255,8 @@ impl ConsensusChecker {
         }
         if raft.is_leader() {
             self.durable_on_leader.insert(now.0, raft.durable_index());
-        } else if now.1.0 > self.initial_member_count.max(self.committed.len() as u64) && now.1 > known.commit
+        } else if now.1.0 > self.initial_member_count.max(self.committed.len() as u64)
+            && now.1 > known.commit
             && !known.is_leader
         {
             check_follower_commit(node, raft, &before, self.durable_on_leader.get(&now.0).copied())?;

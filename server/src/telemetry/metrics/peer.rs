@@ -185,7 +185,15 @@ mod tests {
     #[test]
     fn only_successful_snapshot_transfers_have_a_duration() {
         let (metrics, started_at) = (PeerMetrics::new(Arc::default()), Instant::now());
-        metrics.set_transfers(&[(Direction::Send, MemberId(0xb))]);
+        let running = |direction, peer| TransferProgress {
+            direction,
+            peer: MemberId(peer),
+            started_at,
+            bytes: 0,
+            size_bytes: 0,
+            is_stalled: false,
+        };
+        metrics.set_transfers(&[running(Direction::Send, 0xb)]);
         for is_success in [false, true] {
             let transfer = EndedTransfer {
                 bytes: 0,
@@ -197,7 +205,7 @@ mod tests {
             };
             metrics.on_transfer_ended(started_at + Duration::from_secs(2), &transfer);
         }
-        metrics.set_transfers(&[(Direction::Receive, MemberId(0xc))]);
+        metrics.set_transfers(&[running(Direction::Receive, 0xc)]);
         assert_has_lines(
             &metrics.shared.render(),
             &[

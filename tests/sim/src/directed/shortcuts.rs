@@ -135,7 +135,7 @@ fn renewal_after_follower_commit(script: &mut Script<'_>) -> Step {
     script.settle()
 }
 
-/// A read waits for announced entries that are then lost with their leader. Nobody writes afterwards, so the
+/// A read waits for announced entries that are then lost with their leader. No write follows, so the
 /// log never reaches the read index.
 pub const READ_OF_LOST_ENTRIES: Scenario =
     Scenario { name: "read-of-lost-entries", steps: read_of_lost_entries };
