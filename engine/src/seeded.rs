@@ -138,6 +138,16 @@ raft::seeded_bugs! {
     FifoQueues,
     /// The steps of locks and elections are charged to no client.
     UnchargedLockSteps,
+    /// A peer connection on which nothing arrives stays open.
+    IgnoreSilence,
+    /// A peer connection that is paused by backpressure is closed as silent.
+    CountPauseAsSilence,
+    /// The handshake of a peer that has restarted leaves the connections with its previous process open.
+    KeepConnectionsOfOldProcess,
+    /// The time limit for the handshake with a peer does not grow after a timeout.
+    FixedHandshakeLimit,
+    /// Each attempt to connect to a peer starts a lookup, even if one of the same name is in flight.
+    LookUpNameTwice,
     /// An empty member votes and campaigns although a peer shows that the cluster was restored or imported.
     IgnoreRestoredPeer,
     /// An imported member has no founding.

@@ -9,7 +9,7 @@
 //!      16     -  the table: an `Envelope` of envelope.fbs
 //!       -     -  the data: the message's payloads, concatenated; the table gives their lengths
 //! ```
-//! All integers are little-endian.
+//! All integers are little-endian. A frame with neither a table nor data is a keepalive.
 //!
 //! TCP's 16-bit checksum misses about one in tens of thousands of corrupt segments, and a follower writes the
 //! entries that it receives to its WAL under a new checksum. Without an end-to-end checksum, corruption in
@@ -23,6 +23,13 @@ use super::Malformed;
 
 /// Length of the frame header, in bytes.
 const HEAD_LEN: usize = 16;
+
+/// The keepalive of the member that has opened a connection, which is an empty frame.
+pub const DIALER_KEEPALIVE: [u8; HEAD_LEN] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x5d, 0xb5, 0x60, 0x2b];
+
+/// The keepalive of the member that has accepted a connection. That member sends no frames, and a single byte
+/// is never written in part.
+pub const LISTENER_KEEPALIVE: [u8; 1] = [0];
 
 /// Maximum length of a frame, in bytes.
 ///
@@ -98,13 +105,16 @@ pub fn write(table: &[u8], data: &Data<'_>, out: &mut Vec<Bytes>) -> bool {
 }
 
 /// Consumes one frame from the front of `input` and returns its table and data section, or `None` if it is
-/// incomplete.
+/// incomplete. Keepalives before it are consumed too.
 ///
 /// # Errors
 ///
 /// Returns [`Malformed::Checksum`] if either checksum is wrong, and [`Malformed::TooLong`] if the frame
 /// exceeds [`FRAME_LEN_MAX`].
 pub fn read(input: &mut BytesMut) -> Result<Option<(Bytes, Bytes)>, Malformed> {
+    while input.starts_with(&DIALER_KEEPALIVE) {
+        input.advance(HEAD_LEN);
+    }
     let Some(head) = input.first_chunk::<HEAD_LEN>() else { return Ok(None) };
     let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     let (table_len, data_len, crc) = (word(0), word(4), word(8));
@@ -127,4 +137,28 @@ pub fn read(input: &mut BytesMut) -> Result<Option<(Bytes, Bytes)>, Malformed> {
     }
     let table = frame.split_to(table_len as usize);
     Ok(Some((table, frame)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keepalive_is_an_empty_frame_and_is_skipped() {
+        let encode = |table: &[u8]| {
+            let mut chunks = Vec::new();
+            assert!(write(table, &Data::Many(&[]), &mut chunks));
+            chunks.concat()
+        };
+        assert_eq!(encode(b""), DIALER_KEEPALIVE);
+        let bytes = [&b""[..], b"", b"table", b""].map(encode).concat();
+        for piece_len in 1..=bytes.len() {
+            let (mut input, mut tables) = (BytesMut::new(), Vec::new());
+            for piece in bytes.chunks(piece_len) {
+                input.extend_from_slice(piece);
+                tables.extend(std::iter::from_fn(|| read(&mut input).unwrap()).map(|(table, _)| table));
+            }
+            assert_eq!((tables, input.len()), (vec![Bytes::from_static(b"table")], 0), "{piece_len}");
+        }
+    }
 }

@@ -13,16 +13,18 @@
 //!                  hello:    cluster ID (8), from (8), to (8), supported cluster version (4),
 //!                            lane (1; 0 is urgent, 1 is bulk), version (string),
 //!                            number of peer URLs (1), each peer URL (string),
-//!                            state, dialled URL (string), founding index (8)
-//!                  response: kind (1), number (8), text (string), and for kind 0: state, founding index (8)
+//!                            state, dialled URL (string), founding index (8), liveness
+//!                  response: kind (1), number (8), text (string),
+//!                            and for kind 0: state, founding index (8), liveness
 //!                  state:    cluster version (4), founding identifier (8; 0 if unknown),
 //!                            flags (1; 1: the receiver has run, 2: the sender speaks for its cluster,
 //!                            4: the sender was restored or imported)
+//!                  liveness: incarnation (8), keepalive interval in milliseconds (4)
 //!       -     4  CRC-32C of all preceding bytes
 //! ```
 //!
 //! Later versions may append fields to a body, so a decoder ignores trailing bytes in it. Earlier versions
-//! omit the dialled URL, the founding index, and the state in the response.
+//! omit the dialled URL, the founding index, the liveness, and the state in the response.
 //!
 //! | Kind | Response | Number | Text |
 //! |---|---|---|---|
@@ -34,6 +36,8 @@
 //! | 5 | rejected: different format | listener's format number | |
 //! | 6 | rejected: different founding | listener's founding identifier | |
 //! | other | rejected | | the reason, for a dialer that does not know the kind |
+
+use std::time::Duration;
 
 use bytes::BufMut;
 use engine::membership::attributes::FoundingId;
@@ -66,6 +70,24 @@ const RECEIVER_HAS_RUN: u8 = 1;
 const SPEAKS_FOR_CLUSTER: u8 = 2;
 const IS_RESTORED: u8 = 4;
 
+/// The part of a handshake by which the other end tells whether the sender is still there. Both fields are 0
+/// if the sender's release does not know them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Liveness {
+    /// A random number that identifies the sender's process, and so changes when the sender restarts.
+    pub incarnation: u64,
+    /// The interval at which the sender wants to receive keepalives. A sender that asks for them also sends
+    /// them to a peer that asks.
+    pub keepalive_interval_ms: u32,
+}
+
+impl Liveness {
+    /// Returns the interval at which the sender wants keepalives, or `None` if it must not be sent any.
+    pub fn keepalive_interval(self) -> Option<Duration> {
+        (self.keepalive_interval_ms > 0).then(|| Duration::from_millis(self.keepalive_interval_ms.into()))
+    }
+}
+
 /// The first message on a peer connection, sent by the dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
@@ -87,6 +109,8 @@ pub struct Hello {
     /// The peer URL at which the dialer's membership lists the listener, or an empty string if it is not
     /// known.
     pub dialled_url: String,
+    /// The dialer's incarnation, and the keepalives that it asks for.
+    pub liveness: Liveness,
 }
 
 /// The listener's response to a [`Hello`].
@@ -98,6 +122,8 @@ pub enum HelloResponse {
         version: String,
         /// The listener's versions and founding, and what it knows about the dialer.
         state: PeerState,
+        /// The listener's incarnation, and the keepalives that it asks for.
+        liveness: Liveness,
     },
     /// The listener rejects the connection and closes it.
     Rejected {
@@ -183,6 +209,7 @@ impl Hello {
             put_state(body, &self.state);
             put_text(body, &self.dialled_url);
             body.put_u64_le(self.state.founding_index);
+            put_liveness(body, self.liveness);
         })
     }
 }
@@ -221,6 +248,7 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
             state,
             peer_urls,
             dialled_url,
+            liveness: body.liveness().unwrap_or_default(),
         })
     })();
     hello.map(|hello| Some((hello, len))).ok_or(Malformed::Handshake)
@@ -230,7 +258,7 @@ impl HelloResponse {
     /// Encodes the response, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, number, text) = match self {
-            HelloResponse::Accepted { version, state } => {
+            HelloResponse::Accepted { version, state, .. } => {
                 (0, u64::from(state.supported_version.0), version.as_str())
             }
             HelloResponse::Rejected { reason } => match reason {
@@ -247,9 +275,10 @@ impl HelloResponse {
             body.put_u8(kind);
             body.put_u64_le(number);
             put_text(body, text);
-            if let HelloResponse::Accepted { state, .. } = self {
+            if let HelloResponse::Accepted { state, liveness, .. } = self {
                 put_state(body, state);
                 body.put_u64_le(state.founding_index);
+                put_liveness(body, *liveness);
             }
         })
     }
@@ -272,7 +301,8 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
                 let state = body.state().unwrap_or_default();
                 let state =
                     PeerState { supported_version, founding_index: body.read_u64().unwrap_or(0), ..state };
-                return Some(HelloResponse::Accepted { version: text, state });
+                let liveness = body.liveness().unwrap_or_default();
+                return Some(HelloResponse::Accepted { version: text, state, liveness });
             }
             1 => HandshakeError::Cluster { theirs: number },
             2 => HandshakeError::Member { theirs: MemberId(number) },
@@ -333,6 +363,11 @@ fn put_state(body: &mut Vec<u8>, state: &PeerState) {
     );
 }
 
+fn put_liveness(body: &mut Vec<u8>, liveness: Liveness) {
+    body.put_u64_le(liveness.incarnation);
+    body.put_u32_le(liveness.keepalive_interval_ms);
+}
+
 fn put_text(body: &mut Vec<u8>, text: &str) {
     let text = &text[..text.floor_char_boundary(TEXT_LEN_MAX)];
     body.put_u16_le(text.len() as u16);
@@ -358,6 +393,13 @@ impl BodyReader<'_> {
         let (text, rest) = self.0.split_at_checked(len).filter(|_| len <= TEXT_LEN_MAX)?;
         self.0 = rest;
         String::from_utf8(text.to_vec()).ok()
+    }
+
+    fn liveness(&mut self) -> Option<Liveness> {
+        Some(Liveness {
+            incarnation: self.read_u64()?,
+            keepalive_interval_ms: u32::from_le_bytes(self.take()?),
+        })
     }
 
     /// Reads the fields that [`put_state`] writes.
@@ -402,6 +444,7 @@ mod tests {
             state,
             peer_urls,
             dialled_url,
+            liveness: Liveness { incarnation: 0x1c, keepalive_interval_ms: 500 },
         }
     }
 
@@ -415,7 +458,8 @@ mod tests {
             HandshakeError::Format { theirs: 2 },
             HandshakeError::Other("a reason from a later version".into()),
         ];
-        let mut responses = vec![HelloResponse::Accepted { version: "3.6.16".into(), state: hello().state }];
+        let Hello { version, state, liveness, .. } = hello();
+        let mut responses = vec![HelloResponse::Accepted { version, state, liveness }];
         responses.extend(errors.map(|reason| HelloResponse::Rejected { reason }));
         responses
     }
@@ -438,8 +482,9 @@ mod tests {
     /// other why they are incompatible.
     #[test]
     fn format_2_encoding_is_stable() {
-        let expected = b"\0kontiki\x02\0\x53\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
-                         3.6.16\x01\x0a\0http://a:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x05\x0a\0http://b:1\x09\0\0\0\0\0\0\0";
+        let expected = b"\0kontiki\x02\0\x5f\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
+                         3.6.16\x01\x0a\0http://a:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x05\x0a\0http://b:1\x09\0\0\0\0\0\0\0\
+                         \x1c\0\0\0\0\0\0\0\xf4\x01\0\0";
         let bytes = hello().encode();
         let (content, crc) = bytes.split_at(bytes.len() - CRC_LEN);
         assert_eq!(content.escape_ascii().to_string(), expected.escape_ascii().to_string());
@@ -486,12 +531,20 @@ mod tests {
         let without_end = |frame: Vec<u8>, len: usize| {
             encode_frame(|body| body.extend_from_slice(&frame[HEAD_LEN..frame.len() - CRC_LEN - len]))
         };
-        let (decoded, _) = decode_hello(&without_end(hello().encode(), 20)).unwrap().unwrap();
+        let liveness = Liveness::default();
+        let (decoded, _) = decode_hello(&without_end(hello().encode(), 12)).unwrap().unwrap();
+        assert_eq!(decoded, Hello { liveness, ..hello() });
+        let (decoded, _) = decode_hello_response(&without_end(responses()[0].encode(), 12)).unwrap().unwrap();
+        assert_eq!(
+            decoded,
+            HelloResponse::Accepted { version: "3.6.16".into(), state: hello().state, liveness }
+        );
+        let (decoded, _) = decode_hello(&without_end(hello().encode(), 32)).unwrap().unwrap();
         let state = PeerState { founding_index: 0, ..hello().state };
-        assert_eq!(decoded, Hello { dialled_url: String::new(), state, ..hello() });
-        let (decoded, _) = decode_hello_response(&without_end(responses()[0].encode(), 21)).unwrap().unwrap();
+        assert_eq!(decoded, Hello { dialled_url: String::new(), state, liveness, ..hello() });
+        let (decoded, _) = decode_hello_response(&without_end(responses()[0].encode(), 33)).unwrap().unwrap();
         let state = PeerState { supported_version: ClusterVersion(5), ..PeerState::default() };
-        assert_eq!(decoded, HelloResponse::Accepted { version: "3.6.16".into(), state });
+        assert_eq!(decoded, HelloResponse::Accepted { version: "3.6.16".into(), state, liveness });
     }
 
     #[test]

@@ -1,16 +1,18 @@
-//! The wire protocol between cluster members: the handshake and the framing of messages.
+//! The wire protocol between cluster members: the handshake, the framing of messages, and the life of a
+//! connection.
 //! `docs/internals/formats/peer-protocol.md` describes the design.
 //!
-//! This crate only encodes and decodes. The `transport` module of the server crate opens connections,
-//! retries them and handles rejections.
+//! This crate encodes and decodes, and [`connections`] decides when to connect and disconnect. The
+//! `transport` module of the server crate owns the sockets and handles rejections.
 //!
 //! Every member opens two connections to every other member, one for each [`Lane`], so that votes and
 //! heartbeats never wait behind large log entries. The member that connects is the *dialer*, and the other is
 //! the *listener*. The dialer sends a [`Hello`], and the listener replies with one [`HelloResponse`]. After
-//! that, messages flow only from the dialer to the listener.
+//! that, messages flow only from the dialer to the listener, and keepalives in both directions.
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
+pub mod connections;
 mod decode;
 mod encode;
 mod frame;
@@ -28,8 +30,8 @@ use engine::replica::message::Message;
 
 pub use decode::decode;
 pub use encode::encode;
-pub use frame::FRAME_LEN_MAX;
-pub use hello::{HandshakeError, Hello, HelloResponse, decode_hello, decode_hello_response};
+pub use frame::{DIALER_KEEPALIVE, FRAME_LEN_MAX, LISTENER_KEEPALIVE};
+pub use hello::{HandshakeError, Hello, HelloResponse, Liveness, decode_hello, decode_hello_response};
 
 /// Identifies one of the two connections from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

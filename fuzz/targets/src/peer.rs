@@ -83,10 +83,12 @@ fn frame_len(frame: &[u8]) -> usize {
     HEAD_LEN + word(0) as usize + word(4) as usize
 }
 
-/// Returns a handshake request, both kinds of handshake response, and one frame of each kind.
+/// Returns a handshake request, both kinds of handshake response, a keepalive, and one frame of each kind.
 pub fn seeds() -> Vec<Vec<u8>> {
     let version = "3.6.16".to_owned();
+    let liveness = peer::Liveness { incarnation: 4, keepalive_interval_ms: 500 };
     let hello = peer::Hello {
+        liveness,
         dialled_url: String::new(),
         cluster: 1,
         from: MemberId(2),
@@ -96,10 +98,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
         state: Default::default(),
         peer_urls: vec!["http://b:2380".to_owned()],
     };
-    let welcome = peer::HelloResponse::Accepted { version, state: Default::default() };
+    let welcome = peer::HelloResponse::Accepted { version, state: Default::default(), liveness };
     let rejected = peer::HelloResponse::Rejected { reason: peer::HandshakeError::Cluster { theirs: 5 } };
     let mut seeds = vec![[&[0], &hello.encode()[..]].concat()];
     seeds.extend([welcome, rejected].map(|reply| [&[1], &reply.encode()[..]].concat()));
+    seeds.push([&[2], &peer::DIALER_KEEPALIVE[..], &FRAMES[..frame_len(FRAMES)]].concat());
     let frames = frame_offsets(FRAMES).into_iter().map(|at| &FRAMES[at..][..frame_len(&FRAMES[at..])]);
     seeds.extend(frames.map(|frame| [&[3], frame].concat()));
     seeds

@@ -1,6 +1,8 @@
 //! Host name resolution, and comparison of peer URLs after resolution (etcd's `netutil.URLStringsEqual`).
 
+use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use net::gocompat::url::{Scheme, Url};
@@ -75,6 +77,19 @@ pub fn resolve_with_system(host: &str, deadline: Instant) -> Result<Vec<IpAddr>,
             Err(_) => std::thread::sleep(RESOLVE_RETRY_INTERVAL),
         }
     }
+}
+
+/// Checks that the system resolver finds `address`, which has the form `host:port`, within `limit`. A lookup
+/// that takes longer is left to end by itself.
+pub fn check_resolves(address: &str, limit: Duration) -> io::Result<()> {
+    let ((sender, receiver), name) = (mpsc::channel(), address.to_owned());
+    let lookup = move || drop(sender.send(name.to_socket_addrs().map(drop)));
+    if std::thread::Builder::new().name("lookup".to_owned()).spawn(lookup).is_err() {
+        // The request can still look the name up, only without a limit.
+        return Ok(());
+    }
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("DNS lookup of {address} timed out"));
+    receiver.recv_timeout(limit).map_err(timed_out)?
 }
 
 /// Returns the source address of this host's default route, for [`HostInfo`](crate::config::HostInfo).

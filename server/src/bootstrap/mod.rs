@@ -33,18 +33,23 @@ use crate::datadir::Identity;
 use crate::telemetry::logging::{self, Level, Logger};
 use crate::tls::{TlsConfigs, TlsError};
 pub use addresses::default_address;
-use addresses::{RESOLVE_TIMEOUT, Resolve, resolve_with_system, same_addresses};
+use addresses::{RESOLVE_TIMEOUT, Resolve, check_resolves, resolve_with_system, same_addresses};
 use discovery::srv::{SrvLookup, SrvSearch, look_up_with_system};
 use error::{AddressError, BootstrapError, InvalidUrl, LookupError, MembershipError, PeerRequestError};
 use initial::InitialCluster;
 use remote::{HttpGet, PeerClient, RemoteCluster};
 
 /// How long a member of a new cluster waits for each of the others, which are usually not running yet. The
-/// value is etcd's.
+/// value is etcd's. Half of the election timeout applies if that is longer.
 const NEW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a member that joins a running cluster waits for each of the others. The value is etcd's.
+/// The request timeout, which grows with the election timeout, applies if it is longer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The least time that a request to another member allows for the lookup of its name. The system resolver
+/// repeats a lost query after five seconds.
+const LOOKUP_TIMEOUT_MIN: Duration = Duration::from_secs(6);
 
 /// The network operations and the logger that a first start uses. Tests substitute their own functions.
 #[derive(Clone, Copy)]
@@ -74,8 +79,13 @@ pub fn bootstrap(
 ) -> Result<(Identity, Vec<Member>), StartupError> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let resolve = |host: &str| resolve_with_system(host, deadline);
-    let http_get = |url: &Url, path: &str, timeout| {
+    let http_get = |url: &Url, path: &str, timeout: Duration| {
         let (endpoint, tls) = (Endpoint::from(url), peer_tls.map(|configs| &configs.client));
+        if !endpoint.is_unix {
+            // The name of a lost member must not keep this one from asking the others.
+            check_resolves(&endpoint.address, timeout.max(LOOKUP_TIMEOUT_MIN))
+                .map_err(client::Error::Connect)?;
+        }
         client::block_on(client::http_get(&endpoint, tls, path, timeout)).map_err(|error| match error {
             client::Error::TlsNotConfigured => PeerRequestError::Tls(TlsError::PeerCaMissing),
             error => PeerRequestError::Request(error),
@@ -190,7 +200,8 @@ fn create_cluster(
     };
     let identity = cluster.identity_of(&config.name, token);
     // The other members are usually not running yet, so failed requests are not logged.
-    let peers = PeerClient { http_get: io.http_get, timeout: NEW_CLUSTER_TIMEOUT, log: None };
+    let timeout = NEW_CLUSTER_TIMEOUT.max(config.election_timeout / 2);
+    let peers = PeerClient { http_get: io.http_get, timeout, log: None };
     if let Ok(remote) = peers.cluster(&cluster.urls_except(&config.name)) {
         reject_etcd(&remote)?;
         if remote.members.iter().any(|member| member.id == identity.member_id && member.has_registered()) {
@@ -231,7 +242,8 @@ fn join_cluster(
     cluster: &InitialCluster,
     io: BootstrapIo<'_>,
 ) -> Result<(Identity, Vec<Member>), BootstrapError> {
-    let peers = PeerClient { http_get: io.http_get, timeout: JOIN_TIMEOUT, log: Some(io.log) };
+    let timeout = JOIN_TIMEOUT.max(config.request_timeout());
+    let peers = PeerClient { http_get: io.http_get, timeout, log: Some(io.log) };
     let remote = peers.cluster(&cluster.urls_except(&config.name))?;
     reject_etcd(&remote)?;
     // The flags of a member that has run before list the members of that time, so they are not validated.
@@ -284,10 +296,16 @@ fn match_members(
     let mut local_id = None;
     for member in &remote.members {
         let mut last_error = String::new();
-        let entry = configured.iter().find(|(_, urls)| {
-            let same =
-                parse_urls(&member.peer_urls).and_then(|theirs| same_addresses(&theirs, urls, resolve));
-            same.map_err(|error| last_error = error.to_string()).is_ok()
+        // Equal URLs need no lookup, which would take long for the name of a lost member.
+        let equal = configured
+            .iter()
+            .find(|(_, urls)| parse_urls(&member.peer_urls).is_ok_and(|theirs| theirs == *urls));
+        let entry = equal.or_else(|| {
+            configured.iter().find(|(_, urls)| {
+                let same =
+                    parse_urls(&member.peer_urls).and_then(|theirs| same_addresses(&theirs, urls, resolve));
+                same.map_err(|error| last_error = error.to_string()).is_ok()
+            })
         });
         let Some((entry, _)) = entry else {
             let urls = member.peer_urls.join(" ");

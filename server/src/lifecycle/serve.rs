@@ -96,7 +96,9 @@ pub(super) async fn serve(
     // Start the event loop.
     let (client_acceptor, _) =
         tls::open(runtime, log, ConnectionKind::Client, credentials.client_tls.clone());
-    let (peer_acceptor, peer_connector) = tls::open(runtime, log, ConnectionKind::Peer, credentials.peer_tls);
+    let handshake_max = peer::connections::Timeouts::new(config.election_timeout).handshake_max();
+    let (peer_acceptor, peer_connector) =
+        tls::open_with_timeout(runtime, log, ConnectionKind::Peer, credentials.peer_tls, handshake_max);
     let deps = ReplicaDeps {
         settings: template.settings(),
         replica: storage.opened.replica,

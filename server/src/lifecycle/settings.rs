@@ -8,6 +8,7 @@ use engine::types::{Member, MemberId};
 use engine::{replica, wal};
 use net::gocompat::url::Url;
 use net::grpc;
+use peer::connections::Timeouts;
 use service::http::access::AccessPolicy;
 use service::jwt::Jwt;
 
@@ -135,7 +136,7 @@ pub(super) fn transport_config(
         peer_urls: url_strings(&config.initial_advertise_peer_urls),
         initial_members: [identity.initial_members.clone(), existing_members].concat(),
         etcd_version: config.etcd_version,
-        ack_timeout: 2 * config.election_timeout,
+        timeouts: Timeouts::new(config.election_timeout),
         authenticates_peers: config.peer_tls.requires_client_cert(),
     }
 }

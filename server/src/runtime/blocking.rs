@@ -1,13 +1,14 @@
 //! The blocking thread pool of an event loop, and the share of it that each kind of job may occupy.
 //!
 //! Each pool is as large as the sum of the limits of the jobs that run on it, so that one kind of job cannot
-//! starve another. Disk writes have no limit, and use [`Runtime::spawn_blocking`] directly.
+//! starve another. Disk writes have no limit, and use [`Runtime::spawn_blocking`] directly. A name lookup
+//! that finds the share of its kind occupied gets a thread outside the pool; see [`BlockingPool::look_up`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
 use super::Runtime;
@@ -58,6 +59,13 @@ pub const REPLICA_POOL_SIZE: usize = {
 pub const FRONTEND_POOL_SIZE: usize =
     LIMITS[JobKind::ClientHandshake as usize].1 + LIMITS[JobKind::JsonConversion as usize].1 + 2;
 
+/// Time for which a lookup waits for a slot before it gets a thread of its own. Lookups that succeed free
+/// their slots sooner than that.
+const LOOKUP_SLOT_WAIT: Duration = Duration::from_millis(50);
+
+/// The threads that lookups may start outside the pools. There are more than a cluster has names.
+static EXTRA_LOOKUP_THREADS: Semaphore = Semaphore::const_new(64);
+
 thread_local! {
     /// The free slots of this thread's pool. Computation that unauthenticated clients can trigger is also
     /// limited to half of the CPUs.
@@ -107,6 +115,34 @@ impl BlockingPool {
         BlockingPool::reserve(kind).await.run(runtime, job).await
     }
 
+    /// Runs `lookup`, which may block for as long as a name server is silent, without making it wait for other
+    /// lookups. The caller must keep at most one lookup of each name in flight.
+    ///
+    /// If the slots of `kind` are occupied, the lookup gets a thread that ends with it. It waits for a slot
+    /// only if no thread can be started.
+    pub async fn look_up<T: Send + 'static>(
+        runtime: Runtime,
+        kind: JobKind,
+        lookup: impl FnOnce() -> T + Clone + Send + 'static,
+    ) -> T {
+        if let Some(slot) = runtime.timeout(LOOKUP_SLOT_WAIT, BlockingPool::reserve(kind)).await {
+            return slot.run(runtime, lookup).await;
+        }
+        if let Ok(permit) = EXTRA_LOOKUP_THREADS.try_acquire() {
+            let ((sender, receiver), lookup) = (oneshot::channel(), lookup.clone());
+            // If the thread cannot be started, the sender is dropped.
+            let _ = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
+                reset_affinity();
+                let _ = sender.send(run_off_replica_cpu(lookup));
+                drop(permit);
+            });
+            if let Ok(outcome) = receiver.await {
+                return outcome;
+            }
+        }
+        BlockingPool::run(runtime, kind, lookup).await
+    }
+
     /// Waits for a free slot of `kind`, for a caller that decides only then whether to run its job.
     pub async fn reserve(kind: JobKind) -> BlockingSlot {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
@@ -150,6 +186,20 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+
+    /// Regression test: the lookups of a lost member's name held both slots, so no other peer was reached.
+    #[test]
+    fn lookup_does_not_wait_for_those_that_hold_the_slots() {
+        for runtime in [Runtime::Epoll, Runtime::Uring] {
+            let ran = runtime.run_frontend(async move {
+                let taken = [(); 2].map(|()| BlockingPool::try_reserve(JobKind::PeerLookup));
+                assert!(taken.iter().all(Option::is_some));
+                let lookup = BlockingPool::look_up(runtime, JobKind::PeerLookup, || 7);
+                assert_eq!(runtime.timeout(Duration::from_secs(600), lookup).await, Some(7));
+            });
+            assert!(ran.is_ok() || runtime == Runtime::Uring, "{ran:?}");
+        }
+    }
 
     /// Regression test: abandoned DNS lookups once occupied the whole pool and blocked disk I/O.
     #[test]

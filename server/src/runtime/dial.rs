@@ -28,28 +28,23 @@ pub enum Address {
 pub struct OutboundSocket(Socket);
 
 /// TCP keep-alive for peer connections: the kernel probes a connection after 60 seconds of silence, and then
-/// every 60 seconds. Connections between followers are mostly idle, so without the probes a dead one could go
-/// unnoticed until an election needs it.
+/// every 60 seconds. This matters for a peer whose release has no keepalives of its own. Connections between
+/// followers are mostly idle, so a dead one could otherwise go unnoticed until an election needs it.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(60));
 
 /// Starts a non-blocking connection to `address`.
 ///
-/// A TCP connection fails if sent data stays unacknowledged for `user_timeout` (TCP_USER_TIMEOUT). After a
-/// network outage, the caller can then reconnect instead of waiting for the kernel's exponential
-/// retransmission backoff.
-///
 /// # Errors
 ///
 /// Returns an error if the socket cannot be created or the connect fails immediately. Later failures are
 /// reported by the first write.
-pub fn dial(address: &Address, user_timeout: Duration) -> io::Result<OutboundSocket> {
+pub fn dial(address: &Address) -> io::Result<OutboundSocket> {
     let (socket, address) = match address {
         Address::Tcp(address) => {
             let socket = Socket::new(Domain::for_address(*address), Type::STREAM, Some(Protocol::TCP))?;
             socket.set_tcp_nodelay(true)?;
             socket.set_tcp_keepalive(&KEEPALIVE)?;
-            socket.set_tcp_user_timeout(Some(user_timeout))?;
             (socket, (*address).into())
         }
         Address::Unix(path) => (Socket::new(Domain::UNIX, Type::STREAM, None)?, SockAddr::unix(path)?),
@@ -114,16 +109,13 @@ mod tests {
     fn first_write_reports_the_result_of_the_connect() {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
         let address = listener.local_address().unwrap();
-        let StdStream::Tcp(mut stream) =
-            dial(&Address::Tcp(address), Duration::from_secs(60)).unwrap().into_std().unwrap()
-        else {
+        let StdStream::Tcp(mut stream) = dial(&Address::Tcp(address)).unwrap().into_std().unwrap() else {
             panic!("expected a TCP stream for {address}")
         };
         stream.set_nonblocking(false).unwrap();
         stream.write_all(b"hello").unwrap();
         drop(listener);
-        let refused =
-            dial(&Address::Tcp(address), Duration::from_secs(60)).and_then(OutboundSocket::into_std);
+        let refused = dial(&Address::Tcp(address)).and_then(OutboundSocket::into_std);
         if let Ok(StdStream::Tcp(mut stream)) = refused {
             stream.set_nonblocking(false).unwrap();
             assert_eq!(stream.write_all(b"hello").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
@@ -133,7 +125,7 @@ mod tests {
     #[test]
     fn dialing_a_missing_unix_socket_fails() {
         let address = Address::Unix("/nonexistent/kontiki".into());
-        assert_eq!(dial(&address, Duration::from_secs(60)).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(dial(&address).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use net::tls::names::CertNames;
@@ -11,7 +10,7 @@ use net::tls::names::CertNames;
 use super::handshake::{self, HandshakeFailure, timed_out};
 use super::san_check;
 use super::state::{ConnectionKind, TlsState};
-use crate::runtime::{BlockingPool, JobKind, Stream};
+use crate::runtime::Stream;
 use crate::telemetry::logging::Value;
 
 /// The time limit for the DNS lookups that match a peer's address to its certificate. It is about as long as
@@ -72,13 +71,9 @@ async fn check_address(
     let (names, peer) = (CertNames::of(certificate), remote.ip());
     let checked = match san_check::check_without_dns(&names, peer) {
         Some(result) => result,
-        None if tls.san_cache.contains(&names.dns, peer) => Ok(()),
         None => {
-            let (san_cache, dns) = (Arc::clone(&tls.san_cache), names.dns.clone());
-            let lookup = BlockingPool::run(tls.runtime, JobKind::CertificateLookup, move || {
-                san_cache.look_up(&dns, peer)
-            });
-            tls.runtime.timeout(LOOKUP_TIMEOUT, lookup).await.ok_or_else(timed_out)?
+            let check = tls.san_checker.check(&names.dns, peer);
+            tls.runtime.timeout(LOOKUP_TIMEOUT, check).await.ok_or_else(timed_out)?
         }
     };
     checked.map_err(|error| HandshakeFailure {

@@ -30,7 +30,7 @@ impl TlsConnector {
     ///
     /// # Errors
     ///
-    /// Fails if TLS is not configured, or if the handshake fails or takes longer than 10 seconds.
+    /// Fails if TLS is not configured, or if the handshake fails or exceeds its time limit.
     pub async fn connect(&self, stream: Stream, host: &str) -> io::Result<Stream> {
         let tls = self.0.as_ref().ok_or_else(|| io::Error::other(TlsError::PeerCaMissing))?;
         stream.set_nodelay();

@@ -19,7 +19,7 @@ use super::state::TlsState;
 use crate::runtime::tls_stream::{SyncAdapter, send, would_block_to_pending};
 use crate::runtime::{Stream, TlsStream};
 
-/// The time limit for a handshake, as in etcd.
+/// The time limit for a handshake with a client, as in etcd.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a step that waits for a slot checks whether its client is still connected.

@@ -48,7 +48,7 @@ pub fn open(
 }
 
 /// Works like [`open`], with `handshake_timeout` as the time limit for each handshake.
-fn open_with_timeout(
+pub fn open_with_timeout(
     runtime: Runtime,
     log: &Logger,
     kind: ConnectionKind,

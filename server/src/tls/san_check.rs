@@ -8,18 +8,24 @@
 //! etcd does the reverse lookup first. Kontiki does it last, because many networks have no reverse records
 //! and their name servers are slow to say so. A match is cached even if the peer has given up waiting for the
 //! lookup, so that its next attempt succeeds.
+//!
+//! Members often share a certificate that lists all of them. Its names are therefore looked up at the same
+//! time, so that the name of a lost member does not delay the others.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
-use std::sync::{Mutex, PoisonError};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use domain::resolv::StubResolver;
 use domain::resolv::lookup::lookup_addr;
 use net::tls::names::CertNames;
+use tokio::sync::mpsc;
 
 use super::error::SanError;
+use crate::runtime::{BlockingPool, JobKind, Runtime};
 
 /// How long a match is cached. It must expire, because a name may move to another address.
 const CACHE_TTL: Duration = Duration::from_secs(3600);
@@ -27,11 +33,26 @@ const CACHE_TTL: Duration = Duration::from_secs(3600);
 /// The capacity of the cache, which is larger than any cluster. When it is full, an entry is evicted.
 const CACHE_ENTRIES_MAX: usize = 64;
 
-/// A forward DNS lookup, from a name to its addresses.
-type ForwardLookup<'a> = &'a dyn Fn(&str) -> io::Result<Vec<IpAddr>>;
+/// Time for which the forward lookups may stay unanswered before the reverse lookups start beside them.
+const REVERSE_LOOKUP_DELAY: Duration = Duration::from_secs(1);
 
-/// A reverse DNS lookup, from an address to its names.
-type ReverseLookup<'a> = &'a dyn Fn(IpAddr) -> io::Result<Vec<String>>;
+/// A question to the name servers.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Query {
+    /// The addresses of a name.
+    Forward(String),
+    /// The name of an address according to the system resolver, which returns only one, possibly from
+    /// `/etc/hosts`.
+    Reverse(IpAddr),
+    /// All names of an address that the name servers know.
+    Ptr(IpAddr),
+}
+
+/// The pairs of a name and an address that a [`Query`] has found, or the text of its error.
+type Answer = Result<Vec<(String, IpAddr)>, String>;
+
+/// Receives the answers for one check.
+type AnswerSender = mpsc::UnboundedSender<(Query, Answer)>;
 
 /// Checks `peer` against the certificate without using DNS. Returns `None` if the result depends on DNS
 /// lookups.
@@ -46,75 +67,110 @@ pub(super) fn check_without_dns(names: &CertNames, peer: IpAddr) -> Option<Resul
     })
 }
 
-/// A cache of successful DNS checks. It maps a peer's address and the DNS names in its certificate to the
-/// time of the check.
-#[derive(Default)]
-pub(super) struct SanCache(Mutex<BTreeMap<(IpAddr, Vec<String>), Instant>>);
+/// Checks addresses against DNS names, and remembers the matches.
+pub(super) struct SanChecker {
+    runtime: Runtime,
+    /// The blocking function that answers a query.
+    resolve: fn(&Query) -> Answer,
+    /// The time of each successful check, by the peer's address and the DNS names in its certificate.
+    matches: RefCell<BTreeMap<(IpAddr, Vec<String>), Instant>>,
+    /// The queries in flight, each with the checks that wait for it.
+    in_flight: RefCell<BTreeMap<Query, Vec<AnswerSender>>>,
+}
 
-impl SanCache {
-    /// Returns true if `peer` was recently found to match one of the names in `dns`.
-    pub fn contains(&self, dns: &[String], peer: IpAddr) -> bool {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = known.get(&(peer.to_canonical(), dns.to_vec()));
-        found.is_some_and(|since| since.elapsed() < CACHE_TTL)
+impl SanChecker {
+    pub fn new(runtime: Runtime) -> Rc<SanChecker> {
+        SanChecker::with_resolver(runtime, resolve_with_system)
     }
 
-    /// Checks `peer` against the names in `dns`, and caches a match. Blocks for as long as the DNS lookups
-    /// take.
-    pub fn look_up(&self, dns: &[String], peer: IpAddr) -> Result<(), SanError> {
-        // An earlier job in the queue may have checked the same peer.
-        if self.contains(dns, peer) {
+    fn with_resolver(runtime: Runtime, resolve: fn(&Query) -> Answer) -> Rc<SanChecker> {
+        Rc::new(SanChecker { runtime, resolve, matches: RefCell::default(), in_flight: RefCell::default() })
+    }
+
+    /// Checks `peer` against the names in `dns`. Completes at the first match, or when all lookups have ended.
+    pub async fn check(self: &Rc<Self>, dns: &[String], peer: IpAddr) -> Result<(), SanError> {
+        let key = (peer.to_canonical(), dns.to_vec());
+        if self.matches.borrow().get(&key).is_some_and(|since| since.elapsed() < CACHE_TTL) {
             return Ok(());
         }
-        // The system resolver returns only one name, possibly from `/etc/hosts`. A direct PTR query returns
-        // all the names that the name servers know.
-        let system_lookup = |peer| Ok(vec![dns_lookup::lookup_addr(&peer)?]);
-        let addresses_of = |name: &str| Ok((name, 0).to_socket_addrs()?.map(|found| found.ip()).collect());
-        self.look_up_with(dns, peer.to_canonical(), &addresses_of, &[&system_lookup, &ptr_lookup])
+        self.match_by_dns(dns, key.0).await?;
+        let mut matches = self.matches.borrow_mut();
+        if matches.len() >= CACHE_ENTRIES_MAX && !matches.contains_key(&key) {
+            matches.pop_first();
+        }
+        matches.insert(key, Instant::now());
+        Ok(())
     }
 
-    fn look_up_with(
-        &self,
-        dns: &[String],
-        peer: IpAddr,
-        addresses_of: ForwardLookup<'_>,
-        names_of: &[ReverseLookup<'_>],
-    ) -> Result<(), SanError> {
-        match_by_dns(dns, peer, addresses_of, names_of)?;
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= CACHE_ENTRIES_MAX {
-            known.pop_first();
+    async fn match_by_dns(self: &Rc<Self>, dns: &[String], peer: IpAddr) -> Result<(), SanError> {
+        let forward = dns.iter().filter(|name| !name.starts_with("*.")).cloned().map(Query::Forward);
+        let mut reverse = [Query::Reverse(peer), Query::Ptr(peer)].into_iter();
+        let ((sender, mut answers), mut errors) = (mpsc::unbounded_channel(), BTreeMap::new());
+        let mut pending = 0;
+        for query in forward {
+            self.ask(query, &sender);
+            pending += 1;
         }
-        known.insert((peer, dns.to_vec()), Instant::now());
-        Ok(())
+        loop {
+            let answer = match pending {
+                0 => None,
+                _ => self.runtime.timeout(REVERSE_LOOKUP_DELAY, answers.recv()).await.flatten(),
+            };
+            if let Some((query, answer)) = answer {
+                pending -= 1;
+                let is_match = |(name, address): &(String, IpAddr)| {
+                    address.to_canonical() == peer && (dns.contains(name) || matches_any(dns, name))
+                };
+                match answer {
+                    Ok(found) if found.iter().any(is_match) => return Ok(()),
+                    Ok(_) => {}
+                    Err(error) => drop(errors.insert(query, error)),
+                }
+            } else if let Some(query) = reverse.next() {
+                self.ask(query, &sender);
+                pending += 1;
+            } else if pending == 0 {
+                break;
+            }
+        }
+        let detail = errors.values().next().map_or_else(String::new, |error| format!(" ({error})"));
+        let dns: Vec<String> = dns.iter().map(|name| format!("{name:?}")).collect();
+        Err(SanError::NameMismatch { peer, names: dns.join(" "), detail })
+    }
+
+    /// Arranges for the answer to `query` to be sent to `sender`. Starts a lookup unless one is in flight.
+    fn ask(self: &Rc<Self>, query: Query, sender: &AnswerSender) {
+        let mut in_flight = self.in_flight.borrow_mut();
+        let senders = in_flight.entry(query.clone()).or_insert_with(|| {
+            self.runtime.spawn_local(Rc::clone(self).look_up(query));
+            Vec::new()
+        });
+        senders.retain(|sender| !sender.is_closed());
+        senders.push(sender.clone());
+    }
+
+    async fn look_up(self: Rc<Self>, query: Query) {
+        let (resolve, asked) = (self.resolve, query.clone());
+        let answer =
+            BlockingPool::look_up(self.runtime, JobKind::CertificateLookup, move || resolve(&asked)).await;
+        for sender in self.in_flight.borrow_mut().remove(&query).unwrap_or_default() {
+            // The check may have ended with the answer to another query.
+            let _ = sender.send((query.clone(), answer.clone()));
+        }
     }
 }
 
-/// Matches `peer` to a name in `dns` by forward lookups, and then by each reverse lookup in turn.
-fn match_by_dns(
-    dns: &[String],
-    peer: IpAddr,
-    addresses_of: ForwardLookup<'_>,
-    names_of: &[ReverseLookup<'_>],
-) -> Result<(), SanError> {
-    let mut lookup_error = None;
-    for name in dns.iter().filter(|name| !name.starts_with("*.")) {
-        match addresses_of(name) {
-            Ok(found) if found.iter().any(|found| found.to_canonical() == peer) => return Ok(()),
-            Ok(_) => {}
-            Err(error) => lookup_error = Some(format!("lookup {name}: {error}")),
+fn resolve_with_system(query: &Query) -> Answer {
+    let (peer, names) = match query {
+        Query::Forward(name) => {
+            let found =
+                (name.as_str(), 0).to_socket_addrs().map_err(|error| format!("lookup {name}: {error}"))?;
+            return Ok(found.map(|address| (name.clone(), address.ip())).collect());
         }
-    }
-    for names_of in names_of {
-        match names_of(peer) {
-            Ok(names) if names.iter().any(|name| matches_any(dns, name)) => return Ok(()),
-            Ok(_) => {}
-            Err(error) => lookup_error = lookup_error.or_else(|| Some(error.to_string())),
-        }
-    }
-    let detail = lookup_error.map_or_else(String::new, |lookup_error| format!(" ({lookup_error})"));
-    let dns: Vec<String> = dns.iter().map(|name| format!("{name:?}")).collect();
-    Err(SanError::NameMismatch { peer, names: dns.join(" "), detail })
+        Query::Reverse(peer) => (*peer, dns_lookup::lookup_addr(peer).map(|name| vec![name])),
+        Query::Ptr(peer) => (*peer, ptr_lookup(*peer)),
+    };
+    Ok(names.map_err(|error| error.to_string())?.into_iter().map(|name| (name, peer)).collect())
 }
 
 fn matches_any(dns: &[String], name: &str) -> bool {
@@ -133,6 +189,8 @@ fn ptr_lookup(peer: IpAddr) -> io::Result<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::RwLock;
+
     use super::*;
 
     const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
@@ -141,12 +199,19 @@ mod tests {
         texts.iter().map(|text| text.to_string()).collect()
     }
 
-    fn addresses_of(name: &str) -> io::Result<Vec<IpAddr>> {
-        match name {
-            "a" => Ok(vec![PEER]),
-            "c" => Ok(vec!["10.0.0.2".parse().unwrap()]),
-            _ => Err(io::Error::other("no such host")),
+    /// Answers for the names `a` and `c`, and says that the peer's address has two other names.
+    fn resolve(query: &Query) -> Answer {
+        match query {
+            Query::Forward(name) if name == "a" => Ok(vec![(name.clone(), PEER)]),
+            Query::Forward(name) if name == "c" => Ok(vec![(name.clone(), "10.0.0.2".parse().unwrap())]),
+            Query::Forward(name) => Err(format!("lookup {name}: no such host")),
+            Query::Reverse(_) => Ok(Vec::new()),
+            Query::Ptr(peer) => Ok(["x.other.", "b.cluster."].map(|name| (name.to_owned(), *peer)).into()),
         }
+    }
+
+    fn with_checker(resolve: fn(&Query) -> Answer, test: impl AsyncFnOnce(Rc<SanChecker>)) {
+        Runtime::Epoll.run_frontend(test(SanChecker::with_resolver(Runtime::Epoll, resolve))).unwrap();
     }
 
     #[test]
@@ -154,9 +219,9 @@ mod tests {
         let check = |dns: &[&str], addresses: &[&str], expected: Result<(), &str>| {
             let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
             let names = CertNames { common_name: String::new(), dns: texts(dns), addresses };
-            let names_of = |_| Ok(texts(&["x.other.", "b.cluster."]));
             let checked = check_without_dns(&names, PEER).unwrap_or_else(|| {
-                match_by_dns(&names.dns, PEER, &addresses_of, &[&|_| Ok(vec![]), &names_of])
+                let checker = SanChecker::with_resolver(Runtime::Epoll, resolve);
+                Runtime::Epoll.run_frontend(checker.check(&names.dns, PEER)).unwrap()
             });
             assert_eq!(
                 checked.map_err(|error| error.to_string()),
@@ -176,16 +241,38 @@ mod tests {
         check(&["*.unknown", "d"], &[], Err(error));
     }
 
-    /// This is a regression test. Peers used to time out while name servers took seconds to report that an
-    /// address has no name.
+    /// Regression test: a peer had to wait for the reverse lookup of its address, and for the lookup of a lost
+    /// member's name that came first in a shared certificate.
     #[test]
-    fn forward_match_skips_the_reverse_lookup_and_is_cached() {
-        let (san_cache, dns) = (SanCache::default(), texts(&["d", "a"]));
-        let never: ReverseLookup<'_> =
-            &|_| panic!("the forward lookup matched, so no reverse lookup is needed");
-        san_cache.look_up_with(&dns, PEER, &addresses_of, &[never]).unwrap();
-        assert!(san_cache.contains(&dns, PEER));
-        assert!(!san_cache.contains(&texts(&["a"]), PEER));
-        assert!(!san_cache.contains(&dns, "10.0.0.2".parse().unwrap()));
+    fn match_waits_for_no_other_lookup_and_is_cached() {
+        static STALLED: RwLock<()> = RwLock::new(());
+        let stalling = |query: &Query| {
+            if matches!(query, Query::Forward(name) if name.starts_with("lost"))
+                || *query == Query::Reverse(PEER)
+            {
+                drop(STALLED.read());
+            }
+            resolve(query)
+        };
+        let stall = STALLED.write();
+        with_checker(stalling, async move |checker| {
+            for last in ["a", "*.cluster"] {
+                let dns = texts(&["lost0", "lost1", "lost2", last]);
+                let checked =
+                    Runtime::Epoll.timeout(Duration::from_secs(600), checker.check(&dns, PEER)).await;
+                assert!(matches!(checked, Some(Ok(()))), "{last}: {checked:?}");
+                assert!(checker.matches.borrow().contains_key(&(PEER, dns)));
+            }
+            drop(stall);
+        });
+    }
+
+    #[test]
+    fn cached_match_holds_only_for_its_address_and_names() {
+        with_checker(resolve, async |checker| {
+            checker.check(&texts(&["d", "a"]), PEER).await.unwrap();
+            checker.check(&texts(&["d"]), PEER).await.unwrap_err();
+            checker.check(&texts(&["d", "a"]), "10.0.0.2".parse().unwrap()).await.unwrap_err();
+        });
     }
 }

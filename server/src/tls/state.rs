@@ -2,12 +2,11 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::queue::StepQueue;
 use super::reload::{TlsConfigs, TlsFiles};
-use super::san_check::SanCache;
+use super::san_check::SanChecker;
 use crate::runtime::{JobKind, Runtime};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::rate_limit::LogRateLimiter;
@@ -36,7 +35,7 @@ pub(super) struct TlsState {
     /// The time limit for one handshake, incoming or outgoing.
     pub handshake_timeout: Duration,
     pub steps: StepQueue,
-    pub san_cache: Arc<SanCache>,
+    pub san_checker: Rc<SanChecker>,
     pub rejections: RefCell<LogRateLimiter<Option<std::net::IpAddr>>>,
 }
 
@@ -60,7 +59,7 @@ impl TlsState {
                 ConnectionKind::Client => JobKind::ClientHandshake,
                 ConnectionKind::Peer => JobKind::PeerHandshake,
             }),
-            san_cache: Arc::default(),
+            san_checker: SanChecker::new(runtime),
             rejections: RefCell::default(),
         }
     }

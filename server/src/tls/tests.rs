@@ -45,10 +45,7 @@ fn listen_on_loopback(runtime: Runtime) -> (Listener, SocketAddr) {
 async fn connect(runtime: Runtime, server: SocketAddr) -> Stream {
     match runtime {
         Runtime::Uring => runtime
-            .dial(
-                crate::runtime::dial::dial(&crate::runtime::dial::Address::Tcp(server), Duration::ZERO)
-                    .unwrap(),
-            )
+            .dial(crate::runtime::dial::dial(&crate::runtime::dial::Address::Tcp(server)).unwrap())
             .unwrap(),
         Runtime::Epoll => Stream::Epoll(tokio::net::TcpStream::connect(server).await.unwrap()),
     }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use engine::replica::handshake::PeerState;
 use engine::types::MemberId;
-use peer::{HandshakeError, Hello, Lane};
+use peer::{HandshakeError, Hello, Lane, Liveness};
 
 use crate::version::EtcdVersion;
 
@@ -13,6 +13,7 @@ pub(super) struct LocalPeer {
     pub cluster_id: u64,
     pub member_id: MemberId,
     pub etcd_version: EtcdVersion,
+    pub liveness: Liveness,
     pub peer_urls: RefCell<Vec<String>>,
 }
 
@@ -28,6 +29,7 @@ impl LocalPeer {
             state,
             peer_urls: self.peer_urls.borrow().clone(),
             dialled_url: url.to_owned(),
+            liveness: self.liveness,
         }
     }
 

@@ -6,6 +6,9 @@
 //! the member that opened it. The two directions therefore fail independently, and each sender reconnects by
 //! itself.
 //!
+//! This module owns the sockets and the queues. The state machine in [`peer::connections`] decides when a
+//! socket is opened, gets a keepalive or is closed.
+//!
 //! Delivery is not guaranteed. A message is dropped if its connection fails or its queue is full. The replica
 //! is then told that the member is unreachable, and Raft resends what is still needed.
 //!
@@ -15,34 +18,36 @@
 //! handshakes. Announced URLs are also tried later on, after those from the membership, so that a member that
 //! is behind can still reply to a leader whose address has changed.
 
-mod dns_cache;
+mod driver;
 mod inbound;
 mod local_peer;
 mod outbound;
 mod piggyback;
+mod signals;
 mod sink;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use dns_cache::DnsCache;
+use driver::Driver;
 use engine::membership::ClusterMembers;
 use engine::membership::attributes::FoundingId;
 use engine::replica::handshake::{PeerState, Refusal, StopReason};
 use engine::replica::message::Message;
 use engine::types::{Member, MemberId};
-use inbound::{HELLO_TIMEOUT, InboundConns, PeerReceiver};
+use inbound::PeerReceiver;
 use local_peer::LocalPeer;
-use outbound::{OutboundConn, PeerConnector};
+use outbound::{Lanes, OutboundConn, PeerConnector, peer_url};
+use peer::connections::{Connections, Timeouts};
 use peer::{self, HandshakeError, Hello, HelloResponse, Lane};
-use tokio::sync::Notify;
 
-use crate::runtime::{Runtime, Stream, reset_affinity};
+use crate::runtime::{Runtime, Stream, random, reset_affinity};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
 use crate::telemetry::rate_limit::{LogRateLimiter, OTHER_CLUSTER, OTHER_FOUNDING, RejectionLog};
@@ -68,8 +73,7 @@ pub(crate) struct TransportConfig {
     pub peer_urls: Vec<String>,
     /// The members that were known at bootstrap. The list may include this member.
     pub initial_members: Vec<Member>,
-    /// A connection is closed if data that it has sent stays unacknowledged for this long.
-    pub ack_timeout: Duration,
+    pub timeouts: Timeouts,
     /// The etcd version that this member reports in the handshake.
     pub etcd_version: EtcdVersion,
     /// Whether the peer listeners that use TLS verify client certificates.
@@ -94,9 +98,8 @@ pub(crate) struct Transport<P> {
     local: Rc<LocalPeer>,
     sink: Rc<P>,
     authenticates_peers: bool,
-    connector: Rc<PeerConnector<P>>,
+    driver: Rc<Driver<P>>,
     receiver: PeerReceiver<P>,
-    outbound: RefCell<BTreeMap<MemberId, Lanes>>,
     /// URLs from bootstrap or from handshakes that differ from those in the membership.
     announced: RefCell<PeerUrls>,
     /// Whether `announced` has changed since the outbound connections were last updated.
@@ -105,29 +108,8 @@ pub(crate) struct Transport<P> {
     membership_changes: Cell<u64>,
     /// Scratch space for encoding a message.
     chunks: RefCell<Vec<Bytes>>,
-    /// Ends the inbound connections when it is notified.
-    disconnected: Notify,
     /// Limits the warning about handshakes that are meant for another member to one per minute.
     id_mismatches: RefCell<LogRateLimiter<()>>,
-}
-
-/// The two outbound connections to one member.
-struct Lanes {
-    urgent: Rc<OutboundConn>,
-    bulk: Rc<OutboundConn>,
-}
-
-impl Lanes {
-    fn both(&self) -> [&OutboundConn; 2] {
-        [&self.urgent, &self.bulk]
-    }
-
-    fn get(&self, lane: Lane) -> &OutboundConn {
-        match lane {
-            Lane::Urgent => &self.urgent,
-            Lane::Bulk => &self.bulk,
-        }
-    }
 }
 
 impl<P: PeerSink> Transport<P> {
@@ -138,13 +120,15 @@ impl<P: PeerSink> Transport<P> {
             member_id,
             peer_urls,
             initial_members,
-            ack_timeout,
+            timeouts,
             etcd_version,
             authenticates_peers,
         } = config;
         let TransportDeps { runtime, log, metrics, read_buffer, tls, sink } = deps;
-        let local =
-            Rc::new(LocalPeer { cluster_id, member_id, etcd_version, peer_urls: RefCell::new(peer_urls) });
+        let incarnation = NonZeroU64::new(u64::from_le_bytes(random())).unwrap_or(NonZeroU64::MIN);
+        let connections = Connections::new(Instant::now(), timeouts, incarnation);
+        let (liveness, peer_urls) = (connections.liveness(), RefCell::new(peer_urls));
+        let local = Rc::new(LocalPeer { cluster_id, member_id, etcd_version, liveness, peer_urls });
         let others = initial_members.into_iter().filter(|member| member.id != member_id);
         Transport {
             receiver: PeerReceiver {
@@ -153,27 +137,26 @@ impl<P: PeerSink> Transport<P> {
                 metrics: Rc::clone(&metrics),
                 read_buffer,
                 sink: Rc::clone(&sink),
-                conns: InboundConns::default(),
             },
-            connector: Rc::new(PeerConnector {
-                runtime,
-                log,
-                metrics,
-                local: Rc::clone(&local),
-                tls,
-                dns: DnsCache::new(),
-                ack_timeout,
-                sink: Rc::clone(&sink),
-            }),
+            driver: Driver::start(
+                PeerConnector {
+                    runtime,
+                    log,
+                    metrics,
+                    local: Rc::clone(&local),
+                    tls,
+                    timeouts,
+                    sink: Rc::clone(&sink),
+                },
+                connections,
+            ),
             local,
             sink,
             authenticates_peers,
-            outbound: RefCell::default(),
             announced: RefCell::new(others.map(|member| (member.id, member.peer_urls)).collect()),
             has_new_announcements: Cell::new(true),
             membership_changes: Cell::new(0),
             chunks: RefCell::default(),
-            disconnected: Notify::new(),
             id_mismatches: RefCell::default(),
         }
     }
@@ -198,37 +181,37 @@ impl<P: PeerSink> Transport<P> {
         }
         let mut peers = merge_urls(members, &mut self.announced.borrow_mut());
         peers.remove(&self.local.member_id);
-        let mut outbound = self.outbound.borrow_mut();
         let is_stale = |lanes: &Lanes| {
             lanes.both().into_iter().filter_map(OutboundConn::peer_state).any(|state| is_unrelated(&state))
         };
-        for (_, lanes) in outbound.extract_if(.., |id, lanes| !peers.contains_key(id) || is_stale(lanes)) {
-            lanes.both().into_iter().for_each(OutboundConn::close);
-        }
-        for (id, urls) in &peers {
-            let lanes = outbound.entry(*id).or_insert_with(|| Lanes {
-                urgent: self.connector.open(*id, Lane::Urgent),
-                bulk: self.connector.open(*id, Lane::Bulk),
-            });
-            lanes.both().into_iter().for_each(|conn| conn.set_urls(urls));
-        }
+        self.driver.update(|connections, now| {
+            let mut outbound = self.driver.lanes.borrow_mut();
+            for (id, _) in outbound.extract_if(.., |id, lanes| !peers.contains_key(id) || is_stale(lanes)) {
+                connections.remove_peer(id);
+            }
+            for (id, urls) in &peers {
+                let lanes = outbound.entry(*id).or_insert_with(|| Lanes::new(*id, &self.receiver.metrics));
+                lanes.both().into_iter().for_each(|conn| conn.set_urls(urls));
+                connections.set_peer(now, *id, &urls.iter().map(|url| peer_url(url)).collect::<Vec<_>>());
+            }
+        });
     }
 
     /// Closes every connection, so that a replica that replaces the current one takes part in new
     /// handshakes. The next call of [`Transport::update_peers`] opens the outbound connections again.
     pub fn disconnect(&self) {
-        self.outbound.take().values().flat_map(Lanes::both).for_each(OutboundConn::close);
+        self.driver.update(Connections::close_all);
+        self.driver.lanes.take();
         self.has_new_announcements.set(true);
-        self.disconnected.notify_waiters();
     }
 
     /// Queues `message` for the next [`Transport::flush`]. Returns `false` if it was dropped because the
     /// recipient is unknown or its queue is full.
     pub fn send(&self, message: &Message) -> bool {
-        let outbound = self.outbound.borrow();
+        let outbound = self.driver.lanes.borrow();
         let conn = outbound.get(&message.to()).map(|lanes| lanes.get(Lane::of(message)));
         let Some(conn) = conn.filter(|conn| conn.has_capacity()) else {
-            self.connector.metrics.on_send_failure(message.to());
+            self.receiver.metrics.on_send_failure(message.to());
             return false;
         };
         let mut chunks = self.chunks.borrow_mut();
@@ -239,7 +222,7 @@ impl<P: PeerSink> Transport<P> {
 
     /// Writes the queued messages to their sockets. Small messages to the same connection share one send.
     pub fn flush(&self) {
-        self.outbound.borrow().values().flat_map(Lanes::both).for_each(OutboundConn::flush);
+        self.driver.lanes.borrow().values().flat_map(Lanes::both).for_each(OutboundConn::flush);
     }
 
     /// Performs the handshake of an inbound peer connection, then delivers its messages until it closes.
@@ -256,10 +239,10 @@ impl<P: PeerSink> Transport<P> {
     ) -> io::Result<()> {
         let is_trusted = !self.authenticates_peers || stream.peer_certificate().is_some();
         let mut conn = self.receiver.accept(stream, remote, head);
-        let Some(hello) = conn.read_hello().await? else { return Ok(()) };
-        let runtime = self.receiver.runtime;
-        let ready =
-            runtime.timeout(HELLO_TIMEOUT, wait_for_handshake_state(runtime, &*self.sink, hello.from));
+        let (runtime, limit) = (self.receiver.runtime, self.driver.connector.timeouts.handshake_max());
+        let hello = runtime.timeout(limit, conn.read_hello()).await.ok_or(io::ErrorKind::TimedOut)?;
+        let Some(hello) = hello? else { return Ok(()) };
+        let ready = runtime.timeout(limit, wait_for_handshake_state(runtime, &*self.sink, hello.from));
         let state = ready.await.ok_or(io::ErrorKind::TimedOut)?;
         if let Err(reason) = self.validate_hello(&hello, is_trusted) {
             if matches!(reason, HandshakeError::Founding { .. }) {
@@ -271,21 +254,30 @@ impl<P: PeerSink> Transport<P> {
             }
             return conn.reply(HelloResponse::Rejected { reason }).await;
         }
-        let disconnected = self.disconnected.notified();
-        self.record_peer(&hello);
+        self.record_urls(&hello);
         self.sink.on_handshake(hello.from, &hello.state);
-        let version = self.local.etcd_version.release().to_owned();
-        conn.reply(HelloResponse::Accepted { version, state }).await?;
         if remote.is_none_or(|remote| remote.ip().is_loopback()) {
             // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
             // the one that handles the disk's interrupts, so pinning would make them compete for it.
             reset_affinity();
         }
-        let disconnected = async {
-            disconnected.await;
-            Err(io::Error::other("connection closed because the replica is being reopened"))
+        let (socket, signals) = self.driver.on_accepted(&hello);
+        if hello.lane == Lane::Urgent {
+            self.sink.on_connected(hello.from, hello.state.supported_version);
+        }
+        let serve = async {
+            let (version, liveness) = (self.local.etcd_version.release().to_owned(), self.local.liveness);
+            conn.reply(HelloResponse::Accepted { version, state, liveness }).await?;
+            conn.receive_messages(&hello, socket, &signals, &self.driver.connections).await
         };
-        futures_lite::future::or(disconnected, conn.receive_messages(&hello)).await
+        let outcome = signals.until_closed(serve).await;
+        self.driver.on_closed(socket);
+        // The end of a connection that has been replaced must not be mistaken for the peer going away.
+        let is_replaced = self.driver.connections.borrow().has_inbound(hello.from, hello.lane);
+        if hello.lane == Lane::Urgent && !is_replaced && !signals.is_unwanted() {
+            self.sink.on_disconnected(hello.from);
+        }
+        outcome
     }
 
     /// Checks the handshake of a peer. One that `is_trusted` has presented a certificate, or needs none.
@@ -311,13 +303,13 @@ impl<P: PeerSink> Transport<P> {
     fn log_id_mismatch(&self, hello: &Hello, founding: Option<FoundingId>) {
         let is_other_founding =
             founding.zip(hello.state.founding).is_some_and(|(ours, theirs)| !ours.is_related_to(theirs));
-        let is_peer = |id| self.outbound.borrow().contains_key(&id);
+        let is_peer = |id| self.driver.lanes.borrow().contains_key(&id);
         if is_peer(hello.from)
             && !is_peer(hello.to)
             && !is_other_founding
             && self.id_mismatches.borrow_mut().check(Instant::now(), ()).is_some()
         {
-            self.connector.log.warn(
+            self.driver.connector.log.warn(
                 "ignored streaming request; ID mismatch",
                 &[
                     ("local-member-id", &format!("{:x}", self.local.member_id)),
@@ -329,12 +321,8 @@ impl<P: PeerSink> Transport<P> {
         }
     }
 
-    /// Records the URLs that a peer has announced. The peer is evidently running, so any reconnection delay
-    /// towards it is cut short.
-    fn record_peer(&self, hello: &Hello) {
-        if let Some(lanes) = self.outbound.borrow().get(&hello.from) {
-            lanes.both().into_iter().for_each(OutboundConn::retry_now);
-        }
+    /// Records the URLs that a peer has announced.
+    fn record_urls(&self, hello: &Hello) {
         let mut announced = self.announced.borrow_mut();
         let has_capacity = announced.len() < ANNOUNCED_PEERS_MAX || announced.contains_key(&hello.from);
         if (has_capacity || self.sink.is_member(hello.from)) && !hello.peer_urls.is_empty() {

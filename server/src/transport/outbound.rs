@@ -1,15 +1,16 @@
-//! Connections to other members: connecting, queueing, sending and reconnecting.
+//! Connections to other members: opening sockets, the handshake, queueing and sending.
 //!
 //! An [`OutboundConn`] is one lane to one member. The event loop queues messages on it and writes them
-//! directly to the socket. A background task, run by [`PeerConnector`], establishes the connection, sends
-//! whatever the socket did not accept at once, and reconnects after a failure.
+//! directly to the socket. Each socket also has a task, which runs the steps of [`PeerConnector`]: it
+//! establishes the connection, and sends whatever the socket did not accept at once.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::pin::{Pin, pin};
+use std::net::SocketAddr;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
@@ -19,13 +20,17 @@ use engine::replica::handshake::PeerState;
 use engine::types::MemberId;
 use futures_io::{AsyncRead, AsyncWrite};
 use net::gocompat::url::{Scheme, Url};
-use peer::{HandshakeError, HelloResponse, Lane, decode_hello_response};
+use peer::connections::{Dial, PeerUrl, Timeouts};
+use peer::{
+    DIALER_KEEPALIVE, HandshakeError, HelloResponse, LISTENER_KEEPALIVE, Lane, Liveness,
+    decode_hello_response,
+};
 
-use super::dns_cache::DnsCache;
 use super::local_peer::LocalPeer;
+use super::signals::SocketSignals;
 use super::sink::{PeerSink, wait_for_handshake_state};
 use crate::runtime::dial::{self, Address};
-use crate::runtime::{LocalNotify, Runtime, Stream};
+use crate::runtime::{Runtime, Stream};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{PeerMetrics, PeerSeries};
 use crate::telemetry::rate_limit::LogRateLimiter;
@@ -42,21 +47,8 @@ const DISCONNECTED_QUEUE_BYTES_MAX: usize = 256 << 10;
 /// Chunks up to this size are copied into one buffer, so that they share a send.
 const COALESCE_BYTES_MAX: usize = 16 << 10;
 
-/// Lower bound of the timeout for connecting and completing the handshake.
-const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
-
-/// Upper bound of the timeout for connecting and completing the handshake.
-const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-
-/// Initial time between the starts of two connection attempts. It doubles after each attempt.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-
-/// Maximum time between the starts of two connection attempts.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-
-/// A connection that lasted this long resets the backoff. A shorter one does not, because a peer may accept
-/// connections and close them again repeatedly.
-const STABLE_CONNECTION_MIN: Duration = Duration::from_secs(1);
+/// A peer that has this many keepalives waiting to be read is flooding the connection, which is then closed.
+const KEEPALIVES_PENDING_MAX: usize = 1 << 10;
 
 /// Maximum number of different connection errors that are logged per peer and minute.
 const LOGGED_ERRORS_MAX: usize = 8;
@@ -97,36 +89,19 @@ pub(super) struct OutboundConn {
     lane: Lane,
     urls: RefCell<Vec<String>>,
     queue: RefCell<SendBuffer>,
-    /// The socket, from the end of the handshake until the connection is lost.
-    stream: RefCell<Option<Stream>>,
+    /// The socket and the signals of its task, from the end of the handshake until the connection is lost.
+    stream: RefCell<Option<(Stream, Rc<SocketSignals>)>>,
     /// The state that the peer sent in the last handshake.
     peer_state: Cell<PeerState>,
-    /// Notified when a flush could not send everything, or when the lane is closed.
-    needs_attention: LocalNotify,
-    /// Notified to end the backoff early.
-    retry: LocalNotify,
-    is_closed: Cell<bool>,
+    status_log: RefCell<ConnectionLog>,
     metrics: Rc<PeerSeries>,
     round_trip_sampled_at: Cell<Option<Instant>>,
 }
 
 impl OutboundConn {
-    /// Sets the URLs for future connection attempts. An established connection is not affected.
+    /// Sets the URLs that log messages about this lane show.
     pub fn set_urls(&self, urls: &[String]) {
-        if *self.urls.borrow() != urls {
-            *self.urls.borrow_mut() = urls.to_vec();
-        }
-    }
-
-    /// Shortens the current or next backoff to the minimum, because the peer is known to be running.
-    pub fn retry_now(&self) {
-        self.retry.notify();
-    }
-
-    /// Closes the lane permanently and makes its task exit.
-    pub fn close(&self) {
-        self.is_closed.set(true);
-        self.needs_attention.notify();
+        self.urls.replace(urls.to_vec());
     }
 
     /// Returns the state that the peer sent in the handshake, if the lane is connected.
@@ -150,20 +125,20 @@ impl OutboundConn {
         chunks.for_each(|chunk| queue.push(chunk));
     }
 
-    /// Sends as much as the socket accepts without blocking. The lane's task sends the rest.
+    /// Sends as much as the socket accepts without blocking. The socket's task sends the rest.
     pub fn flush(&self) {
         if self.queue.borrow().len_bytes > 0
             && self.is_connected()
             && !matches!(self.poll_send(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
         {
-            self.needs_attention.notify();
+            self.stream.borrow().iter().for_each(|(_, signals)| signals.wake());
         }
     }
 
     /// Sends until the queue is empty.
     fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let (mut queue, mut stream) = (self.queue.borrow_mut(), self.stream.borrow_mut());
-        let Some(stream) = stream.as_mut() else { return Poll::Ready(Ok(())) };
+        let Some((stream, _)) = stream.as_mut() else { return Poll::Ready(Ok(())) };
         queue.seal_coalesced();
         while let Some(chunk) = queue.chunks.front_mut() {
             let sent = ready!(Pin::new(&mut *stream).poll_write(context, chunk))?;
@@ -194,162 +169,142 @@ impl OutboundConn {
         }
     }
 
-    /// Uses `stream` for this lane until the connection fails (an error) or the lane is closed (`Ok`).
-    async fn run_connected(&self, stream: Stream) -> io::Result<()> {
-        *self.stream.borrow_mut() = Some(stream);
-        let outcome = loop {
-            let mut notified = pin!(self.needs_attention.wait());
-            let polled = poll_fn(|context| match self.poll_connection(context) {
-                Poll::Ready(outcome) => Poll::Ready(Some(outcome)),
-                Poll::Pending => notified.as_mut().poll(context).map(|()| None),
-            });
-            if let Some(outcome) = polled.await {
-                break outcome;
-            }
-        };
-        *self.stream.borrow_mut() = None;
-        outcome
-    }
-
-    /// Sends queued data and watches for the end of the connection. Completes only when it has ended.
-    fn poll_connection(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.is_closed.get() {
-            return Poll::Ready(Ok(()));
+    /// Sends queued data and receives keepalives. Completes only when the connection has ended.
+    fn poll_connection(
+        &self,
+        context: &mut Context<'_>,
+        signals: &SocketSignals,
+        on_received: impl Fn(usize),
+    ) -> Poll<io::Result<Infallible>> {
+        if signals.take_keepalive() && self.queue.borrow().len_bytes == 0 {
+            self.queue.borrow_mut().push(Bytes::from_static(&DIALER_KEEPALIVE));
         }
         if let Poll::Ready(Err(error)) = self.poll_send(context) {
             return Poll::Ready(Err(error));
         }
-        // The peer sends nothing after the handshake. Reading only serves to detect that it has disconnected.
         let mut stream = self.stream.borrow_mut();
-        let stream = stream.as_mut().expect("the stream is set while the connection is polled");
-        Poll::Ready(Err(match ready!(Pin::new(stream).poll_read(context, &mut [0; 16])) {
-            Ok(0) => io::ErrorKind::ConnectionReset.into(),
-            Ok(_) => io::Error::other("peer sent unexpected data on a send-only connection"),
-            Err(error) => error,
-        }))
+        let (stream, _) = stream.as_mut().expect("the stream is set while the connection is polled");
+        let mut buffer = [0; KEEPALIVES_PENDING_MAX];
+        let mut received_len = 0;
+        while received_len < KEEPALIVES_PENDING_MAX {
+            let len = ready!(Pin::new(&mut *stream).poll_read(context, &mut buffer))?;
+            if len == 0 {
+                return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+            }
+            if buffer[..len].iter().any(|byte| [*byte] != LISTENER_KEEPALIVE) {
+                break;
+            }
+            received_len += len;
+            on_received(len);
+        }
+        Poll::Ready(Err(io::Error::other("peer sent unexpected data on a send-only connection")))
     }
 }
 
-/// Opens outbound connections and keeps them connected.
+/// The two outbound connections to one member.
+pub(super) struct Lanes {
+    urgent: Rc<OutboundConn>,
+    bulk: Rc<OutboundConn>,
+}
+
+impl Lanes {
+    pub fn new(to: MemberId, metrics: &PeerMetrics) -> Lanes {
+        let [urgent, bulk] = [Lane::Urgent, Lane::Bulk].map(|lane| {
+            Rc::new(OutboundConn {
+                to,
+                lane,
+                urls: RefCell::default(),
+                queue: RefCell::default(),
+                stream: RefCell::default(),
+                peer_state: Cell::default(),
+                status_log: RefCell::new(ConnectionLog::new()),
+                metrics: metrics.series(to),
+                round_trip_sampled_at: Cell::default(),
+            })
+        });
+        Lanes { urgent, bulk }
+    }
+
+    pub fn both(&self) -> [&OutboundConn; 2] {
+        [&self.urgent, &self.bulk]
+    }
+
+    pub fn get(&self, lane: Lane) -> &Rc<OutboundConn> {
+        match lane {
+            Lane::Urgent => &self.urgent,
+            Lane::Bulk => &self.bulk,
+        }
+    }
+}
+
+/// Returns the address in `url`, or `None` if it has a host name instead.
+fn literal_address(url: &Url) -> Option<Address> {
+    if matches!(url.scheme(), Scheme::Unix | Scheme::Unixs) {
+        return Some(Address::Unix(url.address().into()));
+    }
+    Some(Address::Tcp(SocketAddr::new(url.host().parse().ok()?, url.port().parse().ok()?)))
+}
+
+/// Finds the host name in the URL `text`. An invalid URL has none, and fails when it is dialled.
+pub(super) fn peer_url(text: &str) -> PeerUrl {
+    let url = Url::parse(text).ok().filter(|url| literal_address(url).is_none());
+    PeerUrl { text: text.to_owned(), name: url.map(|url| url.address().to_owned()) }
+}
+
+/// Performs the steps in the life of an outbound socket. None of them has a time limit of its own.
 pub(super) struct PeerConnector<P> {
     pub runtime: Runtime,
     pub log: Logger,
     pub metrics: Rc<PeerMetrics>,
     pub local: Rc<LocalPeer>,
     pub tls: TlsConnector,
-    pub dns: DnsCache,
-    /// A connection is closed if data that it has sent stays unacknowledged for this long.
-    pub ack_timeout: Duration,
+    pub timeouts: Timeouts,
     pub sink: Rc<P>,
 }
 
 impl<P: PeerSink> PeerConnector<P> {
-    /// Creates a lane to member `to` and spawns its task. The caller must set its URLs before yielding.
-    pub fn open(self: &Rc<Self>, to: MemberId, lane: Lane) -> Rc<OutboundConn> {
-        let conn = Rc::new(OutboundConn {
-            to,
-            lane,
-            urls: RefCell::default(),
-            queue: RefCell::default(),
-            stream: RefCell::default(),
-            peer_state: Cell::default(),
-            needs_attention: LocalNotify::default(),
-            retry: LocalNotify::default(),
-            is_closed: Cell::new(false),
-            metrics: self.metrics.series(to),
-            round_trip_sampled_at: Cell::default(),
-        });
-        self.runtime.spawn_local(Rc::clone(self).keep_connected(Rc::clone(&conn)));
-        conn
+    /// Opens the socket of `attempt` and waits until it is connected.
+    pub async fn dial(&self, attempt: &Dial) -> io::Result<(Stream, Url)> {
+        let url = Url::parse(&attempt.url).map_err(io::Error::other)?;
+        let address = attempt.address.map(Address::Tcp).or_else(|| literal_address(&url));
+        let address = address.expect("a URL with a host name is dialled only after a lookup");
+        let mut stream = self.runtime.dial(dial::dial(&address)?)?;
+        poll_fn(|context| Pin::new(&mut stream).poll_write(context, &[])).await?;
+        Ok((stream, url))
     }
 
-    /// Connects, and reconnects with exponential backoff, until the lane is closed.
-    async fn keep_connected(self: Rc<Self>, conn: Rc<OutboundConn>) {
-        let (mut backoff, mut failures, mut timeout) = (BACKOFF_MIN, 0, ConnectTimeout::new());
-        let mut status_log = ConnectionLog::new();
-        while !conn.is_closed.get() {
-            let started_at = Instant::now();
-            let connected = self.runtime.timeout(timeout.0, self.connect(&conn, failures)).await;
-            let outcome = match connected.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(stream) => {
-                    timeout.on_connected(started_at.elapsed());
-                    status_log.on_connected(&self.log, &conn);
-                    let connected_at = Instant::now();
-                    if conn.lane == Lane::Urgent {
-                        self.metrics.on_connected(self.local.member_id, conn.to);
-                    }
-                    let outcome = conn.run_connected(stream).await;
-                    if conn.lane == Lane::Urgent {
-                        self.metrics.on_disconnected(self.local.member_id, conn.to);
-                    }
-                    if connected_at.elapsed() >= STABLE_CONNECTION_MIN {
-                        backoff = BACKOFF_MIN;
-                    }
-                    outcome
-                }
-                Err(error) => {
-                    failures += 1;
-                    timeout.on_failed();
-                    Err(error)
-                }
-            };
-            // The first queued message may have been sent in part, and the others would be stale by the time
-            // the next connection is established.
-            conn.queue.take();
-            if conn.is_closed.get() {
-                return;
-            }
-            if conn.lane == Lane::Bulk {
-                self.metrics.on_send_failure(conn.to);
-                self.sink.on_unreachable(conn.to);
-            }
-            if let Err(error) = outcome {
-                status_log.on_error(&self.log, &self.local, &conn, &error);
-            }
-            // The minimum backoff cannot be cut short. Otherwise two members that keep accepting and dropping
-            // each other's connections would trigger each other in a busy loop.
-            self.runtime.sleep(BACKOFF_MIN.saturating_sub(started_at.elapsed())).await;
-            self.runtime.timeout(backoff.saturating_sub(started_at.elapsed()), conn.retry.wait()).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
-        }
-    }
-
-    /// Makes one connection attempt, including the handshake. Each failure moves on to the peer's next URL,
-    /// and each pass through the URLs moves on to the next address of their host names.
-    async fn connect(&self, conn: &OutboundConn, failures: usize) -> io::Result<Stream> {
-        let (url, pass) = {
-            let urls = conn.urls.borrow();
-            let count = urls.len().max(1);
-            let url = urls.get(failures % count).cloned();
-            (url.ok_or_else(|| io::Error::other("the member has no peer URL"))?, failures / count)
-        };
-        let url = Url::parse(&url).map_err(io::Error::other)?;
-        let address = self.resolve(&url, pass).await?;
-        let is_stale = self.dns.is_stale(url.address());
-        let mut stream = self.runtime.dial(dial::dial(&address, self.ack_timeout)?)?;
+    /// Performs TLS if `url` asks for it, and then the handshake. `is_stale` is whether the address comes
+    /// from an earlier lookup.
+    pub async fn handshake(
+        &self,
+        mut stream: Stream,
+        conn: &OutboundConn,
+        url: &Url,
+        is_stale: bool,
+    ) -> io::Result<(Stream, Liveness)> {
         if url.scheme().is_secure() {
             stream = self.tls.connect(stream, url.host()).await?;
         }
-        match self.handshake(&mut stream, conn, &url).await {
-            Ok(()) => Ok(stream),
+        let liveness = self.exchange_hello(&mut stream, conn, url).await.map_err(|error| match is_stale {
             // Another host may have taken over the address, so a rejection says nothing about this member.
-            Err(error) if is_stale => Err(io::Error::other(format!("at the last known address: {error}"))),
-            Err(error) => Err(error),
+            true => io::Error::other(format!("at the last known address: {error}")),
+            false => error,
+        })?;
+        if liveness.keepalive_interval().is_none() {
+            // TCP's acknowledgements are the only sign of life from an older release. With keepalives, this
+            // limit would only do harm: it also expires when a slow link keeps the window closed.
+            stream.set_user_timeout(self.timeouts.unacknowledged_max());
         }
-    }
-
-    async fn resolve(&self, url: &Url, pass: usize) -> io::Result<Address> {
-        if matches!(url.scheme(), Scheme::Unix | Scheme::Unixs) {
-            return Ok(Address::Unix(url.address().into()));
-        }
-        if let (Ok(ip), Ok(port)) = (url.host().parse::<IpAddr>(), url.port().parse()) {
-            return Ok(Address::Tcp(SocketAddr::new(ip, port)));
-        }
-        self.dns.resolve(self.runtime, url.address(), pass).await.map(Address::Tcp)
+        Ok((stream, liveness))
     }
 
     /// Sends this member's hello and waits for the peer to accept it.
-    async fn handshake(&self, stream: &mut Stream, conn: &OutboundConn, url: &Url) -> io::Result<()> {
+    async fn exchange_hello(
+        &self,
+        stream: &mut Stream,
+        conn: &OutboundConn,
+        url: &Url,
+    ) -> io::Result<Liveness> {
         let state = wait_for_handshake_state(self.runtime, &*self.sink, conn.to).await;
         stream.send(&self.local.hello(conn.to, url.as_str(), conn.lane, state).encode()).await?;
         let mut response = Vec::new();
@@ -365,15 +320,13 @@ impl<P: PeerSink> PeerConnector<P> {
             response.extend_from_slice(&chunk[..len]);
             match decode_hello_response(&response).map_err(|error| io::Error::other(error.to_string()))? {
                 None => {}
-                // The replica that began this handshake may have been replaced.
-                Some(_) if conn.is_closed.get() => return Err(io::ErrorKind::ConnectionAborted.into()),
-                Some((HelloResponse::Accepted { state, .. }, _)) => {
+                Some((HelloResponse::Accepted { state, liveness, .. }, _)) => {
                     if let Some(theirs) = state.founding.filter(|_| self.sink.is_of_other_founding(&state)) {
                         return Err(io::Error::other(HandshakeError::Founding { theirs }));
                     }
                     conn.peer_state.set(state);
                     self.sink.on_handshake(conn.to, &state);
-                    return Ok(());
+                    return Ok(liveness);
                 }
                 Some((HelloResponse::Rejected { reason }, _)) => {
                     match reason {
@@ -386,28 +339,40 @@ impl<P: PeerSink> PeerConnector<P> {
             }
         }
     }
-}
 
-/// The timeout for the next connection attempt, adapted to how long the last successful one took.
-///
-/// The packet loss that broke a connection often drops the SYN of the next one as well. The kernel
-/// retransmits a SYN only after one second, which is a whole election timeout. Starting a new attempt is
-/// faster.
-struct ConnectTimeout(Duration);
-
-impl ConnectTimeout {
-    fn new() -> ConnectTimeout {
-        ConnectTimeout(CONNECT_TIMEOUT_MAX)
+    /// Uses `stream` for `conn` until it fails or is closed, and returns the reason. `on_received` is called
+    /// with the number of bytes whenever keepalives arrive.
+    pub async fn run_connected(
+        &self,
+        conn: &OutboundConn,
+        stream: Stream,
+        signals: &Rc<SocketSignals>,
+        on_received: impl Fn(usize),
+    ) -> io::Error {
+        conn.status_log.borrow_mut().on_connected(&self.log, conn);
+        if conn.lane == Lane::Urgent {
+            self.metrics.on_connected(self.local.member_id, conn.to);
+        }
+        conn.stream.replace(Some((stream, Rc::clone(signals))));
+        let connection = poll_fn(|context| conn.poll_connection(context, signals, &on_received));
+        let Err(error) = signals.until_closed(connection).await;
+        conn.stream.take();
+        if conn.lane == Lane::Urgent {
+            self.metrics.on_disconnected(self.local.member_id, conn.to);
+        }
+        error
     }
 
-    /// Sets the timeout to a multiple of `took`, so that distant members get more time.
-    fn on_connected(&mut self, took: Duration) {
-        self.0 = (took * 4).clamp(CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX);
-    }
-
-    /// Raises the timeout only slightly, because a failure more often means packet loss than higher latency.
-    fn on_failed(&mut self) {
-        self.0 = (self.0 * 5 / 4).min(CONNECT_TIMEOUT_MAX);
+    /// Reports that an attempt to connect `conn` has failed, or that its connection has ended.
+    pub fn on_failed(&self, conn: &OutboundConn, error: &io::Error) {
+        // The first queued message may have been sent in part, and the others would be stale by the time the
+        // next connection is established.
+        conn.queue.take();
+        if conn.lane == Lane::Bulk {
+            self.metrics.on_send_failure(conn.to);
+            self.sink.on_unreachable(conn.to);
+        }
+        conn.status_log.borrow_mut().on_error(&self.log, &self.local, conn, error);
     }
 }
 
@@ -471,17 +436,12 @@ impl ConnectionLog {
 mod tests {
     use super::*;
 
-    /// Regression test: 60 ms of packet loss disconnected members for one to two seconds.
     #[test]
-    fn nearby_peer_is_retried_before_the_kernel_retransmits() {
-        for (took, expected) in [(1, [250, 312, 390, 488]), (300, [1200, 1500, 1875, 2000])] {
-            let mut timeout = ConnectTimeout::new();
-            timeout.on_connected(Duration::from_millis(took));
-            for millis in expected {
-                assert_eq!(timeout.0.as_millis(), millis, "the last connection took {took} ms");
-                timeout.on_failed();
-            }
+    fn only_host_names_are_looked_up() {
+        for url in ["http://10.0.0.1:2380", "https://[::1]:2380", "unix://member:2380", "invalid"] {
+            assert_eq!(peer_url(url).name, None, "{url}");
         }
+        assert_eq!(peer_url("https://member.test:2380").name.as_deref(), Some("member.test:2380"));
     }
 
     #[test]

@@ -21,7 +21,7 @@ const LAYERS: [Layer; 14] = [
     Layer { folder: "service", may_use: &["peer", "net", "engine", "raft"] },
     Layer { folder: "client", may_use: &["net"] },
     Layer { folder: "benches/load", may_use: &["net"] },
-    Layer { folder: "tests/sim", may_use: &["test-client", "service", "net", "engine", "raft"] },
+    Layer { folder: "tests/sim", may_use: &["test-client", "service", "peer", "net", "engine", "raft"] },
     Layer { folder: "server", may_use: &["client", "service", "peer", "net", "engine", "raft", "tuning"] },
     Layer { folder: "backup", may_use: &["client", "net", "engine", "raft"] },
     Layer {

@@ -1,0 +1,79 @@
+//! The work that the connection state machine asks its caller to do, and the terms in which it does so.
+
+use core::net::SocketAddr;
+
+use engine::types::MemberId;
+
+use crate::Lane;
+
+/// Identifies one socket to or from a peer. An identifier is never used again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SocketId(pub(super) u64);
+
+/// One of the URLs at which a peer may be reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerUrl {
+    /// The whole URL.
+    pub text: String,
+    /// The `host:port` that must be looked up, or `None` if the URL holds an IP address or a path.
+    pub name: Option<String>,
+}
+
+/// One attempt to connect a lane.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dial {
+    /// The identifier of the new socket.
+    pub socket: SocketId,
+    /// The member to connect to.
+    pub to: MemberId,
+    /// The lane that the socket is to carry.
+    pub lane: Lane,
+    /// The URL to connect to.
+    pub url: String,
+    /// The address of the URL's host name, or `None` if it has no name.
+    pub address: Option<SocketAddr>,
+    /// Whether `address` comes from an earlier lookup. It may then belong to another host by now.
+    pub is_stale: bool,
+}
+
+/// Work for the caller of [`Connections`](super::Connections).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Look up this `host:port`, without waiting for the lookups of other names, and call `on_resolved`.
+    LookUp(String),
+    /// Open a socket and call `on_dialled`. Then perform TLS and the handshake, and call `on_established`.
+    Dial(Dial),
+    /// Send a keepalive on this socket, unless other output is already waiting to be sent on it.
+    SendKeepalive(SocketId),
+    /// Close this socket. The state machine has already forgotten it.
+    Close(SocketId, CloseReason),
+    /// Discard the queue of a lane, because an attempt has failed before it had an address to dial.
+    ReportUnresolved {
+        /// The member that the lane leads to.
+        to: MemberId,
+        /// The lane.
+        lane: Lane,
+        /// The reason, for the log.
+        error: String,
+    },
+}
+
+/// The reason for which the state machine closes a socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CloseReason {
+    /// The socket was not open in time.
+    #[error("timed out while connecting to the peer")]
+    DialTimeout,
+    /// TLS and the handshake were not complete in time.
+    #[error("timed out during the handshake with the peer")]
+    HandshakeTimeout,
+    /// The peer had promised keepalives, but nothing has arrived.
+    #[error("the peer has stopped sending keepalives; it is stalled, or the link to it delivers nothing")]
+    Silent,
+    /// A newer handshake of the same peer has made the socket obsolete.
+    #[error("the peer has restarted or reconnected")]
+    Replaced,
+    /// The caller has removed the peer or closed all connections.
+    #[error("the connection is no longer needed")]
+    Unwanted,
+}

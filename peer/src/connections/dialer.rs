@@ -1,0 +1,226 @@
+//! Keeps one lane to one member connected: its attempts, their time limits, and the back-off between them.
+//!
+//! ```text
+//!  Waiting ──► Resolving ──► Dialling ──► Handshaking ──► Connected
+//!     ▲────────────┴─────────────┴─────────────┴──────────────┘ failure
+//! ```
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use engine::seeded::{self, Bug};
+use engine::types::MemberId;
+
+use super::action::{Action, CloseReason, Dial, PeerUrl, SocketId};
+use super::names::Names;
+use super::timeouts::{AdaptiveLimit, Timeouts};
+use crate::Lane;
+
+/// Initial time between the starts of two attempts. It doubles after each attempt.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+
+/// Maximum time between the starts of two attempts, unless the first one takes longer.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// A connection that lasted this long resets the back-off. A shorter one does not, because a peer may accept
+/// connections and close them again repeatedly.
+const STABLE_CONNECTION_MIN: Duration = Duration::from_secs(1);
+
+/// The state that all dialers share.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    pub names: Names,
+    pub actions: VecDeque<Action>,
+    last_socket: u64,
+}
+
+impl Shared {
+    pub fn new_socket(&mut self) -> SocketId {
+        self.last_socket += 1;
+        SocketId(self.last_socket)
+    }
+}
+
+#[derive(Debug)]
+enum State {
+    Waiting { until: Instant },
+    Resolving { url: String, name: String, until: Instant },
+    Dialling { socket: SocketId, since: Instant },
+    Handshaking { socket: SocketId, since: Instant },
+    Connected { socket: SocketId, since: Instant },
+}
+
+/// The connection attempts of one lane.
+#[derive(Debug)]
+pub(super) struct Dialer {
+    to: MemberId,
+    pub lane: Lane,
+    pub urls: Vec<PeerUrl>,
+    state: State,
+    /// The start of the latest attempt.
+    started_at: Instant,
+    backoff: Duration,
+    /// Whether the next back-off is cut short, because the peer was heard from during this attempt.
+    retries_early: bool,
+    /// The number of failed attempts. Each moves on to the next URL, and each pass through the URLs moves on
+    /// to the next address of their host names.
+    failures: usize,
+    dial_limit: AdaptiveLimit,
+    handshake_limit: AdaptiveLimit,
+}
+
+impl Dialer {
+    pub fn new(now: Instant, to: MemberId, lane: Lane, timeouts: Timeouts) -> Dialer {
+        Dialer {
+            to,
+            lane,
+            urls: Vec::new(),
+            state: State::Waiting { until: now },
+            started_at: now,
+            backoff: BACKOFF_MIN,
+            retries_early: false,
+            failures: 0,
+            dial_limit: timeouts.dial_limit(),
+            handshake_limit: timeouts.handshake_limit(),
+        }
+    }
+
+    pub fn socket(&self) -> Option<SocketId> {
+        match self.state {
+            State::Waiting { .. } | State::Resolving { .. } => None,
+            State::Dialling { socket, .. }
+            | State::Handshaking { socket, .. }
+            | State::Connected { socket, .. } => Some(socket),
+        }
+    }
+
+    pub fn next_timeout(&self) -> Option<Instant> {
+        match self.state {
+            State::Waiting { until } | State::Resolving { until, .. } => Some(until),
+            State::Dialling { since, .. } => Some(since + self.dial_limit.current),
+            State::Handshaking { since, .. } => Some(since + self.handshake_limit.current),
+            State::Connected { .. } => None,
+        }
+    }
+
+    pub fn handle_timeout(&mut self, now: Instant, shared: &mut Shared) {
+        while self.next_timeout().is_some_and(|due| due <= now) {
+            match self.state {
+                State::Waiting { .. } => self.start_attempt(now, shared),
+                State::Resolving { .. } => {
+                    self.end_lookup(now, Some("DNS lookup of the peer's host name timed out"), shared);
+                }
+                State::Dialling { socket, .. } => {
+                    self.dial_limit.on_timeout();
+                    shared.actions.push_back(Action::Close(socket, CloseReason::DialTimeout));
+                    self.on_ended(now);
+                }
+                State::Handshaking { socket, .. } => {
+                    if !seeded::is(Bug::FixedHandshakeLimit) {
+                        self.handshake_limit.on_timeout();
+                    }
+                    shared.actions.push_back(Action::Close(socket, CloseReason::HandshakeTimeout));
+                    self.on_ended(now);
+                }
+                State::Connected { .. } => unreachable!("a connected lane has no timeout"),
+            }
+        }
+    }
+
+    fn start_attempt(&mut self, now: Instant, shared: &mut Shared) {
+        self.started_at = now;
+        let Some(index) = self.failures.checked_rem(self.urls.len()) else {
+            return self.fail_unresolved(now, "the member has no peer URL", shared);
+        };
+        let PeerUrl { text: url, name } = self.urls[index].clone();
+        let Some(name) = name else { return self.dial(now, url, None, false, shared) };
+        let (must_start, until) = shared.names.request(now, &name);
+        if must_start {
+            shared.actions.push_back(Action::LookUp(name.clone()));
+        }
+        self.state = State::Resolving { url, name, until };
+    }
+
+    /// Continues an attempt that waits for the lookup of `resolved`. `error` says why that has failed.
+    pub fn on_resolved(&mut self, now: Instant, resolved: &str, error: Option<&str>, shared: &mut Shared) {
+        if matches!(&self.state, State::Resolving { name, .. } if name == resolved) {
+            self.end_lookup(now, error, shared);
+        }
+    }
+
+    fn end_lookup(&mut self, now: Instant, error: Option<&str>, shared: &mut Shared) {
+        let State::Resolving { url, name, .. } = &self.state else { return };
+        match shared.names.address(name, self.failures / self.urls.len().max(1)) {
+            Some(address) => self.dial(now, url.clone(), Some(address), error.is_some(), shared),
+            None => self.fail_unresolved(now, error.unwrap_or("the peer's host name has no address"), shared),
+        }
+    }
+
+    fn dial(
+        &mut self,
+        now: Instant,
+        url: String,
+        address: Option<core::net::SocketAddr>,
+        is_stale: bool,
+        shared: &mut Shared,
+    ) {
+        let (socket, to, lane) = (shared.new_socket(), self.to, self.lane);
+        shared.actions.push_back(Action::Dial(Dial { socket, to, lane, url, address, is_stale }));
+        self.state = State::Dialling { socket, since: now };
+    }
+
+    fn fail_unresolved(&mut self, now: Instant, error: &str, shared: &mut Shared) {
+        let (to, lane) = (self.to, self.lane);
+        shared.actions.push_back(Action::ReportUnresolved { to, lane, error: error.to_owned() });
+        self.on_ended(now);
+    }
+
+    pub fn on_dialled(&mut self, now: Instant) {
+        if let State::Dialling { socket, since } = self.state {
+            self.dial_limit.on_success(now.saturating_duration_since(since));
+            self.state = State::Handshaking { socket, since: now };
+        }
+    }
+
+    /// Records that the peer has accepted the handshake, and returns the peer's ID.
+    pub fn on_established(&mut self, now: Instant) -> MemberId {
+        let State::Handshaking { socket, since } = self.state else {
+            panic!("a handshake has succeeded on a lane in the state {:?}", self.state)
+        };
+        self.handshake_limit.on_success(now.saturating_duration_since(since));
+        self.state = State::Connected { socket, since: now };
+        self.to
+    }
+
+    /// Records the end of the attempt or of its connection, and schedules the next attempt.
+    pub fn on_ended(&mut self, now: Instant) {
+        match self.state {
+            State::Connected { since, .. } if now >= since + STABLE_CONNECTION_MIN => {
+                self.backoff = BACKOFF_MIN;
+            }
+            State::Connected { .. } => {}
+            _ => self.failures += 1,
+        }
+        let backoff = if std::mem::take(&mut self.retries_early) { BACKOFF_MIN } else { self.backoff };
+        self.state = State::Waiting { until: self.started_at + backoff };
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+    }
+
+    /// Shortens the current or next back-off to the minimum, because the peer is known to be running.
+    ///
+    /// The minimum cannot be cut short. Otherwise two members that keep accepting and dropping each other's
+    /// connections would trigger each other in a busy loop.
+    pub fn retry_early(&mut self) {
+        match &mut self.state {
+            State::Waiting { until } => *until = (*until).min(self.started_at + BACKOFF_MIN),
+            _ => self.retries_early = true,
+        }
+    }
+
+    /// Records that the peer has started. Earlier attempts timed out because it was down, so one that is
+    /// still in progress must not be given the time that a slow link would deserve.
+    pub fn on_peer_started(&mut self) {
+        self.dial_limit.forget_timeouts();
+        self.handshake_limit.forget_timeouts();
+    }
+}

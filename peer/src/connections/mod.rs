@@ -1,0 +1,266 @@
+//! Decides when the connections between members are opened, kept alive and closed.
+//!
+//! [`Connections`] is a sans-IO state machine. Its caller reports what happens to sockets and name lookups,
+//! and carries out the [`Action`]s that result. The server does so with real sockets, and the simulator with
+//! slow, distant and proxied links. The state machine sees no message, and does not decide which peers are
+//! acceptable: the replica does.
+//!
+//! TCP cannot tell whether a peer is alive, because a proxy acknowledges data that it will never deliver.
+//! Both ends of a connection therefore send keepalives, and close it when nothing arrives. Any byte counts,
+//! so a large frame on a slow link is not silence. A peer that has restarted need not wait for that: its
+//! first handshake closes every connection with its previous process.
+//! `docs/internals/formats/peer-protocol.md` describes the design.
+
+mod action;
+mod dialer;
+mod names;
+mod socket;
+mod timeouts;
+
+#[cfg(test)]
+mod tests;
+
+use core::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+use std::time::Instant;
+
+use engine::seeded::{self, Bug};
+use engine::types::MemberId;
+
+use crate::{Lane, Liveness};
+pub use action::{Action, CloseReason, Dial, PeerUrl, SocketId};
+use dialer::{Dialer, Shared};
+use socket::{Established, next_multiple};
+pub use timeouts::Timeouts;
+
+/// A member to which connections are wanted.
+#[derive(Debug)]
+struct Peer {
+    dialers: [Dialer; 2],
+    /// The incarnation in the peer's latest handshake.
+    incarnation: Option<u64>,
+}
+
+/// The state of all connections to and from the other members.
+///
+/// After any method that takes the time, the caller drains [`Connections::poll_action`] and sets its timer to
+/// [`Connections::next_timeout`]. Reports about a socket that has been closed are ignored.
+#[derive(Debug)]
+pub struct Connections {
+    timeouts: Timeouts,
+    incarnation: NonZeroU64,
+    /// The time from which the periodic timers count.
+    epoch: Instant,
+    /// The time of the next check for silent sockets.
+    check_due: Instant,
+    peers: BTreeMap<MemberId, Peer>,
+    established: BTreeMap<SocketId, Established>,
+    shared: Shared,
+}
+
+impl Connections {
+    /// Creates a state machine without peers. `incarnation` must differ at each start of the process.
+    pub fn new(now: Instant, timeouts: Timeouts, incarnation: NonZeroU64) -> Connections {
+        Connections {
+            timeouts,
+            incarnation,
+            epoch: now,
+            check_due: now,
+            peers: BTreeMap::new(),
+            established: BTreeMap::new(),
+            shared: Shared::default(),
+        }
+    }
+
+    /// Returns what this member says about itself in a handshake.
+    pub fn liveness(&self) -> Liveness {
+        let interval_ms = self.timeouts.keepalive_interval().as_millis();
+        Liveness {
+            incarnation: self.incarnation.get(),
+            keepalive_interval_ms: u32::try_from(interval_ms).unwrap_or(u32::MAX),
+        }
+    }
+
+    /// Keeps both lanes to `member` connected from now on, at one of `urls`. A connection that is established
+    /// is not affected by a change of the URLs.
+    pub fn set_peer(&mut self, now: Instant, member: MemberId, urls: &[PeerUrl]) {
+        let peer = self.peers.entry(member).or_insert_with(|| Peer {
+            dialers: Lane::ALL.map(|lane| Dialer::new(now, member, lane, self.timeouts)),
+            incarnation: None,
+        });
+        peer.dialers.iter_mut().for_each(|dialer| dialer.urls = urls.to_vec());
+    }
+
+    /// Closes the connections to `member`, and stops dialling it. Its own connections stay open.
+    pub fn remove_peer(&mut self, member: MemberId) {
+        let Some(peer) = self.peers.remove(&member) else { return };
+        for socket in peer.dialers.iter().filter_map(Dialer::socket) {
+            self.established.remove(&socket);
+            self.shared.actions.push_back(Action::Close(socket, CloseReason::Unwanted));
+        }
+    }
+
+    /// Closes every connection and removes every peer.
+    pub fn close_all(&mut self, now: Instant) {
+        while let Some(&member) = self.peers.keys().next() {
+            self.remove_peer(member);
+        }
+        self.close_if(now, CloseReason::Unwanted, |_| true);
+    }
+
+    /// Reports the outcome of an [`Action::LookUp`].
+    pub fn on_resolved(&mut self, now: Instant, name: &str, outcome: Result<Vec<SocketAddr>, String>) {
+        let (addresses, error) = match outcome {
+            Ok(addresses) if addresses.is_empty() => {
+                (addresses, Some("the peer's host name has no address".to_owned()))
+            }
+            Ok(addresses) => (addresses, None),
+            Err(error) => (Vec::new(), Some(error)),
+        };
+        self.shared.names.on_resolved(name, addresses);
+        for dialer in self.peers.values_mut().flat_map(|peer| &mut peer.dialers) {
+            dialer.on_resolved(now, name, error.as_deref(), &mut self.shared);
+        }
+        let urls = || self.peers.values().flat_map(|peer| &peer.dialers[0].urls);
+        self.shared.names.retain(|name| urls().any(|url| url.name.as_deref() == Some(name)));
+    }
+
+    /// Reports that the socket of an [`Action::Dial`] is open, so that TLS or the handshake begins.
+    pub fn on_dialled(&mut self, now: Instant, socket: SocketId) {
+        if let Some(dialer) = self.dialer_of(socket) {
+            dialer.on_dialled(now);
+        }
+    }
+
+    /// Reports that the peer has accepted the handshake on `socket`, and has answered with `liveness`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`Connections::on_dialled`] was not called for `socket`, or if this method already was.
+    pub fn on_established(&mut self, now: Instant, socket: SocketId, liveness: Liveness) {
+        let Some(dialer) = self.dialer_of(socket) else { return };
+        let (peer, lane) = (dialer.on_established(now), dialer.lane);
+        self.on_handshake(now, peer, liveness);
+        self.established.insert(socket, Established::new(now, peer, lane, false, liveness));
+    }
+
+    /// Reports that this member has accepted a handshake in which `peer` sent `liveness`. Returns the
+    /// identifier of the socket, which replaces any earlier one of the same lane.
+    pub fn on_accepted(&mut self, now: Instant, peer: MemberId, lane: Lane, liveness: Liveness) -> SocketId {
+        if self.has_inbound(peer, lane) {
+            // The peer has given up on a connection that looked healthy from here. If its release has no
+            // keepalives and no incarnation, this is the only sign that the opposite lane may be dead too.
+            self.close_if(now, CloseReason::Replaced, |old| {
+                (old.peer, old.lane) == (peer, lane) && (old.is_inbound || old.keepalive_due.is_none())
+            });
+        }
+        self.on_handshake(now, peer, liveness);
+        self.peers
+            .get_mut(&peer)
+            .into_iter()
+            .flat_map(|peer| &mut peer.dialers)
+            .for_each(Dialer::retry_early);
+        let socket = self.shared.new_socket();
+        self.established.insert(socket, Established::new(now, peer, lane, true, liveness));
+        socket
+    }
+
+    /// Closes the connections with any other process of `member` than the one that has sent `liveness`.
+    fn on_handshake(&mut self, now: Instant, member: MemberId, liveness: Liveness) {
+        let incarnation = liveness.incarnation;
+        if !seeded::is(Bug::KeepConnectionsOfOldProcess) {
+            self.close_if(now, CloseReason::Replaced, |old| {
+                old.peer == member && old.liveness.incarnation != incarnation
+            });
+        }
+        if let Some(peer) = self.peers.get_mut(&member)
+            && peer.incarnation.replace(incarnation) != Some(incarnation)
+        {
+            peer.dialers.iter_mut().for_each(Dialer::on_peer_started);
+        }
+    }
+
+    /// Reports that `len` bytes have arrived on an established socket. This causes no action and moves no
+    /// timer.
+    pub fn on_received(&mut self, socket: SocketId, len: usize) {
+        if let Some(established) = self.established.get_mut(&socket) {
+            established.on_received(len);
+        }
+    }
+
+    /// Reports that the caller does not read `socket` at the moment, so that its silence is not the peer's.
+    /// The caller repeats this at least once per keepalive interval. It causes no action and moves no timer.
+    pub fn on_paused(&mut self, socket: SocketId) {
+        if !seeded::is(Bug::CountPauseAsSilence) {
+            self.on_received(socket, 0);
+        }
+    }
+
+    /// Reports that `socket` could not be opened, was rejected, or has ended.
+    pub fn on_closed(&mut self, now: Instant, socket: SocketId) {
+        self.established.remove(&socket);
+        if let Some(dialer) = self.dialer_of(socket) {
+            dialer.on_ended(now);
+        }
+    }
+
+    /// Returns whether `peer` has an established connection to this member on `lane`.
+    pub fn has_inbound(&self, peer: MemberId, lane: Lane) -> bool {
+        self.established
+            .values()
+            .any(|socket| socket.is_inbound && (socket.peer, socket.lane) == (peer, lane))
+    }
+
+    /// Returns the time at which [`Connections::handle_timeout`] must be called, if there is one.
+    pub fn next_timeout(&self) -> Option<Instant> {
+        let attempts = self.peers.values().flat_map(|peer| &peer.dialers).filter_map(Dialer::next_timeout);
+        let keepalives = self.established.values().filter_map(|socket| socket.keepalive_due);
+        attempts.chain(keepalives.map(|due| due.min(self.check_due))).min()
+    }
+
+    /// Closes silent sockets, sends keepalives, and starts and abandons attempts, as far as they are due.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        if now >= self.check_due {
+            self.check_due = next_multiple(self.epoch, now, self.timeouts.keepalive_interval());
+            let busy =
+                self.established.values().filter(|socket| socket.lane == Lane::Bulk && socket.is_busy());
+            let congested: BTreeSet<MemberId> = busy.map(|socket| socket.peer).collect();
+            self.close_if(now, CloseReason::Silent, |socket| {
+                socket.check_silence(congested.contains(&socket.peer)) && !seeded::is(Bug::IgnoreSilence)
+            });
+        }
+        for (id, socket) in &mut self.established {
+            if socket.poll_keepalive(self.epoch, now) {
+                self.shared.actions.push_back(Action::SendKeepalive(*id));
+            }
+        }
+        for dialer in self.peers.values_mut().flat_map(|peer| &mut peer.dialers) {
+            dialer.handle_timeout(now, &mut self.shared);
+        }
+    }
+
+    /// Returns the next piece of work for the caller.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.shared.actions.pop_front()
+    }
+
+    /// Closes the established sockets that `select` chooses.
+    fn close_if(
+        &mut self,
+        now: Instant,
+        reason: CloseReason,
+        mut select: impl FnMut(&mut Established) -> bool,
+    ) {
+        let selected = self.established.extract_if(.., |_, socket| select(socket));
+        for socket in selected.map(|(id, _)| id).collect::<Vec<_>>() {
+            self.shared.actions.push_back(Action::Close(socket, reason));
+            self.on_closed(now, socket);
+        }
+    }
+
+    fn dialer_of(&mut self, socket: SocketId) -> Option<&mut Dialer> {
+        let mut dialers = self.peers.values_mut().flat_map(|peer| &mut peer.dialers);
+        dialers.find(|dialer| dialer.socket() == Some(socket))
+    }
+}

@@ -1,0 +1,86 @@
+//! The keepalives of an established connection, and the detection of its silence.
+
+use std::time::{Duration, Instant};
+
+use engine::types::MemberId;
+
+use super::timeouts::SILENT_INTERVALS_MAX;
+use crate::{Lane, Liveness};
+
+/// Lower bound of the keepalive interval that a peer can ask for.
+const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// A socket that receives this much in one keepalive interval carries more than keepalives.
+const BUSY_BYTES_MIN: usize = 4 << 10;
+
+/// The factor by which a socket may be silent for longer while a bulk transfer from its peer is arriving.
+/// Its keepalives may be queued behind that transfer, in a tunnel or a router.
+const CONGESTION_FACTOR: u32 = 4;
+
+/// A socket whose handshake has succeeded.
+#[derive(Debug)]
+pub(super) struct Established {
+    pub peer: MemberId,
+    pub lane: Lane,
+    pub is_inbound: bool,
+    /// What the peer has said in the handshake.
+    pub liveness: Liveness,
+    /// The time of the next keepalive, or `None` if the peer's release has no keepalives.
+    pub keepalive_due: Option<Instant>,
+    /// The number of bytes received since the last check, or `None` if there was no sign of life.
+    received_bytes: Option<usize>,
+    /// The length of the silence so far, in units of one keepalive interval over [`CONGESTION_FACTOR`].
+    silence: u32,
+}
+
+impl Established {
+    pub fn new(
+        now: Instant,
+        peer: MemberId,
+        lane: Lane,
+        is_inbound: bool,
+        liveness: Liveness,
+    ) -> Established {
+        let keepalive_due = liveness.keepalive_interval().map(|_| now);
+        Established { peer, lane, is_inbound, liveness, keepalive_due, received_bytes: Some(0), silence: 0 }
+    }
+
+    pub fn on_received(&mut self, len: usize) {
+        self.received_bytes = Some(self.received_bytes.unwrap_or(0).saturating_add(len));
+    }
+
+    /// Returns whether more than keepalives has arrived since the last check.
+    pub fn is_busy(&self) -> bool {
+        self.received_bytes >= Some(BUSY_BYTES_MIN)
+    }
+
+    /// Ends one keepalive interval, and returns whether the socket has been silent for too long.
+    ///
+    /// Silence is counted in checks and not in elapsed time. A stall of this member then counts as one
+    /// interval however long it is, and the input that has piled up is read before the next check.
+    pub fn check_silence(&mut self, is_congested: bool) -> bool {
+        self.silence = match self.received_bytes.take() {
+            None if self.keepalive_due.is_some() => {
+                self.silence + if is_congested { 1 } else { CONGESTION_FACTOR }
+            }
+            _ => 0,
+        };
+        self.silence >= SILENT_INTERVALS_MAX * CONGESTION_FACTOR
+    }
+
+    /// Returns whether a keepalive is due, and schedules the next one if so.
+    pub fn poll_keepalive(&mut self, epoch: Instant, now: Instant) -> bool {
+        let is_due = self.keepalive_due.is_some_and(|due| due <= now);
+        if let Some(interval) = self.liveness.keepalive_interval().filter(|_| is_due) {
+            self.keepalive_due = Some(next_multiple(epoch, now, interval.max(KEEPALIVE_INTERVAL_MIN)));
+        }
+        is_due
+    }
+}
+
+/// Returns the first time after `now` that is a whole number of `interval`s after `epoch`. Timers that are
+/// set in this way share their wake-ups.
+pub(super) fn next_multiple(epoch: Instant, now: Instant, interval: Duration) -> Instant {
+    let elapsed_ns = now.saturating_duration_since(epoch).as_nanos() % interval.as_nanos();
+    now + (interval - Duration::from_nanos(elapsed_ns as u64))
+}

@@ -1,0 +1,210 @@
+//! Scripted tests of the connection state machine. `sim --links` runs whole clusters of it.
+
+use std::time::Duration;
+
+use super::*;
+
+const PEER: MemberId = MemberId(7);
+const SECOND: Duration = Duration::from_secs(1);
+const FIRST_PROCESS: Liveness = Liveness { incarnation: 1, keepalive_interval_ms: 500 };
+const SECOND_PROCESS: Liveness = Liveness { incarnation: 2, ..FIRST_PROCESS };
+const OLD_RELEASE: Liveness = Liveness { incarnation: 0, keepalive_interval_ms: 0 };
+
+/// A state machine with one peer, and its clock.
+struct Script {
+    now: Instant,
+    connections: Connections,
+}
+
+impl Script {
+    fn new(names: &[Option<&str>]) -> Script {
+        let now = Instant::now();
+        let mut connections = Connections::new(now, Timeouts::new(SECOND), NonZeroU64::MAX);
+        let url = |name: &Option<&str>| PeerUrl { text: format!("{name:?}"), name: name.map(str::to_owned) };
+        connections.set_peer(now, PEER, &names.iter().map(url).collect::<Vec<_>>());
+        Script { now, connections }
+    }
+
+    /// Returns a script whose peer has sent `liveness`, with its outbound and its inbound sockets.
+    fn connected(liveness: Liveness) -> (Script, [SocketId; 2], [SocketId; 2]) {
+        let mut script = Script::new(&[None]);
+        let dialled: Vec<SocketId> =
+            dials(script.run(Duration::ZERO)).iter().map(|dial| dial.socket).collect();
+        for socket in &dialled {
+            script.connections.on_dialled(script.now, *socket);
+            script.connections.on_established(script.now, *socket, liveness);
+        }
+        let accepted = Lane::ALL.map(|lane| script.accept(lane, liveness));
+        (script, dialled.try_into().unwrap(), accepted)
+    }
+
+    fn accept(&mut self, lane: Lane, liveness: Liveness) -> SocketId {
+        self.connections.on_accepted(self.now, PEER, lane, liveness)
+    }
+
+    /// Lets `time` pass with punctual timers, and returns the actions.
+    fn run(&mut self, time: Duration) -> Vec<Action> {
+        let end = self.now + time;
+        while let Some(due) = self.connections.next_timeout().filter(|due| *due <= end) {
+            self.now = self.now.max(due);
+            self.connections.handle_timeout(self.now);
+        }
+        self.now = end;
+        std::iter::from_fn(|| self.connections.poll_action()).collect()
+    }
+
+    /// Lets `time` pass, and returns the sockets that were closed for `reason`.
+    fn closed(&mut self, time: Duration, reason: CloseReason) -> Vec<SocketId> {
+        let closed = self.run(time).into_iter().filter_map(|action| match action {
+            Action::Close(socket, found) if found == reason => Some(socket),
+            _ => None,
+        });
+        closed.collect()
+    }
+
+    /// Ends the lookup of `name`, fails the attempts that follow, and returns those of the urgent lane.
+    fn resolve(&mut self, name: &str, outcome: Result<Vec<SocketAddr>, String>) -> Vec<Dial> {
+        self.connections.on_resolved(self.now, name, outcome);
+        let mut dials = dials(self.run(Duration::ZERO));
+        dials.iter().for_each(|dial| self.connections.on_closed(self.now, dial.socket));
+        dials.retain(|dial| dial.lane == Lane::Urgent);
+        dials
+    }
+}
+
+fn dials(actions: Vec<Action>) -> Vec<Dial> {
+    let dial = |action| if let Action::Dial(dial) = action { Some(dial) } else { None };
+    actions.into_iter().filter_map(dial).collect()
+}
+
+fn addresses() -> [SocketAddr; 2] {
+    ["10.0.0.1:2380", "[::1]:2380"].map(|address| address.parse().unwrap())
+}
+
+#[test]
+fn only_the_silent_socket_is_closed() {
+    let (mut script, [urgent, bulk], [inbound, paused]) = Script::connected(FIRST_PROCESS);
+    let mut closed = Vec::new();
+    for _ in 0..10 {
+        [bulk, inbound].into_iter().for_each(|socket| script.connections.on_received(socket, 1));
+        script.connections.on_paused(paused);
+        closed.extend(script.closed(SECOND / 2, CloseReason::Silent));
+    }
+    assert_eq!(closed, [urgent]);
+}
+
+#[test]
+fn local_stall_is_not_the_peers_silence() {
+    let (mut script, ..) = Script::connected(FIRST_PROCESS);
+    script.run(SECOND);
+    script.now += 600 * SECOND;
+    assert_eq!(script.closed(SECOND, CloseReason::Silent), []);
+    assert_eq!(script.closed(3 * SECOND, CloseReason::Silent).len(), 4);
+}
+
+#[test]
+fn bulk_transfer_extends_the_silence_of_the_other_sockets_but_not_for_ever() {
+    let (mut script, _, [_, bulk]) = Script::connected(FIRST_PROCESS);
+    let first_closure = (1..100).find(|_| {
+        script.connections.on_received(bulk, 1 << 20);
+        !script.closed(SECOND / 2, CloseReason::Silent).is_empty()
+    });
+    assert!(matches!(first_closure, Some(20..=25)), "{first_closure:?}");
+}
+
+#[test]
+fn peer_of_an_older_release_neither_gets_nor_owes_keepalives() {
+    let (mut script, ..) = Script::connected(OLD_RELEASE);
+    assert_eq!(script.run(600 * SECOND), []);
+}
+
+#[test]
+fn keepalives_are_sent_at_the_interval_that_the_peer_asks_for() {
+    for (keepalive_interval_ms, count) in [(1, 41), (100, 21), (u32::MAX, 1)] {
+        let (mut script, [urgent, _], _) =
+            Script::connected(Liveness { keepalive_interval_ms, incarnation: 1 });
+        let actions = script.run(2 * SECOND);
+        assert_eq!(actions.iter().filter(|action| **action == Action::SendKeepalive(urgent)).count(), count);
+    }
+}
+
+#[test]
+fn handshake_of_a_new_process_replaces_all_connections_of_the_old_one() {
+    for old in [FIRST_PROCESS, OLD_RELEASE] {
+        let (mut script, outbound, inbound) = Script::connected(old);
+        script.accept(Lane::Urgent, SECOND_PROCESS);
+        let mut closed = script.closed(Duration::ZERO, CloseReason::Replaced);
+        closed.sort();
+        assert_eq!(closed, [outbound, inbound].concat());
+        assert_eq!(dials(script.run(SECOND / 20)).len(), 2);
+    }
+}
+
+/// Regression test: a leader that had reconnected was considered down when its old connection closed.
+#[test]
+fn closing_a_replaced_connection_does_not_disconnect_the_peer() {
+    let (mut script, _, [first, _]) = Script::connected(FIRST_PROCESS);
+    let second = script.accept(Lane::Urgent, FIRST_PROCESS);
+    assert_eq!(script.closed(Duration::ZERO, CloseReason::Replaced), [first]);
+    script.connections.on_closed(script.now, first);
+    assert!(script.connections.has_inbound(PEER, Lane::Urgent));
+    script.connections.on_closed(script.now, second);
+    assert!(!script.connections.has_inbound(PEER, Lane::Urgent));
+    assert!(script.connections.has_inbound(PEER, Lane::Bulk));
+}
+
+#[test]
+fn older_release_that_reconnects_also_replaces_the_opposite_lane() {
+    let (mut script, [outbound, _], [inbound, _]) = Script::connected(OLD_RELEASE);
+    script.accept(Lane::Urgent, OLD_RELEASE);
+    assert_eq!(script.closed(Duration::ZERO, CloseReason::Replaced), [outbound, inbound]);
+}
+
+#[test]
+fn handshake_limit_grows_until_the_peer_turns_out_to_have_been_down() {
+    let mut script = Script::new(&[None]);
+    let mut actions = script.run(Duration::ZERO);
+    for (seconds, has_started) in [(2, false), (4, false), (8, false), (10, false), (10, false), (2, true)] {
+        dials(actions).iter().for_each(|dial| script.connections.on_dialled(script.now, dial.socket));
+        if has_started {
+            script.accept(Lane::Urgent, FIRST_PROCESS);
+        }
+        assert_eq!(script.closed(seconds * SECOND - SECOND / 10, CloseReason::HandshakeTimeout), []);
+        actions = script.run(SECOND / 10);
+        assert_eq!(dials(actions.clone()).len(), 2, "the limit is {seconds} s");
+    }
+}
+
+#[test]
+fn name_that_times_out_is_looked_up_once_and_does_not_delay_the_next_url() {
+    let mut script = Script::new(&[Some("lost:1"), Some("found:1")]);
+    let mut actions = script.run(SECOND);
+    assert_eq!(script.resolve("found:1", Ok(addresses().into())).len(), 1);
+    actions.extend(script.run(30 * SECOND));
+    assert_eq!(actions.iter().filter(|action| **action == Action::LookUp("lost:1".into())).count(), 1);
+}
+
+#[test]
+fn last_result_is_used_when_dns_is_slow_or_down() {
+    let (mut script, [address, _]) = (Script::new(&[Some("a:1")]), addresses());
+    let summary = |dials: Vec<Dial>| dials.first().map(|dial| (dial.address, dial.is_stale));
+    assert_eq!(dials(script.run(5 * SECOND)), []);
+    assert_eq!(summary(script.resolve("a:1", Ok(vec![address]))), None, "no attempt waits any more");
+    for (outcome, is_stale) in
+        [(Err("down".to_owned()), true), (Ok(vec![]), true), (Ok(vec![address]), false)]
+    {
+        script.run(SECOND);
+        assert_eq!(summary(script.resolve("a:1", outcome)), Some((Some(address), is_stale)));
+    }
+    assert_eq!(summary(dials(script.run(2 * SECOND))), Some((Some(address), true)));
+}
+
+/// Regression test: a member that listened only on the second address of its name was never reached.
+#[test]
+fn attempts_rotate_through_all_addresses() {
+    let (mut script, [four, six]) = (Script::new(&[Some("a:1")]), addresses());
+    for expected in [four, six, four, six] {
+        script.run(SECOND / 2);
+        assert_eq!(script.resolve("a:1", Ok(vec![six, four]))[0].address, Some(expected));
+    }
+}
