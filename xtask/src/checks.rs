@@ -127,6 +127,7 @@ pub fn quick(server: Server) -> Vec<Check> {
         check("simulator/long-runs", [Step::cargo(["test", "--workspace", "--test", "long_runs"])]),
         check("simulator/single-member", program("sim", &["--seeds", "200..600"])),
         check("simulator/fairness", program("sim", &["--fairness", "1..3"])),
+        check("simulator/links", program("sim", &["--links", "0..40"])),
         check("simulator/directed", program("sim", &["--directed", "0..20"])),
         check("simulator/disk-faults", program("sim", &["--disk-faults", "0..60"])),
         check("simulator/recovery", program("sim", &["--recovery", "0..300"])),
@@ -159,6 +160,7 @@ pub fn release() -> Vec<Check> {
     checks.extend([
         check("simulator/cluster", program("sim", &["--cluster", "0..300"])),
         check("simulator/fairness-long", program("sim", &["--fairness", "0..60"])),
+        check("simulator/links-long", program("sim", &["--links", "0..1000"])),
         check("simulator/operator-long", program("sim", &["--operator", "0..20000"])),
         check("simulator/campaigns", program("sim", &["--faults"])),
         check("simulator/seeded-bugs", [xtask(&["sim", "--bugs"])]),

@@ -10,9 +10,11 @@ use crate::cluster;
 use crate::directed::{self, Scenario};
 use crate::fairness;
 use crate::faults;
+use crate::links;
 use crate::operator;
 use crate::outcome::Summary;
 use crate::seeds;
+use crate::trace::Trace;
 
 /// Number of seeds to try before a bug is reported as not found.
 pub const SEEDS_MAX: u64 = 2_000;
@@ -66,6 +68,15 @@ const OPERATOR_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::ExportWithoutSalvage),
 ];
 
+/// Bugs in the state machine of the peer connections.
+const LINK_BUGS: &[SeededBug] = &[
+    SeededBug::Engine(Bug::IgnoreSilence),
+    SeededBug::Engine(Bug::CountPauseAsSilence),
+    SeededBug::Engine(Bug::KeepConnectionsOfOldProcess),
+    SeededBug::Engine(Bug::FixedHandshakeLimit),
+    SeededBug::Engine(Bug::LookUpNameTwice),
+];
+
 /// Bugs that only have an effect while a hostile client competes with a well-behaved one.
 const FAIRNESS_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::ShrinkLargestConnection),
@@ -113,6 +124,7 @@ impl SeededBug {
     /// Returns whether the bug only has an effect in a cluster of several members.
     pub fn needs_cluster(self) -> bool {
         match self {
+            _ if LINK_BUGS.contains(&self) => true,
             SeededBug::Engine(bug) => {
                 CLUSTER_ONLY_BUGS.contains(&bug) || OPERATOR_BUGS.contains(&self) || self.scenario().is_some()
             }
@@ -165,6 +177,11 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("the data of its founding", "members serve the data of their founding"),
     ("an intact store was quarantined", "intact stores are kept"),
     ("that does not fit", "snapshots back off"),
+    ("a silent connection is still open", "silence is detected"),
+    ("a healthy connection was closed", "healthy connections stay open"),
+    ("with an earlier process", "a restart replaces connections"),
+    ("the members did not connect", "members connect"),
+    ("two lookups in flight", "one lookup per name"),
     ("client memory exceeds", "client memory is limited"),
     ("all clients have gone", "client memory is released"),
     ("an ordinary client was refused", "hostile clients harm only themselves"),
@@ -228,6 +245,8 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
         try_operator_seed
     } else if FAIRNESS_BUGS.contains(&bug) {
         try_fairness_seed
+    } else if LINK_BUGS.contains(&bug) {
+        try_links_seed
     } else if bug.needs_cluster() {
         try_cluster_seed
     } else {
@@ -260,6 +279,11 @@ fn try_recovery_seed(seed: u64) -> Option<Detection> {
 fn try_operator_seed(seed: u64) -> Option<Detection> {
     let message = operator::run(seed).err()?;
     Some(Detection { case: format!("operator {seed}"), message })
+}
+
+fn try_links_seed(seed: u64) -> Option<Detection> {
+    let message = links::run(seed, &mut Trace::default()).err()?;
+    Some(Detection { case: format!("links {seed}"), message })
 }
 
 fn try_fairness_seed(seed: u64) -> Option<Detection> {

@@ -5,7 +5,7 @@
 //! a reference model of etcd. A run uses one thread and takes all its randomness from one seed, so every
 //! failure can be reproduced.
 //!
-//! TLS and the peer transport are not simulated; the differential tests and the process tests cover them.
+//! TLS and real sockets are not simulated; the differential tests and the process tests cover them.
 //! Running a whole system on one thread from one seed is FoundationDB's idea, and specifying the faults that
 //! each file may suffer is TigerBeetle's. `docs/internals/testing/simulator.md` describes the design and the
 //! command line.
@@ -32,6 +32,7 @@
 //! - [`directed`] steers a cluster into situations that random faults rarely produce.
 //! - [`operator`] restores, imports and wipes members. It has its own event loop and checks.
 //! - [`fairness`] attacks every method while well-behaved clients use locks, elections and the gateway.
+//! - [`links`] runs the state machines of the peer connections over slow, distant and proxied links.
 //! - [`faults`] injects one kind of fault at many points of a single member's run.
 //! - `bugs` checks that deliberately seeded bugs are detected. It needs the `seeded-bugs` feature.
 //!
@@ -73,6 +74,7 @@ pub mod hash;
 pub mod hostile;
 pub mod http;
 pub mod leader_stickiness;
+pub mod links;
 pub mod memory_checker;
 pub mod model;
 pub mod network;

@@ -11,9 +11,9 @@ use sim::directed::{self, Progress, Scenario};
 use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
-use sim::trace::abbreviate;
+use sim::trace::{Trace, abbreviate};
 use sim::world::{RunError, World};
-use sim::{fairness, faults, operator};
+use sim::{fairness, faults, links, operator};
 
 /// The single-member seeds that are run when no option is given.
 const DEFAULT_SEEDS: Range<u64> = 0..200;
@@ -69,6 +69,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     fairness: Option<SeedSelection>,
 
+    /// Run seeds of peer connections over slow, distant and proxied links, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    links: Option<SeedSelection>,
+
     /// Run every directed scenario with a range of seeds, or run one scenario and print its trace
     #[arg(long, value_name = "A..B|NAME:N", value_parser = parse_directed_selection)]
     directed: Option<DirectedSelection>,
@@ -85,7 +91,7 @@ struct Args {
     bugs: Option<Option<String>>,
 }
 
-/// The value of `--cluster`, `--disk-faults`, `--recovery`, `--operator` or `--fairness`.
+/// The value of `--cluster`, `--disk-faults`, `--recovery`, `--operator`, `--fairness` or `--links`.
 #[derive(Clone, Debug)]
 enum SeedSelection {
     /// Run this seed once and print its trace.
@@ -119,6 +125,8 @@ fn main() -> ExitCode {
             print_trace(fairness::world(seed), seed, fairness::run_in)
         }
         Args { fairness: Some(SeedSelection::Many(seeds)), .. } => run_fairness(seeds),
+        Args { links: Some(SeedSelection::One(seed)), .. } => print_links_trace(seed),
+        Args { links: Some(SeedSelection::Many(seeds)), .. } => run_links(seeds),
         Args { directed: Some(DirectedSelection::One(scenario, seed)), .. } => {
             print_trace(directed::world(seed), seed, |world| {
                 scenario.run_in(world).map(|progress| println!("sim: {progress}"))
@@ -265,6 +273,33 @@ fn run_operators(seeds: Range<u64>) -> bool {
         println!("| {name} | {} | {} |", count(true), count(false));
     }
     println!("sim: ran {} operator seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    failed == 0
+}
+
+/// Runs one links seed and prints its trace and any failure. Returns whether it passed.
+fn print_links_trace(seed: u64) -> bool {
+    let mut trace = Trace::default();
+    trace.lines = Some(Vec::new());
+    let outcome = links::run(seed, &mut trace);
+    trace.lines.iter().flatten().for_each(|line| print!("{line}"));
+    println!("trace {:016x}", trace.hash());
+    outcome.map_err(|error| println!("links {seed}: {error}")).is_ok()
+}
+
+/// Runs a range of links seeds, and prints the failures. Returns whether all runs passed.
+fn run_links(seeds: Range<u64>) -> bool {
+    let (start, mut failed) = (Instant::now(), 0);
+    run_all(
+        seeds.clone(),
+        |seed| links::run(seed, &mut Trace::default()),
+        |seed, result| {
+            if let Err(error) = result {
+                println!("links {seed}: {error}");
+                failed += 1;
+            }
+        },
+    );
+    println!("sim: ran {} links seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
     failed == 0
 }
 

@@ -1,0 +1,355 @@
+//! Carries out the actions of each member's connection state machine on simulated sockets and name servers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::time::{Duration, Instant};
+
+use engine::types::MemberId;
+use peer::connections::{Action, Connections, Dial, PeerUrl, SocketId, Timeouts};
+use peer::{DIALER_KEEPALIVE, Lane, Liveness};
+
+use crate::trace::Trace;
+
+/// The time after which the lookup of a name without an answer fails.
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+// The indexes of the two ends of a socket.
+const DIALER: usize = 0;
+const LISTENER: usize = 1;
+
+/// The properties that all links share. Each direction between two members has its own queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Links {
+    pub delay: Duration,
+    pub bytes_per_second: u64,
+    /// The round trips of TLS, which are 0 without it.
+    pub tls_round_trips: u32,
+    /// Whether a proxy accepts every connection at once, even if it then delivers nothing.
+    pub is_proxied: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Host {
+    pub timeouts: Timeouts,
+    /// Whether the host runs a release without keepalives.
+    pub is_old: bool,
+    pub name_times_out: bool,
+    /// Whether backpressure keeps the host from reading its inbound bulk connections.
+    pub is_paused: bool,
+    pub process: Option<Connections>,
+    /// The number of starts so far. The host moves to a new address at each.
+    starts: u16,
+    lookups: BTreeSet<String>,
+}
+
+impl Host {
+    pub fn new(timeouts: Timeouts, is_old: bool) -> Host {
+        let lookups = BTreeSet::new();
+        Host { timeouts, is_old, name_times_out: false, is_paused: false, process: None, starts: 0, lookups }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Socket {
+    /// The dialer and the listener.
+    pub hosts: [usize; 2],
+    pub lane: Lane,
+    /// Whether the socket delivers nothing any more, not even its closure.
+    pub is_dead: bool,
+    pub is_established: bool,
+    /// The identifier at each end that has the socket open.
+    pub ids: [Option<SocketId>; 2],
+    /// The start of each host to which the socket belongs.
+    starts: [u16; 2],
+}
+
+#[derive(Debug)]
+enum Packet {
+    Dialled,
+    Handshake(Liveness),
+    Data(usize),
+    Closed,
+}
+
+#[derive(Debug)]
+enum Event {
+    Resolved { host: usize, start: u16, name: String, address: Option<SocketAddr> },
+    Arrival { socket: u64, end: usize, packet: Packet },
+}
+
+/// The members, and everything between them.
+#[derive(Debug)]
+pub(super) struct Network<'a> {
+    pub hosts: Vec<Host>,
+    pub links: Links,
+    pub sockets: BTreeMap<u64, Socket>,
+    pub trace: &'a mut Trace,
+    pub time: Duration,
+    /// The number of sockets that a state machine has closed.
+    pub closures: u64,
+    epoch: Instant,
+    events: BTreeMap<(Duration, u64), Event>,
+    last_number: u64,
+    /// The time at which the queue from one host to another is empty.
+    idle_at: BTreeMap<(usize, usize), Duration>,
+}
+
+impl Network<'_> {
+    pub fn new(hosts: Vec<Host>, trace: &mut Trace) -> Network<'_> {
+        Network {
+            hosts,
+            links: Links::default(),
+            sockets: BTreeMap::new(),
+            trace,
+            time: Duration::ZERO,
+            closures: 0,
+            epoch: Instant::now(),
+            events: BTreeMap::new(),
+            last_number: 0,
+            idle_at: BTreeMap::new(),
+        }
+    }
+
+    /// Starts a new process on `host`, at a new address.
+    pub fn start(&mut self, host: usize) {
+        let (now, count, this) = (self.epoch + self.time, self.hosts.len(), &mut self.hosts[host]);
+        this.starts += 1;
+        let mut process =
+            Connections::new(now, this.timeouts, NonZeroU64::MIN.saturating_add(this.starts.into()));
+        for peer in (0..count).filter(|peer| *peer != host) {
+            let url = PeerUrl { text: format!("http://m{peer}"), name: Some(peer.to_string()) };
+            process.set_peer(now, MemberId(peer as u64), &[url]);
+        }
+        this.process = Some(process);
+    }
+
+    /// Ends the process of `host`. The other ends of its sockets are told unless it `is_silent`.
+    pub fn stop(&mut self, host: usize, is_silent: bool) {
+        self.hosts[host].process = None;
+        self.hosts[host].lookups.clear();
+        for number in Vec::from_iter(self.sockets.keys().copied()) {
+            let socket = self.sockets.get_mut(&number).expect("the socket was just listed");
+            if let Some(end) = socket.hosts.iter().position(|other| *other == host) {
+                socket.is_dead |= is_silent;
+                self.close(number, end);
+            }
+        }
+    }
+
+    /// Resets every socket at both ends.
+    pub fn reset_all(&mut self) {
+        for socket in Vec::from_iter(self.sockets.keys().copied()) {
+            for end in [DIALER, LISTENER] {
+                self.schedule(self.time, Event::Arrival { socket, end, packet: Packet::Closed });
+            }
+        }
+    }
+
+    /// Queues `count` segments of `len` bytes on the bulk lane between `hosts`.
+    pub fn send_bulk(&mut self, hosts: [usize; 2], count: u64, len: usize) {
+        let found =
+            self.sockets.iter().rfind(|(_, socket)| socket.hosts == hosts && socket.lane == Lane::Bulk);
+        if let Some((&number, _)) = found {
+            (0..count).for_each(|_| self.send(number, DIALER, Packet::Data(len)));
+        }
+    }
+
+    /// Runs the timers and delivers the packets of the next `span`.
+    pub fn run_for(&mut self, span: Duration) -> Result<(), String> {
+        let end = self.time + span;
+        loop {
+            let timers = self.hosts.iter().enumerate().filter_map(|(index, host)| {
+                Some((host.process.as_ref()?.next_timeout()? - self.epoch, Some(index)))
+            });
+            let event = self.events.keys().next().map(|(due, _)| (*due, None));
+            let Some((due, host)) = timers.chain(event).min().filter(|(due, _)| *due <= end) else { break };
+            self.time = self.time.max(due);
+            match host {
+                Some(host) => self.handle_timeout(host)?,
+                None => match self.events.pop_first().expect("an event is due").1 {
+                    Event::Resolved { host, start, name, address } if self.hosts[host].starts == start => {
+                        self.hosts[host].lookups.remove(&name);
+                        let outcome = address.map(|address| vec![address]).ok_or("timed out".to_owned());
+                        self.update(host, |process, now| process.on_resolved(now, &name, outcome))?;
+                    }
+                    Event::Resolved { .. } => {}
+                    Event::Arrival { socket, end, packet } => self.deliver(socket, end, packet)?,
+                },
+            }
+        }
+        self.time = end;
+        self.sockets.retain(|_, socket| socket.ids != [None, None]);
+        Ok(())
+    }
+
+    fn handle_timeout(&mut self, host: usize) -> Result<(), String> {
+        let paused =
+            self.sockets.values().filter(|socket| self.is_paused(socket) && socket.hosts[LISTENER] == host);
+        let paused: Vec<SocketId> = paused.filter_map(|socket| socket.ids[LISTENER]).collect();
+        self.update(host, |process, now| {
+            paused.into_iter().for_each(|id| process.on_paused(id));
+            process.handle_timeout(now);
+        })
+    }
+
+    fn is_paused(&self, socket: &Socket) -> bool {
+        socket.lane == Lane::Bulk && self.hosts[socket.hosts[LISTENER]].is_paused
+    }
+
+    /// Passes an event to the process of `host`, if it has one, and carries out the actions that result.
+    fn update(&mut self, host: usize, event: impl FnOnce(&mut Connections, Instant)) -> Result<(), String> {
+        let Some(process) = &mut self.hosts[host].process else { return Ok(()) };
+        event(process, self.epoch + self.time);
+        for action in Vec::from_iter(std::iter::from_fn(|| process.poll_action())) {
+            if !matches!(action, Action::SendKeepalive(_)) {
+                self.trace.record(format_args!("{:?} m{host}: {action:?}\n", self.time));
+            }
+            match action {
+                Action::LookUp(name) => self.look_up(host, name)?,
+                Action::Dial(dial) => self.dial(host, &dial),
+                Action::SendKeepalive(id) => {
+                    let (number, end) = self.find(host, id)?;
+                    if self.sockets[&number].hosts.iter().any(|host| self.hosts[*host].is_old) {
+                        return Err(format!("m{host} sent a keepalive that an older release rejects"));
+                    }
+                    self.send(number, end, Packet::Data(DIALER_KEEPALIVE.len()));
+                }
+                Action::Close(id, _) => {
+                    let (number, end) = self.find(host, id)?;
+                    self.closures += 1;
+                    self.close(number, end);
+                }
+                Action::ReportUnresolved { .. } => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn find(&self, host: usize, id: SocketId) -> Result<(u64, usize), String> {
+        let found = self.sockets.iter().find_map(|(number, socket)| {
+            let end = (0..2).find(|end| socket.hosts[*end] == host && socket.ids[*end] == Some(id))?;
+            Some((*number, end))
+        });
+        found.ok_or_else(|| format!("m{host} used {id:?}, which is not open"))
+    }
+
+    fn look_up(&mut self, host: usize, name: String) -> Result<(), String> {
+        if !self.hosts[host].lookups.insert(name.clone()) {
+            return Err(format!("m{host} has two lookups in flight for the name of m{name}"));
+        }
+        let target = &self.hosts[name.parse::<usize>().expect("a name is the number of its host")];
+        let address = (!target.name_times_out).then(|| SocketAddr::from(([10, 0, 0, 1], target.starts)));
+        let due = self.time + if address.is_some() { 2 * self.links.delay } else { LOOKUP_TIMEOUT };
+        self.schedule(due, Event::Resolved { host, start: self.hosts[host].starts, name, address });
+        Ok(())
+    }
+
+    fn dial(&mut self, host: usize, dial: &Dial) {
+        let (to, port) = (dial.to.0 as usize, dial.address.map_or(0, |address| address.port()));
+        let is_dead = self.hosts[to].process.is_none() || self.hosts[to].starts != port;
+        let (hosts, starts, ids) = ([host, to], [self.hosts[host].starts, port], [Some(dial.socket), None]);
+        self.last_number += 1;
+        let socket = self.last_number;
+        self.sockets
+            .insert(socket, Socket { hosts, lane: dial.lane, is_dead, is_established: false, ids, starts });
+        if self.links.is_proxied || !is_dead {
+            let due = self.time + self.links.delay * if self.links.is_proxied { 0 } else { 2 };
+            self.schedule(due, Event::Arrival { socket, end: DIALER, packet: Packet::Dialled });
+        }
+    }
+
+    fn close(&mut self, number: u64, end: usize) {
+        if self.sockets.get_mut(&number).and_then(|socket| socket.ids[end].take()).is_some() {
+            self.send(number, end, Packet::Closed);
+        }
+    }
+
+    fn send(&mut self, number: u64, from: usize, packet: Packet) {
+        let (socket, links) = (&self.sockets[&number], self.links);
+        if socket.is_dead {
+            return;
+        }
+        let (len, round_trips) = match packet {
+            Packet::Data(len) => (len as u64, 0),
+            // TLS, and the connection that a proxy opens, come before the hello.
+            Packet::Handshake(_) if from == DIALER => {
+                (200, links.tls_round_trips + u32::from(links.is_proxied))
+            }
+            _ => (100, 0),
+        };
+        let idle_at = self.idle_at.entry((socket.hosts[from], socket.hosts[1 - from])).or_default();
+        *idle_at = self.time.max(*idle_at) + Duration::from_micros(len * 1_000_000 / links.bytes_per_second);
+        let due = *idle_at + links.delay * (1 + 2 * round_trips);
+        self.schedule(due, Event::Arrival { socket: number, end: 1 - from, packet });
+    }
+
+    fn schedule(&mut self, due: Duration, event: Event) {
+        self.last_number += 1;
+        self.events.insert((due, self.last_number), event);
+    }
+
+    fn liveness(&self, host: usize) -> Liveness {
+        let host = &self.hosts[host];
+        host.process.as_ref().filter(|_| !host.is_old).map(Connections::liveness).unwrap_or_default()
+    }
+
+    fn deliver(&mut self, number: u64, end: usize, packet: Packet) -> Result<(), String> {
+        let Some(socket) = self.sockets.get(&number) else { return Ok(()) };
+        let (host, peer, lane) = (socket.hosts[end], socket.hosts[1 - end], socket.lane);
+        let is_unread = end == LISTENER && self.is_paused(socket);
+        let is_usable = !socket.is_dead && socket.ids[DIALER].is_some();
+        let is_old = self.hosts[host].is_old;
+        let as_understood = |liveness| if is_old { Liveness::default() } else { liveness };
+        match (packet, socket.ids[end]) {
+            (Packet::Dialled, Some(id)) => {
+                self.send(number, DIALER, Packet::Handshake(self.liveness(host)));
+                self.update(host, |process, now| process.on_dialled(now, id))
+            }
+            (Packet::Handshake(theirs), None) if end == LISTENER && is_usable => {
+                let (mut id, start) = (None, socket.starts[DIALER]);
+                if self.hosts[host].starts == socket.starts[LISTENER] {
+                    self.update(host, |process, now| {
+                        id = Some(process.on_accepted(
+                            now,
+                            MemberId(peer as u64),
+                            lane,
+                            as_understood(theirs),
+                        ));
+                    })?;
+                }
+                self.sockets.entry(number).and_modify(|socket| socket.ids[LISTENER] = id);
+                let reply =
+                    if id.is_some() { Packet::Handshake(self.liveness(host)) } else { Packet::Closed };
+                self.send(number, LISTENER, reply);
+                let has_incarnations = id.is_some() && !is_old && !self.hosts[peer].is_old;
+                if has_incarnations { self.check_replaced(host, peer, start) } else { Ok(()) }
+            }
+            (Packet::Handshake(theirs), Some(id)) if is_usable => {
+                self.sockets.entry(number).and_modify(|socket| socket.is_established = true);
+                self.update(host, |process, now| process.on_established(now, id, as_understood(theirs)))
+            }
+            (Packet::Data(len), Some(id)) if !is_unread => {
+                self.update(host, |process, _| process.on_received(id, len))
+            }
+            (Packet::Closed, Some(id)) => {
+                self.close(number, end);
+                self.update(host, |process, now| process.on_closed(now, id))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that `host` has no established socket with a process of `peer` from before its start `start`.
+    fn check_replaced(&self, host: usize, peer: usize, start: u16) -> Result<(), String> {
+        let is_left = |socket: &&Socket| {
+            let is_old = |end: usize| socket.hosts[1 - end] == peer && socket.starts[1 - end] < start;
+            socket.is_established
+                && (0..2).any(|end| socket.hosts[end] == host && socket.ids[end].is_some() && is_old(end))
+        };
+        match self.sockets.values().find(is_left) {
+            Some(socket) => Err(format!("m{host} kept a connection with an earlier process: {socket:?}")),
+            None => Ok(()),
+        }
+    }
+}
