@@ -67,6 +67,9 @@ pub enum CloseReason {
     /// TLS and the handshake were not complete in time.
     #[error("timed out during the handshake with the peer")]
     HandshakeTimeout,
+    /// The socket was being opened to a last known address, and a slow lookup has since returned others.
+    #[error("the peer's host name has a new address")]
+    Moved,
     /// The peer had promised keepalives, but nothing has arrived.
     #[error("the peer has stopped sending keepalives; it is stalled, or the link to it delivers nothing")]
     Silent,

@@ -5,6 +5,7 @@
 //!     ▲────────────┴─────────────┴─────────────┴──────────────┘ failure
 //! ```
 
+use core::net::SocketAddr;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -65,6 +66,11 @@ pub(super) struct Dialer {
     /// The number of failed attempts. Each moves on to the next URL, and each pass through the URLs moves on
     /// to the next address of their host names.
     failures: usize,
+    /// The name and the last known address that the attempt has dialled without waiting for the lookup.
+    unconfirmed: Option<(String, SocketAddr)>,
+    /// Whether the previous attempt was abandoned because its name had moved. The current one is then left to
+    /// run, because a name may have another address at every lookup.
+    follows_move: bool,
     dial_limit: AdaptiveLimit,
     handshake_limit: AdaptiveLimit,
 }
@@ -80,6 +86,8 @@ impl Dialer {
             backoff: BACKOFF_MIN,
             retries_early: false,
             failures: 0,
+            unconfirmed: None,
+            follows_move: false,
             dial_limit: timeouts.dial_limit(),
             handshake_limit: timeouts.handshake_limit(),
         }
@@ -142,16 +150,29 @@ impl Dialer {
     }
 
     /// Continues an attempt that waits for the lookup of `resolved`. `error` says why that has failed.
+    ///
+    /// An attempt that has stopped waiting is abandoned if the name no longer has the address that it dials.
     pub fn on_resolved(&mut self, now: Instant, resolved: &str, error: Option<&str>, shared: &mut Shared) {
         if matches!(&self.state, State::Resolving { name, .. } if name == resolved) {
             self.end_lookup(now, error, shared);
+        } else if let Some((_, address)) = self.unconfirmed.take_if(|(name, _)| name == resolved)
+            && !shared.names.has_address(resolved, address)
+            && !self.follows_move
+            && let State::Dialling { socket, .. } | State::Handshaking { socket, .. } = self.state
+        {
+            shared.actions.push_back(Action::Close(socket, CloseReason::Moved));
+            self.on_ended(now);
+            self.follows_move = true;
         }
     }
 
     fn end_lookup(&mut self, now: Instant, error: Option<&str>, shared: &mut Shared) {
         let State::Resolving { url, name, .. } = &self.state else { return };
         match shared.names.address(name, self.failures / self.urls.len().max(1)) {
-            Some(address) => self.dial(now, url.clone(), Some(address), error.is_some(), shared),
+            Some(address) => {
+                self.unconfirmed = error.map(|_| (name.clone(), address));
+                self.dial(now, url.clone(), Some(address), error.is_some(), shared);
+            }
             None => self.fail_unresolved(now, error.unwrap_or("the peer's host name has no address"), shared),
         }
     }
@@ -160,7 +181,7 @@ impl Dialer {
         &mut self,
         now: Instant,
         url: String,
-        address: Option<core::net::SocketAddr>,
+        address: Option<SocketAddr>,
         is_stale: bool,
         shared: &mut Shared,
     ) {
@@ -194,6 +215,7 @@ impl Dialer {
 
     /// Records the end of the attempt or of its connection, and schedules the next attempt.
     pub fn on_ended(&mut self, now: Instant) {
+        (self.unconfirmed, self.follows_move) = (None, false);
         match self.state {
             State::Connected { since, .. } if now >= since + STABLE_CONNECTION_MIN => {
                 self.backoff = BACKOFF_MIN;

@@ -53,6 +53,11 @@ impl Names {
         Some(addresses[pass.checked_rem(addresses.len())?])
     }
 
+    /// Returns whether `address` is among the last known addresses of `name`.
+    pub fn has_address(&self, name: &str, address: SocketAddr) -> bool {
+        self.0.get(name).is_some_and(|entry| entry.addresses.contains(&address))
+    }
+
     /// Forgets the names that are neither in use nor being looked up.
     pub fn retain(&mut self, is_in_use: impl Fn(&str) -> bool) {
         self.0.retain(|name, entry| entry.lookup_started_at.is_some() || is_in_use(name));

@@ -208,3 +208,15 @@ fn attempts_rotate_through_all_addresses() {
         assert_eq!(script.resolve("a:1", Ok(vec![six, four]))[0].address, Some(expected));
     }
 }
+
+#[test]
+fn late_lookup_abandons_an_attempt_at_the_old_address_but_not_two_in_a_row() {
+    let (mut script, [four, six]) = (Script::new(&[Some("a:1")]), addresses());
+    script.run(Duration::ZERO);
+    script.resolve("a:1", Ok(vec![four]));
+    for (address, abandoned) in [(six, 2), (four, 0)] {
+        assert_eq!(dials(script.run(SECOND * 3 / 2)).len(), 2);
+        script.connections.on_resolved(script.now, "a:1", Ok(vec![address]));
+        assert_eq!(script.closed(Duration::ZERO, CloseReason::Moved).len(), abandoned);
+    }
+}
