@@ -23,7 +23,7 @@ struct Name {
     lookup_started_at: Option<Instant>,
 }
 
-/// The names that peer URLs contain, and those whose lookup is still in flight. Each has the form `host:port`.
+/// The names that peer URLs contain, and those whose lookup is still in flight, each as `host:port`.
 #[derive(Debug, Default)]
 pub(super) struct Names(BTreeMap<String, Name>);
 

@@ -115,8 +115,8 @@ impl BlockingPool {
         BlockingPool::reserve(kind).await.run(runtime, job).await
     }
 
-    /// Runs `lookup`, which may block for as long as a name server is silent, without making it wait for other
-    /// lookups. The caller must keep at most one lookup of each name in flight.
+    /// Runs `lookup`, which may block for as long as a name server is silent, without making it wait for
+    /// other lookups. The caller must keep at most one lookup of each name in flight.
     ///
     /// If the slots of `kind` are occupied, the lookup gets a thread that ends with it. It waits for a slot
     /// only if no thread can be started.

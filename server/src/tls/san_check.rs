@@ -87,7 +87,7 @@ impl SanChecker {
         Rc::new(SanChecker { runtime, resolve, matches: RefCell::default(), in_flight: RefCell::default() })
     }
 
-    /// Checks `peer` against the names in `dns`. Completes at the first match, or when all lookups have ended.
+    /// Checks `peer` against the names in `dns`. Completes at the first match, or after the last lookup.
     pub async fn check(self: &Rc<Self>, dns: &[String], peer: IpAddr) -> Result<(), SanError> {
         let key = (peer.to_canonical(), dns.to_vec());
         if self.matches.borrow().get(&key).is_some_and(|since| since.elapsed() < CACHE_TTL) {
@@ -241,8 +241,8 @@ mod tests {
         check(&["*.unknown", "d"], &[], Err(error));
     }
 
-    /// Regression test: a peer had to wait for the reverse lookup of its address, and for the lookup of a lost
-    /// member's name that came first in a shared certificate.
+    /// Regression test: a peer had to wait for the reverse lookup of its address, and for the lookup of a
+    /// lost member's name that came first in a shared certificate.
     #[test]
     fn match_waits_for_no_other_lookup_and_is_cached() {
         static STALLED: RwLock<()> = RwLock::new(());

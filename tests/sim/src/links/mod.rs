@@ -1,8 +1,8 @@
 //! Runs the connection state machines of a cluster over slow, distant and proxied links.
 //!
-//! A run has no replicas and no messages, only sockets, name lookups and amounts of data. It alternates between
-//! a fault, after which all running members must connect again, and a burden that is no fault, during which no
-//! connection may be closed.
+//! A run has no replicas and no messages, only sockets, name lookups and amounts of data. It alternates
+//! between a fault, after which all running members must connect again, and a burden that is no fault, during
+//! which no connection may be closed.
 
 mod network;
 
@@ -153,7 +153,7 @@ impl Scenario<'_> {
         }
     }
 
-    /// Runs until every running member has both lanes to every other. That may take `extra` longer than usual.
+    /// Runs until every running member has both lanes to every other. That may take `extra` longer.
     fn wait_until_connected(&mut self, extra: Duration) -> Result<(), String> {
         let deadline = self.network.time + extra + CONNECT_TIMEOUTS_MAX * self.election_timeout;
         let running = self.network.hosts.iter().filter(|host| host.process.is_some()).count();
