@@ -11,9 +11,9 @@ use sim::directed::{self, Progress, Scenario};
 use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
-use sim::trace::abbreviate;
+use sim::trace::{Trace, abbreviate};
 use sim::world::{RunError, World};
-use sim::{catch_up, fairness, faults, operator};
+use sim::{catch_up, fairness, faults, links, operator};
 
 /// The single-member seeds that are run when no option is given.
 const DEFAULT_SEEDS: Range<u64> = 0..200;
@@ -79,6 +79,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     fairness: Option<SeedSelection>,
 
+    /// Run seeds of peer connections over slow, distant and proxied links, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    links: Option<SeedSelection>,
+
     /// Run every directed scenario with a range of seeds, or run one scenario and print its trace
     #[arg(long, value_name = "A..B|NAME:N", value_parser = parse_directed_selection)]
     directed: Option<DirectedSelection>,
@@ -95,7 +101,7 @@ struct Args {
     bugs: Option<Option<String>>,
 }
 
-/// The value of `--cluster`, `--disk-faults`, `--recovery`, `--operator` or `--fairness`.
+/// The value of `--cluster`, `--disk-faults`, `--recovery`, `--operator`, `--fairness` or `--links`.
 #[derive(Clone, Debug)]
 enum SeedSelection {
     /// Run this seed once and print its trace.
@@ -137,6 +143,10 @@ fn main() -> ExitCode {
         }
         Args { fairness: Some(SeedSelection::Many(seeds)), .. } => {
             run_once_each("fairness", seeds, fairness::run)
+        }
+        Args { links: Some(SeedSelection::One(seed)), .. } => print_links_trace(seed),
+        Args { links: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("links", seeds, |seed| links::run(seed, &mut Trace::default()))
         }
         Args { directed: Some(DirectedSelection::One(scenario, seed)), .. } => {
             print_trace(directed::world(seed), seed, |world| {
@@ -303,8 +313,18 @@ fn run_operators(seeds: Range<u64>) -> bool {
     failed == 0
 }
 
+/// Runs one links seed and prints its trace and any failure. Returns whether it passed.
+fn print_links_trace(seed: u64) -> bool {
+    let mut trace = Trace::default();
+    trace.lines = Some(Vec::new());
+    let outcome = links::run(seed, &mut trace);
+    trace.lines.iter().flatten().for_each(|line| print!("{line}"));
+    println!("trace {:016x}", trace.hash());
+    outcome.map_err(|error| println!("links {seed}: {error}")).is_ok()
+}
+
 /// Runs each seed once, and prints the failures. Returns whether all runs passed.
-fn run_once_each(label: &str, seeds: Range<u64>, run: fn(u64) -> Result<RunReport, String>) -> bool {
+fn run_once_each<T: Send>(label: &str, seeds: Range<u64>, run: fn(u64) -> Result<T, String>) -> bool {
     let (start, mut failed) = (Instant::now(), 0);
     run_all(seeds.clone(), run, |seed, result| {
         if let Err(error) = result {
