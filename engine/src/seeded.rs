@@ -108,6 +108,10 @@ raft::seeded_bugs! {
     SnapshotWithoutLeases,
     /// A Raft snapshot omits the users and roles.
     SnapshotWithoutUsers,
+    /// A read from the WAL for a follower returns entries that a truncation has replaced.
+    ReadReplacedEntries,
+    /// Entries from the WAL are sent to a follower without verifying the checksum of their block.
+    SendUnverifiedEntries,
     /// The WAL records the term but not the vote.
     VoteNotWritten,
     /// A received snapshot is committed before its mark is durable in the WAL.

@@ -50,11 +50,11 @@ pub struct Config {
     /// The limit on the bytes in unacknowledged `Append` messages per follower. One message may cross the
     /// limit. The value must not be zero.
     pub inflight_bytes_max: u64,
-    /// The maximum number of entries before the compaction point that stay in memory for slow followers. etcd
-    /// calls these snapshot catch-up entries.
+    /// The maximum number of entries before the compaction point that stay in the log for slow followers.
+    /// etcd calls these snapshot catch-up entries.
     pub kept_entries_max: u64,
-    /// The maximum total size of the entries retained under `kept_entries_max`, in bytes.
-    pub kept_bytes_max: u64,
+    /// The size of the newest entries that [`Raft::evict`](crate::Raft::evict) leaves in memory, in bytes.
+    pub memory_bytes: u64,
 }
 
 /// The reason why a [`Config`] is invalid.
@@ -92,7 +92,7 @@ impl Config {
             inflight_count_max: 512,
             inflight_bytes_max: 16 << 20,
             kept_entries_max: 5_000,
-            kept_bytes_max: 64 << 20,
+            memory_bytes: 2 << 20,
         }
     }
 

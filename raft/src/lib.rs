@@ -29,8 +29,10 @@
 //!    [`applied`](Raft::applied).
 //! 5. **Read.** [`poll_read`](Raft::poll_read) confirms batches of linearizable reads. Serve them once the
 //!    returned index has been applied.
-//! 6. **Compact.** [`compact`](Raft::compact) discards applied entries from memory. A follower that still
+//! 6. **Compact.** [`compact`](Raft::compact) discards applied entries from the log. A follower that still
 //!    needs them is reported by [`poll_snapshot_request`](Raft::poll_snapshot_request).
+//! 7. **Evict.** Optionally, [`evict`](Raft::evict) drops applied entries from memory but keeps them in the
+//!    log. [`poll_entry_read`](Raft::poll_entry_read) asks for them when a follower needs them.
 //!
 //! [`Config`] holds the limits on memory use. A proposal that exceeds them is rejected with
 //! [`ProposeError::TooManyRequests`], and no input makes an output grow without a bound.
@@ -97,6 +99,7 @@
 //! | `config`, `restore` | the settings and the stored state from which a member starts |
 //! | `raft`, `step` | the [`Raft`] type, and the dispatch of incoming messages |
 //! | `election`, `propose`, `replicate`, `confchange`, `read_index` | the protocol rules |
+//! | `evicted` | entries that are only in the WAL, and their reads for lagging followers |
 //! | `recovery` | the state of a member that has lost acknowledged data |
 //! | `log`, `progress`, `inflights`, `quorum`, `random` | the data structures that the rules use |
 //! | `outbox`, `status` | pending outputs, and diagnostics |
@@ -111,6 +114,7 @@ mod cases;
 mod confchange;
 mod config;
 mod election;
+mod evicted;
 mod inflights;
 mod log;
 mod lost_state;
@@ -133,6 +137,7 @@ mod types;
 pub use crate::confchange::{ConfChange, ConfChangeError, ConfChangeOp, MalformedConfChange};
 pub use crate::config::{Config, ConfigError};
 pub use crate::election::TransferError;
+pub use crate::evicted::EntryRead;
 pub use crate::message::{AppendOutcome, Message, Payload};
 pub use crate::outbox::Append;
 pub use crate::progress::ProgressState;

@@ -1,14 +1,16 @@
-//! The in-memory Raft log. It holds the entries that have not been compacted, and tracks which of them are
-//! durable, committed and applied.
+//! The Raft log. It knows the entries that have not been compacted, holds the newest of them in memory, and
+//! tracks which of them are durable, committed and applied.
 //!
 //! ```text
-//!   boundary   first                                                      last
-//!      |         |                                                          |
-//!   ---o---------[====================================================------]
-//!                   applied <= applying <= commit <= last     stable <= last
+//!   boundary   first    evicted                                           last
+//!      |         |         |                                                |
+//!   ---o---------[.........==========================================-------]
+//!          evicted <= applied <= applying <= commit <= last     stable <= last
 //! ```
-//! - `boundary` is the index and term of the entry just before the first one in memory. That is enough for
-//!   the consistency check on `Append` messages (thesis §5.1).
+//! - `boundary` is the index and term of the entry just before the first one. That is enough for the
+//!   consistency check on `Append` messages (thesis §5.1).
+//! - `evicted` is the entry just before the first one in memory. The log knows only the terms of the entries
+//!   up to it. Their data is in the WAL, from which the `evicted` module has it read.
 //! - `stable` is the last index up to which the current contents of the log are durable on this member. It is
 //!   independent of `commit`, because the other members can commit an entry that this member is still writing
 //!   (thesis §10.2.1).
@@ -32,7 +34,13 @@ use crate::types::{Entry, EntryKind, LogIndex, LogPosition, Term};
 #[derive(Debug)]
 pub(crate) struct RaftLog {
     boundary: (LogIndex, Term),
+    evicted: (LogIndex, Term),
+    /// The evicted entries whose term differs from that of the entry before them, in log order.
+    evicted_terms: VecDeque<(LogIndex, Term)>,
+    /// The entries after `evicted`.
     entries: VecDeque<Entry>,
+    /// The total size of `entries`, in bytes.
+    memory_bytes: u64,
     writes: VecDeque<InflightWrite>,
     stable: LogIndex,
     commit: LogIndex,
@@ -58,6 +66,9 @@ impl RaftLog {
     ) -> Self {
         let mut log = Self {
             boundary,
+            evicted: boundary,
+            evicted_terms: VecDeque::new(),
+            memory_bytes: entries.iter().map(entry_bytes).sum(),
             entries: entries.into(),
             writes: VecDeque::new(),
             stable: LogIndex(0),
@@ -75,11 +86,20 @@ impl RaftLog {
     }
 
     pub(crate) fn last_index(&self) -> LogIndex {
-        LogIndex(self.boundary.0.0 + self.entries.len() as u64)
+        LogIndex(self.evicted.0.0 + self.entries.len() as u64)
+    }
+
+    /// Returns the index of the entry just before the first one in memory.
+    pub(crate) fn evicted(&self) -> LogIndex {
+        self.evicted.0
+    }
+
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
     }
 
     pub(crate) fn last_term(&self) -> Term {
-        self.entries.back().map_or(self.boundary.1, |entry| entry.term)
+        self.entries.back().map_or(self.evicted.1, |entry| entry.term)
     }
 
     pub(crate) fn stable(&self) -> LogIndex {
@@ -102,11 +122,19 @@ impl RaftLog {
     /// Returns the term of the entry at `index`, or `None` if the index is before the boundary or after the
     /// last entry.
     pub(crate) fn term(&self, index: LogIndex) -> Option<Term> {
-        if index == self.boundary.0 {
-            Some(self.boundary.1)
-        } else {
-            self.entry(index).map(|entry| entry.term)
+        match index.0.checked_sub(self.evicted.0.next().0) {
+            Some(offset) => self.entries.get(usize::try_from(offset).ok()?).map(|entry| entry.term),
+            None if index == self.evicted.0 => Some(self.evicted.1),
+            None => self.evicted_term(index),
         }
+    }
+
+    /// Returns the term of the entry at `index`, which is not in memory.
+    #[cold]
+    fn evicted_term(&self, index: LogIndex) -> Option<Term> {
+        let changes = self.evicted_terms.partition_point(|(first, _)| *first <= index);
+        let (first, term) = changes.checked_sub(1).map_or(self.boundary, |nth| self.evicted_terms[nth]);
+        (first <= index).then_some(term)
     }
 
     pub(crate) fn matches(&self, index: LogIndex, term: Term) -> bool {
@@ -121,22 +149,16 @@ impl RaftLog {
 
     /// Returns the entries in the inclusive range `[from, to]` that are in memory.
     pub(crate) fn range(&self, from: LogIndex, to: LogIndex) -> impl Iterator<Item = &Entry> {
-        let skip = from.0.saturating_sub(self.first_index().0) as usize;
-        let end = to.since(self.boundary.0) as usize;
+        let skip = from.since(self.evicted.0.next()) as usize;
+        let end = to.since(self.evicted.0) as usize;
         self.entries.range(skip.min(end).min(self.entries.len())..end.min(self.entries.len()))
     }
 
     /// Returns the entries in `[from, to]`, stopping before their size exceeds `bytes_max`. The first entry
     /// is included regardless of its size.
     pub(crate) fn batch(&self, from: LogIndex, to: LogIndex, bytes_max: u64) -> Vec<Entry> {
-        let mut bytes = 0;
-        let fits = |entry: &&Entry| {
-            let first = bytes == 0;
-            bytes += entry_bytes(entry);
-            first || bytes <= bytes_max
-        };
         // Counting first lets the vector be allocated once.
-        let count = self.range(from, to).take_while(fits).count();
+        let count = count_within(self.range(from, to), bytes_max);
         self.range(from, to).take(count).cloned().collect()
     }
 
@@ -148,7 +170,9 @@ impl RaftLog {
             self.last_term()
         );
         let index = self.last_index().next();
-        self.entries.push_back(Entry { term, index, kind, data });
+        let entry = Entry { term, index, kind, data };
+        self.memory_bytes += entry_bytes(&entry);
+        self.entries.push_back(entry);
         self.entries.back().expect("an entry was just appended")
     }
 
@@ -177,7 +201,8 @@ impl RaftLog {
     /// Removes the entry at `from` and all later entries. The writes in flight no longer cover those indexes.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         assert!(from > self.commit, "cannot truncate at {from}: entries up to {} are committed", self.commit);
-        self.entries.truncate(from.prev().since(self.boundary.0) as usize);
+        self.memory_bytes -= self.range(from, self.last_index()).map(entry_bytes).sum::<u64>();
+        self.entries.truncate(from.prev().since(self.evicted.0) as usize);
         self.stable = self.stable.min(from.prev());
         for write in &mut self.writes {
             write.last = write.last.min(from.prev());
@@ -256,27 +281,40 @@ impl RaftLog {
         self.applied = index;
     }
 
-    /// Discards applied entries up to `upto`, but retains the last `keep_entries` of them, or fewer if they
-    /// would exceed `keep_bytes`.
-    pub(crate) fn compact(&mut self, upto: LogIndex, keep_entries: u64, keep_bytes: u64) {
-        let upto = upto.min(self.applied);
-        let mut keep = 0;
-        let mut bytes = 0;
-        let candidates = upto.since(self.boundary.0) as usize;
-        for entry in self.entries.range(..candidates).rev() {
-            bytes += entry_bytes(entry);
-            if keep == keep_entries || bytes > keep_bytes {
-                break;
+    /// Drops entries from memory while it holds more than `bytes_max` bytes. Entries stay if they are after
+    /// `upto`, unapplied or not durable.
+    pub(crate) fn evict(&mut self, upto: LogIndex, bytes_max: u64) {
+        let upto = upto.min(self.applied).min(self.stable);
+        while self.memory_bytes > bytes_max
+            && let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= upto)
+        {
+            if entry.term != self.evicted.1 {
+                self.evicted_terms.push_back((entry.index, entry.term));
             }
-            keep += 1;
+            self.evicted = (entry.index, entry.term);
+            self.memory_bytes -= entry_bytes(&entry);
         }
-        let dropped = candidates - keep as usize;
-        if dropped == 0 {
+        // A restart or a burst may have needed room for far more entries.
+        let capacity = CAPACITY_RETAINED.max(2 * self.entries.len());
+        if self.entries.capacity() > 2 * capacity {
+            self.entries.shrink_to(capacity);
+        }
+    }
+
+    /// Discards the applied entries up to `upto`.
+    pub(crate) fn compact(&mut self, upto: LogIndex) {
+        let upto = upto.min(self.applied);
+        if upto <= self.boundary.0 {
             return;
         }
-        let last = &self.entries[dropped - 1];
-        self.boundary = (last.index, last.term);
-        self.entries.drain(..dropped);
+        self.boundary = (upto, self.term(upto).expect("applied entries are in the log"));
+        while self.evicted_terms.pop_front_if(|(first, _)| *first <= upto).is_some() {}
+        if upto > self.evicted.0 {
+            let count = upto.since(self.evicted.0) as usize;
+            self.memory_bytes -= self.entries.range(..count).map(entry_bytes).sum::<u64>();
+            self.entries.drain(..count);
+            self.evicted = self.boundary;
+        }
         self.check_order();
     }
 
@@ -292,7 +330,8 @@ impl RaftLog {
             self.commit
         );
         self.entries.clear();
-        self.boundary = boundary;
+        self.evicted_terms.clear();
+        (self.boundary, self.evicted, self.memory_bytes) = (boundary, boundary, 0);
         self.commit = boundary.0;
         self.applying = boundary.0;
         // Earlier writes belong to the discarded log. The boundary becomes stable when the write that carries
@@ -300,11 +339,6 @@ impl RaftLog {
         self.stable = LogIndex(0);
         self.writes.clear();
         self.writes.push_back(InflightWrite { position, last: boundary.0 });
-    }
-
-    fn entry(&self, index: LogIndex) -> Option<&Entry> {
-        let offset = index.0.checked_sub(self.first_index().0)?;
-        self.entries.get(usize::try_from(offset).ok()?)
     }
 
     fn check_order(&self) {
@@ -324,6 +358,18 @@ impl RaftLog {
     }
 }
 
+/// Returns how many of the leading `entries` fit in `bytes_max` bytes. The first one counts regardless of its
+/// size.
+pub(crate) fn count_within<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: u64) -> usize {
+    let mut bytes = 0;
+    let fits = |entry: &&Entry| {
+        let first = bytes == 0;
+        bytes += entry_bytes(entry);
+        first || bytes <= bytes_max
+    };
+    entries.take_while(fits).count()
+}
+
 /// Returns the size of an entry for the purpose of byte limits. It includes a fixed overhead, so that empty
 /// entries also count.
 pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
@@ -332,6 +378,9 @@ pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
 
 /// The approximate size of an entry's term, index and kind in a message or a WAL frame.
 const ENTRY_OVERHEAD_BYTES: u64 = 24;
+
+/// The number of entries for which the log keeps its memory however few it holds.
+const CAPACITY_RETAINED: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -362,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn term_is_known_only_for_the_boundary_and_entries_in_memory() {
+    fn term_is_known_only_from_the_boundary_to_the_last_entry() {
         let log = log(5, &[1, 2, 2]);
         let check = |index: u64, expected: Option<u64>| {
             assert_eq!(log.term(LogIndex(index)), expected.map(Term), "{index}");
@@ -470,25 +519,47 @@ mod tests {
         assert_eq!((log.applied(), log.applying), (LogIndex(2), LogIndex(3)));
     }
 
+    /// Returns a log of six entries of 34 bytes, of which four are applied.
+    fn applied_log() -> RaftLog {
+        let mut log = log(0, &[1, 1, 2, 3, 3, 3]);
+        log.commit_to(LogIndex(5));
+        log.next_committed(u64::MAX);
+        log.applied_to(LogIndex(4));
+        log
+    }
+
     #[test]
-    fn compaction_retains_catch_up_entries_within_the_limits() {
-        let check = |upto: u64, keep: u64, keep_bytes: u64, first: u64| {
-            let mut log = log(0, &[1, 1, 1, 2, 2, 2]);
-            log.commit_to(LogIndex(5));
-            log.next_committed(u64::MAX);
-            log.applied_to(LogIndex(4));
-            log.compact(LogIndex(upto), keep, keep_bytes);
-            assert_eq!(log.first_index(), LogIndex(first), "{upto} {keep} {keep_bytes}");
-            assert_eq!(log.last_index(), LogIndex(6));
-        };
-        check(4, 0, 1_000, 5);
-        check(9, 0, 1_000, 5);
-        check(4, 1, 1_000, 4);
-        check(4, 3, 70, 3);
-        check(4, 3, 68, 3);
-        check(4, 3, 67, 4);
-        check(4, 9, 1_000, 1);
-        check(0, 0, 0, 1);
+    fn eviction_and_compaction_keep_unapplied_entries_and_every_later_term() {
+        let whole = applied_log();
+        for (evicted, compacted) in (0..7).flat_map(|evicted| (0..7).map(move |upto| (evicted, upto))) {
+            let mut log = applied_log();
+            log.evict(LogIndex(evicted), 0);
+            log.compact(LogIndex(compacted));
+            let (boundary, dropped) = (compacted.min(4), compacted.max(evicted).min(4));
+            assert_eq!((log.first_index().prev().0, log.evicted().0), (boundary, dropped));
+            assert_eq!((log.last_index(), log.memory_bytes()), (LogIndex(6), 34 * (6 - dropped)));
+            for index in (0..8).map(LogIndex) {
+                let expected = whole.term(index).filter(|_| index.0 >= boundary);
+                assert_eq!(log.term(index), expected, "entry {index} after {evicted} and {compacted}");
+            }
+        }
+    }
+
+    #[test]
+    fn eviction_stops_at_the_byte_limit_and_at_an_entry_that_is_not_durable() {
+        let mut log = applied_log();
+        log.evict(LogIndex(6), 4 * 34);
+        assert_eq!(log.evicted(), LogIndex(2));
+        append(&mut log, 1, &[3, 3]);
+        log.truncate(LogIndex(8));
+        log.commit_to(LogIndex(7));
+        log.next_committed(u64::MAX);
+        log.applied_to(LogIndex(7));
+        log.evict(LogIndex(7), 0);
+        assert_eq!(log.evicted(), LogIndex(6));
+        log.persisted(LogPosition(1));
+        log.evict(LogIndex(7), 0);
+        assert_eq!((log.last_index(), log.last_term(), log.memory_bytes()), (LogIndex(7), Term(3), 0));
     }
 
     #[test]

@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::config::Config;
+use crate::evicted::EntryReads;
 use crate::log::RaftLog;
 use crate::lost_state::LostState;
 use crate::message::{Message, Payload};
@@ -40,6 +41,7 @@ pub struct Raft {
     pub(crate) role: Role,
     pub(crate) leader: Option<MemberId>,
     pub(crate) log: RaftLog,
+    pub(crate) entry_reads: EntryReads,
     pub(crate) conf: ConfState,
     /// The replication state of every other member. The values are meaningful only on the leader.
     pub(crate) peers: BTreeMap<MemberId, Progress>,
@@ -103,12 +105,6 @@ pub(crate) struct LeaderTransfer {
     pub(crate) forwarded: Vec<Vec<Bytes>>,
 }
 
-/// The maximum number of entries retained for a follower that is receiving a snapshot.
-const SNAPSHOT_CATCH_UP_ENTRIES_MAX: u64 = 1_000_000;
-
-/// The maximum total size of the entries retained for a follower that is receiving a snapshot.
-const SNAPSHOT_CATCH_UP_BYTES_MAX: u64 = 256 << 20;
-
 impl Raft {
     /// Creates a member from the state that was read from its disk. The member starts as a follower.
     ///
@@ -131,6 +127,7 @@ impl Raft {
             role: Role::Follower,
             leader: None,
             log: RaftLog::new((boundary_index, boundary_term), entries, commit, applied),
+            entry_reads: EntryReads::default(),
             conf: conf_state,
             peers: BTreeMap::new(),
             votes: BTreeMap::new(),
@@ -198,6 +195,7 @@ impl Raft {
         }
         self.hand_over_without_state();
         self.request_terms();
+        self.drop_unused_entries();
     }
 
     /// Reports that every [`Append`] up to and including `position` is durable.
@@ -242,24 +240,22 @@ impl Raft {
         }
     }
 
-    /// Discards applied entries up to `upto` from memory. The caller must be able to send a snapshot that
+    /// Discards applied entries up to `upto` from the log. The caller must be able to send a snapshot that
     /// covers them.
     ///
-    /// The newest of these entries are retained for slow followers, up to [`Config::kept_entries_max`] and
-    /// [`Config::kept_bytes_max`]. None are retained if the cluster has no other member.
+    /// The newest of these entries are retained for slow followers, up to [`Config::kept_entries_max`]. None
+    /// are retained if the cluster has no other member.
     pub fn compact(&mut self, upto: LogIndex) {
-        let keep = if self.peers.is_empty() { 0 } else { self.config.kept_entries_max };
-        self.log.compact(upto, keep, self.config.kept_bytes_max);
+        self.compact_retaining(upto, upto);
     }
 
-    /// Works like [`compact`](Self::compact), but also retains the entries after `index`, where a snapshot
-    /// that a follower is receiving ends.
+    /// Works like [`compact`](Self::compact), but also retains all entries after `index`.
     ///
-    /// Without those entries, the follower would need another snapshot as soon as it had installed this one,
-    /// and might never catch up. At most 1,000,000 entries or 256 MiB are retained for this purpose.
-    pub fn compact_during_snapshot(&mut self, upto: LogIndex, index: LogIndex) {
-        let needed = upto.since(index.min(upto)).min(SNAPSHOT_CATCH_UP_ENTRIES_MAX);
-        self.log.compact(upto, needed.max(self.config.kept_entries_max), SNAPSHOT_CATCH_UP_BYTES_MAX);
+    /// A follower that is receiving a snapshot needs the entries after it. Without them, the follower would
+    /// need another snapshot as soon as it had installed this one, and might never catch up.
+    pub fn compact_retaining(&mut self, upto: LogIndex, index: LogIndex) {
+        let keep = if self.peers.is_empty() { 0 } else { self.config.kept_entries_max };
+        self.log.compact(LogIndex(upto.min(self.log.applied()).0.saturating_sub(keep)).min(index));
     }
 
     /// Returns the next write for the WAL, if there is one. Writes must be carried out in order, and several
@@ -369,7 +365,7 @@ impl Raft {
         self.log.first_index()
     }
 
-    /// Returns the term of the entry at `index`, or `None` unless that entry is in memory or is the last
+    /// Returns the term of the entry at `index`, or `None` unless that entry is in the log or is the last
     /// compacted one.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term(index)

@@ -99,7 +99,11 @@ impl Raft {
             self.outbox.request_snapshot(to);
             return false;
         };
-        let entries = next_entries(&self.log, progress, self.config.append_bytes_max);
+        let entries = if progress.next <= self.log.evicted() {
+            self.entry_reads.take_batch(to, progress, &self.log, self.config.append_bytes_max)
+        } else {
+            next_entries(&self.log, progress, self.config.append_bytes_max)
+        };
         if entries.is_empty() && !send_if_empty {
             return false;
         }

@@ -28,7 +28,8 @@ const LOCK: &str = "/v3lockpb.Lock/Lock";
 const REOPENED: &str = "reopened the store";
 
 /// Keeps the Raft log short, so that a follower that was paused needs a snapshot.
-const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=20", "--snapshot-catchup-entries=5"];
+const SHORT_LOG: [&str; 3] =
+    ["--kontiki-checkpoint-entries=20", "--snapshot-catchup-entries=5", "--kontiki-catch-up-wal-bytes=0"];
 
 /// The size of the values that fill the socket buffers and the leader's window for the paused follower.
 const FILLER_BYTES: usize = 64 << 10;

@@ -284,6 +284,8 @@ impl fmt::Display for Op {
 pub enum Owner {
     /// The WAL writer.
     Wal,
+    /// The reader that fetches entries from the WAL for lagging followers.
+    WalReader,
     /// The history, which stores the versions of keys.
     History,
     /// A checkpoint of the index.

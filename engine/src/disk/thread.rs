@@ -7,8 +7,8 @@
 //! as in a database's group commit.
 //!
 //! Writes bypass the page cache if the file system supports direct I/O. Otherwise a failed sync can leave
-//! unwritten pages in the cache that are marked clean. This process does not rely on them: it never reads
-//! back the WAL that it wrote, and after the first failure the thread performs no further writes or syncs.
+//! unwritten pages in the cache that are marked clean. This process does not rely on them: it reads back only
+//! blocks that are durable, and after the first failure the thread performs no further writes or syncs.
 #![allow(clippy::disallowed_methods, reason = "this I/O backend opens WAL files and runs its own thread")]
 
 use std::collections::{BTreeMap, BTreeSet};

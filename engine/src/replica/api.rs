@@ -10,7 +10,8 @@ use raft::{MemberId, Raft};
 use super::lease::Authority;
 use super::view::MemberStatus;
 use super::{
-    CallId, Direction, EndedTransfer, Event, NoOtherVoter, Notice, Replica, ScrubStatus, TokenLookup, Urgency,
+    CallId, CatchUpStats, Direction, EndedTransfer, Event, NoOtherVoter, Notice, Replica, ScrubStatus,
+    TokenLookup, Urgency,
 };
 use crate::auth::Auth;
 use crate::error::ApiError;
@@ -165,6 +166,17 @@ impl Replica {
         self.snapshot_receiver.set_free_bytes(free_bytes);
     }
 
+    /// Reports the free space on the disk of the WAL, in bytes. It limits how much of the WAL is kept for
+    /// lagging followers. `None` means that the space is unknown or unlimited. The driver calls this regularly.
+    pub fn report_free_wal_space(&mut self, free_bytes: Option<u64>) {
+        self.wal_retention.set_free_bytes(free_bytes);
+    }
+
+    /// Returns how much of the Raft log is in memory, and how much WAL is kept and read for followers.
+    pub fn catch_up_stats(&self) -> CatchUpStats {
+        self.wal_reader.stats(&self.raft, self.log.wal())
+    }
+
     /// Returns the direction and the other member's ID of each snapshot transfer in progress.
     pub fn snapshot_transfers(&self) -> impl Iterator<Item = (Direction, MemberId)> {
         let sends = self.snapshot_sender.recipients().map(|to| (Direction::Send, to));
@@ -240,7 +252,9 @@ impl Replica {
     /// Returns the next event that the driver should log. The driver drains this after
     /// [`Replica::handle_timeout`].
     pub fn poll_notice(&mut self) -> Option<Notice> {
-        self.cluster.recovery.poll_notice()
+        (self.cluster.recovery.poll_notice())
+            .or_else(|| self.wal_reader.poll_notice())
+            .or_else(|| self.wal_retention.poll_notice())
     }
 
     /// Returns how many followers are recovering from data loss. It is zero unless this member is the leader.

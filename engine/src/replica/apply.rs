@@ -419,6 +419,8 @@ impl Replica {
         if self.raft.conf_state().members().count() == 1 {
             // No peer needs these entries, and after a crash they are read from the WAL.
             self.raft.compact(LogIndex(published.index));
+        } else {
+            self.raft.evict(LogIndex(self.log.wal().freed_index()));
         }
         // This member has checked its own requests against its quota, but not those of other members. Writes
         // that are replayed at startup were checked when they were first applied.

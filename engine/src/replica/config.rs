@@ -71,6 +71,10 @@ pub struct Config {
     pub response_bytes_max: usize,
     /// The configuration of the WAL.
     pub wal: wal::Config,
+    /// Maximum size of the WAL segments that are kept only so that followers can catch up, in bytes. Less is
+    /// kept if the disk is short of space. With zero, the leader does not wait for a lagging follower before
+    /// it compacts the Raft log.
+    pub catch_up_wal_bytes: u64,
     /// The configuration of the history files.
     pub history: history::Config,
     /// Maximum bytes of history that may wait to be written. Above this limit, proposing and applying pause.
@@ -131,6 +135,7 @@ impl Config {
             scheduling: Policy::DEFAULT,
             response_bytes_max: 128 << 20,
             wal: wal::Config::default(),
+            catch_up_wal_bytes: 2 << 30,
             history: history::Config::default(),
             history_unwritten_max: 64 << 20,
             index_limits: pager::Limits::default(),

@@ -35,6 +35,9 @@ impl Replica {
         if self.snapshot_receiver.is_installing() {
             return None;
         }
+        if let Some((token, op)) = self.wal_reader.poll_disk(&mut self.raft, self.log.wal()) {
+            return Some(Work::Disk(token, op));
+        }
         if !self.is_quarantined()
             && let Some((token, op)) = self.maintenance.scrubber.poll_disk()
         {
@@ -78,6 +81,7 @@ impl Replica {
                 self.log.wal_mut().on_completed(token, outcome).map_err(Fatal::Wal)?;
                 self.raft.persisted(self.snapshot_receiver.limit_persisted(self.log.durable()));
             }
+            Owner::WalReader => self.wal_reader.on_disk(token, outcome, &mut self.raft),
             Owner::History => {
                 let loaded = self.store.history_mut().on_completed(token, outcome).map_err(Fatal::History)?;
                 if let Some(part) = loaded {
@@ -150,11 +154,8 @@ impl Replica {
             return Ok(());
         }
         self.log.wal_mut().release(applied.index, self.maintenance.reserve.is_space_scarce());
-        let applied = LogIndex(applied.index);
-        match self.snapshot_sender.retain_log_after(self.next_tick, |member| self.raft.matched(member)) {
-            Some(index) => self.raft.compact_during_snapshot(applied, index),
-            None => self.raft.compact(applied),
-        }
+        self.wal_retention.on_checkpoint(LogIndex(applied.index));
+        self.trim_log(self.next_tick - self.config.heartbeat);
         Ok(())
     }
 

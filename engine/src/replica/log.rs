@@ -3,7 +3,7 @@
 //! Raft numbers its appends with a [`LogPosition`], which is unrelated to entry indexes and restarts with the
 //! process. The WAL reports the position up to which it is durable, and the replica passes that back to Raft.
 
-use raft::{LogPosition, MemberId, Raft};
+use raft::{LogIndex, LogPosition, MemberId, Raft, Term};
 
 use crate::checkpoint_meta::{self, IndexedConfState};
 use crate::seeded::{self, Bug};
@@ -22,7 +22,9 @@ pub struct RaftLog {
 
 impl RaftLog {
     /// Wraps a newly opened WAL whose newest hard state is `hard_state`.
-    pub fn new(wal: wal::Writer, hard_state: &wal::HardState) -> RaftLog {
+    pub fn new(mut wal: wal::Writer, hard_state: &wal::HardState) -> RaftLog {
+        // No segment may be freed before Raft has been told.
+        wal.keep_after(0, u64::MAX);
         let term_and_vote = (hard_state.term, hard_state.vote);
         RaftLog { wal, position: LogPosition(0), term_and_vote, appended_bytes: 0 }
     }
@@ -125,6 +127,16 @@ impl RaftLog {
     pub fn append_stop(&mut self) {
         self.wal.push_shutdown(self.position.0);
     }
+}
+
+/// Converts an entry of the WAL to one of Raft. Returns `None` if its kind is unknown.
+pub fn raft_entry(entry: wal::Entry) -> Option<raft::Entry> {
+    let kind = match entry.kind {
+        checkpoint_meta::NORMAL => raft::EntryKind::Normal,
+        checkpoint_meta::CONF_CHANGE => raft::EntryKind::ConfChange,
+        _ => return None,
+    };
+    Some(raft::Entry { term: Term(entry.term), index: LogIndex(entry.index), kind, data: entry.data })
 }
 
 fn wal_entry(entry: raft::Entry) -> wal::Entry {

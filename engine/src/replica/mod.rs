@@ -38,6 +38,7 @@
 //! | `propose`, `apply`, `read_index` | the paths of writes and reads |
 //! | `api` | public methods that only delegate to a component |
 //! | `log` | translation of Raft's appends into WAL records |
+//! | `catch_up` | reading and keeping of the WAL for lagging followers |
 //! | `cache_miss` | loading of data that is not in memory, and the calls that wait for it |
 //! | `cluster` | membership changes, peer liveness and leadership |
 //! | [`handshake`] | the checks of a peer's founding and version |
@@ -58,6 +59,7 @@
 mod api;
 mod apply;
 mod cache_miss;
+mod catch_up;
 mod cluster;
 mod config;
 mod event;
@@ -93,6 +95,7 @@ use crate::seeded::{self, Bug};
 use crate::types::Revision;
 use apply::ApplyQueue;
 use cache_miss::CacheLoader;
+use catch_up::{WalReader, WalRetention};
 use cluster::Cluster;
 use cluster::disk_stall::DiskStatus;
 use event::EventQueue;
@@ -115,6 +118,7 @@ use view::ViewPublisher;
 pub use crate::auth::tokens::TokenLookup;
 pub use crate::caller::{CallId, Caller, InternalCall};
 pub use apply::AppliedCommand;
+pub use catch_up::CatchUpStats;
 pub use cluster::recovery::{NoOtherVoter, Notice};
 pub use config::Config;
 pub use event::{Event, Fatal, Work};
@@ -136,6 +140,8 @@ pub struct Replica {
     config: Config,
     raft: Raft,
     log: RaftLog,
+    wal_reader: WalReader,
+    wal_retention: WalRetention,
     store: WritableStore,
     loader: CacheLoader,
     proposals: Proposals,
@@ -309,6 +315,7 @@ impl Replica {
         self.reads.expire(now, &mut self.events);
         self.check_disk_stall(now);
         self.handle_disk_full(now);
+        self.trim_log(now);
         let lease_timer = self.leases.handle_timeout(now, &mut self.events);
         let wal_timer = self.log.wal_mut().poll_timer(now);
         let wakeup = if let Wakeup::At(at) = self.next_wakeup() { Some(at.max(now)) } else { None };
@@ -556,6 +563,17 @@ impl Replica {
         }
         self.maintenance.checkpointer.check_durability(self.log.durable(), &self.store);
         Ok(())
+    }
+
+    /// Compacts the Raft log and frees WAL segments, except for what followers and snapshot transfers need.
+    fn trim_log(&mut self, now: Instant) {
+        let is_space_scarce = self.maintenance.reserve.is_space_scarce() || self.is_disk_full();
+        let Replica { wal_retention, snapshot_sender, raft, cluster, log, .. } = self;
+        let needed = [
+            snapshot_sender.retain_log_after(now, |member| raft.matched(member)),
+            wal_retention.needed_by_followers(now, raft, &cluster.liveness),
+        ];
+        wal_retention.apply(needed, is_space_scarce, raft, log.wal_mut());
     }
 
     /// Transfers leadership if this member's disk is holding up the cluster.

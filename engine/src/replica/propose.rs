@@ -47,6 +47,11 @@ const SHARED_BUFFER_BYTES: usize = 64 << 10;
 /// A request that is expected to be longer than this gets a buffer of its own.
 const SHARING_REQUEST_BYTES_MAX: usize = SHARED_BUFFER_BYTES / 8;
 
+/// A follower stops receiving while its Raft log holds more than this many bytes in memory and it has entries
+/// to apply. It acknowledges entries once they are in its WAL, so while it catches up, the leader's window does
+/// not limit how far applying falls behind.
+const FOLLOWER_LOG_BYTES_MAX: u64 = 32 << 20;
+
 /// A request and the data of its Raft entry.
 type EncodedRequest = (RequestId, Bytes);
 
@@ -571,11 +576,15 @@ impl Replica {
     }
 
     /// Returns whether the driver should stop reading entries and proposals from peers, because too much
-    /// unwritten history is held in memory.
+    /// unwritten history or too many unapplied entries are held in memory.
     ///
     /// A leader with a full disk keeps reading, since the requests that free space may be among them.
     pub fn needs_backpressure(&self) -> bool {
-        self.exceeds_unwritten_limit() && !(self.store.history().is_full() && self.raft.is_leader())
+        if self.raft.is_leader() {
+            return self.is_history_behind();
+        }
+        self.exceeds_unwritten_limit()
+            || (self.raft.memory_bytes() > FOLLOWER_LOG_BYTES_MAX && !self.applies.is_empty())
     }
 
     /// Handles the proposals that were lost with a leader before `applied_term`; see

@@ -31,6 +31,7 @@
 //!
 //! At startup, [`recover()`] reads the WAL and [`open()`] returns a [`Writer`]. Both block on I/O, because
 //! they run before any event loop. The writer is a state machine that performs no I/O and reads no clock.
+//! An [`ExtentRead`] fetches durable entries again while the WAL is open.
 //! [`layout`] and [`frame`] define the on-disk format, and [`inspect`] implements the offline tools.
 //!
 //! The WAL does not interpret entries (the replica does), decide on votes (Raft does), or access the device
@@ -44,6 +45,7 @@ mod boundary;
 mod chain;
 pub mod config;
 mod error;
+mod extent;
 mod fast_scan;
 pub mod frame;
 pub mod inspect;
@@ -113,6 +115,7 @@ pub use boundary::oldest_boundary;
 pub use config::{Config, Mode};
 pub(crate) use error::CUT_ADVICE;
 pub use error::with_data_dir;
+pub use extent::{DamagedBlock, ExtentRead};
 pub use manifest::{LostSegment, SegmentDamage};
 pub use open::open;
 pub use recover::{Recovered, recover};

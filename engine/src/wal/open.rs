@@ -7,6 +7,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::config::Config;
+use super::extent::ExtentList;
 use super::layout::HEAD_BLOCK_BYTES;
 use super::manifest::Manifest;
 use super::recover::{RecoverError, Recovered, RecoveryStatus};
@@ -65,7 +66,9 @@ pub fn open(
     write_head(disk, active, data)?;
     let mut allocator = SegmentAllocator::new(&config, active, recovered, files);
     disk.run(allocator.first_manifest_write())?;
-    Ok(Writer::new(config, allocator, tail))
+    let mut extents = ExtentList::new(&config);
+    recovered.blocks.iter().for_each(|block| extents.push(*block));
+    Ok(Writer::new(config, allocator, tail, extents))
 }
 
 /// Creates a manifest that states nothing, so that a crash during the first start leaves a valid one.

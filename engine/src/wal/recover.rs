@@ -21,9 +21,10 @@ use bytes::Bytes;
 
 use super::chain::{Chain, follow};
 pub use super::error::{RecoverError, ReplayError};
+use super::extent::{BlockRun, DurableBlock};
 use super::fast_scan::fast_scan;
 use super::frame;
-use super::layout::flags;
+use super::layout::{Header, flags};
 use super::manifest::Manifest;
 use super::replay::{Replay, Replayed};
 use super::scan::{Body, FullScan, ValidBlock, read_heads};
@@ -95,6 +96,8 @@ pub struct Recovered {
     pub cut: u64,
     /// The header CRC of the last accepted block.
     pub(super) header_crc: u32,
+    /// The accepted blocks whose frames were replayed, in order. They contain all of `entries`.
+    pub(super) blocks: Vec<DurableBlock>,
     /// The segments to retain, oldest first: those with accepted blocks, and any that precede them.
     pub segments: Vec<Segment>,
     /// Later segments that hold no accepted block, because they were prepared but never written or were cut
@@ -245,13 +248,14 @@ pub(super) fn recover_with_policy(
         follow(&scan, applied.index);
     let mut replay = Replay::new(applied);
     let applied_block = block_with_applied_entry(&accepted, applied.index);
+    let mut blocks = Vec::new();
     for block in &accepted {
         replay.set_incarnation(block.header.incarnation);
         match block.body {
             Body::Skipped => {
                 replay_header(disk, block, applied_block == Some(block.header.number), &mut replay)?
             }
-            Body::Verified | Body::Loaded(_) => replay_block(disk, block, &mut replay)?,
+            Body::Verified | Body::Loaded(_) => blocks.push(replay_block(disk, block, &mut replay)?),
         }
     }
     let replayed = replay.finish(&mut warnings)?;
@@ -327,6 +331,7 @@ pub(super) fn recover_with_policy(
         next_block: scan.number_max + 1,
         cut: newest.map_or(1, |block| block.header.number + 1),
         header_crc: newest.map_or(0, |block| block.header_crc),
+        blocks,
         segments,
         unused,
         loss_accepted: !loss
@@ -428,8 +433,12 @@ fn replay_header(
     Ok(())
 }
 
-/// Decodes the frames of a block and replays them.
-fn replay_block(disk: &mut dyn Disk, block: &ValidBlock, replay: &mut Replay) -> Result<(), RecoverError> {
+/// Decodes the frames of a block and replays them. Returns where the block is and which entries it added.
+fn replay_block(
+    disk: &mut dyn Disk,
+    block: &ValidBlock,
+    replay: &mut Replay,
+) -> Result<DurableBlock, RecoverError> {
     replay.apply_flags(block.header.flags);
     let malformed = |reason| RecoverError::Malformed { file: block.file(), offset: block.offset, reason };
     let body = block.read_body(disk)?;
@@ -438,7 +447,9 @@ fn replay_block(disk: &mut dyn Disk, block: &ValidBlock, replay: &mut Replay) ->
     for frame in frames {
         replay.apply_frame(frame).map_err(malformed)?;
     }
-    Ok(())
+    let Header { length, number, nonce, .. } = block.header;
+    let run = BlockRun { segment: block.segment, offset: block.read_at, len: length.into(), number, nonce };
+    Ok((run, replay.take_lowest_added()))
 }
 
 /// Splits the segments into retained and unused ones. Each retained segment gets the highest entry index in

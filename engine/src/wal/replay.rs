@@ -28,6 +28,8 @@ pub(super) struct Replay {
     ignored_incarnation: Option<u64>,
     /// The number of entries that were ignored for that reason.
     dropped_after_mark: u64,
+    /// The lowest index of the entries that were added since [`Replay::take_lowest_added`] was last called.
+    lowest_added: Option<u64>,
 }
 
 /// The result of replay: the Raft state that the WAL adds to the checkpoint.
@@ -55,6 +57,7 @@ impl Replay {
             incarnation: 0,
             ignored_incarnation: None,
             dropped_after_mark: 0,
+            lowest_added: None,
         }
     }
 
@@ -126,6 +129,11 @@ impl Replay {
         Ok(())
     }
 
+    /// Returns the lowest index of the entries that were added to the Raft log since the previous call.
+    pub fn take_lowest_added(&mut self) -> Option<u64> {
+        self.lowest_added.take()
+    }
+
     fn append_entry(&mut self, entry: Entry) -> Result<(), ReplayError> {
         let id = entry.id();
         if let Some(last) = self.last
@@ -134,6 +142,7 @@ impl Replay {
             return Err(ReplayError::EntryOrder { entry: id, previous: last });
         }
         self.set_last(id);
+        self.lowest_added = Some(self.lowest_added.map_or(id.index, |lowest| lowest.min(id.index)));
         if id.index > self.applied.index {
             // An entry after a gap cannot be used. `finish` reports the gap if it is still there.
             if id.index == self.contiguous_end().saturating_add(1) {

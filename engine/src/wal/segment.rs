@@ -86,9 +86,15 @@ pub(super) struct SegmentAllocator {
     next_spare_number: u64,
     /// The applied index of the newest durable checkpoint.
     checkpoint: u64,
-    /// The applied index of the previous checkpoint. Segments with no later entries can be recycled.
+    /// The applied index of the previous checkpoint. Recovery needs no segment without later entries.
     releasable: u64,
-    /// The largest size of the retained segments at a recent checkpoint, which estimates how much space the WAL
+    /// The segments with entries after this index are kept for followers, although they may be releasable.
+    kept_after: u64,
+    /// The limit on the total size of the segments that are kept only for followers, in bytes.
+    kept_bytes_max: u64,
+    /// Segments with no entries after this index are free. It never decreases or exceeds `releasable`.
+    freed: u64,
+    /// The largest size of the needed segments at a recent checkpoint, which estimates how much space the WAL
     /// will need before the next one. It is `None` when disk space is low, and then no extra spares are kept.
     cycle_bytes: Option<u64>,
     in_flight: Option<FileOp>,
@@ -171,6 +177,9 @@ impl SegmentAllocator {
             next_segment_number: active.number + 1,
             checkpoint: recovered.boundary.index,
             releasable: 0,
+            kept_after: u64::MAX,
+            kept_bytes_max: 0,
+            freed: 0,
             cycle_bytes: Some(0),
             in_flight: None,
             disk_full: false,
@@ -316,7 +325,7 @@ impl SegmentAllocator {
 
     /// Returns the write of a manifest that lists all segments except the free ones.
     fn write_manifest(&mut self, may_recycle: bool) -> (FileOp, Op) {
-        let is_free = |segment: &&Segment| may_recycle && segment.max_index <= self.releasable;
+        let is_free = |segment: &&Segment| may_recycle && segment.max_index <= self.freed;
         let in_use = self.retained.iter().skip_while(is_free).chain([&self.active]).chain(&self.next);
         self.manifest.segments = in_use.map(|segment| (segment.number, segment.len)).collect();
         self.is_manifest_due = false;
@@ -325,7 +334,7 @@ impl SegmentAllocator {
 
     /// Returns the next segment that can be recycled or deleted.
     fn free_segment(&self, may_recycle: bool) -> Option<Segment> {
-        let released = |segment: &&Segment| may_recycle && segment.max_index <= self.releasable;
+        let released = |segment: &&Segment| may_recycle && segment.max_index <= self.freed;
         let unused = self.unused.front().filter(|_| !self.keeps_all_segments);
         unused.or_else(|| self.retained.front().filter(released)).copied()
     }
@@ -374,12 +383,48 @@ impl SegmentAllocator {
     pub fn release(&mut self, upto: u64, low_on_space: bool) {
         assert!(upto >= self.checkpoint, "checkpoint index decreased from {} to {upto}", self.checkpoint);
         let earlier_bytes = self.cycle_bytes.map_or(0, |bytes| bytes - bytes.div_ceil(CYCLE_DECAY_DIVISOR));
-        self.cycle_bytes = (!low_on_space).then(|| self.retained_bytes().max(earlier_bytes));
+        self.cycle_bytes = (!low_on_space).then(|| self.needed_bytes().max(earlier_bytes));
         self.releasable = if seeded::is(Bug::ReleaseWalEarly) { upto } else { self.checkpoint };
         (self.checkpoint, self.manifest.checkpoint) = (upto, upto);
         self.manifest.released = self.manifest.released.max(self.releasable);
+        self.advance_freed();
         self.refresh_manifest();
         self.retry_space();
+    }
+
+    /// Keeps the releasable segments with entries after `index`, or the newest `bytes_max` bytes of them.
+    pub fn keep_after(&mut self, index: u64, bytes_max: u64) {
+        (self.kept_after, self.kept_bytes_max) = (index, bytes_max);
+        self.advance_freed();
+    }
+
+    /// Frees the releasable segments that are not kept for followers, or that exceed the limit for those.
+    fn advance_freed(&mut self) {
+        self.freed = self.freed.max(self.releasable.min(self.kept_after));
+        let mut bytes = 0;
+        let is_excess = |segment: &&Segment| {
+            bytes += segment.len;
+            bytes > self.kept_bytes_max
+        };
+        let newest_excess = self.kept_segments().rev().find(is_excess);
+        self.freed = newest_excess.map_or(self.freed, |segment| segment.max_index);
+    }
+
+    /// Returns the segments that are kept only for followers, oldest first.
+    fn kept_segments(&self) -> impl DoubleEndedIterator<Item = &Segment> {
+        let is_kept =
+            |segment: &&Segment| self.freed < segment.max_index && segment.max_index <= self.releasable;
+        self.retained.iter().filter(is_kept)
+    }
+
+    /// Returns the total size of the segments that are kept only for followers, in bytes.
+    pub fn kept_bytes(&self) -> u64 {
+        self.kept_segments().map(|segment| segment.len).sum()
+    }
+
+    /// Returns the index up to which entries may be in free segments.
+    pub fn freed_index(&self) -> u64 {
+        self.freed
     }
 
     /// Allows another attempt to create a spare after the disk was full.

@@ -5,6 +5,7 @@
 
 use engine::disk::mem::{Fault, MemDisk};
 use engine::disk::pcg::Pcg;
+use engine::disk::{Disk, Output};
 use engine::wal::recover::Voters;
 use engine::wal::{EntryId, Mode, open, recover};
 
@@ -47,6 +48,32 @@ fn wal_recovers_from_repeated_crashes() {
                 _ => world.disk.crash(&mut rng),
             }
             world.restart();
+        }
+    }
+}
+
+#[test]
+fn entries_after_the_checkpoint_can_be_read_back_after_truncations_and_crashes() {
+    for (seed, mode) in (300..310).flat_map(|seed| MODES.map(|mode| (seed, mode))) {
+        let mut world = World::new(mode, seed);
+        for run in 0..6 {
+            (0..60).for_each(|_| world.event());
+            if run % 2 == 0 {
+                world.flush();
+            } else {
+                world.disk.crash(&mut Pcg::new(seed << 8 | run));
+                world.restart();
+            }
+            let (entries, mut disk) = (&world.state().entries, world.disk.clone());
+            let last = entries.len() as u64;
+            for first in world.applied.index + 1..=last {
+                let read = world.writer.read_entries(first..=last).expect("the entry is in the WAL");
+                let Ok(Output::Data(data)) = disk.run(read.op()) else { panic!("cannot {}", read.op()) };
+                let found = read.decode(&data).unwrap();
+                let is_right = !found.is_empty() && entries[first as usize - 1..].starts_with(&found);
+                assert!(is_right, "seed {seed} {mode:?} run {run}: wrong entries from {first} on");
+                assert!(read.decode(&data.slice(4096..)).is_err(), "other blocks were accepted");
+            }
         }
     }
 }

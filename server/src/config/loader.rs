@@ -255,6 +255,7 @@ fn build(
         },
         scrub_interval: optional(duration("kontiki-scrub-interval")),
         history_cache_bytes: values.uint("kontiki-history-cache-bytes"),
+        catch_up_wal_bytes: values.uint("kontiki-catch-up-wal-bytes"),
         client_memory_bytes: values.uint("kontiki-client-memory-bytes"),
         initial_corrupt_check: flags::gate_enabled(&gates, "InitialCorruptCheck"),
         max_learners: values.int("max-learners"),

@@ -131,6 +131,8 @@ pub struct Config {
     pub client_memory_bytes: u64,
     /// The size of the most recently written history that stays in the process's own memory, in bytes.
     pub history_cache_bytes: u64,
+    /// The maximum size of the WAL segments that are kept only for lagging followers, in bytes.
+    pub catch_up_wal_bytes: u64,
     /// Whether a member compares its data hash with the other members before it serves clients.
     pub initial_corrupt_check: bool,
     /// The maximum number of learners in the cluster.

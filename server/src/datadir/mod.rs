@@ -324,6 +324,11 @@ impl DataDir {
         File::open(&self.path).and_then(|dir| free_bytes(&dir)).ok()
     }
 
+    /// Returns the free space on the disk of the WAL in bytes, or `None` if it cannot be found.
+    pub fn free_wal_bytes(&self) -> Option<u64> {
+        File::open(self.wal_dir()).and_then(|dir| free_bytes(&dir)).ok()
+    }
+
     /// Returns the identity of the member.
     pub fn identity(&self) -> &Identity {
         &self.identity

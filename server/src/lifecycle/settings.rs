@@ -58,6 +58,7 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     settings.request_timeout = config.request_timeout();
     settings.raft.election_ticks = config.election_ticks();
     settings.raft.kept_entries_max = config.snapshot_catchup_entries;
+    settings.catch_up_wal_bytes = config.catch_up_wal_bytes;
     settings.request_bytes_max = request_bytes_max(config);
     settings.checkpoint_entries = config.test.checkpoint_entries.unwrap_or(settings.checkpoint_entries);
     settings.locks_index = config.memory_mlock;

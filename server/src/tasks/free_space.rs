@@ -1,4 +1,5 @@
-//! Tells the replica how much disk space is free, so that it can refuse a snapshot that would not fit.
+//! Tells the replica how much disk space is free, so that it can refuse a snapshot that would not fit, and
+//! does not fill the disk with the WAL that it keeps for followers.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,17 +13,24 @@ use crate::datadir::DataDir;
 /// The time between two measurements.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Measures the free space in `dir` regularly while the member is not the leader. Never returns.
+/// Measures the free space in `dir` regularly unless the member leads a cluster of one. Never returns.
 pub(crate) async fn report(context: Rc<ThreadContext<Replica>>, dir: Arc<DataDir>) {
     let mut due_at = Instant::now();
     loop {
-        if !context.state.borrow().store.raft().is_leader() && Instant::now() >= due_at {
+        if !is_alone(&context.state.borrow().store) && Instant::now() >= due_at {
             due_at = Instant::now() + INTERVAL;
             // Opening the directory can block on a busy disk.
             let dir = Arc::clone(&dir);
-            let free_bytes = context.runtime.spawn_blocking(move || dir.free_bytes()).await;
-            context.state.borrow_mut().store.report_free_space(free_bytes);
+            let measure = move || (dir.free_bytes(), dir.free_wal_bytes());
+            let (free_bytes, free_wal_bytes) = context.runtime.spawn_blocking(measure).await;
+            let replica = &mut context.state.borrow_mut().store;
+            replica.report_free_space(free_bytes);
+            replica.report_free_wal_space(free_wal_bytes);
         }
         context.next_tick().await;
     }
+}
+
+fn is_alone(replica: &Replica) -> bool {
+    replica.raft().is_leader() && replica.raft().conf_state().members().count() == 1
 }

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use engine::replica::{Direction, Replica, ScrubStatus};
+use engine::replica::{CatchUpStats, Direction, Replica, ScrubStatus};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId, Revision};
 use service::Dispatcher;
@@ -33,6 +33,7 @@ pub(crate) struct ReplicaStatus {
     /// The direction and the other member's ID of each Raft snapshot transfer in progress.
     pub snapshot_transfers: Vec<(Direction, MemberId)>,
     pub is_installing_snapshot: bool,
+    pub catch_up: CatchUpStats,
     pub commit_index: u64,
     pub applied_index: u64,
     /// Writes that this member has accepted and not yet responded to.
@@ -76,6 +77,8 @@ impl ReplicaStatus {
     /// Adds the counters of a replica that ran earlier in this process.
     pub fn add_counters(&mut self, earlier: &ReplicaStatus) {
         self.terms_rejected += earlier.terms_rejected;
+        self.catch_up.read_bytes += earlier.catch_up.read_bytes;
+        self.catch_up.failed_reads += earlier.catch_up.failed_reads;
         self.proposals_failed += earlier.proposals_failed;
         self.heartbeats_late += earlier.heartbeats_late;
         self.read_indexes_slow += earlier.read_indexes_slow;
@@ -108,6 +111,7 @@ impl ReplicaStatus {
             terms_rejected: replica.rejected_terms(),
             snapshot_transfers: replica.snapshot_transfers().collect(),
             is_installing_snapshot: replica.is_installing_snapshot(),
+            catch_up: replica.catch_up_stats(),
             commit_index: raft.commit_index().0,
             applied_index: raft.applied_index().0,
             proposals_pending: replica.pending_proposals(),

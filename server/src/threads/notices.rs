@@ -49,5 +49,20 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
              reach the peer port",
             &[("remote-peer-id", &hex(from)), ("message-term", term)],
         ),
+        Notice::WalReadFailed { follower, index, reason } => log.warn(
+            "cannot read entries from the WAL for a lagging follower; sending it a snapshot instead. Check the \
+             disk of the WAL",
+            &[("remote-peer-id", &hex(follower)), ("index", index), ("error", reason)],
+        ),
+        Notice::WalBudgetExceeded { bytes_max, is_disk_short } => {
+            let message = if *is_disk_short {
+                "the disk has no space for the WAL that a lagging follower needs, so the follower will need a new \
+                 snapshot. Free disk space, or reduce the rate of writes"
+            } else {
+                "a lagging follower needs more WAL than may be kept, so it will need a new snapshot. If this \
+                 repeats, raise --kontiki-catch-up-wal-bytes, or reduce the rate of writes"
+            };
+            log.warn(message, &[("limit-bytes", bytes_max)]);
+        }
     }
 }

@@ -31,7 +31,9 @@ pub enum SeededBug {
 }
 
 /// Engine bugs without a directed scenario that only have an effect in a cluster of several members.
-const CLUSTER_ONLY_BUGS: [Bug; 8] = [
+const CLUSTER_ONLY_BUGS: [Bug; 10] = [
+    Bug::ReadReplacedEntries,
+    Bug::SendUnverifiedEntries,
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
     Bug::ExpireWithoutLeadership,
@@ -164,6 +166,7 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("at the same applied index", "equal indexes have equal hashes"),
     ("the data of its founding", "members serve the data of their founding"),
     ("an intact store was quarantined", "intact stores are kept"),
+    ("from its intact WAL", "an intact WAL can be read"),
     ("that does not fit", "snapshots back off"),
     ("client memory exceeds", "client memory is limited"),
     ("all clients have gone", "client memory is released"),

@@ -45,6 +45,10 @@ coverage_points! {
     SnapshotChunkSent,
     /// A chunk of a Raft snapshot is sent more than once.
     SnapshotChunkResent,
+    /// A leader reads entries from its WAL for a lagging follower.
+    WalRead,
+    /// A read from the WAL fails or returns corrupt data.
+    WalReadDamaged,
     /// A follower repeats a read index request that received no response.
     ReadIndexRetried,
     /// The network drops a write that a follower forwarded to the leader.

@@ -61,6 +61,12 @@ pub struct Settings {
     append_bytes_max: Option<u64>,
     inflight_count_max: Option<usize>,
     kept_entries_max: Option<u64>,
+    /// The size of the applied entries that a member keeps in memory, in bytes. Older ones are read from the WAL.
+    pub log_memory_bytes: u64,
+    /// The limit on the WAL that a member keeps for lagging followers, in bytes.
+    pub catch_up_wal_bytes: u64,
+    /// One in this many reads from the WAL for a follower fails or is corrupt. 0 disables these faults.
+    pub wal_read_fault_one_in: u64,
     corruption_checks: CheckSchedule,
     /// The time between two passes of the scrub, or `None` if it is disabled.
     pub scrub_interval: Option<Duration>,
@@ -121,6 +127,9 @@ impl Settings {
             append_bytes_max: None,
             inflight_count_max: None,
             kept_entries_max: None,
+            log_memory_bytes: [0, 0, 200, 4 << 10][rng.clone().below(4) as usize],
+            catch_up_wal_bytes: u64::MAX,
+            wal_read_fault_one_in: 0,
             corruption_checks: CheckSchedule::default(),
             scrub_interval: None,
         }
@@ -140,6 +149,9 @@ impl Settings {
         settings.append_bytes_max = [Some(1), Some(400), None][rng.below(3) as usize];
         settings.inflight_count_max = [Some(1), Some(3), None, None][rng.below(4) as usize];
         settings.kept_entries_max = [Some(0), Some(20), None][rng.below(3) as usize];
+        let mut wal_rng = Pcg::new(rng.clone().next_u64());
+        settings.catch_up_wal_bytes = [0, 128 << 10, u64::MAX][wal_rng.below(3) as usize];
+        settings.wal_read_fault_one_in = [0, 0, 4][wal_rng.below(3) as usize];
         // Corruption checks must never find a difference. If one raised an alarm, the checker would report
         // it, because no client requested it.
         let mut forked_rng = rng.clone();
@@ -157,7 +169,7 @@ impl Settings {
     }
 
     /// Makes members retain no log entries for followers, so that a follower that falls behind needs a
-    /// snapshot.
+    /// snapshot once it has been silent for an election timeout.
     pub fn retain_no_entries(&mut self) {
         self.kept_entries_max = Some(0);
     }
@@ -206,6 +218,8 @@ impl Settings {
         config.raft.append_bytes_max = self.append_bytes_max.unwrap_or(config.raft.append_bytes_max);
         config.raft.inflight_count_max = self.inflight_count_max.unwrap_or(config.raft.inflight_count_max);
         config.raft.kept_entries_max = self.kept_entries_max.unwrap_or(config.raft.kept_entries_max);
+        (config.raft.memory_bytes, config.catch_up_wal_bytes) =
+            (self.log_memory_bytes, self.catch_up_wal_bytes);
         if self.is_for_fairness {
             (config.raft.apply_gap_max, config.raft.uncommitted_bytes_max) = (256, 1 << 20);
         }

@@ -21,6 +21,8 @@ pub struct PeerLiveness {
     local_id: MemberId,
     election_timeout: Duration,
     activity: BTreeMap<MemberId, Activity>,
+    /// When each peer that is recovering from data loss sent its last message.
+    recovering_at: BTreeMap<MemberId, Instant>,
     /// The peers that have an open connection to this member, and when they opened it.
     connected_since: BTreeMap<MemberId, Instant>,
     /// When each peer last asked for a snapshot to replace its damaged store.
@@ -42,6 +44,7 @@ impl PeerLiveness {
             local_id: config.member,
             election_timeout: config.election_timeout(),
             activity: BTreeMap::new(),
+            recovering_at: BTreeMap::new(),
             connected_since: BTreeMap::new(),
             damaged_at: BTreeMap::new(),
         }
@@ -59,7 +62,7 @@ impl PeerLiveness {
 
     /// Makes `peer` count as down until its next message.
     pub fn mark_down(&mut self, peer: MemberId) {
-        self.activity.remove(&peer);
+        self.recovering_at.extend(self.activity.remove(&peer).map(|activity| (peer, activity.last)));
     }
 
     /// Records that `peer` has no usable store. It repeats that once per election timeout, and counts as down
@@ -74,6 +77,7 @@ impl PeerLiveness {
 
     pub fn on_disconnected(&mut self, peer: MemberId) {
         self.connected_since.remove(&peer);
+        self.recovering_at.remove(&peer);
         if let Some(activity) = self.activity.get_mut(&peer) {
             activity.is_closed = true;
         }
@@ -103,6 +107,16 @@ impl PeerLiveness {
 
     pub fn is_down(&self, now: Instant, peer: MemberId) -> bool {
         self.health(now, peer) == PeerHealth::Down
+    }
+
+    /// Returns whether `peer` has sent a message within an election timeout, and has not closed its connection
+    /// since. Unlike for [`PeerLiveness::is_down`], it does not matter whether the peer's data is intact.
+    pub fn is_responsive(&self, now: Instant, peer: MemberId) -> bool {
+        let last = match self.activity.get(&peer) {
+            Some(activity) => (!activity.is_closed).then_some(activity.last),
+            None => self.recovering_at.get(&peer).copied(),
+        };
+        last.is_some_and(|last| now <= last + self.election_timeout)
     }
 
     /// Returns since when `peer` has been continuously active, or `None` if it is down or has closed its

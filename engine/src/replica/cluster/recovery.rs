@@ -42,6 +42,22 @@ pub enum Notice {
         /// The term of the message.
         term: u64,
     },
+    /// Entries for a follower could not be read from the WAL, so the follower gets a snapshot.
+    WalReadFailed {
+        /// The member ID of the follower.
+        follower: MemberId,
+        /// The index of the first entry that was to be read.
+        index: u64,
+        /// The error of the read.
+        reason: String,
+    },
+    /// WAL segments that a follower needs have been freed, so the follower will need a new snapshot.
+    WalBudgetExceeded {
+        /// The size of the WAL that could be kept for followers, in bytes.
+        bytes_max: u64,
+        /// Whether the free disk space set that limit, and not the configuration.
+        is_disk_short: bool,
+    },
 }
 
 /// The error returned when the only voter of a cluster has lost data, which no other member can replace.

@@ -13,17 +13,17 @@ use std::fs::File;
 use std::time::Instant;
 
 use raft::{
-    ConfState, Entry, EntryKind, HardState, LogIndex, MemberId, Raft, RecoveryTarget, RestoreError, Restored,
-    Term,
+    ConfState, Entry, HardState, LogIndex, MemberId, Raft, RecoveryTarget, RestoreError, Restored, Term,
 };
 
 use super::apply::ApplyQueue;
 use super::cache_miss::CacheLoader;
+use super::catch_up::{WalReader, WalRetention};
 use super::cluster::Cluster;
 use super::event::EventQueue;
 use super::lease::expiry::LeaseExpiry;
 use super::lease::forward::LeaseForwarder;
-use super::log::RaftLog;
+use super::log::{self, RaftLog};
 use super::maintenance::Maintenance;
 use super::markers::Markers;
 use super::message::Outbox;
@@ -353,6 +353,8 @@ fn start(
     }
     let mut replica = Replica {
         log: RaftLog::new(wal, &recovered.hard_state),
+        wal_reader: WalReader::default(),
+        wal_retention: WalRetention::new(&config, LogIndex(applied.index)),
         raft,
         store,
         loader: CacheLoader::new(loader),
@@ -591,17 +593,12 @@ fn open_raft(
 }
 
 fn raft_entry(entry: &wal::Entry) -> Result<Entry, Error> {
-    let kind = match entry.kind {
-        checkpoint_meta::NORMAL => EntryKind::Normal,
-        checkpoint_meta::CONF_CHANGE => EntryKind::ConfChange,
-        kind => {
-            return Err(Error::Mismatch(format!(
-                "WAL entry {} has the unknown kind {kind}; a newer version of kontiki may have written it",
-                entry.index
-            )));
-        }
-    };
-    Ok(Entry { term: Term(entry.term), index: LogIndex(entry.index), kind, data: entry.data.clone() })
+    log::raft_entry(entry.clone()).ok_or_else(|| {
+        Error::Mismatch(format!(
+            "WAL entry {} has the unknown kind {}; a newer version of kontiki may have written it",
+            entry.index, entry.kind
+        ))
+    })
 }
 
 /// The state read from the index file and the history.

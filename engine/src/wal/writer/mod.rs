@@ -19,12 +19,14 @@
 //! data, and a retry could report success for data that was dropped (PostgreSQL's "fsyncgate").
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 
 use super::block::{Block, aligned_buffer};
 use super::config::{Config, Mode};
+use super::extent::{BlockRun, ExtentList, ExtentRead};
 use super::frame;
 use super::layout::{CONF_STATE_BYTES_MAX, FRAME_HEADER_BYTES, HEADER_BYTES, flags, padded};
 use super::segment::SegmentAllocator;
@@ -46,6 +48,9 @@ struct InflightBlock {
     number: u64,
     position: u64,
     file: FileName,
+    offset: u64,
+    /// The lowest index of the entries that the block adds, if it adds any.
+    first_index: Option<u64>,
     /// The ID of the operation whose completion the block is waiting for.
     token: u64,
     stage: BlockStage,
@@ -75,6 +80,8 @@ pub struct Writer {
     config: Config,
     allocator: SegmentAllocator,
     tail: Tail,
+    /// The locations of the durable entries.
+    extents: ExtentList,
     /// The blocks that have not been submitted yet, oldest first. New frames are added to the last one.
     queued: VecDeque<Block>,
     /// The total size of the frames in those blocks, in bytes.
@@ -112,7 +119,12 @@ pub struct Writer {
 
 impl Writer {
     /// Creates a writer. `tail` must describe the durable head block of a new segment.
-    pub(super) fn new(config: Config, allocator: SegmentAllocator, tail: Tail) -> Writer {
+    pub(super) fn new(
+        config: Config,
+        allocator: SegmentAllocator,
+        tail: Tail,
+        extents: ExtentList,
+    ) -> Writer {
         config.check();
         Writer {
             last: tail.last,
@@ -126,6 +138,7 @@ impl Writer {
             config,
             allocator,
             tail,
+            extents,
             queued: VecDeque::new(),
             queued_bytes: 0,
             inflight_blocks: VecDeque::new(),
@@ -392,6 +405,33 @@ impl Writer {
         self.allocator.release(upto, low_on_space);
     }
 
+    /// Keeps the segments with entries after `index` although checkpoints have released them, up to a total
+    /// of `bytes_max` bytes. Beyond that, the oldest are freed. The limits hold until the next call, and
+    /// cannot bring back a segment that is already free.
+    pub fn keep_after(&mut self, index: u64, bytes_max: u64) {
+        self.allocator.keep_after(index, bytes_max);
+        self.extents.forget_up_to(self.allocator.freed_index());
+    }
+
+    /// Returns the total size of the segments that only [`Writer::keep_after`] keeps, in bytes.
+    pub fn kept_bytes(&self) -> u64 {
+        self.allocator.kept_bytes()
+    }
+
+    /// Returns the index up to which entries may be gone, because their segments are free.
+    pub fn freed_index(&self) -> u64 {
+        self.allocator.freed_index()
+    }
+
+    /// Returns a read that fetches the first entries of `indexes`, about 2 MiB at most. The entries must be
+    /// durable, and no push may ever replace them.
+    ///
+    /// Returns `None` if the first entry is freed, or was in the checkpoint from which the WAL was recovered.
+    /// The read may fail if [`Writer::freed_index`] reaches the first entry before it has completed.
+    pub fn read_entries(&self, indexes: RangeInclusive<u64>) -> Option<ExtentRead> {
+        (*indexes.start() > self.freed_index()).then(|| self.extents.find(indexes))?
+    }
+
     /// Reports that there is a leader, whose log holds every committed entry. A WAL that has lost entries
     /// keeps all its segments until then, because the blocks after the gap may be the only copies.
     pub fn release_cut_segments(&mut self) {
@@ -534,12 +574,15 @@ impl Writer {
     fn write(&mut self, block: Block, file: FileName, offset: u64) -> (Token, Op) {
         let (auxiliary, is_shutdown) = (block.auxiliary, block.flags & flags::CLEAN_SHUTDOWN != 0);
         let durable_upto = (!self.config.is_no_fsync()).then_some(self.durable_number);
+        let first_index = (block.first_index <= block.last.index).then_some(block.first_index);
         let data = self.tail.finish_block(block, durable_upto);
         let token = self.new_token();
         self.inflight_blocks.push_back(InflightBlock {
             number: self.tail.number,
             position: self.tail.position,
             file,
+            offset,
+            first_index,
             token: token.id,
             stage: BlockStage::Writing,
             auxiliary,
@@ -593,6 +636,7 @@ impl Writer {
             self.durable_number = inflight.number;
             self.durable_position = self.durable_position.max(inflight.position);
             self.update_manifest(&inflight);
+            self.record_location(&inflight);
             self.recycle_buffer(inflight.data);
         }
     }
@@ -608,6 +652,15 @@ impl Writer {
         {
             self.allocator.on_block_durable(segment, block.number);
         }
+    }
+
+    /// Adds a block that has become durable to the extents.
+    fn record_location(&mut self, block: &InflightBlock) {
+        let InflightBlock { file: FileName::Wal(segment), offset, number, first_index, .. } = *block else {
+            unreachable!("block {} was written to {}", block.number, block.file)
+        };
+        let (len, nonce) = (block.data.len() as u64, self.tail.writer_id.nonce);
+        self.extents.push((BlockRun { segment, offset, len, number, nonce }, first_index));
     }
 
     fn new_token(&mut self) -> Token {

@@ -1,6 +1,6 @@
 //! Log compaction and snapshots (chapter 5). The scenario files cover complete transfers of snapshots.
 
-use raft::ProgressState;
+use raft::{EntryRead, ProgressState};
 
 use super::helpers::*;
 
@@ -59,8 +59,45 @@ fn follower_that_needs_a_snapshot_is_not_a_transfer_candidate() {
 #[test]
 fn compaction_retains_the_entries_after_a_snapshot_in_transit() {
     let mut raft = leader_with_applied_entries();
-    raft.compact_during_snapshot(LogIndex(4), LogIndex(2));
+    raft.compact_retaining(LogIndex(4), LogIndex(2));
     assert_eq!(raft.first_index(), LogIndex(3));
+}
+
+/// Returns a leader that has evicted entries 1 to 4, and its request to read them for member 3.
+fn leader_with_a_read() -> (Raft, EntryRead) {
+    let config = Config { memory_bytes: 0, append_bytes_max: 1, ..config_without_pre_vote() };
+    let mut raft = leader_with(config, 3, 2, &[1, 1, 1]);
+    step(&mut raft, 2, 2, matched(4));
+    raft.evict(LogIndex(0));
+    assert_eq!((raft.memory_bytes(), terms(&raft)), (0, vec![1, 1, 1, 2]));
+    step(&mut raft, 3, 2, rejection(3, 1));
+    assert_eq!(raft.poll_entry_read(), None, "a probe needs no entries");
+    step(&mut raft, 3, 2, matched(1));
+    let read = raft.poll_entry_read().unwrap();
+    assert_eq!((read.first, read.last, raft.poll_entry_read()), (LogIndex(2), LogIndex(4), None));
+    (raft, read)
+}
+
+#[test]
+fn evicted_entries_are_read_in_pieces_and_sent_only_by_a_leader() {
+    let (mut raft, read) = leader_with_a_read();
+    assert!(raft.entries_read(read, entries_from(2, &[1, 1])));
+    assert_eq!(run(&mut raft).len(), 2);
+    assert_eq!(raft.poll_entry_read().map(|read| read.first), Some(LogIndex(4)));
+
+    let (mut deposed, read) = leader_with_a_read();
+    step(&mut deposed, 2, 3, heartbeat(0));
+    assert!(deposed.entries_read(read, entries_from(2, &[1, 1])));
+    assert_eq!(run(&mut deposed), []);
+}
+
+#[test]
+fn read_that_fails_or_differs_from_the_log_leads_to_a_snapshot() {
+    for wrong in [Vec::new(), entries_from(3, &[1]), entries_from(2, &[1, 1, 1])] {
+        let (mut raft, read) = leader_with_a_read();
+        assert!(!raft.entries_read(read, wrong));
+        assert_eq!((run(&mut raft), raft.poll_snapshot_request()), (Vec::new(), Some(MemberId(3))));
+    }
 }
 
 #[test]

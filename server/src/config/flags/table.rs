@@ -393,8 +393,9 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("downgrade-check-time", Duration, "5s", NoEffect("Kontiki never has a downgrade in progress"),
             "Interval between checks of the status of a downgrade."),
         define("snapshot-catchup-entries", Uint, "5000", Supported,
-            "Maximum number of Raft entries that are kept so that a lagging follower can catch up without \
-             a snapshot. 0 means 5000."),
+            "Number of Raft entries before the last checkpoint that are kept in the WAL, so that a follower \
+             that was down can catch up without a snapshot. --kontiki-catch-up-wal-bytes limits their size. 0 \
+             means 5000."),
     ]),
     ("Unsafe", &[
         define("force-new-cluster", Bool, "false", Supported,
@@ -428,6 +429,11 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
         define("kontiki-history-cache-bytes", Uint, "16777216", Supported,
             "Size of the most recently written keys and values that the server keeps in its own memory, in \
              bytes. Older ones are read from the kernel's page cache, which the kernel can reclaim."),
+        define("kontiki-catch-up-wal-bytes", Uint, "2147483648", Supported,
+            "Maximum disk space for older WAL segments that are kept so that followers can catch up, in bytes. \
+             It should hold what clients write while a snapshot is sent and installed. At most half of the \
+             free space is used. With 0, a follower that lags by more than --snapshot-catchup-entries gets a \
+             snapshot."),
         define("kontiki-client-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. A client certificate must have one of them. In a configuration \
              file, use the key allowed-cn under client-transport-security."),

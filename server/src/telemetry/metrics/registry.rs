@@ -202,6 +202,14 @@ metrics! {
             "Number of failed MemberPromote calls to this member, by error message.";
         recovering_followers: OptionalGauge, "kontiki_raft_recovering_followers",
             "On the leader, the number of followers that are recovering from data loss. Otherwise 0.";
+        log_memory: OptionalGauge, "kontiki_raft_log_memory_bytes",
+            "Size of the Raft entries that are held in memory, in bytes. Older entries are read from the WAL.";
+        catch_up_wal: OptionalGauge, "kontiki_catch_up_wal_bytes",
+            "Size of the WAL segments that are kept only so that followers can catch up, in bytes.";
+        catch_up_read: IntCounter, "kontiki_catch_up_read_bytes_total",
+            "Bytes that this member has read from its WAL for lagging followers.";
+        catch_up_read_failures: IntCounter, "kontiki_catch_up_read_failures_total",
+            "Number of failed reads from the WAL, after each of which a follower needed a snapshot.";
         client_memory: OptionalGauge, "kontiki_client_memory_bytes",
             "Memory held for client connections, in bytes. It is accurate to 256 KiB for each thread.";
         client_memory_limit: OptionalGauge, "kontiki_client_memory_limit_bytes",
@@ -505,6 +513,10 @@ impl Metrics {
         set_total(&self.compacted_keys, status.compacted_keys);
         set_total(&self.heartbeat_send_failures, status.heartbeats_late);
         self.recovering_followers.set(status.recovering_followers as f64);
+        self.log_memory.set(status.catch_up.memory_bytes as f64);
+        self.catch_up_wal.set(status.catch_up.kept_bytes as f64);
+        set_total(&self.catch_up_read, status.catch_up.read_bytes);
+        set_total(&self.catch_up_read_failures, status.catch_up.failed_reads);
         set_total(&self.terms_rejected, status.terms_rejected);
         set_total(&self.proposals_failed, status.proposals_failed);
         set_total(&self.slow_read_indexes, status.read_indexes_slow);

@@ -43,6 +43,7 @@ mod reopen;
 mod replica_thread;
 mod scripted;
 mod store_damage;
+mod wal_reads;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -147,6 +148,8 @@ struct Process {
     checkpoint_job: Option<CheckpointJob>,
     /// Whether [`World::block_wal`] keeps the WAL's operations from reaching the disk.
     is_wal_blocked: bool,
+    /// The number of reads from the WAL into which a fault was injected.
+    damaged_wal_reads: u64,
     /// For each client, the call that it is waiting for on this process.
     clients: Vec<Option<usize>>,
     /// The calls in flight, including those whose clients have timed out.
@@ -409,6 +412,7 @@ impl World {
             password_job: None,
             checkpoint_job: None,
             is_wal_blocked: false,
+            damaged_wal_reads: 0,
             clients: vec![None; self.settings.clients],
             calls: BTreeSet::new(),
             next_iteration: None,
@@ -690,6 +694,7 @@ impl World {
         if let Err(error) = &outcome {
             self.trace.record(format_args!("{} {error}\n", self.now.as_micros()));
         }
+        let outcome = if token.owner == Owner::WalReader { self.deliver_wal_read(outcome) } else { outcome };
         if token.owner != Owner::Checkpoint {
             return Ok(self.process().replica.on_disk(token, outcome)?);
         }

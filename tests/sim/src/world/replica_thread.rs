@@ -35,6 +35,7 @@ impl World {
             now + CLOSED_TICK_INTERVAL
         } else {
             process.replica.report_free_space(free_bytes);
+            process.replica.report_free_wal_space(free_bytes);
             process.replica.handle_timeout(now)
         };
         self.tick_frontends();
@@ -139,6 +140,7 @@ impl World {
             self.check_majority(&before).map_err(RunError::Violation)?;
         }
         self.check_stickiness().map_err(RunError::Violation)?;
+        self.check_wal_reads()?;
         self.probe_event();
         Ok(())
     }

@@ -149,6 +149,8 @@ fn snapshot_transfer_restarts_when_the_receiver_restarts() {
         world.kill();
         world.allow_calls(200);
         world.run_until_idle().unwrap();
+        // The leader keeps the entries until the follower has been silent for an election timeout.
+        world.wait(Duration::from_millis(1_200)).unwrap();
         world.select_node(node);
         world.open().unwrap();
         // Kill the receiver at some point of the transfer, and restart it.

@@ -7,6 +7,7 @@ mod data_loss;
 mod directed;
 mod disks;
 mod fairness;
+mod lagging;
 mod members;
 mod operator;
 mod random_runs;
