@@ -99,9 +99,8 @@ pub struct MemberReport {
     /// The number of committed entries that this follower has not acknowledged. Only the leader knows it, and
     /// only after the follower has acknowledged an entry in the current term.
     pub lag_entries: Option<u64>,
-    /// Whether this member is receiving a Raft snapshot. Only the leader and the member itself know it.
-    pub is_receiving_snapshot: bool,
-    /// The progress of the snapshot that this member is receiving.
+    /// The progress of the Raft snapshot that this member is receiving, if any. Only the leader and the member
+    /// itself know it.
     pub snapshot: Option<SnapshotReport>,
 }
 

@@ -58,7 +58,7 @@ impl EntryReads {
         log: &RaftLog,
         bytes_max: u64,
     ) -> Vec<Entry> {
-        if progress.state != ProgressState::Replicate || progress.window_is_full() {
+        if progress.state != ProgressState::Replicate || progress.takes_no_entries() {
             return Vec::new();
         }
         let mut entries = self.unsent.remove(&follower).unwrap_or_default();

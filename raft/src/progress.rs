@@ -104,7 +104,7 @@ impl Progress {
     ///
     /// A probe is repeated after each heartbeat, but only the first carries entries. On a slow link it may
     /// still be on its way, and further copies would arrive faster than the link can deliver them.
-    pub(crate) fn window_is_full(&self) -> bool {
+    pub(crate) fn takes_no_entries(&self) -> bool {
         match self.state {
             ProgressState::Probe => self.has_probed && !seeded::is(Bug::RepeatProbeEntries),
             ProgressState::Replicate => self.inflights.is_full(),
@@ -318,13 +318,13 @@ mod tests {
         probe.on_tick();
         assert!(probe.on_heartbeat_reply());
         assert!(!probe.is_paused());
-        assert!(probe.window_is_full(), "a repeated probe carries no entries");
+        assert!(probe.takes_no_entries(), "a repeated probe carries no entries");
 
         let mut replicate = progress(Replicate, 0, 1);
         replicate.on_sent(3, 30);
         assert!(!replicate.is_paused());
         replicate.on_sent(1, 10);
-        assert!(replicate.is_paused() && replicate.window_is_full());
+        assert!(replicate.is_paused() && replicate.takes_no_entries());
         assert!(replicate.on_matched(LogIndex(3)));
         assert!(!replicate.is_paused());
         assert_eq!((replicate.match_index, replicate.next), (LogIndex(3), LogIndex(5)));

@@ -368,5 +368,9 @@ impl Raft {
 /// Returns the entries for the next `Append`. If the window is full, it returns none, and the empty message
 /// only checks whether the messages in the window were lost.
 fn next_entries(log: &RaftLog, progress: &Progress, bytes_max: u64) -> Vec<Entry> {
-    if progress.window_is_full() { Vec::new() } else { log.batch(progress.next, log.last_index(), bytes_max) }
+    if progress.takes_no_entries() {
+        Vec::new()
+    } else {
+        log.batch(progress.next, log.last_index(), bytes_max)
+    }
 }

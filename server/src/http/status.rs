@@ -129,7 +129,6 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
         is_connected: member.id == status.member_id || connected_peers.contains(&hex(member.id)),
         is_inactive: status.inactive_followers.contains(&member.id),
         lag_entries: match_index.map(|index| status.commit_index.saturating_sub(index)),
-        is_receiving_snapshot: transfer.is_some(),
         snapshot: transfer.map(snapshot_report),
     }
 }

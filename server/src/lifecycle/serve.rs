@@ -165,7 +165,8 @@ pub(super) async fn serve(
         log.info("serving metrics", &[("address", &metrics.address)]);
     }
     let addresses = [(traffic, client_addresses), (Traffic::Http, http_addresses)];
-    runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses, is_reachable(config)));
+    let (is_reachable, election_timeout) = (is_reachable(config), config.election_timeout);
+    runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses, is_reachable, election_timeout));
 
     let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
     if let ExitReason::Incompatible(StopReason::Refounded { .. }) = reason
@@ -333,8 +334,9 @@ async fn announce_when_ready(
     replica: Rc<ReplicaThread>,
     addresses: [(Traffic, Vec<ListenAddress>); 2],
     is_reachable: bool,
+    election_timeout: Duration,
 ) {
-    replica.readiness.catch_up(is_reachable).await;
+    replica.readiness.catch_up(is_reachable, election_timeout).await;
     let log = &replica.context().log;
     log.announce("ready to serve client requests", &[]);
     for (traffic, addresses) in &addresses {

@@ -11,12 +11,16 @@ use engine::replica::Replica;
 
 use crate::context::ThreadContext;
 
-/// Maximum wait for this member's name and client URLs to be committed. After that, the member serves anyway:
-/// if the cause is a full disk, a client has to connect and delete data.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The least election timeout from which the waits are derived.
+const ELECTION_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// How long a member listens for the members of an earlier cluster, which dial it at least once a second.
-const EARLIER_CLUSTER_WAIT: Duration = Duration::from_secs(2);
+/// Maximum wait for this member's name and client URLs to be committed, in election timeouts. After that, the
+/// member serves anyway: if the cause is a full disk, a client has to connect and delete data.
+const REGISTRATION_TIMEOUTS: u32 = 5;
+
+/// How long a member listens for the members of an earlier cluster, in election timeouts. They dial it at least
+/// once a second, and then need a few round trips.
+const EARLIER_CLUSTER_TIMEOUTS: u32 = 2;
 
 /// Delay between two checks while catching up.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -37,8 +41,8 @@ impl Readiness {
     ///
     /// An empty member that `is_reachable` from other hosts and has founded a cluster alone first gives the
     /// members of an earlier cluster time to stop it.
-    pub async fn catch_up(&self, is_reachable: bool) {
-        let runtime = self.context.runtime;
+    pub async fn catch_up(&self, is_reachable: bool, election_timeout: Duration) {
+        let (runtime, election_timeout) = (self.context.runtime, election_timeout.max(ELECTION_TIMEOUT_MIN));
         // A quarantined or unverified member catches up when it has been repaired and verified. A handshake
         // can reveal the need for that during the read.
         let is_unusable = || {
@@ -53,13 +57,13 @@ impl Readiness {
             self.context
                 .log
                 .info("listening for the members of an earlier cluster before serving an empty store", &[]);
-            runtime.sleep(EARLIER_CLUSTER_WAIT).await;
+            runtime.sleep(EARLIER_CLUSTER_TIMEOUTS * election_timeout).await;
             while is_unusable() {
                 self.context.next_tick().await;
             }
         }
-        let started_at = Instant::now();
-        while !self.context.state.borrow().store.is_registered() && started_at.elapsed() < PUBLISH_TIMEOUT {
+        let deadline = Instant::now() + REGISTRATION_TIMEOUTS * election_timeout;
+        while !self.context.state.borrow().store.is_registered() && Instant::now() < deadline {
             runtime.sleep(POLL_INTERVAL).await;
         }
         self.has_caught_up.set(true);

@@ -3,7 +3,8 @@
 //! A follower is stopped until the leader no longer has the entries that it needs. It then returns over a
 //! link with a random bandwidth and delay, while a client keeps writing at a part of that bandwidth. In half
 //! of the runs it is also paused once during the transfer. The member must catch up with one snapshot, in a
-//! time that follows from the link, and almost nothing may be sent to it twice.
+//! time that follows from the link, and almost nothing may be sent to it twice. The leader holds almost no
+//! entries in memory, so it must keep and read its WAL.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -31,6 +32,9 @@ const VALUE_BYTES: u64 = 4_000;
 
 /// The number of values that are written while the member is stopped.
 const MISSED_WRITES: u64 = 200;
+
+/// The time for which the member stays away after those writes. The leader stops keeping its entries by then.
+const ABSENCE: Duration = Duration::from_secs(5);
 
 /// The limit on the entries in one `Append`, in bytes. It is scaled down like the store.
 const APPEND_BYTES_MAX: u64 = 32 << 10;
@@ -78,17 +82,11 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
 
 /// Stops a follower, and writes until it needs a snapshot. Returns the leader and that follower.
 fn leave_behind(script: &mut Script<'_>) -> Step<(usize, usize)> {
-    let [leader, other, member] = script.start()?;
+    let [leader, _, member] = script.start()?;
     script.on(member).kill();
     (0..MISSED_WRITES).try_for_each(|number| script.call(leader, put(number)))?;
-    // From here on, the members keep the log that is written during the transfer in memory.
-    script.world.settings_mut().retain_all_entries();
-    for node in [other, leader] {
-        script.power_cycle(node)?;
-    }
-    script.until("the two members elect a leader", |world| world.leader().is_some())?;
-    script.settle()?;
-    Ok((script.world.leader().ok_or(ScriptError::Missed("the cluster has a leader"))?, member))
+    script.world.wait(ABSENCE)?;
+    Ok((leader, member))
 }
 
 /// Starts `member` behind a random link, and writes to `leader` until the member has caught up.

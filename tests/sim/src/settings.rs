@@ -174,15 +174,11 @@ impl Settings {
         self.kept_entries_max = Some(0);
     }
 
-    /// Makes members retain up to 64 MiB of log entries in memory, from which a follower can catch up.
-    pub fn retain_all_entries(&mut self) {
-        self.kept_entries_max = Some(u64::from(u32::MAX));
-    }
-
     /// Chooses the settings of a [catch-up run](crate::catch_up), in which only the link limits a transfer
     /// and the log is compacted often.
     pub fn use_for_catch_up(&mut self, append_bytes_max: u64) {
         self.retain_no_entries();
+        (self.catch_up_wal_bytes, self.wal_read_fault_one_in) = (u64::MAX, 0);
         self.append_bytes_max = Some(append_bytes_max);
         (self.foreground_divisor, self.background_divisor) = (1, 1);
         (self.checkpoint_entries, self.checkpoint_idle) = (15, Duration::from_secs(2));

@@ -156,7 +156,7 @@ function showMembers(report) {
   const { raft } = report;
   const lagOf = member => {
     if (member.id === raft.leader_id) return element('span', 'muted', '–');
-    if (member.is_receiving_snapshot) return element('span', 'warning', 'Receiving a snapshot');
+    if (member.snapshot) return element('span', 'warning', 'Receiving a snapshot');
     if (member.lag_entries === null) return element('span', 'muted', 'Unknown');
     return count(member.lag_entries, 'entry', 'entries');
   };
