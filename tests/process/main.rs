@@ -47,6 +47,7 @@ mod kill9;
 mod kubernetes;
 mod leader_transfer;
 mod leases;
+mod links;
 mod lists;
 mod locks;
 mod lost_member;

@@ -14,7 +14,7 @@ const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const BUSY_BYTES_MIN: usize = 4 << 10;
 
 /// The factor by which a socket may be silent for longer while a bulk transfer from its peer is arriving.
-/// Its keepalives may be queued behind that transfer, in a tunnel or a router.
+/// A tunnel or a router may queue the keepalives behind that transfer.
 const CONGESTION_FACTOR: u32 = 4;
 
 /// A socket whose handshake has succeeded.
@@ -23,7 +23,7 @@ pub(super) struct Established {
     pub peer: MemberId,
     pub lane: Lane,
     pub is_inbound: bool,
-    /// What the peer has said in the handshake.
+    /// The incarnation and the keepalive interval from the peer's handshake.
     pub liveness: Liveness,
     /// The time of the next keepalive, or `None` if the peer's release has no keepalives.
     pub keepalive_due: Option<Instant>,

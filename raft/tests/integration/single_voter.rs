@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use raft::{
-    Append, ConfChange, Config, EntryKind, LogIndex, MemberId, Raft, ReadState, Restored, Role, Term,
+    Append, ConfChange, ConfChangeOp, Config, EntryKind, LogIndex, MemberId, Raft, ReadState, Restored, Role,
+    Term,
 };
 
 /// Bootstraps a cluster with one voter, and runs it until it is the leader and has applied its whole log.
@@ -116,4 +117,15 @@ fn restart_keeps_the_log_and_starts_a_new_term() {
     raft.campaign();
     stabilize(&mut raft);
     assert_eq!((raft.term(), raft.last_index()), (Term(3), LogIndex(4)));
+}
+
+/// The new voter may commit and apply its own addition, and acknowledge writes, before the leader does.
+#[test]
+fn leader_is_not_the_sole_voter_once_it_has_proposed_a_membership_change() {
+    let mut raft = leader();
+    assert!(raft.is_sole_voter());
+    let change = ConfChange { op: ConfChangeOp::AddVoter, member: MemberId(2), context: Bytes::new() };
+    raft.propose_conf_change(&change).unwrap();
+    assert_eq!(raft.conf_state().voters, [MemberId(1)]);
+    assert!(!raft.is_sole_voter());
 }

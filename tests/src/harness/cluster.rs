@@ -36,6 +36,8 @@ pub struct Member {
     /// The member's client and peer addresses.
     pub addrs: MemberAddrs,
     dir: PathBuf,
+    /// The scheme of the peer URLs, which is `https` if the server has the flag `--peer-auto-tls`.
+    peer_scheme: &'static str,
     /// The values of `--initial-cluster` and `--initial-cluster-state`.
     initial: (String, &'static str),
     process: Option<Process>,
@@ -61,12 +63,12 @@ impl Member {
     }
 
     fn peer_url(&self) -> String {
-        format!("http://{}", self.addrs.peer)
+        format!("{}://{}", self.peer_scheme, self.addrs.peer)
     }
 
     fn flags(&self) -> Vec<String> {
         let (client, peer) = (format!("http://{}", self.addrs.client), self.peer_url());
-        let listens = format!("http://{}", self.addrs.peer_listen);
+        let listens = format!("{}://{}", self.peer_scheme, self.addrs.peer_listen);
         vec![
             format!("--name={}", self.name),
             format!("--data-dir={}", self.dir.join("data").display()),
@@ -120,10 +122,12 @@ impl Cluster {
         let dir = self.dir.join(&name);
         std::fs::create_dir_all(&dir)?;
         let addrs = self.network.allocate_addrs(number)?;
+        let has_peer_tls = self.binary.flags.iter().any(|flag| flag == "--peer-auto-tls");
         Ok(Member {
             name,
             addrs,
             dir,
+            peer_scheme: if has_peer_tls { "https" } else { "http" },
             initial: (String::new(), "new"),
             process: None,
             earlier_log: Vec::new(),

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rustix::thread::UnshareFlags;
 
-use crate::harness::relay::{self, Downlink, TrafficLog};
+use crate::harness::relay::{self, Downlink, Silencer, TrafficLog};
 use crate::harness::scratch::free_ports;
 
 /// Host number of the bridge itself, from which clients connect. Member N has host number N + 1.
@@ -58,6 +58,8 @@ pub enum Network {
     Recorded(TrafficLog),
     /// Ports on 127.0.0.1, where the member with this number receives its peer traffic over the link.
     Limited(usize, Downlink),
+    /// Ports on 127.0.0.1, with peer traffic passing through proxies whose connections can be made silent.
+    Proxied(Silencer),
 }
 
 /// The addresses of one member.
@@ -96,7 +98,11 @@ impl Network {
     /// Fails if no ports are free, or if the relay or the namespace cannot be set up.
     pub fn allocate_addrs(&self, number: usize) -> io::Result<MemberAddrs> {
         match self {
-            Network::Loopback | Network::Delayed(_) | Network::Recorded(_) | Network::Limited(..) => {
+            Network::Loopback
+            | Network::Delayed(_)
+            | Network::Recorded(_)
+            | Network::Limited(..)
+            | Network::Proxied(_) => {
                 let [client, peer_listen] =
                     free_ports()?.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
                 let peer = match self {
@@ -107,6 +113,7 @@ impl Network {
                     Network::Limited(member, link) => {
                         relay::open_with_downlink(peer_listen, link.clone(), number == *member)?
                     }
+                    Network::Proxied(silencer) => relay::open_with_silencer(peer_listen, silencer.clone())?,
                     _ => peer_listen,
                 };
                 Ok(MemberAddrs { number, client, peer, peer_listen })
@@ -132,12 +139,10 @@ impl Network {
     /// Returns the command prefix that runs a program in the member's network namespace, if it has one.
     pub fn launcher(&self, addrs: &MemberAddrs) -> Vec<String> {
         match self {
-            Network::Loopback | Network::Delayed(_) | Network::Recorded(_) | Network::Limited(..) => {
-                Vec::new()
-            }
             Network::Bridge => {
                 vec!["nsenter".into(), format!("--net=/run/netns/{}", namespace(addrs.number))]
             }
+            _ => Vec::new(),
         }
     }
 

@@ -1,15 +1,41 @@
 //! A TCP proxy that adds a fixed latency, to simulate distance between members.
 //!
-//! The proxy never loses or reorders bytes. It can also record what the connecting side sends, so that a test
-//! can replay it later, or limit the bandwidth towards one member.
+//! The proxy never reorders bytes. It can also record what the connecting side sends, so that a test can
+//! replay it later, limit the bandwidth towards one member, or make its connections silent.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
+
+/// Sees each chunk of one direction of a connection, and returns whether to deliver it. An empty chunk is the
+/// end of the stream.
+type Filter = Box<dyn Fn(&[u8]) -> bool + Send>;
+
+fn deliver_all() -> Filter {
+    Box::new(|_| true)
+}
+
+/// A switch that makes relayed connections silent. Clones share the switch.
+#[derive(Clone, Debug, Default)]
+pub struct Silencer(Arc<AtomicU64>);
+
+impl Silencer {
+    /// Makes the connections that are open now deliver nothing, not even their end. The proxy still
+    /// acknowledges their data. Later connections are not affected.
+    pub fn silence_connections(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn filter(&self) -> Filter {
+        let (count, count_at_open) = (Arc::clone(&self.0), self.0.load(Ordering::Relaxed));
+        Box::new(move |_| count.load(Ordering::Relaxed) == count_at_open)
+    }
+}
 
 /// A record of the bytes that the connecting side sent on each relayed connection. Clones share the record.
 #[derive(Clone, Debug, Default)]
@@ -24,14 +50,15 @@ impl TrafficLog {
         self.0.lock().expect("the lock should not be poisoned").clone()
     }
 
-    /// Starts recording a new connection and returns a function that appends bytes to it.
-    fn record(&self, to: SocketAddr) -> impl Fn(&[u8]) + use<> {
+    /// Starts recording a new connection and returns a filter that appends bytes to it.
+    fn record(&self, to: SocketAddr) -> Filter {
         let mut connections = self.0.lock().expect("the lock should not be poisoned");
         let (traffic, index) = (self.clone(), connections.len());
         connections.push((to, Vec::new()));
-        move |bytes| {
-            traffic.0.lock().expect("the lock should not be poisoned")[index].1.extend_from_slice(bytes)
-        }
+        Box::new(move |bytes| {
+            traffic.0.lock().expect("the lock should not be poisoned")[index].1.extend_from_slice(bytes);
+            true
+        })
     }
 }
 
@@ -91,9 +118,27 @@ impl Downlink {
 /// Fails if no port can be bound.
 pub fn open_with_downlink(to: SocketAddr, link: Downlink, is_behind_link: bool) -> io::Result<SocketAddr> {
     listen(move |downstream| {
-        let link = Some(link.clone()).filter(|link| link.lock().is_some());
-        let links = if is_behind_link { [link, None] } else { [None, link] };
-        start_forwarding(downstream, to, Duration::ZERO, None, links)
+        let (link, is_limited) = (link.clone(), link.lock().is_some());
+        let limit: Filter = Box::new(move |bytes| {
+            if is_limited {
+                link.pass(bytes.len());
+            }
+            true
+        });
+        let filters = if is_behind_link { [limit, deliver_all()] } else { [deliver_all(), limit] };
+        start_forwarding(downstream, TcpStream::connect(to)?, Duration::ZERO, filters)
+    })
+}
+
+/// Starts a proxy without a delay like [`open`], whose connections `silencer` can make silent.
+///
+/// # Errors
+///
+/// Fails if no port can be bound.
+pub fn open_with_silencer(to: SocketAddr, silencer: Silencer) -> io::Result<SocketAddr> {
+    listen(move |downstream| {
+        let filters = [silencer.filter(), silencer.filter()];
+        start_forwarding(downstream, TcpStream::connect(to)?, Duration::ZERO, filters)
     })
 }
 
@@ -105,7 +150,11 @@ pub fn open_with_downlink(to: SocketAddr, link: Downlink, is_behind_link: bool) 
 ///
 /// Fails if no port can be bound.
 pub fn open(to: SocketAddr, one_way: Duration, traffic: Option<TrafficLog>) -> io::Result<SocketAddr> {
-    listen(move |downstream| start_forwarding(downstream, to, one_way, traffic.as_ref(), [None, None]))
+    listen(move |downstream| {
+        let upstream = TcpStream::connect(to)?;
+        let record = traffic.as_ref().map_or_else(deliver_all, |traffic| traffic.record(to));
+        start_forwarding(downstream, upstream, one_way, [record, deliver_all()])
+    })
 }
 
 fn listen(forward: impl Fn(TcpStream) -> io::Result<()> + Send + 'static) -> io::Result<SocketAddr> {
@@ -122,20 +171,17 @@ fn listen(forward: impl Fn(TcpStream) -> io::Result<()> + Send + 'static) -> io:
 
 fn start_forwarding(
     downstream: TcpStream,
-    to: SocketAddr,
+    upstream: TcpStream,
     one_way: Duration,
-    traffic: Option<&TrafficLog>,
-    [request_link, response_link]: [Option<Downlink>; 2],
+    [request_filter, response_filter]: [Filter; 2],
 ) -> io::Result<()> {
-    let upstream = TcpStream::connect(to)?;
-    let record = traffic.map(|traffic| traffic.record(to));
-    for (from, to, record, link) in [
-        (downstream.try_clone()?, upstream.try_clone()?, record, request_link),
-        (upstream, downstream, None, response_link),
+    for (from, to, filter) in [
+        (downstream.try_clone()?, upstream.try_clone()?, request_filter),
+        (upstream, downstream, response_filter),
     ] {
         to.set_nodelay(true)?;
         let (sender, receiver) = mpsc::channel();
-        thread::spawn(move || read_chunks(from, &sender, one_way, record, link));
+        thread::spawn(move || read_chunks(from, &sender, one_way, &filter));
         thread::spawn(move || deliver_chunks(to, &receiver));
     }
     Ok(())
@@ -144,19 +190,12 @@ fn start_forwarding(
 /// A chunk of bytes and the time at which to deliver it. An empty chunk marks the end of the stream.
 type DelayedChunk = (Instant, Vec<u8>);
 
-fn read_chunks(
-    mut from: TcpStream,
-    sender: &Sender<DelayedChunk>,
-    one_way: Duration,
-    record: Option<impl Fn(&[u8])>,
-    link: Option<Downlink>,
-) {
+fn read_chunks(mut from: TcpStream, sender: &Sender<DelayedChunk>, one_way: Duration, filter: &Filter) {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let len = from.read(&mut buffer).unwrap_or(0);
-        record.iter().for_each(|record| record(&buffer[..len]));
-        link.iter().for_each(|link| link.pass(len));
-        if sender.send((Instant::now() + one_way, buffer[..len].to_vec())).is_err() || len == 0 {
+        let chunk = &buffer[..len];
+        if (filter(chunk) && sender.send((Instant::now() + one_way, chunk.to_vec())).is_err()) || len == 0 {
             return;
         }
     }

@@ -333,9 +333,14 @@ fn renewal_result(renewal: Renewal) -> Result<Option<LeaseTimes>, RenewalBlocker
 
 #[cfg(test)]
 mod tests {
+    use raft::{Entry, EntryKind, LogIndex, Term};
+
     use super::*;
+    use crate::auth::Principal;
+    use crate::command::{self, RequestId};
     use crate::replica::message::Message;
     use crate::replica::tests::fixtures::{Clock, client, config, take_messages, take_outcomes};
+    use crate::request::Write;
 
     fn request(from: MemberId, request_id: u64) -> PeerRequest {
         PeerRequest { from, request_id, lease: LeaseId(7), renew: true }
@@ -366,6 +371,35 @@ mod tests {
         });
         assert_eq!(sent, [1, 0, 1, 0]);
         assert_eq!(take_outcomes(&mut events), [(client(1), Err(ApiError::Timeout))]);
+    }
+
+    /// A follower may have acknowledged the revocation already.
+    #[test]
+    fn leader_reports_no_ttl_without_a_leadership_check_while_a_revocation_is_unpublished() {
+        let (now, mut outbox, mut events) = (Clock::new().at(0), Outbox::new(MemberId(1)), EventQueue::new());
+        let (mut forwarder, mut leases) =
+            (LeaseForwarder::new(&config(), 1), LeaseExpiry::new(&config(), Vec::new(), 1, now));
+        leases.promote(now, &mut events);
+        leases.lessor_mut().on_granted(now, LeaseId(7), 60);
+        let mut is_answered = |request_id, leases: &mut LeaseExpiry| {
+            let query = PeerRequest { renew: false, ..request(MemberId(2), request_id) };
+            let check = forwarder.on_request(now, query, Authority::Leader, leases, &mut outbox);
+            assert_eq!(check.is_some(), take_messages(&mut outbox).is_empty());
+            check.is_none()
+        };
+        assert!(is_answered(1, &mut leases));
+
+        let mut data = Vec::new();
+        command::encode(
+            &mut data,
+            RequestId(1),
+            Principal::User("alice", 3),
+            &Write::LeaseRevoke(LeaseId(7)),
+        );
+        let revocation =
+            Entry { term: Term(2), index: LogIndex(9), kind: EntryKind::Normal, data: data.into() };
+        leases.on_appended(&[revocation]);
+        assert!(!is_answered(2, &mut leases));
     }
 
     #[test]
