@@ -53,6 +53,9 @@ const KEEPALIVES_PENDING_MAX: usize = 1 << 10;
 /// Maximum number of different connection errors that are logged per peer and minute.
 const LOGGED_ERRORS_MAX: usize = 8;
 
+/// The loss of a connection that has lasted this long is logged even if the same error was logged recently.
+const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(5);
+
 /// Time between two samples of the round-trip time.
 const ROUND_TRIP_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -383,15 +386,19 @@ struct ConnectionLog {
     errors: LogRateLimiter<String>,
     /// Whether the most recent message said that the connection was established.
     logged_as_connected: bool,
+    /// The time at which the current connection was established, if there is one.
+    connected_at: Option<Instant>,
 }
 
 impl ConnectionLog {
     fn new() -> ConnectionLog {
-        ConnectionLog { errors: LogRateLimiter::new(LOGGED_ERRORS_MAX), logged_as_connected: false }
+        let errors = LogRateLimiter::new(LOGGED_ERRORS_MAX);
+        ConnectionLog { errors, logged_as_connected: false, connected_at: None }
     }
 
     fn should_log_error(&mut self, now: Instant, error: &str) -> bool {
-        self.errors.check(now, error.to_owned()).is_some()
+        let is_new_outage = self.connected_at.take().is_some_and(|at| now >= at + NEW_OUTAGE_AFTER);
+        self.errors.check(now, error.to_owned()).is_some() || is_new_outage
     }
 
     fn on_error(&mut self, log: &Logger, local: &LocalPeer, conn: &OutboundConn, error: &io::Error) {
@@ -422,6 +429,7 @@ impl ConnectionLog {
     }
 
     fn on_connected(&mut self, log: &Logger, conn: &OutboundConn) {
+        self.connected_at = Some(Instant::now());
         if conn.lane == Lane::Urgent && !std::mem::replace(&mut self.logged_as_connected, true) {
             let peer = format!("{:x}", conn.to);
             log.announce(
@@ -453,5 +461,16 @@ mod tests {
         };
         let seconds = (0..120).filter(|second| is_logged(*second)).collect::<Vec<u64>>();
         assert_eq!(seconds, [0, 1, 60, 61]);
+    }
+
+    #[test]
+    fn each_outage_is_logged_unless_the_connection_is_flapping() {
+        let (mut status_log, start) = (ConnectionLog::new(), Instant::now());
+        let at = |second| start + Duration::from_secs(second);
+        let is_logged = [(0, 1), (2, 3), (4, 20), (21, 22)].map(|(connected, lost)| {
+            status_log.connected_at = Some(at(connected));
+            status_log.should_log_error(at(lost), "connection reset")
+        });
+        assert_eq!(is_logged, [true, false, true, false]);
     }
 }

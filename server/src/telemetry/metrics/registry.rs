@@ -223,7 +223,8 @@ metrics! {
     }
     "Peers" {
         peer_round_trip: HistogramVec(labels: &["To"], buckets: ROUND_TRIP),
-            "etcd_network_peer_round_trip_time_seconds", "Round-trip time to another member, in seconds.";
+            "etcd_network_peer_round_trip_time_seconds",
+            "Round-trip time to another member as TCP measures it, in seconds. It ends at a TCP proxy.";
         peer_sent_failures: IntCounterVec(labels: &["To"]), "etcd_network_peer_sent_failures_total",
             "Number of messages to another member that were dropped, plus the number of lost connections and \
              failed connection attempts (about one per second while the member is down).";
