@@ -89,6 +89,11 @@ impl Survey {
         for report in &self.members {
             let name = report.name();
             match &report.status {
+                Err(_) if self.snapshots.get(&report.member.id).is_some_and(|sent| !sent.is_stalled) => {
+                    problems.push(format!(
+                        "Member {name} is catching up, and does not serve clients yet. Do not restart it."
+                    ));
+                }
                 Err(reason) => problems.push(format!("Member {name} is {}: {reason}", report.role())),
                 Ok(status) => {
                     if status.leader == 0 {
@@ -121,6 +126,7 @@ impl Survey {
 mod tests {
     use client::Endpoint;
     use net::pb::etcdserverpb::{Member, StatusResponse};
+    use net::status::SnapshotReport;
 
     use super::*;
 
@@ -159,6 +165,16 @@ mod tests {
         let mut survey = healthy();
         survey.members[2].status = Err(NoStatus::NoUrl(NoClientUrl::NotStarted));
         assert!(survey.problems()[0].ends_with("has not started yet or cannot join; read its log"));
+    }
+
+    #[test]
+    fn a_member_that_receives_a_snapshot_is_catching_up_unless_the_transfer_has_stalled() {
+        let mut survey = healthy();
+        survey.members[2].status = Err(NoStatus::NoUrl(NoClientUrl::NotSecure));
+        for (is_stalled, start) in [(false, "Member m3 is catching up"), (true, "Member m3 is unreachable")] {
+            survey.snapshots.insert(3, SnapshotReport { is_stalled, ..SnapshotReport::default() });
+            assert!(survey.problems()[0].starts_with(start), "{:?}", survey.problems());
+        }
     }
 
     #[test]

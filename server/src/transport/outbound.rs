@@ -54,7 +54,7 @@ const KEEPALIVES_PENDING_MAX: usize = 1 << 10;
 const LOGGED_ERRORS_MAX: usize = 8;
 
 /// The loss of a connection that has lasted this long is logged even if the same error was logged recently.
-const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(5);
+const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(2);
 
 /// Time between two samples of the round-trip time.
 const ROUND_TRIP_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);

@@ -104,7 +104,7 @@ const NO_DISCOVERY_TUNING: Support =
     NoEffect("each discovery request uses a new connection and is limited by --discovery-request-timeout");
 const NO_TRACING: Support = NotImplemented("no traces are exported");
 const NO_PEER_TIMEOUT: Support =
-    NoEffect("Kontiki reconnects to a member that is silent for two election timeouts");
+    NoEffect("Kontiki reconnects to a member that is silent for three election timeouts");
 const NO_COMPACTION_TUNING: Support =
     NoEffect("Kontiki adjusts the rate at which it reclaims compacted data automatically");
 
