@@ -34,8 +34,7 @@ pub enum SeededBug {
 }
 
 /// Engine bugs without a directed scenario that only have an effect in a cluster of several members.
-const CLUSTER_ONLY_BUGS: [Bug; 10] = [
-    Bug::ReadReplacedEntries,
+const CLUSTER_ONLY_BUGS: [Bug; 9] = [
     Bug::SendUnverifiedEntries,
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
@@ -100,6 +99,8 @@ const DIRECTED_BUGS: &[(SeededBug, Scenario)] = &[
     (SeededBug::Raft(RaftBug::CountAckOfOlderTerm), directed::replication::ACK_FROM_OLDER_TERM),
     (SeededBug::Raft(RaftBug::CommitBeyondAppend), directed::replication::APPEND_BEFORE_CONFLICT),
     (SeededBug::Engine(Bug::CommitSnapshotBeforeMark), directed::replication::POWER_CUT_BEFORE_MARK),
+    (SeededBug::Engine(Bug::ReadReplacedEntries), directed::replication::CATCH_UP_FROM_TRUNCATED_WAL),
+    (SeededBug::Engine(Bug::KeepLeaseCheckpoint), directed::leases::RENEWAL_AFTER_CHECKPOINT),
     (SeededBug::Engine(Bug::KeepRevocation), directed::leases::EXPIRY_DURING_TRANSFER),
     (SeededBug::Engine(Bug::DenyLeaseWithoutRound), directed::leases::RENEWAL_AT_OLD_LEADER),
     (SeededBug::Raft(RaftBug::CountLearnerAck), directed::membership::LEADER_WITH_LEARNER),

@@ -174,6 +174,17 @@ impl Settings {
         self.kept_entries_max = Some(0);
     }
 
+    /// Makes members hold no applied entries in memory, and keep an intact WAL for their followers.
+    pub fn serve_followers_from_the_wal(&mut self) {
+        (self.log_memory_bytes, self.kept_entries_max) = (0, None);
+        (self.catch_up_wal_bytes, self.wal_read_fault_one_in) = (u64::MAX, 0);
+    }
+
+    /// Enables lease checkpoints, which are used in the runs with an even number of clients.
+    pub fn use_lease_checkpoints(&mut self) {
+        self.clients = self.clients.next_multiple_of(2);
+    }
+
     /// Chooses the settings of a [catch-up run](crate::catch_up), in which only the link limits a transfer
     /// and the log is compacted often.
     pub fn use_for_catch_up(&mut self, append_bytes_max: u64) {

@@ -53,3 +53,20 @@ fn renewal_at_old_leader(script: &mut Script<'_>) -> Step {
     script.settle()?;
     script.until_on(old, "the old leader has not stepped down", |replica| replica.raft().is_leader())
 }
+
+/// A client renews a lease after a checkpoint has stored a short remaining TTL, and the leader then changes. The
+/// new leader starts the lease from what is stored.
+pub const RENEWAL_AFTER_CHECKPOINT: Scenario =
+    Scenario { name: "renewal-after-checkpoint", steps: renewal_after_checkpoint };
+
+fn renewal_after_checkpoint(script: &mut Script<'_>) -> Step {
+    script.world.settings_mut().use_lease_checkpoints();
+    let [old, new, _] = script.start()?;
+    script.call(old, Request::Grant { id: LEASE, ttl: 8 })?;
+    script.call(old, put_with_lease(1, LEASE))?;
+    script.world.wait(Duration::from_millis(5_500))?;
+    script.call(old, Request::Renew(LEASE))?;
+    script.move_leader(old, new)?;
+    script.until_on(new, "the new leader takes over the leases", |replica| replica.lessor().is_primary())?;
+    Ok(script.world.wait(Duration::from_secs(7))?)
+}

@@ -29,6 +29,8 @@ pub const SCENARIOS: &[Scenario] = &[
     replication::ACK_FROM_OLDER_TERM,
     replication::APPEND_BEFORE_CONFLICT,
     replication::POWER_CUT_BEFORE_MARK,
+    replication::CATCH_UP_FROM_TRUNCATED_WAL,
+    leases::RENEWAL_AFTER_CHECKPOINT,
     leases::EXPIRY_DURING_TRANSFER,
     leases::RENEWAL_AT_OLD_LEADER,
     membership::LEADER_WITH_LEARNER,

@@ -103,3 +103,29 @@ fn power_cut_before_mark(script: &mut Script<'_>) -> Step {
     script.settle()?;
     script.power_cycle(follower)
 }
+
+/// A member's last entries are replaced. It then becomes the leader, and reads those indexes from its WAL for a
+/// lagging follower. The WAL still holds the old entries as well.
+pub const CATCH_UP_FROM_TRUNCATED_WAL: Scenario =
+    Scenario { name: "catch-up-from-truncated-wal", steps: catch_up_from_truncated_wal };
+
+fn catch_up_from_truncated_wal(script: &mut Script<'_>) -> Step {
+    script.world.settings_mut().serve_followers_from_the_wal();
+    let [old, new, lagging] = script.start()?;
+    let appends = script
+        .hold(move |message| message.to == id(lagging) && matches!(message.payload, Payload::Append { .. }));
+    script.call(old, put(1))?;
+    script.isolate(old);
+    script.send(old, put(2))?;
+    script.settle()?;
+
+    script.elect(new)?;
+    script.world.network.heal();
+    script.call(new, put(3))?;
+    script.move_leader(new, old)?;
+    script.until_on(old, "the transfer succeeds", |replica| replica.raft().is_leader())?;
+    script.call(old, put(4))?;
+    script.world.discard(appends);
+    let index = script.raft(old).commit_index();
+    script.until_on(lagging, "the follower catches up", |replica| replica.raft().applied_index() >= index)
+}
