@@ -5,6 +5,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 
@@ -28,8 +29,10 @@ const LOCK: &str = "/v3lockpb.Lock/Lock";
 const REOPENED: &str = "reopened the store";
 
 /// Keeps the Raft log short, so that a follower that was paused needs a snapshot.
-const SHORT_LOG: [&str; 3] =
-    ["--kontiki-checkpoint-entries=20", "--snapshot-catchup-entries=5", "--kontiki-catch-up-wal-bytes=0"];
+const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=20", "--snapshot-catchup-entries=5"];
+
+/// A silence after which the leader no longer keeps its log for a follower. It exceeds the election timeout.
+const SILENCE: Duration = Duration::from_millis(1_500);
 
 /// The size of the values that fill the socket buffers and the leader's window for the paused follower.
 const FILLER_BYTES: usize = 64 << 10;
@@ -86,7 +89,7 @@ fn check_watchers_and_lock_waiters(threads: usize) -> Result<()> {
     let waiter = client.start(LOCK, &contenders[1])?;
     wait_for_lock_keys(&mut client, 2)?;
     wait_for_watchers(address, 2)?;
-    cluster.pause(follower, true)?;
+    pause_until_unresponsive(&cluster, follower)?;
     let revisions = write_past_the_log(&mut writer)?;
     expect_ok(writer.delete(&del(held.key.to_vec())))?;
     resume_until_logged(&mut cluster, follower, REOPENED, 1)?;
@@ -99,7 +102,7 @@ fn check_watchers_and_lock_waiters(threads: usize) -> Result<()> {
     let waiter = client.start(LOCK, &contenders[2])?;
     wait_for_lock_keys(&mut client, 2)?;
     wait_for_watchers(address, 2)?;
-    cluster.pause(follower, true)?;
+    pause_until_unresponsive(&cluster, follower)?;
     write_past_the_log(&mut writer)?;
     let compacted = put_watched(&mut writer)?;
     expect_ok(writer.compact(compacted, false))?;
@@ -143,7 +146,7 @@ fn check_tokens(threads: usize) -> Result<()> {
         Ok(())
     };
 
-    cluster.pause(follower, true)?;
+    pause_until_unresponsive(&cluster, follower)?;
     write_past_the_log(&mut root)?;
     resume_until_logged(&mut cluster, follower, REOPENED, 1)?;
     put_watched(&mut ann)?;
@@ -151,7 +154,7 @@ fn check_tokens(threads: usize) -> Result<()> {
     expect_denied(&mut anonymous, "user name is empty")?;
 
     let installed = count_lines(process(&mut cluster, follower), REOPENED);
-    cluster.pause(follower, true)?;
+    pause_until_unresponsive(&cluster, follower)?;
     write_past_the_log(&mut root)?;
     call_auth(&mut root, "UserDelete", &pb::AuthUserDeleteRequest { name: "ann".into() })?;
     add_admin(&mut root, "bob")?;
@@ -177,7 +180,7 @@ fn follower_restarts_if_its_address_space_is_limited() -> Result<()> {
     cluster.launch_with_config_file(follower, &config_file, &limited)?;
     cluster.wait_ready(follower)?;
     std::fs::remove_file(config_file)?;
-    cluster.pause(follower, true)?;
+    pause_until_unresponsive(&cluster, follower)?;
     write_past_the_log(&mut Client::open(cluster.clients()[leader])?)?;
     resume_until_logged(&mut cluster, follower, "installed a Raft snapshot", 1)
 }
@@ -200,6 +203,12 @@ fn open_watch(address: SocketAddr) -> Result<Watch> {
 /// Writes the watched key and returns the new revision.
 fn put_watched(client: &mut Client) -> io::Result<i64> {
     Ok(expect_ok(client.put(b"watched", b"value"))?.header.map_or(0, |header| header.revision))
+}
+
+fn pause_until_unresponsive(cluster: &Cluster, follower: usize) -> io::Result<()> {
+    cluster.pause(follower, true)?;
+    std::thread::sleep(SILENCE);
+    Ok(())
 }
 
 /// Writes more than the leader sends to a follower that does not respond, and more than it retains. Returns

@@ -3,8 +3,8 @@
 //! A follower is stopped until the leader no longer has the entries that it needs. It then returns over a
 //! link with a random bandwidth and delay, while a client keeps writing at a part of that bandwidth. In half
 //! of the runs it is also paused once during the transfer. The member must catch up with one snapshot, in a
-//! time that follows from the link, and almost nothing may be sent to it twice. The leader holds almost no
-//! entries in memory, so it must keep and read its WAL.
+//! time that follows from the link, and almost nothing may be sent to it twice. In half of the runs the
+//! leader holds no applied entries in memory, so it must keep and read its WAL.
 
 use std::collections::VecDeque;
 use std::time::Duration;

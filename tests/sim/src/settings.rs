@@ -190,6 +190,8 @@ impl Settings {
     pub fn use_for_catch_up(&mut self, append_bytes_max: u64) {
         self.retain_no_entries();
         (self.catch_up_wal_bytes, self.wal_read_fault_one_in) = (u64::MAX, 0);
+        // Half of the runs evict every applied entry, and the others send some from memory.
+        self.log_memory_bytes = if self.log_memory_bytes == 0 { 0 } else { 1 << 20 };
         self.append_bytes_max = Some(append_bytes_max);
         (self.foreground_divisor, self.background_divisor) = (1, 1);
         (self.checkpoint_entries, self.checkpoint_idle) = (15, Duration::from_secs(2));

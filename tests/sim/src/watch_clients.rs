@@ -92,6 +92,12 @@ impl WatchClients {
         (self.is_draining, self.is_away) = (false, false);
     }
 
+    /// Returns the number of events that all watchers have received since the last verification.
+    pub fn received_count(&self) -> usize {
+        let watchers = self.clients.iter().flat_map(|client| &client.watchers);
+        watchers.map(|(_, watcher)| watcher.received_count()).sum()
+    }
+
     /// Lets the clients write to their sockets on the `threads` of the process that runs `replica`. Clients
     /// without a stream open one, one client may send a random request, and each may grant some credit.
     pub fn act(&mut self, now: Instant, threads: &mut [ServiceThread], replica: &Replica) {

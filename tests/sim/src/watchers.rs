@@ -147,6 +147,11 @@ impl Watcher {
         ))
     }
 
+    /// Returns the number of events received since the last verification.
+    pub fn received_count(&self) -> usize {
+        self.received.len()
+    }
+
     /// Compares the events received since the last verification with `model`.
     ///
     /// `compacted` is the store's compaction revision. If `all` is true, the stream has been drained, so the

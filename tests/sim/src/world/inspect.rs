@@ -29,7 +29,7 @@ const INSPECTION_CALL: CallId = CallId(u64::MAX >> 1);
 /// The simulated time within which reclaim must have freed all obsolete data.
 const RECLAIM_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The simulated time within which watchers must receive all events, and the calls of disconnected clients
+/// The simulated time within which watchers that are behind must receive an event, and the calls of disconnected clients
 /// must end, when there are no faults.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
 
@@ -171,12 +171,17 @@ impl World {
     /// Processes events until the watchers have received everything in `dump`, and verifies them. Returns
     /// `false` if the dump becomes outdated first.
     fn verify_watchers(&mut self, dump: &Dump) -> Result<bool, RunError> {
-        let until = self.now + DRAIN_TIME_MAX;
+        let mut until = self.now + DRAIN_TIME_MAX;
+        let mut received_count = self.nodes[self.selected].watch_clients.received_count();
         self.nodes[self.selected].watch_clients.is_draining = true;
         self.run_once()?;
         while !self.is_outdated(dump) {
             let Node { watch_clients, process, .. } = &mut self.nodes[self.selected];
             let Process { threads, replica, .. } = process.as_mut().expect("the process runs");
+            // The clients grant little credit at a time, so a backlog of megabytes takes long to drain.
+            if self.now > until && watch_clients.received_count() > received_count {
+                (until, received_count) = (self.now + DRAIN_TIME_MAX, watch_clients.received_count());
+            }
             let is_quiet = threads.iter_mut().all(|thread| {
                 let counts = thread.dispatcher.stats().watches;
                 counts.unsynced == 0 && counts.queued == 0 && !thread.has_input()
