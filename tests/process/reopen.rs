@@ -89,7 +89,7 @@ fn check_watchers_and_lock_waiters(threads: usize) -> Result<()> {
     let waiter = client.start(LOCK, &contenders[1])?;
     wait_for_lock_keys(&mut client, 2)?;
     wait_for_watchers(address, 2)?;
-    pause_until_unresponsive(&cluster, follower)?;
+    pause_until_unresponsive(&cluster, follower, &mut writer)?;
     let revisions = write_past_the_log(&mut writer)?;
     expect_ok(writer.delete(&del(held.key.to_vec())))?;
     resume_until_logged(&mut cluster, follower, REOPENED, 1)?;
@@ -102,7 +102,7 @@ fn check_watchers_and_lock_waiters(threads: usize) -> Result<()> {
     let waiter = client.start(LOCK, &contenders[2])?;
     wait_for_lock_keys(&mut client, 2)?;
     wait_for_watchers(address, 2)?;
-    pause_until_unresponsive(&cluster, follower)?;
+    pause_until_unresponsive(&cluster, follower, &mut writer)?;
     write_past_the_log(&mut writer)?;
     let compacted = put_watched(&mut writer)?;
     expect_ok(writer.compact(compacted, false))?;
@@ -146,7 +146,7 @@ fn check_tokens(threads: usize) -> Result<()> {
         Ok(())
     };
 
-    pause_until_unresponsive(&cluster, follower)?;
+    pause_until_unresponsive(&cluster, follower, &mut root)?;
     write_past_the_log(&mut root)?;
     resume_until_logged(&mut cluster, follower, REOPENED, 1)?;
     put_watched(&mut ann)?;
@@ -154,7 +154,7 @@ fn check_tokens(threads: usize) -> Result<()> {
     expect_denied(&mut anonymous, "user name is empty")?;
 
     let installed = count_lines(process(&mut cluster, follower), REOPENED);
-    pause_until_unresponsive(&cluster, follower)?;
+    pause_until_unresponsive(&cluster, follower, &mut root)?;
     write_past_the_log(&mut root)?;
     call_auth(&mut root, "UserDelete", &pb::AuthUserDeleteRequest { name: "ann".into() })?;
     add_admin(&mut root, "bob")?;
@@ -180,8 +180,9 @@ fn follower_restarts_if_its_address_space_is_limited() -> Result<()> {
     cluster.launch_with_config_file(follower, &config_file, &limited)?;
     cluster.wait_ready(follower)?;
     std::fs::remove_file(config_file)?;
-    pause_until_unresponsive(&cluster, follower)?;
-    write_past_the_log(&mut Client::open(cluster.clients()[leader])?)?;
+    let mut writer = Client::open(cluster.clients()[leader])?;
+    pause_until_unresponsive(&cluster, follower, &mut writer)?;
+    write_past_the_log(&mut writer)?;
     resume_until_logged(&mut cluster, follower, "installed a Raft snapshot", 1)
 }
 
@@ -205,7 +206,14 @@ fn put_watched(client: &mut Client) -> io::Result<i64> {
     Ok(expect_ok(client.put(b"watched", b"value"))?.header.map_or(0, |header| header.revision))
 }
 
-fn pause_until_unresponsive(cluster: &Cluster, follower: usize) -> io::Result<()> {
+/// Pauses `follower` until the leader, to which `writer` is connected, keeps no log for it.
+fn pause_until_unresponsive(cluster: &Cluster, follower: usize, writer: &mut Client) -> io::Result<()> {
+    // The leader waits much longer for a follower that was still catching up. A write without the third
+    // member shows that this one has acknowledged everything.
+    let third = (follower + 1) % 3;
+    cluster.pause(third, true)?;
+    expect_ok(writer.put(b"filler", b""))?;
+    cluster.pause(third, false)?;
     cluster.pause(follower, true)?;
     std::thread::sleep(SILENCE);
     Ok(())
