@@ -26,6 +26,8 @@ use crate::subject;
 
 const MEMBERS: usize = 3;
 const MAGIC: &[u8] = b"\0kontiki";
+/// The Kontiki cluster version of this release.
+const CLUSTER_VERSION: u32 = 2;
 /// The length in bytes of the handshake header: magic, format and body length.
 const HEADER_LEN: usize = 12;
 /// The number of puts sent through each member under each leader.
@@ -181,15 +183,19 @@ fn check_handshakes(
         cluster,
         from,
         to,
-        supported_version: 1,
+        supported_version: CLUSTER_VERSION,
         founding,
         version: "3.6.0",
         unknown_fields: b"",
     };
     let cases = [
-        (valid, WELCOME, 1),
-        (Hello { version: "3.9.0", supported_version: 9, unknown_fields: b"more", ..valid }, WELCOME, 1),
-        (Hello { supported_version: 0, ..valid }, TOO_OLD, 1),
+        (valid, WELCOME, CLUSTER_VERSION.into()),
+        (
+            Hello { version: "3.9.0", supported_version: 9, unknown_fields: b"more", ..valid },
+            WELCOME,
+            CLUSTER_VERSION.into(),
+        ),
+        (Hello { supported_version: CLUSTER_VERSION - 1, ..valid }, TOO_OLD, CLUSTER_VERSION.into()),
         (Hello { founding: !founding, ..valid }, OTHER_FOUNDING, founding),
         (Hello { format: 3, ..valid }, OTHER_FORMAT, 2),
         (Hello { cluster: cluster ^ 1, ..valid }, OTHER_CLUSTER, cluster),
