@@ -257,7 +257,8 @@ impl World {
         self.converge()
     }
 
-    /// Inspects `node`. Returns `false` if it has found damage, so that it must be inspected after its repair.
+    /// Inspects `node`. Returns `false` if it has found damage, so that it must be inspected after its repair,
+    /// or if it has installed a snapshot meanwhile. A leader without a WAL budget sends one for any entry.
     fn inspect_unless_damaged(&mut self, node: usize) -> Result<bool, RunError> {
         self.select_node(node);
         if self.is_decommissioned() {
@@ -267,6 +268,9 @@ impl World {
             && let Err(error) = self.inspect_node()
             && !self.is_quarantined(node)
         {
+            if std::mem::take(&mut self.is_inspection_interrupted) {
+                return Ok(false);
+            }
             self.accept_if_injected(error)?;
         }
         Ok(!self.is_quarantined(node))

@@ -33,6 +33,9 @@ const RECLAIM_TIME_MAX: Duration = Duration::from_secs(30);
 /// must end, when there are no faults.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(30);
 
+/// The simulated time within which a load or a read index must complete when there are no faults.
+const CALL_TIME_MAX: Duration = Duration::from_secs(60);
+
 /// The flow-control window of the inspector's reads, in bytes.
 const READ_WINDOW: u32 = 64_000;
 
@@ -42,6 +45,9 @@ pub(super) struct Inspection {
     /// Whether the [`INSPECTION_CALL`] has succeeded, or `None` while it is waiting. It fails if a delayed
     /// message causes a leader change, for example.
     has_succeeded: Option<bool>,
+    /// Whether the replica has been reopened since the inspection began to wait for its call. No dispatcher
+    /// knows that call, so nothing repeats it.
+    pub is_call_lost: bool,
     /// The outcome of the inspector's range read.
     pub response: Option<EndedCall>,
 }
@@ -69,7 +75,21 @@ impl World {
 
     fn wait_for_inspection_call(&mut self) -> Result<(), RunError> {
         self.run_once()?;
+        let until = self.now + CALL_TIME_MAX;
+        self.process().inspection.is_call_lost = false;
         while self.process().inspection.has_succeeded.is_none() {
+            if self.process().inspection.is_call_lost {
+                self.is_inspection_interrupted = true;
+                return Err(RunError::Violation("the replica was reopened during its inspection".into()));
+            }
+            if self.now > until {
+                let (node, raft) = (self.selected, self.replica().raft());
+                let state =
+                    (raft.role(), raft.term(), raft.commit_index(), raft.applied_index(), raft.last_index());
+                return Err(RunError::Violation(format!(
+                    "a load or read index on node {node} is pending after {CALL_TIME_MAX:?}: {state:?}"
+                )));
+            }
             if !self.step_and_reselect()? {
                 return Err(RunError::Violation(
                     "the event queue is empty, but a load or read index is still pending".into(),

@@ -211,6 +211,8 @@ pub struct World {
     pub membership: members::MembershipPlan,
     /// The index of the selected node.
     selected: usize,
+    /// Whether an inspection has just ended early because its node installed a snapshot.
+    is_inspection_interrupted: bool,
     /// The network between the nodes.
     pub network: Network,
     holds: holds::Holds,
@@ -285,6 +287,7 @@ impl World {
             nodes: nodes.into_iter().enumerate().map(node).collect(),
             membership: members::MembershipPlan::default(),
             selected: 0,
+            is_inspection_interrupted: false,
             network: Network::default(),
             holds: holds::Holds::default(),
             consensus: ConsensusChecker::default(),

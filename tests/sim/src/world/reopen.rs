@@ -84,6 +84,7 @@ impl World {
         let process = self.process();
         replica.inherit_tokens(&process.replica);
         (process.replica, process.checkpoint_job, process.stage) = (replica, None, ReopenStage::Resuming);
+        process.inspection.is_call_lost = true;
         process.threads[0].scheduler_checker = SchedulerChecker::default();
         self.on_replica_dropped();
         self.on_replica_opened()
