@@ -99,8 +99,10 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
     world.maybe_add_hostile_clients();
     world.heal_all()?;
     for _ in 0..1 + world.rng.below(FAULT_PHASES_MAX) {
-        world.network.profile = NetworkProfile::random(&mut world.rng);
+        let profile = NetworkProfile::random(&mut world.rng);
+        // This may wait for the members to converge, which is only promised on a reliable network.
         changes::before_fault_phase(world)?;
+        world.network.profile = profile;
         let calls = 1 + world.rng.below(CALLS_MAX);
         world.allow_calls(calls);
         let fault_one_in = 50 + world.rng.below(2_000);

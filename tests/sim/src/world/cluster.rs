@@ -21,10 +21,6 @@ use crate::network::NetworkProfile;
 /// every request deadline.
 const CONVERGENCE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How often that time may begin again because a snapshot is still being sent. A network that loses messages
-/// delays a transfer by seconds for each lost chunk.
-const CONVERGENCE_EXTENSIONS_MAX: u32 = 2;
-
 impl World {
     /// Checks the selected node's outgoing messages and sends them over the network.
     pub(super) fn send_messages(&mut self) -> Result<(), RunError> {
@@ -184,18 +180,13 @@ impl World {
     /// # Errors
     ///
     /// Returns the errors of [`World::step`], or a violation if this takes more than 60 simulated seconds.
-    /// That limit is up to three times as high while the network loses messages and a snapshot is being sent.
     pub fn converge(&mut self) -> Result<(), RunError> {
-        let (mut until, mut extensions) = (self.now + CONVERGENCE_TIME_MAX, 0);
+        let until = self.now + CONVERGENCE_TIME_MAX;
         loop {
             let is_idle = self.is_idle() && !self.network.has_writes_in_flight();
             if is_idle && self.is_converged() && self.membership_disagreement().is_none() {
                 self.data_loss.has_unverified_repair = false;
                 return Ok(());
-            }
-            if self.now > until && extensions < CONVERGENCE_EXTENSIONS_MAX && self.is_loss_delaying_snapshot()
-            {
-                (until, extensions) = (until + CONVERGENCE_TIME_MAX, extensions + 1);
             }
             if self.now > until {
                 let state = |node: &super::Node| {
@@ -224,12 +215,6 @@ impl World {
                 ));
             }
         }
-    }
-
-    fn is_loss_delaying_snapshot(&self) -> bool {
-        let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
-        self.network.profile.lost_one_in > 0
-            && processes.any(|process| process.replica.snapshot_transfers(self.now()).next().is_some())
     }
 
     /// Returns whether every member has published the leader's whole log, has verified any repair, and has no
