@@ -5,9 +5,13 @@ use std::sync::Arc;
 
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ProtocolVersion, SupportedProtocolVersion};
+use rustls::{NamedGroup, ProtocolVersion, SupportedProtocolVersion};
 
 use super::ecdsa::ALGORITHMS;
+
+/// The key exchange groups for which `ring` has optimized code. It computes P-384 with generic big numbers, which
+/// takes longer than all the rest of a handshake.
+pub(super) const FAST_GROUPS: [NamedGroup; 2] = [NamedGroup::X25519, NamedGroup::secp256r1];
 
 /// The enabled TLS versions, and the cryptography provider with the enabled cipher suites.
 #[derive(Clone, Debug)]
@@ -52,6 +56,8 @@ impl Protocol {
         #[expect(deprecated, reason = "the replacement takes minutes to build; see the `tls` module")]
         let mut provider = ring::default_provider();
         provider.signature_verification_algorithms = *ALGORITHMS;
+        // A client sends its key share for the first group.
+        provider.kx_groups.sort_by_key(|group| !FAST_GROUPS.contains(&group.name()));
         let mut unsupported = Vec::new();
         let mut selected = Vec::new();
         for name in &options.suites {

@@ -3,16 +3,28 @@
 use std::sync::Arc;
 
 use rustls::ServerConfig;
+use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 
-use super::protocol::Protocol;
+use super::protocol::{FAST_GROUPS, Protocol};
 use super::verifier::ClientVerifier;
 
 /// A TLS server configuration. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct Server {
+    /// The configurations for a client that supports one of [`FAST_GROUPS`], which have only those groups.
+    ///
+    /// rustls 0.23.49 prefers P-384 whenever both sides support it, even if the client has sent a key share for
+    /// another group. That costs a round trip and most of a handshake's CPU time, and Go's server does not do it.
+    fast_groups: AlpnConfigs,
+    all_groups: AlpnConfigs,
+}
+
+/// Two configurations that differ only in the application protocol.
+#[derive(Clone, Debug)]
+struct AlpnConfigs {
     /// Negotiates HTTP/2 through ALPN, and rejects a client that offers only other protocols.
     http2: Arc<ServerConfig>,
     /// Negotiates no protocol, so the client uses HTTP/1.1.
@@ -35,15 +47,23 @@ impl Server {
             Some(client_verifier) => Arc::new(client_verifier),
             None => WebPkiClientVerifier::no_client_auth(),
         };
-        let mut no_alpn = ServerConfig::builder_with_provider(Arc::clone(&protocol.provider))
-            .with_protocol_versions(&protocol.versions)?
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(SingleCertResolver(identity)));
-        no_alpn.session_storage = Arc::new(NoServerSessionStorage {});
-        no_alpn.send_tls13_tickets = 0;
-        let mut http2 = no_alpn.clone();
-        http2.alpn_protocols = vec![HTTP2.to_vec()];
-        Ok(Server { http2: Arc::new(http2), no_alpn: Arc::new(no_alpn) })
+        let configs = |provider| -> Result<AlpnConfigs, rustls::Error> {
+            let mut no_alpn = ServerConfig::builder_with_provider(provider)
+                .with_protocol_versions(&protocol.versions)?
+                .with_client_cert_verifier(Arc::clone(&verifier))
+                .with_cert_resolver(Arc::new(SingleCertResolver(Arc::clone(&identity))));
+            no_alpn.session_storage = Arc::new(NoServerSessionStorage {});
+            no_alpn.send_tls13_tickets = 0;
+            let mut http2 = no_alpn.clone();
+            http2.alpn_protocols = vec![HTTP2.to_vec()];
+            Ok(AlpnConfigs { http2: Arc::new(http2), no_alpn: Arc::new(no_alpn) })
+        };
+        let mut fast = CryptoProvider::clone(&protocol.provider);
+        fast.kx_groups.retain(|group| FAST_GROUPS.contains(&group.name()));
+        Ok(Server {
+            fast_groups: configs(Arc::new(fast))?,
+            all_groups: configs(Arc::clone(&protocol.provider))?,
+        })
     }
 
     /// Selects the configuration for a client from its ClientHello.
@@ -58,7 +78,10 @@ impl Server {
             http2 |= name == HTTP2;
             http1 |= name == b"http/1.1";
         });
-        Arc::clone(if offers_none || http1 && !http2 { &self.no_alpn } else { &self.http2 })
+        let is_fast =
+            hello.named_groups().unwrap_or_default().iter().any(|group| FAST_GROUPS.contains(group));
+        let configs = if is_fast { &self.fast_groups } else { &self.all_groups };
+        Arc::clone(if offers_none || http1 && !http2 { &configs.no_alpn } else { &configs.http2 })
     }
 }
 

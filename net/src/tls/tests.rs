@@ -115,13 +115,22 @@ fn verify(chain: &[CertificateDer<'_>], trusted: &str, purpose: Purpose) -> Resu
 fn handshake(identity: Arc<CertifiedKey>, version: &str) -> Result<(), Error> {
     let options = TlsOptions { max_version: version.to_owned(), ..TlsOptions::default() };
     let (protocol, _) = Protocol::new(&options).unwrap();
-    let client = Client::new(&protocol, None, Trust::Any, AllowedNames::Any).unwrap();
+    handshake_between(&protocol, &protocol, identity).map(drop)
+}
+
+/// Works like [`handshake`] for a client and a server with different settings, and returns the client's session.
+fn handshake_between(
+    client: &Protocol,
+    protocol: &Protocol,
+    identity: Arc<CertifiedKey>,
+) -> Result<Connection, Error> {
+    let client = Client::new(client, None, Trust::Any, AllowedNames::Any).unwrap();
     let mut client = Connection::from(client.connect("host.test").unwrap());
     let (mut acceptor, mut bytes) = (Acceptor::default(), Vec::new());
     client.write_tls(&mut bytes).unwrap();
     acceptor.read_tls(&mut &bytes[..]).unwrap();
     let accepted = acceptor.accept().map_err(|(error, _)| error)?.unwrap();
-    let config = Server::new(&protocol, identity, None).unwrap().config_for(&accepted.client_hello());
+    let config = Server::new(protocol, identity, None).unwrap().config_for(&accepted.client_hello());
     let mut server = Connection::from(accepted.into_connection(config).map_err(|(error, _)| error)?);
     let (mut sender, mut receiver) = (&mut server, &mut client);
     while sender.wants_write() {
@@ -135,7 +144,21 @@ fn handshake(identity: Arc<CertifiedKey>, version: &str) -> Result<(), Error> {
         (sender, receiver) = (receiver, sender);
     }
     assert!(!client.is_handshaking() && !server.is_handshaking());
-    Ok(())
+    Ok(client)
+}
+
+#[test]
+fn p384_is_used_for_the_key_exchange_only_if_the_client_has_no_faster_group() {
+    use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
+    let own = protocol().provider.kx_groups.clone();
+    for groups in [own, vec![X25519, SECP384R1], vec![SECP256R1, SECP384R1, X25519], vec![SECP384R1]] {
+        let (mut client, first) = (protocol(), groups[0].name());
+        Arc::make_mut(&mut client.provider).kx_groups = groups;
+        let session = handshake_between(&client, &protocol(), identity("plain")).unwrap();
+        assert_eq!(session.negotiated_key_exchange_group().map(|group| group.name()), Some(first));
+        assert_eq!(session.handshake_kind(), Some(rustls::HandshakeKind::Full), "{first:?} needed a retry");
+    }
+    assert_eq!(protocol().provider.kx_groups[0].name(), X25519.name());
 }
 
 #[test]
