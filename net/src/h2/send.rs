@@ -31,6 +31,18 @@ impl Output {
         self.buf.len() - self.sent
     }
 
+    /// Returns whether the buffer is larger than an idle connection may keep.
+    pub(super) fn is_oversized(&self) -> bool {
+        self.buf.capacity() > OUTPUT_IDLE_BYTES_MAX
+    }
+
+    /// Frees the buffer if it is empty and oversized.
+    pub(super) fn release_if_empty(&mut self) {
+        if self.buf.is_empty() && self.is_oversized() {
+            self.buf = Vec::new();
+        }
+    }
+
     pub(super) fn consume(&mut self, bytes: usize) {
         assert!(
             bytes <= self.len(),
@@ -322,6 +334,9 @@ fn split_into_frames(buf: &mut Vec<u8>, start: usize) -> usize {
 pub(super) const OUTPUT_HIGH_BYTES: usize = 256 << 10;
 /// Capacity that the output buffer retains when it is empty.
 const OUTPUT_RETAINED_BYTES_MAX: usize = 2 * OUTPUT_HIGH_BYTES;
+
+/// Maximum capacity that the output buffer keeps when the connection has been idle for a moment.
+const OUTPUT_IDLE_BYTES_MAX: usize = 2 << 10;
 
 #[cfg(test)]
 mod tests {

@@ -50,7 +50,9 @@ pub(crate) async fn accept<H: ConnectionHandler>(
                 context.runtime.spawn_local(async move {
                     // An error means that the client disconnected or violated the protocol. Anything worth
                     // reporting has been reported where it was detected.
-                    if let Ok((stream, head)) = secure(&*handler, stream, remote, schemes, &acceptor).await {
+                    // A task is as large as its largest state, so the large, short-lived ones are boxed.
+                    let secured = Box::pin(secure(&*handler, stream, remote, schemes, &acceptor)).await;
+                    if let Ok((stream, head)) = secured {
                         let port = if matches!(stream, Stream::Tls(_)) { tls } else { plain };
                         let _ = serve_stream(handler, stream, head, remote, port, opening).await;
                     }
@@ -114,7 +116,7 @@ async fn serve_stream<H: ConnectionHandler>(
 ) -> io::Result<()> {
     stream.set_nodelay();
     let deadline = handler.connections().http1_timeouts.register(Instant::now(), remote);
-    let protocol = match deadline.timeout(read_head(&mut stream, &mut head)).await.transpose()? {
+    let protocol = match deadline.timeout(Box::pin(read_head(&mut stream, &mut head))).await.transpose()? {
         // The deadline passed, or the client disconnected before the protocol was clear.
         None | Some(Protocol::Undecided) => return Ok(()),
         Some(protocol) => protocol,
@@ -133,7 +135,8 @@ async fn serve_stream<H: ConnectionHandler>(
         (Protocol::Peer, _) if *port != Port::Peer => reject(),
         (Protocol::Http1, _) if matches!(*port, Port::Client(_, Traffic::Grpc)) => reject(),
         (Protocol::Http1 | Protocol::Peer, _) => {
-            handler.serve_sniffed(SniffedConn { stream, remote, port, head, protocol, deadline }).await
+            Box::pin(handler.serve_sniffed(SniffedConn { stream, remote, port, head, protocol, deadline }))
+                .await
         }
         (Protocol::Unknown | Protocol::Http2 | Protocol::Undecided, _) => reject(),
     }

@@ -84,8 +84,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
     /// Reads ciphertext into `buffer` at offset [`RECORD_BYTES_MAX`] and decrypts it to the start of
     /// `buffer`. Returns the length of the plaintext.
     fn receive_in_place(&mut self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        let received =
-            ready!(Pin::new(&mut self.socket).poll_read(context, &mut buffer[RECORD_BYTES_MAX..]))?;
+        let Poll::Ready(received) =
+            Pin::new(&mut self.socket).poll_read(context, &mut buffer[RECORD_BYTES_MAX..])?
+        else {
+            // The session shrinks its own buffer only when it is asked to read.
+            let _ = self.session.read_tls(&mut NoInput);
+            return Poll::Pending;
+        };
         if received == 0 {
             self.session.read_tls(&mut io::empty())?;
             return Poll::Ready(Ok(0));
@@ -171,6 +176,15 @@ pub(crate) fn send(
         }
     }
     Poll::Ready(Ok(()))
+}
+
+/// A reader that never has data.
+struct NoInput;
+
+impl Read for NoInput {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::ErrorKind::WouldBlock.into())
+    }
 }
 
 /// Adapts an asynchronous socket to the `Read` and `Write` traits that rustls uses. An operation that would

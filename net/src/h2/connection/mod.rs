@@ -445,6 +445,7 @@ impl Connection {
         ];
         let local_timeouts = [
             self.streams.next_timeout(),
+            self.sender.out.is_oversized().then(|| self.streams.now + abuse::WRITE_STALL_CHECK_DELAY),
             match self.shutdown {
                 Shutdown::Announced(deadline) => Some(deadline),
                 _ => None,
@@ -465,6 +466,7 @@ impl Connection {
     }
 
     fn check_deadlines(&mut self, now: Instant) -> Result<(), ConnectionError> {
+        self.sender.out.release_if_empty();
         self.streams.expire_lingering(&mut self.sender.out.buf);
         if matches!(self.shutdown, Shutdown::Announced(deadline) if now >= deadline) {
             self.finish_shutdown();
