@@ -110,6 +110,7 @@ impl<S> EventLoop<S> {
         let ThreadContext { state, log, metrics, slow_requests, .. } = &*self.context;
         let now = Instant::now();
         slow_requests.on_iteration(now, now - started_at);
+        metrics.iteration.observe((now - started_at).as_secs_f64());
         state.borrow().dispatcher.connections().call_stats().drain_completed(|call, origin| {
             metrics.on_call_completed(now, call);
             if slow_requests.log(log, now, call, origin) {

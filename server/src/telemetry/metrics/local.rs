@@ -32,6 +32,7 @@ pub(crate) struct ThreadMetrics {
     pub peers: Rc<PeerMetrics>,
     pub slow_apply: LocalIntCounter,
     pub lease_ttl: LocalHistogram,
+    pub iteration: LocalHistogram,
     pub wal_fsync: LocalHistogram,
     wal_write: LocalHistogram,
     wal_write_bytes: Cell<u64>,
@@ -75,6 +76,7 @@ impl ThreadMetrics {
             peers: Rc::new(PeerMetrics::new(Arc::clone(&shared))),
             slow_apply: shared.slow_apply.local(),
             lease_ttl: shared.lease_ttl.local(),
+            iteration: shared.iteration.local(),
             wal_fsync: shared.wal_fsync.local(),
             wal_write: shared.wal_write.local(),
             wal_write_bytes: Cell::new(0),
@@ -174,7 +176,9 @@ impl ThreadMetrics {
     /// Flushes the metrics that are counted in this struct, as opposed to in the dispatcher.
     pub(super) fn flush_local(&self) {
         self.slow_apply.flush();
-        [&self.lease_ttl, &self.wal_fsync, &self.wal_write].into_iter().for_each(LocalHistogram::flush);
+        [&self.lease_ttl, &self.iteration, &self.wal_fsync, &self.wal_write]
+            .into_iter()
+            .for_each(LocalHistogram::flush);
         [&self.hash, &self.hash_kv, &self.defragment, &self.snapshot]
             .into_iter()
             .for_each(LocalHistogram::flush);

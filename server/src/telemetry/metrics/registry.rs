@@ -361,6 +361,8 @@ metrics! {
              A unit is roughly 100 ns. Parsing requests and serving point reads are not counted.";
         scheduler_backlog: GaugeVec(labels: &["class"]), "kontiki_scheduler_backlog",
             "Number of event loops in which work of this class is waiting for its share of the time.";
+        iteration: Histogram(buckets: DISK), "kontiki_event_loop_iteration_duration_seconds",
+            "Duration of the iterations of the event loops, in seconds. A request waits for the current one.";
         io_limiter_bytes: IntCounter, "kontiki_io_limiter_bytes_total",
             "Number of bytes that checkpoints, new files and deletions have written or freed.";
         io_limiter_wait: Counter, "kontiki_io_limiter_wait_seconds_total",
