@@ -57,7 +57,7 @@ impl<'a> Merger<'a> {
         file.set_len(0)?;
         file.rewind()?;
         // The meta pages are filled in at the end.
-        let mut pages = PageOutput { out: vec![0; FIRST_PAGE as usize * PAGE_SIZE], next: FIRST_PAGE };
+        let mut pages = PageOutput::new(vec![0; FIRST_PAGE as usize * PAGE_SIZE]);
         let mut copy = |bucket: &[u8], pages: &mut PageOutput| {
             let mut tree = TreeWriter::new();
             base.for_each_row(bucket, |key, value| {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use client::block_on;
 use engine::mvcc::rows::RowKey;
 use engine::snapshot::bbolt::contents::lease_value;
-use engine::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
+use engine::snapshot::bbolt::layout::put_meta;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::RestorePlan;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
@@ -40,7 +40,7 @@ fn history(revision: i64) -> Change {
 
 /// Returns a snapshot of the history up to `revision`.
 fn snapshot(revision: i64) -> Vec<u8> {
-    let mut pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
+    let mut pages = PageOutput::new(Vec::new());
     let root = TreeWriter::new().finish(&mut pages);
     let mut empty = Vec::new();
     (0..2).for_each(|id| put_meta(&mut empty, id, root, pages.next, 1));

@@ -4,7 +4,7 @@
 use std::hint::black_box;
 
 use criterion::Criterion;
-use engine::response::{KvFields, KvList, Kvs, PutResponse, RangeResponse, Response};
+use engine::response::{KvList, Kvs, Pairs, PutResponse, RangeResponse, Response};
 use engine::types::{Revision, Seq};
 use service::rpc::header::HeaderIds;
 use service::rpc::kv::encode_small;
@@ -48,7 +48,7 @@ pub fn encode(c: &mut Criterion) {
     let records = Record(wire);
     let revision = Revision(123_456_789);
     let put = Response::Put(PutResponse { revision, prev: None });
-    let kvs = Kvs::List(KvList { seqs: vec![Seq(9)], encoded_len, fields: KvFields::All });
+    let kvs = Kvs::List(KvList { pairs: Pairs::Records(vec![Seq(9)]), encoded_len });
     let range = Response::Range(RangeResponse { revision, read_at: revision, kvs, more: false, count: 1 });
     let mut out = Vec::with_capacity(1024);
     for (name, response) in [("pb/encode PutResponse", &put), ("pb/encode RangeResponse", &range)] {

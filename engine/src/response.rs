@@ -6,7 +6,7 @@
 //! bytes per key, and a streamed one ([`Kvs::Scan`]) costs nothing per key.
 
 use crate::auth::{AuthResponse, InvalidatedTokens};
-pub use crate::mvcc::results::{KvFields, KvList, Kvs, PrevKv, RangeResponse};
+pub use crate::mvcc::results::{KvList, Kvs, Pairs, PrevKv, RangeResponse};
 use crate::request::{AlarmKind, LeaseCheckpoint};
 use crate::types::{LeaseId, Member, MemberId, Revision};
 

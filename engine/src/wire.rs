@@ -53,11 +53,6 @@ pub fn put_bytes_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     }
 }
 
-/// Returns the length that a `KeyValue` of `wire_len` bytes has without its value of `value_len` bytes.
-pub fn wire_len_without_value(wire_len: usize, value_len: usize) -> usize {
-    wire_len - bytes_field_len(value_len)
-}
-
 /// A decoded `mvccpb.KeyValue` that borrows its key and value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyValue<'a> {

@@ -6,13 +6,13 @@
 //! maintenance if the call is a snapshot. Such a call waits for its turn in the queue of its task, in which
 //! the clients take turns.
 
-use engine::mvcc::history::cold::REQUESTED_RECORDS_MIN;
+use engine::mvcc::history::prefetch::Prefetch;
 use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
 use engine::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
-use engine::types::{Revision, Seq};
+use engine::types::Revision;
 use net::grpc::Status;
 
 use crate::calls::{CallState, Calls, Wait};
@@ -26,13 +26,6 @@ use crate::rpc::encoder::Encoder;
 use crate::rpc::header::HeaderIds;
 use crate::rpc::{Reply, kv};
 use crate::turn::{Output, SYSTEM_CALL_BYTES, SendState, TURN_UNITS, Turn, TurnEnd};
-
-/// Maximum number of records examined for prefetching after a cache miss. This is half the number of records
-/// that the cache keeps regardless of their size.
-const PREFETCH_RECORDS_MAX: usize = REQUESTED_RECORDS_MIN / 2;
-
-/// Maximum bytes prefetched after a cache miss. Copying large records takes time, which delays writes.
-const PREFETCH_BYTES_MAX: usize = 256 << 10;
 
 /// The tasks that produce output, in the order in which their queues are served.
 const TASKS: [Task; 3] = [Task::Send, Task::Stream, Task::ClientSnapshot];
@@ -268,10 +261,7 @@ impl Responder {
             TurnEnd::Paused | TurnEnd::Drained => {}
             TurnEnd::Miss(miss) => {
                 open.calls.wait(Wait::Resume(call_key), |id| store.fetch(miss, id))?;
-                loaded_bytes = SYSTEM_CALL_BYTES;
-                if let Some(CallState::Responding(response)) = open.calls.get(call_key) {
-                    loaded_bytes += prefetch(response.upcoming_after_miss(), store)?;
-                }
+                loaded_bytes = SYSTEM_CALL_BYTES + prefetch(call_key, open, store)?;
             }
             TurnEnd::Finished(status) => {
                 open.release(call_key);
@@ -317,20 +307,19 @@ fn send_state(calls: &mut Calls, call_key: CallKey) -> Option<(&mut SendState, T
     Some((state, task))
 }
 
-/// Starts loading those of the upcoming records that are not in memory, so that their disk reads overlap. No
-/// call waits for these loads. Returns their total size in bytes.
-fn prefetch(seqs: &[Seq], store: &mut impl ReadStore) -> Result<usize, Fatal> {
-    let mut left = PREFETCH_BYTES_MAX;
-    for &seq in seqs.iter().take(PREFETCH_RECORDS_MAX) {
-        let history = store.view().history;
-        let Err(miss) = history.record(seq) else { continue };
-        // If the record table of the history chunk is not in memory, the record's length is unknown and the
-        // table is loaded instead.
-        let Some(rest) = left.checked_sub(history.cold_len(seq).unwrap_or(0)) else { break };
-        left = rest;
-        store.fetch(&miss, CallId::DETACHED)?;
+/// Starts loading the records that a call will need after the one that it has missed, so that their disk reads
+/// overlap. No call waits for these loads. Returns their total size in bytes.
+fn prefetch(call_key: CallKey, open: &mut OpenCalls, store: &mut impl ReadStore) -> Result<usize, Fatal> {
+    let view = store.view();
+    let mut prefetch = Prefetch::new(view.history);
+    match open.calls.get_mut(call_key) {
+        Some(CallState::Responding(response)) => response.prefetch(&mut prefetch),
+        Some(CallState::Watch(call)) => open.watches.prefetch(call, &view, &mut prefetch),
+        _ => {}
     }
-    Ok(PREFETCH_BYTES_MAX - left)
+    let (misses, bytes) = prefetch.finish();
+    misses.iter().try_for_each(|miss| store.fetch(miss, CallId::DETACHED))?;
+    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
+use engine::mvcc::history::prefetch::Prefetch;
 use engine::mvcc::history::record::Record;
 use engine::mvcc::range::Progress;
 use engine::mvcc::range_stream::RangeStream;
@@ -24,8 +25,8 @@ use crate::rpc::maintenance::snapshot::{Snapshot, SnapshotStep};
 use crate::rpc::records::{self, RecordRef, Records};
 use crate::turn::{Output, SendState, TurnEnd};
 
-/// Number of records that a large range response looks up in the index at a time.
-const SCAN_BATCH_RECORDS: usize = 256;
+/// The bytes of pairs that a large range response takes from the index at a time, which is 512 records.
+const SCAN_BATCH_BYTES: usize = 4 << 10;
 
 /// A response that is encoded and sent incrementally.
 #[derive(Debug)]
@@ -88,10 +89,10 @@ impl StreamedResponse {
         }
     }
 
-    /// Returns whether [`StreamedResponse::held_bytes`] can grow. That of a single message cannot, and
+    /// Returns whether [`StreamedResponse::held_bytes`] can grow. That of most single messages cannot, and
     /// finding it takes time.
     pub fn can_grow(&self) -> bool {
-        !matches!(self.body, ResponseBody::Message(_))
+        !matches!(&self.body, ResponseBody::Message(encoder) if !encoder.is_scanning())
     }
 
     /// Returns whether nothing has been sent for `timeout`, as far as the calls of this method have seen.
@@ -102,15 +103,13 @@ impl StreamedResponse {
         self.progress_seen_at.is_some_and(|since| now.saturating_duration_since(since) >= timeout)
     }
 
-    /// Returns the records that follow if the last turn has ended because a record was not in memory.
-    pub fn upcoming_after_miss(&self) -> &[Seq] {
-        match &self.body {
-            ResponseBody::Message(encoder) | ResponseBody::RangeStream(_, Some(encoder))
-                if self.has_missed_record =>
-            {
-                encoder.upcoming()
-            }
-            _ => &[],
+    /// Adds the records that follow to `prefetch`, if the last turn has ended because a record was not in
+    /// memory.
+    pub fn prefetch(&mut self, prefetch: &mut Prefetch<'_>) {
+        if let ResponseBody::Message(encoder) | ResponseBody::RangeStream(_, Some(encoder)) = &mut self.body
+            && self.has_missed_record
+        {
+            encoder.prefetch(|seq| prefetch.add(CacheMiss::Listed, seq));
         }
     }
 
@@ -153,21 +152,17 @@ fn fill_message(
         match fill {
             FillStatus::Done => return Ok(()),
             FillStatus::Full => return Err(TurnEnd::Paused),
-            FillStatus::Paused => {
-                out.turn.budget.0 = 0;
-                return Err(out.pause());
-            }
             FillStatus::CacheMiss(seq) => {
                 *has_missed_record = true;
                 return Err(store.view().history.record(seq).err().unwrap_or(CacheMiss::Record(seq)).into());
             }
             FillStatus::NeedsBatch => {
                 let list = encoder.scan().expect("the encoder requests a batch only for a scanned list");
-                let batch = list.next(&store.view(), SCAN_BATCH_RECORDS, &mut out.turn.budget)?;
-                if batch.is_empty() {
+                let batch = list.next(&store.view(), SCAN_BATCH_BYTES, &mut out.turn.budget)?;
+                if batch.used_bytes() == 0 {
                     return Err(out.pause());
                 }
-                encoder.feed(&batch);
+                encoder.feed(batch);
             }
         }
     }

@@ -10,8 +10,6 @@ use crate::pager::page::WritePages;
 use crate::request::{DeleteRange, Op, RangeEnd};
 use crate::response::{DeleteResponse, KvList, OpResponse, PutResponse};
 use crate::sched::Budget;
-use crate::types::Seq;
-use crate::wire;
 
 /// Maximum number of keys that a range delete collects before deleting them. It works in batches because the
 /// index cannot be modified during a scan.
@@ -202,13 +200,5 @@ impl DeleteTask {
             after.extend_from_slice(key);
         }
         Ok(())
-    }
-}
-
-impl KvList {
-    /// Appends a record whose encoded `KeyValue` message is `wire_len` bytes long.
-    pub fn push(&mut self, seq: Seq, wire_len: u32) {
-        self.seqs.push(seq);
-        self.encoded_len += wire::message_field_len(wire_len as usize) as u64;
     }
 }

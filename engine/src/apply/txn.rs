@@ -146,7 +146,7 @@ impl<R: ReadPages> PathTraversal<'_, '_, R> {
             RangeCompare { scan, empty: true, holds: true }
         });
         let RangeCompare { scan, empty, holds } = range;
-        let finished = scan.advance(self.view, self.budget, |found, _, budget| {
+        let finished = scan.advance(self.view, self.budget, |_, found, _, budget| {
             *holds = evaluate_key(self.view, compare, Some(found), budget)?;
             *empty = false;
             Ok(*holds)

@@ -1,8 +1,8 @@
 //! Blocking access to the files of a data directory, for startup, recovery and background threads.
 //!
-//! I/O goes through the page cache, except for reads of whole WAL blocks. A running server writes its WAL with
-//! direct I/O instead, through io_uring or [`thread`](super::thread). This is one of the few modules in the
-//! engine that may access the file system.
+//! I/O goes through the page cache, except for reads of whole WAL blocks and those with [`Caching::Direct`].
+//! A running server writes its WAL with direct I/O instead, through io_uring or [`thread`](super::thread).
+//! This is one of the few modules in the engine that may access the file system.
 #![allow(clippy::disallowed_methods, reason = "this I/O backend opens files on behalf of the state machines")]
 
 use std::collections::BTreeMap;
@@ -20,10 +20,13 @@ use super::mapped::{self, TruncationGuard};
 use super::removal::FileDeleter;
 use super::writeback::WritebackFile;
 use super::zeroes;
-use super::{BLOCK_SIZE, Disk, DiskError, Durability, FileName, IoLimiter, Op, Outcome, Output};
+use super::{BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, IoLimiter, Op, Outcome, Output};
 
-/// The maximum number of cached file handles. The whole cache is cleared when it is full.
+/// The maximum number of cached file handles.
 const HANDLES_MAX: usize = 64;
+
+/// The size of a sector of most devices, which is the smallest unit of direct I/O, in bytes.
+const SECTOR_BYTES: usize = 512;
 
 /// A [`Disk`] backed by a data directory on the local file system.
 ///
@@ -155,13 +158,12 @@ impl FileDisk {
     fn cache_handle(&self, file: FileName, handle: Arc<WritebackFile>) {
         let mut handles = self.handles();
         if handles.files.len() >= HANDLES_MAX {
-            handles.files.clear();
+            super::evict_neighbour(&mut handles.files, file);
         }
         handles.files.insert(file, handle);
     }
 
-    /// Reads `len` bytes of `file` at `offset` from the device, without using or filling the page cache. Both
-    /// numbers should be multiples of [`BLOCK_SIZE`].
+    /// Reads `len` bytes of `file` at `offset` from the device, without using or filling the page cache.
     ///
     /// The file is opened by its name, so that a deleted file is noticed. On a file system without direct
     /// I/O, the read goes through the page cache.
@@ -171,29 +173,36 @@ impl FileDisk {
     /// Returns an error if the file is missing, too short or unreadable.
     pub fn read_uncached(&self, file: FileName, offset: u64, len: usize) -> Outcome {
         self.read_direct(file, offset, len).map(Output::Data).map_err(|error| {
-            let op = Op::Read { file, offset, len, min_len: len };
+            let op = Op::Read { file, offset, len, caching: Caching::Buffered };
             DiskError::from_read(format!("{op} in data directory {}", self.root.display()), &error)
         })
     }
 
-    /// Implements [`FileDisk::read_uncached`].
+    /// Implements [`FileDisk::read_uncached`]. The read is widened to whole sectors, or to whole blocks if the
+    /// device rejects that.
     fn read_direct(&self, file: FileName, offset: u64, len: usize) -> io::Result<bytes::Bytes> {
-        let mut buffer = vec![0; len + BLOCK_SIZE];
-        let start = buffer.as_ptr().align_offset(BLOCK_SIZE);
-        let mut read = |flags: OFlags| {
+        let read = |flags: OFlags, unit: usize| {
+            let skipped = (offset % unit as u64) as usize;
+            let read_len = (skipped + len).next_multiple_of(unit);
+            let mut buffer = vec![0; read_len + BLOCK_SIZE];
+            let start = buffer.as_ptr().align_offset(BLOCK_SIZE);
             let opened =
                 OpenOptions::new().read(true).custom_flags(flags.bits() as i32).open(self.path(file))?;
-            opened.read_exact_at(&mut buffer[start..start + len], offset)
+            opened.read_exact_at(&mut buffer[start..start + read_len], offset - skipped as u64)?;
+            Ok(bytes::Bytes::from(buffer).slice(start + skipped..start + skipped + len))
         };
-        let outcome = match read(OFlags::DIRECT) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => read(OFlags::empty()),
-            outcome => outcome,
-        };
+        let is_unsupported = |error: &io::Error| error.kind() == io::ErrorKind::InvalidInput;
+        let mut outcome = read(OFlags::DIRECT, SECTOR_BYTES);
+        if outcome.as_ref().is_err_and(is_unsupported) {
+            outcome = read(OFlags::DIRECT, BLOCK_SIZE);
+        }
+        if outcome.as_ref().is_err_and(is_unsupported) {
+            outcome = read(OFlags::empty(), 1);
+        }
         outcome.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => truncated(),
             _ => error,
-        })?;
-        Ok(bytes::Bytes::from(buffer).slice(start..start + len))
+        })
     }
 
     fn execute(&self, op: &Op) -> io::Result<Output> {
@@ -211,7 +220,7 @@ impl FileDisk {
                 }
             }
             Op::Sync { file } => self.handle(*file)?.file.sync_data()?,
-            Op::Read { file, offset, len, .. } => {
+            Op::Read { file, offset, len, caching } => {
                 let handle = self.handle(*file)?;
                 // Check the length before allocating, because it may have been decoded from corrupt data.
                 if offset.saturating_add(*len as u64) > handle.file.metadata()?.len() {
@@ -220,7 +229,7 @@ impl FileDisk {
                 // Recovery reads the WAL once. Filling the page cache with it would take several times as long
                 // as the read itself.
                 let is_aligned = (*offset | *len as u64).is_multiple_of(BLOCK_SIZE as u64);
-                if matches!(file, FileName::Wal(_)) && is_aligned {
+                if *caching == Caching::Direct || matches!(file, FileName::Wal(_)) && is_aligned {
                     return self.read_direct(*file, *offset, *len).map(Output::Data);
                 }
                 let mut bytes = BytesMut::zeroed(*len);
@@ -537,12 +546,12 @@ mod tests {
         let (one, two) = (FileName::Wal(1), FileName::Wal(2));
         for (op, kind, expected_text) in [
             (
-                Op::Read { file: one, offset: 4000, len: 97, min_len: 97 },
+                Op::Read { file: one, offset: 4000, len: 97, caching: Caching::Buffered },
                 io::ErrorKind::UnexpectedEof,
                 "read 97 bytes at 4000",
             ),
             (
-                Op::Read { file: one, offset: 0, len: usize::MAX, min_len: 1 },
+                Op::Read { file: one, offset: 0, len: usize::MAX, caching: Caching::Buffered },
                 io::ErrorKind::UnexpectedEof,
                 "read",
             ),

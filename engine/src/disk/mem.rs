@@ -18,7 +18,7 @@ use std::io::{Error, ErrorKind};
 use bytes::Bytes;
 
 use super::pcg::Pcg;
-use super::{BLOCK_SIZE, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Token};
+use super::{BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Token};
 
 /// The number of bytes that are written atomically during a power failure.
 const SECTOR: usize = 512;
@@ -286,9 +286,7 @@ impl MemDisk {
                     .for_each(|write| file.make_stable(write.offset, &write.data, write.completed_at));
                 Ok(Output::Done)
             }
-            Op::Read { file, offset, len, min_len: enough } => {
-                // The contract allows a read to omit the readahead, so exercise both cases.
-                let len = if self.clock.is_multiple_of(2) { len } else { enough };
+            Op::Read { file, offset, len, .. } => {
                 let MemFile { visible: content, unreadable, .. } = &*self.file(file)?;
                 let from = effective_offset(offset) as usize;
                 let blocks = from / BLOCK_SIZE..from.saturating_add(len).div_ceil(BLOCK_SIZE);
@@ -307,7 +305,7 @@ impl MemDisk {
                 }
             }
             Op::Map { file, offset, len } => {
-                self.execute(Op::Read { file, offset, len, min_len: len }, fault, submitted_at)
+                self.execute(Op::Read { file, offset, len, caching: Caching::Buffered }, fault, submitted_at)
             }
             Op::Create { file, len } => {
                 if self.files.contains_key(&file) {

@@ -177,6 +177,17 @@ pub enum Durability {
     DropBehind,
 }
 
+/// Says whether a read uses the kernel's page cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Caching {
+    /// The data is read through the page cache, and stays there.
+    #[default]
+    Buffered,
+    /// The data is not expected to be read again, so it should not displace other pages. If the file system
+    /// supports direct I/O, only the sectors that hold the data are read.
+    Direct,
+}
+
 /// A disk operation requested by a state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
@@ -206,11 +217,10 @@ pub enum Op {
         file: FileName,
         /// The offset in the file, in bytes.
         offset: u64,
-        /// The number of bytes to read, including readahead.
+        /// The number of bytes to read.
         len: usize,
-        /// The number of bytes that the caller needs, at most `len`. The rest is readahead: a backend that
-        /// has the first `min_len` bytes in memory may return only those.
-        min_len: usize,
+        /// Whether the read should go through the page cache.
+        caching: Caching,
     },
     /// Returns `len` bytes at `offset` as a read-only memory mapping, after bringing them into memory. A disk
     /// without a page cache returns a copy. The bytes must never be written again.
@@ -404,12 +414,20 @@ pub trait Disk {
 ///
 /// Returns an error if the read fails or extends past the end of the file.
 pub fn read(disk: &mut dyn Disk, file: FileName, offset: u64, len: usize) -> Result<Bytes, DiskError> {
-    match disk.run(Op::Read { file, offset, len, min_len: len })? {
+    match disk.run(Op::Read { file, offset, len, caching: Caching::Buffered })? {
         Output::Data(data) => {
             assert_eq!(data.len(), len, "a read of {file} returned the wrong number of bytes");
             Ok(data)
         }
         Output::Done => unreachable!("a read of {file} returned no data"),
+    }
+}
+
+/// Makes room for `file` in a full cache of open files, by removing the next file in cyclic order. A store may
+/// have more files than the cache, and reads of them are random, so the choice matters little.
+fn evict_neighbour<T>(files: &mut std::collections::BTreeMap<FileName, T>, file: FileName) {
+    if let Some((&neighbour, _)) = files.range(file..).next().or(files.first_key_value()) {
+        files.remove(&neighbour);
     }
 }
 

@@ -46,8 +46,8 @@ pub enum NowaitRead {
 impl NowaitReader {
     /// Creates a reader for the data directory at `root`.
     ///
-    /// `files_max` is the maximum number of open files and must be at least 1. When one more is needed, all
-    /// files are closed.
+    /// `files_max` is the maximum number of open files and must be at least 1. When one more is needed, another
+    /// one is closed.
     pub fn new(root: PathBuf, files_max: usize) -> NowaitReader {
         NowaitReader { root, files: BTreeMap::new(), files_max }
     }
@@ -59,7 +59,7 @@ impl NowaitReader {
             Some(None) => NowaitRead::Miss,
             None => {
                 if self.files.len() >= self.files_max {
-                    self.files.clear();
+                    super::evict_neighbour(&mut self.files, file);
                 }
                 self.files.insert(file, None);
                 NowaitRead::NotOpen(self.root.join(file.path()))

@@ -2,7 +2,7 @@
 //!
 //! The result is bit for bit the one that etcd computes (`server/storage/mvcc/hash.go`), so members and
 //! restored copies can be compared with each other. [`rows`](crate::mvcc::rows) determines which rows are
-//! hashed.
+//! hashed, and [`hash_parts`](crate::mvcc::hash_parts) stores their checksums, so that most values are not read.
 //!
 //! As in etcd, each compaction also produces a hash of the rows that it examined. A request for the revision
 //! of one of the most recent compactions returns that stored hash. The stored hashes are not persistent, in
@@ -104,10 +104,7 @@ impl HashTask {
         budget: &mut Budget,
     ) -> Result<Progress<KvHash>, CacheMiss> {
         let hash = &mut self.hash;
-        let progress = self.rows.advance(view, budget, |row| {
-            *hash = crc32c::crc32c_append(crc32c::crc32c_append(*hash, &row.key), row.value);
-            true
-        })?;
+        let progress = self.rows.advance_parts(view, budget, |part| *hash = part.append_to(*hash))?;
         let (compacted, revision) = (self.compacted, self.rows.revision());
         Ok(progress.map(|()| KvHash { hash: self.hash, compacted, revision }))
     }
@@ -194,6 +191,7 @@ mod tests {
     use super::*;
     use crate::apply::tests::world::World;
     use crate::mvcc::index::tests::pages::Random;
+    use crate::mvcc::reclaim::ReclaimBudget;
     use crate::request::{Compact, DeleteRange, KeyRange, Put, Write};
     use crate::wire;
 
@@ -338,9 +336,9 @@ mod tests {
         for seed in 0..60 {
             let mut random = Random(seed);
             let (slice_max, evict_one_in) = if seed % 2 == 0 { (1 << 20, 0) } else { (5, 3) };
-            let mut world = World::new(seed, slice_max, evict_one_in, 0);
+            let mut world = World::with_chunks(seed, slice_max, evict_one_in, 0, 4096);
             let mut etcd = Etcd::new();
-            for _ in 0..150 {
+            for _ in 0..400 {
                 step(&mut world, &mut etcd, &mut random);
                 let hashes = compaction_hashes(&mut world);
                 for (&revision, &(hash, compacted)) in etcd.hashes.iter().rev().take(1) {
@@ -351,6 +349,15 @@ mod tests {
                         found.is_none_or(|found| found == expected),
                         "seed {seed}: {found:?}, {expected:?}"
                     );
+                }
+                // Reclaim stores hash parts and removes them again. It lags behind by a random amount.
+                for _ in 0..random.below(3) * (seed as usize % 3) {
+                    let mut budget = ReclaimBudget { steps: 1 + random.below(9) as u32, bytes: 1 << 20 };
+                    if let Err(miss) = world.store.reclaim(Revision(etcd.compacted), &mut budget) {
+                        world.load(miss);
+                    }
+                    world.drive_history();
+                    world.publish();
                 }
                 let requested = etcd.compacted.max(0) + random.below(5) as i64;
                 let revision = if requested == 0 { etcd.revision } else { requested.min(etcd.revision) };

@@ -20,13 +20,14 @@
 //! The [`store`] applies changes and publishes them as immutable versions. Readers use a [`view`] of one
 //! version, and [`published`] passes a version to other threads. [`range`] and [`range_stream`] execute range
 //! requests on top of [`scan`]. [`rows`] and [`live_set`] reconstruct the contents of etcd's `key` bucket,
-//! for snapshots and for [`hash`], which implements HashKV.
+//! for snapshots and for [`hash`], which implements HashKV. [`hash_parts`] spares both from reading values.
 //!
 //! No operation here waits for the disk. One that needs data that is not in memory returns a [`CacheMiss`].
 //! Long operations take a [`Budget`](scan::Budget), stop when it is used up, and resume in a later call.
 
 mod count;
 pub mod hash;
+pub mod hash_parts;
 pub mod history;
 pub mod index;
 pub mod live_set;
@@ -53,6 +54,9 @@ pub enum CacheMiss {
     Page(PageNo),
     /// This record of the history is not in memory.
     Record(crate::types::Seq),
+    /// Like [`CacheMiss::Record`], for a record that a list will need soon. A list reads many records once, so
+    /// this load may bypass the page cache.
+    Listed(crate::types::Seq),
     /// The record table of the history chunk that starts at this sequence number is not in memory.
     Table(crate::types::Seq),
     /// A sequential reader needs the whole history chunk that starts at this sequence number. The following

@@ -1,8 +1,9 @@
-//! Executes a range request, producing the sequence numbers of the records to return.
+//! Executes a range request, producing the list of the key-value pairs to return.
 //!
 //! The steps follow etcd's order (`server/etcdserver/txn/range.go`): resolve the revision, fetch in key
 //! order, filter, sort, and apply the limit. The response encoder later copies the records themselves from
-//! the history.
+//! the history. A keys-only range is answered from the index, and reads a record only for an older version of
+//! a key or to sort by value.
 //!
 //! As in etcd, the response's `count` ignores the limit and the filters. If the count cannot be computed
 //! cheaply, the whole range is scanned even when the limit has been reached.
@@ -10,9 +11,9 @@
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::count::Count;
-use crate::mvcc::results::{KvFields, KvList, Kvs, RangeResponse};
+use crate::mvcc::results::{KvList, Kvs, Pairs, RangeResponse};
 use crate::mvcc::scan::KeyScan;
-use crate::mvcc::sorted::{SortKey, Sorter};
+use crate::mvcc::sorted::{SortKey, SortedRecord, Sorter};
 use crate::mvcc::store::StoreState;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::pager::page::ReadPages;
@@ -25,6 +26,9 @@ use crate::types::{Revision, Seq};
 /// A larger response scans the index a second time while it is sent ([`LazyKvList`]). Tests use a small value
 /// so that they cover both cases.
 pub const LIST_MAX: u64 = if cfg!(test) { 20 } else { 16 * 1024 };
+
+/// The size in bytes of a list of [`LIST_MAX`] records. It also limits the list of a keys-only range.
+const LIST_BYTES_MAX: usize = LIST_MAX as usize * size_of::<Seq>();
 
 /// A range request in progress. [`RangeTask::advance`] runs it in bounded steps.
 #[derive(Debug)]
@@ -73,8 +77,10 @@ impl Plan {
 /// The versions that the scan has found so far.
 #[derive(Debug, Default)]
 struct Matches {
-    /// The versions to return. Beyond [`LIST_MAX`], those of an unsorted response only add to its size.
+    /// The versions to return. Beyond [`LIST_BYTES_MAX`], those of an unsorted response only add to its size.
     list: KvList,
+    /// Whether `list` lacks some of the versions that its size includes.
+    is_list_incomplete: bool,
     /// Collects the versions of a sorted response until they are moved to `list`.
     sorted: Option<Sorter>,
     /// Number of versions that passed the filter and were fetched.
@@ -145,7 +151,7 @@ pub fn read_one<R: ReadPages>(
         && !range.count_only
         && range.filter.matches(found.modified.0, found.created.0)
     {
-        list.push_pair(found.seq, found.pair_len(range.keys_only));
+        list.push_version(key, &found);
     }
     let count = i64::from(found.is_some());
     Ok(Ok(RangeResponse {
@@ -264,9 +270,9 @@ impl RangeTask {
             return Ok(true);
         }
         let fetch_max = plan.fetch_max();
-        self.scan.advance(view, budget, |found, kept, budget| {
+        self.scan.advance(view, budget, |key, found, kept, budget| {
             if wants_list && kept && fetch_max.is_none_or(|max| matches.kept < max) {
-                matches.add(view, plan, &found, budget)?;
+                matches.add(view, plan, key, &found, budget)?;
             }
             matches.counted += 1;
             // If the count is unknown, the scan must continue past the limit to compute it.
@@ -280,12 +286,12 @@ impl RangeTask {
         let count = self.count.known().unwrap_or(matches.counted);
         let more = plan.limit.is_some_and(|limit| matches.kept > limit);
         let pairs = plan.limit.map_or(matches.kept, |limit| matches.kept.min(limit));
-        let kvs = if !plan.is_sorted() && pairs > LIST_MAX {
+        let kvs = if matches.is_list_incomplete {
             Kvs::Scan(Box::new(LazyKvList {
                 scan: self.scan.rewound(),
                 remaining: pairs,
                 encoded_len: matches.list.encoded_len,
-                fields: matches.list.fields,
+                keys_only: plan.keys_only,
             }))
         } else {
             Kvs::List(matches.list)
@@ -294,7 +300,7 @@ impl RangeTask {
     }
 }
 
-/// The contents of an unsorted response with more than [`LIST_MAX`] keys.
+/// The contents of an unsorted response that is too long to list; see [`LIST_MAX`].
 ///
 /// The records are not listed in memory. The range is scanned again, in batches, while the response is sent.
 #[derive(Clone, Debug, PartialEq)]
@@ -305,39 +311,38 @@ pub struct LazyKvList {
     pub remaining: u64,
     /// Encoded size of all pairs, in bytes; see [`KvList::encoded_len`].
     pub encoded_len: u64,
-    /// The fields of each pair that are sent.
-    pub fields: KvFields,
+    /// Whether the pairs are sent without their values.
+    pub keys_only: bool,
 }
 
 impl LazyKvList {
-    /// Returns the sequence numbers of the next records, at most `max` of them.
+    /// Returns the next pairs, up to the first one with which [`Pairs::used_bytes`] reaches `bytes_max`.
     ///
     /// The result is shorter, and may be empty, if the budget runs out or a cache miss interrupts the scan.
     ///
     /// # Errors
     ///
-    /// Returns a [`CacheMiss`] only if it occurs before any record was found.
+    /// Returns a [`CacheMiss`] only if it occurs before any pair was found.
     pub fn next<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
-        max: usize,
+        bytes_max: usize,
         budget: &mut Budget,
-    ) -> Result<Vec<Seq>, CacheMiss> {
-        let max = usize::try_from(self.remaining).map_or(max, |left| max.min(left));
-        let mut seqs = Vec::new();
-        if max == 0 {
-            return Ok(seqs);
+    ) -> Result<Pairs, CacheMiss> {
+        let mut pairs = Pairs::for_range(self.keys_only);
+        if self.remaining == 0 {
+            return Ok(pairs);
         }
-        let result = self.scan.advance(view, budget, |found, kept, _| {
+        let result = self.scan.advance(view, budget, |key, found, kept, _| {
             if kept {
-                seqs.push(found.seq);
+                pairs.push(key, &found);
+                self.remaining -= 1;
             }
-            Ok(seqs.len() < max)
+            Ok(self.remaining > 0 && pairs.used_bytes() < bytes_max)
         });
-        self.remaining -= seqs.len() as u64;
         match result {
-            Err(miss) if seqs.is_empty() => Err(miss),
-            _ => Ok(seqs),
+            Err(miss) if pairs.used_bytes() == 0 => Err(miss),
+            _ => Ok(pairs),
         }
     }
 }
@@ -347,19 +352,21 @@ impl Matches {
         &mut self,
         view: &View<'_, R>,
         plan: &Plan,
+        key: &[u8],
         found: &KeyVersion,
         budget: &mut Budget,
     ) -> Result<(), CacheMiss> {
-        let len = found.pair_len(plan.keys_only);
         if let Some(sorted) = &mut self.sorted {
-            let key = sort_key(view, plan.target, self.kept, found, budget)?;
-            sorted.add(key, found.seq, len, budget);
-        } else if plan.limit.is_none_or(|limit| self.kept < limit) {
+            let sort_key = sort_key(view, plan.target, self.kept, found, budget)?;
+            let key = if plan.keys_only { key.into() } else { Box::default() };
+            sorted.add(sort_key, SortedRecord { key, version: *found }, budget);
+        } else if plan.limit.is_some_and(|limit| self.kept >= limit) {
             // One key beyond the limit is fetched only to set `more`, so it is not listed.
-            self.list.encoded_len += len;
-            if self.list.seqs.len() as u64 <= LIST_MAX {
-                self.list.seqs.push(found.seq);
-            }
+        } else if self.list.pairs.used_bytes() < LIST_BYTES_MAX {
+            self.list.push_version(key, found);
+        } else {
+            self.list.count_version(key, found);
+            self.is_list_incomplete = true;
         }
         self.kept += 1;
         Ok(())
@@ -368,7 +375,9 @@ impl Matches {
     /// Moves the sorted versions, if there are any, to `list`. Returns `false` if the budget ran out first.
     fn list_sorted(&mut self, budget: &mut Budget) -> bool {
         let Matches { sorted, list, .. } = self;
-        sorted.as_mut().is_none_or(|sorted| sorted.drain(budget, |seq, len| list.push_pair(seq, len)))
+        sorted.as_mut().is_none_or(|sorted| {
+            sorted.drain(budget, |record| list.push_version(&record.key, &record.version))
+        })
     }
 }
 

@@ -35,6 +35,8 @@ pub struct RangeStream {
     chunk_keys: u64,
     /// The keys collected so far for the next chunk.
     next: KvList,
+    /// Number of keys in `next`.
+    next_keys: u64,
     stage: Stage,
 }
 
@@ -100,6 +102,7 @@ impl RangeStream {
             target_len,
             chunk_keys: FIRST_CHUNK_KEYS,
             next: KvList::for_range(range.keys_only),
+            next_keys: 0,
             stage: Stage::Counting,
         }))
     }
@@ -137,12 +140,12 @@ impl RangeStream {
             self.stage = Stage::Sending { remaining, end };
         }
         let Stage::Sending { remaining, end } = self.stage else { return Ok(Progress::Done(None)) };
-        let key_count = remaining.min(self.chunk_keys);
-        if key_count > 0 && !self.gather(key_count, view, budget)? {
+        if remaining > 0 && !self.gather(remaining.min(self.chunk_keys), view, budget)? {
             return Ok(Progress::More);
         }
         let kvs = std::mem::replace(&mut self.next, KvList::for_range(self.keys_only));
-        assert_eq!(kvs.seqs.len() as u64, key_count, "the scan found fewer keys than were counted");
+        let key_count = std::mem::take(&mut self.next_keys);
+        assert!(key_count > 0 || remaining == 0, "the scan found {remaining} fewer keys than were counted");
         self.chunk_keys = self.next_size(kvs.encoded_len);
         self.stage = match remaining - key_count {
             0 => Stage::Finished,
@@ -154,16 +157,19 @@ impl RangeStream {
 
     /// Adds keys to the next chunk until it has `key_count` of them. Returns `false` if the budget ran out
     /// first.
+    ///
+    /// A keys-only chunk is held in memory, so it ends early if its keys are much longer than expected.
     fn gather<R: ReadPages>(
         &mut self,
         key_count: u64,
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<bool, CacheMiss> {
-        let (next, keys_only) = (&mut self.next, self.keys_only);
-        self.scan.advance(view, budget, |found, _, _| {
-            next.push_pair(found.seq, found.pair_len(keys_only));
-            Ok((next.seqs.len() as u64) < key_count)
+        self.scan.advance(view, budget, |key, found, _, _| {
+            self.next.push_version(key, &found);
+            self.next_keys += 1;
+            let is_too_long = self.keys_only && self.next.encoded_len > 2 * self.target_len;
+            Ok(self.next_keys < key_count && !is_too_long)
         })
     }
 
@@ -181,7 +187,8 @@ impl RangeStream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apply::tests::world::World;
+    use crate::apply::tests::world::{World, decode_keys};
+    use crate::mvcc::results::Pairs;
     use crate::request::{Compact, DeleteRange, KeyRange, Put, Write};
 
     const VALUE: &[u8] = &[b'v'; 100];
@@ -217,7 +224,14 @@ mod tests {
     }
 
     fn sizes(chunks: &[RangeChunk]) -> Vec<usize> {
-        chunks.iter().map(|chunk| chunk.kvs.seqs.len()).collect()
+        chunks.iter().map(size).collect()
+    }
+
+    fn size(chunk: &RangeChunk) -> usize {
+        match &chunk.kvs.pairs {
+            Pairs::Records(seqs) => seqs.len(),
+            Pairs::Keys(encoded) => decode_keys(encoded).len(),
+        }
     }
 
     #[test]
@@ -231,12 +245,23 @@ mod tests {
             let end = RangeSummary { revision: Revision(201), more: false, count: 200 };
             let ends: Vec<_> = chunks.iter().filter_map(|chunk| chunk.end).collect();
             assert_eq!((ends, chunks[19].end), (vec![end], Some(end)));
-            let seqs: Vec<u64> = chunks.iter().flat_map(|chunk| &chunk.kvs.seqs).map(|seq| seq.0).collect();
-            assert_eq!(seqs, (1..=200).collect::<Vec<_>>());
+            for (first, chunk) in (1..).step_by(10).zip(chunks) {
+                assert_eq!(
+                    chunk.kvs.pairs,
+                    Pairs::Records((first..first + 10).map(crate::types::Seq).collect())
+                );
+            }
             let keys_only = read(&mut world, &Range { keys_only: true, limit: 100, ..all() }, budget);
             // Without values a pair takes 17 bytes, so the chunks grow, but only up to `LIST_MAX` keys.
             assert_eq!(sizes(&keys_only), [10, 20, 20, 20, 20, 10]);
         }
+    }
+
+    #[test]
+    fn keys_only_chunk_ends_early_if_its_keys_are_long() {
+        let mut world = World::in_memory();
+        (0..5).for_each(|n| put(&mut world, &format!("k{n}{}", "-".repeat(2500))));
+        assert_eq!(sizes(&read(&mut world, &Range { keys_only: true, ..all() }, 4096)), [2, 2, 1]);
     }
 
     #[test]
@@ -267,7 +292,7 @@ mod tests {
                 continue;
             };
             let Some(chunk) = chunk else { break };
-            seen += chunk.kvs.seqs.len();
+            seen += size(&chunk);
             let _ = world.run(&Write::DeleteRange(DeleteRange { keys: all().keys, prev_kv: false }));
             let revision = world.store.view().revision.0;
             let _ = world.run(&Write::Compact(Compact { revision, physical: false }));

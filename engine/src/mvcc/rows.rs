@@ -15,6 +15,7 @@
 //! only that the reclaim watermark stays at or below [`BucketScan::pin`].
 
 use crate::mvcc::CacheMiss;
+use crate::mvcc::hash_parts::{self, HashPart, RecordPart};
 use crate::mvcc::history::record::Record;
 use crate::mvcc::live_set::LiveSet;
 use crate::mvcc::range::Progress;
@@ -108,7 +109,14 @@ impl<'a> BucketRow<'a> {
         BucketRow { key: RowKey::new(revision, 0, false), value: &[] }
     }
 
-    fn of(record: &Record<'a>) -> BucketRow<'a> {
+    /// Computes the row's checksum.
+    pub fn hash_part(&self) -> HashPart {
+        let crc = crc32c::crc32c_append(crc32c::crc32c(&self.key), self.value);
+        HashPart { crc, value_len: self.value.len() as u32, is_tombstone: self.key.tombstone }
+    }
+
+    /// Returns the row that etcd would store for `record`.
+    pub fn of(record: &Record<'a>) -> BucketRow<'a> {
         let tombstone = record.is_tombstone();
         let value = match tombstone {
             false => record.wire(),
@@ -192,13 +200,10 @@ impl BucketScan {
         budget: &mut Budget,
         mut each: impl FnMut(BucketRow<'_>) -> bool,
     ) -> Result<Progress<()>, CacheMiss> {
-        if self.bounds.is_none() {
-            self.bounds = Some(self.find_bounds(view)?);
-        }
-        let bounds = self.bounds.as_mut().expect("the bounds were just set");
-        if !bounds.build_live_set(self.purpose, view, budget)? {
+        if !self.prepare(view, budget)? {
             return Ok(Progress::More);
         }
+        let bounds = self.bounds.as_ref().expect("the scan is prepared");
         'runs: loop {
             self.next = bounds.first_candidate(self.next);
             if self.next > bounds.last {
@@ -220,7 +225,9 @@ impl BucketScan {
                     }
                 }
                 self.next = Seq(record.seq().0 + 1);
-                if !bounds.skips(self.purpose, &record) && !each(BucketRow::of(&record)) {
+                let is_skipped =
+                    bounds.skips(self.purpose, record.seq(), record.main(), record.is_tombstone());
+                if !is_skipped && !each(BucketRow::of(&record)) {
                     return Ok(Progress::More);
                 }
                 if bounds.first_candidate(self.next) > self.next {
@@ -234,6 +241,58 @@ impl BucketScan {
             each(BucketRow::bump(bumped));
         }
         Ok(Progress::Done(()))
+    }
+
+    /// Works like [`BucketScan::advance`], but passes only the hash part of each row to `each`. It reads only
+    /// the records whose parts are not stored yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] if data must be loaded first. The scan resumes where it stopped.
+    pub fn advance_parts<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+        mut each: impl FnMut(HashPart),
+    ) -> Result<Progress<()>, CacheMiss> {
+        if !self.prepare(view, budget)? {
+            return Ok(Progress::More);
+        }
+        let (bounds, mut parts) = (self.bounds.as_ref().expect("the scan is prepared"), Vec::new());
+        loop {
+            self.next = bounds.first_candidate(self.next);
+            if self.next > bounds.last {
+                break;
+            }
+            let Some(row_last) = hash_parts::read_row(&view.index, self.next, &mut parts)? else { break };
+            if !budget.spend() {
+                return Ok(Progress::More);
+            }
+            budget.pay(parts.len() as u32 * (1 + self.purpose.extra_steps().1));
+            let unvisited = parts.iter().filter(|part| (self.next..=bounds.last).contains(&part.seq));
+            for &RecordPart { seq, main, part } in unvisited {
+                if let Some(bumped) = bounds.bumped.filter(|at| !self.is_past_bump && *at < main) {
+                    self.is_past_bump = true;
+                    each(BucketRow::bump(bumped).hash_part());
+                }
+                if !bounds.skips(self.purpose, seq, main, part.is_tombstone) {
+                    each(part);
+                }
+            }
+            self.next = Seq(row_last.0 + 1);
+        }
+        self.advance(view, budget, |row| {
+            each(row.hash_part());
+            true
+        })
+    }
+
+    /// Finds the bounds and builds the live set. Returns `false` if the budget ran out first.
+    fn prepare<R: ReadPages>(&mut self, view: &View<'_, R>, budget: &mut Budget) -> Result<bool, CacheMiss> {
+        if self.bounds.is_none() {
+            self.bounds = Some(self.find_bounds(view)?);
+        }
+        self.bounds.as_mut().expect("the bounds were just set").build_live_set(self.purpose, view, budget)
     }
 
     fn find_bounds<R: ReadPages>(&self, view: &View<'_, R>) -> Result<Bounds, CacheMiss> {
@@ -275,13 +334,13 @@ impl Bounds {
         self.live_set.first_from(from).unwrap_or(Seq(self.compacted.last.0 + 1))
     }
 
-    /// Returns whether `record` is left out of the rows.
-    fn skips(&self, purpose: RowPurpose, record: &Record<'_>) -> bool {
-        if record.seq() > self.compacted.last {
+    /// Returns whether the record `seq` of revision `main` is left out of the rows.
+    fn skips(&self, purpose: RowPurpose, seq: Seq, main: Revision, is_tombstone: bool) -> bool {
+        if seq > self.compacted.last {
             return false;
         }
-        let kept_tombstone = purpose == RowPurpose::Image && record.main() == self.compacted.revision;
-        record.is_tombstone() && !kept_tombstone || !self.live_set.contains(record.seq())
+        let kept_tombstone = purpose == RowPurpose::Image && main == self.compacted.revision;
+        is_tombstone && !kept_tombstone || !self.live_set.contains(seq)
     }
 }
 

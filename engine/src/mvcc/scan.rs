@@ -67,7 +67,7 @@ impl KeyScan {
 
     /// Calls `each` for the next existing keys.
     ///
-    /// `each` receives the key's version, whether it passes the filter, and the budget, to which it should
+    /// `each` receives the key, its version, whether that passes the filter, and the budget, to which it should
     /// charge any work of its own. It returns whether to continue. This method returns `true` if the range
     /// has ended or `each` returned `false`, and `false` if the budget ran out.
     ///
@@ -78,7 +78,7 @@ impl KeyScan {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-        mut each: impl FnMut(KeyVersion, bool, &mut Budget) -> Result<bool, CacheMiss>,
+        mut each: impl FnMut(&[u8], KeyVersion, bool, &mut Budget) -> Result<bool, CacheMiss>,
     ) -> Result<bool, CacheMiss> {
         let keys = self.keys.as_range();
         let mut scan = match &self.after {
@@ -97,7 +97,9 @@ impl KeyScan {
             }
             let should_continue = match view.version_at(key, &entry, self.at)? {
                 None => true,
-                Some(found) => each(found, self.filter.matches(found.modified.0, found.created.0), budget)?,
+                Some(found) => {
+                    each(key, found, self.filter.matches(found.modified.0, found.created.0), budget)?
+                }
             };
             let last = after.get_or_insert_default();
             last.clear();
@@ -127,7 +129,7 @@ mod tests {
             put(world, &format!("k{slices:02}-later"));
             slices += 1;
             let view = world.store.view();
-            let is_done = scan.advance(&view, &mut Budget(budget), |found, kept, _| {
+            let is_done = scan.advance(&view, &mut Budget(budget), |_, found, kept, _| {
                 visited.push((found.modified.0, kept));
                 Ok(true)
             });
@@ -169,7 +171,7 @@ mod tests {
         let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), view.now().unwrap(), Filter::default());
         let mut seen = Vec::new();
         let mut miss = Some(CacheMiss::Record(crate::types::Seq(2)));
-        let mut each = |found: KeyVersion, _: bool, _: &mut Budget| {
+        let mut each = |_: &[u8], found: KeyVersion, _: bool, _: &mut Budget| {
             if found.seq.0 == 2
                 && let Some(miss) = miss.take()
             {
@@ -192,7 +194,7 @@ mod tests {
         let view = world.store.view();
         let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), view.now().unwrap(), Filter::default());
         let mut visited = 0;
-        let is_done = scan.advance(&view, &mut Budget(33), |_, _, _| {
+        let is_done = scan.advance(&view, &mut Budget(33), |_, _, _, _| {
             visited += 1;
             Ok(true)
         });
@@ -207,7 +209,7 @@ mod tests {
         (0..3).for_each(|n| put(&mut world, &format!("k{n}")));
         let (view, mut budget) = (world.store.view(), Budget(1000));
         let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), before, Filter::default());
-        assert_eq!(scan.advance(&view, &mut budget, |_, _, _| Ok(true)), Ok(true));
+        assert_eq!(scan.advance(&view, &mut budget, |_, _, _, _| Ok(true)), Ok(true));
         assert_eq!(1000 - budget.0, 10 + 3 * Budget::OLD_VERSION_UNITS);
     }
 

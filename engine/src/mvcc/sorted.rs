@@ -1,8 +1,5 @@
 //! Sorts the results of a range request incrementally.
 //!
-//! Each result is a *record*: one key and its value at one revision. The sorter identifies a record by its
-//! *sequence number* ([`Seq`]), which is its position in the history of all writes.
-//!
 //! Each record is inserted into an ordered map when the scan finds it, because sorting a million records at
 //! the end would block the thread for too long. If the request has a limit, only that many records are kept.
 //! The work is charged to a [`Budget`], which is the amount of work that the request may do before it must
@@ -11,15 +8,15 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use crate::mvcc::view::KeyVersion;
 use crate::sched::Budget;
-use crate::types::Seq;
 
 /// The budget charged for inserting one record, in keys scanned.
 const INSERT_COST: u32 = 8;
 
 /// The memory that one record takes in the ordered map, in bytes. The nodes of the map are only half full if
 /// the records arrive in order.
-const RECORD_BYTES: usize = 2 * size_of::<(Rank, (Seq, u64))>();
+const RECORD_BYTES: usize = 2 * size_of::<(Rank, SortedRecord)>();
 
 /// The value that a record is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,24 +37,33 @@ enum Rank {
     Descending(Reverse<SortKey>, u64),
 }
 
-impl Rank {
-    /// Returns the memory that a record of this rank takes in the ordered map, in bytes.
-    fn held_bytes(&self) -> usize {
-        let (Rank::Ascending(key, _) | Rank::Descending(Reverse(key), _)) = self;
-        match key {
-            SortKey::Number(_) => RECORD_BYTES,
-            SortKey::Value(value) => RECORD_BYTES + value.capacity(),
-        }
-    }
+/// A record that waits to be listed.
+#[derive(Debug)]
+pub struct SortedRecord {
+    /// The key. It is empty unless the range is keys-only, because other responses copy it from the history.
+    pub key: Box<[u8]>,
+    /// The version of the key.
+    pub version: KeyVersion,
 }
 
-/// The records found so far in sorted order, each with its encoded length in the response.
+/// Returns the memory that `record` takes in the ordered map, in bytes.
+fn entry_bytes(rank: &Rank, record: &SortedRecord) -> usize {
+    let value_bytes = match rank {
+        Rank::Ascending(SortKey::Value(value), _) | Rank::Descending(Reverse(SortKey::Value(value)), _) => {
+            value.capacity()
+        }
+        _ => 0,
+    };
+    RECORD_BYTES + value_bytes + record.key.len()
+}
+
+/// The records found so far, in sorted order.
 #[derive(Debug)]
 pub struct Sorter {
     descending: bool,
     /// Maximum number of records to keep.
     limit: u64,
-    records: BTreeMap<Rank, (Seq, u64)>,
+    records: BTreeMap<Rank, SortedRecord>,
     found: u64,
     held_bytes: usize,
 }
@@ -76,33 +82,34 @@ impl Sorter {
 
     /// Inserts the next record, and drops the last one in the order if the limit is exceeded. Records must
     /// be added in key order.
-    pub fn add(&mut self, key: SortKey, seq: Seq, encoded_len: u64, budget: &mut Budget) {
+    pub fn add(&mut self, key: SortKey, record: SortedRecord, budget: &mut Budget) {
         budget.pay(INSERT_COST);
         let rank = match self.descending {
             false => Rank::Ascending(key, self.found),
             true => Rank::Descending(Reverse(key), self.found),
         };
         self.found += 1;
-        self.held_bytes += rank.held_bytes();
-        self.records.insert(rank, (seq, encoded_len));
+        self.held_bytes += entry_bytes(&rank, &record);
+        self.records.insert(rank, record);
         if self.records.len() as u64 > self.limit
-            && let Some((dropped, _)) = self.records.pop_last()
+            && let Some((rank, dropped)) = self.records.pop_last()
         {
-            self.held_bytes -= dropped.held_bytes();
+            self.held_bytes -= entry_bytes(&rank, &dropped);
         }
     }
 
-    /// Removes the records in order and calls `each` with the sequence number and encoded length of each.
+    /// Removes the records in order and passes them to `each`.
     ///
     /// Returns `false` if the budget ran out first. The next call continues with the remaining records.
-    pub fn drain(&mut self, budget: &mut Budget, mut each: impl FnMut(Seq, u64)) -> bool {
+    pub fn drain(&mut self, budget: &mut Budget, mut each: impl FnMut(&SortedRecord)) -> bool {
         while let Some(first) = self.records.first_entry() {
             if !budget.spend() {
                 return false;
             }
-            let (rank, (seq, encoded_len)) = first.remove_entry();
-            self.held_bytes -= rank.held_bytes();
-            each(seq, encoded_len);
+            let (rank, record) = first.remove_entry();
+            self.held_bytes -= entry_bytes(&rank, &record);
+            budget.charge(record.key.len());
+            each(&record);
         }
         true
     }
@@ -111,17 +118,22 @@ impl Sorter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::{LeaseId, Revision, Seq};
 
     /// Sorts one record per number. Returns their original positions in output order, and how many steps of
     /// budget 3 it took.
     fn sort(descending: bool, limit: Option<u64>, numbers: &[i64]) -> (Vec<u64>, usize) {
         let mut sorted = Sorter::new(descending, limit);
         for (seq, number) in numbers.iter().enumerate() {
-            sorted.add(SortKey::Number(*number), Seq(seq as u64), 0, &mut Budget(INSERT_COST));
+            let (modified, created, lease) = (Revision(2), Revision(2), LeaseId::NONE);
+            let version =
+                KeyVersion { seq: Seq(seq as u64), wire_len: 0, modified, created, version: 1, lease };
+            let record = SortedRecord { key: b"key"[..].into(), version };
+            sorted.add(SortKey::Number(*number), record, &mut Budget(INSERT_COST));
             assert!(limit.is_none_or(|limit| sorted.records.len() as u64 <= limit));
         }
         let (mut seqs, mut slices) = (Vec::new(), 1);
-        while !sorted.drain(&mut Budget(3), |seq, _| seqs.push(seq.0)) {
+        while !sorted.drain(&mut Budget(3), |record| seqs.push(record.version.seq.0)) {
             slices += 1;
         }
         assert_eq!(sorted.held_bytes(), 0);

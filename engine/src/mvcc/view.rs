@@ -54,8 +54,6 @@ pub struct KeyVersion {
     pub seq: Seq,
     /// Length of the encoded `KeyValue`, in bytes.
     pub wire_len: u32,
-    /// Length of the encoded `KeyValue` without its value, in bytes.
-    pub len_without_value: u32,
     /// The mod revision, at which this version was written.
     pub modified: Revision,
     /// The create revision of the key.
@@ -67,16 +65,10 @@ pub struct KeyVersion {
 }
 
 impl KeyVersion {
-    fn of_entry(key: &[u8], entry: &KeyEntry) -> KeyVersion {
-        let len_without_value = wire::bytes_field_len(key.len())
-            + [entry.created.0, entry.modified.0, entry.version, entry.lease.0]
-                .map(wire::int_field_len)
-                .iter()
-                .sum::<usize>();
+    fn of_entry(entry: &KeyEntry) -> KeyVersion {
         KeyVersion {
             seq: entry.seq,
             wire_len: entry.wire_len,
-            len_without_value: len_without_value as u32,
             modified: entry.modified,
             created: entry.created,
             version: entry.version,
@@ -84,10 +76,10 @@ impl KeyVersion {
         }
     }
 
-    /// Returns the size in bytes of this version in the response to a range, including its tag and length.
-    pub fn pair_len(&self, keys_only: bool) -> u64 {
-        let len = if keys_only { self.len_without_value } else { self.wire_len };
-        wire::message_field_len(len as usize) as u64
+    /// Returns the length in bytes of the encoded `KeyValue` of this version of `key`, without its value.
+    pub(crate) fn len_without_value(&self, key: &[u8]) -> usize {
+        let numbers = [self.created.0, self.modified.0, self.version, self.lease.0];
+        wire::bytes_field_len(key.len()) + numbers.into_iter().map(wire::int_field_len).sum::<usize>()
     }
 }
 
@@ -134,7 +126,7 @@ impl<'a, R: ReadPages> View<'a, R> {
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn get(&self, key: &[u8]) -> Result<Option<KeyVersion>, CacheMiss> {
         let entry = self.index.get(key)?.filter(KeyEntry::is_live);
-        Ok(entry.map(|entry| KeyVersion::of_entry(key, &entry)))
+        Ok(entry.map(|entry| KeyVersion::of_entry(&entry)))
     }
 
     /// Returns the version of `key` as of `at`, or `None` if the key did not exist then.
@@ -236,7 +228,7 @@ impl<'a, R: ReadPages> View<'a, R> {
         at: ReadPoint,
     ) -> Result<Option<KeyVersion>, CacheMiss> {
         if newest.seq <= at.last {
-            return Ok(newest.is_live().then(|| KeyVersion::of_entry(key, newest)));
+            return Ok(newest.is_live().then(|| KeyVersion::of_entry(newest)));
         }
         let Some(record) = self.history.version_at(key, newest.seq, at.last)? else { return Ok(None) };
         if record.is_tombstone() {
@@ -244,11 +236,9 @@ impl<'a, R: ReadPages> View<'a, R> {
         }
         let kv = record.fields();
         assert_eq!(kv.key, key, "record {} belongs to another key", record.seq());
-        let wire_len = record.wire().len();
         Ok(Some(KeyVersion {
             seq: record.seq(),
-            wire_len: wire_len as u32,
-            len_without_value: wire::wire_len_without_value(wire_len, kv.value.len()) as u32,
+            wire_len: record.wire().len() as u32,
             modified: Revision(kv.mod_revision),
             created: Revision(kv.create_revision),
             version: kv.version,

@@ -139,6 +139,7 @@ impl<'a> OfflineStore<'a> {
         on_progress: OnProgress<'_>,
     ) -> Result<u64, ExportError> {
         let mut cache = PageCache::default();
+        image.verify_first();
         let total = self.store.history().records().last_seq().0;
         self.scan(&mut cache, |view, budget| {
             on_progress(StageProgress { stage: "reading the keys", done: image.records_visited(), total });

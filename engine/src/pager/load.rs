@@ -19,7 +19,7 @@ use super::page::{PAGE_SIZE, Page, PageNo};
 use super::range::PopulateError;
 use super::space::{AddressSpace, PageLocation};
 use super::writer::Writer;
-use crate::disk::{Disk, FileName, Op, Outcome, Output, Owner, Token};
+use crate::disk::{Caching, Disk, FileName, Op, Outcome, Output, Owner, Token};
 
 /// The number of pages in a window, chosen so that a set of them fits in a `u64`.
 pub(super) const WINDOW_PAGES: u32 = 64;
@@ -222,7 +222,7 @@ impl Loader {
         }
         let token = Token { owner: Owner::Index, id };
         let (offset, len) = (layout::offset_of(window.first()), window.span() as usize * PAGE_SIZE);
-        Some(Load::Read(token, Op::Read { file: FileName::Index, offset, len, min_len: len }))
+        Some(Load::Read(token, Op::Read { file: FileName::Index, offset, len, caching: Caching::Buffered }))
     }
 }
 

@@ -3,7 +3,7 @@
 use super::layout::{check_page, offset_of};
 use super::page::{PAGE_SIZE, PageNo};
 use super::{PagerError, Writer};
-use crate::disk::{FileName, Op};
+use crate::disk::{Caching, FileName, Op};
 
 /// The maximum number of slots in one read, which is 256 KiB.
 const WINDOW_PAGES: u32 = 64;
@@ -25,7 +25,7 @@ impl ScrubWindow {
     /// Returns the read of all slots from the first page to the last.
     pub fn read(&self) -> Op {
         let len = (self.end() - self.pages[0].0) as usize * PAGE_SIZE;
-        Op::Read { file: FileName::Index, offset: offset_of(self.pages[0]), len, min_len: len }
+        Op::Read { file: FileName::Index, offset: offset_of(self.pages[0]), len, caching: Caching::Buffered }
     }
 
     /// Returns whether the slots still hold these pages. A slot can be reused only after two further

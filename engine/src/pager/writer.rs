@@ -292,6 +292,11 @@ impl Writer {
         }
     }
 
+    /// Returns the size of the pages in the newest version that are not in any checkpoint yet, in bytes.
+    pub fn dirty_bytes(&self) -> u64 {
+        u64::from(self.slots.dirty_count()) * super::page::PAGE_SIZE as u64
+    }
+
     /// Returns the expected number of dirty pages in the next checkpoint.
     fn expected_dirty_count(&self) -> u32 {
         self.checkpoints.dirty_estimate.max(self.slots.dirty_count())

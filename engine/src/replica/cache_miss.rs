@@ -65,9 +65,11 @@ impl CacheLoader {
                     page.0
                 ))),
             },
-            CacheMiss::Record(_) | CacheMiss::Table(_) | CacheMiss::Run(_) | CacheMiss::Chunk(_) => {
-                Ok(LoadState::LoadingHistory(store.history_mut().fetch(miss)))
-            }
+            CacheMiss::Record(_)
+            | CacheMiss::Listed(_)
+            | CacheMiss::Table(_)
+            | CacheMiss::Run(_)
+            | CacheMiss::Chunk(_) => Ok(LoadState::LoadingHistory(store.history_mut().fetch(miss))),
         }
     }
 

@@ -67,7 +67,8 @@ pub struct Config {
     /// The shares of the event loop that each class of work gets, on the replica thread and on frontend threads.
     pub scheduling: Policy,
     /// The memory, in bytes, at which the response of a write is dropped while the write is applied. A
-    /// response holds eight bytes for each key that it lists, and more while a range is being sorted.
+    /// response holds eight bytes for each pair that it lists, the keys of a keys-only range, and more while a
+    /// range is being sorted.
     pub response_bytes_max: usize,
     /// The configuration of the WAL.
     pub wal: wal::Config,
@@ -87,6 +88,9 @@ pub struct Config {
     pub checkpoint_log_bytes: u64,
     /// A checkpoint is due after this many entries have been applied.
     pub checkpoint_entries: u64,
+    /// A checkpoint is due when the modified index pages take this many bytes. Writes are delayed if that happens
+    /// before the previous checkpoint has finished.
+    pub checkpoint_dirty_bytes: u64,
     /// The member counts as idle when it has applied nothing for this long. An idle member writes a
     /// checkpoint if the last one is out of date, and frees cached history.
     pub checkpoint_idle: Duration,
@@ -142,6 +146,7 @@ impl Config {
             locks_index: false,
             checkpoint_log_bytes: 64 << 20,
             checkpoint_entries: 300_000,
+            checkpoint_dirty_bytes: u64::MAX,
             checkpoint_idle: Duration::from_secs(5),
             reclaim_bytes_per_second: 64 << 20,
             scrub_interval: Some(Duration::from_secs(24 * 3600)),

@@ -279,7 +279,8 @@ impl Replica {
         if self.snapshot_receiver.is_installing() || self.is_quarantined() {
             return scheduled;
         }
-        scheduled.min(self.maintenance.reclaim.next_wakeup()).or_now(
+        let Maintenance { reclaim, throttle, .. } = &self.maintenance;
+        scheduled.min(reclaim.next_wakeup()).min(throttle.next_wakeup()).or_now(
             (!self.stopping && self.leases.has_writes_due())
                 || self.leases.lessor().is_promoting()
                 || self.lease_forwarder.has_work()
@@ -534,6 +535,7 @@ impl Replica {
             entries: self.applies.published().index,
             wal_bytes: self.log.appended_bytes(),
             put_bytes: self.store.put_bytes(),
+            dirty_bytes: self.store.pages().dirty_bytes(),
         }
     }
 
@@ -553,6 +555,8 @@ impl Replica {
                     &self.maintenance.reserve,
                     &self.store,
                 ),
+                has_new_hash_parts: is_reclaim_done
+                    && self.store.reclaim_state().has_parts_to_save(self.store.history()),
             };
             let checkpointer = &mut self.maintenance.checkpointer;
             if checkpointer.is_due(&status) {

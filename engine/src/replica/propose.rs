@@ -21,6 +21,7 @@ use std::time::Instant;
 use bytes::{Bytes, BytesMut};
 use raft::{EntryKind, LogPosition, MemberId, ProposeError, Term};
 
+use super::maintenance::Maintenance;
 use super::pending::PendingRequests;
 use super::write_timings::{BatchTimings, WriteTimings};
 use super::{CallId, Caller, Event, InternalCall, Replica};
@@ -478,7 +479,10 @@ impl Replica {
 
     /// Proposes the lost requests and then the current batch, if Raft and the history can take them.
     pub(super) fn propose_batch(&mut self, now: Instant) {
-        if self.raft.accepts_proposals() && !self.is_history_behind() {
+        let Maintenance { reclaim, checkpointer, throttle, .. } = &mut self.maintenance;
+        let is_behind = reclaim.is_outrun() || checkpointer.is_outrun(&self.store);
+        let is_admitted = throttle.admits(now, is_behind && !self.proposals.batch.is_empty());
+        if is_admitted && self.raft.accepts_proposals() && !self.is_history_behind() {
             let lost = self.proposals.take_lost();
             self.propose_requests(lost);
             let requests = self.proposals.take_batch();

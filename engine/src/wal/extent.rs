@@ -16,7 +16,7 @@ use super::Entry;
 use super::config::Config;
 use super::frame::{self, Frame};
 use super::layout::{HEADER_BYTES, Header};
-use crate::disk::{FileName, Op};
+use crate::disk::{Caching, FileName, Op};
 use crate::seeded::{self, Bug};
 
 /// The size up to which an extent grows, in bytes. A larger block is an extent of its own.
@@ -119,7 +119,7 @@ impl ExtentRead {
     /// Returns the disk operation whose data [`ExtentRead::decode`] expects.
     pub fn op(&self) -> Op {
         let BlockRun { segment, offset, len, .. } = self.blocks;
-        Op::Read { file: FileName::Wal(segment), offset, len: len as usize, min_len: len as usize }
+        Op::Read { file: FileName::Wal(segment), offset, len: len as usize, caching: Caching::Buffered }
     }
 
     /// Verifies the blocks in `data`, and returns the requested entries among them. The entries share the

@@ -3,6 +3,7 @@
 //!
 //! Watchers of exactly the same keys form a group, so a thousand of them cost only one lookup.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -34,6 +35,16 @@ impl Keys {
             Keys::One(one) => **one == *key,
             Keys::Range(first, End::Before(end)) => **first <= *key && *key < **end,
             Keys::Range(first, End::Unbounded) => **first <= *key,
+        }
+    }
+
+    /// Returns whether `key` is before the covered keys, among them, or after them.
+    pub fn compare(&self, key: &[u8]) -> Ordering {
+        match self {
+            Keys::One(one) => key.cmp(one),
+            Keys::Range(first, _) if *key < **first => Ordering::Less,
+            Keys::Range(_, End::Before(end)) if *key >= **end => Ordering::Greater,
+            Keys::Range(..) => Ordering::Equal,
         }
     }
 }

@@ -12,10 +12,14 @@ use super::stream::QueueItem;
 use super::watcher::{PendingEvents, Watcher, WatcherState};
 use super::{ALL_WATCHERS_ID, CreateError, Filter, StreamId, Watchers};
 use crate::mvcc::CacheMiss;
+use crate::mvcc::history::prefetch::Prefetch;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::sched::Budget;
 use crate::types::{Revision, Seq};
+
+/// The budget of the search for the events whose previous versions are prefetched together.
+const PREFETCH_SEARCH_UNITS: u32 = 1024;
 
 /// A response to send on a watch stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -144,6 +148,47 @@ impl Watchers {
                     Ok(Poll::Idle)
                 }
             };
+        }
+    }
+
+    /// Adds to `prefetch` the previous versions that the watcher `watch_id` will need for its events from the
+    /// position of `events` on, including those of later responses.
+    ///
+    /// Returns the first record that was not examined. The search ends at the first chunk that is not in memory,
+    /// which is loaded as well, because it holds the events themselves.
+    pub fn prefetch_previous<R: ReadPages>(
+        &self,
+        (stream, watch_id): (StreamId, i64),
+        events: &Events,
+        view: &View<'_, R>,
+        prefetch: &mut Prefetch<'_>,
+    ) -> Seq {
+        let mut at = events.at;
+        let watchers = self.streams[stream.0 as usize].as_ref().map(|stream| &stream.watchers);
+        let Some(&slot) = watchers.and_then(|watchers| watchers.get(&watch_id)) else { return at };
+        let keys = self.index.keys(self.table.get(slot).membership);
+        // The previous versions of a single key are the records of its earlier events.
+        if matches!(keys, Keys::One(_)) {
+            return at;
+        }
+        let mut budget = Budget(PREFETCH_SEARCH_UNITS);
+        loop {
+            match search::next(view, keys, events.filter, (at, self.matched), GapPolicy::Skip, &mut budget) {
+                Ok(SearchResult::Found(record)) => {
+                    let prev = record.prev().filter(|_| events.prev_kv && !search::creates_key(&record));
+                    if prev.is_some_and(|prev| !prefetch.add(CacheMiss::Record, prev)) {
+                        return at;
+                    }
+                    budget.charge(record.bytes().len());
+                    at = Seq(record.seq().0 + 1);
+                }
+                Ok(SearchResult::Stopped(stopped)) => return stopped,
+                Err(CacheMiss::Run(first)) => {
+                    prefetch.add_run(first);
+                    return at;
+                }
+                Ok(SearchResult::End | SearchResult::Gap) | Err(_) => return at,
+            }
         }
     }
 

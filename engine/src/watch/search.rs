@@ -1,8 +1,9 @@
 //! Reads the events of one watcher from the history.
 //!
 //! The events of a single key are found by following the key's version chain, so the cost does not depend on
-//! how much was written to other keys. The events of a range are found by examining every record. Both
-//! searches go from one event to the next and keep no state except a position.
+//! how much was written to other keys. The events of a range are found by examining every record, unless
+//! the keys of its chunk are cached. Both searches go from one event to the next and keep no state except a
+//! position.
 //!
 //! A search runs twice for an unsynced watcher: once to decide what a response contains, and again
 //! through [`Events`] when the response is encoded.
@@ -133,6 +134,16 @@ fn next_in_range<'a>(
 ) -> Result<SearchResult<'a>, CacheMiss> {
     let mut next = at;
     while next <= limit {
+        if gaps == GapPolicy::Skip {
+            let candidate = history.skip_other_keys(next, |key| keys.compare(key), budget);
+            if candidate > next {
+                next = candidate;
+                if budget.0 == 0 && next <= limit {
+                    return Ok(SearchResult::Stopped(next));
+                }
+                continue;
+            }
+        }
         let run = match history.run(next) {
             Ok(Some(run)) => run,
             Ok(None) => break,
@@ -275,6 +286,11 @@ impl Events {
         }
     }
 
+    /// Returns the next record that the cursor examines.
+    pub fn position(&self) -> Seq {
+        self.at
+    }
+
     /// Returns a cheap hash for choosing a cache slot. Different events usually, but not always, have
     /// different values.
     pub fn cache_hash(&self) -> u64 {
@@ -283,6 +299,11 @@ impl Events {
 }
 
 use next as search;
+
+/// Returns whether `record` is a put of a key that was created in the record's own revision.
+pub fn creates_key(record: &Record<'_>) -> bool {
+    !record.is_tombstone() && record.fields().create_revision == record.main().0
+}
 
 /// Finds the version that the key of `record` had before that record's revision.
 ///
@@ -295,8 +316,7 @@ fn previous<'a>(
     compacted: Revision,
 ) -> Result<SearchResult<'a>, CacheMiss> {
     let main = record.main();
-    let creates = |record: &Record<'_>| !record.is_tombstone() && record.fields().create_revision == main.0;
-    if (creates(record) && !seeded::is(Bug::TombstoneAsPrevKv)) || main.0 - 1 < compacted.0 {
+    if (creates_key(record) && !seeded::is(Bug::TombstoneAsPrevKv)) || main.0 - 1 < compacted.0 {
         return Ok(SearchResult::End);
     }
     // The transaction may have changed the key more than once, so follow the chain until it leaves this
@@ -312,7 +332,7 @@ fn previous<'a>(
             Some(prev) => newer = prev,
             // The predecessor of a creation is a tombstone of an earlier revision, which may have been
             // reclaimed long ago.
-            None if creates(&newer) && seq < first => return Ok(SearchResult::End),
+            None if creates_key(&newer) && seq < first => return Ok(SearchResult::End),
             None => return Ok(SearchResult::Gap),
         }
     }

@@ -80,7 +80,7 @@ fn open_edited_chunk(mut input: Input<'_>, repair: bool) {
     let mut disk = MemDisk::new();
     disk.put(FileName::History(0), bytes);
     let config =
-        Config { segment_bytes: 1 << 20, chunk_bytes: 256 << 10, cache_bytes: 0, mapped_bytes: 1 << 20 };
+        Config { segment_bytes: 1 << 20, cache_bytes: 0, mapped_bytes: 1 << 20, ..Config::default() };
     let Ok(history) = History::open(config, Vec::new(), mark, Vec::new(), &mut disk) else { return };
     for seq in (1..=RECORDS).map(Seq) {
         let _ = history.records().record(seq).map(|record| record.map(|record| record.fields()));

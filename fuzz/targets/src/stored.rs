@@ -29,6 +29,7 @@ pub fn config() -> Config {
         chunk_bytes: 256 << 10,
         cache_bytes: 0,
         mapped_bytes: 256 << 10,
+        ..history::Config::default()
     };
     config.index_limits = Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
     config

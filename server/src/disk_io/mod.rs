@@ -20,7 +20,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::disk::nowait::{self, NowaitRead, NowaitReader};
-use engine::disk::{Durability, FileName, IoPriority, Op, Outcome, Output, Owner, Token};
+use engine::disk::{Caching, Durability, FileName, IoPriority, Op, Outcome, Output, Owner, Token};
 use engine::pager::PagerError;
 use engine::replica::{CheckpointJob, Fatal, Replica, Urgency, Work};
 use engine::sched::Task;
@@ -216,7 +216,7 @@ impl DiskIo {
     /// Returns the data for `op` if it is a small history read that the page cache can serve without
     /// blocking.
     fn try_read_inline(self: &Rc<Self>, token: Token, op: &Op) -> Option<Bytes> {
-        let Op::Read { file, offset, min_len: len, .. } = *op else { return None };
+        let Op::Read { file, offset, len, caching: Caching::Buffered } = *op else { return None };
         if token.owner != Owner::History
             || len > INLINE_READ_BYTES_MAX
             || !self.blocking.read_delay().is_zero()

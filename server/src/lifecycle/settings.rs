@@ -22,6 +22,10 @@ use crate::transport::TransportConfig;
 /// it unlikely that the kernel reclaims them, and keeps them within a limit on address space.
 const HISTORY_MAPPING_MEMORY_DIVISOR: u64 = 8;
 
+/// A checkpoint is due when the modified index pages take the memory of the machine or the control group divided
+/// by this. Up to four times as much is in use while it is written.
+const DIRTY_INDEX_MEMORY_DIVISOR: u64 = 16;
+
 /// Allowance for encoding overhead on top of `--max-request-bytes`.
 const REQUEST_OVERHEAD_BYTES: usize = 512 << 10;
 
@@ -70,6 +74,8 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     if let Some(bytes) = tuning::probe::memory::memory_bytes() {
         let share = usize::try_from(bytes / HISTORY_MAPPING_MEMORY_DIVISOR).unwrap_or(usize::MAX);
         settings.history.mapped_bytes = settings.history.mapped_bytes.min(share);
+        settings.history.memory_bytes = bytes;
+        settings.checkpoint_dirty_bytes = bytes / DIRTY_INDEX_MEMORY_DIVISOR;
     }
     settings.wal = wal.for_entries(settings.request_bytes_max.saturating_add(REQUEST_OVERHEAD_BYTES));
     settings

@@ -35,7 +35,7 @@ pub enum JobKind {
 
 /// The maximum number of concurrent jobs of each kind, in the order of the discriminants.
 const LIMITS: [(JobKind, usize); 7] = [
-    (JobKind::ColdRead, 8),
+    (JobKind::ColdRead, engine::mvcc::history::cold::READS_MAX),
     (JobKind::ClientHandshake, 2),
     (JobKind::PeerHandshake, 2),
     (JobKind::Password, 2),

@@ -11,6 +11,8 @@
 //! lists              └ kv kv kv … ┘                                     └ prev kv … ┘
 //! ```
 //!
+//! The list of a keys-only range is encoded by the engine, and is only copied here.
+//!
 //! Each record is copied once, from the store into the caller's buffer, and can be split between two calls at
 //! any byte. Encoding pauses if a record is not in memory, or if a list that is produced by an index scan
 //! needs its next batch. [`FillStatus`] reports which of these happened, and the caller resumes after
@@ -18,17 +20,13 @@
 
 use engine::mvcc::range::LazyKvList;
 use engine::mvcc::range_stream::RangeChunk;
-use engine::response::{KvFields, KvList, Response};
+use engine::response::{KvList, Pairs, Response};
 use engine::types::Seq;
 use net::pb::wire::{VARINT_LEN_MAX, len_tag, write_varint};
 
 use super::header::HeaderIds;
 use super::plan::{ResponsePlan, plan, plan_chunk};
 use super::records::{RecordMiss, RecordRef, Records};
-
-/// The bytes of values that a keys-only list may leave out in one turn. Reading a record can verify its whole
-/// checksum, so the size of the output does not bound the work.
-pub(super) const OMITTED_BYTES_MAX: usize = 4 << 20;
 
 /// Produces the bytes of one response incrementally.
 #[derive(Debug)]
@@ -52,18 +50,16 @@ pub(super) struct RecordList {
     bytes_after: usize,
     /// Protobuf field number under which each record is encoded.
     number: u32,
-    /// Sequence numbers of the records, in response order. For a scanned list, this is only the current
-    /// batch.
-    seqs: Vec<Seq>,
-    /// Number of records in `seqs` that have been written.
-    seqs_done: usize,
+    /// The pairs, in response order. For a scanned list, this is only the current batch.
+    pairs: Pairs,
+    /// Number of the records in `pairs` that have been written, or of the bytes if the list is keys-only.
+    done: usize,
+    /// Number of the records in `pairs` that [`Encoder::prefetch`] has examined.
+    prefetched: usize,
     /// Bytes of the current record that have been written.
     record_done: usize,
     /// Length of the current record's message, once a part of it has been written.
     wire_len: usize,
-    fields: KvFields,
-    /// Bytes of values that have been left out since the last [`FillStatus::Paused`].
-    omitted_bytes: usize,
     /// The index scan that produces further batches, if the list was too long to collect in advance.
     scan: Option<Box<LazyKvList>>,
     /// Bytes of the list that have not been written yet.
@@ -77,8 +73,6 @@ pub enum FillStatus {
     Done,
     /// The byte budget has been used up.
     Full,
-    /// Little was written, but the values that were left out took long to verify. Other work should run first.
-    Paused,
     /// The record with this sequence number must be loaded first.
     CacheMiss(Seq),
     /// The caller must advance [`Encoder::scan`] and pass the resulting batch to [`Encoder::feed`].
@@ -114,9 +108,8 @@ impl Encoder {
     /// size does not matter.
     pub fn memory_bytes(&self) -> usize {
         let list_bytes = self.lists.iter().map(|record_list| {
-            let batch =
-                record_list.scan.as_ref().map_or(0, |list| SCAN_MEMORY_BYTES + list.scan.held_bytes());
-            size_of::<RecordList>() + batch + record_list.seqs.capacity() * size_of::<Seq>()
+            let scan = record_list.scan.as_ref().map_or(0, |list| list.scan.held_bytes());
+            size_of::<RecordList>() + scan + record_list.pairs.held_bytes()
         });
         size_of::<Encoder>() + self.skeleton.capacity() + list_bytes.sum::<usize>()
     }
@@ -153,10 +146,19 @@ impl Encoder {
         }
     }
 
-    /// Returns the upcoming records of the current list, as far as they are known, so that they can be
-    /// prefetched.
-    pub fn upcoming(&self) -> &[Seq] {
-        self.lists.last().map_or(&[], |record_list| &record_list.seqs[record_list.seqs_done..])
+    /// Returns whether [`Encoder::memory_bytes`] can grow, because a scan may meet long keys.
+    pub fn is_scanning(&self) -> bool {
+        self.lists.last().is_some_and(|record_list| record_list.scan.is_some())
+    }
+
+    /// Offers the upcoming records of the current list to `add` after [`FillStatus::CacheMiss`], until it
+    /// returns `false`. Does nothing while the records of an earlier call have not all been written.
+    pub fn prefetch(&mut self, mut add: impl FnMut(Seq) -> bool) {
+        if let Some(RecordList { pairs: Pairs::Records(seqs), done, prefetched, .. }) = self.lists.last_mut()
+            && *prefetched <= *done
+        {
+            *prefetched = *done + seqs[*done..].iter().take_while(|seq| add(**seq)).count();
+        }
     }
 
     /// Returns the index scan to advance after [`FillStatus::NeedsBatch`], or `None` if the current list has
@@ -172,17 +174,11 @@ impl Encoder {
     ///
     /// Panics if there is no current list or its previous batch has not been written completely. Call this
     /// only after [`FillStatus::NeedsBatch`].
-    pub fn feed(&mut self, batch: &[Seq]) {
+    pub fn feed(&mut self, batch: Pairs) {
         let record_list =
             self.lists.last_mut().expect("a batch is supplied only after the encoder requested one");
-        assert_eq!(
-            record_list.seqs_done,
-            record_list.seqs.len(),
-            "the previous batch has not been written completely"
-        );
-        record_list.seqs.clear();
-        record_list.seqs.extend_from_slice(batch);
-        record_list.seqs_done = 0;
+        assert!(record_list.is_batch_written(), "the previous batch has not been written completely");
+        (record_list.pairs, record_list.done, record_list.prefetched) = (batch, 0, 0);
     }
 
     /// Writes the skeleton up to the next list and then its known records, until `out` is `end` bytes long.
@@ -201,31 +197,24 @@ impl Encoder {
         }
         let Some(record_list) = self.lists.last_mut() else { return Some(FillStatus::Done) };
         if record_list.remaining == 0 {
-            assert_eq!(
-                record_list.seqs_done,
-                record_list.seqs.len(),
-                "a record list is longer than the index reported"
-            );
+            assert!(record_list.is_batch_written(), "a record list is longer than the index reported");
             self.lists.pop();
             return None;
         }
-        let Some(&seq) = record_list.seqs.get(record_list.seqs_done) else {
+        if record_list.is_batch_written() {
             assert!(
                 record_list.scan.is_some(),
                 "a record list is {} bytes shorter than the index reported",
                 record_list.remaining
             );
             return Some(FillStatus::NeedsBatch);
-        };
-        if let Some(record) = record_list.middle_part(records, seq, end - out.len()) {
-            return record_list.write_record(record, out, end);
         }
-        let seqs = std::mem::take(&mut record_list.seqs);
-        let status = records.batch(&seqs[record_list.seqs_done..]).find_map(|record| match record {
-            Ok(record) => record_list.write_record(record, out, end),
-            Err(RecordMiss(seq)) => Some(FillStatus::CacheMiss(seq)),
-        });
-        record_list.seqs = seqs;
+        let pairs = std::mem::take(&mut record_list.pairs);
+        let status = match &pairs {
+            Pairs::Records(seqs) => record_list.write_records(seqs, records, out, end),
+            Pairs::Keys(encoded) => record_list.write_keys(encoded, out, end),
+        };
+        record_list.pairs = pairs;
         status
     }
 }
@@ -234,16 +223,15 @@ impl RecordList {
     /// Creates a list whose records are encoded as field `number` and are followed by `bytes_after` bytes of
     /// the skeleton.
     pub(super) fn collected(bytes_after: usize, number: u32, list: KvList) -> RecordList {
-        let KvList { seqs, encoded_len, fields } = list;
+        let KvList { pairs, encoded_len } = list;
         RecordList {
             bytes_after,
             number,
-            seqs,
-            seqs_done: 0,
+            pairs,
+            done: 0,
+            prefetched: 0,
             record_done: 0,
             wire_len: 0,
-            omitted_bytes: 0,
-            fields,
             scan: None,
             remaining: encoded_len,
         }
@@ -251,10 +239,40 @@ impl RecordList {
 
     /// Creates a list whose records are produced in batches by an index scan.
     pub(super) fn scan(bytes_after: usize, number: u32, scan: Box<LazyKvList>) -> RecordList {
-        let LazyKvList { encoded_len, fields, .. } = *scan;
-        let record_list =
-            RecordList::collected(bytes_after, number, KvList { seqs: Vec::new(), encoded_len, fields });
-        RecordList { scan: Some(scan), ..record_list }
+        let list = KvList { pairs: Pairs::default(), encoded_len: scan.encoded_len };
+        RecordList { scan: Some(scan), ..RecordList::collected(bytes_after, number, list) }
+    }
+
+    fn is_batch_written(&self) -> bool {
+        match &self.pairs {
+            Pairs::Records(seqs) => self.done == seqs.len(),
+            Pairs::Keys(encoded) => self.done == encoded.len(),
+        }
+    }
+
+    /// Writes the rest of `encoded`, or as much of it as fits before `out` is `end` bytes long.
+    fn write_keys(&mut self, encoded: &[u8], out: &mut Vec<u8>, end: usize) -> Option<FillStatus> {
+        let copied = copy(&[encoded], self.done, out, end);
+        assert!(copied as u64 <= self.remaining, "a list of keys is longer than the index reported");
+        (self.done, self.remaining) = (self.done + copied, self.remaining - copied as u64);
+        (self.done < encoded.len()).then_some(FillStatus::Full)
+    }
+
+    /// Writes the rest of the records `seqs`, or as much of them as fits before `out` is `end` bytes long.
+    fn write_records(
+        &mut self,
+        seqs: &[Seq],
+        records: &(impl Records + ?Sized),
+        out: &mut Vec<u8>,
+        end: usize,
+    ) -> Option<FillStatus> {
+        if let Some(record) = self.middle_part(records, seqs[self.done], end - out.len()) {
+            return self.write_record(record, out, end);
+        }
+        records.batch(&seqs[self.done..]).find_map(|record| match record {
+            Ok(record) => self.write_record(record, out, end),
+            Err(RecordMiss(seq)) => Some(FillStatus::CacheMiss(seq)),
+        })
     }
 
     /// Returns the current record, `seq`, without verifying it, if it has been started and will not end within
@@ -265,9 +283,7 @@ impl RecordList {
         seq: Seq,
         space: usize,
     ) -> Option<RecordRef<'a>> {
-        // Leaving out fields would interpret the bytes.
-        if self.fields != KvFields::All || self.record_done == 0 || self.record_done + space >= self.wire_len
-        {
+        if self.record_done == 0 || self.record_done + space >= self.wire_len {
             return None;
         }
         records.unverified_wire(seq, self.wire_len).map(|wire| RecordRef { wire })
@@ -275,9 +291,8 @@ impl RecordList {
 
     /// Writes the rest of the current record, or as much of it as fits before `out` is `end` bytes long.
     fn write_record(&mut self, record: RecordRef<'_>, out: &mut Vec<u8>, end: usize) -> Option<FillStatus> {
-        let (before, after) = record.parts(self.fields);
-        let prefix = Prefix::new(self.number, (before.len() + after.len()) as u64);
-        let slices = [prefix.bytes(), before, after];
+        let prefix = Prefix::new(self.number, record.wire.len() as u64);
+        let slices = [prefix.bytes(), record.wire];
         let copied = copy(&slices, self.record_done, out, end);
         assert!(copied as u64 <= self.remaining, "a record is longer than the index reported");
         self.remaining -= copied as u64;
@@ -287,12 +302,7 @@ impl RecordList {
             return Some(FillStatus::Full);
         }
         self.record_done = 0;
-        self.seqs_done += 1;
-        self.omitted_bytes += record.wire.len() - before.len() - after.len();
-        if self.omitted_bytes > OMITTED_BYTES_MAX && self.remaining > 0 {
-            self.omitted_bytes = 0;
-            return Some(FillStatus::Paused);
-        }
+        self.done += 1;
         None
     }
 }
@@ -328,9 +338,6 @@ impl Prefix {
     }
 }
 
-/// Upper bound on the memory of one batch of the results of an index scan.
-const SCAN_MEMORY_BYTES: usize = 9 << 10;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -346,7 +353,11 @@ mod tests {
     fn encode(response: Response, store: &Store, budget: usize, batch: usize) -> Vec<u8> {
         let mut encoder = Encoder::new(HEADER_IDS, response);
         let len = encoder.encoded_len();
-        let mut batches = store.scanned.seqs.chunks(batch);
+        let batches: Vec<Pairs> = match &store.scanned.pairs {
+            Pairs::Records(seqs) => seqs.chunks(batch).map(|seqs| Pairs::Records(seqs.to_vec())).collect(),
+            Pairs::Keys(bytes) => bytes.chunks(batch).map(|bytes| Pairs::Keys(bytes.to_vec())).collect(),
+        };
+        let mut batches = batches.into_iter();
         let mut out = Vec::new();
         loop {
             let before = out.len();
@@ -356,7 +367,6 @@ mod tests {
             match fill {
                 FillStatus::Done => break,
                 FillStatus::Full => assert_eq!(out.len() - before, budget),
-                FillStatus::Paused => {}
                 FillStatus::CacheMiss(seq) => store.load(seq),
                 FillStatus::NeedsBatch => {
                     assert!(encoder.scan().is_some());
@@ -449,29 +459,6 @@ mod tests {
     }
 
     #[test]
-    fn keys_only_list_of_large_values_is_encoded_in_several_turns() {
-        struct Repeated(Vec<u8>);
-        impl Records for Repeated {
-            fn record(&self, _: Seq) -> Result<RecordRef<'_>, RecordMiss> {
-                Ok(RecordRef { wire: &self.0 })
-            }
-        }
-        let kv =
-            KeyValue { key: "k".into(), value: vec![7; OMITTED_BYTES_MAX / 4].into(), ..KeyValue::default() };
-        let records = Repeated(prost::Message::encode_to_vec(&kv));
-        let fields = KvFields::WithoutValue;
-        let kvs = Kvs::List(KvList { seqs: vec![Seq(1); 12], encoded_len: 12 * 5, fields });
-        let revision = Revision(1);
-        let response =
-            Response::Range(RangeResponse { revision, read_at: revision, kvs, more: false, count: 0 });
-        let mut out = Vec::new();
-        assert!(!crate::rpc::kv::encode_small(HEADER_IDS, &response, &records, &mut out) && out.is_empty());
-        let mut encoder = Encoder::new(HEADER_IDS, response);
-        let statuses = [(); 3].map(|()| encoder.fill(&records, &mut out, 1000));
-        assert_eq!(statuses, [FillStatus::Paused, FillStatus::Paused, FillStatus::Done]);
-    }
-
-    #[test]
     fn large_record_is_verified_only_for_its_first_and_last_part() {
         struct Counting(Vec<u8>, std::cell::Cell<usize>);
         impl Records for Counting {
@@ -485,7 +472,7 @@ mod tests {
             }
         }
         let records = Counting((0..120).collect(), 0.into());
-        let kvs = Kvs::List(KvList { seqs: vec![Seq(1)], encoded_len: 122, fields: KvFields::All });
+        let kvs = Kvs::List(KvList { pairs: Pairs::Records(vec![Seq(1)]), encoded_len: 122 });
         let revision = Revision(1);
         let response = RangeResponse { revision, read_at: revision, kvs, more: false, count: 0 };
         let (mut encoder, mut out) =
@@ -505,7 +492,7 @@ mod tests {
     fn encoder_requests_another_batch_after_an_empty_one() {
         let mut store = Store::default();
         store.records.insert(1, b"\x0a\x01k".to_vec());
-        store.scanned = KvList { seqs: vec![Seq(1)], encoded_len: 5, fields: KvFields::All };
+        store.scanned = KvList { pairs: Pairs::Records(vec![Seq(1)]), encoded_len: 5 };
         let kvs = store.scanned_list();
         let revision = Revision(1);
         let response =
@@ -514,10 +501,10 @@ mod tests {
         let mut out = Vec::new();
         for _ in 0..2 {
             assert_eq!(encoder.fill(&store, &mut out, 100), FillStatus::NeedsBatch);
-            encoder.feed(&[]);
+            encoder.feed(Pairs::default());
         }
         assert_eq!(encoder.fill(&store, &mut out, 100), FillStatus::NeedsBatch);
-        encoder.feed(&[Seq(1)]);
+        encoder.feed(Pairs::Records(vec![Seq(1)]));
         assert_eq!(encoder.fill(&store, &mut out, 100), FillStatus::Done);
         assert_eq!(out, b"\x0a\x02\x18\x01\x12\x03\x0a\x01k\x20\x01");
     }
@@ -527,7 +514,7 @@ mod tests {
     fn record_longer_than_the_index_reported_panics() {
         let mut store = Store::default();
         store.records.insert(1, b"\x0a\x02kk".to_vec());
-        let kvs = Kvs::List(KvList { seqs: vec![Seq(1)], encoded_len: 5, fields: KvFields::All });
+        let kvs = Kvs::List(KvList { pairs: Pairs::Records(vec![Seq(1)]), encoded_len: 5 });
         let revision = Revision(1);
         let response =
             Response::Range(RangeResponse { revision, read_at: revision, kvs, more: false, count: 1 });

@@ -7,8 +7,7 @@
 use engine::mvcc::range_stream::RangeChunk;
 use engine::request::AlarmKind;
 use engine::response::{
-    DeleteResponse, KvFields, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response,
-    TxnResponse,
+    DeleteResponse, KvList, Kvs, OpResponse, Pairs, PrevKv, PutResponse, RangeResponse, Response, TxnResponse,
 };
 use engine::types::MemberId;
 use net::pb::reverse::ReverseWriter;
@@ -134,7 +133,7 @@ impl Planner {
     fn put(&mut self, header: Header, response: PutResponse) {
         if let Some(PrevKv { seq, wire_len }) = response.prev {
             let encoded_len = len_field_len(u64::from(wire_len));
-            self.list(field::PUT_PREV_KV, KvList { seqs: vec![seq], encoded_len, fields: KvFields::All });
+            self.list(field::PUT_PREV_KV, KvList { pairs: Pairs::Records(vec![seq]), encoded_len });
         }
         self.header(header);
     }

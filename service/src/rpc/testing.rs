@@ -9,8 +9,7 @@ use engine::mvcc::scan::KeyScan;
 use engine::mvcc::view::ReadPoint;
 use engine::request::{AlarmKind, Filter, KeyRange};
 use engine::response::{
-    DeleteResponse, KvFields, KvList, Kvs, OpResponse, PrevKv, PutResponse, RangeResponse, Response,
-    TxnResponse,
+    DeleteResponse, KvList, Kvs, OpResponse, Pairs, PrevKv, PutResponse, RangeResponse, Response, TxnResponse,
 };
 use engine::types::{MemberId, Revision, Seq};
 use net::pb::etcdserverpb as pb;
@@ -51,9 +50,9 @@ impl Store {
         let at = ReadPoint { revision: Revision::INITIAL, last: Seq(0) };
         Kvs::Scan(Box::new(LazyKvList {
             scan: KeyScan::new(KeyRange::new(b"k", b""), at, Filter::default()),
-            remaining: self.scanned.seqs.len() as u64,
+            remaining: 1,
             encoded_len: self.scanned.encoded_len,
-            fields: self.scanned.fields,
+            keys_only: matches!(self.scanned.pairs, Pairs::Keys(_)),
         }))
     }
 
@@ -73,7 +72,6 @@ impl Store {
 
     /// Stores `kvs`, and returns their list and the key-value pairs that the response should contain.
     fn list(&mut self, kvs: &[KeyValue], keys_only: bool) -> (KvList, Vec<KeyValue>) {
-        let seqs = kvs.iter().map(|kv| self.add(kv)).collect();
         let expected: Vec<KeyValue> =
             kvs.iter()
                 .map(|kv| {
@@ -81,8 +79,13 @@ impl Store {
                 })
                 .collect();
         let encoded_len = expected.iter().map(|kv| len_field_len(kv.encoded_len() as u64)).sum();
-        let fields = if keys_only { KvFields::WithoutValue } else { KvFields::All };
-        (KvList { seqs, encoded_len, fields }, expected)
+        let pairs = match keys_only {
+            true => {
+                Pairs::Keys(pb::RangeResponse { kvs: expected.clone(), ..Default::default() }.encode_to_vec())
+            }
+            false => Pairs::Records(kvs.iter().map(|kv| self.add(kv)).collect()),
+        };
+        (KvList { pairs, encoded_len }, expected)
     }
 }
 

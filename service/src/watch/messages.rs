@@ -372,6 +372,11 @@ impl EventSizer {
         EventSizer { start: events.clone(), remaining: events, len: 0, count: 0 }
     }
 
+    /// Returns the cursor at the first event that has not been measured.
+    pub fn cursor(&self) -> &Events {
+        &self.remaining
+    }
+
     /// Measures further events within `budget`.
     ///
     /// With a `limit`, it stops before the event that would bring the total to `limit` bytes or more. A

@@ -8,17 +8,21 @@ mod messages;
 mod writer;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Instant;
 
 use engine::auth::permission::Access;
 use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
+use engine::mvcc::history::prefetch::Prefetch;
 use engine::mvcc::scan::Budget;
+use engine::mvcc::view::View;
+use engine::pager::page::ReadPages;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::request::KeyRange;
 use engine::sched::Task;
-use engine::types::Revision;
+use engine::types::{Revision, Seq};
 use engine::watch::{StreamId, WatchCounts, Watchers};
 use net::grpc::{Code, Status};
 
@@ -62,6 +66,8 @@ pub struct WatchCall {
     outgoing: Option<OutgoingBatch>,
     /// The ID of the watcher to whose key the usage report currently attributes the call's responses.
     metered_watcher: Option<i64>,
+    /// The watcher whose previous versions were prefetched last, and the records that this covered.
+    prefetched: (i64, Range<Seq>),
     pub send: SendState,
 }
 
@@ -131,7 +137,14 @@ impl Watches {
         let stream = self.watchers.open(now, conn.wrapping_mul(31).wrapping_add(call));
         let replaced = self.call_keys.insert(stream, call_key);
         assert!(replaced.is_none(), "{stream:?} of {call_key:?} already belongs to {replaced:?}");
-        WatchCall { stream, credentials, outgoing: None, metered_watcher: None, send: SendState::default() }
+        WatchCall {
+            stream,
+            credentials,
+            outgoing: None,
+            metered_watcher: None,
+            prefetched: (0, Seq(0)..Seq(0)),
+            send: SendState::default(),
+        }
     }
 
     /// Removes the watchers of a call that has left the call table.
@@ -211,6 +224,23 @@ impl Watches {
     /// Returns the next call that has new responses to send.
     pub fn poll_ready(&mut self) -> Option<CallKey> {
         self.watchers.poll_ready().map(|stream| self.call_keys[&stream])
+    }
+
+    /// Adds the previous versions for the next events of a stream to `prefetch` after a cache miss, unless an
+    /// earlier call has covered the event that missed and that event is still in memory.
+    pub fn prefetch<R: ReadPages>(
+        &self,
+        call: &mut WatchCall,
+        view: &View<'_, R>,
+        prefetch: &mut Prefetch<'_>,
+    ) {
+        let Some((id, events)) = call.outgoing.as_ref().map(OutgoingBatch::cursor) else { return };
+        let (prefetched_id, covered) = &call.prefetched;
+        let is_covered = *prefetched_id == id && covered.contains(&events.position());
+        if !is_covered || view.history.record(events.position()).is_err() {
+            let end = self.watchers.prefetch_previous((call.stream, id), events, view, prefetch);
+            call.prefetched = (id, events.position()..end);
+        }
     }
 
     /// Sends one turn of a stream's pending responses.

@@ -33,6 +33,17 @@ pub(super) enum OutgoingBatch {
     SendPosition { batch: Batch, left: Events, count: u64, skip: usize, more: bool },
 }
 
+impl OutgoingBatch {
+    /// Returns the watch ID, and the cursor at the event that is read next.
+    pub fn cursor(&self) -> (i64, &Events) {
+        match self {
+            OutgoingBatch::New(batch) => (batch.id, &batch.events),
+            OutgoingBatch::Measuring { batch, sizer, .. } => (batch.id, sizer.cursor()),
+            OutgoingBatch::SendPosition { batch, left, .. } => (batch.id, left),
+        }
+    }
+}
+
 /// The reason why a stream stopped producing output.
 pub(super) enum StopReason {
     /// The bytes allowed for this call have been used up.

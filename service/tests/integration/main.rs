@@ -10,6 +10,7 @@ mod bounds;
 mod call_table;
 mod client_memory;
 mod cluster;
+mod cold_store;
 mod corruption;
 mod fairness;
 mod forward;
@@ -32,9 +33,9 @@ mod watch;
 
 use std::time::Duration;
 
-use engine::disk::{Op, Owner};
+use engine::disk::Owner;
 use engine::mvcc::CacheMiss;
-use engine::replica::{CallId, Work};
+use engine::replica::CallId;
 use engine::sched::{BYTES_PER_UNIT, Class, WriteLoad};
 use engine::types::{Revision, Seq};
 use net::pb::etcdserverpb::{self as pb, request_op, response_op};
@@ -648,28 +649,6 @@ fn cold_data_is_loaded_on_demand_after_a_restart() {
     assert!(node.dispatcher.usage().waiting_calls == 0 && node.dispatcher.usage().streamed_responses == 0);
 }
 
-/// Regression test: ten clients that listed 1 MiB values made every event-loop iteration take 100 ms.
-#[test]
-fn prefetch_of_large_records_is_limited_in_bytes() {
-    let mut node = Node::with(no_cache);
-    let client = node.connect(WINDOW);
-    let value = "v".repeat(100 << 10);
-    for n in 0..40 {
-        node.call::<pb::PutResponse>(client, PUT, &put(&format!("k{n:02}"), &value)).unwrap();
-    }
-    node.send(client, RANGE, &range("k00", "k20"));
-    node.dispatcher.advance_replica(node.now, &mut node.replica).unwrap();
-    node.dispatcher.serve_replica(node.now, &mut node.replica).unwrap();
-    node.dispatcher.output(node.conn(client), &mut node.replica).unwrap();
-    let mut read = 0;
-    while let Some(work) = node.replica.poll_work() {
-        if let Work::Disk(_, Op::Read { len, .. }) = work {
-            read += len;
-        }
-    }
-    assert!((200 << 10..=256 << 10).contains(&read), "{read} bytes");
-}
-
 /// Regression test: a member that had installed a Raft snapshot read 160 values of 1 MiB in an endless loop,
 /// because the values that it needed together never fitted in the cache together.
 #[test]
@@ -685,8 +664,7 @@ fn values_that_exceed_the_cache_together_are_loaded_one_at_a_time() {
     }
     let mut node = node.restart(no_cache);
     let client = node.connect(WINDOW);
-    let keys = pb::RangeRequest { keys_only: true, ..range("long", "lonh") };
-    let response: pb::RangeResponse = node.call(client, RANGE, &keys).unwrap();
+    let response: pb::RangeResponse = node.call(client, RANGE, &range("long", "lonh")).unwrap();
     assert_eq!(response.kvs.len(), COUNT);
 
     let compare = pb::Compare {

@@ -89,6 +89,8 @@ pub struct Node {
     pub output_len_max: usize,
     /// Whether password jobs stay in their queue.
     pub holds_passwords: bool,
+    /// The lengths of the history reads so far, in bytes.
+    pub history_reads: Vec<usize>,
     config: replica::Config,
 }
 
@@ -221,6 +223,7 @@ impl Node {
             blocked_ops: held,
             output_len_max: 0,
             holds_passwords: false,
+            history_reads: Vec::new(),
             config,
         };
         node.run_until_idle();
@@ -593,6 +596,9 @@ impl Node {
     fn perform_work(&mut self, work: Work) -> bool {
         match work {
             Work::Disk(token, op) => {
+                if let (Owner::History, Op::Read { len, .. }) = (token.owner, &op) {
+                    self.history_reads.push(*len);
+                }
                 if self.blocked_ops.0 == Some(token.owner) {
                     self.blocked_ops.1.push((token, op));
                     return false;

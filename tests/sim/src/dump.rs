@@ -5,6 +5,7 @@
 //! - Sequence numbers and revisions have no gaps, and transactions are complete.
 //! - Each record links to the previous version of its key.
 //! - The index points to the newest record of each key, and the counts in the tree match its contents.
+//! - Each hash part equals that of its record.
 //! - The stored leases and members match the replica's state in memory.
 //!
 //! Records that have been reclaimed cannot be read. Each of them must have appeared in an earlier dump and
@@ -16,8 +17,10 @@ use bytes::Bytes;
 use engine::membership::ClusterMembers;
 use engine::membership::record::Row;
 use engine::mvcc::CacheMiss;
+use engine::mvcc::hash_parts;
 use engine::mvcc::history::record::Record;
 use engine::mvcc::index::table::Table;
+use engine::mvcc::rows::BucketRow;
 use engine::replica::Replica;
 use engine::request::AlarmKind;
 use engine::types::{LeaseId, Seq};
@@ -55,6 +58,8 @@ pub struct DumpReader<'a> {
     newest: BTreeMap<Bytes, (Seq, bool, i64)>,
     /// The number of keys in `newest` whose index entry has been checked.
     compared: usize,
+    /// The checksum of each record so far that has not been reclaimed.
+    parts: BTreeMap<Seq, hash_parts::HashPart>,
 }
 
 /// The reason why [`DumpReader::advance`] returned before the dump was complete.
@@ -78,7 +83,7 @@ impl<'a> DumpReader<'a> {
         let changes = |revision| model.changes(revision).iter().map(move |change| (revision, change));
         let known = (2..=model.revision()).flat_map(changes).collect();
         let (dump, keys, newest) = (Dump::default(), Vec::new(), BTreeMap::new());
-        DumpReader { dump, model, known, missing: 0, keys, newest, compared: 0 }
+        DumpReader { dump, model, known, missing: 0, keys, newest, compared: 0, parts: BTreeMap::new() }
     }
 
     /// Returns the number of records that were absent because they had been reclaimed.
@@ -106,7 +111,10 @@ impl<'a> DumpReader<'a> {
         while (self.keys.len() as u64) < last.0 {
             let seq = Seq(self.keys.len() as u64 + 1);
             match view.history.record(seq)? {
-                Some(record) => self.add_record(seq, &record).map_err(DumpError::Violation)?,
+                Some(record) => {
+                    self.add_record(seq, &record).map_err(DumpError::Violation)?;
+                    self.parts.insert(seq, BucketRow::of(&record).hash_part());
+                }
                 None => self.add_reclaimed(seq).map_err(DumpError::Violation)?,
             }
         }
@@ -122,6 +130,7 @@ impl<'a> DumpReader<'a> {
         }
         let attached = self.check_leases(replica)?;
         let members = check_members(replica)?;
+        let part_rows = self.check_hash_parts(replica)?;
         let report = view.index.check().map_err(CacheMiss::from)?;
         let rows = report.entries.saturating_sub(self.newest.len() as u64);
         let live = self.newest.values().filter(|(_, live, _)| *live).count() as u64;
@@ -131,12 +140,12 @@ impl<'a> DumpReader<'a> {
                 report.live
             )));
         }
-        // The metadata tables have three fixed rows (the format, the Raft configuration and the reclaim
-        // state). They also have rows for members, alarms, users, roles, leases and the keys attached to
-        // leases, and one row for each finished history chunk.
+        // The metadata tables have four fixed rows (the format, the Raft configuration, the reclaim state and
+        // the end of the hash parts). They also have rows for members, alarms, users, roles, leases and the keys
+        // attached to leases, and one row for each finished history chunk.
         let leases = replica.lessor().ids_by_expiry().len() as u64 + attached;
         let others = self.dump.alarms.len() + replica.auth().rows().len() + view.history.chunks().count();
-        let expected = 3 + members + leases + others as u64;
+        let expected = 4 + members + leases + part_rows + others as u64;
         let is_idle = replica.store().is_published() && replica.is_reclaimed(view.compacted);
         if rows > expected && is_idle {
             return Err(DumpError::Violation(format!(
@@ -144,6 +153,25 @@ impl<'a> DumpReader<'a> {
             )));
         }
         Ok(())
+    }
+
+    /// Checks that each stored hash part belongs to a record and equals that record's. Returns the number of
+    /// rows.
+    fn check_hash_parts(&self, replica: &Replica) -> Result<u64, DumpError> {
+        let (mut rows, mut from, mut row) = (0, Seq(1), Vec::new());
+        while let Some(last) = hash_parts::read_row(&replica.view().index, from, &mut row)? {
+            // The parts of reclaimed records stay visible until the next version is published.
+            let is_wrong = |stored: &&hash_parts::RecordPart| match self.parts.get(&stored.seq) {
+                Some(part) => *part != stored.part,
+                None => replica.store().is_published(),
+            };
+            if let Some(wrong) = row.iter().find(is_wrong) {
+                let expected = self.parts.get(&wrong.seq);
+                return Err(DumpError::Violation(format!("{wrong:?} is stored, but {expected:?} is right")));
+            }
+            (rows, from) = (rows + 1, Seq(last.0 + 1));
+        }
+        Ok(rows)
     }
 
     /// Checks that every lease is stored, and that its key list holds exactly the keys attached to it.

@@ -119,7 +119,13 @@ impl Settings {
                 let chunk_bytes = [4 << 10, 16 << 10, 256 << 10][rng.below(3) as usize];
                 let (cache_bytes, mapped_bytes) =
                     [(0, 0), (16 << 10, 256 << 10), (256 << 10, 64 << 20)][rng.below(3) as usize];
-                history::Config { segment_bytes, chunk_bytes, cache_bytes, mapped_bytes }
+                history::Config {
+                    segment_bytes,
+                    chunk_bytes,
+                    cache_bytes,
+                    mapped_bytes,
+                    ..Default::default()
+                }
             },
             foreground_divisor: [4096, 1000, 1][rng.below(3) as usize],
             reclaim_bytes_per_second: [1 << 20, 64 << 20][rng.below(2) as usize],

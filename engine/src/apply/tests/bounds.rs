@@ -201,8 +201,8 @@ fn sorted_range_reports_its_memory_and_holds_only_what_its_limit_needs() {
         held_max - size_of::<RangeTask>()
     };
     for in_txn in [false, true] {
-        assert!((200 * 100..200 * 300).contains(&held_max(0, in_txn)));
-        assert!((5 * 100..5 * 300).contains(&held_max(5, in_txn)));
+        assert!((200 * 200..200 * 400).contains(&held_max(0, in_txn)));
+        assert!((5 * 200..5 * 400).contains(&held_max(5, in_txn)));
     }
 }
 

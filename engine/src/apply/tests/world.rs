@@ -22,7 +22,7 @@ use crate::mvcc::store::{Store, StoreState};
 use crate::mvcc::view::View;
 use crate::request::{Range, Txn, Write};
 use crate::response::{
-    DeleteResponse, KvFields, KvList, Kvs, OpResponse, PutResponse, RangeResponse, Response, TxnResponse,
+    DeleteResponse, KvList, Kvs, OpResponse, Pairs, PutResponse, RangeResponse, Response, TxnResponse,
 };
 use crate::sched::Budget;
 use crate::types::{LeaseId, Seq};
@@ -74,6 +74,7 @@ impl World {
             chunk_bytes,
             cache_bytes: resident_bytes.min(chunk_bytes),
             mapped_bytes: resident_bytes,
+            ..Config::default()
         });
         let store = Store::new(index, history, StoreState::INITIAL, BTreeSet::new(), Reclaim::default());
         let (disk, random) = (MemDisk::default(), Random(seed));
@@ -89,7 +90,11 @@ impl World {
         match miss {
             CacheMiss::Page(page) => self.store.pages_mut().load(page),
             CacheMiss::Corrupt(description) => panic!("{description}"),
-            CacheMiss::Record(_) | CacheMiss::Table(_) | CacheMiss::Run(_) | CacheMiss::Chunk(_) => {
+            CacheMiss::Record(_)
+            | CacheMiss::Listed(_)
+            | CacheMiss::Table(_)
+            | CacheMiss::Run(_)
+            | CacheMiss::Chunk(_) => {
                 self.history_misses += 1;
                 self.store.history_mut().fetch(&miss);
                 self.drive_history();
@@ -272,7 +277,7 @@ impl World {
     }
 
     fn resolve_put(&mut self, PutResponse { revision, prev }: PutResponse) -> ResolvedResponse {
-        ResolvedResponse::Put { revision: revision.0, prev: prev.map(|prev| self.kv(prev.seq, false).0) }
+        ResolvedResponse::Put { revision: revision.0, prev: prev.map(|prev| self.kv(prev.seq).0) }
     }
 
     fn resolve_delete(
@@ -289,52 +294,51 @@ impl World {
         let list = match kvs {
             Kvs::List(list) => list,
             Kvs::Scan(mut scan) => {
-                let (encoded_len, fields, pairs) = (scan.encoded_len, scan.fields, scan.remaining);
-                let mut seqs = Vec::new();
-                while (seqs.len() as u64) < pairs {
-                    let (mut budget, max) = (self.budget(), 1 + self.random.below(9));
-                    match scan.next(&self.store.view(), max, &mut budget) {
-                        Ok(batch) => {
-                            assert!(batch.len() <= max && (budget.0 == 0 || !batch.is_empty()), "{scan:?}");
-                            seqs.extend(batch);
+                let mut pairs = Pairs::for_range(scan.keys_only);
+                while scan.remaining > 0 {
+                    let (mut budget, bytes_max) = (self.budget(), 1 + self.random.below(72));
+                    let batch = match scan.next(&self.store.view(), bytes_max, &mut budget) {
+                        Ok(batch) => batch,
+                        Err(miss) => {
+                            self.load(miss);
+                            continue;
                         }
-                        Err(miss) => self.load(miss),
+                    };
+                    assert!(budget.0 == 0 || batch.used_bytes() > 0, "{scan:?}");
+                    match (&mut pairs, batch) {
+                        (Pairs::Records(all), Pairs::Records(more)) => all.extend(more),
+                        (Pairs::Keys(all), Pairs::Keys(more)) => all.extend(more),
+                        (_, batch) => panic!("{batch:?} is not the form that {scan:?} produces"),
                     }
                 }
-                assert_eq!(scan.remaining, 0);
-                assert_eq!(scan.next(&self.store.view(), 9, &mut Budget(9)), Ok(Vec::new()));
-                KvList { seqs, encoded_len, fields }
+                assert_eq!(
+                    scan.next(&self.store.view(), 9, &mut Budget(9)),
+                    Ok(Pairs::for_range(scan.keys_only))
+                );
+                KvList { pairs, encoded_len: scan.encoded_len }
             }
         };
         ResolvedResponse::Range { revision: revision.0, kvs: self.resolve_list(&list), more, count }
     }
 
     fn resolve_list(&mut self, list: &KvList) -> Vec<Kv> {
-        let keys_only = list.fields != KvFields::All;
-        let resolved: Vec<(Kv, u64)> = list.seqs.iter().map(|&seq| self.kv(seq, keys_only)).collect();
+        let resolved: Vec<(Kv, u64)> = match &list.pairs {
+            Pairs::Records(seqs) => seqs.iter().map(|&seq| self.kv(seq)).collect(),
+            Pairs::Keys(encoded) => decode_keys(encoded).into_iter().map(decode_pair).collect(),
+        };
         let encoded_len: u64 = resolved.iter().map(|(_, len)| len).sum();
         assert_eq!(list.encoded_len, encoded_len, "declared and actual length of {list:?}");
         resolved.into_iter().map(|(kv, _)| kv).collect()
     }
 
     /// Returns the key-value pair of a record and its encoded length in a response.
-    fn kv(&mut self, seq: Seq, keys_only: bool) -> (Kv, u64) {
+    fn kv(&mut self, seq: Seq) -> (Kv, u64) {
         loop {
             let miss = match self.store.history().records().record(seq) {
                 Ok(record) => {
                     let record = record.expect("the response refers to a missing record");
                     assert!(!record.is_tombstone(), "the response refers to tombstone {seq}");
-                    let fields = record.fields();
-                    let value = if keys_only { &[] } else { fields.value };
-                    let kv = Kv {
-                        key: fields.key.to_vec(),
-                        value: value.to_vec(),
-                        created: fields.create_revision,
-                        modified: fields.mod_revision,
-                        version: fields.version,
-                        lease: LeaseId(fields.lease),
-                    };
-                    return (kv, encoded_len(record.wire().len(), fields.value.len(), keys_only));
+                    return decode_pair(record.wire());
                 }
                 Err(miss) => miss,
             };
@@ -343,11 +347,29 @@ impl World {
     }
 }
 
-/// Computes the encoded size of one `KeyValue` field, including its tag and length. With `keys_only`, the
-/// value and its tag and length are subtracted.
-fn encoded_len(wire_len: usize, value_len: usize, keys_only: bool) -> u64 {
-    let varint_len = |value: usize| if value == 0 { 1 } else { value.ilog2() as usize / 7 + 1 };
-    let value_field = if value_len == 0 || !keys_only { 0 } else { 1 + varint_len(value_len) + value_len };
-    let len = wire_len - value_field;
-    (1 + varint_len(len) + len) as u64
+/// Splits the list of a keys-only range into its `KeyValue` messages.
+pub fn decode_keys(mut encoded: &[u8]) -> Vec<&[u8]> {
+    let mut messages = Vec::new();
+    while let Some(rest) = encoded.strip_prefix(&[0x12]) {
+        let (len, rest) = crate::wire::read_varint(rest).unwrap();
+        let message;
+        (message, encoded) = rest.split_at(len as usize);
+        messages.push(message);
+    }
+    assert!(encoded.is_empty(), "the list ends with {encoded:?}");
+    messages
+}
+
+/// Decodes a `KeyValue` message, and returns it with its size in a list, including its tag and length.
+fn decode_pair(message: &[u8]) -> (Kv, u64) {
+    let fields = crate::wire::KeyValue::parse(message).expect("the message is canonical");
+    let kv = Kv {
+        key: fields.key.to_vec(),
+        value: fields.value.to_vec(),
+        created: fields.create_revision,
+        modified: fields.mod_revision,
+        version: fields.version,
+        lease: LeaseId(fields.lease),
+    };
+    (kv, (2 + message.len().ilog2() as usize / 7 + message.len()) as u64)
 }

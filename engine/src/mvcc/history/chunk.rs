@@ -511,6 +511,11 @@ impl PackedChunk {
         self.table.len() as u32
     }
 
+    /// Returns whether record `seq` has been added.
+    pub fn contains(&self, seq: Seq) -> bool {
+        self.table.find(seq).is_some()
+    }
+
     /// Returns whether a table row can represent `seq` and `main`. Rows store 32-bit distances from the start
     /// of the chunk.
     pub fn can_index(&self, seq: Seq, main: Revision) -> bool {

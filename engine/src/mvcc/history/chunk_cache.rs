@@ -147,11 +147,12 @@ impl History {
     }
 
     /// Handles a cache miss on record `seq` by also requesting a mapping of its chunk, if the chunk is read
-    /// often and fits in the budget. The chunk's table must be in memory.
+    /// often and fits in the budget.
     pub(super) fn request_mapping(&mut self, seq: Seq) {
         let Some(slot) = self.records.finished.find_by_seq(seq) else { return };
         let is_pending = |first| self.records.cold.is_pending(LoadRequest::Mapping(first));
         if slot.reads.is_hot()
+            && slot.table.is_some()
             && slot.mapped.is_none()
             && self.cache.mapped_bytes + self.mapping_cost(&slot.info) <= self.config.mapped_bytes
             && !self.cache.remapping.is_some_and(is_pending)

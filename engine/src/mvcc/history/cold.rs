@@ -1,15 +1,15 @@
 //! The load queue and the cache for cold records, which are records whose chunk is not in memory.
 //!
 //! Loading a cold record takes up to two disk reads: first the chunk's record table, which then stays in
-//! memory, and then the record itself. The caller retries its read after each load until the record is
-//! available.
+//! memory, and then the record itself. The caller is told when both have completed.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::HashMap;
 
+use crate::disk::Caching;
 use crate::mvcc::history::chunk::RecordTable;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::types::Seq;
@@ -62,18 +62,29 @@ impl LoadRequest {
 /// rewritten the chunk.
 pub type ChunkLocation = (u64, u64);
 
+/// A disk operation that is in flight for a load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StartedLoad {
+    /// The load that was requested.
+    pub request: LoadRequest,
+    /// The data that is being read. It differs from `request` if a record needs its chunk's table first.
+    pub step: LoadRequest,
+    /// The location of the chunk when the operation started.
+    pub location: ChunkLocation,
+}
+
 /// Queued and in-flight loads, and a bounded cache of the records and chunks that were loaded.
 #[derive(Debug, Default)]
 pub struct ColdRecords {
     /// All requests that are queued or in flight, to filter out duplicates.
-    pending: BTreeSet<LoadRequest>,
+    pending: BTreeMap<LoadRequest, Caching>,
     queue: VecDeque<LoadRequest>,
-    in_flight: BTreeMap<u64, (LoadRequest, ChunkLocation)>,
+    in_flight: BTreeMap<u64, StartedLoad>,
+    /// Requests that wait for a record table that another load is reading.
+    deferred: Vec<LoadRequest>,
     records: HashMap<Seq, Bytes>,
-    /// Cached records that a reader requested, oldest first.
+    /// The cached records, oldest first.
     requested: VecDeque<Seq>,
-    /// Cached records that were only read ahead, oldest first.
-    read_ahead: VecDeque<Seq>,
     cached_bytes: usize,
     /// Whole chunks that were loaded for sequential readers, oldest first.
     chunks: VecDeque<(ChunkInfo, Arc<RecordTable>, Bytes)>,
@@ -102,14 +113,28 @@ impl ColdRecords {
 
     /// Queues a load, unless the same one is already queued or in flight.
     pub fn enqueue(&mut self, request: LoadRequest) {
-        if self.pending.insert(request) {
+        self.enqueue_with(request, Caching::Buffered);
+    }
+
+    /// Works like [`ColdRecords::enqueue`]. If a queued load is requested again, [`Caching::Direct`] wins.
+    pub fn enqueue_with(&mut self, request: LoadRequest, caching: Caching) {
+        let pending = self.pending.entry(request).or_insert_with(|| {
             self.queue.push_back(request);
+            caching
+        });
+        if caching == Caching::Direct {
+            *pending = caching;
         }
+    }
+
+    /// Returns how the data of a pending `request` is to be read.
+    pub fn caching(&self, request: LoadRequest) -> Caching {
+        self.pending.get(&request).copied().unwrap_or_default()
     }
 
     /// Returns whether `request` is queued or in flight.
     pub fn is_pending(&self, request: LoadRequest) -> bool {
-        self.pending.contains(&request)
+        self.pending.contains_key(&request)
     }
 
     /// Removes the next request from the queue, if fewer than [`READS_MAX`] reads are in flight.
@@ -124,17 +149,34 @@ impl ColdRecords {
         self.in_flight.len() < READS_MAX && !self.queue.is_empty()
     }
 
-    /// Records that disk operation `id` is serving `request` from the chunk at `location`.
-    pub fn started(&mut self, id: u64, request: LoadRequest, location: ChunkLocation) {
-        self.in_flight.insert(id, (request, location));
+    /// Sets `load` aside and returns `true` if it would read a table that is being read already.
+    pub fn defer_if_table_is_loading(&mut self, load: StartedLoad) -> bool {
+        let is_loading =
+            load.step != load.request && self.in_flight.values().any(|other| other.step == load.step);
+        if is_loading {
+            self.deferred.push(load.request);
+        }
+        is_loading
     }
 
-    /// Records that disk operation `id` has completed, and returns its request and location. Returns `None`
-    /// for an unknown ID.
-    pub fn finished(&mut self, id: u64) -> Option<(LoadRequest, ChunkLocation)> {
-        let (request, location) = self.in_flight.remove(&id)?;
-        self.pending.remove(&request);
-        Some((request, location))
+    /// Records that disk operation `id` is serving `load`.
+    pub fn started(&mut self, id: u64, load: StartedLoad) {
+        self.in_flight.insert(id, load);
+    }
+
+    /// Records that disk operation `id` has completed, and returns its load, or `None` for an unknown ID. If
+    /// the operation was only the first step, the request is queued again, ahead of the others.
+    pub fn finished(&mut self, id: u64) -> Option<StartedLoad> {
+        let load = self.in_flight.remove(&id)?;
+        if let LoadRequest::Table(_) = load.step {
+            self.deferred.drain(..).rev().for_each(|request| self.queue.push_front(request));
+        }
+        if load.step == load.request {
+            self.pending.remove(&load.request);
+        } else {
+            self.queue.push_front(load.request);
+        }
+        Some(load)
     }
 
     /// Drops a request that was taken from the queue but needs no disk read.
@@ -144,40 +186,19 @@ impl ColdRecords {
 
     /// Returns whether a read of this segment is in flight.
     pub fn is_reading(&self, segment: u64) -> bool {
-        self.in_flight.values().any(|(_, location)| location.0 == segment)
+        self.in_flight.values().any(|load| load.location.0 == segment)
     }
 
-    /// Caches a record that a reader requested, and evicts others if the cache is too large.
+    /// Caches a record, and evicts the oldest ones if the cache is too large.
     pub fn cache_record(&mut self, seq: Seq, bytes: Bytes) {
-        if self.insert(seq, bytes) {
-            self.requested.push_back(seq);
-        }
-        self.shrink();
-    }
-
-    /// Caches a record that was only read ahead. Such records are evicted before requested ones.
-    pub fn cache_read_ahead(&mut self, seq: Seq, bytes: Bytes) {
-        if self.insert(seq, bytes) {
-            self.read_ahead.push_back(seq);
-        }
-        self.shrink();
-    }
-
-    /// Stores a record, and returns `true` if it was not cached before.
-    fn insert(&mut self, seq: Seq, bytes: Bytes) -> bool {
         self.cached_bytes += bytes.len();
-        let old = self.records.insert(seq, bytes);
-        self.cached_bytes -= old.as_ref().map_or(0, Bytes::len);
-        old.is_none()
-    }
-
-    fn shrink(&mut self) {
-        while self.cached_bytes > CACHE_BYTES_MAX {
-            let can_evict_requested = self.requested.len() > REQUESTED_RECORDS_MIN;
-            let oldest =
-                self.read_ahead.pop_front().or_else(|| self.requested.pop_front_if(|_| can_evict_requested));
-            let Some(oldest) = oldest else { return };
-            self.cached_bytes -= self.records.remove(&oldest).map_or(0, |old| old.len());
+        match self.records.insert(seq, bytes) {
+            Some(old) => self.cached_bytes -= old.len(),
+            None => self.requested.push_back(seq),
+        }
+        while self.cached_bytes > CACHE_BYTES_MAX && self.requested.len() > REQUESTED_RECORDS_MIN {
+            let oldest = self.requested.pop_front().and_then(|oldest| self.records.remove(&oldest));
+            self.cached_bytes -= oldest.expect("a listed record is cached").len();
         }
     }
 }
@@ -186,6 +207,10 @@ impl ColdRecords {
 mod tests {
     use super::*;
 
+    fn load(request: LoadRequest) -> StartedLoad {
+        StartedLoad { request, step: request, location: (3, 0) }
+    }
+
     #[test]
     fn duplicate_requests_share_one_read() {
         let mut cache = ColdRecords::default();
@@ -193,11 +218,11 @@ mod tests {
         cache.enqueue(LoadRequest::Record(Seq(1)));
         assert_eq!(cache.take(), Some(LoadRequest::Record(Seq(1))));
         assert_eq!(cache.take(), None);
-        cache.started(7, LoadRequest::Record(Seq(1)), (3, 0));
+        cache.started(7, load(LoadRequest::Record(Seq(1))));
         assert!(cache.is_reading(3) && !cache.is_reading(4));
         cache.enqueue(LoadRequest::Record(Seq(1)));
         assert_eq!(cache.take(), None, "the read is already in flight");
-        assert_eq!(cache.finished(7), Some((LoadRequest::Record(Seq(1)), (3, 0))));
+        assert_eq!(cache.finished(7), Some(load(LoadRequest::Record(Seq(1)))));
         assert!(!cache.is_reading(3));
         cache.enqueue(LoadRequest::Record(Seq(1)));
         assert_eq!(
@@ -213,12 +238,11 @@ mod tests {
         let part = |parts: usize| Bytes::from(vec![0; CACHE_BYTES_MAX / parts]);
         for n in 0..3 * REQUESTED_RECORDS_MIN as u64 {
             cache.cache_record(Seq(2 * n), part(2 * REQUESTED_RECORDS_MIN));
-            cache.cache_read_ahead(Seq(2 * n + 1), part(2 * REQUESTED_RECORDS_MIN));
             assert!(cache.cached_bytes <= CACHE_BYTES_MAX);
         }
         let newest = Seq(6 * REQUESTED_RECORDS_MIN as u64 - 2);
         assert!(cache.record(Seq(0)).is_none() && cache.record(newest).is_some());
-        assert_eq!(cache.requested.len(), 2 * REQUESTED_RECORDS_MIN, "read-ahead records are evicted first");
+        assert_eq!(cache.requested.len(), 2 * REQUESTED_RECORDS_MIN);
         for n in 0..REQUESTED_RECORDS_MIN as u64 {
             cache.cache_record(Seq(1000 + n), part(2));
         }
@@ -230,7 +254,7 @@ mod tests {
         for n in 0..READS_MAX as u64 + 5 {
             cache.enqueue(LoadRequest::Record(Seq(1000 + n)));
             if let Some(request) = cache.take() {
-                cache.started(n, request, (0, 0));
+                cache.started(n, load(request));
             }
         }
         assert_eq!(cache.in_flight.len(), READS_MAX);

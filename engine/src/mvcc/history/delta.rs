@@ -177,7 +177,9 @@ impl Records {
     /// Returns the data that resolves a frontend thread's cache miss, to the extent that it is in memory
     /// here.
     pub fn share_loaded(&self, miss: &CacheMiss) -> LoadedData {
-        let (CacheMiss::Record(seq) | CacheMiss::Table(seq) | CacheMiss::Run(seq)) = *miss else {
+        let (CacheMiss::Record(seq) | CacheMiss::Listed(seq) | CacheMiss::Table(seq) | CacheMiss::Run(seq)) =
+            *miss
+        else {
             return LoadedData::default();
         };
         let Some(slot) = self.finished.find_by_seq(seq) else { return LoadedData::default() };
@@ -188,7 +190,7 @@ impl Records {
                 let run = resident.map(|(table, bytes)| (slot.info, Arc::clone(table), bytes.clone()));
                 LoadedData { table, run, record: None }
             }
-            CacheMiss::Record(_) => {
+            CacheMiss::Record(_) | CacheMiss::Listed(_) => {
                 let record = self.record(seq).ok().flatten();
                 let record = record.map(|record| (seq, Bytes::copy_from_slice(record.bytes())));
                 LoadedData { table, record, run: None }

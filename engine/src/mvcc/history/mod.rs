@@ -29,6 +29,7 @@
 //!   be deleted.
 //! - [`Records`] looks up single records, `batch` looks up many, and [`run`] reads them sequentially.
 //! - [`chunk_cache`], [`cold`] and `buffer_pool` manage the memory for chunks and records.
+//! - [`prefetch`] overlaps the loads of a reader, and `key_cache` lets watchers share a pass over a chunk.
 //! - [`delta`] keeps the copies on frontend threads up to date.
 //! - [`import`] builds a new history from a snapshot.
 //! - `rewrite` provides the operations that [reclaim](crate::mvcc::reclaim) needs.
@@ -46,6 +47,8 @@ pub mod directory;
 pub mod flush;
 pub mod import;
 pub mod jump;
+mod key_cache;
+pub mod prefetch;
 pub mod record;
 mod records;
 mod rewrite;
@@ -59,13 +62,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::deletion::{self, Evidence};
-use crate::disk::{self, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token};
+use crate::disk::{
+    self, BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token,
+};
 use crate::mvcc::CacheMiss;
 use crate::types::{Revision, Seq};
 use buffer_pool::BufferPool;
 use chunk::{ActiveChunk, RecordTable};
 use chunk_cache::ChunkCache;
-use cold::{ChunkLocation, LoadRequest};
+use cold::{LoadRequest, StartedLoad};
 use delta::HistoryDelta;
 use directory::{ChunkInfo, FinishedChunk};
 use flush::{FlushProgress, WriteQueue};
@@ -91,6 +96,9 @@ pub struct Config {
     /// Budget for chunks that are read through mappings of the segment files. The kernel can reclaim this
     /// memory. Zero disables mappings.
     pub mapped_bytes: usize,
+    /// The memory that the process and its page cache may use. Lists do not fill the page cache if the history
+    /// is more than twice as large.
+    pub memory_bytes: u64,
 }
 
 impl Default for Config {
@@ -100,15 +108,10 @@ impl Default for Config {
             chunk_bytes: chunk::DEFAULT_CHUNK_BYTES,
             cache_bytes: 16 << 20,
             mapped_bytes: 2 << 30,
+            memory_bytes: u64::MAX,
         }
     }
 }
-
-/// Bytes to read for one cold record, limited to the end of its chunk.
-///
-/// A disk returns this much in the same time as a single record, and records that were written together are
-/// often read together. The read-ahead is skipped if the record is found in the page cache.
-const READ_AHEAD_BYTES: usize = 16 << 10;
 
 /// The distance between the segment numbers of a history and those of the history that replaces it.
 pub(crate) const REPLACEMENT_SEGMENT_GAP: u64 = 1 << 32;
@@ -129,6 +132,17 @@ pub struct HistoryMark {
     pub written: u32,
     /// Number of records in the `written` bytes.
     pub records: u32,
+}
+
+/// A finished chunk, and how close it is to leaving memory.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkAge {
+    /// The chunk's range and location.
+    pub info: ChunkInfo,
+    /// Whether the newer chunks take at least half of the budget for mappings.
+    pub is_old: bool,
+    /// Whether reading the chunk needs a load.
+    pub is_cold: bool,
 }
 
 /// The writable history, which holds every version that has not been reclaimed. The replica thread owns it.
@@ -455,18 +469,14 @@ impl History {
     /// Queues a load of the data that a read missed.
     ///
     /// [`History::poll_disk`] produces the disk read. When the read should be retried, the returned request
-    /// is reported by [`History::on_completed`] or [`History::take_skipped_loads`]. A record whose chunk
-    /// table is not in memory takes two rounds: the first loads only the table.
+    /// is reported by [`History::on_completed`] or [`History::take_skipped_loads`].
     ///
     /// # Panics
     ///
     /// Panics if `miss` is [`CacheMiss::Page`] or [`CacheMiss::Corrupt`], which the history cannot resolve.
     pub fn fetch(&mut self, miss: &CacheMiss) -> LoadRequest {
         let request = match *miss {
-            CacheMiss::Record(seq) => match self.records.finished.find_by_seq(seq) {
-                Some(FinishedChunk { table: None, info, .. }) => LoadRequest::Table(info.first_seq),
-                _ => LoadRequest::Record(seq),
-            },
+            CacheMiss::Record(seq) | CacheMiss::Listed(seq) => LoadRequest::Record(seq),
             CacheMiss::Table(first) => LoadRequest::Table(first),
             CacheMiss::Run(first) => {
                 self.read_ahead_after(first);
@@ -475,11 +485,30 @@ impl History {
             CacheMiss::Chunk(first) => LoadRequest::Chunk(first),
             CacheMiss::Page(_) | CacheMiss::Corrupt(_) => unreachable!("the history cannot load {miss:?}"),
         };
-        self.records.cold.enqueue(request);
+        let caching = match *miss {
+            CacheMiss::Listed(seq) => self.caching_for_list(seq),
+            _ => Caching::Buffered,
+        };
+        self.records.cold.enqueue_with(request, caching);
         if let LoadRequest::Record(seq) = request {
             self.request_mapping(seq);
         }
         request
+    }
+
+    /// Decides how a list reads the cold record `seq`.
+    ///
+    /// If the page cache can hold only a small part of the history, a list would fill it with pages that are
+    /// evicted before their next use, and would displace those that gets and watches need. PostgreSQL keeps
+    /// large scans out of its buffer cache for the same reason. A small record is still read with its page,
+    /// whose other records the list often needs next.
+    fn caching_for_list(&self, seq: Seq) -> Caching {
+        let is_large = self.records.cold_len(seq).is_some_and(|len| len > BLOCK_SIZE / 2);
+        if is_large && self.size() / 2 > self.config.memory_bytes {
+            Caching::Direct
+        } else {
+            Caching::Buffered
+        }
     }
 
     /// Returns the next disk operation to perform, if any. Writes, syncs and deletions come before reads.
@@ -489,15 +518,18 @@ impl History {
             return Some(work);
         }
         while let Some(request) = self.records.cold.take() {
-            let Some((location, op)) = self.plan_read(request) else {
+            let Some((load, op)) = self.plan_read(request) else {
                 // Reclaim has removed or rewritten the data, or it is already in memory. The waiter retries
                 // its read.
                 self.records.cold.cancel(request);
                 self.skipped_loads.push(request);
                 continue;
             };
+            if self.records.cold.defer_if_table_is_loading(load) {
+                continue;
+            }
             let id = self.write_queue.take_id();
-            self.records.cold.started(id, request, location);
+            self.records.cold.started(id, load);
             return Some((Token { owner: Owner::History, id }, op));
         }
         None
@@ -519,31 +551,34 @@ impl History {
     ///
     /// A chunk that has its buffer must not be read from disk: if it was rewritten after the request was
     /// queued, its write may not have completed yet.
-    fn plan_read(&self, request: LoadRequest) -> Option<(ChunkLocation, Op)> {
+    fn plan_read(&self, request: LoadRequest) -> Option<(StartedLoad, Op)> {
         let slot = self.records.finished.find_by_seq(request.seq())?;
         let (segment, offset, file) = (slot.info.segment, slot.info.offset, slot.info.file());
         let (region, tail) = (slot.info.region as usize, RecordTable::tail_len(slot.info.records));
-        let (at, enough, len) = match request {
+        let step = match request {
+            LoadRequest::Record(_) if slot.table.is_none() => LoadRequest::Table(slot.info.first_seq),
+            _ => request,
+        };
+        let load = StartedLoad { request, step, location: (segment, offset) };
+        let (at, len) = match step {
             LoadRequest::Mapping(first) => {
                 let is_needed = slot.info.first_seq == first && slot.written && slot.mapped.is_none();
-                return is_needed.then_some(((segment, offset), Op::Map { file, offset, len: region }));
+                return is_needed.then_some((load, Op::Map { file, offset, len: region }));
             }
             _ if slot.bytes.is_some() => return None,
-            LoadRequest::Table(_) => (region - tail, tail, tail),
+            LoadRequest::Table(_) => (region - tail, tail),
             // Read-ahead has already cached this chunk, and the request came from a frontend thread.
             LoadRequest::Run(_) if self.records.cold.chunk(&slot.info).is_some() => return None,
-            LoadRequest::Run(_) | LoadRequest::Chunk(_) => (0, region, region),
-            LoadRequest::Record(seq) => {
-                let (at, len) = slot.extent(seq)?;
-                (at, len, len.max(READ_AHEAD_BYTES.min(region - tail - at)))
-            }
+            LoadRequest::Run(_) | LoadRequest::Chunk(_) => (0, region),
+            LoadRequest::Record(seq) if self.records.cold.record(seq).is_some() => return None,
+            LoadRequest::Record(seq) => slot.extent(seq)?,
         };
-        let op = Op::Read { file, offset: offset + at as u64, len, min_len: enough };
-        Some(((segment, offset), op))
+        let caching = self.records.cold.caching(request);
+        Some((load, Op::Read { file, offset: offset + at as u64, len, caching }))
     }
 
     /// Handles the result of an operation from [`History::poll_disk`]. If the operation was a read, returns
-    /// the load request that it completes.
+    /// the load request that it completes, if any.
     ///
     /// # Errors
     ///
@@ -569,8 +604,9 @@ impl History {
             }
             return Ok(None);
         }
-        let (request, location) =
+        let StartedLoad { request, step, location } =
             self.records.cold.finished(token.id).expect("a completed history read was in flight");
+        let completed = (step == request).then_some(request);
         let data = match outcome {
             Ok(Output::Data(data)) => Some(data),
             Ok(Output::Done) => unreachable!("a read returned no data"),
@@ -586,17 +622,17 @@ impl History {
             if let LoadRequest::Mapping(_) = request {
                 self.records.cold.enqueue(request);
             }
-            return Ok(Some(request));
+            return Ok(completed);
         }
-        match (request, data) {
+        match (step, data) {
             (LoadRequest::Mapping(first), data) => self.install_mapping(first, data),
             (LoadRequest::Table(first), Some(data)) => self.install_table(first, &data)?,
-            (LoadRequest::Record(seq), Some(data)) => self.install_record(seq, data)?,
+            (LoadRequest::Record(seq), Some(data)) => self.install_record(seq, &data)?,
             (LoadRequest::Run(first), Some(data)) => self.install_run(first, data)?,
             (LoadRequest::Chunk(first), Some(data)) => self.install_chunk(first, data)?,
             (_, None) => unreachable!("only a mapping may fail"),
         }
-        Ok(Some(request))
+        Ok(completed)
     }
 
     fn install_table(&mut self, first: Seq, tail: &[u8]) -> Result<(), HistoryError> {
@@ -609,39 +645,30 @@ impl History {
         Ok(())
     }
 
-    fn install_record(&mut self, seq: Seq, data: Bytes) -> Result<(), HistoryError> {
+    fn install_record(&mut self, seq: Seq, data: &[u8]) -> Result<(), HistoryError> {
         let info = self
             .records
             .finished
             .find_by_seq(seq)
             .expect("the chunk of a loaded record is in the directory")
             .info;
-        let len = match Record::parse(&data) {
+        let len = match Record::parse(data) {
             Ok(record) if record.seq() == seq => record.padded_len().min(data.len()),
             other => return Err(HistoryError::Corrupt(corrupt_record_message(&info, seq, other))),
         };
-        // Copy the record, because a slice would keep the whole read-ahead buffer in memory.
-        let (record, following) = data.split_at(len);
-        let record = if following.is_empty() { data.clone() } else { Bytes::copy_from_slice(record) };
-        self.records.cold.cache_record(seq, record);
-        self.install_neighbours(seq, following);
+        // The read buffer may be larger than the record, and the cache would not count the difference.
+        self.records.cold.cache_record(seq, Bytes::copy_from_slice(&data[..len]));
         Ok(())
     }
 
-    /// Caches the complete records that were read ahead after the record `last`.
-    ///
-    /// Parsing stops silently at the first failure. The bytes there are a truncated record or padding, or
-    /// else they are corrupt, which is reported when that record is requested.
-    fn install_neighbours(&mut self, mut last: Seq, mut data: &[u8]) {
-        while let Ok(record) = Record::parse(data) {
-            if record.seq() <= last {
-                return;
-            }
-            last = record.seq();
-            let (neighbour, following) = data.split_at(record.padded_len().min(data.len()));
-            self.records.cold.cache_read_ahead(last, Bytes::copy_from_slice(neighbour));
-            data = following;
+    /// Returns the oldest finished chunk that ends after record `after`.
+    pub fn chunk_ending_after(&self, after: Seq) -> Option<ChunkAge> {
+        if self.records.finished.last()?.info.last_seq <= after {
+            return None;
         }
+        let chunks = self.records.finished.from_seq(Seq(after.0 + 1));
+        let is_old = chunks.len() > self.config.mapped_bytes / self.config.chunk_bytes / 2;
+        Some(ChunkAge { info: chunks[0].info, is_old, is_cold: self.records.is_cold(&chunks[0]) })
     }
 
     /// Returns the total size of the finished chunks and the filled part of the active chunk, in bytes.

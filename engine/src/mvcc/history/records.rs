@@ -7,6 +7,7 @@ use super::bookmarks::{Bookmarks, SearchId, Target};
 use super::chunk::ActiveChunk;
 use super::cold::ColdRecords;
 use super::directory::{ChunkDirectory, ChunkInfo, FinishedChunk};
+use super::key_cache::KeyCache;
 use super::record::{HEADER_LEN, Record};
 use crate::mvcc::CacheMiss;
 use crate::seeded::{self, Bug};
@@ -25,6 +26,7 @@ pub struct Records {
     pub(super) last_main: Revision,
     pub(super) cold: ColdRecords,
     pub(super) bookmarks: Bookmarks,
+    pub(super) key_cache: KeyCache,
 }
 
 impl Default for Records {
@@ -37,6 +39,7 @@ impl Default for Records {
             last_main: Revision::INITIAL,
             cold: ColdRecords::default(),
             bookmarks: Bookmarks::default(),
+            key_cache: KeyCache::default(),
         }
     }
 }
@@ -106,10 +109,21 @@ impl Records {
         slot.mapped.as_ref()?.get(start..start + len)
     }
 
-    /// Returns the number of bytes to read from disk for record `seq`, or `None` if its chunk's table is not
-    /// loaded or lacks it.
-    pub fn cold_len(&self, seq: Seq) -> Option<usize> {
-        self.finished.find_by_seq(seq)?.extent(seq).map(|(_, len)| len)
+    /// Returns the number of bytes to read from disk for record `seq`, or `None` if it is in memory or is known
+    /// to be reclaimed. If its chunk's table is not loaded, the result is the average for the chunk.
+    pub(super) fn cold_len(&self, seq: Seq) -> Option<usize> {
+        let slot = self.finished.find_by_seq(seq).filter(|slot| self.is_cold(slot))?;
+        match slot.table {
+            _ if self.cold.record(seq).is_some() => None,
+            Some(_) => slot.extent(seq).map(|(_, len)| len),
+            None => Some((slot.info.region / slot.info.records) as usize),
+        }
+    }
+
+    /// Returns whether the finished chunk `slot` is neither cached nor mapped, and has not been loaded as a
+    /// whole.
+    pub(super) fn is_cold(&self, slot: &FinishedChunk) -> bool {
+        slot.bytes.is_none() && slot.mapped.is_none() && self.cold.chunk(&slot.info).is_none()
     }
 
     /// Returns the sequence number of the last record at or before `revision`, or `Seq(0)` if there is none.

@@ -278,6 +278,11 @@ impl History {
         self.records.finished.iter().filter(|slot| slot.written).map(|slot| &slot.info)
     }
 
+    /// Iterates over the segments that are in use, each with the length of its file in bytes.
+    pub fn segment_lengths(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        self.segments.usage().map(|(segment, usage)| (segment, usage.end))
+    }
+
     /// Iterates over the segments that are less than half used, except those that are still being appended
     /// to.
     pub fn sparse_segments(&self) -> impl Iterator<Item = u64> + '_ {

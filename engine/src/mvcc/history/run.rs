@@ -19,7 +19,7 @@ use crate::mvcc::CacheMiss;
 use crate::types::Seq;
 
 /// Number of chunks that are read ahead after a cold one.
-const READ_AHEAD_CHUNKS: usize = 3;
+pub const READ_AHEAD_CHUNKS: usize = 3;
 
 /// An iterator over consecutive records of one chunk.
 ///
@@ -89,8 +89,8 @@ impl History {
     /// Requests the cold chunks among the `READ_AHEAD_CHUNKS` that follow the chunk that starts at `first`.
     pub(super) fn read_ahead_after(&mut self, first: Seq) {
         let slots = self.records.finished.from_seq(first).iter().skip(1).take(READ_AHEAD_CHUNKS);
-        for slot in slots.filter(|slot| slot.bytes.is_none() && slot.mapped.is_none()) {
-            if self.records.cold.chunk(&slot.info).is_none() {
+        for slot in slots {
+            if self.records.is_cold(slot) {
                 self.records.cold.enqueue(LoadRequest::Run(slot.info.first_seq));
             }
         }

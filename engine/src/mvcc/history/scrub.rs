@@ -2,7 +2,7 @@
 
 use super::directory::ChunkInfo;
 use super::{History, HistoryError, run};
-use crate::disk::{FileName, Op};
+use crate::disk::{Caching, FileName, Op};
 use crate::types::Seq;
 
 /// A part of a history file that has been written completely.
@@ -28,7 +28,7 @@ impl ScrubExtent {
             ScrubExtent::Finished(info) => (info.segment, info.offset, info.region as usize),
             ScrubExtent::Active { segment, offset, len } => (segment, offset, len),
         };
-        Op::Read { file: FileName::History(segment), offset, len, min_len: len }
+        Op::Read { file: FileName::History(segment), offset, len, caching: Caching::Buffered }
     }
 }
 

@@ -66,6 +66,7 @@ const SMALL: Config = Config {
     chunk_bytes: 256 << 10,
     cache_bytes: 256 << 10,
     mapped_bytes: 512 << 10,
+    memory_bytes: u64::MAX,
 };
 
 /// Writes `count` versions of one key and returns their sequence numbers. Every tenth version is a tombstone.
@@ -248,40 +249,48 @@ fn value_larger_than_a_chunk_is_read_back_among_small_values() {
 }
 
 #[test]
-fn loading_a_record_reads_ahead_within_its_chunk() {
-    let (mut history, mut files) = (History::new(SMALL), Files::default());
-    let seqs = write_versions(&mut history, 3_000, 600);
-    drive(&mut history, &mut files);
-    let is_cold = |history: &History, seq: Seq| history.records().record(seq).is_err();
-    assert!(seqs[..60].iter().all(|&seq| is_cold(&history, seq)));
-    history.fetch(&CacheMiss::Record(seqs[20]));
-    drive(&mut history, &mut files);
-    let cached: Vec<usize> = (0..60).filter(|&n| !is_cold(&history, seqs[n])).collect();
-    // The 16 KiB of read-ahead hold about a dozen versions of the key, interleaved with those of the second
-    // key.
-    assert!(cached.len() > 10 && cached.len() < 20, "{cached:?}");
-    assert_eq!(cached, (20..20 + cached.len()).collect::<Vec<_>>());
-    // Read-ahead stops at the end of the chunk.
-    let last = history.records().chunks().next().unwrap().last_seq;
-    let next = Seq(last.0 + 1);
-    history.fetch(&CacheMiss::Record(last));
-    drive(&mut history, &mut files);
-    assert!(!is_cold(&history, last) && is_cold(&history, next));
-    assert_eq!(history.records().record(last).unwrap().unwrap().seq(), last);
+fn one_load_reads_the_table_if_necessary_and_then_only_the_record() {
+    let (mut files, rows, mark) = checkpointed();
+    let mut history = History::open(SMALL, rows.clone(), mark, Vec::new(), &mut files).unwrap();
+    for (seq, read_count) in [(Seq(20), 2), (Seq(21), 1)] {
+        let request = history.fetch(&CacheMiss::Record(seq));
+        let mut reads = Vec::new();
+        while let Some((token, op)) = history.poll_disk() {
+            let Op::Read { len, .. } = op else { panic!("{op}") };
+            reads.push((len, history.on_completed(token, files.run(op)).unwrap()));
+        }
+        let record_len = history.records().record(seq).unwrap().unwrap().padded_len();
+        let expected = [(RecordTable::tail_len(rows[0].records), None), (record_len, Some(request))];
+        assert_eq!(reads, expected[2 - read_count..]);
+    }
 }
 
-/// If each cached record kept the whole read buffer alive, the cache would use hundreds of times the memory
-/// that it counts.
+#[test]
+fn only_large_records_of_a_list_bypass_the_page_cache_and_only_if_it_is_too_small() {
+    let check = |memory_bytes, value_len, miss: fn(Seq) -> CacheMiss, expected| {
+        let mut history = History::new(Config { cache_bytes: 0, mapped_bytes: 0, memory_bytes, ..SMALL });
+        write_versions(&mut history, 500, value_len);
+        drive(&mut history, &mut Files::default());
+        history.fetch(&miss(Seq(2)));
+        assert!(matches!(history.poll_disk(), Some((_, Op::Read { caching, .. })) if caching == expected));
+    };
+    check(100_000, 4096, CacheMiss::Listed, Caching::Direct);
+    check(100_000, 4096, CacheMiss::Record, Caching::Buffered);
+    check(100_000, 600, CacheMiss::Listed, Caching::Buffered);
+    check(4_000_000, 4096, CacheMiss::Listed, Caching::Buffered);
+}
+
+/// A direct read returns a part of a larger buffer, which the cache would not count.
 #[test]
 fn cached_record_does_not_retain_the_read_buffer() {
     let (mut history, mut files) = (History::new(SMALL), Files::default());
     let seqs = write_versions(&mut history, 3_000, 600);
     drive(&mut history, &mut files);
     history.fetch(&CacheMiss::Record(seqs[20]));
-    drive(&mut history, &mut files);
-    let kept: Vec<&Bytes> = seqs.iter().filter_map(|&seq| history.records.cold.record(seq)).collect();
-    assert!(kept.len() > 10, "{} records", kept.len());
-    assert!(kept.iter().all(|bytes| bytes.is_unique()), "the cached records share a buffer");
+    let (token, op) = history.poll_disk().unwrap();
+    let Ok(Output::Data(buffer)) = files.run(op) else { panic!("the load is a read") };
+    history.on_completed(token, Ok(Output::Data(buffer.clone()))).unwrap();
+    assert!(history.records.cold.record(seqs[20]).is_some() && buffer.is_unique());
 }
 
 #[test]

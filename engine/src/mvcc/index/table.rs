@@ -17,6 +17,8 @@ pub enum Table {
     /// The revision to which a restore last bumped the store, as the big-endian key of the only row. See
     /// [`rows`](crate::mvcc::rows).
     Bump = b'b',
+    /// The [hash parts](crate::mvcc::hash_parts) of the records, keyed by the last sequence number of each row.
+    HashPart = b'c',
     /// The finished chunks of the history, keyed by first sequence number.
     HistoryChunk = b'h',
     /// The newest version of every key. This is the only table whose entries can count as live.
@@ -33,11 +35,12 @@ pub enum Table {
 
 impl Table {
     /// All tables, in ascending order of prefix byte.
-    pub const ALL: [Table; 9] = [
+    pub const ALL: [Table; 10] = [
         Table::Auth,
         Table::LeaseKeys,
         Table::Alarm,
         Table::Bump,
+        Table::HashPart,
         Table::HistoryChunk,
         Table::Keys,
         Table::Lease,

@@ -1,8 +1,10 @@
 //! Selects the history chunks that are worth rewriting.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::mvcc::history::History;
+use crate::mvcc::history::directory::ChunkInfo;
 use crate::types::Seq;
 
 /// Specifies how much copying reclaim accepts in order to free space.
@@ -20,8 +22,8 @@ pub enum ReclaimMode {
 }
 
 impl ReclaimMode {
-    /// Returns how many bytes of a history of `history_bytes` may stay obsolete. Above that, the most obsolete
-    /// chunks are rewritten.
+    /// Returns how many bytes of a history of `history_bytes` may stay obsolete. Above that, further chunks
+    /// are rewritten.
     pub fn obsolete_bytes_max(self, history_bytes: u64) -> u64 {
         history_bytes / if self == ReclaimMode::Lazy { 2 } else { 8 }
     }
@@ -37,33 +39,45 @@ const CHUNK_OBSOLETE_MIN_DIVISOR: u64 = 16;
 
 /// Returns the first sequence numbers of the chunks to rewrite now.
 ///
-/// It selects chunks that have few live records or lie in a mostly empty segment, and as many of the others,
-/// most obsolete first, as it takes to meet [`ReclaimMode::obsolete_bytes_max`].
+/// It selects chunks that have few live records or lie in a mostly empty segment, and as many of the others as
+/// it takes to meet [`ReclaimMode::obsolete_bytes_max`]. Those are taken from the emptiest segment first, because
+/// disk space is freed only when a whole segment has been emptied.
 pub fn chunks(history: &History, mode: ReclaimMode) -> BTreeSet<Seq> {
     if mode == ReclaimMode::LowSpace {
         return one_segment(history);
     }
     let sparse: BTreeSet<u64> = history.sparse_segments().collect();
     let mut selected = BTreeSet::new();
-    let mut others = Vec::new();
+    let mut others = BTreeMap::<u64, Vec<&ChunkInfo>>::new();
     let (mut all, mut obsolete) = (0, 0);
+    let mut live_and_len: BTreeMap<u64, (u64, u64)> =
+        history.segment_lengths().map(|(segment, len)| (segment, (0, len))).collect();
     for info in history.rewritable_chunks() {
         let (region, obsolete_bytes) = (u64::from(info.region), info.obsolete_bytes());
         all += region;
         if region - obsolete_bytes <= mode.live_bytes_max(region) || sparse.contains(&info.segment) {
             selected.insert(info.first_seq);
-        } else if obsolete_bytes * CHUNK_OBSOLETE_MIN_DIVISOR >= region {
+            continue;
+        }
+        live_and_len.entry(info.segment).or_default().0 += region - obsolete_bytes;
+        if obsolete_bytes * CHUNK_OBSOLETE_MIN_DIVISOR >= region {
             obsolete += obsolete_bytes;
-            others.push((obsolete_bytes as f64 / region as f64, info.first_seq, obsolete_bytes));
+            others.entry(info.segment).or_default().push(info);
         }
     }
-    others.sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
-    for (_, first, obsolete_bytes) in others {
+    let mut others: Vec<_> = others.into_iter().collect();
+    let permille = |part: u64, whole: u64| part * 1000 / whole.max(1);
+    others.sort_by_cached_key(|(segment, _)| permille(live_and_len[segment].0, live_and_len[segment].1));
+    let in_order = others.into_iter().flat_map(|(_, mut chunks)| {
+        chunks.sort_by_key(|info| Reverse(permille(info.obsolete_bytes(), info.region.into())));
+        chunks
+    });
+    for info in in_order {
         if obsolete <= mode.obsolete_bytes_max(all) {
             break;
         }
-        obsolete -= obsolete_bytes;
-        selected.insert(first);
+        obsolete -= info.obsolete_bytes();
+        selected.insert(info.first_seq);
     }
     selected
 }

@@ -32,6 +32,11 @@
 //! chains. A wrong counter can therefore cause an unnecessary rewrite but never loses a record. Rewritten
 //! records keep their sequence numbers.
 //!
+//! # Hash parts
+//!
+//! Reclaim also keeps the [hash parts](crate::mvcc::hash_parts) in the index up to date (`parts`), because that
+//! needs the same budget, the same loads, and the results of each rewrite.
+//!
 //! # Consistency
 //!
 //! Reclaim is local to a member, and no response to a write depends on how far it has progressed. The
@@ -43,6 +48,7 @@
 
 mod choose;
 mod mark;
+mod parts;
 mod rewrite;
 
 #[cfg(test)]
@@ -52,14 +58,17 @@ use std::collections::BTreeSet;
 
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::History;
+use crate::mvcc::history::run::READ_AHEAD_CHUNKS;
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
 use crate::pager::page::WritePages;
 use crate::types::{Revision, Seq};
 use mark::ObsoleteScan;
+use parts::PartWriter;
 use rewrite::Rewrite;
 
 pub use choose::ReclaimMode;
+pub use parts::PARTS_ROW;
 pub use rewrite::is_record_needed;
 
 /// The key under which [`Table::Misc`] stores the [`ReclaimCheckpoint`].
@@ -132,6 +141,7 @@ pub struct Reclaim {
     marked: Revision,
     scan: Option<ObsoleteScan>,
     rewrite: Option<Rewrite>,
+    parts: PartWriter,
     /// First sequence numbers of the chunks that are selected for rewriting.
     selected: BTreeSet<Seq>,
     mode: ReclaimMode,
@@ -192,6 +202,7 @@ impl Reclaim {
             mode: ReclaimMode::Eager,
             scan: saved.scan.map(|(watermark, next)| ObsoleteScan::resumed(watermark, next)),
             rewrite: None,
+            parts: PartWriter::new(Seq(0)),
             selected: BTreeSet::new(),
             finished_early: None,
             exhausted_in: None,
@@ -199,6 +210,22 @@ impl Reclaim {
             saved,
             stats: ReclaimStats::default(),
         }
+    }
+
+    /// Sets the last record that the hash parts in the index cover, which is stored in [`PARTS_ROW`].
+    pub fn with_parts_through(self, last: Seq) -> Reclaim {
+        Reclaim { parts: PartWriter::new(last), ..self }
+    }
+
+    /// Returns whether [`Reclaim::advance`] has hash parts to write. They free no space, so
+    /// [`Reclaim::is_done`] ignores them.
+    pub fn has_parts_to_write(&self, history: &History) -> bool {
+        self.parts.due_chunk(history, self.mode, self.marked).is_some()
+    }
+
+    /// Returns whether no hash parts are left to write, and some were written since the last checkpoint began.
+    pub fn has_parts_to_save(&self, history: &History) -> bool {
+        !self.parts.is_saved() && !self.has_parts_to_write(history)
     }
 
     /// Returns the work done since the process started.
@@ -241,8 +268,9 @@ impl Reclaim {
     ) -> Result<bool, CacheMiss> {
         // The branches are in order of priority. Counting comes before starting a rewrite, so that chunks are
         // rewritten with the newest watermark. Index rows are written last unless too many are out of date,
-        // so that repeated changes to one row are combined.
+        // so that repeated changes to one row are combined. Hash parts come early only while they need no load.
         while budget.steps > 0 && budget.bytes > 0 {
+            let without_parts = self.parts.due_chunk(history, self.mode, self.marked);
             if self.dirty.len() >= DIRTY_MAX {
                 self.write_row(index, history)?;
                 budget.steps -= 1;
@@ -252,6 +280,8 @@ impl Reclaim {
                     self.stats.rewritten_bytes += rewrite.source_bytes();
                     self.dirty.extend(rewrite.finish(history));
                 }
+            } else if without_parts.is_some_and(|chunk| !chunk.is_cold) {
+                self.parts.write_row(index, history, budget)?;
             } else if self.scan.is_some() {
                 self.mark(index, history, budget)?;
             } else if watermark > self.marked {
@@ -270,6 +300,9 @@ impl Reclaim {
             } else if !self.dirty.is_empty() {
                 self.write_row(index, history)?;
                 budget.steps -= 1;
+            } else if let Some(chunk) = without_parts {
+                budget.bytes -= i64::from(chunk.info.region) * (1 + READ_AHEAD_CHUNKS as i64);
+                self.parts.write_row(index, history, budget)?;
             } else {
                 return Ok(false);
             }
@@ -298,6 +331,7 @@ impl Reclaim {
         while !self.dirty.is_empty() {
             self.write_row(index, history)?;
         }
+        self.parts.save(index)?;
         let saved = ReclaimCheckpoint {
             marked: self.marked,
             scan: self.scan.as_ref().map(|scan| (scan.watermark(), scan.next())),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ReclaimBudget, mark};
+use super::{ReclaimBudget, mark, parts};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::chunk::PackedChunk;
 use crate::mvcc::history::directory::ChunkInfo;
@@ -25,6 +25,8 @@ pub struct Rewrite {
     /// The chunks to be replaced, in order. The last one is being read.
     sources: Vec<ChunkInfo>,
     source: Option<ChunkReader>,
+    /// Once all sources have been read, the record at which the removal of hash parts continues.
+    trim_from: Option<Seq>,
 }
 
 impl Rewrite {
@@ -37,7 +39,14 @@ impl Rewrite {
         let info = *history.chunk(first).expect("a selected chunk is in the directory");
         let watermark_last_seq = history.records().last_seq_at(watermark)?;
         let packed = PackedChunk::new(info.first_seq, info.first_main);
-        Ok(Rewrite { watermark, watermark_last_seq, packed, sources: vec![info], source: None })
+        Ok(Rewrite {
+            watermark,
+            watermark_last_seq,
+            packed,
+            sources: vec![info],
+            source: None,
+            trim_from: None,
+        })
     }
 
     /// Returns the total size of the chunks that the rewrite replaces, in bytes.
@@ -54,12 +63,21 @@ impl Rewrite {
     /// Returns a [`CacheMiss`] if data must be loaded first. The rewrite resumes at the same record.
     pub fn advance<W: WritePages>(
         &mut self,
-        index: &Index<W>,
+        index: &mut Index<W>,
         history: &History,
         selected: &mut BTreeSet<Seq>,
         budget: &mut ReclaimBudget,
     ) -> Result<bool, CacheMiss> {
         while budget.steps > 0 {
+            if let Some(from) = self.trim_from {
+                let last = self.sources.last().expect("a rewrite has at least one source").last_seq;
+                if from > last {
+                    return Ok(true);
+                }
+                self.trim_from = Some(parts::trim_row(index, from..=last, |seq| self.packed.contains(seq))?);
+                budget.steps -= 1;
+                continue;
+            }
             let Some(source) = &mut self.source else {
                 let info = self.sources.last().expect("a rewrite has at least one source");
                 self.source = Some(history.chunk_reader(info.first_seq)?);
@@ -70,9 +88,9 @@ impl Rewrite {
                 self.source = None;
                 match self.take_next_chunk(history, selected) {
                     Some(info) => self.sources.push(info),
-                    None => return Ok(true),
+                    None => self.trim_from = Some(self.sources[0].first_seq),
                 }
-                if budget.bytes <= 0 {
+                if budget.bytes <= 0 && self.trim_from.is_none() {
                     return Ok(false);
                 }
                 continue;

@@ -126,6 +126,19 @@ fn compare_done(world: &mut World, model: &Model, watermark: Revision) {
     });
     let chunks: Vec<Seq> = world.store.history().records().chunks().map(|info| info.first_seq).collect();
     assert_eq!(rows, chunks, "the index has exactly one row per chunk");
+    let (mut with_part, mut parts, mut from) = (Vec::new(), Vec::new(), Seq(1));
+    loop {
+        match crate::mvcc::hash_parts::read_row(&world.store.view().index, from, &mut parts) {
+            Ok(None) => break,
+            Ok(Some(last)) => {
+                with_part.extend(parts.iter().map(|part| part.seq));
+                from = Seq(last.0 + 1);
+            }
+            Err(miss) => world.load(miss),
+        }
+    }
+    let stored: Vec<Seq> = (1..from.0).map(Seq).filter(|seq| is_stored(world, *seq)).collect();
+    assert_eq!(with_part, stored, "exactly the stored records before {from} have a hash part");
 }
 
 fn write(world: &mut World, value_max: usize) {
@@ -246,6 +259,28 @@ fn copies_per_write(mode: ReclaimMode) -> f64 {
 fn lazy_reclaim_copies_little_while_keys_are_overwritten() {
     let [lazy, eager] = [ReclaimMode::Lazy, ReclaimMode::Eager].map(copies_per_write);
     assert!(lazy < 0.5 && eager > 1.0, "lazy: {lazy}, eager: {eager}");
+}
+
+/// If the most obsolete chunks were rewritten wherever they are, they would leave gaps in every segment.
+#[test]
+fn segments_stay_full_while_random_keys_are_overwritten() {
+    const KEYS: usize = 6000;
+    let mut world = World::with_chunks(1, 1 << 20, 0, 1 << 30, 16 << 10);
+    for nth in 0..2 * KEYS {
+        let key = if nth < KEYS { nth } else { world.random.below(KEYS) }.to_string();
+        world.run(&Write::Put(Put { key: key.as_bytes(), value: &[7; 400], ..Put::default() })).unwrap();
+        if nth > KEYS && nth % 100 == 0 {
+            let revision = world.store.applied_revision();
+            compact(&mut world, revision);
+            while !world.store.reclaim_state().is_done(revision) {
+                world.drive_history();
+                reclaim(&mut world, revision, 100);
+            }
+        }
+    }
+    let history = world.store.history();
+    let file_bytes: u64 = history.segment_lengths().map(|(_, len)| len).sum();
+    assert!(file_bytes < history.size() * 11 / 10, "{file_bytes} bytes of files hold {}", history.size());
 }
 
 #[test]

@@ -79,6 +79,8 @@ pub struct WriteTotals {
     pub wal_bytes: u64,
     /// Bytes of keys and values put. This can exceed `wal_bytes`, because a put may keep the existing value.
     pub put_bytes: u64,
+    /// Bytes of the index pages that were modified since the last checkpoint began.
+    pub dirty_bytes: u64,
 }
 
 /// The state of the replica, as input to [`Checkpointer::is_due`] and [`Checkpointer::begin`].
@@ -96,6 +98,8 @@ pub struct CheckpointStatus {
     /// Whether a checkpoint is needed to free disk space, even if no entry has been applied since the last
     /// one.
     pub frees_space: bool,
+    /// Whether all hash parts have been written, but some are in no checkpoint.
+    pub has_new_hash_parts: bool,
 }
 
 /// The state machine that takes one checkpoint at a time through its steps.
@@ -103,6 +107,7 @@ pub struct CheckpointStatus {
 pub struct Checkpointer {
     entries_threshold: u64,
     bytes_threshold: u64,
+    dirty_threshold: u64,
     phase: Phase,
     /// The last entry that the newest durable checkpoint includes.
     durable: EntryId,
@@ -133,6 +138,7 @@ impl Checkpointer {
         Checkpointer {
             entries_threshold: config.checkpoint_entries,
             bytes_threshold: config.checkpoint_log_bytes,
+            dirty_threshold: config.checkpoint_dirty_bytes,
             phase: Phase::Idle,
             durable,
             totals_at_begin: WriteTotals { entries: durable.index, ..WriteTotals::default() },
@@ -143,9 +149,14 @@ impl Checkpointer {
         matches!(self.phase, Phase::Idle)
     }
 
+    /// Returns whether the modified pages have made the next checkpoint due while one is still being written.
+    pub fn is_outrun(&self, store: &WritableStore) -> bool {
+        matches!(self.phase, Phase::Running) && store.pages().dirty_bytes() >= self.dirty_threshold
+    }
+
     /// Returns whether a new checkpoint should begin.
     pub fn is_due(&self, status: &CheckpointStatus) -> bool {
-        if status.frees_space {
+        if status.frees_space || status.is_idle && status.has_new_hash_parts {
             return true;
         }
         status.published != self.durable
@@ -176,6 +187,7 @@ impl Checkpointer {
         let bytes = (totals.wal_bytes - before.wal_bytes).max(totals.put_bytes - before.put_bytes);
         totals.entries - before.entries >= self.entries_threshold / divisor
             || bytes >= self.bytes_threshold / divisor
+            || totals.dirty_bytes >= self.dirty_threshold / divisor
     }
 
     /// Pins the current version for a checkpoint. The store must be fully published, and `position` must be
@@ -304,7 +316,10 @@ mod tests {
     const DURABLE: EntryId = EntryId { index: 1000, term: 1 };
 
     fn checkpointer() -> Checkpointer {
-        Checkpointer::new(&Config { checkpoint_entries: 100, ..config() }, DURABLE)
+        Checkpointer::new(
+            &Config { checkpoint_entries: 100, checkpoint_dirty_bytes: 8192, ..config() },
+            DURABLE,
+        )
     }
 
     fn status_after(entries: u64) -> CheckpointStatus {
@@ -321,6 +336,11 @@ mod tests {
         assert!(checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(1) }));
         assert!(!checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(0) }));
         assert!(checkpointer.is_due(&CheckpointStatus { frees_space: true, ..status_after(0) }));
+        let with_parts = CheckpointStatus { has_new_hash_parts: true, ..status_after(0) };
+        assert!(!checkpointer.is_due(&with_parts));
+        assert!(checkpointer.is_due(&CheckpointStatus { is_idle: true, ..with_parts }));
+        let totals = WriteTotals { dirty_bytes: 8192, ..status_after(1).totals };
+        assert!(checkpointer.is_due(&CheckpointStatus { totals, ..status_after(1) }));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! | `disk_space`, `disk_reserve`, `quota` | handle a full disk and an exceeded storage quota |
 //! | `scrub` | read the history and the index from the disk to find damage |
 //! | `trim_memory` | return unused memory to the operating system |
+//! | `write_throttle` | delay writes that outrun reclaim or the checkpoints |
 //!
 //! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in the slices that
 //! [`crate::sched`] grants to the maintenance class.
@@ -23,6 +24,7 @@ pub(super) mod reclaim;
 pub(super) mod scrub;
 pub(super) mod trim_memory;
 mod verification;
+mod write_throttle;
 
 use std::time::Instant;
 
@@ -39,6 +41,7 @@ use reclaim::ReclaimTask;
 use scrub::Scrubber;
 use trim_memory::MemoryTrimmer;
 use verification::Verification;
+use write_throttle::WriteThrottle;
 
 /// The maintenance components of one replica.
 #[derive(Debug)]
@@ -53,6 +56,7 @@ pub(super) struct Maintenance {
     pub quota: StorageQuota,
     pub trimmer: MemoryTrimmer,
     pub scrubber: Scrubber,
+    pub throttle: WriteThrottle,
 }
 
 impl Maintenance {
@@ -76,6 +80,7 @@ impl Maintenance {
             quota: StorageQuota::new(config.quota_bytes),
             trimmer: MemoryTrimmer::new(now, config.trim_interval),
             scrubber: Scrubber::new(config, now),
+            throttle: WriteThrottle::default(),
         }
     }
 

@@ -38,6 +38,12 @@ const SPEEDUP_MAX: u64 = 16;
 /// Maximum number of extra steps per written record. More would cost a write more than its own work does.
 const ASSIST_STEPS_MAX: u64 = 2;
 
+/// The steps that one written record causes: it is scanned once, and on average examined by two rewrites.
+const STEPS_PER_WRITE: u64 = 3;
+
+/// The steps by which reclaim may fall behind the writes before they must wait. They take about 10 ms.
+const OWED_STEPS_MAX: u64 = 8192;
+
 /// Number of removed index entries after which the version is published. Until then both versions are in
 /// memory.
 const UNPUBLISHED_REMOVALS_MAX: u64 = 512;
@@ -87,6 +93,12 @@ pub struct ReclaimTask {
     published_removals: u64,
     /// The last sequence number of the history at the previous slice.
     last_seq: u64,
+    /// Whether the unfinished work frees space that is needed soon.
+    is_pressed: bool,
+    /// The steps by which reclaim has fallen behind the writes while it was pressed.
+    owed_steps: u64,
+    /// The last sequence number of the history that `owed_steps` includes.
+    counted_seq: u64,
 }
 
 impl ReclaimTask {
@@ -123,6 +135,21 @@ impl ReclaimTask {
         self.blocked = false;
     }
 
+    /// Returns whether clients make records obsolete faster than reclaim frees them, so that they must wait.
+    pub fn is_outrun(&self) -> bool {
+        self.unfinished && self.owed_steps > OWED_STEPS_MAX
+    }
+
+    /// Adds the work that the records written since the last call will cause to what reclaim owes.
+    fn count_writes(&mut self, store: &WritableStore) {
+        let last_seq = store.history().records().last_seq().0;
+        let written = last_seq.saturating_sub(std::mem::replace(&mut self.counted_seq, last_seq));
+        self.owed_steps = match self.unfinished && self.is_pressed {
+            true => (self.owed_steps + written * STEPS_PER_WRITE).min(2 * OWED_STEPS_MAX),
+            false => 0,
+        };
+    }
+
     /// Returns whether there is work to do that lacks only a grant from the scheduler.
     pub fn can_continue(&self) -> bool {
         self.unfinished && !self.blocked && self.bytes.balance() > 0
@@ -154,6 +181,7 @@ impl ReclaimTask {
         if self.unfinished {
             self.refill(now, store);
         }
+        self.count_writes(store);
         if input.stopping {
             self.unfinished = false;
             return Ok(false);
@@ -170,12 +198,16 @@ impl ReclaimTask {
             return Ok(false);
         }
         self.update_mode(&input, store);
-        self.unfinished = !store.reclaim_state().is_done(limit);
+        let state = store.reclaim_state();
+        let is_freeing = !state.is_done(limit);
+        self.unfinished = is_freeing || state.has_parts_to_write(store.history());
         if !self.unfinished {
             self.last_seq = store.history().records().last_seq().0;
             return Ok(false);
         }
         self.refill(now, store);
+        // Other work can wait, but the space is needed if the quota is near or the backlog has raised the limits.
+        self.is_pressed = is_freeing && (input.is_half_full || self.speedup > 1);
         let share = scheduler.grant(Task::Reclaim).0;
         if share == 0 || self.bytes.balance() <= 0 {
             return Ok(false);
@@ -206,6 +238,7 @@ impl ReclaimTask {
             granted.bytes
         );
         self.bytes.spend((granted.bytes - remaining.bytes) as u64);
+        self.owed_steps = self.owed_steps.saturating_sub((granted.steps - remaining.steps).into());
         scheduler.charge(Task::Reclaim, (granted.steps - remaining.steps).max(1));
         match outcome {
             Ok(has_more) => self.unfinished = has_more,
@@ -245,6 +278,9 @@ impl ReclaimTask {
         let backlog_bytes = history.obsolete_bytes().saturating_sub(tolerated_bytes);
         self.speedup = speedup(backlog_bytes, self.base_bytes_per_second)
             .max(speedup(store.records_to_scan(), RECORDS_PER_SECOND));
+        if self.is_outrun() {
+            self.speedup = SPEEDUP_MAX;
+        }
         let elapsed =
             self.refilled_at.replace(now).map_or(Duration::MAX, |at| now.saturating_duration_since(at));
         self.bytes.refill(self.base_bytes_per_second * self.speedup, elapsed, BURST_BYTES);
@@ -288,6 +324,22 @@ mod tests {
     #[test]
     fn rate_grows_with_the_backlog_up_to_sixteen_times() {
         assert_eq!([0, 3, 100].map(|factor| speedup(factor * BACKLOG_SECONDS * 1000, 1000)), [1, 3, 16]);
+    }
+
+    #[test]
+    fn writes_outrun_reclaim_only_while_it_is_pressed() {
+        let mut store = empty_store();
+        for _ in 0..OWED_STEPS_MAX / 2 {
+            store.put(&crate::request::Put { key: b"k", ..Default::default() }).unwrap();
+            store.end_transaction();
+        }
+        for (unfinished, is_pressed) in [(true, true), (true, false), (false, true)] {
+            let mut task = ReclaimTask { unfinished, is_pressed, ..ReclaimTask::new(1000) };
+            task.count_writes(&store);
+            task.refill(Clock::new().at(0), &store);
+            let is_outrun = unfinished && is_pressed;
+            assert_eq!((task.is_outrun(), task.speedup == SPEEDUP_MAX), (is_outrun, is_outrun));
+        }
     }
 
     #[test]

@@ -55,7 +55,7 @@ use crate::request::AlarmKind;
 use crate::sched::Scheduler;
 use crate::seeded::{self, Bug};
 use crate::snapshot::transfer::install;
-use crate::types::LeaseId;
+use crate::types::{LeaseId, Seq};
 use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use crate::wal::{self, EntryId, Recovered};
 
@@ -667,11 +667,12 @@ fn open_store(
     let leases = read_table(&mut index, &mut loader, disk, Table::Lease, record::parse_row)?;
     let auth_rows = read_table(&mut index, &mut loader, disk, Table::Auth, auth::record::parse_row)?;
     let misc = read_table(&mut index, &mut loader, disk, Table::Misc, decode_misc_row)?;
-    let (mut saved, mut members) = (None, None);
+    let (mut saved, mut members, mut parts_last) = (None, None, Seq(0));
     for row in misc {
         match row {
             MiscRow::Reclaim(state) => saved = Some(state),
             MiscRow::Conf(conf) => members = Some(conf),
+            MiscRow::HashParts(last) => parts_last = last,
             MiscRow::Other => {}
         }
     }
@@ -682,7 +683,7 @@ fn open_store(
     let history = History::open(config.history, chunks, meta.mark, released, disk);
     let mut history = history.map_err(Error::History)?;
     history.set_active_obsolete(obsolete);
-    let mut store = Store::new(index, history, meta.state, alarms, reclaim);
+    let mut store = Store::new(index, history, meta.state, alarms, reclaim.with_parts_through(parts_last));
     store.set_members(ClusterMembers::from_rows(members_rows));
     store.set_auth(Auth::from_rows(auth_rows));
     Ok(OpenedStore { store, loader, leases, members })
@@ -692,12 +693,14 @@ fn open_store(
 enum MiscRow {
     Reclaim(ReclaimCheckpoint),
     Conf(IndexedConfState),
+    HashParts(Seq),
     Other,
 }
 
 fn decode_misc_row(key: &[u8], row: &[u8]) -> Option<MiscRow> {
     match key {
         reclaim::ROW => ReclaimCheckpoint::decode(row).map(MiscRow::Reclaim),
+        reclaim::PARTS_ROW => Some(MiscRow::HashParts(Seq(u64::from_le_bytes(row.try_into().ok()?)))),
         store::MEMBERS_ROW => IndexedConfState::decode(row).map(MiscRow::Conf),
         _ => Some(MiscRow::Other),
     }

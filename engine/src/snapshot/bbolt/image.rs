@@ -1,9 +1,9 @@
 //! Generates a complete bbolt file: two meta pages, the trees of all buckets, and finally the root bucket.
 //!
 //! The meta pages come first but contain the root's page ID and the total number of pages. The file is
-//! therefore generated twice: the first pass only counts pages and discards its output, and the second pass
-//! produces the bytes to send. Both passes see the same rows, because they read at one revision regardless of
-//! concurrent writes.
+//! therefore generated twice: the first pass only counts pages, and the second pass produces the bytes to send.
+//! The first pass takes the lengths of the rows from their [hash parts](crate::mvcc::hash_parts). Both passes see
+//! the same rows, because they read at one revision regardless of concurrent writes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,7 +11,7 @@ use std::ops::Bound;
 use sha2::{Digest, Sha256};
 
 use super::contents::{self, SnapshotMetadata};
-use super::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
+use super::layout::{PAGE_SIZE, put_meta};
 use super::leases;
 use super::tree::{PageOutput, TreeWriter};
 use crate::mvcc::CacheMiss;
@@ -25,8 +25,7 @@ use crate::types::Revision;
 /// The size in bytes of the SHA-256 digest that follows the image.
 pub const DIGEST_LEN: usize = 32;
 
-/// Bytes that are only counted or have already been sent are dropped from the buffer when they exceed this
-/// size.
+/// Bytes that have already been sent are dropped from the buffer when they exceed this size.
 const DISCARD_THRESHOLD_BYTES: usize = 64 << 10;
 
 /// The resumable state of generating a bbolt file.
@@ -43,6 +42,8 @@ pub struct Image {
     sent: usize,
     /// The number of pages in the file, known after the first pass.
     page_count: Option<u64>,
+    /// Whether the first pass reads the records instead of their hash parts.
+    verifies_first: bool,
     digest: Sha256,
 }
 
@@ -64,7 +65,7 @@ impl Image {
     /// Creates an image of the store at `revision`. `metadata` must describe the same point in time.
     pub fn new(metadata: SnapshotMetadata, revision: Revision) -> Image {
         let rows = BucketScan::new(RowPurpose::Image, metadata.compacted, revision);
-        let pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
+        let pages = PageOutput::counting();
         Image {
             metadata,
             rows,
@@ -72,8 +73,14 @@ impl Image {
             pages,
             sent: 0,
             page_count: None,
+            verifies_first: false,
             digest: Sha256::new(),
         }
+    }
+
+    /// Makes [`Image::count`] read every record, so that damage is found before any byte is produced.
+    pub fn verify_first(&mut self) {
+        self.verifies_first = true;
     }
 
     /// Returns the revision to pin. Reclaim must keep all versions that are visible at or after it.
@@ -111,15 +118,10 @@ impl Image {
         budget: &mut Budget,
     ) -> Result<Progress<()>, CacheMiss> {
         assert!(self.page_count.is_none(), "the pages have already been counted");
-        let progress = self.advance(view, budget, |pages| {
-            if pages.out.len() > DISCARD_THRESHOLD_BYTES {
-                pages.out.clear();
-            }
-            true
-        })?;
+        let progress = self.advance(view, budget, |_| true)?;
         if let Progress::Done(root) = progress {
             self.page_count = Some(root + 1);
-            self.pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
+            self.pages = PageOutput::new(Vec::new());
             self.rows.rewind();
             self.stage = Stage::Keys(TreeWriter::new());
             put_meta(&mut self.pages.out, 0, root, root + 1, 2);
@@ -198,10 +200,16 @@ impl Image {
     ) -> Result<Progress<u64>, CacheMiss> {
         let pages = &mut self.pages;
         if let Stage::Keys(keys) = &mut self.stage {
-            let progress = self.rows.advance(view, budget, |row| {
-                keys.push(pages, &row.key, row.value);
-                should_continue(pages)
-            })?;
+            let progress = if pages.is_counting && !self.verifies_first {
+                self.rows.advance_parts(view, budget, |part| {
+                    keys.push_lengths(pages, part.key_len(), part.value_len as usize);
+                })?
+            } else {
+                self.rows.advance(view, budget, |row| {
+                    keys.push(pages, &row.key, row.value);
+                    should_continue(pages)
+                })?
+            };
             let Progress::Done(()) = progress else { return Ok(Progress::More) };
             let key_root = std::mem::take(keys).finish(pages);
             self.stage = Stage::Leases { key_root, tree: TreeWriter::new(), from: Bound::Unbounded };
@@ -399,7 +407,7 @@ mod tests {
     }
 
     fn check_round_trip(count: u32, key_len: usize, value_len: usize) {
-        let mut pages = PageOutput { out: Vec::new(), next: 0 };
+        let mut pages = PageOutput { next: 0, ..PageOutput::new(Vec::new()) };
         let mut tree = TreeWriter::new();
         let row = |n: u32| (n.to_be_bytes().repeat(key_len / 4), vec![7; value_len]);
         let rows: Vec<_> = (0..count).map(row).collect();

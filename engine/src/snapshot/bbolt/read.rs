@@ -300,7 +300,7 @@ mod tests {
 
     /// Builds a file with one bucket that has three levels and a row larger than a page.
     fn file() -> (Vec<u8>, BucketRows) {
-        let mut pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
+        let mut pages = PageOutput::new(Vec::new());
         let mut rows: BucketRows = (0..90u32).map(|n| (n.to_be_bytes().repeat(150), vec![7; 300])).collect();
         rows.insert(b"long".to_vec(), vec![8; 3 * PAGE_SIZE]);
         let (mut tree, mut root) = (TreeWriter::new(), TreeWriter::new());

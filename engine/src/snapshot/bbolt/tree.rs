@@ -4,7 +4,7 @@
 //! follows its children in the file, which bbolt permits. As in the files that bbolt writes, every branch has
 //! at least two children, and it extends into overflow pages if their keys are long.
 
-use super::layout::{self, ELEMENT_LEN, HEADER_LEN, PAGE_SIZE, PageKind};
+use super::layout::{self, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, PAGE_SIZE, PageKind};
 
 /// Minimum number of children of a branch. It makes each level smaller than the one below, however long the
 /// keys are.
@@ -17,6 +17,20 @@ pub struct PageOutput {
     pub out: Vec<u8>,
     /// The ID of the next page.
     pub next: u64,
+    /// Whether the pages are only counted, so that `out` stays empty.
+    pub(super) is_counting: bool,
+}
+
+impl PageOutput {
+    /// Creates an output that appends to `out`, starting with the first page after the meta pages.
+    pub fn new(out: Vec<u8>) -> PageOutput {
+        PageOutput { out, next: FIRST_PAGE, is_counting: false }
+    }
+
+    /// Creates an output that only counts its pages.
+    pub(super) fn counting() -> PageOutput {
+        PageOutput { is_counting: true, ..PageOutput::new(Vec::new()) }
+    }
 }
 
 /// The writer of one bucket's tree.
@@ -34,6 +48,8 @@ struct Node {
     elements: Vec<Element>,
     /// The concatenated keys and values of the elements.
     data: Vec<u8>,
+    /// The size of the values that [`TreeWriter::push_lengths`] has left out of `data`, in bytes.
+    omitted_bytes: usize,
 }
 
 /// A row of a leaf, or a child of a branch. `key_len` and `value_len` are in bytes.
@@ -68,17 +84,34 @@ impl TreeWriter {
         self.add(pages, key, value, 0);
     }
 
+    /// Counts a row of which only the lengths are known.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless the pages are only being counted, or if `key_len` exceeds the size of a page.
+    pub(super) fn push_lengths(&mut self, pages: &mut PageOutput, key_len: usize, value_len: usize) {
+        assert!(pages.is_counting, "page {} would lack the bytes of a row", pages.next);
+        self.make_room(pages, key_len + value_len);
+        self.leaf.push(&[0; PAGE_SIZE][..key_len], &[], 0);
+        self.leaf.omitted_bytes += value_len;
+    }
+
     /// Adds to the root bucket an entry for the bucket `name`, whose root page is `root`.
     pub fn push_bucket(&mut self, pages: &mut PageOutput, name: &str, root: u64) {
         self.add(pages, name.as_bytes(), &layout::bucket_value(root), 1);
     }
 
     fn add(&mut self, pages: &mut PageOutput, key: &[u8], value: &[u8], flags: u64) {
-        if !self.leaf.fits(key.len() + value.len()) {
+        self.make_room(pages, key.len() + value.len());
+        self.leaf.push(key, value, flags);
+    }
+
+    /// Starts a new leaf unless a row of `len` bytes fits in the current one.
+    fn make_room(&mut self, pages: &mut PageOutput, len: usize) {
+        if !self.leaf.fits(len) {
             let child = self.leaf.write(pages);
             self.add_child(pages, 0, child);
         }
-        self.leaf.push(key, value, flags);
     }
 
     fn add_child(&mut self, pages: &mut PageOutput, level: usize, child: Child) {
@@ -119,11 +152,11 @@ impl Default for TreeWriter {
 
 impl Node {
     fn new(kind: PageKind) -> Node {
-        Node { kind, elements: Vec::new(), data: Vec::new() }
+        Node { kind, elements: Vec::new(), data: Vec::new(), omitted_bytes: 0 }
     }
 
     fn size(&self) -> usize {
-        HEADER_LEN + self.elements.len() * ELEMENT_LEN + self.data.len()
+        HEADER_LEN + self.elements.len() * ELEMENT_LEN + self.data.len() + self.omitted_bytes
     }
 
     /// Returns whether an element with `len` bytes of data fits. An empty page accepts an element of any
@@ -154,9 +187,21 @@ impl Node {
                 .map_or_else(Vec::new, |first| self.data[..first.key_len].to_vec()),
             id: pages.next,
         };
-        let out = &mut pages.out;
+        if !pages.is_counting {
+            self.encode(child.id, count, &mut pages.out);
+        }
+        pages.next += count as u64;
+        self.elements.clear();
+        self.data.clear();
+        self.data.shrink_to(PAGE_SIZE);
+        self.omitted_bytes = 0;
+        child
+    }
+
+    /// Appends the node to `out` as `count` pages, of which the first has the ID `id`.
+    fn encode(&self, id: u64, count: usize, out: &mut Vec<u8>) {
         let end = out.len() + count * PAGE_SIZE;
-        layout::put_header(out, child.id, self.kind, self.elements.len(), count - 1);
+        layout::put_header(out, id, self.kind, self.elements.len(), count - 1);
         let mut position = self.elements.len() * ELEMENT_LEN;
         for element in &self.elements {
             let word = |len: usize| u32::try_from(len).expect("a row must be smaller than 4 GiB");
@@ -172,10 +217,5 @@ impl Node {
         }
         out.extend_from_slice(&self.data);
         out.resize(end, 0);
-        pages.next += count as u64;
-        self.elements.clear();
-        self.data.clear();
-        self.data.shrink_to(PAGE_SIZE);
-        child
     }
 }

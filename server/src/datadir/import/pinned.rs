@@ -120,7 +120,7 @@ fn read_last_path(read_at: ReadAt<'_>, mut offset: u64, page_bytes: u64, len: u6
 
 #[cfg(test)]
 mod tests {
-    use engine::snapshot::bbolt::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
+    use engine::snapshot::bbolt::layout::{PAGE_SIZE, put_meta};
     use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 
     use super::*;
@@ -129,7 +129,7 @@ mod tests {
 
     /// Returns a file whose bucket `key` has many leaves, the last of which has overflow pages.
     fn database() -> Vec<u8> {
-        let (mut pages, mut root) = (PageOutput { out: Vec::new(), next: FIRST_PAGE }, TreeWriter::new());
+        let (mut pages, mut root) = (PageOutput::new(Vec::new()), TreeWriter::new());
         for (name, count) in [("key", ROWS), ("meta", 1)] {
             let mut tree = TreeWriter::new();
             for number in 1..=count {

@@ -7,7 +7,7 @@ use engine::command;
 use engine::membership::MemberChange;
 use engine::membership::record::Row;
 use engine::request::{LeaseGrant, Write};
-use engine::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
+use engine::snapshot::bbolt::layout::put_meta;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 use engine::types::{LeaseId, Member};
 use engine::wal::EntryId;
@@ -306,7 +306,7 @@ fn database(index: u64, term: u64, rows: &[DatabaseRow<'_>]) -> Vec<u8> {
     for &(bucket, key, value) in defaults.iter().chain(rows) {
         buckets.entry(bucket).or_default().insert(key, value);
     }
-    let (mut pages, mut root) = (PageOutput { out: Vec::new(), next: FIRST_PAGE }, TreeWriter::new());
+    let (mut pages, mut root) = (PageOutput::new(Vec::new()), TreeWriter::new());
     for (name, rows) in buckets {
         let mut tree = TreeWriter::new();
         rows.iter().for_each(|(key, value)| tree.push(&mut pages, key.as_bytes(), value));

@@ -19,16 +19,15 @@ use engine::replica::Replica;
 use engine::replica::view::ReadStore;
 use engine::request::{Range, SortOrder, SortTarget, Txn, Write};
 use engine::response::{
-    DeleteResponse, KvList, Kvs, OpResponse, PrevKv, RangeResponse, Response, TxnResponse,
+    DeleteResponse, KvList, Kvs, OpResponse, Pairs, PrevKv, RangeResponse, Response, TxnResponse,
 };
 use engine::validate;
 use net::grpc::Code;
 use net::pb::wire::{len_field_len, put_len_prefix, put_varint_field};
 
-use super::encoder::OMITTED_BYTES_MAX;
 use super::header::{Header, HeaderIds};
 use super::plan::field;
-use super::records::Records;
+use super::records::{RecordRef, Records};
 use super::scan::ScanKind;
 use super::{Action, Condition, Context, Reply, Stage, Stop, Submission};
 use crate::error::RpcError;
@@ -260,7 +259,7 @@ fn delete_range(
 }
 
 /// Appends the fields that precede a record list, and then the list. Returns `false` and appends nothing if
-/// the list or its records are too long, or a record is not in memory.
+/// the list is too long, or a record is not in memory.
 fn head_and_list(
     number: u32,
     list: &KvList,
@@ -274,17 +273,18 @@ fn head_and_list(
     let start = out.len();
     put_before(out);
     let list_start = out.len();
-    let mut read_bytes = 0;
-    for record in records.batch(&list.seqs) {
-        read_bytes += record.map_or(0, |record| record.wire.len());
-        let (Ok(record), ..=OMITTED_BYTES_MAX) = (record, read_bytes) else {
-            out.truncate(start);
-            return false;
-        };
-        let (before, after) = record.parts(list.fields);
-        put_len_prefix(out, number, (before.len() + after.len()) as u64);
-        out.extend_from_slice(before);
-        out.extend_from_slice(after);
+    match &list.pairs {
+        Pairs::Keys(encoded) => out.extend_from_slice(encoded),
+        Pairs::Records(seqs) => {
+            for record in records.batch(seqs) {
+                let Ok(RecordRef { wire }) = record else {
+                    out.truncate(start);
+                    return false;
+                };
+                put_len_prefix(out, number, wire.len() as u64);
+                out.extend_from_slice(wire);
+            }
+        }
     }
     let encoded_len = (out.len() - list_start) as u64;
     assert_eq!(
@@ -299,7 +299,7 @@ mod tests {
     use super::*;
     use crate::rpc::encoder::{Encoder, FillStatus};
     use crate::rpc::testing::{HEADER_IDS, Store, any_draft};
-    use engine::response::{KvFields, PutResponse};
+    use engine::response::PutResponse;
     use engine::types::{Revision, Seq};
     use proptest::prelude::*;
 
@@ -333,8 +333,7 @@ mod tests {
 
     #[test]
     fn encode_small_declines_long_lists_and_values() {
-        let list =
-            KvList { seqs: vec![Seq(1)], encoded_len: SMALL_RESPONSE_BYTES_MAX + 1, fields: KvFields::All };
+        let list = KvList { pairs: Pairs::Records(vec![Seq(1)]), encoded_len: SMALL_RESPONSE_BYTES_MAX + 1 };
         let response =
             Response::DeleteRange(DeleteResponse { revision: Revision(2), deleted: 1, prev: list });
         assert!(!encode_small(HEADER_IDS, &response, &Store::default(), &mut Vec::new()));

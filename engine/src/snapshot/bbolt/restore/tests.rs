@@ -20,7 +20,7 @@ use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op a
 use crate::sched::Budget;
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
-use crate::snapshot::bbolt::layout::{FIRST_PAGE, put_meta};
+use crate::snapshot::bbolt::layout::put_meta;
 use crate::snapshot::bbolt::leases;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::tree::{PageOutput, TreeWriter};
@@ -306,7 +306,7 @@ type Pair<'a> = (&'a [u8], &'a [u8]);
 
 /// Builds a bbolt file with the given buckets.
 fn file_of(buckets: &[(&str, &[Pair<'_>])]) -> Vec<u8> {
-    let mut pages = PageOutput { out: Vec::new(), next: FIRST_PAGE };
+    let mut pages = PageOutput::new(Vec::new());
     let mut root = TreeWriter::new();
     let mut written = Vec::new();
     for (name, rows) in buckets {

@@ -1,0 +1,49 @@
+//! Delays proposals while they outrun reclaim or the checkpoints.
+//!
+//! Without this, saturating writers could fill the quota with obsolete records, or the memory with modified index
+//! pages. RocksDB's write stalls serve the same purpose. Each delay is short, so that no write times out even if
+//! the background work cannot make progress.
+
+use std::time::{Duration, Instant};
+
+use crate::sched::Wakeup;
+
+/// The longest time for which one batch of proposals waits.
+const DELAY_MAX: Duration = Duration::from_millis(20);
+
+/// Decides when the waiting proposals may go ahead.
+#[derive(Debug, Default)]
+pub struct WriteThrottle {
+    /// The time at which the batch that is being delayed is proposed in any case.
+    delayed_until: Option<Instant>,
+}
+
+impl WriteThrottle {
+    /// Returns whether proposals may go ahead now. `should_wait` says that there are some, and that the
+    /// background work is behind.
+    pub fn admits(&mut self, now: Instant, should_wait: bool) -> bool {
+        let until = should_wait.then(|| self.delayed_until.unwrap_or(now + DELAY_MAX));
+        self.delayed_until = until.filter(|until| now < *until);
+        self.delayed_until.is_none()
+    }
+
+    /// Returns when [`WriteThrottle::admits`] must be called again.
+    pub fn next_wakeup(&self) -> Wakeup {
+        self.delayed_until.map_or(Wakeup::Never, Wakeup::At)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::Clock;
+
+    #[test]
+    fn batch_waits_until_the_background_work_has_caught_up_or_the_delay_is_over() {
+        let (clock, mut throttle) = (Clock::new(), WriteThrottle::default());
+        let inputs = [(0, true), (19, true), (20, true), (21, true), (22, false), (23, true)];
+        let admitted = inputs.map(|(millis, should_wait)| throttle.admits(clock.at(millis), should_wait));
+        assert_eq!(admitted, [false, false, true, false, true, false]);
+        assert_eq!(throttle.next_wakeup(), Wakeup::At(clock.at(43)));
+    }
+}
