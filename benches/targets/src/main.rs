@@ -6,6 +6,7 @@
 
 mod catch_up;
 mod interference;
+mod large_store;
 mod lifecycle;
 mod peer_latency;
 mod report;
@@ -36,19 +37,19 @@ use report::Report;
 #[derive(Debug, Parser)]
 #[command(name = "targets")]
 struct Args {
-    /// The measurements to take [default: all except partitions, soak and those that need etcd]
+    /// The measurements to take [default: all except partitions, soak, large-store and those that need etcd]
     measurements: Vec<Measurement>,
 
     /// Use large stores and many samples, and remove the allowances for noise from the targets
     #[arg(long)]
     full: bool,
 
-    /// For soak: the duration
-    #[arg(long, value_name = "N", default_value_t = 120)]
-    minutes: u64,
+    /// For soak and large-store: the duration of the load [default: 120 and 20]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    minutes: Option<u64>,
 
-    /// For soak: the number of requests per second
-    #[arg(long, value_name = "N", default_value_t = 500)]
+    /// For soak and large-store: the number of requests per second
+    #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
 
     /// For soak: the file for a copy of the table [default: soak.md in the test data directory]
@@ -63,6 +64,9 @@ struct Args {
     /// those for which the targets are set
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     size_percent: u64,
+
+    #[command(flatten)]
+    large_store: large_store::Options,
 
     /// Flags for the server, such as --kontiki-io-backend=epoll
     #[arg(last = true, value_name = "SERVER_FLAG")]
@@ -112,13 +116,18 @@ enum Measurement {
     LogMemory,
     /// The bytes that are sent for a snapshot over a slow link (needs etcd)
     SlowLink,
+    /// Kubernetes-like load and maintenance on a store that is far larger than memory (needs root)
+    LargeStore,
 }
 
 impl Measurement {
     /// Returns whether the measurement runs when none is named.
     fn is_default(&self) -> bool {
-        use Measurement::{CatchUp, LogMemory, Partitions, RoundTrips, SlowLink, Soak, SwitchOutage};
-        !matches!(self, Partitions | Soak | SwitchOutage | RoundTrips | CatchUp | LogMemory | SlowLink)
+        use Measurement::{
+            CatchUp, LargeStore, LogMemory, Partitions, RoundTrips, SlowLink, Soak, SwitchOutage,
+        };
+        let needs_etcd = matches!(self, SwitchOutage | RoundTrips | CatchUp | LogMemory | SlowLink);
+        !needs_etcd && !matches!(self, Partitions | Soak | LargeStore)
     }
 
     fn take(self, binary: &Binary, args: &Args, report: &mut Report) -> Result<()> {
@@ -139,7 +148,7 @@ impl Measurement {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("soak.md"));
                 scenarios::soak(
                     binary,
-                    &soak::Options { minutes: args.minutes, rate: args.rate, table },
+                    &soak::Options { minutes: args.minutes.unwrap_or(120), rate: args.rate, table },
                     report,
                 )
             }
@@ -148,6 +157,10 @@ impl Measurement {
             Measurement::CatchUp => catch_up::under_writes(binary, args.size_percent, report),
             Measurement::LogMemory => catch_up::log_memory(binary, args.size_percent, report),
             Measurement::SlowLink => catch_up::slow_link(binary, args.size_percent, report),
+            Measurement::LargeStore => {
+                let load = large_store::Load { minutes: args.minutes.unwrap_or(20), rate: args.rate };
+                large_store::run(binary, &args.large_store, load, report)
+            }
         }
     }
 }

@@ -45,6 +45,12 @@ pub struct Client {
     pub token: Option<String>,
 }
 
+impl From<Conn> for Client {
+    fn from(conn: Conn) -> Client {
+        Client { conn, token: None }
+    }
+}
+
 impl Client {
     /// Connects to the client port at `address`.
     ///
@@ -52,7 +58,7 @@ impl Client {
     ///
     /// Fails if the connection cannot be established.
     pub fn open(address: SocketAddr) -> io::Result<Client> {
-        Ok(Client { conn: Conn::open(address)?, token: None })
+        Conn::open(address).map(Client::from)
     }
 
     /// Returns the underlying connection, for setting timeouts or sending malformed requests.

@@ -185,7 +185,7 @@ impl Cluster {
         if let Some(before) = member.process.take() {
             member.earlier_log.extend(before.lines());
         }
-        let launcher = [&self.network.launcher(&member.addrs), wrapper].concat();
+        let launcher = [&self.network.launcher(&member.addrs), wrapper, &self.binary.launcher].concat();
         let binary = Binary { launcher, ..self.binary.clone() };
         let flags = member.flags().into_iter().chain(binary.flags.iter().cloned());
         member.process = Some(binary.spawn(flags)?);
@@ -209,7 +209,7 @@ impl Cluster {
         let flags = member.flags().into_iter().chain(self.binary.flags.iter().cloned());
         let lines = flags.map(|flag| flag.trim_start_matches('-').replacen('=', ": ", 1) + "\n");
         std::fs::write(path, lines.collect::<String>())?;
-        let launcher = [&self.network.launcher(&member.addrs), wrapper].concat();
+        let launcher = [&self.network.launcher(&member.addrs), wrapper, &self.binary.launcher].concat();
         let binary = Binary { launcher, ..self.binary.clone() };
         member.process = Some(binary.spawn([format!("--config-file={}", path.display())])?);
         Ok(())

@@ -4,10 +4,14 @@
 //! given, and reports exactly what it receives, down to the sequence of frames. It has no background thread,
 //! so frames are processed only during a method call. Many streams may be open at once.
 
-use std::io::{self, BufRead, BufReader, Write};
+use std::fmt::Debug;
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
 pub use test_client::StreamEnd;
 use test_client::frame::{self, FRAME_SIZE_MAX, WINDOW_DEFAULT, WINDOW_MAX, setting};
 pub use test_client::frame::{Frame, FrameKind, PREFACE, flag};
@@ -51,11 +55,16 @@ impl StreamResponse {
     }
 }
 
+/// A socket, or a TLS session on it.
+trait ByteStream: Read + Write + Debug + Send + Sync {}
+
+impl<T: Read + Write + Debug + Send + Sync> ByteStream for T {}
+
 /// An HTTP/2 connection to a server, without TLS.
 #[derive(Debug)]
 pub struct Conn {
-    writer: TcpStream,
-    reader: BufReader<TcpStream>,
+    socket: TcpStream,
+    stream: BufReader<Box<dyn ByteStream>>,
     client: Client,
     /// Number of DATA bytes received since the last connection-level WINDOW_UPDATE was sent.
     uncredited: usize,
@@ -68,7 +77,7 @@ impl Conn {
     ///
     /// Fails if `timeout` is zero.
     pub fn set_read_timeout(&mut self, timeout: Duration) -> io::Result<()> {
-        self.writer.set_read_timeout(Some(timeout))
+        self.socket.set_read_timeout(Some(timeout))
     }
 
     /// Returns the address of this end of the connection.
@@ -77,7 +86,7 @@ impl Conn {
     ///
     /// Fails if the kernel cannot report it.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.writer.local_addr()
+        self.socket.local_addr()
     }
 
     /// Connects and sends the preface. The receive windows are set to their maximum, so that flow control
@@ -87,14 +96,33 @@ impl Conn {
     ///
     /// Fails if the connection cannot be established.
     pub fn open(address: SocketAddr) -> io::Result<Conn> {
-        let writer = TcpStream::connect(address)?;
-        writer.set_nodelay(true)?;
-        writer.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        writer.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
-        let reader = BufReader::with_capacity(64 << 10, writer.try_clone()?);
+        Conn::open_with(address, |socket| socket)
+    }
+
+    /// Works like [`Conn::open`], but uses TLS with the server name `localhost`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection or the handshake does.
+    pub fn open_tls(address: SocketAddr, config: &Arc<ClientConfig>) -> io::Result<Conn> {
+        let name = ServerName::try_from("localhost").expect("localhost is a valid server name");
+        let session = ClientConnection::new(Arc::clone(config), name).map_err(io::Error::other)?;
+        Conn::open_with(address, |socket| StreamOwned::new(session, socket))
+    }
+
+    fn open_with<S: ByteStream + 'static>(
+        address: SocketAddr,
+        wrap: impl FnOnce(TcpStream) -> S,
+    ) -> io::Result<Conn> {
+        let socket = TcpStream::connect(address)?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        socket.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+        let stream: Box<dyn ByteStream> = Box::new(wrap(socket.try_clone()?));
+        let stream = BufReader::with_capacity(64 << 10, stream);
         let mut client = Client::new(&[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)]);
         client.grant(0, WINDOW_MAX - WINDOW_DEFAULT);
-        let mut conn = Conn { writer, reader, client, uncredited: 0 };
+        let mut conn = Conn { socket, stream, client, uncredited: 0 };
         conn.flush()?;
         Ok(conn)
     }
@@ -168,7 +196,7 @@ impl Conn {
     ///
     /// Fails if writing to the connection fails.
     pub fn send(&mut self, frame: &Frame) -> io::Result<()> {
-        frame.write(&mut self.writer)
+        frame.write(self.stream.get_mut())
     }
 
     /// Shuts the connection down in both directions.
@@ -177,7 +205,7 @@ impl Conn {
     ///
     /// Fails if the socket is no longer connected.
     pub fn close(&mut self) -> io::Result<()> {
-        self.writer.shutdown(Shutdown::Both)
+        self.socket.shutdown(Shutdown::Both)
     }
 
     /// Processes frames until the server closes the connection, which ends all open streams.
@@ -231,7 +259,7 @@ impl Conn {
     /// Fails if writing to the connection fails.
     pub fn cancel(&mut self, stream: StreamId) -> io::Result<()> {
         self.client.streams.remove(&stream.0);
-        self.writer.write_all(&frame::reset(stream.0))
+        self.stream.get_mut().write_all(&frame::reset(stream.0))
     }
 
     /// Returns whether the call has ended. If the server ended it, [`Conn::finish`] returns the details.
@@ -288,9 +316,9 @@ impl Conn {
     /// cannot leave a frame half read.
     fn has_input(&mut self, deadline: Instant) -> io::Result<bool> {
         let wait = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        self.writer.set_read_timeout(Some(wait))?;
-        let filled = self.reader.fill_buf().map(|_| ());
-        self.writer.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        self.socket.set_read_timeout(Some(wait))?;
+        let filled = self.stream.fill_buf().map(|_| ());
+        self.socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         match filled {
             Err(error) if matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock) => {
                 Ok(false)
@@ -302,7 +330,7 @@ impl Conn {
     /// Reads and handles one frame. If the connection has closed, ends every open stream instead, or returns
     /// the error if there is none.
     fn process_frame(&mut self) -> io::Result<()> {
-        let frame = match Frame::read(&mut self.reader) {
+        let frame = match Frame::read(&mut self.stream) {
             Ok(frame) => frame,
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) =>
@@ -327,7 +355,7 @@ impl Conn {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.writer.write_all(&std::mem::take(&mut self.client.output))
+        self.stream.get_mut().write_all(&std::mem::take(&mut self.client.output))
     }
 }
 

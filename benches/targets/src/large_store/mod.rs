@@ -1,0 +1,170 @@
+//! Measures a store that is far larger than the memory of its members.
+//!
+//! The members run under a memory limit that includes their page cache, and clients and peers use TLS. The store
+//! is filled and then [aged](objects::Objects::age), so that reclaim is in its steady state from the first minute
+//! of the [`mix`]. A restart, a snapshot, the replacement of a member and a restore follow. The server may also be
+//! etcd.
+
+mod members;
+mod mix;
+mod objects;
+
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::wire::Request;
+use prost::Message;
+
+use crate::report::Report;
+use members::{Endpoint, Members, Usage};
+use objects::Objects;
+
+/// The time after which a step that copies the whole store is considered to hang.
+const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The disk space that one member's directory or one snapshot may take, in percent of the values.
+const COPY_PERCENT: u64 = 130;
+
+/// The size of the store and of its members.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// For large-store: the size of the values. It is reduced if the disk is too small
+    #[arg(long, value_name = "N", default_value_t = 30_000, value_parser = clap::value_parser!(u64).range(10..))]
+    store_mb: u64,
+
+    /// For large-store: the number of members
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
+    members: u8,
+
+    /// For large-store: the memory limit of each member, including its page cache
+    #[arg(long, value_name = "N", default_value_t = 1024)]
+    memory_mib: u64,
+}
+
+/// The duration and the rate of the mix.
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    pub minutes: u64,
+    /// Requests per second.
+    pub rate: u64,
+}
+
+/// Takes the measurement, and reports the kills for lack of memory even if it fails.
+pub fn run(binary: &Binary, options: &Options, load: Load, report: &mut Report) -> Result<()> {
+    let scratch = Scratch::new("large-store")?;
+    let disk = rustix::fs::statvfs(scratch.path())?;
+    let copies = u64::from(options.members) + 1;
+    let fitting_bytes = disk.f_bavail * disk.f_frsize / (copies * COPY_PERCENT) * 100;
+    let objects = Objects::of_size((options.store_mb * 1_000_000).min(fitting_bytes));
+    println!(
+        "  {}: {} objects with {:.1} GB of values, on {} member(s) with {} MiB of memory each",
+        binary.path.display(),
+        objects.count(),
+        objects.bytes() as f64 / 1e9,
+        options.members,
+        options.memory_mib,
+    );
+    let binary = binary.clone().with_flags(&[
+        &format!("--quota-backend-bytes={}", 2 * objects.bytes() + (256 << 20)),
+        "--snapshot-count=10000",
+        "--peer-auto-tls",
+    ]);
+    let mut members =
+        Members::start(&binary, scratch.path(), options.members.into(), options.memory_mib << 20)?;
+    let outcome = measure(&mut members, &objects, load, scratch.path(), report);
+    if outcome.is_err() {
+        members.print_last_log_lines();
+    }
+    report.at_most("processes killed for lack of memory", members.oom_kills(), 0);
+    outcome
+}
+
+fn measure(
+    members: &mut Members,
+    objects: &Objects,
+    load: Load,
+    dir: &Path,
+    report: &mut Report,
+) -> Result<()> {
+    timed("fill", members, |members| objects.fill(&members.leader()?))?;
+    timed("aging", members, |members| objects.age(&members.leader()?))?;
+    run_mix(members, objects, load, report)?;
+    timed("restart after kill -9, until a linearizable read succeeds", members, Members::kill_and_restart)?;
+    let snapshot = dir.join("snapshot.db");
+    timed("snapshot", members, |members| save_snapshot(&members.leader()?, &snapshot))?;
+    if members.count() > 1 {
+        timed("replacement of a member, until it serves a linearizable read", members, Members::replace)?;
+    }
+    members.destroy()?;
+    timed("restore", members, |members| members.restore(&snapshot))
+}
+
+/// Runs `step`, and prints its duration and what it cost the members.
+fn timed(name: &str, members: &mut Members, step: impl FnOnce(&mut Members) -> Result<()>) -> Result<()> {
+    let (started, before) = (Instant::now(), members.usage());
+    step(members).with_context(|| format!("{name} failed after {:.1?}", started.elapsed()))?;
+    println!("    {name}: {:.1?}; {}", started.elapsed(), members.usage().since(&before));
+    Ok(())
+}
+
+/// Runs the mix, and prints the members' usage once a minute.
+fn run_mix(members: &mut Members, objects: &Objects, load: Load, report: &mut Report) -> Result<()> {
+    let (endpoints, iterations) = (members.endpoints(), members.iteration_counts()?);
+    let mut samples: Vec<Usage> = vec![members.usage()];
+    let latencies = mix::run_during(&endpoints, objects, load.rate, || {
+        for minute in 1..=load.minutes {
+            thread::sleep(Duration::from_secs(60));
+            let usage = members.usage();
+            println!("    minute {minute}: {}", usage.since(&samples[samples.len() - 1]));
+            samples.push(usage);
+            ensure!(members.oom_kills() == 0, "a member was killed for lack of memory");
+        }
+        Ok(())
+    })?;
+    println!("    all {} minutes: {}", load.minutes, samples[samples.len() - 1].since(&samples[0]));
+    for (kind, summary) in latencies {
+        println!("    {kind:?}: {summary}");
+    }
+    let counts = members.iteration_counts()?.into_iter().zip(iterations);
+    let counts: Vec<(String, u64)> =
+        counts.map(|((bound, after), (_, before))| (bound, after - before)).collect();
+    if let Some((_, all)) = counts.last() {
+        let longer = counts.iter().map(|(bound, count)| format!("{} over {bound} s", all - count));
+        let shown = counts.iter().take_while(|(_, count)| count < all).count() + 1;
+        println!("    {all} event-loop iterations: {}", longer.take(shown).collect::<Vec<_>>().join(", "));
+    }
+    // Files are deleted in steps, so the peaks are compared. The first half includes the history that the
+    // compactions keep.
+    let (first, second) = samples.split_at(samples.len() / 2 + 1);
+    let peak = |samples: &[Usage]| samples.iter().map(|usage| usage.directory_bytes).max().unwrap_or(0);
+    let written = mix::written_bytes_per_second(load.rate) * 60 * second.len().max(1) as u64;
+    let growth = peak(second).saturating_sub(peak(first)) as f64 / written as f64;
+    report.at_most("growth of the data directory in the second half, against the bytes put", growth, 0.2);
+    Ok(())
+}
+
+fn save_snapshot(endpoint: &Endpoint, path: &Path) -> Result<()> {
+    let (mut conn, mut file, started) = (endpoint.connect()?, File::create(path)?, Instant::now());
+    let stream = conn.start(&Request::grpc("/etcdserverpb.Maintenance/Snapshot", &[]))?;
+    let mut first_byte = None;
+    while let Some(message) = conn.recv_message(stream, STEP_TIMEOUT)? {
+        first_byte.get_or_insert(started.elapsed());
+        file.write_all(&pb::SnapshotResponse::decode(&message[..])?.blob)?;
+    }
+    let status = conn.finish(stream)?.status();
+    ensure!(status.as_ref().is_some_and(|status| status.code == 0), "the snapshot ended with {status:?}");
+    file.sync_all()?;
+    let gigabytes = file.metadata()?.len() as f64 / 1e9;
+    println!(
+        "    the snapshot has {gigabytes:.1} GB; its first byte came after {:.2?}",
+        first_byte.unwrap_or_default()
+    );
+    Ok(())
+}
