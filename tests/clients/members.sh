@@ -20,15 +20,15 @@ finish() {
 }
 trap finish EXIT
 
-free_port() {
-  local port
-  while port=$((20000 + RANDOM % 12000)); do
-    (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null || { echo "$port"; return; }
-  done
+# Ports are handed out in order, because one that has been assigned still looks free until its server has started.
+port=$((20000 + RANDOM % 12000))
+advance_port() {
+  while port=$((port + 1)) && (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do :; done
 }
 
 assign_ports() { # SIDE MEMBER
-  client["$1 $2"]=127.0.0.1:$(free_port) peer["$1 $2"]=http://127.0.0.1:$(free_port)
+  advance_port && client["$1 $2"]=127.0.0.1:$port
+  advance_port && peer["$1 $2"]=http://127.0.0.1:$port
 }
 
 initial() { # SIDE MEMBER...: prints the value of --initial-cluster
