@@ -345,6 +345,11 @@ impl Conn {
         };
         if frame.kind == FrameKind::Data {
             self.uncredited += frame.payload.len();
+            // Only a stream of gigabytes, such as a snapshot, uses up its window.
+            let credit = self.client.streams.get(&frame.stream).map(|stream| stream.credit);
+            if credit.is_some_and(|credit| credit < u64::from(WINDOW_MAX / 4)) {
+                self.client.grant(frame.stream, WINDOW_MAX / 2);
+            }
         }
         // Batch the window updates. Sending one for every small response would add to the measured latency.
         if self.uncredited >= FRAME_SIZE_MAX {

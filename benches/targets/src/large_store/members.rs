@@ -32,7 +32,7 @@ impl Endpoint {
     }
 }
 
-/// What the harness's cluster does not know about a member.
+/// The TLS port, the memory limit and the flags of one member.
 #[derive(Debug)]
 struct Host {
     endpoint: Endpoint,

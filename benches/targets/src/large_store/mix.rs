@@ -35,7 +35,10 @@ const LIST_SHARE: u64 = 2;
 /// The time between two compactions, and between two keys-only lists of one resource.
 const PERIOD: Duration = Duration::from_secs(60);
 
-/// What a latency was measured for.
+/// The number of revisions by which the watch may lag at the end.
+const WATCH_LAG_MAX: i64 = 10_000;
+
+/// The kind of operation to which a latency belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A linearizable read of one object.
@@ -212,6 +215,9 @@ impl MixClient<'_> {
                 }
             }
         }
+        let behind =
+            expect_ok(self.client.status())?.header.map_or(0, |header| header.revision) - last.unwrap_or(0);
+        ensure!(behind < WATCH_LAG_MAX, "the watch is {behind} revisions behind");
         Ok(samples)
     }
 }

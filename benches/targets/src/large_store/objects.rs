@@ -71,14 +71,15 @@ impl Objects {
         self.write(endpoint, self.count, |nth| nth)
     }
 
-    /// Overwrites a sixth of the objects and compacts the store. That is more obsolete data than reclaim
-    /// tolerates, so the directory of a member that keeps up does not grow afterwards.
+    /// Overwrites a sixth of the objects and compacts the store physically. That is more obsolete data than
+    /// reclaim tolerates, so the directory of a member that keeps up does not grow afterwards.
     pub fn age(&self, endpoint: &Endpoint) -> Result<()> {
         let number = |nth| 6 * nth + load::splitmix64(nth) % 6;
         self.write(endpoint, self.count / 6, number)?;
         let mut client = Client::from(endpoint.connect()?);
         let revision = expect_ok(client.status())?.header.context("a response has no header")?.revision;
-        Ok(expect_ok(client.compact(revision, false)).map(drop)?)
+        client.conn().set_read_timeout(super::STEP_TIMEOUT)?;
+        Ok(expect_ok(client.compact(revision, true)).map(drop)?)
     }
 
     /// Writes the objects `number(0)` to `number(count - 1)` as fast as the server takes them.
