@@ -13,13 +13,15 @@
 //! that have been reclaimed. The value is a list of entries:
 //!
 //! ```text
-//! seq    │ main   │ value_len << 1 | tombstone │ crc
-//! varint │ varint │ varint                     │ u32, little-endian
+//! seq    │ main   │ prev << 1 | live │ value_len << 1 | tombstone │ crc
+//! varint │ varint │ varint           │ varint                     │ u32, little-endian
 //! ```
 //!
-//! `seq` and `main` are differences from those of the previous entry, or from 0 in the first one.
+//! `seq` and `main` are differences from those of the previous entry, or from 0 in the first one. `prev` is the
+//! distance back to the key's [previous record](Predecessor), or 0 if it has none.
 
 use crate::mvcc::CacheMiss;
+use crate::mvcc::history::record::Record;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::index::layout::VALUE_INLINE_MAX;
 use crate::mvcc::index::table::Table;
@@ -28,7 +30,7 @@ use crate::types::{Revision, Seq};
 use crate::wire;
 
 /// The length of the longest entry, in bytes.
-const ENTRY_BYTES_MAX: usize = 10 + 10 + 5 + 4;
+const ENTRY_BYTES_MAX: usize = 10 + 10 + 10 + 5 + 4;
 
 /// The CRC-32C polynomial, with the coefficient of x^0 in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -89,6 +91,23 @@ impl HashPart {
     }
 }
 
+/// The previous record of a record's key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Predecessor {
+    /// Its sequence number.
+    pub seq: Seq,
+    /// Whether it is a put and not a tombstone.
+    pub is_live: bool,
+}
+
+impl Predecessor {
+    /// Returns the predecessor of `record`, without reading it.
+    pub fn of(record: &Record<'_>) -> Option<Predecessor> {
+        let is_live = || record.is_tombstone() || record.fields().version > 1;
+        record.prev().map(|seq| Predecessor { seq, is_live: is_live() })
+    }
+}
+
 /// The hash part of one record, and the record's place in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordPart {
@@ -96,6 +115,8 @@ pub struct RecordPart {
     pub seq: Seq,
     /// The record's main revision.
     pub main: Revision,
+    /// The record that it has replaced.
+    pub prev: Option<Predecessor>,
     /// The hash part.
     pub part: HashPart,
 }
@@ -110,10 +131,12 @@ pub struct PartsEncoder {
 
 impl PartsEncoder {
     /// Appends an entry. Entries must be in the order of the history.
-    pub fn push(&mut self, RecordPart { seq, main, part }: RecordPart) {
+    pub fn push(&mut self, RecordPart { seq, main, prev, part }: RecordPart) {
         self.bytes.reserve(VALUE_INLINE_MAX.saturating_sub(self.bytes.len()));
         wire::put_varint(&mut self.bytes, seq.0 - self.last.0);
         wire::put_varint(&mut self.bytes, (main.0 - self.last.1) as u64);
+        let prev = prev.map_or(0, |prev| (seq.0 - prev.seq.0) << 1 | u64::from(prev.is_live));
+        wire::put_varint(&mut self.bytes, prev);
         wire::put_varint(&mut self.bytes, u64::from(part.value_len) << 1 | u64::from(part.is_tombstone));
         self.bytes.extend_from_slice(&part.crc.to_le_bytes());
         self.last = (seq.0, main.0);
@@ -155,12 +178,15 @@ fn decode(key: &[u8], mut value: &[u8], parts: &mut Vec<RecordPart>) -> Option<S
     while !value.is_empty() {
         let (seq_step, rest) = wire::read_varint(value)?;
         let (main_step, rest) = wire::read_varint(rest)?;
+        let (prev, rest) = wire::read_varint(rest)?;
         let (size, rest) = wire::read_varint(rest)?;
         let (crc, rest) = rest.split_first_chunk()?;
         (seq, main, value) = (seq.checked_add(seq_step)?, main.checked_add_unsigned(main_step)?, rest);
         let (crc, value_len) = (u32::from_le_bytes(*crc), u32::try_from(size).ok()? >> 1);
         let part = HashPart { crc, value_len, is_tombstone: size & 1 == 1 };
-        parts.push(RecordPart { seq: Seq(seq), main: Revision(main), part });
+        let prev_seq = Seq(seq.checked_sub(prev >> 1)?);
+        let prev = (prev > 1).then_some(Predecessor { seq: prev_seq, is_live: prev & 1 == 1 });
+        parts.push(RecordPart { seq: Seq(seq), main: Revision(main), prev, part });
     }
     (seq <= last && last < u64::MAX).then_some(Seq(last))
 }
@@ -186,17 +212,18 @@ mod tests {
     fn row_has_the_documented_layout() {
         let part = |seq, main, value_len, is_tombstone| {
             let part = HashPart { crc: 0x0403_0201, value_len, is_tombstone };
-            RecordPart { seq: Seq(seq), main: Revision(main), part }
+            let prev = is_tombstone.then_some(Predecessor { seq: Seq(300), is_live: true });
+            RecordPart { seq: Seq(seq), main: Revision(main), prev, part }
         };
         let parts = [part(300, 7, 100, false), part(302, 7, 3, true)];
         let mut encoder = PartsEncoder::default();
         parts.into_iter().for_each(|part| encoder.push(part));
-        assert_eq!(encoder.bytes(), [0xac, 2, 7, 0xc8, 1, 1, 2, 3, 4, 2, 0, 7, 1, 2, 3, 4]);
+        assert_eq!(encoder.bytes(), [0xac, 2, 7, 0, 0xc8, 1, 1, 2, 3, 4, 2, 0, 5, 7, 1, 2, 3, 4]);
         let mut decoded = Vec::new();
         assert_eq!(decode(&305u64.to_be_bytes(), encoder.bytes(), &mut decoded), Some(Seq(305)));
         assert_eq!(decoded, parts);
         assert_eq!(decode(&301u64.to_be_bytes(), encoder.bytes(), &mut decoded), None);
-        assert_eq!(decode(&305u64.to_be_bytes(), &encoder.bytes()[..15], &mut decoded), None);
+        assert_eq!(decode(&305u64.to_be_bytes(), &encoder.bytes()[..17], &mut decoded), None);
     }
 
     proptest! {

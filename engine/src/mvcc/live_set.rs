@@ -5,12 +5,17 @@
 //! up each record's key would read index pages in random order, so the set is built beforehand with one scan
 //! that reads each index page once.
 //!
+//! The index does not show which version a key had if it has changed since. Those versions are the predecessors of
+//! later records, which the [hash parts](crate::mvcc::hash_parts) name. Following the chain of each such key instead
+//! would take a disk read per key, and a hash could then never catch up with the writes.
+//!
 //! The set is a sparse bitmap of sequence numbers. It takes about two bits per record where its members are
 //! dense, and at most about 60 bytes per key where they are not.
 
 use std::collections::BTreeMap;
 
 use crate::mvcc::CacheMiss;
+use crate::mvcc::hash_parts::{self, Predecessor};
 use crate::mvcc::view::{ReadPoint, View};
 use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
@@ -25,6 +30,8 @@ pub struct LiveSet {
     bound: Seq,
     /// The last key scanned so far.
     after: Option<Vec<u8>>,
+    /// Once all keys have been scanned, the first and the last of the later records that are still to be examined.
+    later: Option<(Seq, Seq)>,
     complete: bool,
     any_live: bool,
     blocks: BTreeMap<u64, Block>,
@@ -41,57 +48,94 @@ impl LiveSet {
     /// `bound` are left out.
     pub fn new(at: ReadPoint, bound: Seq) -> LiveSet {
         let complete = bound == Seq(0);
-        LiveSet { at, bound, after: None, complete, any_live: false, blocks: BTreeMap::new() }
+        LiveSet { at, bound, after: None, later: None, complete, any_live: false, blocks: BTreeMap::new() }
     }
 
     /// Continues building the set until the budget is used up. Returns `true` when the set is complete.
     ///
-    /// Each key costs one step of the budget, and `old_version_steps` more if it has a newer version.
+    /// Each key costs one step of the budget, and so does each record after the set's point.
     ///
     /// # Errors
     ///
-    /// Returns a [`CacheMiss`] if an index page or a record must be loaded first. The scan resumes at the
-    /// same key.
+    /// Returns a [`CacheMiss`] if an index page or a chunk must be loaded first. No progress is lost.
     pub fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-        old_version_steps: u32,
     ) -> Result<bool, CacheMiss> {
-        if self.complete {
-            return Ok(true);
+        if !self.complete && self.later.is_none() && self.add_unchanged_keys(view, budget)? {
+            self.later = Some((Seq(self.at.last.0 + 1), view.now()?.last));
         }
+        while let Some((next, last)) = self.later {
+            if next > last {
+                (self.later, self.complete) = (None, true);
+            } else if budget.spend() {
+                self.later = Some((self.add_predecessors(view, next, budget)?, last));
+            } else {
+                break;
+            }
+        }
+        Ok(self.complete)
+    }
+
+    /// Continues the scan of the index. Returns `true` when it has ended.
+    fn add_unchanged_keys<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+    ) -> Result<bool, CacheMiss> {
         let all = KeyRange::new(b"\0", b"\0");
         let mut scan = match &self.after {
             None => view.index.scan(all),
             Some(last) => view.index.scan_after(all, last),
         };
-        loop {
-            let Some((key, entry)) = scan.next()? else {
-                self.complete = true;
-                return Ok(true);
-            };
+        while let Some((key, entry)) = scan.next()? {
             if !budget.spend() {
                 return Ok(false);
             }
-            if entry.seq > self.at.last {
-                budget.pay(old_version_steps);
-            }
-            if let Some(seq) = view.history.seq_at(key, entry.seq, self.at.last)? {
-                // Once one live key has been found, no further records need to be read for `any_live`.
-                if !self.any_live {
-                    self.any_live = match seq == entry.seq {
-                        true => entry.is_live(),
-                        false => view.history.record(seq)?.is_some_and(|record| !record.is_tombstone()),
-                    };
-                }
-                if seq <= self.bound {
-                    self.blocks.entry(seq.0 / BLOCK_RECORDS).or_default()[word_of(seq)] |= bit_of(seq);
-                }
-            }
+            self.add(entry.seq, entry.is_live());
             let after = self.after.get_or_insert_default();
             after.clear();
             after.extend_from_slice(key);
+        }
+        Ok(true)
+    }
+
+    /// Adds the predecessors of some records from `from` on, and returns the record at which to continue.
+    fn add_predecessors<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        from: Seq,
+        budget: &mut Budget,
+    ) -> Result<Seq, CacheMiss> {
+        let mut parts = Vec::new();
+        if let Some(last) = hash_parts::read_row(&view.index, from, &mut parts)? {
+            budget.pay(parts.len() as u32);
+            let predecessors = parts.iter().filter(|part| part.seq >= from).filter_map(|part| part.prev);
+            predecessors.for_each(|prev| self.add(prev.seq, prev.is_live));
+            return Ok(Seq(last.0 + 1));
+        }
+        let run = view.history.run(from)?.expect("the history contains the records of a published version");
+        let end = run.end_seq;
+        for record in run {
+            let record = record?;
+            Predecessor::of(&record).into_iter().for_each(|prev| self.add(prev.seq, prev.is_live));
+            budget.charge(record.bytes().len());
+            if !budget.spend() {
+                return Ok(Seq(record.seq().0 + 1));
+            }
+        }
+        Ok(end)
+    }
+
+    /// Adds a record that is the newest of its key or has a successor after the set's point, unless it is after
+    /// that point itself.
+    fn add(&mut self, seq: Seq, is_live: bool) {
+        if seq <= self.at.last {
+            self.any_live |= is_live;
+            if seq <= self.bound {
+                self.blocks.entry(seq.0 / BLOCK_RECORDS).or_default()[word_of(seq)] |= bit_of(seq);
+            }
         }
     }
 
@@ -160,14 +204,11 @@ mod tests {
         (0..1000).for_each(|n| put(&mut world, n));
         let now = world.store.view().now().unwrap();
         let mut live_set = LiveSet::new(now, Seq(950));
-        assert!(!live_set.advance(&world.store.view(), &mut Budget(100), 16).unwrap());
+        assert!(!live_set.advance(&world.store.view(), &mut Budget(100)).unwrap());
         (0..500).for_each(|n| put(&mut world, n));
         let keys = KeyRange::new(b"\0", b"\0");
         world.run(&Write::DeleteRange(DeleteRange { keys, prev_kv: false })).unwrap();
-        // The 200 remaining keys have all changed.
-        let mut budget = Budget(4000);
-        assert!(live_set.advance(&world.store.view(), &mut budget, 16).unwrap());
-        assert_eq!(4000 - budget.0, 200 * 17);
+        assert!(live_set.advance(&world.store.view(), &mut Budget(4000)).unwrap());
         assert!(live_set.any_live());
         for seq in 1..=950 {
             assert_eq!(live_set.contains(Seq(seq)), seq > 700, "record {seq}");

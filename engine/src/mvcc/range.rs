@@ -27,8 +27,8 @@ use crate::types::{Revision, Seq};
 /// so that they cover both cases.
 pub const LIST_MAX: u64 = if cfg!(test) { 20 } else { 16 * 1024 };
 
-/// The size in bytes of a list of [`LIST_MAX`] records. It also limits the list of a keys-only range.
-const LIST_BYTES_MAX: usize = LIST_MAX as usize * size_of::<Seq>();
+/// The bytes that a keys-only range may list for each of the [`LIST_MAX`] records of another range.
+const LISTED_KEY_BYTES: usize = 64;
 
 /// A range request in progress. [`RangeTask::advance`] runs it in bounded steps.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Plan {
 /// The versions that the scan has found so far.
 #[derive(Debug, Default)]
 struct Matches {
-    /// The versions to return. Beyond [`LIST_BYTES_MAX`], those of an unsorted response only add to its size.
+    /// The versions to return. Beyond [`LIST_MAX`], those of an unsorted response only add to its size.
     list: KvList,
     /// Whether `list` lacks some of the versions that its size includes.
     is_list_incomplete: bool,
@@ -356,13 +356,14 @@ impl Matches {
         found: &KeyVersion,
         budget: &mut Budget,
     ) -> Result<(), CacheMiss> {
+        let pair_bytes = if plan.keys_only { LISTED_KEY_BYTES } else { size_of::<Seq>() };
         if let Some(sorted) = &mut self.sorted {
             let sort_key = sort_key(view, plan.target, self.kept, found, budget)?;
             let key = if plan.keys_only { key.into() } else { Box::default() };
             sorted.add(sort_key, SortedRecord { key, version: *found }, budget);
         } else if plan.limit.is_some_and(|limit| self.kept >= limit) {
             // One key beyond the limit is fetched only to set `more`, so it is not listed.
-        } else if self.list.pairs.used_bytes() < LIST_BYTES_MAX {
+        } else if self.list.pairs.used_bytes() < LIST_MAX as usize * pair_bytes {
             self.list.push_version(key, found);
         } else {
             self.list.count_version(key, found);

@@ -40,13 +40,13 @@ pub enum RowPurpose {
 }
 
 impl RowPurpose {
-    /// Returns the steps of the budget that finding an older version of a key costs, and those that reading
-    /// and processing a record costs besides its first step and its bytes.
-    fn extra_steps(self) -> (u32, u32) {
+    /// Returns the steps of the budget that reading and processing a record costs besides its first step and its
+    /// bytes.
+    fn extra_steps(self) -> u32 {
         match self {
-            RowPurpose::Hash | RowPurpose::Compaction => (Budget::OLD_VERSION_UNITS, 2),
+            RowPurpose::Hash | RowPurpose::Compaction => 2,
             // A step of a snapshot is ten times as long as that of a hash; see `Task::step_units`.
-            RowPurpose::Image => (1, 0),
+            RowPurpose::Image => 0,
         }
     }
 }
@@ -216,7 +216,7 @@ impl BucketScan {
                 if !budget.spend() {
                     return Ok(Progress::More);
                 }
-                budget.pay(self.purpose.extra_steps().1);
+                budget.pay(self.purpose.extra_steps());
                 budget.charge(record.wire().len());
                 if let Some(bumped) = bounds.bumped.filter(|at| !self.is_past_bump && *at < record.main()) {
                     self.is_past_bump = true;
@@ -268,9 +268,9 @@ impl BucketScan {
             if !budget.spend() {
                 return Ok(Progress::More);
             }
-            budget.pay(parts.len() as u32 * (1 + self.purpose.extra_steps().1));
+            budget.pay(parts.len() as u32 * (1 + self.purpose.extra_steps()));
             let unvisited = parts.iter().filter(|part| (self.next..=bounds.last).contains(&part.seq));
-            for &RecordPart { seq, main, part } in unvisited {
+            for &RecordPart { seq, main, part, .. } in unvisited {
                 if let Some(bumped) = bounds.bumped.filter(|at| !self.is_past_bump && *at < main) {
                     self.is_past_bump = true;
                     each(BucketRow::bump(bumped).hash_part());
@@ -312,8 +312,7 @@ impl Bounds {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<bool, CacheMiss> {
-        let (old_version_steps, _) = purpose.extra_steps();
-        if !self.live_set.advance(view, budget, old_version_steps)? {
+        if !self.live_set.advance(view, budget)? {
             return Ok(false);
         }
         // If no key exists at R, etcd's set of rows to keep is empty, and it then hashes every row that is
@@ -321,7 +320,7 @@ impl Bounds {
         let no_live_keys = purpose == RowPurpose::Hash && !self.live_set.any_live() && self.bumped.is_none();
         if no_live_keys && self.compacted.last > Seq(0) && self.live_set.at() != self.compacted {
             self.live_set = LiveSet::new(self.compacted, self.compacted.last);
-            return self.live_set.advance(view, budget, old_version_steps);
+            return self.live_set.advance(view, budget);
         }
         Ok(true)
     }

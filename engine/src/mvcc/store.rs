@@ -488,6 +488,11 @@ impl<W: WritePages> Store<W> {
         self.reclaim.set_mode(mode);
     }
 
+    /// Stops or resumes the writing of hash parts; see [`Reclaim::pause_parts`].
+    pub fn pause_hash_parts(&mut self, is_paused: bool) {
+        self.reclaim.pause_parts(is_paused);
+    }
+
     /// Returns whether a read at or above `watermark` can still need `record`.
     ///
     /// `watermark_last_seq` is the last record of that revision. The caller must have pinned the revision.

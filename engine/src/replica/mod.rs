@@ -494,6 +494,7 @@ impl Replica {
             is_idle: self.applies.is_idle(now),
             is_half_full: self.maintenance.quota.is_reached(2 * self.db_size())
                 || self.store.has_alarm(AlarmKind::NoSpace),
+            is_nearly_full: self.maintenance.quota.is_reached(self.db_size() / 7 * 8),
             reserve: &self.maintenance.reserve,
         };
         let (store, loader, views) = (&mut self.store, &mut self.loader, &mut self.views);

@@ -402,6 +402,7 @@ impl Replica {
 
     /// Admits a write that the replica makes itself, and returns whether it was admitted.
     fn admit_internal(&mut self, now: Instant, purpose: InternalCall, write: &Write<'_>) -> bool {
+        self.maintenance.throttle.exempt_batch();
         self.admit(now, Caller::Internal(purpose), Principal::Member, write, 0).is_ok()
     }
 

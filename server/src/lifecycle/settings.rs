@@ -24,7 +24,7 @@ const HISTORY_MAPPING_MEMORY_DIVISOR: u64 = 8;
 
 /// A checkpoint is due when the modified index pages take the memory of the machine or the control group divided
 /// by this. Up to four times as much is in use while it is written.
-const DIRTY_INDEX_MEMORY_DIVISOR: u64 = 16;
+const DIRTY_INDEX_MEMORY_DIVISOR: u64 = 32;
 
 /// Allowance for encoding overhead on top of `--max-request-bytes`.
 const REQUEST_OVERHEAD_BYTES: usize = 512 << 10;

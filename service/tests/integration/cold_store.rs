@@ -132,3 +132,34 @@ fn prefetch_of_large_records_is_limited_in_bytes() {
     let read = take_read_bytes(&mut node);
     assert!((200 << 10..=256 << 10).contains(&read), "{read} bytes");
 }
+
+/// Regression test: the hash parts of a store that had none took it over its quota, without any write.
+#[test]
+fn hash_parts_do_not_take_the_last_eighth_of_the_quota() {
+    let mut node = Node::with(|config| config.history.chunk_bytes = CHUNK_BYTES);
+    let client = node.connect(WINDOW);
+    fill(&mut node, client, 5000, 1);
+    let size = node.replica.db_size();
+    let mut node = node.restart(|config| {
+        (config.history.chunk_bytes, config.quota_bytes) = (CHUNK_BYTES, Some(size * 17 / 16));
+    });
+    finish_maintenance(&mut node);
+    assert!(node.replica.db_size() < size * 33 / 32, "{size} bytes became {}", node.replica.db_size());
+}
+
+/// Regression test: the hash read a record for each key that had changed since the compaction revision, one at a
+/// time. Under steady writes it fell ever further behind, and reclaim waited for it.
+#[test]
+fn hash_reads_nothing_for_the_keys_that_have_changed_since_its_revision() {
+    let keys = KEY_COUNTS[0];
+    let (mut node, client) = cold_member(keys, VALUE_BYTES);
+    let request = pb::CompactionRequest { revision: keys as i64, physical: false };
+    node.call::<pb::CompactionResponse>(client, COMPACT, &request).unwrap();
+    fill(&mut node, client, keys, VALUE_BYTES);
+    finish_maintenance(&mut node);
+    let mut node = node.restart(configure);
+    let (client, request) = (node.connect(WINDOW), pb::HashKvRequest { revision: keys as i64 + 1 });
+    node.call::<pb::HashKvResponse>(client, "/etcdserverpb.Maintenance/HashKV", &request).unwrap();
+    let read = take_read_bytes(&mut node);
+    assert!(read < CHUNK_BYTES, "{read} bytes");
+}

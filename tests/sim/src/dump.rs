@@ -17,7 +17,7 @@ use bytes::Bytes;
 use engine::membership::ClusterMembers;
 use engine::membership::record::Row;
 use engine::mvcc::CacheMiss;
-use engine::mvcc::hash_parts;
+use engine::mvcc::hash_parts::{self, HashPart, Predecessor, RecordPart};
 use engine::mvcc::history::record::Record;
 use engine::mvcc::index::table::Table;
 use engine::mvcc::rows::BucketRow;
@@ -58,8 +58,8 @@ pub struct DumpReader<'a> {
     newest: BTreeMap<Bytes, (Seq, bool, i64)>,
     /// The number of keys in `newest` whose index entry has been checked.
     compared: usize,
-    /// The checksum of each record so far that has not been reclaimed.
-    parts: BTreeMap<Seq, hash_parts::HashPart>,
+    /// The hash part and the predecessor of each record so far that has not been reclaimed.
+    parts: BTreeMap<Seq, (HashPart, Option<Predecessor>)>,
 }
 
 /// The reason why [`DumpReader::advance`] returned before the dump was complete.
@@ -113,7 +113,7 @@ impl<'a> DumpReader<'a> {
             match view.history.record(seq)? {
                 Some(record) => {
                     self.add_record(seq, &record).map_err(DumpError::Violation)?;
-                    self.parts.insert(seq, BucketRow::of(&record).hash_part());
+                    self.parts.insert(seq, (BucketRow::of(&record).hash_part(), Predecessor::of(&record)));
                 }
                 None => self.add_reclaimed(seq).map_err(DumpError::Violation)?,
             }
@@ -161,8 +161,8 @@ impl<'a> DumpReader<'a> {
         let (mut rows, mut from, mut row) = (0, Seq(1), Vec::new());
         while let Some(last) = hash_parts::read_row(&replica.view().index, from, &mut row)? {
             // The parts of reclaimed records stay visible until the next version is published.
-            let is_wrong = |stored: &&hash_parts::RecordPart| match self.parts.get(&stored.seq) {
-                Some(part) => *part != stored.part,
+            let is_wrong = |stored: &&RecordPart| match self.parts.get(&stored.seq) {
+                Some(part) => *part != (stored.part, stored.prev),
                 None => replica.store().is_published(),
             };
             if let Some(wrong) = row.iter().find(is_wrong) {

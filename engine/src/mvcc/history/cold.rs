@@ -79,6 +79,9 @@ pub struct ColdRecords {
     /// All requests that are queued or in flight, to filter out duplicates.
     pending: BTreeMap<LoadRequest, Caching>,
     queue: VecDeque<LoadRequest>,
+    /// The queued loads that bypass the page cache. A list requests many of them ahead of time, so they wait for
+    /// all others.
+    list_queue: VecDeque<LoadRequest>,
     in_flight: BTreeMap<u64, StartedLoad>,
     /// Requests that wait for a record table that another load is reading.
     deferred: Vec<LoadRequest>,
@@ -119,7 +122,8 @@ impl ColdRecords {
     /// Works like [`ColdRecords::enqueue`]. If a queued load is requested again, [`Caching::Direct`] wins.
     pub fn enqueue_with(&mut self, request: LoadRequest, caching: Caching) {
         let pending = self.pending.entry(request).or_insert_with(|| {
-            self.queue.push_back(request);
+            let queue = if caching == Caching::Direct { &mut self.list_queue } else { &mut self.queue };
+            queue.push_back(request);
             caching
         });
         if caching == Caching::Direct {
@@ -141,12 +145,12 @@ impl ColdRecords {
     ///
     /// The caller must follow up with [`ColdRecords::started`] or [`ColdRecords::cancel`].
     pub fn take(&mut self) -> Option<LoadRequest> {
-        if self.has_next() { self.queue.pop_front() } else { None }
+        if self.has_next() { self.queue.pop_front().or_else(|| self.list_queue.pop_front()) } else { None }
     }
 
     /// Returns whether [`ColdRecords::take`] would return a request.
     pub fn has_next(&self) -> bool {
-        self.in_flight.len() < READS_MAX && !self.queue.is_empty()
+        self.in_flight.len() < READS_MAX && !(self.queue.is_empty() && self.list_queue.is_empty())
     }
 
     /// Sets `load` aside and returns `true` if it would read a table that is being read already.
@@ -209,6 +213,15 @@ mod tests {
 
     fn load(request: LoadRequest) -> StartedLoad {
         StartedLoad { request, step: request, location: (3, 0) }
+    }
+
+    #[test]
+    fn direct_reads_of_a_list_wait_for_all_other_loads() {
+        let mut cache = ColdRecords::default();
+        let [listed, other] = [1, 2].map(|seq| LoadRequest::Record(Seq(seq)));
+        cache.enqueue_with(listed, Caching::Direct);
+        cache.enqueue(other);
+        assert_eq!([cache.take(), cache.take(), cache.take()], [Some(other), Some(listed), None]);
     }
 
     #[test]

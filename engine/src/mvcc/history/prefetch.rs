@@ -1,7 +1,7 @@
 //! Collects the cold records that a reader will need next, so that their disk reads can overlap.
 //!
 //! A reader that loaded its records one at a time would wait for the disk once for each of them. After a cache
-//! miss, a list or a watch therefore looks ahead, and requests a batch of loads for which nobody waits.
+//! miss, a list or a watch therefore looks ahead, and requests a batch of loads without waiting for them.
 
 use super::Records;
 use super::cold::REQUESTED_RECORDS_MIN;

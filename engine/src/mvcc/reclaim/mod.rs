@@ -166,6 +166,8 @@ pub struct ReclaimStats {
     pub removed_keys: u64,
     /// Total size of the chunks that were replaced, in bytes.
     pub rewritten_bytes: u64,
+    /// Number of steps that were spent on writing hash parts, which frees no space.
+    pub part_steps: u64,
 }
 
 impl Default for Reclaim {
@@ -215,6 +217,11 @@ impl Reclaim {
     /// Sets the last record that the hash parts in the index cover, which is stored in [`PARTS_ROW`].
     pub fn with_parts_through(self, last: Seq) -> Reclaim {
         Reclaim { parts: PartWriter::new(last), ..self }
+    }
+
+    /// Stops or resumes the writing of hash parts, which enlarges the index.
+    pub fn pause_parts(&mut self, is_paused: bool) {
+        self.parts.is_paused = is_paused;
     }
 
     /// Returns whether [`Reclaim::advance`] has hash parts to write. They free no space, so
@@ -281,7 +288,7 @@ impl Reclaim {
                     self.dirty.extend(rewrite.finish(history));
                 }
             } else if without_parts.is_some_and(|chunk| !chunk.is_cold) {
-                self.parts.write_row(index, history, budget)?;
+                self.stats.part_steps += u64::from(self.parts.write_row(index, history, budget)?);
             } else if self.scan.is_some() {
                 self.mark(index, history, budget)?;
             } else if watermark > self.marked {
@@ -302,7 +309,7 @@ impl Reclaim {
                 budget.steps -= 1;
             } else if let Some(chunk) = without_parts {
                 budget.bytes -= i64::from(chunk.info.region) * (1 + READ_AHEAD_CHUNKS as i64);
-                self.parts.write_row(index, history, budget)?;
+                self.stats.part_steps += u64::from(self.parts.write_row(index, history, budget)?);
             } else {
                 return Ok(false);
             }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::{ReclaimBudget, ReclaimMode};
 use crate::mvcc::CacheMiss;
-use crate::mvcc::hash_parts::{self, PartsEncoder, RecordPart};
+use crate::mvcc::hash_parts::{self, PartsEncoder, Predecessor, RecordPart};
 use crate::mvcc::history::{ChunkAge, History};
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
@@ -27,12 +27,14 @@ pub struct PartWriter {
     last: Seq,
     /// The value of `last` in [`PARTS_ROW`].
     saved: Seq,
+    /// Whether no further parts may be written.
+    pub is_paused: bool,
 }
 
 impl PartWriter {
     /// Continues after the record `last`, which comes from [`PARTS_ROW`].
     pub fn new(last: Seq) -> PartWriter {
-        PartWriter { last, saved: last }
+        PartWriter { last, saved: last, is_paused: false }
     }
 
     /// Returns the chunk whose parts should be written now, if there is one.
@@ -41,13 +43,15 @@ impl PartWriter {
     /// memory, so that a burst of writes does not pay for it. On a nearly full disk, the index must not grow.
     pub fn due_chunk(&self, history: &History, mode: ReclaimMode, watermark: Revision) -> Option<ChunkAge> {
         history.chunk_ending_after(self.last).filter(|chunk| match mode {
+            _ if self.is_paused => false,
             ReclaimMode::Eager => true,
             ReclaimMode::Lazy => chunk.is_old || chunk.info.last_main <= watermark,
             ReclaimMode::LowSpace => false,
         })
     }
 
-    /// Writes the next row of parts. There must be a [due chunk](PartWriter::due_chunk).
+    /// Writes the next row of parts, and returns the steps that it took from `budget`. There must be a
+    /// [due chunk](PartWriter::due_chunk).
     ///
     /// # Errors
     ///
@@ -57,14 +61,20 @@ impl PartWriter {
         index: &mut Index<W>,
         history: &History,
         budget: &mut ReclaimBudget,
-    ) -> Result<(), CacheMiss> {
+    ) -> Result<u32, CacheMiss> {
         let run = history.records().run(Seq(self.last.0 + 1))?.expect("a chunk lacks its hash parts");
         let (mut last, mut row) = (Seq(run.end_seq.0 - 1), PartsEncoder::default());
+        let granted = budget.steps;
         budget.steps -= 1;
         for record in run {
             let record = record?;
             let part = BucketRow::of(&record).hash_part();
-            row.push(RecordPart { seq: record.seq(), main: record.main(), part });
+            row.push(RecordPart {
+                seq: record.seq(),
+                main: record.main(),
+                prev: Predecessor::of(&record),
+                part,
+            });
             budget.steps = budget.steps.saturating_sub(1 + (record.bytes().len() / BYTES_PER_STEP) as u32);
             if row.is_full() {
                 last = record.seq();
@@ -75,7 +85,7 @@ impl PartWriter {
             index.put_row(Table::HashPart, &last.0.to_be_bytes(), row.bytes())?;
         }
         self.last = last;
-        Ok(())
+        Ok(granted - budget.steps)
     }
 
     /// Returns whether [`PartWriter::save`] has been called since the last part was written.

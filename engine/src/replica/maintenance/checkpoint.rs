@@ -156,7 +156,9 @@ impl Checkpointer {
 
     /// Returns whether a new checkpoint should begin.
     pub fn is_due(&self, status: &CheckpointStatus) -> bool {
-        if status.frees_space || status.is_idle && status.has_new_hash_parts {
+        // Reclaim modifies pages even if no entry is applied.
+        let is_too_dirty = status.totals.dirty_bytes >= self.dirty_threshold;
+        if status.frees_space || is_too_dirty || status.is_idle && status.has_new_hash_parts {
             return true;
         }
         status.published != self.durable
@@ -339,8 +341,8 @@ mod tests {
         let with_parts = CheckpointStatus { has_new_hash_parts: true, ..status_after(0) };
         assert!(!checkpointer.is_due(&with_parts));
         assert!(checkpointer.is_due(&CheckpointStatus { is_idle: true, ..with_parts }));
-        let totals = WriteTotals { dirty_bytes: 8192, ..status_after(1).totals };
-        assert!(checkpointer.is_due(&CheckpointStatus { totals, ..status_after(1) }));
+        let totals = WriteTotals { dirty_bytes: 8192, ..status_after(0).totals };
+        assert!(checkpointer.is_due(&CheckpointStatus { totals, ..status_after(0) }));
     }
 
     #[test]

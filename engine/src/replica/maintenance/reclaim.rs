@@ -41,6 +41,9 @@ const ASSIST_STEPS_MAX: u64 = 2;
 /// The steps that one written record causes: it is scanned once, and on average examined by two rewrites.
 const STEPS_PER_WRITE: u64 = 3;
 
+/// The bytes that count as one further step, both when a client puts them and when reclaim rewrites them.
+const BYTES_PER_STEP: u64 = 4 << 10;
+
 /// The steps by which reclaim may fall behind the writes before they must wait. They take about 10 ms.
 const OWED_STEPS_MAX: u64 = 8192;
 
@@ -68,6 +71,8 @@ pub struct ReclaimInput<'a> {
     pub is_idle: bool,
     /// Whether the database has reached half of its quota, or a NOSPACE alarm is active.
     pub is_half_full: bool,
+    /// Whether the database has reached seven eighths of its quota. Hash parts must not take the rest.
+    pub is_nearly_full: bool,
     pub reserve: &'a DiskReserve,
 }
 
@@ -97,8 +102,11 @@ pub struct ReclaimTask {
     is_pressed: bool,
     /// The steps by which reclaim has fallen behind the writes while it was pressed.
     owed_steps: u64,
-    /// The last sequence number of the history that `owed_steps` includes.
-    counted_seq: u64,
+    /// The steps that all writes have caused, and those that reclaim has taken to free space, when `owed_steps`
+    /// was last updated.
+    counted: (u64, u64),
+    /// The steps of all slices.
+    spent_steps: u64,
 }
 
 impl ReclaimTask {
@@ -140,14 +148,15 @@ impl ReclaimTask {
         self.unfinished && self.owed_steps > OWED_STEPS_MAX
     }
 
-    /// Adds the work that the records written since the last call will cause to what reclaim owes.
-    fn count_writes(&mut self, store: &WritableStore) {
-        let last_seq = store.history().records().last_seq().0;
-        let written = last_seq.saturating_sub(std::mem::replace(&mut self.counted_seq, last_seq));
-        self.owed_steps = match self.unfinished && self.is_pressed {
-            true => (self.owed_steps + written * STEPS_PER_WRITE).min(2 * OWED_STEPS_MAX),
-            false => 0,
-        };
+    /// Updates what reclaim owes with the writes and with its own work since the last call.
+    fn count_work(&mut self, store: &WritableStore) {
+        let (records, stats) = (store.history().records().last_seq().0, store.reclaim_state().stats());
+        let caused = records * STEPS_PER_WRITE + store.put_bytes() / BYTES_PER_STEP;
+        let done = self.spent_steps.saturating_sub(stats.part_steps) + stats.rewritten_bytes / BYTES_PER_STEP;
+        let before = std::mem::replace(&mut self.counted, (caused, done));
+        let owed =
+            (self.owed_steps + caused.saturating_sub(before.0)).saturating_sub(done.saturating_sub(before.1));
+        self.owed_steps = if self.unfinished && self.is_pressed { owed.min(2 * OWED_STEPS_MAX) } else { 0 };
     }
 
     /// Returns whether there is work to do that lacks only a grant from the scheduler.
@@ -181,7 +190,7 @@ impl ReclaimTask {
         if self.unfinished {
             self.refill(now, store);
         }
-        self.count_writes(store);
+        self.count_work(store);
         if input.stopping {
             self.unfinished = false;
             return Ok(false);
@@ -238,7 +247,7 @@ impl ReclaimTask {
             granted.bytes
         );
         self.bytes.spend((granted.bytes - remaining.bytes) as u64);
-        self.owed_steps = self.owed_steps.saturating_sub((granted.steps - remaining.steps).into());
+        self.spent_steps += u64::from(granted.steps - remaining.steps);
         scheduler.charge(Task::Reclaim, (granted.steps - remaining.steps).max(1));
         match outcome {
             Ok(has_more) => self.unfinished = has_more,
@@ -256,6 +265,7 @@ impl ReclaimTask {
     fn update_mode(&mut self, input: &ReclaimInput<'_>, store: &mut WritableStore) {
         self.is_awaited &=
             self.urgent_compaction.is_some_and(|urgent| !store.reclaim_state().is_done(urgent));
+        store.pause_hash_parts(input.is_nearly_full);
         store.set_reclaim_mode(if input.reserve.is_space_scarce() {
             ReclaimMode::LowSpace
         } else if self.is_awaited || input.is_idle || input.is_half_full {
@@ -335,10 +345,25 @@ mod tests {
         }
         for (unfinished, is_pressed) in [(true, true), (true, false), (false, true)] {
             let mut task = ReclaimTask { unfinished, is_pressed, ..ReclaimTask::new(1000) };
-            task.count_writes(&store);
+            task.count_work(&store);
             task.refill(Clock::new().at(0), &store);
             let is_outrun = unfinished && is_pressed;
             assert_eq!((task.is_outrun(), task.speedup == SPEEDUP_MAX), (is_outrun, is_outrun));
+        }
+    }
+
+    #[test]
+    fn few_large_writes_outrun_reclaim_until_it_has_done_as_much_work() {
+        let (mut store, value) = (empty_store(), vec![0; 1 << 20]);
+        for _ in 0..=OWED_STEPS_MAX * BYTES_PER_STEP / value.len() as u64 {
+            store.put(&crate::request::Put { key: b"k", value: &value, ..Default::default() }).unwrap();
+            store.end_transaction();
+        }
+        let mut task = ReclaimTask { unfinished: true, is_pressed: true, ..ReclaimTask::new(1000) };
+        for (spent_steps, is_outrun) in [(0, true), (10, true), (1000, false)] {
+            task.spent_steps = spent_steps;
+            task.count_work(&store);
+            assert_eq!(task.is_outrun(), is_outrun, "after {spent_steps} steps");
         }
     }
 

@@ -16,12 +16,21 @@ const DELAY_MAX: Duration = Duration::from_millis(20);
 pub struct WriteThrottle {
     /// The time at which the batch that is being delayed is proposed in any case.
     delayed_until: Option<Instant>,
+    /// Whether the next batch must not be delayed.
+    is_exempt: bool,
 }
 
 impl WriteThrottle {
+    /// Lets the next batch go ahead, because it holds a proposal of the member itself. Otherwise expired leases
+    /// would outlive their TTL.
+    pub fn exempt_batch(&mut self) {
+        self.is_exempt = true;
+    }
+
     /// Returns whether proposals may go ahead now. `should_wait` says that there are some, and that the
     /// background work is behind.
     pub fn admits(&mut self, now: Instant, should_wait: bool) -> bool {
+        let should_wait = !std::mem::take(&mut self.is_exempt) && should_wait;
         let until = should_wait.then(|| self.delayed_until.unwrap_or(now + DELAY_MAX));
         self.delayed_until = until.filter(|until| now < *until);
         self.delayed_until.is_none()
@@ -45,5 +54,7 @@ mod tests {
         let admitted = inputs.map(|(millis, should_wait)| throttle.admits(clock.at(millis), should_wait));
         assert_eq!(admitted, [false, false, true, false, true, false]);
         assert_eq!(throttle.next_wakeup(), Wakeup::At(clock.at(43)));
+        throttle.exempt_batch();
+        assert_eq!([24, 25].map(|millis| throttle.admits(clock.at(millis), true)), [true, false]);
     }
 }
