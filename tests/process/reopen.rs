@@ -5,7 +5,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 
@@ -31,10 +30,10 @@ const REOPENED: &str = "reopened the store";
 /// Keeps the Raft log short, so that a follower that was paused needs a snapshot.
 const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=20", "--snapshot-catchup-entries=5"];
 
-/// A silence after which the leader no longer keeps its log for a follower. It exceeds the election timeout.
-const SILENCE: Duration = Duration::from_millis(1_500);
+/// Logged by the leader when it gives up its connection to a silent follower.
+const DISCONNECTED: &str = "lost TCP streaming connection";
 
-/// The size of the values that fill the socket buffers and the leader's window for the paused follower.
+/// The size of the values that make the leader's WAL move on to new segments.
 const FILLER_BYTES: usize = 64 << 10;
 
 #[test]
@@ -89,7 +88,7 @@ fn check_watchers_and_lock_waiters(threads: usize) -> Result<()> {
     let waiter = client.start(LOCK, &contenders[1])?;
     wait_for_lock_keys(&mut client, 2)?;
     wait_for_watchers(address, 2)?;
-    pause_until_unresponsive(&cluster, follower, &mut writer)?;
+    pause_until_disconnected(&mut cluster, follower, &mut writer)?;
     let revisions = write_past_the_log(&mut writer)?;
     expect_ok(writer.delete(&del(held.key.to_vec())))?;
     resume_until_logged(&mut cluster, follower, REOPENED, 1)?;
@@ -102,7 +101,7 @@ fn check_watchers_and_lock_waiters(threads: usize) -> Result<()> {
     let waiter = client.start(LOCK, &contenders[2])?;
     wait_for_lock_keys(&mut client, 2)?;
     wait_for_watchers(address, 2)?;
-    pause_until_unresponsive(&cluster, follower, &mut writer)?;
+    pause_until_disconnected(&mut cluster, follower, &mut writer)?;
     write_past_the_log(&mut writer)?;
     let compacted = put_watched(&mut writer)?;
     expect_ok(writer.compact(compacted, false))?;
@@ -146,7 +145,7 @@ fn check_tokens(threads: usize) -> Result<()> {
         Ok(())
     };
 
-    pause_until_unresponsive(&cluster, follower, &mut root)?;
+    pause_until_disconnected(&mut cluster, follower, &mut root)?;
     write_past_the_log(&mut root)?;
     resume_until_logged(&mut cluster, follower, REOPENED, 1)?;
     put_watched(&mut ann)?;
@@ -154,7 +153,7 @@ fn check_tokens(threads: usize) -> Result<()> {
     expect_denied(&mut anonymous, "user name is empty")?;
 
     let installed = count_lines(process(&mut cluster, follower), REOPENED);
-    pause_until_unresponsive(&cluster, follower, &mut root)?;
+    pause_until_disconnected(&mut cluster, follower, &mut root)?;
     write_past_the_log(&mut root)?;
     call_auth(&mut root, "UserDelete", &pb::AuthUserDeleteRequest { name: "ann".into() })?;
     add_admin(&mut root, "bob")?;
@@ -181,7 +180,7 @@ fn follower_restarts_if_its_address_space_is_limited() -> Result<()> {
     cluster.wait_ready(follower)?;
     std::fs::remove_file(config_file)?;
     let mut writer = Client::open(cluster.clients()[leader])?;
-    pause_until_unresponsive(&cluster, follower, &mut writer)?;
+    pause_until_disconnected(&mut cluster, follower, &mut writer)?;
     write_past_the_log(&mut writer)?;
     resume_until_logged(&mut cluster, follower, "installed a Raft snapshot", 1)
 }
@@ -206,21 +205,26 @@ fn put_watched(client: &mut Client) -> io::Result<i64> {
     Ok(expect_ok(client.put(b"watched", b"value"))?.header.map_or(0, |header| header.revision))
 }
 
-/// Pauses `follower` until the leader, to which `writer` is connected, keeps no log for it.
-fn pause_until_unresponsive(cluster: &Cluster, follower: usize, writer: &mut Client) -> io::Result<()> {
+/// Pauses `follower` until the leader, to which `writer` is connected, keeps no log for it and has closed their
+/// connection. Entries that waited in the socket could otherwise make the snapshot unnecessary.
+fn pause_until_disconnected(cluster: &mut Cluster, follower: usize, writer: &mut Client) -> Result<()> {
     // The leader waits much longer for a follower that was still catching up. A write without the third
     // member shows that this one has acknowledged everything.
-    let third = (follower + 1) % 3;
+    let (third, leader) = ((follower + 1) % 3, (follower + 2) % 3);
     cluster.pause(third, true)?;
     expect_ok(writer.put(b"filler", b""))?;
     cluster.pause(third, false)?;
+    let peer = cluster.members()[follower].addrs.peer.to_string();
+    let disconnections = |cluster: &mut Cluster| {
+        let lines = process(cluster, leader).lines();
+        lines.iter().filter(|line| line.contains(DISCONNECTED) && line.contains(&peer)).count()
+    };
+    let before = disconnections(cluster);
     cluster.pause(follower, true)?;
-    std::thread::sleep(SILENCE);
-    Ok(())
+    assert_eventually("the leader has kept the connection", || Ok(disconnections(cluster) > before))
 }
 
-/// Writes more than the leader sends to a follower that does not respond, and more than it retains. Returns
-/// the revisions at which the watched key was written.
+/// Writes more than the leader retains. Returns the revisions at which the watched key was written.
 fn write_past_the_log(writer: &mut Client) -> io::Result<Vec<i64>> {
     let filler = vec![b'x'; FILLER_BYTES];
     let write = |_| expect_ok(writer.put(b"filler", &filler)).and_then(|_| put_watched(writer));

@@ -255,14 +255,14 @@ impl Cluster {
         }
     }
 
-    /// Pauses a member with SIGSTOP, or resumes it with SIGCONT.
+    /// Pauses a member with SIGSTOP and waits until it has stopped, or resumes it with SIGCONT.
     ///
     /// # Errors
     ///
-    /// Fails if the signal cannot be sent.
+    /// Fails if the signal cannot be sent, or if the member does not stop.
     pub fn pause(&self, index: usize, paused: bool) -> io::Result<()> {
-        let signal = if paused { Signal::STOP } else { Signal::CONT };
-        self.members[index].process.as_ref().map_or(Ok(()), |process| process.signal(signal))
+        let Some(process) = &self.members[index].process else { return Ok(()) };
+        if paused { process.pause() } else { process.signal(Signal::CONT) }
     }
 
     /// Returns a member's status, or `None` if the request fails or takes more than a second.

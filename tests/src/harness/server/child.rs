@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{READY, SERVER_STOP_TIMEOUT, StartError};
+use crate::harness::wait::{HANG_TIMEOUT, wait_until};
 
 /// Time allowed for the output pipes to close after the process has exited. They stay open only if a
 /// descendant of the process has inherited them.
@@ -71,6 +72,22 @@ impl Process {
     /// Fails if the signal cannot be sent.
     pub fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
+    }
+
+    /// Sends SIGSTOP, and waits until it has taken effect or the process has exited. The other threads keep
+    /// running until the one that receives the signal gets a CPU.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the signal cannot be sent, or if the process still runs after [`HANG_TIMEOUT`].
+    pub fn pause(&self) -> io::Result<()> {
+        self.signal(Signal::STOP)?;
+        let is_running = || {
+            let status = std::fs::read_to_string(format!("/proc/{}/status", self.id())).unwrap_or_default();
+            ["R", "S", "D"].iter().any(|state| status.contains(&format!("\nState:\t{state}")))
+        };
+        let stopped = wait_until(HANG_TIMEOUT, || !is_running());
+        stopped.map(drop).ok_or_else(|| io::Error::new(io::ErrorKind::TimedOut, "the process did not stop"))
     }
 
     /// Waits until the process logs [`READY`].
