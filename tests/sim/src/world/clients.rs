@@ -71,6 +71,7 @@ impl World {
         }
         let retry = self.retries.remove(&client);
         let mut running = self.running_members();
+        running.retain(|node| !self.is_stranded(*node));
         if let Some((previous_node, _)) = &retry
             && running.len() > 1
         {

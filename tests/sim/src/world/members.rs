@@ -172,6 +172,19 @@ impl World {
         })
     }
 
+    /// Returns whether `node` has been removed and may never learn of it, because it knows of no current member.
+    /// It lets all calls time out, as etcd would.
+    pub(super) fn is_stranded(&self, node: usize) -> bool {
+        let members =
+            |node: usize| self.nodes[node].process.as_ref().map(|process| process.replica.members());
+        let (Some(known), Some(current)) = (members(node), self.leader().and_then(members)) else {
+            return false;
+        };
+        let mut ids = (0..self.nodes.len()).map(|peer| MemberId(id_of(peer)));
+        current.is_removed(MemberId(id_of(node)))
+            && ids.all(|id| known.get(id).and(current.get(id)).is_none())
+    }
+
     /// Returns the nodes that are running and consider themselves members of the cluster.
     pub fn running_members(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.is_member(*node)).collect()
