@@ -2,8 +2,8 @@
 //! to by index.
 //!
 //! A Go client adds an entry with every call, because its `grpc-timeout` changes each time, so insertion must
-//! not allocate. Names and values are appended to one buffer of twice the table size. When the end of the
-//! buffer is reached, the live entries are moved to its start.
+//! not allocate each time. Names and values are appended to one buffer, which grows to twice the table size.
+//! When that is full, the live entries are moved to its start.
 
 use super::field::FieldName;
 use super::{ENTRY_OVERHEAD_BYTES, TABLE_SIZE_BYTES_MAX};
@@ -17,9 +17,8 @@ pub struct DynamicTable {
     added: usize,
     /// The number of live entries. Their numbers are `added - count..added`.
     count: usize,
-    /// The names and values of the live entries. They are contiguous, oldest first, and end at `text_end`.
-    texts: Box<[u8]>,
-    text_end: usize,
+    /// The names and values of the live entries. They are contiguous, oldest first, and end the buffer.
+    texts: Vec<u8>,
     /// The size of the live entries as defined in RFC 7541 §4.1. Invariant: `size_bytes <= size_bytes_max <=
     /// TABLE_SIZE_BYTES_MAX`.
     size_bytes: usize,
@@ -52,8 +51,7 @@ impl DynamicTable {
             entries: Box::new([vacant; ENTRY_COUNT_MAX]),
             added: 0,
             count: 0,
-            texts: vec![0; TEXT_BYTES_MAX].into_boxed_slice(),
-            text_end: 0,
+            texts: Vec::new(),
             size_bytes: 0,
             size_bytes_max: TABLE_SIZE_BYTES_MAX,
         }
@@ -79,14 +77,13 @@ impl DynamicTable {
             return;
         }
         let text_len = text.len() + value.len();
-        if self.text_end + text_len > self.texts.len() {
+        if self.texts.len() + text_len > TEXT_BYTES_MAX {
             self.move_texts_to_front();
         }
-        let start = self.text_end;
-        let value_start = start + text.len();
-        self.texts[start..value_start].copy_from_slice(text);
-        self.texts[value_start..start + text_len].copy_from_slice(value);
-        self.text_end += text_len;
+        let start = self.texts.len();
+        self.texts.reserve_exact((start + text_len).next_power_of_two() - start);
+        self.texts.extend_from_slice(text);
+        self.texts.extend_from_slice(value);
         self.entries[self.added % ENTRY_COUNT_MAX] =
             Entry { name, start: start as u16, name_len: text.len() as u16, value_len: value.len() as u16 };
         self.added += 1;
@@ -122,10 +119,9 @@ impl DynamicTable {
         let live = self.added - self.count..self.added;
         let live_start = match live.clone().next() {
             Some(oldest) => self.entries[oldest % ENTRY_COUNT_MAX].start as usize,
-            None => self.text_end,
+            None => self.texts.len(),
         };
-        self.texts.copy_within(live_start..self.text_end, 0);
-        self.text_end -= live_start;
+        self.texts.drain(..live_start);
         for at in live {
             self.entries[at % ENTRY_COUNT_MAX].start -= live_start as u16;
         }
@@ -141,8 +137,8 @@ impl Default for DynamicTable {
 /// Maximum number of entries, reached when all names and values are empty.
 const ENTRY_COUNT_MAX: usize = TABLE_SIZE_BYTES_MAX / ENTRY_OVERHEAD_BYTES;
 
-/// Size of the text buffer. Live entries occupy at most half of it, so a new entry always fits after they are
-/// moved to the start.
+/// Maximum size of the text buffer. Live entries occupy at most half of it, so a new entry always fits after
+/// they are moved to the start.
 const TEXT_BYTES_MAX: usize = 2 * TABLE_SIZE_BYTES_MAX;
 
 const _: () = assert!(TEXT_BYTES_MAX <= u16::MAX as usize, "text offsets must fit in 16 bits");
@@ -151,6 +147,15 @@ const _: () = assert!(TEXT_BYTES_MAX <= u16::MAX as usize, "text offsets must fi
 mod tests {
     use super::*;
     use std::collections::VecDeque;
+
+    #[test]
+    fn text_buffer_grows_with_its_content_up_to_the_maximum() {
+        let mut table = DynamicTable::new();
+        table.insert(FieldName::Other, b"name", &[b'x'; 96]);
+        assert_eq!(table.texts.capacity(), 128);
+        (0..1000).for_each(|_| table.insert(FieldName::Other, b"name", &[b'x'; 96]));
+        assert_eq!(table.texts.capacity(), TEXT_BYTES_MAX);
+    }
 
     #[test]
     fn oversized_entry_empties_the_table() {
