@@ -6,7 +6,8 @@
 
 /// Returns the length of `value` as a varint, from 1 to 10 bytes.
 pub fn varint_len(value: u64) -> usize {
-    (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
+    // For 1 to 64 bits, this equals a division by 7 that rounds up.
+    ((value | 1).ilog2() as usize * 9 + 73) / 64
 }
 
 /// Appends `value` to `out` as a varint.

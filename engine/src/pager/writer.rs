@@ -318,6 +318,7 @@ impl Writer {
     }
 
     /// Returns the current memory and file usage.
+    #[inline]
     pub fn usage(&self) -> PageUsage {
         PageUsage {
             live: self.slots.live().count(),

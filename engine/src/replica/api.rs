@@ -58,6 +58,7 @@ impl Replica {
     }
 
     /// Returns the member's IDs, term, leader and role.
+    #[inline]
     pub fn status(&self) -> MemberStatus {
         MemberStatus {
             cluster: self.config.cluster,

@@ -299,23 +299,22 @@ impl SegmentAllocator {
         if self.is_manifest_due() {
             return Some(self.write_manifest(may_recycle));
         }
+        let (preallocated, target) = (self.preallocated_bytes(), self.preallocation_target());
         if self.cycle_bytes.is_none() {
-            let surplus = self.preallocated_bytes().saturating_sub(self.preallocation_target());
+            let surplus = preallocated.saturating_sub(target);
             if let Some(spare) = self.spares.pop_front_if(|spare| spare.len <= surplus) {
                 return Some((FileOp::Discard, remove_spare(spare)));
             }
         }
         if let Some(free) = free {
             let evidence = if self.unused.is_empty() { Evidence::Checkpoint } else { Evidence::RaftLog };
-            if self.preallocated_bytes() >= self.recycle_limit(free)
-                || !free.is_reusable(self.min_segment_bytes)
-            {
+            if preallocated >= self.recycle_limit(free) || !free.is_reusable(self.min_segment_bytes) {
                 return Some((FileOp::Remove, deletion::remove(FileName::Wal(free.number), evidence)));
             }
             let spare = self.new_spare(free.len);
             return Some((FileOp::Recycle(spare), deletion::recycle(free.number, spare.number, evidence)));
         }
-        if self.preallocated_bytes() < self.preallocation_target() && !self.disk_full {
+        if preallocated < target && !self.disk_full {
             let spare = self.new_spare(self.len_to_create());
             let file = FileName::WalSpare(spare.number);
             return Some((FileOp::Create(spare), Op::Create { file, len: spare.len }));

@@ -1,6 +1,6 @@
 //! The open HTTP/2 connections of one thread, and their timers.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ type TimerKey = (Instant, u64);
 /// Maps the dispatcher's connection IDs to sockets, and keeps at most one timer for each connection.
 #[derive(Default)]
 pub(super) struct ConnTable {
-    entries: HashMap<ConnId, Entry>,
+    entries: foldhash::HashMap<ConnId, Entry>,
     /// The timer of a closed connection stays here until it is due, and is then ignored.
     timers: BTreeMap<TimerKey, ConnId>,
     next_timer: u64,

@@ -30,7 +30,9 @@ impl Records {
     pub fn batch<'a>(&'a self, seqs: &[Seq]) -> impl Iterator<Item = Result<Option<Record<'a>>, CacheMiss>> {
         // The chunks of the lookups in progress, by their position in `seqs` modulo the array's length.
         let mut slots: [Option<&'a FinishedChunk>; PIPELINE_LEN] = [None; PIPELINE_LEN];
-        (0..seqs.len() + RESULT_STEPS).filter_map(move |step| {
+        // A single lookup has nothing to overlap with, so it begins at its last step.
+        let first_step = if seqs.len() > 1 { 0 } else { RESULT_STEPS };
+        (first_step..seqs.len() + RESULT_STEPS).filter_map(move |step| {
             if let Some(&seq) = seqs.get(step) {
                 slots[step % PIPELINE_LEN] =
                     self.finished.find_by_seq(seq).inspect(|slot| prefetch_table(slot));

@@ -98,6 +98,7 @@ impl ReadStore for Replica {
         Replica::view(self)
     }
 
+    #[inline]
     fn status(&self) -> MemberStatus {
         Replica::status(self)
     }
