@@ -29,9 +29,8 @@ use objects::Objects;
 /// The time after which a step that copies the whole store is considered to hang.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The disk space that one member's directory and the snapshot may take, in percent of the values.
-const DIRECTORY_PERCENT: u64 = 130;
-const SNAPSHOT_PERCENT: u64 = 105;
+/// The disk space that one member's directory or one snapshot may take, in percent of the values.
+const COPY_PERCENT: u64 = 130;
 
 /// The size of the store and of its members.
 #[derive(Debug, clap::Args)]
@@ -61,8 +60,8 @@ pub struct Load {
 pub fn run(binary: &Binary, options: &Options, load: Load, report: &mut Report) -> Result<()> {
     let scratch = Scratch::new("large-store")?;
     let disk = rustix::fs::statvfs(scratch.path())?;
-    let needed_percent = u64::from(options.members) * DIRECTORY_PERCENT + SNAPSHOT_PERCENT;
-    let fitting_bytes = disk.f_bavail * disk.f_frsize / needed_percent * 100;
+    let copies = u64::from(options.members) + 1;
+    let fitting_bytes = disk.f_bavail * disk.f_frsize / (copies * COPY_PERCENT) * 100;
     let objects = Objects::of_size((options.store_mb * 1_000_000).min(fitting_bytes));
     println!(
         "  {}: {} objects with {:.1} GB of values, on {} member(s) with {} MiB of memory each",
