@@ -3,6 +3,7 @@
 //! ```text
 //! chain-000001/changes-0000000012-after-345                     segment 12, which begins with revision 346
 //! chain-000001/snapshot-20261226T164500.123Z-rev-340-auth-7-on.db
+//! chain-000002/removed-at-rev-9000                              all that is left of a chain after `remove`
 //! ```
 //!
 //! The name of a segment depends only on the segment before it. Two processes that continue the same chain
@@ -23,6 +24,14 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
 pub(crate) struct AuthState {
     pub revision: u64,
     pub is_enabled: bool,
+}
+
+/// The state of a cluster that a watch does not reveal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Unwatched {
+    /// The compaction revision, or 0 if there is none or it is unknown.
+    pub compacted: i64,
+    pub auth: AuthState,
 }
 
 /// The name of a segment.
@@ -93,6 +102,25 @@ fn number<T: TryFrom<u64>>(text: &str) -> Option<T> {
     T::try_from(number.checked_add(1)?).ok().and(T::try_from(number).ok())
 }
 
+/// Returns the path of the empty object that records the last revision of a chain that the operator has removed.
+pub(crate) fn removal_path(chain: u32, revision: i64) -> String {
+    format!("chain-{chain:06}/removed-at-rev-{revision}")
+}
+
+/// The state of a chain in its last readable segment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ChainEnd {
+    pub cluster_id: u64,
+    /// The number of the first chain of the timeline.
+    pub timeline: u32,
+    pub revision: i64,
+    /// The chain holds every write that was acknowledged before this time.
+    pub complete: Time,
+    pub auth: AuthState,
+    /// Whether this is the last segment that the listing has.
+    pub is_last: bool,
+}
+
 /// The objects of one chain, each kind from the oldest to the newest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chain {
@@ -101,9 +129,29 @@ pub(crate) struct Chain {
     pub segments: Vec<SegmentName>,
     /// The total size of the objects.
     pub size_bytes: u64,
+    /// The last revision, if the operator has removed the chain.
+    pub removed_revision: Option<i64>,
+    /// It is `None` if no segment is readable. A listing alone does not reveal it.
+    pub end: Option<ChainEnd>,
 }
 
 impl Chain {
+    /// Returns whether the chain has neither snapshots nor segments.
+    pub fn is_empty(&self) -> bool {
+        self.snapshots.is_empty() && self.segments.is_empty()
+    }
+
+    /// Returns the highest revision that the chain is known to have reached.
+    pub fn highest_revision(&self) -> i64 {
+        let known = [
+            self.end.map(|end| end.revision),
+            self.removed_revision,
+            self.snapshots.last().map(|snapshot| snapshot.revision),
+            self.segments.last().map(|segment| segment.after_revision),
+        ];
+        known.into_iter().flatten().max().unwrap_or(0)
+    }
+
     /// Returns the segments that are needed to continue from `revision`.
     pub fn segments_after(&self, revision: i64) -> &[SegmentName] {
         let first = self.segments.iter().rposition(|segment| segment.after_revision <= revision);
@@ -132,8 +180,11 @@ pub(crate) fn chains(listing: impl IntoIterator<Item = (String, u64)>) -> Vec<Ch
         let Some(number) = number(chain) else { continue };
         let segment = SegmentName::parse(number, file).filter(|name| name.path() == path);
         let snapshot = SnapshotName::parse(number, file, size_bytes).filter(|name| name.path() == path);
-        if segment.is_some() || snapshot.is_some() {
+        let removed = file.strip_prefix("removed-at-rev-").and_then(self::number);
+        let removed = removed.filter(|&revision| removal_path(number, revision) == path);
+        if segment.is_some() || snapshot.is_some() || removed.is_some() {
             let chain = chains.entry(number).or_insert_with(|| Chain { number, ..Chain::default() });
+            chain.removed_revision = chain.removed_revision.max(removed);
             chain.segments.extend(segment);
             chain.snapshots.extend(snapshot);
             chain.size_bytes = chain.size_bytes.saturating_add(size_bytes);
@@ -164,8 +215,13 @@ pub(crate) mod tests {
             number,
             snapshots: snapshots.iter().map(snapshot).collect(),
             segments: (0..).zip(segments).map(segment).collect(),
-            size_bytes: 0,
+            ..Chain::default()
         }
+    }
+
+    /// Returns `chain` as a part of `timeline` that ends at `revision`.
+    pub(crate) fn ending(chain: Chain, timeline: u32, revision: i64) -> Chain {
+        Chain { end: Some(ChainEnd { timeline, revision, is_last: true, ..ChainEnd::default() }), ..chain }
     }
 
     #[test]

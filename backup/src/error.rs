@@ -65,6 +65,27 @@ pub enum Error {
     /// The last changes could not be written in the given time after a signal.
     #[error("the last changes could not be written within {0:?}. The next run reads them from the cluster")]
     NotFlushed(Duration),
+    /// A second signal has ended the process before it had written everything.
+    #[error("a second signal has stopped the backup. The next run reads what is missing from the cluster")]
+    Aborted,
+    /// An endpoint without TLS leads to a port that expects it.
+    #[error(
+        "{0} expects TLS. Give the endpoint as https://{0}, with --cacert, and with --cert and --key if needed"
+    )]
+    NeedsTls(String),
+    /// A chain cannot be removed, because a process may be writing it.
+    #[error("chain {0} was written a moment ago. Stop the backup process before you remove it")]
+    ChainInUse(u32),
+    /// A chain is not removed, because no other has a snapshot.
+    #[error("chain {0} is the only backup in this target. If you no longer need it, delete the whole target")]
+    OnlyBackup(u32),
+    /// The target has several timelines. Each string describes a chain that can be chosen.
+    #[error(
+        "the cluster was restored, emptied or replaced while it was backed up, so the newest backup may not be \
+         the one that you need. Choose one of these:\n  {}",
+        .0.join("\n  ")
+    )]
+    AmbiguousTimeline(Vec<String>),
     /// The target has no snapshot.
     #[error("the target holds no snapshot. Check the URL, or wait until `kontiki backup run` has saved one")]
     NoSnapshot,
@@ -110,15 +131,36 @@ impl Error {
     pub(crate) fn is_mistake(&self) -> bool {
         match self {
             Error::Cluster(error) => !advice(error).is_empty(),
-            Error::Target { error, .. } => s3::is_mistake(&with_causes(error)),
+            Error::Target { error, .. } => self.is_denied() || s3::is_mistake(&with_causes(error)),
+            Error::TemporaryFile(error) => error.kind() == io::ErrorKind::NotFound || is_read_only(error),
+            Error::NeedsTls(_) => true,
             _ => false,
         }
+    }
+
+    /// Returns whether the target does not allow the operation.
+    pub(crate) fn is_denied(&self) -> bool {
+        let Error::Target { error, .. } = self else { return false };
+        let mut causes = std::iter::successors(std::error::Error::source(error), |&cause| cause.source());
+        with_causes(error).contains("AccessDenied")
+            || causes.any(|cause| cause.downcast_ref().is_some_and(is_read_only))
     }
 
     /// Returns whether an object that was listed no longer exists.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Error::Target { error, .. } if matches!(**error, object_store::Error::NotFound { .. }))
     }
+}
+
+fn is_read_only(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
+}
+
+/// Returns whether the client or the server has rejected the certificate of the other, or the lack of one. rustls
+/// and the texts that imitate Go name the cause only in their messages.
+pub(crate) fn is_about_a_certificate(error: &client::Error) -> bool {
+    let message = error.cause().to_string().to_lowercase();
+    message.contains("certificate") || message.contains("unknownca")
 }
 
 /// Returns what to do about an error that no retry will resolve, or nothing.
@@ -134,6 +176,11 @@ fn advice(error: &client::Error) -> &'static str {
             ". Give the certificate of this user with --cert, and leave out --user"
         }
         Some("etcdserver: user name not found") => ". Check the common name of --cert, or give --user",
+        _ if is_about_a_certificate(error) => ". Check --cacert, --cert and --key",
+        _ if error.to_string().contains("does not look like a TLS handshake") => {
+            ". Give the endpoint with http://, or enable TLS on the member"
+        }
+        _ if matches!(error.cause(), client::Error::InvalidAddress(_)) => ". Check --endpoints",
         _ => "",
     }
 }

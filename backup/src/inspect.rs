@@ -5,13 +5,14 @@ use futures_util::StreamExt;
 use serde::Serialize;
 
 use crate::ReportProgress;
-use crate::catalog::{SegmentName, SnapshotName};
+use crate::catalog::SnapshotName;
 use crate::error::Error;
 use crate::rebuild::{check_revision, snapshot_error};
 use crate::segment::Position;
 use crate::spool::snapshot_revision;
 use crate::target::Target;
 use crate::time::Time;
+use crate::timeline;
 
 /// The contents of one chain, which records one unbroken history of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -20,6 +21,10 @@ pub struct ChainSummary {
     pub chain: u32,
     /// The ID of the cluster in hexadecimal, or `None` if no segment could be read.
     pub cluster_id: Option<String>,
+    /// The number of the first chain of the timeline. Chains of one timeline record the same store, with gaps.
+    pub timeline: u32,
+    /// Whether this is the last backup of a timeline that another has followed. Retention keeps it.
+    pub is_abandoned: bool,
     /// The total size of the snapshots and segments.
     pub size_bytes: u64,
     /// The snapshots, from the oldest to the newest.
@@ -61,11 +66,13 @@ pub struct RestorableRange {
 ///
 /// Returns [`Error::Target`] if the target cannot be read.
 pub async fn list(target: &Target) -> Result<Vec<ChainSummary>, Error> {
-    let mut summaries = Vec::new();
-    for chain in target.chains().await? {
+    let (chains, mut summaries) = (target.chains().await?, Vec::new());
+    for chain in chains.iter().filter(|chain| !chain.is_empty()) {
         let mut runs = Vec::new();
         for run in chain.unbroken_runs() {
-            runs.extend(last_intact(target, run).await?.map(|end| (run[0].after_revision, end)));
+            runs.extend(
+                target.last_intact(run).await.unwrap_or(None).map(|end| (run[0].after_revision, end)),
+            );
         }
         let snapshot = |name: &SnapshotName| SnapshotSummary {
             path: name.path(),
@@ -76,24 +83,14 @@ pub async fn list(target: &Target) -> Result<Vec<ChainSummary>, Error> {
         summaries.push(ChainSummary {
             chain: chain.number,
             cluster_id: runs.last().map(|(_, end)| format!("{:x}", end.cluster_id)),
+            timeline: timeline::of(chain),
+            is_abandoned: timeline::abandoned(&chains).any(|other| other.number == chain.number),
             size_bytes: chain.size_bytes,
             snapshots: chain.snapshots.iter().map(snapshot).collect(),
             restorable: restorable_ranges(&chain.snapshots, &runs),
         });
     }
     Ok(summaries)
-}
-
-/// Returns the end of the last segment in `run` that can be read.
-async fn last_intact(target: &Target, run: &[SegmentName]) -> Result<Option<Position>, Error> {
-    for &name in run.iter().rev() {
-        match target.segment(name).await {
-            Ok(segment) => return Ok(Some(segment.end)),
-            Err(error) if error.is_not_found() || matches!(error, Error::Damaged { .. }) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(None)
 }
 
 /// Combines snapshots with unbroken runs of segments. Each run is given by the revision before it and by its end.

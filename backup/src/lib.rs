@@ -5,12 +5,12 @@
 //! the events of a watch on all keys. `docs/internals/formats/backup.md` describes the design.
 //!
 //! - [`run()`] follows a cluster and writes the backup.
-//! - [`list`] and [`verify`] inspect a backup.
+//! - [`list`] and [`verify`] inspect a backup, and [`remove()`] deletes one of its chains.
 //! - [`rebuild`] combines a snapshot and the segments after it into a new snapshot file, which the usual
 //!   restore then turns into a data directory.
 //!
-//! The modules `catalog`, `segment`, `recorder`, `retention` and `select` make the decisions and do no I/O.
-//! The asynchronous functions need a Tokio runtime, and may block it while they work on temporary files.
+//! The modules `catalog`, `segment`, `recorder`, `timeline`, `retention` and `select` make the decisions and do
+//! no I/O. The asynchronous functions need a Tokio runtime, and may block it while they work on temporary files.
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
@@ -20,20 +20,24 @@ mod inspect;
 mod merge;
 mod rebuild;
 mod recorder;
+mod remove;
 mod retention;
 mod run;
 mod s3;
 mod segment;
 mod select;
 mod spool;
+mod stall;
 mod target;
 #[cfg(test)]
 mod tests;
 mod time;
+mod timeline;
 
 pub use error::Error;
 pub use inspect::{ChainSummary, RestorableRange, SnapshotSummary, Verification, list, verify};
 pub use rebuild::{Rebuilt, rebuild};
+pub use remove::remove;
 pub use run::{Level, ReadTls, RunOptions, run};
 pub use select::RestorePoint;
 pub use target::Target;

@@ -15,6 +15,8 @@ use engine::snapshot::bbolt::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
 use engine::snapshot::bbolt::read::{self, Database};
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 use engine::types::Revision;
+use engine::wire;
+use net::pb::etcdserverpb::{AlarmMember, AlarmType};
 use net::pb::mvccpb::KeyValue;
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -27,6 +29,9 @@ pub(crate) const UNKNOWN_LEASE_TTL_SECONDS: i64 = 60;
 /// The amount of output that is collected for one write.
 const WRITE_BYTES: usize = 1 << 20;
 
+/// The buckets that hold users and roles.
+const AUTH_BUCKETS: [&str; 3] = ["auth", "authRoles", "authUsers"];
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MergeError {
     #[error(transparent)]
@@ -35,20 +40,44 @@ pub(crate) enum MergeError {
     Write(#[from] io::Error),
 }
 
+/// A summary of the rows that a [`Merger`] has written.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Contents {
+    /// The revision of the last row, from which `--bump-revision` counts.
+    pub last_row_revision: i64,
+    /// Whether kube-apiserver has written some of the keys.
+    pub is_kubernetes: bool,
+    /// Whether the snapshot had a CORRUPT alarm.
+    pub had_corrupt_alarm: bool,
+    /// The number of leases whose TTL is unknown.
+    pub unknown_leases: usize,
+}
+
+impl Contents {
+    fn add_row(&mut self, revision: i64, key: &[u8]) {
+        self.last_row_revision = revision;
+        // kube-apiserver writes the second key whatever its prefix is.
+        self.is_kubernetes |= key.starts_with(b"/registry/") || key == b"compact_rev_key";
+    }
+}
+
 /// A snapshot file that is being written.
 pub(crate) struct Merger<'a> {
     file: &'a File,
     pages: PageOutput,
     keys: TreeWriter,
-    /// The root pages of the finished buckets.
-    roots: BTreeMap<String, u64>,
-    leases: BucketRows,
+    /// The other buckets, which are small.
+    buckets: BTreeMap<String, BucketRows>,
+    contents: Contents,
     /// The lease and its TTL, if known, of each existing key that an added revision has attached to a lease.
     attached: BTreeMap<Vec<u8>, (i64, Option<i64>)>,
 }
 
 impl<'a> Merger<'a> {
     /// Replaces the contents of `file` with the rows of `base`. `progress` receives the number of bytes copied.
+    ///
+    /// Alarms are left out. They name members of the old cluster, and may have been cleared since. A restored member
+    /// raises its own if it has a reason.
     pub fn new(
         mut file: &'a File,
         base: &Database<'_>,
@@ -58,24 +87,41 @@ impl<'a> Merger<'a> {
         file.rewind()?;
         // The meta pages are filled in at the end.
         let mut pages = PageOutput::new(vec![0; FIRST_PAGE as usize * PAGE_SIZE]);
-        let mut copy = |bucket: &[u8], pages: &mut PageOutput| {
-            let mut tree = TreeWriter::new();
-            base.for_each_row(bucket, |key, value| {
-                tree.push(pages, key, value);
-                if pages.out.len() >= WRITE_BYTES {
-                    progress(pages.next * PAGE_SIZE as u64);
-                }
-                Ok::<_, MergeError>(write_pages(file, pages, WRITE_BYTES)?)
-            })?;
-            Ok::<_, MergeError>(tree)
-        };
-        let mut roots = BTreeMap::new();
-        for bucket in base.bucket_names().filter(|name| !matches!(*name, b"key" | b"lease")) {
-            let root = copy(bucket, &mut pages)?.finish(&mut pages);
-            roots.insert(String::from_utf8_lossy(bucket).into_owned(), root);
+        let (mut keys, mut contents, mut buckets) = (TreeWriter::new(), Contents::default(), BTreeMap::new());
+        base.for_each_row("key", |row, value| {
+            let revision = RowKey::parse(row).map_or(0, |(main, ..)| main.0);
+            contents.add_row(revision, wire::KeyValue::parse(value).unwrap_or_default().key);
+            keys.push(&mut pages, row, value);
+            if pages.out.len() >= WRITE_BYTES {
+                progress(pages.next * PAGE_SIZE as u64);
+            }
+            Ok::<_, MergeError>(write_pages(file, &mut pages, WRITE_BYTES)?)
+        })?;
+        for name in base.bucket_names().filter(|name| *name != b"key").map(String::from_utf8_lossy) {
+            buckets.insert(name.to_string(), base.rows(&name)?);
         }
-        let keys = copy(b"key", &mut pages)?;
-        Ok(Merger { file, pages, keys, roots, leases: base.rows("lease")?, attached: BTreeMap::new() })
+        let alarms = buckets.get_mut("alarm").map(std::mem::take).unwrap_or_default();
+        let mut alarms = alarms.keys().filter_map(|row| AlarmMember::decode(&row[..]).ok());
+        contents.had_corrupt_alarm = alarms.any(|alarm| alarm.alarm() == AlarmType::Corrupt);
+        Ok(Merger { file, pages, keys, buckets, contents, attached: BTreeMap::new() })
+    }
+
+    /// Replaces the users and roles with those of `source`.
+    pub fn copy_auth(&mut self, source: &Database<'_>) -> Result<(), read::Error> {
+        let [state, roles, users] = AUTH_BUCKETS.map(|name| source.rows(name));
+        self.buckets.extend(AUTH_BUCKETS.map(String::from).into_iter().zip([state?, roles?, users?]));
+        Ok(())
+    }
+
+    /// Schedules a compaction at `revision`, unless the file has a later one. The restore of the file completes it.
+    pub fn compact(&mut self, revision: i64) {
+        let meta = self.buckets.entry("meta".into()).or_default();
+        let row = RowKey::new(Revision(revision), 0, false).to_vec();
+        let [finished, scheduled] = ["finishedCompactRev", "scheduledCompactRev"].map(str::as_bytes);
+        // Rows sort by their revision.
+        if meta.get(finished).max(meta.get(scheduled)) < Some(&row) {
+            meta.insert(scheduled.to_vec(), row);
+        }
     }
 
     /// Adds the next revision.
@@ -87,6 +133,7 @@ impl<'a> Merger<'a> {
             };
             self.keys.push(&mut self.pages, &RowKey::new(Revision(kv.mod_revision), sub, is_delete), &value);
             write_pages(self.file, &mut self.pages, WRITE_BYTES)?;
+            self.contents.add_row(kv.mod_revision, &kv.key);
             let previous = self.attached.remove(&kv.key[..]);
             if !is_delete && kv.lease != 0 {
                 let earlier_ttl = previous.filter(|(lease, _)| *lease == kv.lease).and_then(|(_, ttl)| ttl);
@@ -94,12 +141,16 @@ impl<'a> Merger<'a> {
                 self.attached.insert(kv.key.to_vec(), (kv.lease, ttl));
             }
         }
+        if change.is_compacted {
+            self.compact(change.revision());
+        }
         Ok(())
     }
 
-    /// Completes the file, and returns the number of leases whose TTL is unknown.
-    pub fn finish(self) -> io::Result<usize> {
-        let Merger { mut file, mut pages, keys, mut roots, mut leases, attached } = self;
+    /// Completes the file.
+    pub fn finish(self) -> io::Result<Contents> {
+        let Merger { mut file, mut pages, keys, mut buckets, contents, attached } = self;
+        let leases = buckets.entry("lease".into()).or_default();
         let row = |id: i64, ttl| {
             (id.to_be_bytes().to_vec(), lease_value(id.to_be_bytes(), &Lease { ttl, remaining: 0 }))
         };
@@ -108,10 +159,12 @@ impl<'a> Merger<'a> {
         let unknown: BTreeSet<i64> = ids.filter(|id| !leases.contains_key(&id.to_be_bytes()[..])).collect();
         leases.extend(unknown.iter().map(|&id| row(id, UNKNOWN_LEASE_TTL_SECONDS)));
 
-        roots.insert("key".into(), keys.finish(&mut pages));
-        let mut tree = TreeWriter::new();
-        leases.iter().for_each(|(key, value)| tree.push(&mut pages, key, value));
-        roots.insert("lease".into(), tree.finish(&mut pages));
+        let mut roots = BTreeMap::from([("key".to_owned(), keys.finish(&mut pages))]);
+        for (name, rows) in buckets {
+            let mut tree = TreeWriter::new();
+            rows.iter().for_each(|(key, value)| tree.push(&mut pages, key, value));
+            roots.insert(name, tree.finish(&mut pages));
+        }
         let mut tree = TreeWriter::new();
         roots.iter().for_each(|(name, &root)| tree.push_bucket(&mut pages, name, root));
         let root = tree.finish(&mut pages);
@@ -127,7 +180,7 @@ impl<'a> Merger<'a> {
             digest.update(&buffer[..len]);
         }
         file.write_all(&digest.finalize())?;
-        Ok(unknown.len())
+        Ok(Contents { unknown_leases: unknown.len(), ..contents })
     }
 }
 

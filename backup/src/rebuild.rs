@@ -7,14 +7,15 @@ use engine::snapshot::bbolt::read;
 use futures_util::StreamExt;
 
 use crate::ReportProgress;
-use crate::catalog::{Chain, SnapshotName};
+use crate::catalog::{AuthState, Chain, SnapshotName, Unwatched};
 use crate::error::Error;
-use crate::merge::{MergeError, Merger, UNKNOWN_LEASE_TTL_SECONDS};
+use crate::merge::{Contents, MergeError, Merger, UNKNOWN_LEASE_TTL_SECONDS};
 use crate::segment::Position;
 use crate::select::{RestorePoint, candidates};
 use crate::spool::snapshot_revision;
 use crate::target::Target;
 use crate::time::Time;
+use crate::timeline;
 
 /// A restore to a time warns if it may lack writes that were made more than this long before that time.
 const UNCERTAINTY_MAX: Duration = Duration::from_secs(5);
@@ -33,20 +34,33 @@ pub struct Rebuilt {
     /// A point with which another restore from this chain gets the same file. It is the revision, unless that would
     /// start from a later snapshot, which may have other users, leases or history.
     pub same_point: RestorePoint,
+    /// The revision of the last row of the file, from which `--bump-revision` counts.
+    pub last_row_revision: i64,
+    /// The highest revision that any chain of the target has reached. Clients may have seen it.
+    pub highest_revision: i64,
+    /// Whether kube-apiserver has written some of the keys.
+    pub is_kubernetes: bool,
     /// Complete sentences about ways in which the result may differ from what the operator expects.
     pub warnings: Vec<String>,
+}
+
+impl Rebuilt {
+    /// Returns the `--bump-revision` with which a restored cluster starts far above every revision in the target.
+    pub fn safe_bump(&self) -> i64 {
+        timeline::safe_revision(self.highest_revision) - self.last_row_revision
+    }
 }
 
 /// Replaces the contents of `file` with an etcd snapshot of the state at `point`. `file` must be open for reading
 /// and writing. If `chain` is given, only that chain is considered.
 ///
-/// The newest snapshot before `point` provides the users, roles, alarms and the compaction revision. If it is
-/// damaged, the next older one is used.
+/// The restore starts from the newest snapshot before `point`, or from the next older one if that is damaged. The
+/// result has the compaction revision, the users and the roles that the backup had last seen at `point`, and no alarms.
 ///
 /// # Errors
 ///
-/// Fails if the backup does not contain `point` or contains it in several histories, if a segment that is needed is
-/// damaged or missing, if all usable snapshots are damaged, or if the target, `file` or a temporary file fails.
+/// Fails if the backup does not contain `point` or if several timelines could be meant, if a segment that is needed
+/// is damaged or missing, if all usable snapshots are damaged, or if the target, `file` or a temporary file fails.
 pub async fn rebuild(
     target: &Target,
     point: RestorePoint,
@@ -55,16 +69,10 @@ pub async fn rebuild(
     progress: ReportProgress<'_>,
 ) -> Result<Rebuilt, Error> {
     let chains = target.chains().await?;
-    let mut ends = Vec::new();
-    if matches!(point, RestorePoint::Revision(_)) {
-        for chain in &chains {
-            ends.push(last_revision(target, chain).await?);
-        }
-    }
     let is_automatic = chain.is_none();
-    let (chain, snapshots) = candidates(&chains, point, chain, &ends)?;
+    let (chain, snapshots) = candidates(&chains, point, chain)?;
     let mut warnings = Vec::new();
-    let newest = chains.last().map_or(chain.number, |newest| newest.number);
+    let newest = chains.iter().rfind(|chain| !chain.is_empty()).map_or(chain.number, |newest| newest.number);
     if point == RestorePoint::Latest && is_automatic && newest != chain.number {
         warnings
             .push(format!("Chain {newest} is newer, but cannot be restored because it has no snapshot yet."));
@@ -74,9 +82,9 @@ pub async fn rebuild(
         let snapshot = snapshots.next().expect("a chain is chosen only if it has a snapshot");
         match copy_snapshot(target, snapshot, file, progress).await {
             Ok(merger) => break (merger, snapshot),
-            Err(error @ Error::Damaged { .. }) if snapshots.peek().is_some() => warnings.push(format!(
-                "{error}. An older snapshot is used instead, and its users and roles may be out of date."
-            )),
+            Err(error @ Error::Damaged { .. }) if snapshots.peek().is_some() => {
+                warnings.push(format!("{error}. An older snapshot is used instead."))
+            }
             Err(error) => return Err(error),
         }
     };
@@ -91,33 +99,104 @@ pub async fn rebuild(
         )),
         _ => {}
     }
-    let unknown_leases = merger.finish().map_err(Error::Output)?;
-    if unknown_leases > 0 {
+    let Reached { revision, time, was_late, .. } = reached;
+    let at_revision = last_unwatched(target, chain, revision, RestorePoint::Latest).await?;
+    let unwatched = match point {
+        RestorePoint::Time(_) => last_unwatched(target, chain, revision, point).await?,
+        _ => at_revision,
+    };
+    if unwatched.compacted > 0 {
+        merger.compact(unwatched.compacted.min(revision));
+    }
+    let auth = unwatched.auth.max(snapshot.auth);
+    let is_copied = auth == snapshot.auth || copy_auth(target, chain, auth, &mut merger, progress).await?;
+    // The backup has seen a change that was made while it was away only when it had caught up.
+    if !is_copied || (was_late && chain.end.is_some_and(|end| end.auth > auth)) {
         warnings.push(format!(
-            "The TTL of {unknown_leases} leases is unknown, because they ended before the backup could look them \
-             up. They are restored with a TTL of {UNKNOWN_LEASE_TTL_SECONDS} seconds."
+            "Users or roles may have changed since the snapshot of {}, and the backup does not have them for this \
+             point. A deleted user or a revoked permission may be back.",
+            snapshot.time
         ));
     }
-    let Reached { revision, time, .. } = reached;
+    let contents = merger.finish().map_err(Error::Output)?;
+    warnings.extend(describe(&contents));
     let is_too_late =
         |snapshot: &SnapshotName| snapshot.revision <= revision && !point.includes_snapshot(snapshot);
-    let same_point =
-        if chain.snapshots.iter().any(is_too_late) { point } else { RestorePoint::Revision(revision) };
-    let cluster_id = match chain.segments.last() {
-        Some(&last) => target.segment(last).await.ok().map(|segment| segment.end.cluster_id),
-        None => None,
-    };
-    Ok(Rebuilt { chain: chain.number, cluster_id, revision, time, same_point, warnings })
+    let differs = chain.snapshots.iter().any(is_too_late) || at_revision != unwatched;
+    Ok(Rebuilt {
+        chain: chain.number,
+        cluster_id: chain.end.map(|end| end.cluster_id),
+        revision,
+        time,
+        same_point: if differs { point } else { RestorePoint::Revision(revision) },
+        last_row_revision: contents.last_row_revision,
+        highest_revision: chains.iter().map(Chain::highest_revision).max().unwrap_or(revision),
+        is_kubernetes: contents.is_kubernetes,
+        warnings,
+    })
 }
 
-/// Returns the last revision of `chain`, or `None` if the segment that tells it is damaged.
-async fn last_revision(target: &Target, chain: &Chain) -> Result<Option<i64>, Error> {
-    let Some(&last) = chain.segments.last() else { return Ok(Some(0)) };
-    match target.segment(last).await {
-        Ok(segment) => Ok(Some(segment.end.revision)),
-        Err(Error::Damaged { .. }) => Ok(None),
-        Err(error) => Err(error),
+/// Returns the warnings about the contents of a file.
+fn describe(
+    &Contents { unknown_leases, had_corrupt_alarm, .. }: &Contents,
+) -> impl Iterator<Item = String> + use<> {
+    let leases = (unknown_leases > 0).then(|| {
+        format!(
+            "The TTL of {unknown_leases} leases is unknown, because they ended before the backup could look them \
+             up. They are restored with a TTL of {UNKNOWN_LEASE_TTL_SECONDS} seconds."
+        )
+    });
+    let alarm = "The cluster had a CORRUPT alarm when the snapshot was taken, so it may come from a member with \
+                 wrong data. The alarm is not restored.";
+    leases.into_iter().chain(had_corrupt_alarm.then(|| alarm.to_owned()))
+}
+
+/// Returns the unwatched state in the last readable segment that passes neither `revision` nor `point`.
+async fn last_unwatched(
+    target: &Target,
+    chain: &Chain,
+    revision: i64,
+    point: RestorePoint,
+) -> Result<Unwatched, Error> {
+    // The candidates are the segment that holds the revision, the one before it, and those that follow directly.
+    // There are many of the latter if the cluster was idle, so the search is binary.
+    let first = chain.segments.partition_point(|name| name.after_revision < revision).saturating_sub(2);
+    let candidates = &chain.segments[first..];
+    let mut rest = &candidates[..candidates.partition_point(|name| name.after_revision <= revision)];
+    let mut found = Unwatched::default();
+    while !rest.is_empty() {
+        let (before, after) = rest.split_at(rest.len().div_ceil(2));
+        rest = match target.last_intact(before).await? {
+            Some(end) if end.revision > revision || !point.includes(end.revision, Time(end.written_ms)) => {
+                &before[..before.partition_point(|name| name.sequence < end.sequence)]
+            }
+            end => {
+                found = end.map_or(found, |end| end.unwatched());
+                after
+            }
+        };
     }
+    Ok(found)
+}
+
+/// Takes the users and roles from a snapshot that has the state `auth`. Returns false if no intact one has it.
+async fn copy_auth(
+    target: &Target,
+    chain: &Chain,
+    auth: AuthState,
+    merger: &mut Merger<'_>,
+    progress: ReportProgress<'_>,
+) -> Result<bool, Error> {
+    for name in chain.snapshots.iter().filter(|snapshot| snapshot.auth == auth) {
+        let report = |done| progress("Downloading the users and roles", done, name.size_bytes);
+        let copied = target.download(name, report).await.and_then(|spool| {
+            spool.open(|source| merger.copy_auth(source)).map_err(|error| snapshot_error(target, name, error))
+        });
+        if !matches!(copied, Err(Error::Damaged { .. })) {
+            return copied.map(|()| true);
+        }
+    }
+    Ok(false)
 }
 
 async fn copy_snapshot<'a>(
@@ -162,6 +241,8 @@ struct Reached {
     time: Time,
     /// No later revision was acknowledged before this time.
     complete: Time,
+    /// Whether the backup was catching up when it received the revision.
+    was_late: bool,
 }
 
 /// Adds the revisions after `snapshot` up to `point`.
@@ -173,7 +254,8 @@ async fn replay(
     merger: &mut Merger<'_>,
     progress: ReportProgress<'_>,
 ) -> Result<Reached, Error> {
-    let mut reached = Reached { revision: snapshot.revision, time: snapshot.time, complete: snapshot.time };
+    let SnapshotName { revision, time, .. } = *snapshot;
+    let mut reached = Reached { revision, time, complete: time, was_late: false };
     let names = chain.segments_after(snapshot.revision);
     let mut segments = target.segments(names).enumerate();
     let mut previous: Option<Position> = None;
@@ -207,6 +289,7 @@ async fn replay(
             }
             merger.add(change).map_err(Error::Output)?;
             (reached.revision, reached.time) = (change.revision(), Time(change.received_ms));
+            reached.was_late = reached.time.since(Time(change.absent_ms)) > UNCERTAINTY_MAX;
         }
         reached.complete = Time(segment.end.complete_ms);
         if matches!(point, RestorePoint::Time(time) if reached.complete > time) {

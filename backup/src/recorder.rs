@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use prost::Message;
 
+use crate::catalog::Unwatched;
 use crate::segment::{Change, Position, Segment};
 use crate::time::Time;
 
@@ -23,6 +24,10 @@ pub(crate) struct Observation {
     pub revision: i64,
     pub applied_index: u64,
     pub committed_index: u64,
+    /// The identifier of the founding, or 0 if it is unknown.
+    pub founding_id: u64,
+    /// It was read before `revision`.
+    pub unwatched: Unwatched,
 }
 
 /// The reason why a chain cannot be continued.
@@ -46,6 +51,13 @@ pub(crate) enum Break {
     Skipped { recorded: i64, found: i64 },
 }
 
+impl Break {
+    /// Returns whether revisions are missing, but nothing shows that the cluster has another history.
+    pub fn is_gap(&self) -> bool {
+        matches!(self, Break::Compacted { .. } | Break::Overtaken { .. } | Break::Skipped { .. })
+    }
+}
+
 /// The end of a chain, including the revisions that are not in a segment yet.
 #[derive(Debug)]
 pub(crate) struct Recorder {
@@ -59,12 +71,24 @@ pub(crate) struct Recorder {
     complete: Time,
     /// The observations of revisions that the watch has not delivered yet.
     ahead: VecDeque<Observation>,
+    /// The changes of the unwatched state that are not in a segment yet, each with the revision that it precedes.
+    unwatched: VecDeque<(i64, Unwatched)>,
 }
 
 impl Recorder {
     /// Begins chain number `chain` at the observed revision. The first segment holds no changes.
-    pub fn begin(chain: u32, cluster: &Observation) -> Recorder {
+    ///
+    /// `before_gap` is the end of the previous chain, if that has ended with a gap. The new chain continues its
+    /// timeline if the cluster is known to have the same store.
+    pub fn begin(chain: u32, cluster: &Observation, before_gap: Option<&Position>) -> Recorder {
+        let is_same_store = |end: &&Position| {
+            cluster.founding_id != 0
+                && cluster.founding_id == end.founding_id
+                && check_not_replaced(end, end.revision, cluster).is_ok()
+        };
         let position = Position {
+            founding_id: cluster.founding_id,
+            first_chain: before_gap.filter(is_same_store).map_or(0, Position::timeline),
             chain,
             cluster_id: cluster.cluster_id,
             revision: cluster.revision,
@@ -84,6 +108,7 @@ impl Recorder {
             queued_bytes: 0,
             complete: Time(position.complete_ms),
             ahead: VecDeque::new(),
+            unwatched: VecDeque::new(),
             sealed: position,
         }
     }
@@ -112,6 +137,11 @@ impl Recorder {
         !self.ahead.is_empty()
     }
 
+    /// Returns whether a compaction or a change of users is not in a segment yet.
+    pub fn has_unwatched_change(&self) -> bool {
+        !self.unwatched.is_empty()
+    }
+
     /// Returns the approximate memory of the revisions that are not in a segment yet.
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
@@ -119,13 +149,7 @@ impl Recorder {
 
     /// Begins to check that a newly connected member has the history of this chain.
     pub fn compare(&mut self, cluster: &Observation) -> Result<Comparison, Break> {
-        let (recorded, found) = (self.sealed.cluster_id, cluster.cluster_id);
-        if recorded != found {
-            return Err(Break::OtherCluster { recorded, found });
-        }
-        if cluster.revision < self.revision() || cluster.committed_index < self.sealed.raft_index {
-            return Err(Break::OtherHistory);
-        }
+        check_not_replaced(&self.sealed, self.revision(), cluster)?;
         self.ahead.clear();
         let queued = self.queue.iter().rev().map(Change::fingerprint);
         let newest_first = queued.chain(self.sealed.fingerprints.iter().rev().copied());
@@ -144,12 +168,15 @@ impl Recorder {
     }
 
     /// Notes the state of the member that was last accepted.
-    pub fn observe(&mut self, cluster: Observation) {
+    pub fn observe(&mut self, cluster: Observation) -> Result<(), Break> {
+        check_founding(&self.sealed, &cluster)?;
+        self.sealed.founding_id = self.sealed.founding_id.max(cluster.founding_id);
         self.sealed.raft_index = self.sealed.raft_index.max(cluster.applied_index);
         if self.ahead.len() < OBSERVATIONS_MAX {
             self.ahead.push_back(cluster);
         }
         self.advance_complete();
+        Ok(())
     }
 
     /// Records the next revision.
@@ -168,6 +195,13 @@ impl Recorder {
         let revision = self.revision();
         while let Some(reached) = self.ahead.pop_front_if(|cluster| cluster.revision <= revision) {
             self.complete = reached.time;
+            let known = self.unwatched.back().map_or(self.sealed.unwatched(), |(_, state)| *state);
+            let Unwatched { compacted, auth } = reached.unwatched;
+            let state = Unwatched { compacted: compacted.max(known.compacted), auth: auth.max(known.auth) };
+            if state != known {
+                self.unwatched.truncate(OBSERVATIONS_MAX - 1);
+                self.unwatched.push_back((reached.revision, state));
+            }
         }
     }
 
@@ -185,6 +219,9 @@ impl Recorder {
             changes.push(change);
         }
         end.fingerprints.drain(..end.fingerprints.len().saturating_sub(FINGERPRINTS_MAX));
+        while let Some((_, state)) = self.unwatched.pop_front_if(|(revision, _)| *revision <= end.revision) {
+            end.set_unwatched(state);
+        }
         end.sequence = self.next_sequence;
         end.written_ms = now.0;
         end.complete_ms = self.queue.front().map_or(self.complete.0, |next| next.absent_ms);
@@ -192,6 +229,22 @@ impl Recorder {
         self.queued_bytes -= bytes;
         Segment { end: end.clone(), previous_checksum, changes, is_last_of_run: false }
     }
+}
+
+/// Fails if the IDs or the numbers of `cluster` show that it does not continue a chain that has reached `revision`.
+fn check_not_replaced(end: &Position, revision: i64, cluster: &Observation) -> Result<(), Break> {
+    if end.cluster_id != cluster.cluster_id {
+        return Err(Break::OtherCluster { recorded: end.cluster_id, found: cluster.cluster_id });
+    }
+    if cluster.revision < revision || cluster.committed_index < end.raft_index {
+        return Err(Break::OtherHistory);
+    }
+    check_founding(end, cluster)
+}
+
+fn check_founding(end: &Position, cluster: &Observation) -> Result<(), Break> {
+    let are_known = end.founding_id != 0 && cluster.founding_id != 0;
+    if are_known && end.founding_id != cluster.founding_id { Err(Break::OtherHistory) } else { Ok(()) }
 }
 
 fn memory_bytes(change: &Change) -> usize {
@@ -261,7 +314,17 @@ pub(crate) mod tests {
     use crate::segment::tests::{change, put};
 
     pub(crate) fn cluster(revision: i64, time: i64) -> Observation {
-        Observation { time: Time(time), cluster_id: 1, revision, applied_index: 50, committed_index: 50 }
+        let (time, unwatched) = (Time(time), Unwatched::default());
+        let (applied_index, committed_index) = (50, 50);
+        Observation {
+            time,
+            cluster_id: 1,
+            revision,
+            applied_index,
+            committed_index,
+            founding_id: 7,
+            unwatched,
+        }
     }
 
     fn write(revision: i64) -> Change {
@@ -270,7 +333,7 @@ pub(crate) mod tests {
 
     /// Returns a recorder with the revisions 2 to 400, of which the last ten are not in a segment.
     fn recorder() -> Recorder {
-        let mut recorder = Recorder::begin(1, &cluster(1, 0));
+        let mut recorder = Recorder::begin(1, &cluster(1, 0), None);
         recorder.seal(Time(0), usize::MAX);
         (2..=390).for_each(|revision| recorder.push(write(revision)).unwrap());
         let mut recorder = Recorder::resume(recorder.seal(Time(3900), usize::MAX).end);
@@ -315,7 +378,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn other_id_or_lower_revision_or_lower_raft_index_breaks_the_chain() {
+    fn other_id_or_founding_or_lower_revision_or_lower_raft_index_breaks_the_chain() {
         let error = |cluster| recorder().compare(&cluster).unwrap_err();
         let same = cluster(500, 0);
         assert_eq!(
@@ -324,12 +387,42 @@ pub(crate) mod tests {
         );
         assert_eq!(error(Observation { revision: 399, ..same }), Break::OtherHistory);
         assert_eq!(error(Observation { committed_index: 49, ..same }), Break::OtherHistory);
+        assert_eq!(error(Observation { founding_id: 8, ..same }), Break::OtherHistory);
+        assert_eq!(recorder().observe(Observation { founding_id: 8, ..same }), Err(Break::OtherHistory));
         assert_eq!(recorder().push(write(402)), Err(Break::Skipped { recorded: 400, found: 402 }));
     }
 
     #[test]
+    fn chain_after_a_gap_continues_the_timeline_only_of_a_store_that_is_known_to_be_the_same() {
+        let (end, same) = (recorder().seal(Time(0), usize::MAX).end, cluster(500, 0));
+        let timeline = |end: &Position, cluster| Recorder::begin(2, &cluster, Some(end)).sealed.timeline();
+        assert_eq!(timeline(&end, same), 1);
+        for other in [
+            Observation { cluster_id: 2, ..same },
+            Observation { founding_id: 8, ..same },
+            Observation { founding_id: 0, ..same },
+            Observation { revision: 399, ..same },
+            Observation { committed_index: 49, ..same },
+        ] {
+            assert_eq!(timeline(&end, other), 2, "{other:?}");
+        }
+        assert_eq!(timeline(&Position { founding_id: 0, ..end }, Observation { founding_id: 0, ..same }), 2);
+    }
+
+    #[test]
+    fn segment_has_no_compaction_that_was_observed_after_its_last_revision() {
+        let mut recorder = recorder();
+        let unwatched = Unwatched { compacted: 300, ..Unwatched::default() };
+        recorder.observe(Observation { unwatched, ..cluster(392, 0) }).unwrap();
+        recorder.observe(cluster(393, 0)).unwrap();
+        assert!(recorder.has_unwatched_change());
+        assert_eq!([(); 3].map(|()| recorder.seal(Time(0), 1).end.compacted), [0, 300, 300]);
+        assert!(!recorder.has_unwatched_change());
+    }
+
+    #[test]
     fn new_chain_learns_the_history_before_its_first_revision() {
-        let mut recorder = Recorder::begin(1, &cluster(400, 0));
+        let mut recorder = Recorder::begin(1, &cluster(400, 0), None);
         assert_eq!(compare(&mut recorder, 0, |revision| Some(write(revision))), Ok(true));
         let other = |revision| Some(change(vec![put(revision, "other", 0)], 0));
         assert_eq!(compare(&mut recorder, 0, other), Err(Break::OtherHistory));
@@ -337,9 +430,9 @@ pub(crate) mod tests {
 
     #[test]
     fn segment_is_complete_only_up_to_observations_whose_revisions_it_holds() {
-        let mut recorder = Recorder::begin(1, &cluster(1, 5));
-        recorder.observe(cluster(2, 15));
-        recorder.observe(cluster(3, 25));
+        let mut recorder = Recorder::begin(1, &cluster(1, 5), None);
+        recorder.observe(cluster(2, 15)).unwrap();
+        recorder.observe(cluster(3, 25)).unwrap();
         recorder.push(write(2)).unwrap();
         assert_eq!(recorder.complete(), Time(15));
         recorder.push(Change { received_ms: 7, ..write(3) }).unwrap();

@@ -2,17 +2,24 @@
 
 use crate::catalog::{Chain, SnapshotName};
 use crate::time::Time;
+use crate::timeline;
 
-/// The number of snapshots that are kept whatever their age, so that one damaged snapshot loses nothing.
+/// The number of snapshots of each timeline that are kept whatever their age, so that one damaged snapshot loses
+/// nothing.
 const SNAPSHOTS_MIN: usize = 2;
 
-/// Returns the paths of the objects that no restore to `window_start` or a later time needs.
+/// Returns the paths of the objects that no restore to `window_start` or a later time needs. The last
+/// backup of a timeline never expires.
 ///
 /// No snapshot from between `window_start` and `now` expires, even if a later one has an earlier time because the clock
 /// was wrong.
 ///
 /// Snapshots come first. If the paths are deleted in order, every remaining snapshot has its segments at all times.
 pub(crate) fn expired(chains: &[Chain], window_start: Time, now: Time) -> Vec<String> {
+    timeline::split(chains).flat_map(|chains| expired_in_timeline(chains, window_start, now)).collect()
+}
+
+fn expired_in_timeline(chains: &[Chain], window_start: Time, now: Time) -> Vec<String> {
     let snapshots: Vec<&SnapshotName> = chains.iter().flat_map(|chain| &chain.snapshots).collect();
     let is_outside = |snapshot: &&&SnapshotName| snapshot.time <= window_start || snapshot.time > now;
     let before_window = &snapshots[..snapshots.iter().take_while(is_outside).count()];
@@ -34,16 +41,17 @@ pub(crate) fn expired(chains: &[Chain], window_start: Time, now: Time) -> Vec<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::tests::chain;
+    use crate::catalog::tests::{chain, ending};
     use crate::select::{RestorePoint, candidates};
 
     fn example() -> Vec<Chain> {
-        vec![
+        let chains = [
             chain(1, &[(5, 100), (25, 200)], &[0, 5, 10, 20, 30]),
             chain(2, &[], &[0, 40]),
             chain(3, &[(12, 300), (12, 400), (31, 500), (45, 600)], &[0, 10, 20, 30, 40, 50]),
             chain(4, &[], &[0]),
-        ]
+        ];
+        chains.into_iter().map(|chain| ending(chain, 1, 99)).collect()
     }
 
     fn after_retention(window_start: i64) -> Vec<Chain> {
@@ -59,7 +67,7 @@ mod tests {
     #[test]
     fn every_time_in_the_window_is_restored_from_the_same_objects_as_before() {
         let needed = |chains: &[Chain], time| {
-            let (chain, snapshots) = candidates(chains, RestorePoint::Time(Time(time)), None, &[]).ok()?;
+            let (chain, snapshots) = candidates(chains, RestorePoint::Time(Time(time)), None).ok()?;
             Some((snapshots[0], chain.segments_after(snapshots[0].revision).to_vec()))
         };
         for start in (0..800).step_by(50) {
@@ -78,6 +86,16 @@ mod tests {
         assert_eq!(counts(250), [(1, 2), (0, 2), (4, 6), (0, 1)]);
         assert_eq!(counts(i64::MAX), [(0, 0), (0, 0), (2, 3), (0, 1)]);
         assert_eq!(expired(&[chain(1, &[], &[0, 5])], Time(i64::MAX), Time(i64::MAX)), [""; 0]);
+    }
+
+    #[test]
+    fn snapshots_of_another_timeline_never_displace_the_last_backup() {
+        let lost = ending(chain(1, &[(5, 100), (25, 200), (35, 300)], &[0, 10, 20, 30]), 1, 40);
+        let old = [lost.snapshots[0].path(), lost.segments[0].path(), lost.segments[1].path()];
+        let empty = chain(2, &[(1, 400), (1, 500)], &[0]);
+        for next in [ending(empty.clone(), 2, 1), empty] {
+            assert_eq!(expired(&[lost.clone(), next], Time(9000), Time(9999)), old);
+        }
     }
 
     #[test]

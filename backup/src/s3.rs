@@ -129,6 +129,7 @@ fn remedy(code: &str) -> Option<&'static str> {
         | "InvalidTokenId"
         | "ExpiredToken" => Some(CHECK_CREDENTIALS),
         "AccessDenied" => Some("Check AWS_ACCESS_KEY_ID, and what that key may do in the bucket"),
+        "NotImplemented" => Some("Use a storage that supports conditional writes and multipart uploads"),
         "AuthorizationHeaderMalformed" => Some("Check AWS_REGION"),
         _ => None,
     }

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::{Read, Write};
+use std::time::Duration;
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -20,7 +21,8 @@ use net::pb::mvccpb::{Event, KeyValue};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use crate::catalog::SegmentName;
+use crate::catalog::{AuthState, SegmentName, Unwatched};
+use crate::time::Time;
 
 const MAGIC: &[u8; 8] = b"KTKCHNGS";
 const VERSION: u32 = 1;
@@ -30,6 +32,9 @@ const DECODED_BYTES_MAX: u64 = 3 << 30;
 
 /// The highest revision that a segment may have. It is also the limit of a restore.
 const REVISION_MAX: i64 = i64::MAX / 2;
+
+/// A chain whose last segment is older than this has no writer. It allows for one late heartbeat.
+pub(crate) const WRITER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The contents of a segment.
 #[derive(Clone, PartialEq, Message)]
@@ -75,6 +80,38 @@ pub(crate) struct Position {
     /// The fingerprints of the most recent revisions, ending with that of `revision`.
     #[prost(fixed32, repeated, tag = "9")]
     pub fingerprints: Vec<u32>,
+    /// The identifier of the founding of the cluster, or 0 if it is unknown, as it is with etcd.
+    #[prost(fixed64, tag = "10")]
+    pub founding_id: u64,
+    /// The first chain of the timeline, or 0 if that is this chain.
+    #[prost(uint32, tag = "11")]
+    pub first_chain: u32,
+    /// A compaction revision that the cluster had before it passed `revision`, or 0.
+    #[prost(int64, tag = "12")]
+    pub compacted: i64,
+    /// An auth revision that the cluster had before it passed `revision`, or 0.
+    #[prost(uint64, tag = "13")]
+    pub auth_revision: u64,
+    /// Whether authentication was enabled at that time.
+    #[prost(bool, tag = "14")]
+    pub is_auth_enabled: bool,
+}
+
+impl Position {
+    /// Returns the number of the first chain of the timeline.
+    pub fn timeline(&self) -> u32 {
+        if self.first_chain == 0 { self.chain } else { self.first_chain }
+    }
+
+    pub fn unwatched(&self) -> Unwatched {
+        let auth = AuthState { revision: self.auth_revision, is_enabled: self.is_auth_enabled };
+        Unwatched { compacted: self.compacted, auth }
+    }
+
+    pub fn set_unwatched(&mut self, Unwatched { compacted, auth }: Unwatched) {
+        (self.compacted, self.auth_revision, self.is_auth_enabled) =
+            (compacted, auth.revision, auth.is_enabled);
+    }
 }
 
 /// One revision.
@@ -92,6 +129,10 @@ pub(crate) struct Change {
     /// The granted TTL in seconds of each lease that the events name, unless the lease was already gone.
     #[prost(btree_map = "int64, int64", tag = "4")]
     pub lease_ttls: BTreeMap<i64, i64>,
+    /// Whether the cluster may have compacted this revision before it sent the events. Only the last event of each
+    /// key is then certain to be among them.
+    #[prost(bool, tag = "5")]
+    pub is_compacted: bool,
 }
 
 impl Change {
@@ -145,6 +186,12 @@ impl Segment {
     /// Returns whether the changes of this segment directly continue the history that leads to `previous`.
     pub fn continues(&self, previous: &Position) -> bool {
         (self.after_revision(), self.previous_checksum) == (previous.revision, previous.history_checksum)
+    }
+
+    /// Returns whether a process may still be writing the chain that ends with this segment. A wrong answer cannot
+    /// mix two histories. It only delays a backup, or lets two processes alternate.
+    pub fn may_have_writer(&self, now: Time) -> bool {
+        !self.is_last_of_run && now.distance(Time(self.end.written_ms)) < WRITER_TIMEOUT
     }
 
     pub fn encode(&self) -> Bytes {
@@ -215,6 +262,7 @@ pub(crate) mod tests {
             raft_index: 7,
             history_checksum: 8,
             fingerprints: vec![9, 10],
+            ..Position::default()
         };
         let leased =
             Change { lease_ttls: [(4, 30)].into(), absent_ms: 400, ..change(vec![put(5, "a", 4)], 500) };

@@ -4,6 +4,7 @@ use crate::catalog::{Chain, SnapshotName};
 use crate::error::Error;
 use crate::segment::Change;
 use crate::time::Time;
+use crate::timeline;
 
 /// The state to which a restore returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +18,7 @@ pub enum RestorePoint {
 }
 
 impl RestorePoint {
-    fn includes(self, revision: i64, received: Time) -> bool {
+    pub(crate) fn includes(self, revision: i64, received: Time) -> bool {
         match self {
             RestorePoint::Latest => true,
             RestorePoint::Revision(last) => revision <= last,
@@ -36,14 +37,13 @@ impl RestorePoint {
 
 /// Returns the chain that contains `point`, and the snapshots of it from which a restore can start, best first.
 ///
-/// `only` restricts the choice to one chain. `ends` has the last revision of each chain, in the order of
-/// `chains`, and is used only to look for a revision. An end that is missing or `None` is unknown.
-pub(crate) fn candidates<'a>(
-    chains: &'a [Chain],
+/// `only` restricts the choice to one chain. Without it, a point that follows an abandoned timeline is ambiguous,
+/// because the newer timeline may be an accident. So is a revision that the abandoned one has had.
+pub(crate) fn candidates(
+    chains: &[Chain],
     point: RestorePoint,
     only: Option<u32>,
-    ends: &[Option<i64>],
-) -> Result<(&'a Chain, Vec<SnapshotName>), Error> {
+) -> Result<(&Chain, Vec<SnapshotName>), Error> {
     let is_allowed = |chain: &&Chain| only.is_none_or(|number| chain.number == number);
     if let Some(number) = only.filter(|_| !chains.iter().any(|chain| is_allowed(&chain))) {
         return Err(Error::NoSuchChain(number));
@@ -52,7 +52,7 @@ pub(crate) fn candidates<'a>(
         chains.iter().filter(is_allowed).flat_map(|chain| &chain.snapshots).map(|snapshot| snapshot.time);
     let earliest = times.min().ok_or(Error::NoSnapshot)?;
     let mut found = Vec::new();
-    for (index, chain) in chains.iter().enumerate().filter(|(_, chain)| is_allowed(chain)) {
+    for chain in chains.iter().filter(is_allowed) {
         let mut snapshots = chain.snapshots.clone();
         snapshots.retain(|snapshot| point.includes_snapshot(snapshot));
         if matches!(point, RestorePoint::Time(_)) {
@@ -61,39 +61,60 @@ pub(crate) fn candidates<'a>(
         }
         snapshots.reverse();
         let Some(best) = snapshots.first() else { continue };
-        let end = ends.get(index).copied().flatten().map(|end| end.max(best.revision));
+        let end = chain.end.filter(|end| end.is_last).map(|end| end.revision.max(best.revision));
         if !matches!((point, end), (RestorePoint::Revision(revision), Some(end)) if end < revision) {
             found.push((chain, snapshots));
         }
     }
-    match point {
-        RestorePoint::Latest => found.pop().ok_or(Error::NoSnapshot),
+    let (chain, snapshots) = match point {
+        RestorePoint::Latest => found.pop().ok_or(Error::NoSnapshot)?,
         RestorePoint::Time(requested) => {
             let closest = found.into_iter().max_by_key(|(_, snapshots)| snapshots[0].time);
-            closest.ok_or(Error::TimeNotCovered { requested, earliest })
+            closest.ok_or(Error::TimeNotCovered { requested, earliest })?
         }
-        RestorePoint::Revision(revision) if found.len() > 1 => Err(Error::AmbiguousRevision {
-            revision,
-            chains: found.iter().map(|(chain, _)| chain.number).collect(),
-        }),
-        RestorePoint::Revision(revision) => found.pop().ok_or(Error::RevisionNotCovered(revision)),
+        RestorePoint::Revision(revision) if found.len() > 1 => {
+            let chains = found.iter().map(|(chain, _)| chain.number).collect();
+            return Err(Error::AmbiguousRevision { revision, chains });
+        }
+        RestorePoint::Revision(revision) => found.pop().ok_or(Error::RevisionNotCovered(revision))?,
+    };
+    let mut earlier = timeline::last_backups(chains).take_while(|other| other.number < chain.number);
+    let may_be_meant = |other: &Chain| {
+        timeline::of(other) != timeline::of(chain)
+            && !matches!(point, RestorePoint::Revision(revision) if revision > other.highest_revision())
+    };
+    if only.is_none() && earlier.any(may_be_meant) {
+        let mut choices: Vec<&Chain> = timeline::last_backups(chains).chain([chain]).collect();
+        choices.sort_by_key(|chain| chain.number);
+        choices.dedup_by_key(|chain| chain.number);
+        return Err(Error::AmbiguousTimeline(choices.into_iter().map(describe).collect()));
     }
+    Ok((chain, snapshots))
+}
+
+/// Describes a chain that has a snapshot, so that the operator can choose one.
+fn describe(chain: &Chain) -> String {
+    let snapshot = chain.snapshots.last().expect("the chain has a snapshot");
+    let cluster = chain.end.map_or("unknown".to_owned(), |end| format!("{:x}", end.cluster_id));
+    let until = chain.end.map_or(snapshot.time, |end| end.complete.max(snapshot.time));
+    let (number, revision) = (chain.number, chain.highest_revision());
+    format!("--chain {number}: cluster {cluster}, up to revision {revision} at {until}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::tests::chain;
+    use crate::catalog::tests::{chain, ending};
 
     /// Chain 2 follows a gap. Chain 3 belongs to a cluster that was restored to revision 20. Chain 4 has just begun.
     fn choose(point: RestorePoint, only: Option<u32>) -> Result<(u32, Vec<i64>), Error> {
         let chains = [
-            chain(1, &[(5, 100), (25, 200)], &[]),
-            chain(2, &[(50, 300)], &[]),
-            chain(3, &[(20, 400), (20, 500)], &[]),
-            chain(4, &[], &[0]),
+            ending(chain(1, &[(5, 100), (25, 200)], &[]), 1, 30),
+            ending(chain(2, &[(50, 300)], &[]), 1, 60),
+            ending(chain(3, &[(20, 400), (20, 500)], &[]), 3, 28),
+            ending(chain(4, &[], &[0]), 3, 70),
         ];
-        let (chain, snapshots) = candidates(&chains, point, only, &[30, 60, 28, 70].map(Some))?;
+        let (chain, snapshots) = candidates(&chains, point, only)?;
         Ok((chain.number, snapshots.iter().map(|snapshot| snapshot.time.0).collect()))
     }
 
@@ -103,15 +124,37 @@ mod tests {
         assert!(matches!(at(99), Err(Error::TimeNotCovered { earliest: Time(100), .. })));
         assert_eq!(at(299).unwrap(), (1, vec![200, 100]));
         assert_eq!(at(300).unwrap(), (2, vec![300]));
-        assert_eq!(at(499).unwrap(), (3, vec![400]));
-        assert_eq!(choose(RestorePoint::Latest, None).unwrap(), (3, vec![500, 400]));
+        assert_eq!(choose(RestorePoint::Time(Time(499)), Some(3)).unwrap(), (3, vec![400]));
+        assert_eq!(choose(RestorePoint::Latest, Some(3)).unwrap(), (3, vec![500, 400]));
         assert_eq!(choose(RestorePoint::Latest, Some(2)).unwrap(), (2, vec![300]));
+    }
+
+    #[test]
+    fn point_after_an_abandoned_timeline_needs_a_chain() {
+        for point in [RestorePoint::Latest, RestorePoint::Time(Time(400))] {
+            let Err(Error::AmbiguousTimeline(choices)) = choose(point, None) else { panic!("{point:?}") };
+            assert_eq!(
+                choices,
+                [
+                    "--chain 2: cluster 0, up to revision 60 at 1970-01-01T00:00:00.300Z",
+                    "--chain 3: cluster 0, up to revision 28 at 1970-01-01T00:00:00.500Z",
+                ]
+            );
+        }
+    }
+
+    #[test]
+    fn revision_that_has_expired_in_an_abandoned_timeline_is_not_taken_from_a_later_one() {
+        let chains = [ending(chain(1, &[(40, 100)], &[]), 1, 47), ending(chain(2, &[(1, 200)], &[]), 2, 99)];
+        let at = |revision| candidates(&chains, RestorePoint::Revision(revision), None);
+        assert!(matches!(at(25), Err(Error::AmbiguousTimeline(_))));
+        assert_eq!(at(48).unwrap().0.number, 2);
     }
 
     #[test]
     fn later_snapshot_from_a_clock_that_was_behind_is_not_chosen_for_a_time() {
         let chains = [chain(1, &[(5, 100), (25, 200), (35, 1)], &[]), chain(2, &[(50, 2)], &[])];
-        let (_, snapshots) = candidates(&chains, RestorePoint::Time(Time(150)), None, &[]).unwrap();
+        let (_, snapshots) = candidates(&chains, RestorePoint::Time(Time(150)), None).unwrap();
         assert_eq!(snapshots[0].revision, 5);
     }
 

@@ -18,16 +18,21 @@ use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
-use crate::catalog::{self, Chain, SegmentName, SnapshotName};
+use crate::catalog::{self, Chain, ChainEnd, SegmentName, SnapshotName};
 use crate::error::{Error, with_causes};
-use crate::segment::Segment;
+use crate::segment::{Position, Segment};
 use crate::spool::{Spool, unblock};
+use crate::stall::StallConnector;
+use crate::time::Time;
 
 /// The size of each request with which a snapshot is transferred.
 const PART_BYTES: u64 = 8 << 20;
 
 /// The number of parts that S3 allows for one object. Larger snapshots use larger parts.
 const PARTS_MAX: u64 = 10_000;
+
+/// The number of attempts for one part, before the transfer of the whole snapshot fails.
+const PART_ATTEMPTS: usize = 3;
 
 /// The number of segments that are requested at the same time.
 const CONCURRENT_READS: usize = 8;
@@ -84,7 +89,8 @@ impl Target {
             RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(10), ..RetryConfig::default() };
         let builder =
             crate::s3::configure(bucket, prefix, std::env::vars_os()).map_err(|error| invalid(&error))?;
-        let s3 = builder.with_retry(retry).build().map_err(|error| invalid(&with_causes(&error)))?;
+        let builder = builder.with_retry(retry).with_http_connector(StallConnector);
+        let s3 = builder.build().map_err(|error| invalid(&with_causes(&error)))?;
         let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
         Ok(Target { url: name, store: Arc::new(s3.clone()), prefix, kind: Kind::S3(s3) })
     }
@@ -153,8 +159,43 @@ impl Target {
         Ok(listing)
     }
 
-    /// Returns all chains, from the oldest to the newest.
+    /// Returns all chains with their ends, from the oldest to the newest.
     pub(crate) async fn chains(&self) -> Result<Vec<Chain>, Error> {
+        let mut chains = self.listed_chains().await?;
+        for (age, chain) in chains.iter_mut().rev().enumerate() {
+            // An old chain may be archived or unreadable, which must not keep the others from being used.
+            let end = self.last_intact(&chain.segments).await;
+            chain.end = if age == 0 { end? } else { end.unwrap_or(None) }.map(|end| ChainEnd {
+                auth: end.unwatched().auth,
+                cluster_id: end.cluster_id,
+                timeline: end.timeline(),
+                revision: end.revision,
+                complete: Time(end.complete_ms),
+                is_last: chain.segments.last().is_some_and(|last| last.sequence == end.sequence),
+            });
+        }
+        Ok(chains)
+    }
+
+    /// Returns the end of the last of `segments` that can be read.
+    pub(crate) async fn last_intact(&self, segments: &[SegmentName]) -> Result<Option<Position>, Error> {
+        for &name in segments.iter().rev() {
+            match self.segment(name).await {
+                Ok(segment) => return Ok(Some(segment.end)),
+                Err(error) if error.is_not_found() || matches!(error, Error::Damaged { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the storage reports that there is no object at `path`.
+    pub(crate) async fn is_missing(&self, path: &str) -> bool {
+        let first_byte = self.store.get_range(&self.locate(path), 0..1).await;
+        matches!(first_byte, Err(object_store::Error::NotFound { .. }))
+    }
+
+    async fn listed_chains(&self) -> Result<Vec<Chain>, Error> {
         let mut listing = self.list_chains().await?;
         let chains = catalog::chains(listing.clone());
         if chains.iter().all(|chain| chain.unbroken_runs().count() <= 1) {
@@ -200,14 +241,37 @@ impl Target {
         }
     }
 
-    pub(crate) async fn delete(&self, paths: &[String]) -> Result<(), Error> {
-        for path in paths {
-            match self.store.delete(&self.locate(path)).await {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.failure("delete", path)(error)),
+    /// Deletes objects in order, and passes a description of each deletion to `log`. Segments that follow each
+    /// other share one description, because there are thousands.
+    pub(crate) async fn delete(&self, paths: &[String], log: &dyn Fn(&str)) -> Result<(), Error> {
+        let chain_of_segment =
+            |path: &String| path.split_once("/changes-").map(|(chain, _)| chain.to_owned());
+        let are_related = |a: &String, b: &String| {
+            chain_of_segment(a).is_some() && chain_of_segment(a) == chain_of_segment(b)
+        };
+        for group in paths.chunk_by(are_related) {
+            let (mut count, mut result) = (0, Ok(()));
+            while count < group.len() && result.is_ok() {
+                result = self.delete_one(&group[count]).await;
+                count += usize::from(result.is_ok());
             }
+            match &group[..count] {
+                [] => {}
+                [path] => log(&format!("deleted {}", self.url_of(path))),
+                [first, .., last] => {
+                    log(&format!("deleted {count} segments, from {} to {last}", self.url_of(first)))
+                }
+            }
+            result?;
         }
         Ok(())
+    }
+
+    async fn delete_one(&self, path: &str) -> Result<(), Error> {
+        match self.store.delete(&self.locate(path)).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.failure("delete", path)(error)),
+        }
     }
 
     /// Copies a snapshot to a temporary file, and reports the number of bytes copied after each part.
@@ -217,10 +281,11 @@ impl Target {
         mut progress: impl FnMut(u64),
     ) -> Result<Spool, Error> {
         let (path, spool) = (name.path(), Spool::new()?);
+        let (location, failure) = (self.locate(&path), self.failure("read", &path));
         for start in (0..name.size_bytes).step_by(PART_BYTES as usize) {
             let end = name.size_bytes.min(start + PART_BYTES);
-            let part = self.store.get_range(&self.locate(&path), start..end).await;
-            spool.append(part.map_err(self.failure("read", &path))?).await?;
+            let read = || async { self.store.get_range(&location, start..end).await.map_err(&failure) };
+            spool.append(with_attempts(read).await?).await?;
             progress(end);
         }
         Ok(spool)
@@ -242,37 +307,54 @@ impl Target {
             return upload.complete().await.map(drop).map_err(failure);
         };
         // S3 keeps the parts of an unfinished upload, and charges for them, until it is aborted by its ID.
-        self.abort_uploads().await?;
         let id = s3.create_multipart(&location).await.map_err(&failure)?;
         let marker = format!("{UPLOADS}/{path}");
-        if let Err(error) = self.store.put(&self.locate(&marker), id.clone().into()).await {
-            let _ = s3.abort_multipart(&location, &id).await;
-            return Err(failure(error));
+        let send = async {
+            self.store.put(&self.locate(&marker), id.clone().into()).await.map_err(&failure)?;
+            let mut ids = Vec::new();
+            for (index, part) in parts.enumerate() {
+                let part = part.await?;
+                let write = || async {
+                    s3.put_part(&location, &id, index, part.clone().into()).await.map_err(&failure)
+                };
+                ids.push(with_attempts(write).await?);
+            }
+            s3.complete_multipart(&location, &id, ids).await.map(drop).map_err(&failure)
+        };
+        let result = send.await;
+        if result.is_ok() || s3.abort_multipart(&location, &id).await.is_ok() {
+            // A marker that remains does no harm, and the credentials may not allow deletions.
+            let _ = self.delete_one(&marker).await;
         }
-        let mut ids = Vec::new();
-        for (index, part) in parts.enumerate() {
-            ids.push(s3.put_part(&location, &id, index, part.await?.into()).await.map_err(&failure)?);
-        }
-        s3.complete_multipart(&location, &id, ids).await.map_err(failure)?;
-        self.delete(&[marker]).await
+        result
     }
 
-    async fn abort_uploads(&self) -> Result<(), Error> {
-        let Kind::S3(s3) = &self.kind else { return Ok(()) };
-        for path in self.list(UPLOADS).await?.into_keys() {
+    /// Aborts the uploads that have a marker, and returns their paths.
+    async fn abort_uploads(&self, s3: &AmazonS3) -> Result<Vec<String>, Error> {
+        let mut aborted = Vec::new();
+        for path in self.list(UPLOADS).await?.into_keys().rev() {
             let marker = format!("{UPLOADS}/{path}");
             let id = String::from_utf8_lossy(&self.get(&marker).await?).into_owned();
             // The upload may have been completed or aborted already, and servers report that in different ways.
             let _ = s3.abort_multipart(&self.locate(&path), &id).await;
-            self.delete(&[marker]).await?;
+            match self.delete_one(&marker).await {
+                // Every upload has left its marker then, and earlier processes have seen the older ones.
+                Err(error) if error.is_denied() => break,
+                result => result.map(|()| aborted.push(marker))?,
+            }
         }
-        Ok(())
+        Ok(aborted)
     }
 
-    /// Removes the partial objects of a process that was killed. This process must not be writing meanwhile.
-    pub(crate) async fn remove_leftovers(&self) -> Result<(), Error> {
-        let Kind::Directory(root) = self.kind.clone() else { return self.abort_uploads().await };
-        let remove = move || -> io::Result<()> {
+    /// Removes the partial objects of a process that was killed, and returns their paths. This process must not be
+    /// writing meanwhile.
+    pub(crate) async fn remove_leftovers(&self) -> Result<Vec<String>, Error> {
+        let root = match &self.kind {
+            Kind::Directory(root) => root.clone(),
+            Kind::S3(s3) => return self.abort_uploads(s3).await,
+        };
+        let remove = move || -> io::Result<Vec<String>> {
+            let mut removed = Vec::new();
             for chain in fs::read_dir(&root)?.flatten().map(|entry| entry.file_name()) {
                 let Some(chain) = chain.to_str().filter(|name| name.starts_with("chain-")) else { continue };
                 for file in fs::read_dir(root.join(chain)).into_iter().flatten().flatten() {
@@ -283,10 +365,11 @@ impl Target {
                         .is_some_and(|(path, _)| !catalog::chains([(path.into(), 0)]).is_empty())
                     {
                         fs::remove_file(file.path())?;
+                        removed.push(path);
                     }
                 }
             }
-            Ok(())
+            Ok(removed)
         };
         let generic =
             |error: io::Error| object_store::Error::Generic { store: "directory", source: error.into() };
@@ -294,7 +377,82 @@ impl Target {
     }
 }
 
+/// Repeats the transfer of one part. `object_store` does not repeat a request that has taken long.
+async fn with_attempts<T, F: Future<Output = Result<T, Error>>>(
+    transfer: impl Fn() -> F,
+) -> Result<T, Error> {
+    for _ in 1..PART_ATTEMPTS {
+        match transfer().await {
+            Err(error) if !error.is_mistake() && !error.is_not_found() => {}
+            result => return result,
+        }
+    }
+    transfer().await
+}
+
 /// Returns the path in `url` if it names a directory.
 fn directory_of(url: &str) -> Option<&str> {
     url.strip_prefix("file://").or((!url.contains("://")).then_some(url))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use client::block_on;
+    use object_store::ClientOptions;
+    use object_store::client::{
+        HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
+    };
+
+    use super::*;
+    use crate::catalog::tests::chain;
+
+    /// A bucket that accepts every write and denies every deletion. It counts the completed uploads.
+    #[derive(Clone, Debug, Default)]
+    struct AppendOnlyBucket(Arc<Mutex<usize>>);
+
+    impl HttpConnector for AppendOnlyBucket {
+        fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+            Ok(HttpClient::new(self.clone()))
+        }
+    }
+
+    #[async_trait::async_trait]
+    impl HttpService for AppendOnlyBucket {
+        async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+            let query = request.uri().query().unwrap_or_default();
+            let (status, body) = match request.method().as_str() {
+                "PUT" => (200, ""),
+                "POST" if query.starts_with("uploads") => (200, "<Result><UploadId>1</UploadId></Result>"),
+                "POST" if query.starts_with("uploadId") => {
+                    *self.0.lock().unwrap() += 1;
+                    (200, "<Result><ETag>1</ETag></Result>")
+                }
+                _ => (403, "<Error><Code>AccessDenied</Code></Error>"),
+            };
+            let response = hyper::Response::builder().status(status).header("ETag", "1");
+            Ok(response.body(body.to_owned().into()).unwrap())
+        }
+    }
+
+    #[test]
+    fn snapshots_are_saved_without_the_permission_to_delete() {
+        let bucket = AppendOnlyBucket::default();
+        let builder = crate::s3::configure("bucket", "", []).unwrap().with_skip_signature(true);
+        let s3 = builder.with_http_connector(bucket.clone()).build().unwrap();
+        let (store, prefix) = (Arc::new(s3.clone()), Path::default());
+        let target = Target { url: "s3://bucket".into(), store, prefix, kind: Kind::S3(s3) };
+        let names = chain(1, &[(5, 100), (9, 200)], &[]).snapshots;
+        let deleted = block_on(async {
+            let spool = Spool::new()?;
+            spool.append(Bytes::from_static(b"x")).await?;
+            for &name in &names {
+                target.upload(&SnapshotName { size_bytes: 1, ..name }, &spool).await?;
+            }
+            target.delete(&[names[0].path()], &|deletion| panic!("{deletion}")).await
+        });
+        assert_eq!(*bucket.0.lock().unwrap(), 2);
+        assert!(deleted.is_err_and(|error| error.is_denied()));
+    }
 }

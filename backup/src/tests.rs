@@ -14,12 +14,12 @@ use engine::snapshot::bbolt::restore::RestorePlan;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 use tempfile::TempDir;
 
-use crate::catalog::{AuthState, Chain, SnapshotName};
+use crate::catalog::{AuthState, Chain, SnapshotName, Unwatched};
 use crate::merge::{Merger, UNKNOWN_LEASE_TTL_SECONDS};
-use crate::recorder::Recorder;
 use crate::recorder::tests::cluster;
-use crate::segment::Change;
+use crate::recorder::{Observation, Recorder};
 use crate::segment::tests::{change, delete, put};
+use crate::segment::{Change, Segment};
 use crate::spool::Spool;
 use crate::{Error, Rebuilt, RestorePoint, Target, Time, list, rebuild, verify};
 
@@ -76,7 +76,7 @@ impl Backup {
     fn new() -> Backup {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap()).unwrap();
-        let mut recorder = Recorder::begin(1, &cluster(1, 1000));
+        let mut recorder = Recorder::begin(1, &cluster(1, 1000), None);
         let chains = block_on(async {
             for last in [1, 3, 5, 5, 7, 10] {
                 for revision in recorder.revision() + 1..=last {
@@ -84,7 +84,7 @@ impl Backup {
                     recorder
                         .push(Change { received_ms: revision * 1000 + delay, ..history(revision) })
                         .unwrap();
-                    recorder.observe(cluster(revision, revision * 1000 + delay));
+                    recorder.observe(cluster(revision, revision * 1000 + delay)).unwrap();
                 }
                 let segment = recorder.seal(Time(last * 1000), usize::MAX);
                 assert!(target.put_new(&segment.name().path(), segment.encode()).await?);
@@ -109,6 +109,10 @@ impl Backup {
         let file = tempfile::tempfile().unwrap();
         let rebuilt = block_on(rebuild(&self.target, point, None, &file, &mut |_, _, _| {}))?;
         Ok((rebuilt, contents(&file)))
+    }
+
+    fn append(&self, segment: &Segment) {
+        assert!(block_on(self.target.put_new(&segment.name().path(), segment.encode())).unwrap());
     }
 
     fn problems(&self) -> Vec<String> {
@@ -294,4 +298,73 @@ fn other_members_are_told_the_time_if_the_revision_has_a_later_snapshot() {
     assert_eq!(same_point(5999), RestorePoint::Revision(5));
     assert_eq!(same_point(6499), RestorePoint::Time(Time(6499)));
     assert_eq!(same_point(6500), RestorePoint::Revision(6));
+}
+
+#[test]
+fn users_come_from_the_snapshot_that_has_the_state_of_the_restore_point() {
+    let backup = Backup::new();
+    let (name, auth) = (backup.chain.segments[3], AuthState { revision: 2, is_enabled: false });
+    let mut segment = block_on(backup.target.segment(name)).unwrap();
+    segment.end.auth_revision = auth.revision;
+    backup.edit(&name.path(), |bytes| *bytes = segment.encode().into());
+    let warnings = || backup.restore(RestorePoint::Time(Time(5000))).unwrap().0.warnings;
+    assert!(warnings()[0].contains("A deleted user"), "{:?}", warnings());
+
+    let later = backup.chain.snapshots[1];
+    let path = |name: SnapshotName| backup.dir.path().join(name.path());
+    fs::rename(path(later), path(SnapshotName { auth, ..later })).unwrap();
+    let (rebuilt, file) = backup.restore(RestorePoint::Time(Time(5000))).unwrap();
+    assert_eq!((rebuilt.revision, rebuilt.warnings), (5, Vec::new()));
+    assert!(open(&file, |database| database.bucket_names().any(|name| name == b"authUsers")));
+}
+
+#[test]
+fn revision_that_has_lost_an_event_to_a_compaction_is_restored() {
+    for is_compacted in [false, true] {
+        let backup = Backup::new();
+        let name = backup.chain.segments[1];
+        let mut segment = block_on(backup.target.segment(name)).unwrap();
+        segment.changes[1].events.remove(0);
+        segment.changes[1].is_compacted = is_compacted;
+        backup.edit(&name.path(), |bytes| *bytes = segment.encode().into());
+        for revision in [3, 5] {
+            let (_, file) = backup.restore(RestorePoint::Revision(revision)).unwrap();
+            assert_eq!(open(&file, |database| RestorePlan::new(database, 0).is_ok()), is_compacted);
+        }
+    }
+}
+
+#[test]
+fn revision_that_was_received_late_warns_about_users_that_changed_meanwhile() {
+    let backup = Backup::new();
+    let mut recorder =
+        Recorder::resume(block_on(backup.target.segment(backup.chain.segments[5])).unwrap().end);
+    recorder.push(history(11)).unwrap();
+    let auth = AuthState { revision: 2, is_enabled: false };
+    let unwatched = Unwatched { auth, ..Unwatched::default() };
+    recorder.observe(Observation { unwatched, ..cluster(11, 80_000) }).unwrap();
+    backup.append(&recorder.seal(Time(80_000), usize::MAX));
+    let warns = |revision| !backup.restore(RestorePoint::Revision(revision)).unwrap().0.warnings.is_empty();
+    assert_eq!([9, 10].map(warns), [false, true]);
+}
+
+#[test]
+fn restore_to_a_time_has_the_compaction_that_an_idle_cluster_had_then() {
+    let backup = Backup::new();
+    let mut recorder =
+        Recorder::resume(block_on(backup.target.segment(backup.chain.segments[5])).unwrap().end);
+    for compacted in 1..=10 {
+        let (unwatched, time) = (Unwatched { compacted, ..Unwatched::default() }, compacted * 100_000);
+        recorder.observe(Observation { unwatched, ..cluster(10, time) }).unwrap();
+        backup.append(&recorder.seal(Time(time), usize::MAX));
+    }
+    let name = SnapshotName { revision: 10, time: Time(90_000), ..backup.chain.snapshots[1] };
+    fs::write(backup.dir.path().join(name.path()), snapshot(10)).unwrap();
+    for compacted in 1..=10 {
+        let point = RestorePoint::Time(Time(compacted * 100_000 + 1));
+        let (rebuilt, file) = backup.restore(point).unwrap();
+        let row = open(&file, |database| database.rows("meta").unwrap()).remove(&b"scheduledCompactRev"[..]);
+        assert_eq!(RowKey::parse(&row.unwrap()).unwrap().0.0, compacted);
+        assert_eq!(rebuilt.same_point, if compacted == 10 { RestorePoint::Revision(10) } else { point });
+    }
 }

@@ -258,3 +258,17 @@ tests:
             exp_annotations:
               summary: kontiki-backup has not saved a full snapshot for at least three hours.
               runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
+
+  - name: an abandoned chain is reported
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_backup_abandoned_chains{job="kontiki-backup", instance="a"}', values: 0x9 1x9}
+    alert_rule_test:
+      - {alertname: KontikiBackupChainAbandoned, eval_time: 5m}
+      - alertname: KontikiBackupChainAbandoned
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: kontiki-backup, severity: warning}
+            exp_annotations:
+              summary: The cluster of kontiki-backup has been restored, emptied or replaced.
+              runbook: docs/guides/backup-restore.md#after-the-cluster-was-restored-emptied-or-replaced

@@ -1,16 +1,18 @@
 //! The requests that a backup sends to one member. None of them changes a key.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use client::{Client, Connection, Endpoint};
 use futures_util::stream;
 use net::pb::etcdserverpb as pb;
+use net::pb::founding::{FoundingRequest, FoundingResponse};
 use prost::Message;
 
-use crate::catalog::AuthState;
+use crate::catalog::{AuthState, Unwatched};
 use crate::error::Error;
 use crate::recorder::Observation;
 use crate::spool::Spool;
@@ -22,6 +24,9 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The amount of a snapshot that is collected for one write to the temporary file.
 const SPOOL_WRITE_BYTES: usize = 1 << 20;
 
+/// The time between two checks for a change of users or roles while no keys are written.
+pub(super) const AUTH_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The error of a read before the compaction revision.
 pub(super) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
@@ -31,7 +36,17 @@ pub(super) const COMPACTED: &str = "etcdserver: mvcc: required revision has been
 pub(super) struct Member {
     pub endpoint: Endpoint,
     connection: Rc<RefCell<Connection>>,
+    /// The silence after which a call fails.
     timeout: Duration,
+    seen: Rc<Seen>,
+}
+
+/// The state of a member according to its responses so far.
+struct Seen {
+    responded_at: Cell<Instant>,
+    unwatched: Cell<Unwatched>,
+    /// When users and roles were last checked, and at which revision.
+    auth_check: Cell<Option<(Instant, i64)>>,
 }
 
 impl Member {
@@ -40,7 +55,33 @@ impl Member {
         let client = Client { request_timeout: SNAPSHOT_TIMEOUT, ..client.clone() };
         let connection =
             within(timeout, client.connect(endpoint)).await.map_err(|error| error.at(endpoint))?;
-        Ok(Member { endpoint: endpoint.clone(), connection: Rc::new(RefCell::new(connection)), timeout })
+        let responded_at = Cell::new(Instant::now());
+        let seen = Rc::new(Seen { responded_at, unwatched: Cell::default(), auth_check: Cell::default() });
+        Ok(Member {
+            endpoint: endpoint.clone(),
+            connection: Rc::new(RefCell::new(connection)),
+            timeout,
+            seen,
+        })
+    }
+
+    /// Returns the time since the last response or part of a snapshot.
+    pub fn silence(&self) -> Duration {
+        self.seen.responded_at.get().elapsed()
+    }
+
+    /// Waits for `response` while the member is sending anything. On a slow link, it may be behind a snapshot.
+    async fn await_response<T>(
+        &self,
+        response: impl Future<Output = Result<T, client::Error>>,
+    ) -> Result<T, client::Error> {
+        let (mut response, mut wait) = (pin!(response), self.timeout);
+        loop {
+            if let Ok(result) = tokio::time::timeout(wait, &mut response).await {
+                return result.inspect(|_| self.seen.responded_at.set(Instant::now()));
+            }
+            wait = self.timeout.checked_sub(self.silence()).ok_or(client::Error::Timeout(self.timeout))?;
+        }
     }
 
     pub fn token(&self) -> Option<String> {
@@ -57,21 +98,23 @@ impl Member {
         Response: Message + Default + 'static,
     {
         let (mut connection, token) = (self.connection.borrow().clone(), self.token());
-        let response = within(self.timeout, connection.unary(path, request)).await;
+        let response = self.await_response(connection.unary(path, request)).await;
         if response.is_ok() && connection.token() != token.as_deref() {
             self.connection.replace(connection);
         }
         response.map_err(|error| error.at(&self.endpoint))
     }
 
-    /// Makes the cheapest linearizable read at `revision`, where 0 means the current one.
-    async fn read_at(&self, revision: i64) -> Result<pb::RangeResponse, client::Error> {
-        let key = Bytes::from_static(b"\0");
-        let request = pb::RangeRequest { key, revision, count_only: true, ..Default::default() };
-        self.call("/etcdserverpb.KV/Range", request).await
+    /// Makes the cheapest read at `revision`. A read at 0, the current revision, is linearizable.
+    async fn read_at(&self, revision: i64) -> Result<pb::ResponseHeader, client::Error> {
+        let (key, serializable) = (Bytes::from_static(b"\0"), revision > 0);
+        let request =
+            pb::RangeRequest { key, revision, serializable, count_only: true, ..Default::default() };
+        let response: pb::RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
+        Ok(response.header.unwrap_or_default())
     }
 
-    /// Returns whether the cluster has compacted its history at a later revision than `revision`.
+    /// Returns whether the member has compacted its history at a later revision than `revision`.
     pub async fn is_compacted(&self, revision: i64) -> Result<bool, client::Error> {
         match self.read_at(revision).await {
             Err(error) if error.server_message() == Some(COMPACTED) => Ok(true),
@@ -79,15 +122,47 @@ impl Member {
         }
     }
 
+    /// Returns the compaction revision if it is after `low` and not after `high`. No cheap call reports it, so it is
+    /// found by a binary search.
+    pub async fn find_compaction(&self, mut low: i64, mut high: i64) -> Result<Option<i64>, client::Error> {
+        if low >= high || !self.is_compacted(low).await? {
+            return Ok(None);
+        }
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            *if self.is_compacted(middle).await? { &mut low } else { &mut high } = middle;
+        }
+        Ok((!self.is_compacted(high).await?).then_some(high))
+    }
+
     /// Reads the revision of the cluster linearizably. The member has applied that revision afterwards.
     pub async fn observe(&self) -> Result<Observation, client::Error> {
+        self.observe_with_auth_within(AUTH_INTERVAL).await
+    }
+
+    /// Observes the cluster. Users and roles are checked if keys have been written, or after `interval`.
+    pub async fn observe_with_auth_within(&self, interval: Duration) -> Result<Observation, client::Error> {
         let time = Time::now().minus(Duration::from_millis(1));
-        let range = self.read_at(0).await?;
-        let status: pb::StatusResponse =
-            self.call("/etcdserverpb.Maintenance/Status", pb::StatusRequest {}).await?;
-        let pb::ResponseHeader { cluster_id, revision, .. } = range.header.unwrap_or_default();
-        let (applied_index, committed_index) = (status.raft_applied_index, status.raft_index);
-        Ok(Observation { time, cluster_id, revision, applied_index, committed_index })
+        let (known, mut header) = (self.seen.unwatched.get(), self.read_at(0).await?);
+        let mut unwatched = known;
+        let is_current =
+            |(at, revision): (Instant, i64)| revision == header.revision && at.elapsed() < interval;
+        if !self.seen.auth_check.get().is_some_and(is_current) {
+            unwatched.auth = self.auth_state().await?;
+            self.seen.auth_check.set(Some((Instant::now(), header.revision)));
+        }
+        let compacted = self.find_compaction(known.compacted.max(1), header.revision).await?;
+        unwatched.compacted = compacted.unwrap_or(known.compacted);
+        if unwatched != known {
+            // No restore to an earlier revision may get the new state.
+            header = self.read_at(0).await?;
+            self.seen.unwatched.set(unwatched);
+        }
+        let request = FoundingRequest { wants_founding: true };
+        let FoundingResponse { raft_index: committed_index, raft_applied_index: applied_index, founding_id } =
+            self.call("/etcdserverpb.Maintenance/Status", request).await?;
+        let pb::ResponseHeader { cluster_id, revision, .. } = header;
+        Ok(Observation { time, cluster_id, revision, applied_index, committed_index, founding_id, unwatched })
     }
 
     /// Returns the state of users and roles. etcd writes this request to its log, so it must not be frequent.
@@ -121,6 +196,7 @@ impl Member {
         let (mut buffer, mut time) = (BytesMut::new(), None);
         loop {
             let next = within(SNAPSHOT_TIMEOUT, async { Ok(responses.message().await?) }).await;
+            self.seen.responded_at.set(Instant::now());
             let time = *time.get_or_insert_with(Time::now);
             let Some(pb::SnapshotResponse { blob, .. }) = next.map_err(|error| error.at(&self.endpoint))?
             else {

@@ -3,32 +3,32 @@
 //! This module decides which chain to write. `writer` then extends that chain until it cannot be continued.
 //! Everything runs on one thread, except for hashing, compression and file I/O.
 
+mod context;
 mod member;
 mod monitor;
 mod session;
 mod writer;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use client::{Client, TlsConfig};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
 use tokio::time::sleep;
 
+use self::context::Context;
 pub use self::monitor::Level;
 use self::monitor::Monitor;
 use self::session::{Session, SessionError};
-use self::writer::{ABANDONED_AFTER, Context, End, Start};
+use self::writer::{End, Start};
 use crate::error::Error;
 use crate::recorder::{Break, Recorder};
-use crate::segment::Segment;
 use crate::target::Target;
 use crate::time::Time;
 
-/// The time allowed for writing the last changes after a signal.
+/// The time without progress after which a process that has been asked to stop gives up its last changes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause after a failed attempt to start. Each attempt lists the target and authenticates to a member.
@@ -58,8 +58,8 @@ pub type ReadTls<'a> = &'a dyn Fn() -> Result<TlsConfig, Box<dyn std::error::Err
 /// # Errors
 ///
 /// Fails if the client has no endpoints, if the metrics address cannot be bound, or if the last changes cannot be
-/// written after the signal. Until the backup has started once, it also fails if the cluster or the target rejects
-/// the credentials, or if the bucket does not exist.
+/// written after the signal. Until the backup has started once, it also fails after an error that no retry
+/// can resolve, such as a rejected certificate or password, a missing bucket, or a target that it may not write.
 pub fn run(
     client: &Client,
     read_tls: ReadTls<'_>,
@@ -72,9 +72,7 @@ pub fn run(
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(client::Error::Runtime)?;
-    let (stopping, monitor, attempts) = (watch::Sender::new(false), Monitor::new(log), Cell::new(0));
-    let client = RefCell::new(client.clone());
-    let context = Context { client, read_tls, target, options, monitor, stopping, attempts };
+    let context = Context::new(client.clone(), read_tls, target, options, Monitor::new(log));
     let result = runtime.block_on(supervise(&context));
     // A thread may still be hashing a snapshot, or waiting for a file system that does not respond.
     runtime.shutdown_background();
@@ -90,10 +88,20 @@ async fn supervise(context: &Context<'_>) -> Result<(), Error> {
         }
         None => None,
     };
+    let mut signalled = async || tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} };
+    let stalled = async {
+        loop {
+            context.has_progressed.set(false);
+            sleep(STOP_TIMEOUT).await;
+            if !context.has_progressed.get() {
+                break Error::NotFlushed(STOP_TIMEOUT);
+            }
+        }
+    };
     let stop = async {
-        tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+        signalled().await;
         context.stopping.send_replace(true);
-        sleep(STOP_TIMEOUT).await;
+        tokio::select! { error = stalled => error, () = signalled() => Error::Aborted }
     };
     let serve_metrics = async {
         context.monitor.serve(listener?).await;
@@ -101,24 +109,20 @@ async fn supervise(context: &Context<'_>) -> Result<(), Error> {
     };
     tokio::select! {
         result = write_chains(context) => result,
-        () = stop => Err(Error::NotFlushed(STOP_TIMEOUT)),
+        error = stop => Err(error),
         Some(()) = serve_metrics => unreachable!("the metrics are served until the future is dropped"),
     }
 }
 
 /// Writes one chain after another until the process is asked to stop.
-///
-/// A mistake in the settings ends the process only before its first start, while the operator is still watching.
-/// Later, the same error means that the cluster or the target has changed, and may change back.
 async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
     let mut previous = None;
     loop {
         let start = async {
             loop {
                 match find_start(context, previous.as_ref()).await {
-                    Ok(start) => break Ok(start),
-                    Err(error) if previous.is_none() && error.is_mistake() => break Err(error),
-                    Err(error) => context.monitor.failed(STARTING, error),
+                    Ok(start) => break Ok::<_, Error>(start),
+                    Err(error) => context.tolerate(STARTING, error)?,
                 }
                 sleep(START_RETRY_INTERVAL).await;
             }
@@ -127,6 +131,7 @@ async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
         context.monitor.succeeded(STARTING);
         match writer::write(context, start).await {
             End::Stopped => return Ok(()),
+            End::Failed(error) => return Err(error),
             End::Displaced(chain) => {
                 context.monitor.failed(STARTING, Error::OtherWriter(chain));
                 previous = Some(End::Displaced(chain));
@@ -140,7 +145,7 @@ async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
 /// reason why this process stopped writing its last chain.
 async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Start, Error> {
     let Context { target, monitor, .. } = context;
-    let (client, member) = &context.connect().await?;
+    let (client, member) = &context.connect(None).await?;
     if previous.is_none() {
         member.check_root_role().await?;
     }
@@ -151,14 +156,16 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
     };
     // The cluster is observed last, so that it is not behind a segment that another process has just written.
     let cluster = member.observe().await?;
-    let mut reason = None;
+    let end = last.as_ref().and_then(|last| last.as_ref().ok()).map(|last| last.end.clone());
+    let (mut reason, mut is_gap) = (None, false);
+    let mut broken = |cause: &Break| (reason, is_gap) = (Some(cause.to_string()), cause.is_gap());
     match (last, previous) {
-        (_, Some(End::Broken(chain, cause))) if *chain == newest.number => reason = Some(cause.to_string()),
+        (_, Some(End::Broken(chain, cause))) if *chain == newest.number => broken(cause),
         (None, _) => {}
         (Some(Err(error @ Error::Damaged { .. })), _) => reason = Some(error.to_string()),
         (Some(Err(error)), _) => return Err(error),
         (Some(Ok(last)), _) => {
-            let may_have_writer = may_have_writer(&last, Time::now());
+            let may_have_writer = last.may_have_writer(Time::now());
             if may_have_writer && matches!(previous, Some(End::Displaced(_))) {
                 return Err(Error::OtherWriter(newest.number));
             }
@@ -174,18 +181,16 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
                 }
                 Err(SessionError::Failed(error)) => return Err(error.into()),
                 // A chain that a compaction has overtaken is of no use to another process either.
-                Err(SessionError::Broken(cause @ Break::Compacted { .. })) => {
-                    reason = Some(cause.to_string())
-                }
+                Err(SessionError::Broken(cause @ Break::Compacted { .. })) => broken(&cause),
                 Err(SessionError::Broken(_)) if may_have_writer => {
                     return Err(Error::OtherWriter(newest.number));
                 }
-                Err(SessionError::Broken(cause)) => reason = Some(cause.to_string()),
+                Err(SessionError::Broken(cause)) => broken(&cause),
             }
         }
     }
     let number = newest.number + 1;
-    let recorder = RefCell::new(Recorder::begin(number, &cluster));
+    let recorder = RefCell::new(Recorder::begin(number, &cluster, end.as_ref().filter(|_| is_gap)));
     let session =
         Session::open(client, member.clone(), cluster, &recorder).await.map_err(|error| match error {
             SessionError::Failed(error) => error,
@@ -205,10 +210,4 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
         ),
     );
     Ok(Start { recorder, session, snapshot: None })
-}
-
-/// Returns whether a process may still be writing the chain that ends with `last`. A wrong answer cannot mix two
-/// histories. It only delays a backup, or lets two processes alternate.
-fn may_have_writer(last: &Segment, now: Time) -> bool {
-    !last.is_last_of_run && now.distance(Time(last.end.written_ms)) < ABANDONED_AFTER
 }

@@ -19,6 +19,8 @@ use prometheus::{Gauge, IntCounter, IntGauge, Registry, TEXT_FORMAT, TextEncoder
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
+use crate::time::Time;
+
 /// The time after which an activity that keeps failing is logged again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -47,6 +49,7 @@ pub(super) struct Monitor<'a> {
     pub last_success: Gauge,
     pub last_snapshot: Gauge,
     pub revision: IntGauge,
+    pub abandoned_chains: IntGauge,
     pub errors: IntCounter,
     pub uploaded_bytes: IntCounter,
 }
@@ -66,6 +69,10 @@ impl<'a> Monitor<'a> {
         let last_snapshot =
             Gauge::new("kontiki_backup_last_snapshot_timestamp_seconds", "The time of the newest snapshot.");
         let revision = IntGauge::new("kontiki_backup_revision", "The newest revision that can be restored.");
+        let abandoned_chains = IntGauge::new(
+            "kontiki_backup_abandoned_chains",
+            "The number of chains that hold the last backup of a store which has been restored, emptied or replaced.",
+        );
         let errors =
             IntCounter::new("kontiki_backup_errors_total", "The number of failed attempts and of gaps.");
         let uploaded =
@@ -76,6 +83,7 @@ impl<'a> Monitor<'a> {
             last_success: add(&registry, last_success),
             last_snapshot: add(&registry, last_snapshot),
             revision: add(&registry, revision),
+            abandoned_chains: add(&registry, abandoned_chains),
             errors: add(&registry, errors),
             uploaded_bytes: add(&registry, uploaded),
             registry,
@@ -86,6 +94,13 @@ impl<'a> Monitor<'a> {
         (self.log)(level, &message.to_string());
     }
 
+    /// Records the time of the newest snapshot, the time up to which the backup is complete, and its revision.
+    pub fn set_backup(&self, snapshot: Time, complete: Time, revision: i64) {
+        self.last_snapshot.set(snapshot.seconds());
+        self.last_success.set(complete.seconds());
+        self.revision.set(revision);
+    }
+
     /// Counts a failure of `activity`, such as `writing changes`, and logs it unless it was logged recently.
     pub fn failed(&self, activity: &'static str, error: impl Display) {
         self.errors.inc();
@@ -94,6 +109,11 @@ impl<'a> Monitor<'a> {
             failing.insert(activity, Instant::now());
             self.log(Level::Error, format_args!("{activity} failed and will be retried: {error}"));
         }
+    }
+
+    /// Returns whether the last attempt at `activity` has failed.
+    pub fn is_failing(&self, activity: &'static str) -> bool {
+        self.failing.borrow().contains_key(activity)
     }
 
     /// Logs the recovery of `activity`, if it was failing.

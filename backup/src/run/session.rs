@@ -100,7 +100,7 @@ impl Session {
         };
         let mut recorder = recorder.borrow_mut();
         recorder.accept(comparison);
-        recorder.observe(cluster);
+        recorder.observe(cluster)?;
         batch.retain(|change| change.revision() > recorder.revision());
         Ok(Session { member, watcher, batch })
     }
@@ -112,13 +112,13 @@ impl Session {
             loop {
                 sleep(OBSERVE_INTERVAL).await;
                 let cluster = member.observe().await?;
-                recorder.borrow_mut().observe(cluster);
+                recorder.borrow_mut().observe(cluster)?;
             }
         };
         let record = async {
             let mut leases = LeaseCache { ttls: HashMap::new(), since: Instant::now() };
             loop {
-                self.check_batch_is_whole(recorder).await?;
+                self.check_for_compaction(recorder).await?;
                 leases.fill_in(&member, &mut self.batch).await?;
                 self.batch.drain(..).try_for_each(|change| recorder.borrow_mut().push(change))?;
                 while recorder.borrow().queued_bytes() >= QUEUE_BYTES_MAX {
@@ -139,15 +139,23 @@ impl Session {
         error
     }
 
-    /// Fails if a compaction may have removed events from the batch before the member read them.
+    /// Checks whether a compaction may have removed events from the batch before the member read them.
     ///
     /// A compaction exactly at the next revision of a watch does not cancel it, but leaves only the last event of
-    /// each key in that revision. This affects only a watch that is behind, so the others are spared the request.
-    async fn check_batch_is_whole(&self, recorder: &RefCell<Recorder>) -> Result<(), SessionError> {
+    /// each key in that revision. If the watch is known to be behind, the chain ends. Otherwise a client has almost
+    /// certainly compacted just after the events were sent. The revisions are then kept and marked, so that a restore
+    /// repeats the compaction and is valid in either case.
+    async fn check_for_compaction(&mut self, recorder: &RefCell<Recorder>) -> Result<(), SessionError> {
         let (recorded, is_behind) = (recorder.borrow().revision(), recorder.borrow().is_behind());
-        if is_behind && !self.batch.is_empty() && self.member.is_compacted(recorded).await? {
+        let Some(last) = self.batch.last().map(Change::revision) else { return Ok(()) };
+        if !self.member.is_compacted(recorded).await? {
+            return Ok(());
+        }
+        if is_behind {
             return Err(Break::Overtaken { recorded }.into());
         }
+        let compacted = self.member.find_compaction(recorded, last).await?.unwrap_or(last);
+        self.batch.iter_mut().for_each(|change| change.is_compacted = change.revision() <= compacted);
         Ok(())
     }
 
@@ -259,8 +267,9 @@ mod tests {
         response.body(StreamBody::new(stream::iter(messages).map(frame).chain(end)))
     }
 
-    /// Continues a chain that ends at revision 3. Returns its new end, and the reason if it breaks.
-    async fn catch_up(compacted: i64) -> Result<(i64, Option<Break>), client::Error> {
+    /// Continues a chain that ends at revision 3, with a cluster that was `observed` at a revision. Returns whether
+    /// each new revision is marked as compacted, and the reason if the chain breaks.
+    async fn catch_up(observed: i64, compacted: i64) -> Result<(Vec<bool>, Option<Break>), client::Error> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let endpoint = Endpoint::parse(&listener.local_addr()?.to_string(), false);
         tokio::spawn(async move {
@@ -272,9 +281,10 @@ mod tests {
             }
         });
         let client = Client { request_timeout: Duration::from_secs(600), ..Client::new(Vec::new()) };
-        let recorder = RefCell::new(Recorder::begin(1, &cluster(3, 0)));
+        let recorder = RefCell::new(Recorder::begin(1, &cluster(3, 0), None));
+        recorder.borrow_mut().seal(Time(0), 0);
         let member = Member::connect(&client, &endpoint).await?;
-        let session = Session::open(&client, member, cluster(5, 0), &recorder).await.unwrap();
+        let session = Session::open(&client, member, cluster(observed, 0), &recorder).await.unwrap();
         let caught_up = async {
             while recorder.borrow().revision() < 5 {
                 sleep(POLL_INTERVAL).await;
@@ -287,12 +297,19 @@ mod tests {
                 SessionError::Failed(error) => return Err(error),
             },
         };
-        Ok((recorder.borrow().revision(), cause))
+        let changes = recorder.borrow_mut().seal(Time(0), usize::MAX).changes;
+        Ok((changes.iter().map(|change| change.is_compacted).collect(), cause))
     }
 
     #[test]
     fn revision_that_was_compacted_while_the_watch_was_behind_is_not_recorded() {
-        assert_eq!(block_on(catch_up(3)).unwrap(), (5, None));
-        assert_eq!(block_on(catch_up(4)).unwrap(), (3, Some(Break::Overtaken { recorded: 3 })));
+        assert_eq!(block_on(catch_up(5, 3)).unwrap(), (vec![false, false], None));
+        assert_eq!(block_on(catch_up(5, 4)).unwrap(), (vec![], Some(Break::Overtaken { recorded: 3 })));
+    }
+
+    #[test]
+    fn revision_that_was_compacted_between_two_observations_is_marked() {
+        assert_eq!(block_on(catch_up(3, 3)).unwrap(), (vec![false, false], None));
+        assert_eq!(block_on(catch_up(3, 4)).unwrap(), (vec![true, false], None));
     }
 }

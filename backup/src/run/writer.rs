@@ -14,18 +14,17 @@ use net::status::BackupReport;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::member::Member;
-use super::monitor::{Level, Monitor};
+use super::context::Context;
+use super::member::{AUTH_INTERVAL, Member};
+use super::monitor::Level;
 use super::session::{POLL_INTERVAL, Session, SessionError};
-use super::{ReadTls, RunOptions};
-use crate::catalog::SnapshotName;
+use crate::catalog::{AuthState, Chain, SnapshotName};
 use crate::error::Error;
 use crate::recorder::{Break, Recorder};
-use crate::retention;
-use crate::segment::Segment;
+use crate::segment::{Segment, WRITER_TIMEOUT};
 use crate::spool::{Spool, snapshot_revision, unblock};
-use crate::target::Target;
 use crate::time::Time;
+use crate::{retention, timeline};
 
 /// The time between two segments of a busy cluster. It leaves three of the promised five seconds for the upload.
 const SEGMENT_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,14 +32,14 @@ const SEGMENT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time between two segments of an idle cluster. They show that the backup is current and has a writer.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A chain whose last segment is older than this has no writer. It allows for one late heartbeat.
-pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(25);
+/// The silence of a member after which the others are tried. It is asked for its revision once per second.
+const SILENCE_MAX: Duration = Duration::from_millis(1500);
 
 /// The size at which a segment is written without waiting.
 const SEGMENT_BYTES: usize = 8 << 20;
 
-/// The time between two checks for a change of users or roles.
-const AUTH_INTERVAL: Duration = Duration::from_secs(10);
+/// The time between two checks that the target still has the objects which a restore needs first.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The longest time between two applications of the retention policy.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(300);
@@ -64,51 +63,7 @@ const FOLLOWING: &str = "following the cluster";
 const WRITING: &str = "writing changes";
 const SNAPSHOTTING: &str = "taking a snapshot";
 const UPLOADING: &str = "writing a snapshot";
-const READING_TLS: &str = "reading the TLS files";
 const EXPIRING: &str = "deleting old backups";
-
-/// The state that lasts as long as the process.
-pub(super) struct Context<'a> {
-    /// The client with the last TLS settings that were valid.
-    pub client: RefCell<Client>,
-    pub read_tls: ReadTls<'a>,
-    pub target: &'a Target,
-    pub options: RunOptions,
-    pub monitor: Monitor<'a>,
-    /// Whether the process has been asked to stop.
-    pub stopping: watch::Sender<bool>,
-    /// The number of attempts to connect so far.
-    pub attempts: Cell<usize>,
-}
-
-impl Context<'_> {
-    /// Returns a client for new connections, with the certificates that are in the files now. The previous ones stay
-    /// in use while the files are invalid, for example between the renewal of a certificate and that of its key.
-    fn current_client(&self) -> Client {
-        let mut client = self.client.borrow_mut();
-        if client.endpoints.iter().any(|endpoint| endpoint.is_secure) {
-            match (self.read_tls)() {
-                Ok(tls) => {
-                    client.tls = Some(tls);
-                    self.monitor.succeeded(READING_TLS);
-                }
-                Err(error) => self.monitor.failed(READING_TLS, error),
-            }
-        }
-        client.clone()
-    }
-
-    /// Connects to the next endpoint. Also returns the client for further connections to it.
-    pub async fn connect(&self) -> Result<(Client, Member), client::Error> {
-        let (client, attempt) = (self.current_client(), self.attempts.replace(self.attempts.get() + 1));
-        let member = Member::connect(&client, &client.endpoints[attempt % client.endpoints.len()]).await?;
-        Ok((client, member))
-    }
-
-    pub async fn stopped(&self) {
-        let _ = self.stopping.subscribe().wait_for(|&is_stopping| is_stopping).await;
-    }
-}
 
 /// A chain and a watch that continues it.
 pub(super) struct Start {
@@ -125,6 +80,8 @@ pub(super) enum End {
     Broken(u32, Break),
     /// Another process has written to the chain, or has begun a newer one.
     Displaced(u32),
+    /// A mistake in the settings keeps the backup from starting.
+    Failed(Error),
 }
 
 /// The pause between attempts, which doubles up to a maximum.
@@ -157,6 +114,8 @@ struct Writer<'a> {
     /// The last revision in the target, or 0 until this process has written a segment.
     written: watch::Sender<i64>,
     snapshot: Cell<Option<SnapshotName>>,
+    /// Wakes the task that takes snapshots.
+    check_snapshot: Notify,
     /// Wakes the task that lists the target and applies the retention policy.
     list_target: Notify,
     /// Set when no more revisions will be recorded.
@@ -173,6 +132,7 @@ pub(super) async fn write(context: &Context<'_>, Start { recorder, session, snap
         member: watch::Sender::new(None),
         written: watch::Sender::new(0),
         snapshot: Cell::new(snapshot),
+        check_snapshot: Notify::new(),
         list_target: Notify::new(),
         end: RefCell::new(None),
     };
@@ -186,10 +146,10 @@ pub(super) async fn write(context: &Context<'_>, Start { recorder, session, snap
         std::future::pending().await
     };
     tokio::select! {
-        end = writer.write_segments() => end,
+        result = writer.write_segments() => result.unwrap_or_else(End::Failed),
         end = writer.apply_retention() => end,
         end = record => end,
-        never = writer.take_snapshots() => match never {},
+        Err(error) = writer.take_snapshots() => End::Failed(error),
         never = writer.report_to_members() => match never {},
     }
 }
@@ -198,44 +158,95 @@ impl Writer<'_> {
     /// Records revisions from one member after another, until the cluster no longer continues the chain.
     async fn record(&self, first: Session) -> Break {
         let Context { monitor, .. } = self.context;
-        let (mut next, mut backoff) = (Ok(first), Backoff::up_to(RETRY_INTERVAL_MAX));
+        let (mut session, mut backoff) = (first, Backoff::up_to(RETRY_INTERVAL_MAX));
         loop {
-            let error = match next {
-                Ok(session) => {
-                    monitor.succeeded(FOLLOWING);
-                    backoff.reset();
-                    self.member.send_replace(Some(session.member.clone()));
-                    let error = session.follow(&self.recorder).await;
-                    self.member.send_replace(None);
-                    error
-                }
-                Err(error) => error,
+            let member = session.member.clone();
+            self.member.send_replace(Some(member.clone()));
+            let mut next = tokio::select! {
+                error = session.follow(&self.recorder) => match error {
+                    SessionError::Failed(error) => Err(Error::Cluster(error)),
+                    SessionError::Broken(cause) => return cause,
+                },
+                other = self.replace_if_silent(&member) => Ok(other),
             };
-            match error {
-                SessionError::Failed(error) => monitor.failed(FOLLOWING, Error::Cluster(error)),
-                SessionError::Broken(cause) => return cause,
-            }
-            backoff.pause().await;
-            next = async {
-                let (client, member) = self.context.connect().await?;
-                let cluster = member.observe().await?;
-                Session::open(&client, member, cluster, &self.recorder).await
-            }
-            .await;
+            self.member.send_replace(None);
+            session = loop {
+                let error = match next {
+                    Ok((client, member)) => match self.open_session(&client, member).await {
+                        Ok(session) => break session,
+                        Err(SessionError::Failed(error)) => Error::Cluster(error),
+                        Err(SessionError::Broken(cause)) => return cause,
+                    },
+                    Err(error) => error,
+                };
+                monitor.failed(FOLLOWING, error);
+                backoff.pause().await;
+                next = self.context.connect(None).await;
+            };
+            monitor.succeeded(FOLLOWING);
+            backoff.reset();
         }
     }
 
-    /// Waits for a signal, and then until the writes that were acknowledged before it have been recorded.
+    async fn open_session(&self, client: &Client, member: Member) -> Result<Session, SessionError> {
+        let cluster = member.observe().await?;
+        Session::open(client, member, cluster, &self.recorder).await
+    }
+
+    /// Returns another member once that responds while `member` does not. Waiting for the timeout of a member that
+    /// hangs would put the backup further behind than it promises.
+    async fn replace_if_silent(&self, member: &Member) -> (Client, Member) {
+        loop {
+            sleep(SILENCE_MAX.saturating_sub(member.silence()).max(RETRY_INTERVAL_MIN)).await;
+            if member.silence() >= SILENCE_MAX
+                && let Ok((client, other)) = self.context.connect(Some(&member.endpoint)).await
+                && member.silence() >= SILENCE_MAX
+            {
+                let (silent, next) = (&member.endpoint, &other.endpoint);
+                self.context
+                    .monitor
+                    .log(Level::Warn, format_args!("{silent} does not respond; following {next}"));
+                return (client, other);
+            }
+        }
+    }
+
+    /// Waits for a signal, and then until the changes that were acknowledged before it have been recorded.
     async fn catch_up_when_stopped(&self) {
         self.context.stopped().await;
         let Some(member) = self.member.borrow().clone() else { return };
         let catch_up = async {
-            if let Ok(cluster) = member.observe().await {
-                self.recorder.borrow_mut().observe(cluster);
-                self.recorded(cluster.revision).await;
-            }
+            let cluster = member.observe_with_auth_within(Duration::ZERO).await.ok()?;
+            self.recorder.borrow_mut().observe(cluster).ok()?;
+            self.recorded(cluster.revision).await;
+            Some(cluster.unwatched.auth)
         };
-        let _ = timeout(CATCH_UP_TIMEOUT, catch_up).await;
+        if let Ok(Some(auth)) = timeout(CATCH_UP_TIMEOUT, catch_up).await {
+            self.save_auth(auth).await;
+        }
+    }
+
+    /// Waits until a snapshot has the users and roles of the state `auth`, unless that cannot be saved now.
+    async fn save_auth(&self, auth: AuthState) {
+        let Context { monitor, has_progressed, .. } = self.context;
+        let must_wait = || {
+            self.snapshot.get().is_some_and(|last| last.auth < auth)
+                && ![FOLLOWING, SNAPSHOTTING, UPLOADING]
+                    .into_iter()
+                    .any(|activity| monitor.is_failing(activity))
+        };
+        if must_wait() {
+            let message =
+                "users or roles have changed, so a snapshot is saved first. Another signal stops at once";
+            monitor.log(Level::Info, message);
+            self.check_snapshot.notify_one();
+        }
+        while must_wait() {
+            // The transfers have their own timeouts, except on a file system that hangs. Heartbeats rule that out.
+            let uploaded = monitor.uploaded_bytes.get();
+            sleep(POLL_INTERVAL).await;
+            has_progressed.set(has_progressed.get() || monitor.uploaded_bytes.get() > uploaded);
+        }
     }
 
     async fn recorded(&self, revision: i64) {
@@ -245,7 +256,7 @@ impl Writer<'_> {
     }
 
     /// Writes segments until the recording has ended and all of it is in the target.
-    async fn write_segments(&self) -> End {
+    async fn write_segments(&self) -> Result<End, Error> {
         let mut last_write = Time::now();
         loop {
             let started = Instant::now();
@@ -253,10 +264,14 @@ impl Writer<'_> {
             let end = if self.recorder.borrow().queued_bytes() == 0 { self.end.take() } else { None };
             segment.is_last_of_run = end.is_some();
             let (revision, complete) = (segment.end.revision, Time(segment.end.complete_ms));
-            if !self.write_segment(segment).await {
-                return End::Displaced(self.chain);
+            if !self.write_segment(segment).await? {
+                return Ok(End::Displaced(self.chain));
             }
-            if std::mem::replace(&mut last_write, Time::now()).distance(Time::now()) >= ABANDONED_AFTER {
+            // Heartbeats would keep a stopping process alive for ever.
+            if revision > *self.written.borrow() {
+                self.context.has_progressed.set(true);
+            }
+            if std::mem::replace(&mut last_write, Time::now()).distance(Time::now()) >= WRITER_TIMEOUT {
                 // Another process may have taken over meanwhile.
                 self.list_target.notify_one();
             }
@@ -265,16 +280,18 @@ impl Writer<'_> {
             if let Some(end) = end {
                 let message = format_args!("chain {} is written up to revision {revision}", self.chain);
                 self.context.monitor.log(Level::Info, message);
-                return end;
+                return Ok(end);
             }
             while self.end.borrow().is_none() {
-                let (queued, now_complete) = {
+                let (queued, has_unwatched_change, now_complete) = {
                     let recorder = self.recorder.borrow();
-                    (recorder.queued_bytes(), recorder.complete())
+                    (recorder.queued_bytes(), recorder.has_unwatched_change(), recorder.complete())
                 };
                 // A process that has lost the cluster writes no heartbeats, so that another one can take over.
                 let is_due = match queued {
-                    0 => started.elapsed() >= HEARTBEAT_INTERVAL && now_complete != complete,
+                    0 if !has_unwatched_change => {
+                        started.elapsed() >= HEARTBEAT_INTERVAL && now_complete != complete
+                    }
                     _ => started.elapsed() >= SEGMENT_INTERVAL || queued >= SEGMENT_BYTES,
                 };
                 if queued == 0 {
@@ -289,7 +306,7 @@ impl Writer<'_> {
     }
 
     /// Writes `segment`, however many attempts that takes. Returns false if another process has taken its name.
-    async fn write_segment(&self, segment: Segment) -> bool {
+    async fn write_segment(&self, segment: Segment) -> Result<bool, Error> {
         let Context { target, monitor, .. } = self.context;
         let path = segment.name().path();
         let bytes = unblock(move || segment.encode()).await;
@@ -297,8 +314,8 @@ impl Writer<'_> {
         loop {
             match target.put_new(&path, bytes.clone()).await {
                 Ok(true) => break,
-                Ok(false) => return false,
-                Err(error) => monitor.failed(WRITING, error),
+                Ok(false) => return Ok(false),
+                Err(error) => self.context.tolerate(WRITING, error)?,
             }
             backoff.pause().await;
         }
@@ -306,8 +323,11 @@ impl Writer<'_> {
         monitor.uploaded_bytes.inc_by(bytes.len() as u64);
         if *self.written.borrow() == 0 {
             // This process is now the writer of the target, and has not begun to upload a snapshot.
-            if let Err(error) = target.remove_leftovers().await {
-                monitor.log(Level::Warn, error);
+            match target.remove_leftovers().await {
+                Ok(paths) => paths.iter().for_each(|path| {
+                    monitor.log(Level::Info, format_args!("deleted the unfinished {}", target.url_of(path)))
+                }),
+                Err(error) => monitor.log(Level::Warn, error),
             }
             if matches!(target.try_create(&path, bytes).await, Ok(true)) {
                 let message = "the target ignores conditional writes, so a second backup process would damage \
@@ -315,15 +335,16 @@ impl Writer<'_> {
                 monitor.log(Level::Warn, message);
             }
         }
-        true
+        Ok(true)
     }
 
     /// Updates the metrics. Without a snapshot, the segments do not count as a backup.
     fn update_metrics(&self, complete: Time) {
-        let (Some(snapshot), monitor) = (self.snapshot.get(), &self.context.monitor) else { return };
-        monitor.last_snapshot.set(snapshot.time.seconds());
-        monitor.last_success.set(complete.seconds());
-        monitor.revision.set(*self.written.borrow());
+        let Context { monitor, has_started, .. } = self.context;
+        if let Some(snapshot) = self.snapshot.get() {
+            monitor.set_backup(snapshot.time, complete, *self.written.borrow());
+            has_started.set(true);
+        }
     }
 
     /// Sends the metrics to the status page of each endpoint. Failures are ignored, because etcd has no such page.
@@ -349,7 +370,7 @@ impl Writer<'_> {
         }
     }
 
-    async fn take_snapshots(&self) -> Infallible {
+    async fn take_snapshots(&self) -> Result<Infallible, Error> {
         let Context { monitor, options, .. } = self.context;
         let mut sessions = self.member.subscribe();
         let mut backoff = Backoff::up_to(SNAPSHOT_RETRY_INTERVAL_MAX);
@@ -372,12 +393,13 @@ impl Writer<'_> {
                     monitor.succeeded(SNAPSHOTTING);
                     backoff.reset();
                     if let Some((name, spool)) = snapshot {
-                        self.upload(name, spool).await;
+                        self.upload(name, spool).await?;
                     }
-                    sleep(AUTH_INTERVAL.min(options.snapshot_interval)).await;
+                    let interval = AUTH_INTERVAL.min(options.snapshot_interval);
+                    let _ = timeout(interval, self.check_snapshot.notified()).await;
                 }
                 Err(error) => {
-                    monitor.failed(SNAPSHOTTING, error);
+                    self.context.tolerate(SNAPSHOTTING, error)?;
                     backoff.pause().await;
                 }
             }
@@ -405,13 +427,13 @@ impl Writer<'_> {
     }
 
     /// Writes a snapshot, however many attempts that takes.
-    async fn upload(&self, name: SnapshotName, spool: Spool) {
+    async fn upload(&self, name: SnapshotName, spool: Spool) -> Result<(), Error> {
         let Context { target, monitor, .. } = self.context;
         // A snapshot that is ahead of the segments might not belong to the history with which they continue.
         self.written(name.revision).await;
         let mut backoff = Backoff::up_to(SNAPSHOT_RETRY_INTERVAL_MAX);
         while let Err(error) = target.upload(&name, &spool).await {
-            monitor.failed(UPLOADING, error);
+            self.context.tolerate(UPLOADING, error)?;
             backoff.pause().await;
         }
         monitor.succeeded(UPLOADING);
@@ -420,14 +442,16 @@ impl Writer<'_> {
         monitor.log(Level::Info, format_args!("saved a snapshot of revision {} as {url}", name.revision));
         self.snapshot.set(Some(name));
         self.list_target.notify_one();
+        Ok(())
     }
 
     /// Deletes expired objects, also while the target is too full for new ones. Returns if another process
     /// has written later segments.
     async fn apply_retention(&self) -> End {
-        let Context { target, monitor, options, .. } = self.context;
+        let Context { target, monitor, .. } = self.context;
+        let mut has_warned = false;
         loop {
-            let known = self.snapshot.get();
+            let (known, mut probed) = (self.snapshot.get(), Vec::new());
             let result = match target.chains().await {
                 Ok(chains) => {
                     let next = (self.chain, self.recorder.borrow().next_sequence());
@@ -435,26 +459,74 @@ impl Writer<'_> {
                     if let Some(other) = newest.filter(|name| (name.chain, name.sequence) >= next) {
                         return End::Displaced(other.chain);
                     }
-                    let own = chains.last().filter(|newest| newest.number == self.chain);
-                    let is_lost = known.is_some() && own.and_then(|chain| chain.current_snapshot()).is_none();
-                    if is_lost && self.snapshot.get() == known {
-                        monitor.errors.inc();
-                        monitor.log(
-                            Level::Warn,
-                            "objects have disappeared from the target; taking a new snapshot",
-                        );
-                        self.snapshot.set(None);
-                    }
-                    let now = Time::now();
-                    target.delete(&retention::expired(&chains, now.minus(options.retain), now)).await
+                    probed = self.check_listing(&chains, known);
+                    self.delete_expired(&chains).await
                 }
                 Err(error) => Err(error),
             };
             match result {
                 Ok(()) => monitor.succeeded(EXPIRING),
+                Err(error @ Error::Target { action: "delete", .. }) if error.is_denied() => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        let advice = "Old backups stay until something else deletes them";
+                        monitor
+                            .log(Level::Warn, format_args!("the target does not allow deletions. {advice}"));
+                    }
+                }
                 Err(error) => monitor.failed(EXPIRING, error),
             }
-            let _ = timeout(RETENTION_INTERVAL, self.list_target.notified()).await;
+            tokio::select! {
+                () = sleep(RETENTION_INTERVAL) => {}
+                () = self.list_target.notified() => {}
+                () = self.disappeared(&probed) => {}
+            }
+        }
+    }
+
+    async fn delete_expired(&self, chains: &[Chain]) -> Result<(), Error> {
+        let (Context { target, monitor, options, .. }, now) = (self.context, Time::now());
+        let expired = retention::expired(chains, now.minus(options.retain), now);
+        target.delete(&expired, &|deletion| monitor.log(Level::Info, deletion)).await
+    }
+
+    /// Reports what a listing shows about the backups. `known` is the snapshot that existed before the listing
+    /// began. Returns the paths whose disappearance would change the report.
+    fn check_listing(&self, chains: &[Chain], known: Option<SnapshotName>) -> Vec<String> {
+        let Context { target, monitor, .. } = self.context;
+        let own = chains.last().filter(|newest| newest.number == self.chain);
+        let current = own.and_then(|chain| Some((chain, chain.current_snapshot()?)));
+        if known.is_some() && current.is_none() && self.snapshot.get() == known {
+            monitor.errors.inc();
+            monitor.log(Level::Warn, "objects have disappeared from the target; taking a new snapshot");
+            monitor.set_backup(Time(0), Time(0), 0);
+            self.snapshot.set(None);
+        }
+        let abandoned: Vec<&Chain> = timeline::abandoned(chains).collect();
+        for chain in abandoned.iter().filter(|_| abandoned.len() as i64 > monitor.abandoned_chains.get()) {
+            let (number, url) = (chain.number, target.url());
+            let message = format_args!(
+                "chain {number} is the last backup of a store that has been restored, emptied or replaced. If that \
+                 was an accident, restore it with --chain {number}. It is kept until you run `kontiki backup remove \
+                 --from {url} --chain {number}`"
+            );
+            monitor.log(Level::Warn, message);
+        }
+        monitor.abandoned_chains.set(abandoned.len() as i64);
+        let mut paths: Vec<String> =
+            abandoned.iter().filter_map(|chain| chain.snapshots.last()).map(SnapshotName::path).collect();
+        if let Some((chain, snapshot)) = current {
+            paths.extend([snapshot.path(), chain.segments_after(snapshot.revision)[0].path()]);
+        }
+        paths
+    }
+
+    /// Returns when one of the objects at `paths` no longer exists. That is much cheaper to find out than a listing.
+    async fn disappeared(&self, paths: &[String]) {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if join_all(paths.iter().map(|path| self.context.target.is_missing(path))).await.contains(&true) {
+                return;
+            }
         }
     }
 }

@@ -53,11 +53,18 @@ fn tables(chains: &[ChainSummary]) -> String {
             ranges.push(vec![number, cluster.into(), "no snapshot".into(), "-".into(), "-".into()]);
         }
     }
+    let abandoned = chains.iter().filter(|chain| chain.is_abandoned).map(|ChainSummary { chain, .. }| {
+        format!(
+            "\nChain {chain} is the last backup of a store that has been restored, emptied or replaced. It is kept \
+             until you remove it."
+        )
+    });
     format!(
-        "Snapshots:\n{}\n\nRestorable:\n{}\n\nThe backup takes {}.",
+        "Snapshots:\n{}\n\nRestorable:\n{}\n\nThe backup takes {}.{}",
         table(&["CHAIN", "REVISION", "TIME", "SIZE", "FILE"], &[0, 1, 3], snapshots),
         table(&["CHAIN", "CLUSTER", "REVISIONS", "FROM", "UNTIL"], &[0], ranges),
         size(chains.iter().map(|chain| chain.size_bytes).sum()),
+        abandoned.collect::<String>(),
     )
 }
 

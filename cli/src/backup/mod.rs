@@ -36,8 +36,8 @@ pub(crate) enum Command {
     /// Back up a running Kontiki or etcd cluster until the command is stopped.
     ///
     /// The command saves a snapshot at intervals and after each change of users or roles. In
-    /// between, it writes the changes to keys every two seconds. It exits at the start if its
-    /// credentials are rejected or the bucket does not exist, and retries after any other failure.
+    /// between, it writes the changes to keys every two seconds. It exits at the start after an
+    /// error that only you can correct, and retries after any other failure.
     /// It continues where it stopped when it is restarted. With authentication, it needs the
     /// root role. The settings for S3 come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
     /// AWS_REGION and AWS_ENDPOINT_URL. TMPDIR needs room for one snapshot.
@@ -59,6 +59,17 @@ pub(crate) enum Command {
         after_help = "Example:\n  kontiki backup verify --from s3://backups/kontiki"
     )]
     Verify(inspect::InspectArgs),
+
+    /// Delete one chain of a backup.
+    ///
+    /// When a cluster has been restored, emptied or replaced, the last backup from before is kept
+    /// at any age, and a restore asks which chain is meant. Remove the chain that you no longer
+    /// need to end that.
+    #[command(
+        verbatim_doc_comment,
+        after_help = "Example:\n  kontiki backup remove --from s3://backups/kontiki --chain 1"
+    )]
+    Remove(RemoveArgs),
 
     /// Create a data directory from a backup, for a member of a new cluster.
     ///
@@ -92,6 +103,17 @@ pub(crate) struct RunArgs {
     connection: ConnectionArgs,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct RemoveArgs {
+    /// Directory or s3://BUCKET/PREFIX that holds the backup
+    #[arg(long, value_name = "URL")]
+    from: String,
+
+    /// The chain to delete, as numbered by "kontiki backup list"
+    #[arg(long, value_name = "N")]
+    chain: u32,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
     #[error(transparent)]
@@ -102,6 +124,13 @@ pub(crate) enum BackupError {
     Restore(#[from] RestoreError),
     #[error("{0} is in the future. Check the time zone, or leave out --to-time to restore the newest state")]
     FutureTime(Time),
+    #[error(
+        "with this --bump-revision, the cluster would start at revision {start}, but the backup shows that clients \
+         may have seen revision {highest}. They would miss changes without noticing. Replace --bump-revision and \
+         --mark-compacted with --auto-bump-revision. If the other members have been restored and are serving \
+         already, start this one with an empty data directory and --initial-cluster-state=existing instead"
+    )]
+    BumpTooSmall { start: i64, highest: i64 },
     #[error("{0} holds no backup. Check the URL, or start `kontiki backup run`")]
     NoBackup(String),
     #[error("cannot create {0}: {1}")]
@@ -115,6 +144,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, BackupError> {
         Command::Run(args) => back_up(&args).map(|()| ExitCode::SUCCESS),
         Command::List(args) => inspect::list(&args).map(|()| ExitCode::SUCCESS),
         Command::Verify(args) => inspect::verify(&args),
+        Command::Remove(args) => remove(&args).map(|()| ExitCode::SUCCESS),
         Command::Restore(args) => restore::run(&args).map(|()| ExitCode::SUCCESS),
     }
 }
@@ -126,6 +156,13 @@ fn back_up(args: &RunArgs) -> Result<(), BackupError> {
     let (client, target) = (args.connection.client()?, Target::create(&args.to)?);
     let options = RunOptions { snapshot_interval, retain, listen_metrics };
     Ok(::backup::run(&client, &|| Ok(args.connection.tls()?), &target, options, &log)?)
+}
+
+fn remove(RemoveArgs { from, chain }: &RemoveArgs) -> Result<(), BackupError> {
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    let log = |deletion: &str| log(Level::Info, deletion);
+    client::block_on(::backup::remove(&Target::open(from)?, *chain, &log))?;
+    print(format_args!("Removed chain {chain}."))
 }
 
 /// Writes a line to standard error: as text on a terminal, and otherwise as JSON with the keys of the server's log.

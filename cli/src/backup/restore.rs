@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use ::backup::{Error, Rebuilt, RestorePoint, Target, Time};
-use clap::{Args, value_parser};
+use clap::{ArgAction, Args, value_parser};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -53,6 +53,13 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "NewMemberArgs")]
     snapshot_file: Option<PathBuf>,
 
+    /// Start far above every revision that the backup has seen, and mark all earlier ones as compacted
+    /// (default: true for the data of Kubernetes)
+    #[arg(long, value_name = "BOOL", action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", hide_possible_values = true)]
+    #[arg(conflicts_with_all = ["bump_revision", "mark_compacted", "snapshot_file"])]
+    auto_bump_revision: Option<bool>,
+
     #[command(flatten)]
     member: NewMemberArgs,
 }
@@ -61,7 +68,7 @@ pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
     if let Some(path) = &args.snapshot_file {
         return write_snapshot(args, path);
     }
-    let member = args.member.check()?;
+    let mut member = args.member.check()?;
     let file = tempfile::tempfile().map_err(Error::TemporaryFile)?;
     let rebuilt = rebuild(args, &file, |error| Error::TemporaryFile(error).into())?;
     if rebuilt.cluster_id == Some(member.cluster_id()) {
@@ -71,16 +78,29 @@ pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
             member.cluster_id()
         ));
     }
+    let is_automatic = member.bump_revision == 0 && args.auto_bump_revision.unwrap_or(rebuilt.is_kubernetes);
+    if is_automatic {
+        member.bump_revision = rebuilt.safe_bump();
+        let highest = rebuilt.highest_revision;
+        print(format_args!("Raising the revision far above {highest}, which is the highest in the backup."))?;
+    }
+    let (bump, highest) = (member.bump_revision, rebuilt.highest_revision);
+    let start = rebuilt.last_row_revision.saturating_add(bump);
+    if bump > 0 && start <= highest {
+        return Err(BackupError::BumpTooSmall { start, highest });
+    }
     note("Writing the data directory...");
     print(member.restore(&file, Path::new(&args.from), false)?.trim_end())?;
-    if args.to_revision.is_none() {
-        let flag = match rebuilt.same_point {
+    if args.to_revision.is_none() || is_automatic {
+        let point = match rebuilt.same_point {
             RestorePoint::Time(time) => format!("--to-time {time}"),
             _ => format!("--to-revision {}", rebuilt.revision),
         };
+        let bump =
+            if is_automatic { format!(" --bump-revision {bump} --mark-compacted") } else { String::new() };
+        let chain = rebuilt.chain;
         print(format_args!(
-            "To restore the same state on other members, use --chain {} {flag}.",
-            rebuilt.chain
+            "To restore the same state on other members, use --chain {chain} {point}{bump}."
         ))?;
     }
     Ok(())
@@ -96,11 +116,16 @@ fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<(), BackupError> {
     let mut prefix = path.file_name().unwrap_or_default().to_owned();
     prefix.push(".part-");
     let file = tempfile::Builder::new().prefix(&prefix).tempfile_in(dir).map_err(failure)?;
-    let Rebuilt { revision, .. } = rebuild(args, file.as_file(), failure)?;
+    let rebuilt = rebuild(args, file.as_file(), failure)?;
     file.as_file().sync_all().map_err(failure)?;
     file.persist_noclobber(path).map_err(|error| failure(error.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failure)?;
-    print(format_args!("Saved revision {revision} as {}.", path.display()))
+    print(format_args!("Saved revision {} as {}.", rebuilt.revision, path.display()))?;
+    if rebuilt.is_kubernetes {
+        let bump = rebuilt.safe_bump();
+        print(format_args!("For Kubernetes, restore it with --bump-revision {bump} --mark-compacted."))?;
+    }
+    Ok(())
 }
 
 /// Writes the chosen state to `file` as a snapshot, and says what was chosen. `failure` describes an error of `file`.
@@ -185,7 +210,11 @@ mod tests {
 
     #[test]
     fn flags_that_contradict_each_other_are_rejected() {
-        for flags in ["--to-revision 5 --to-time 2026-03-01", "--snapshot-file a --data-dir b"] {
+        for flags in [
+            "--to-revision 5 --to-time 2026-03-01",
+            "--snapshot-file a --data-dir b",
+            "--auto-bump-revision --bump-revision 9",
+        ] {
             let error = parse_line(&format!("backup restore --from x {flags}")).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::ArgumentConflict, "{flags}");
         }

@@ -99,6 +99,10 @@ impl Survey {
                     if status.leader == 0 {
                         problems.push(format!("Member {name} has no leader."));
                     }
+                    if (1..status.db_size).contains(&status.db_size_quota) && self.alarms().is_empty() {
+                        let advice = Alarm { member_id: 0, kind: "NOSPACE".into() }.advice();
+                        problems.push(format!("Member {name} is above its quota.{advice}"));
+                    }
                     let others = status
                         .errors
                         .iter()
@@ -184,6 +188,16 @@ mod tests {
         assert_eq!(survey.problems().len(), 1);
         survey.members[2].member.is_learner = true;
         assert_eq!(survey.problems()[0], "A quorum needs 2 of the 2 voting members, but 1 responded.");
+    }
+
+    #[test]
+    fn a_member_above_its_quota_is_a_problem_before_it_raises_the_alarm() {
+        for (db_size, db_size_quota, expected) in [(101, 100, 1), (100, 100, 0), (101, 0, 0), (101, -1, 0)] {
+            let mut survey = healthy();
+            let status = survey.members[1].status.as_mut().unwrap();
+            (status.db_size, status.db_size_quota) = (db_size, db_size_quota);
+            assert_eq!(first_lines(&survey), vec!["Member m2 is above its quota."; expected]);
+        }
     }
 
     #[test]

@@ -128,7 +128,8 @@ pub(super) fn run(args: &RestoreArgs) -> Result<String, RestoreError> {
 pub(crate) struct NewMember {
     config: Config,
     identity: Identity,
-    bump_revision: i64,
+    /// The number of revisions to skip. If it is positive, all earlier ones are compacted.
+    pub(crate) bump_revision: i64,
 }
 
 impl NewMember {

@@ -6,6 +6,7 @@
 //! The `service` crate uses them to decode the most frequent requests without copying, and to encode
 //! responses that contain stored records.
 
+pub mod founding;
 pub mod reverse;
 pub mod wire;
 

@@ -156,7 +156,7 @@ pub fn on_replica<'a>(
         MemberAdd => cluster::add(context, message, replica),
         MemberRemove | MemberUpdate | MemberPromote => cluster::change(context, method, message, replica),
         Alarm => maintenance::alarm(message),
-        Status => maintenance::status(context, replica),
+        Status => maintenance::status(context, message, replica),
         Defragment => maintenance::defragment(context, replica),
         Hash => maintenance::hash(context, replica),
         HashKV => maintenance::hash_kv(context, message, replica),

@@ -2,13 +2,16 @@
 
 use anyhow::Result;
 use kontiki_tests::harness::auth::call_auth;
+use kontiki_tests::harness::certificates::CertificateAuthority;
 use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::proto::authpb::Permission;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::server::{Binary, Server};
 
 use super::PROGRESS_TIMEOUT;
 use super::storage::Storage;
+use crate::subject;
 
 /// Runs `tool` with one wrong setting after another, against a member of `source` that has authentication.
 pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Storage) -> Result<()> {
@@ -54,6 +57,55 @@ pub(super) fn end_the_first_start(tool: &Binary, source: &Binary, storage: &Stor
         "a backup did not wait for its cluster: {:?}",
         process.lines()
     );
+    Ok(())
+}
+
+#[test]
+fn wrong_certificate_or_unwritable_directory_ends_the_first_start() -> Result<()> {
+    let (binary, scratch, [port]) = (subject::kontiki()?, Scratch::new("backup-tls")?, free_ports()?);
+    let (authority, path) = (CertificateAuthority::new("backup"), |name| scratch.path().join(name));
+    let member = authority.issue("member", &["127.0.0.1"]).write(scratch.path(), "member")?;
+    let unknown = CertificateAuthority::new("other").issue("root", &[]).write(scratch.path(), "unknown")?;
+    std::fs::write(path("ca.crt"), authority.pem())?;
+    let flag = |name: &str, file: &std::path::Path| format!("--{name}={}", file.display());
+    let _server = Server::start(
+        &binary,
+        &[
+            &format!("--listen-client-urls=https://127.0.0.1:{port}"),
+            &flag("cert-file", &member.certificate),
+            &flag("key-file", &member.key),
+            &flag("trusted-ca-file", &path("ca.crt")),
+            "--client-cert-auth",
+        ],
+    )?;
+    let (plain, secure) =
+        (format!("--endpoints=127.0.0.1:{port}"), format!("--endpoints=https://127.0.0.1:{port}"));
+    let (ca, to) = (flag("cacert", &path("ca.crt")), flag("to", &path("target")));
+    let [trusted, untrusted] =
+        [&member, &unknown].map(|files| [flag("cert", &files.certificate), flag("key", &files.key)]);
+    let missing = [("TMPDIR".to_owned(), path("missing").display().to_string())];
+    for (flags, variables, text) in [
+        (&[&plain, &to][..], &[][..], "expects TLS"),
+        (&[&secure, &to], &[], "Check --cacert"),
+        (&[&secure, &to, &ca], &[], "Check --cacert"),
+        (&[&secure, &to, &ca, &untrusted[0], &untrusted[1]], &[], "Check --cacert"),
+        // Not even root can create a directory in sysfs.
+        (&[&secure, &"--to=/sys/kernel/mm".into(), &ca, &trusted[0], &trusted[1]], &[], "cannot write"),
+        (&[&secure, &to, &ca, &trusted[0], &trusted[1]], &missing, "Set TMPDIR"),
+    ] {
+        let mut tool = binary.clone();
+        tool.launcher
+            .extend(variables.iter().flat_map(|(name, value)| ["env".into(), format!("{name}={value}")]));
+        let args: Vec<&str> =
+            ["backup", "run"].into_iter().chain(flags.iter().map(|flag| flag.as_str())).collect();
+        let result = tool.run(&args, PROGRESS_TIMEOUT)?;
+        let output = result.output.join("\n");
+        assert!(
+            result.status.code() == Some(1) && output.contains(text),
+            "{flags:?}: {}: {output}",
+            result.status
+        );
+    }
     Ok(())
 }
 

@@ -6,8 +6,11 @@
 //! hashes.
 
 mod mistakes;
+mod random;
 mod source;
 mod storage;
+mod timelines;
+mod unwatched;
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -19,6 +22,7 @@ use anyhow::{Result, ensure};
 use kontiki_tests::harness::auth::call_auth;
 use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::disk::Disk;
 use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::{del_range, op, put, range, txn};
@@ -137,6 +141,72 @@ fn killed_leaders_leave_no_gap(check: &mut Check) -> Result<()> {
     check.expect_no_gap_after(Check::kill_each_leader)
 }
 
+test_variants!(frozen_members_leave_no_gap);
+
+/// The backup's timeout is 30 seconds here, and it must not wait for that.
+fn frozen_members_leave_no_gap(check: &mut Check) -> Result<()> {
+    check.expect_no_gap_after(|check, backup| {
+        for index in 0..3 {
+            check.cluster.pause(index, true)?;
+            check.source.client = Client::open(check.cluster.clients()[check.cluster.wait_leader()?])?;
+            check.write_and_verify(&backup)?;
+            check.cluster.pause(index, false)?;
+        }
+        backup.wait_for_line("does not respond; following")?;
+        assert_eq!(backup.count_lines("no response within"), 0, "the backup has waited for a timeout");
+        Ok(backup)
+    })
+}
+
+test_variants!(emptied_target_is_noticed_and_filled_again, also one_member);
+
+fn emptied_target_is_noticed_and_filled_again(check: &mut Check) -> Result<()> {
+    let backup = check.start_backup(&[])?;
+    backup.wait_for_revision(1)?;
+    check.storage.empty()?;
+    // The next listing is due only after the timeout of this wait.
+    backup.wait_for_line("objects have disappeared")?;
+    let is_saved = backup.metric("last_success_timestamp_seconds") > Some(0.0);
+    assert!(
+        !is_saved || backup.count_lines("saved a snapshot") > 1,
+        "the metrics report a backup that is gone"
+    );
+    backup.wait("another snapshot", || backup.count_lines("saved a snapshot") > 1)?;
+    check.stop(backup)?;
+    check.restore_at_random_revisions()
+}
+
+/// The file system fails without writing its cache, as in a power cut. It must hold every revision that the backup
+/// has reported as saved.
+#[test]
+#[ignore = "needs root"]
+fn power_cut_loses_no_saved_revision() -> Result<()> {
+    network::enter()?;
+    let check = &mut Check::start(Variant::OneMember)?;
+    let mut disk = Disk::mount(Path::new(&check.storage.url()))?;
+    for _ in 0..6 {
+        let mut backup = check.start_backup(&["--snapshot-interval=1s"])?;
+        backup.wait_for_revision(1)?;
+        check.source.write(20)?;
+        backup.wait_for_revision(check.source.revision)?;
+        let cut_at = Instant::now() + Duration::from_millis(check.source.random.below(2500));
+        while Instant::now() < cut_at {
+            check.source.write(5)?;
+        }
+        disk.fail()?;
+        let saved = backup.metric("revision").unwrap_or(f64::MAX) as i64;
+        backup.process.kill()?;
+        disk.repair()?;
+        check.command("verify", &[])?;
+        let ranges = check.ranges()?;
+        assert!(matches!(ranges[..], [[_, last]] if last >= saved), "revision {saved} is not in {ranges:?}");
+        let sample =
+            check.source.samples.iter().rfind(|sample| sample.revision <= saved).expect("there are samples");
+        check.restore_and_compare(*sample, &[&format!("--to-revision={}", sample.revision)])?;
+    }
+    Ok(())
+}
+
 test_variants!(second_process_yields_and_takes_over);
 
 fn second_process_yields_and_takes_over(check: &mut Check) -> Result<()> {
@@ -245,7 +315,7 @@ impl Check {
     fn restore_at_random_revisions(&mut self) -> Result<()> {
         for _ in 0..if self.variant.is_large() { 5 } else { 2 } {
             let sample = *self.source.random.pick(&self.source.samples);
-            self.restore_and_compare(sample, &format!("--to-revision={}", sample.revision))?;
+            self.restore_and_compare(sample, &[&format!("--to-revision={}", sample.revision)])?;
         }
         Ok(())
     }
@@ -273,10 +343,19 @@ impl Check {
         Ok(output)
     }
 
-    fn listed(&self, field: &str) -> Result<Vec<Value>> {
+    fn chains(&self) -> Result<Vec<Value>> {
         let list: Value = serde_json::from_str(&self.command("list", &["-w", "json"])?)?;
-        let chains = list["chains"].as_array().into_iter().flatten();
-        Ok(chains.filter_map(|chain| chain[field].as_array()).flatten().cloned().collect())
+        Ok(list["chains"].as_array().cloned().unwrap_or_default())
+    }
+
+    fn listed(&self, field: &str) -> Result<Vec<Value>> {
+        Ok(self.chains()?.iter().filter_map(|chain| chain[field].as_array()).flatten().cloned().collect())
+    }
+
+    /// Returns the numbers of the chains that are kept until they are removed.
+    fn abandoned(&self) -> Result<Vec<i64>> {
+        let chains = self.chains()?.into_iter().filter(|chain| chain["is_abandoned"] == true);
+        Ok(chains.filter_map(|chain| chain["chain"].as_i64()).collect())
     }
 
     /// Returns the first and last revision of each restorable range.
@@ -380,18 +459,53 @@ impl Check {
         backup.wait_for_revision(self.source.revision)?;
         self.source.write(60)?;
         self.stop(backup)?;
+        // etcd does not reveal whether it still has the same store.
+        let expected = if self.variant == Variant::FromEtcd { vec![1] } else { Vec::new() };
+        assert_eq!(self.abandoned()?, expected, "the abandoned chains after a gap");
         let (succeeded, output) = self.try_command("restore", &[&format!("--to-revision={}", end + 1)])?;
         assert!(!succeeded && output.contains("is not in the backup"), "a restore into the gap: {output}");
         Ok(())
     }
 
-    /// Restores a single member with `flag`, and checks that it has the hash of `sample`.
-    fn restore_and_compare(&self, sample: Sample, flag: &str) -> Result<Server> {
+    /// Restores a single member with `flags`, and starts it. Also returns the output of the restore.
+    fn restore(&self, flags: &[&str]) -> Result<(Server, String)> {
         let site = Site::new("backup-restored")?;
-        let output =
-            self.command("restore", &[flag, &format!("--data-dir={}", site.data_dir().display())])?;
+        let data_dir = format!("--data-dir={}", site.data_dir().display());
+        let output = self.command("restore", &[flags, &[&data_dir]].concat())?;
         assert!(!output.contains(SAME_ID), "a restore with a new ID has warned: {output}");
-        let server = Server::start_at(&self.server, site, &[]).map_err(|(error, _)| error)?;
+        Ok((Server::start_at(&self.server, site, &[]).map_err(|(error, _)| error)?, output))
+    }
+
+    /// Replaces the data of the only member with a restore that has `flags`, or with nothing.
+    fn replace_the_store(&mut self, flags: Option<&[&str]>) -> Result<()> {
+        self.cluster.kill(0)?;
+        let member = &self.cluster.members()[0];
+        let (data, name, peer) = (member.dir().join("data"), &member.name, member.addrs.peer);
+        let identity = [
+            format!("--data-dir={}", data.display()),
+            format!("--name={name}"),
+            format!("--initial-advertise-peer-urls=http://{peer}"),
+            format!("--initial-cluster={name}=http://{peer}"),
+        ];
+        std::fs::remove_dir_all(&data)?;
+        if let Some(flags) = flags {
+            self.command("restore", &[flags, &identity.each_ref().map(String::as_str)].concat())?;
+        }
+        self.cluster.launch(0)?;
+        self.cluster.wait_ready(0)?;
+        self.reconnect()
+    }
+
+    /// Continues with a new client, and without the samples, because the cluster has another history.
+    fn reconnect(&mut self) -> Result<()> {
+        self.source =
+            Source::new(self.cluster.clients()[self.cluster.wait_leader()?], self.source.random.bits())?;
+        self.source.put("reconnected", b"")
+    }
+
+    /// Restores a single member with `flags`, and checks that it has the hash of `sample`.
+    fn restore_and_compare(&self, sample: Sample, flags: &[&str]) -> Result<Server> {
+        let (server, _) = self.restore(flags)?;
         let mut client = Client::open(server.client())?;
         if expect_ok(client.hash_kv(0))?.compact_revision < sample.compact_revision {
             expect_ok(client.compact(sample.compact_revision, true))?;
@@ -399,7 +513,10 @@ impl Check {
         let found = expect_ok(client.hash_kv(sample.revision))?;
         let (found, expected) =
             ((found.hash, found.compact_revision), (sample.hash, sample.compact_revision));
-        assert_eq!(found, expected, "the hash and the compaction of {sample:?} after a restore with {flag}");
+        assert_eq!(
+            found, expected,
+            "the hash and the compaction of {sample:?} after a restore with {flags:?}"
+        );
         Ok(server)
     }
 
@@ -441,7 +558,8 @@ impl Check {
         }
         self.stop(backup)?;
 
-        let server = self.restore_and_compare(sample, String::from_utf8_lossy(&date.stdout).trim())?;
+        let server =
+            self.restore_and_compare(sample, &[String::from_utf8_lossy(&date.stdout).trim(), "--chain=2"])?;
         let mut client = Client::open(server.client())?;
         let revision = expect_ok(client.range(&range("\0", "\0")))?.header.unwrap_or_default().revision;
         let users: pb::AuthUserListResponse =
@@ -503,8 +621,8 @@ impl Check {
         backup.wait_for_line("its history is not the one in the chain")?;
         backup.wait_for_line("/chain-000003/snapshot-")?;
         self.stop(backup)?;
-        self.restore_and_compare(old, "--chain=2")?;
-        self.restore_and_compare(*self.source.samples.last().expect("there are samples"), "--chain=3")
+        self.restore_and_compare(old, &["--chain=2"])?;
+        self.restore_and_compare(*self.source.samples.last().expect("there are samples"), &["--chain=3"])
             .map(drop)
     }
 
@@ -568,10 +686,16 @@ impl Check {
             self.source.put("busy", b"")?;
             std::thread::sleep(Duration::from_millis(50));
         }
-        backup
-            .wait("the removal of the old chains", || self.ranges().is_ok_and(|ranges| ranges.len() == 1))?;
+        backup.wait("a deletion", || {
+            backup.count_lines("deleted ") > backup.count_lines("deleted the unfinished")
+        })?;
+        assert_eq!(self.abandoned()?.last(), Some(&2), "the last chain before the restore must be kept");
+        while let Some(chain) = self.abandoned()?.pop() {
+            self.command("remove", &[&format!("--chain={chain}")])?;
+        }
+        assert_eq!(self.ranges()?.len(), 1, "the old chains remain");
         self.stop(backup)?;
-        self.restore_and_compare(*self.source.samples.last().expect("there are samples"), "--chain=3")?;
+        self.restore_and_compare(*self.source.samples.last().expect("there are samples"), &["--chain=3"])?;
         Ok(())
     }
 }

@@ -49,14 +49,15 @@ pub(super) struct Source {
 
 impl Source {
     pub fn new(address: SocketAddr, seed: u64) -> Result<Source> {
-        let (client, random) = (Client::open(address)?, Random::new(seed));
+        let (mut client, random) = (Client::open(address)?, Random::new(seed));
+        let compacted = expect_ok(client.hash_kv(0))?.compact_revision.max(0);
         Ok(Source {
             client,
             random,
             revision: 1,
             samples: Vec::new(),
             session: Session::new(MIX, seed),
-            compacted: 0,
+            compacted,
         })
     }
 

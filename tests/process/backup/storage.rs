@@ -86,6 +86,15 @@ impl Storage {
         Ok(())
     }
 
+    /// Deletes all objects behind the back of the backup.
+    pub fn empty(&self) -> Result<()> {
+        for file in files(&self.dir.join("bucket")) {
+            // MinIO's own files come and go.
+            let _ = fs::remove_file(file);
+        }
+        Ok(())
+    }
+
     /// Shrinks the file system to the space that is in use, or gives it its capacity back.
     pub fn set_full(&self, is_full: bool) -> Result<()> {
         let remount = || {

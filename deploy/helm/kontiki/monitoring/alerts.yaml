@@ -149,3 +149,10 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has not saved a full snapshot for at least three hours."
           runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
+
+      - alert: KontikiBackupChainAbandoned
+        expr: max by (job) (kontiki_backup_abandoned_chains{job="kontiki-backup"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster of {{ $labels.job }} has been restored, emptied or replaced."
+          runbook: docs/guides/backup-restore.md#after-the-cluster-was-restored-emptied-or-replaced

@@ -7,6 +7,7 @@
 pub mod snapshot;
 
 use engine::error::ApiError;
+use engine::membership::attributes::FoundingId;
 use engine::mvcc::hash::{HashTask, KvHash};
 use engine::replica::Replica;
 use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
@@ -20,6 +21,7 @@ use net::pb::etcdserverpb::{
     HashKvResponse, HashResponse, MoveLeaderRequest, StatusResponse, alarm_request,
     downgrade_request::DowngradeAction,
 };
+use net::pb::founding::{FoundingRequest, FoundingResponse};
 use net::pb::wire::Malformed;
 use prost::Message;
 
@@ -36,7 +38,11 @@ pub(super) fn alarm(message: &[u8]) -> Result<Action<'static>, Stop> {
 }
 
 /// Handles `Status`.
-pub(super) fn status(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, Stop> {
+pub(super) fn status(
+    context: &Context<'_>,
+    message: &[u8],
+    replica: &Replica,
+) -> Result<Action<'static>, Stop> {
     replica.auth().check_authenticated(context.caller.principal())?;
     let raft = replica.raft();
     let info = StatusInfo {
@@ -51,7 +57,13 @@ pub(super) fn status(context: &Context<'_>, replica: &Replica) -> Result<Action<
         is_learner: replica.is_learner(),
         alarms: replica.store().alarms().collect(),
     };
-    Ok(Action::message(encode_status(Header::current(replica), &info)))
+    let mut response = encode_status(Header::current(replica), &info);
+    if FoundingRequest::decode(message).is_ok_and(|request| request.wants_founding) {
+        let founding = replica.members().attributes().founding_id().filter(|id| !id.is_provisional());
+        let founding_id = FoundingId::encode(founding);
+        response.extend(FoundingResponse { founding_id, ..FoundingResponse::default() }.encode_to_vec());
+    }
+    Ok(Action::message(response))
 }
 
 /// Handles `Defragment`. Reclaim frees space continuously, so the call only waits until the space of everything

@@ -1,0 +1,149 @@
+//! The state that lasts as long as the backup process, and the choice of the member to follow.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use client::{Client, Endpoint, TlsConfig};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::member::{Member, within};
+use super::monitor::Monitor;
+use super::{ReadTls, RunOptions};
+use crate::error::{Error, is_about_a_certificate};
+use crate::target::Target;
+
+/// The time after which the next endpoint is tried while the earlier ones have not responded (RFC 8305 §5).
+const CONNECT_DELAY: Duration = Duration::from_millis(250);
+
+const READING_TLS: &str = "reading the TLS files";
+
+pub(super) struct Context<'a> {
+    /// The client with the last TLS settings that were valid.
+    client: RefCell<Client>,
+    read_tls: ReadTls<'a>,
+    /// The number of attempts to connect so far.
+    attempts: Cell<usize>,
+    pub target: &'a Target,
+    pub options: RunOptions,
+    pub monitor: Monitor<'a>,
+    /// Whether the process has been asked to stop.
+    pub stopping: watch::Sender<bool>,
+    /// Set by each step that brings a stopping process closer to its end.
+    pub has_progressed: Cell<bool>,
+    /// Whether this process has ever had a snapshot and written a segment.
+    pub has_started: Cell<bool>,
+}
+
+impl<'a> Context<'a> {
+    pub fn new(
+        client: Client,
+        read_tls: ReadTls<'a>,
+        target: &'a Target,
+        options: RunOptions,
+        monitor: Monitor<'a>,
+    ) -> Context<'a> {
+        Context {
+            client: RefCell::new(client),
+            read_tls,
+            attempts: Cell::new(0),
+            target,
+            options,
+            monitor,
+            stopping: watch::Sender::new(false),
+            has_progressed: Cell::new(false),
+            has_started: Cell::new(false),
+        }
+    }
+
+    /// Logs a failure of `activity` that will be retried, or returns it if it must end the process.
+    ///
+    /// A mistake in the settings ends the process only before it has started, while the operator is still watching.
+    /// Later, the same error means that the cluster or the target has changed, and may change back.
+    pub fn tolerate(&self, activity: &'static str, error: Error) -> Result<(), Error> {
+        if error.is_mistake() && !self.has_started.get() {
+            return Err(error);
+        }
+        self.monitor.failed(activity, error);
+        Ok(())
+    }
+
+    /// Returns a client for new connections, with the certificates that are in the files now. The previous ones stay
+    /// in use while the files are invalid, for example between the renewal of a certificate and that of its key.
+    pub fn current_client(&self) -> Client {
+        let mut client = self.client.borrow_mut();
+        if client.endpoints.iter().any(|endpoint| endpoint.is_secure) {
+            match (self.read_tls)() {
+                Ok(tls) => {
+                    client.tls = Some(tls);
+                    self.monitor.succeeded(READING_TLS);
+                }
+                Err(error) => self.monitor.failed(READING_TLS, error),
+            }
+        }
+        client.clone()
+    }
+
+    /// Connects to the first member that serves a linearizable read, other than the one at `except`. Also returns
+    /// the client for further connections to it. If all fail, the error is a mistake in the settings if there is one.
+    pub async fn connect(&self, except: Option<&Endpoint>) -> Result<(Client, Member), Error> {
+        let client = self.current_client();
+        let first = self.attempts.replace(self.attempts.get() + 1) % client.endpoints.len();
+        let (later, earlier) = client.endpoints.split_at(first);
+        let endpoints = earlier.iter().chain(later).filter(|endpoint| Some(*endpoint) != except);
+        let attempt = async |position: u32, endpoint| {
+            sleep(position * CONNECT_DELAY).await;
+            self.connect_to(&client, endpoint).await
+        };
+        let mut attempts: FuturesUnordered<_> =
+            (0..).zip(endpoints).map(|(at, to)| attempt(at, to)).collect();
+        let mut failure = Error::Cluster(client::Error::NoEndpoints);
+        while let Some(result) = attempts.next().await {
+            match result {
+                Ok(member) => return Ok((client.clone(), member)),
+                Err(error) if !failure.is_mistake() => failure = error,
+                Err(_) => {}
+            }
+        }
+        Err(failure)
+    }
+
+    async fn connect_to(&self, client: &Client, endpoint: &Endpoint) -> Result<Member, Error> {
+        let connect = async {
+            let member = Member::connect(client, endpoint).await?;
+            member.observe().await.map(|_| member)
+        };
+        let error: client::Error = match connect.await {
+            Ok(member) => return Ok(member),
+            Err(error) => error,
+        };
+        // A TLS port closes a plain connection without saying why.
+        let was_closed = matches!(error.cause(), client::Error::Http(_) | client::Error::Rpc(_));
+        if !endpoint.is_secure
+            && !self.has_started.get()
+            && was_closed
+            && !error.server_message().is_some_and(|message| message.starts_with("etcdserver:"))
+            && let Ok(tls) = (self.read_tls)()
+            && speaks_tls(client, endpoint, tls).await
+        {
+            return Err(Error::NeedsTls(endpoint.address.clone()));
+        }
+        Err(error.into())
+    }
+
+    pub async fn stopped(&self) {
+        let _ = self.stopping.subscribe().wait_for(|&is_stopping| is_stopping).await;
+    }
+}
+
+/// Returns whether `endpoint` responds to a TLS handshake with a certificate. No password is sent.
+async fn speaks_tls(client: &Client, endpoint: &Endpoint, tls: TlsConfig) -> bool {
+    let client = Client { tls: Some(tls), credentials: None, token: None, ..client.clone() };
+    let secure = Endpoint { is_secure: true, ..endpoint.clone() };
+    within(client.request_timeout, client.connect(&secure))
+        .await
+        .err()
+        .is_none_or(|error| is_about_a_certificate(&error))
+}

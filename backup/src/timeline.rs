@@ -1,0 +1,72 @@
+//! Groups the chains of a target by the store whose history they record.
+//!
+//! A *timeline* is a run of chains of which each is known to continue the one before it after a gap. Any other
+//! chain begins a new timeline: that of a restored cluster, of a member that came back empty, or of another
+//! cluster. Its snapshots are not better copies of what came before, so they never replace it. PostgreSQL uses the
+//! term for the same purpose.
+
+use crate::catalog::Chain;
+
+/// The distance that a restore keeps from every revision in the target. It covers a week of 1,500 writes per
+/// second that the backup has missed.
+const REVISION_MARGIN: i64 = 1_000_000_000;
+
+/// Returns the number of the first chain of the timeline of `chain`. Without evidence, that is the chain itself.
+pub(crate) fn of(chain: &Chain) -> u32 {
+    chain.end.map_or(chain.number, |end| end.timeline)
+}
+
+/// Divides `chains` into timelines, from the oldest to the newest.
+pub(crate) fn split(chains: &[Chain]) -> impl DoubleEndedIterator<Item = &[Chain]> {
+    chains.chunk_by(|previous, next| of(previous) == of(next))
+}
+
+/// Returns the newest chain that has a snapshot of each timeline.
+pub(crate) fn last_backups(chains: &[Chain]) -> impl Iterator<Item = &Chain> {
+    split(chains).filter_map(|timeline| timeline.iter().rfind(|chain| !chain.snapshots.is_empty()))
+}
+
+/// Returns the last backup of each timeline that a newer one has followed. Only the operator removes these.
+pub(crate) fn abandoned(chains: &[Chain]) -> impl Iterator<Item = &Chain> {
+    let current = chains.iter().rfind(|chain| !chain.is_empty()).map(of);
+    last_backups(chains).filter(move |chain| Some(of(chain)) != current)
+}
+
+/// Returns the revision at which a restored cluster can start if the target has seen the revision `highest`.
+///
+/// The result is rounded, so that members which are restored one after another agree on it while the old cluster
+/// is still writing.
+pub(crate) fn safe_revision(highest: i64) -> i64 {
+    (highest / REVISION_MARGIN + 2).saturating_mul(REVISION_MARGIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::tests::{chain, ending};
+
+    #[test]
+    fn timeline_is_abandoned_as_soon_as_another_has_begun_and_until_that_is_removed() {
+        let numbers = |chains: &[Chain]| abandoned(chains).map(|chain| chain.number).collect::<Vec<_>>();
+        let mut chains = vec![
+            ending(chain(1, &[(5, 100)], &[0]), 1, 9),
+            ending(chain(2, &[(20, 200)], &[0]), 1, 30),
+            ending(chain(3, &[], &[0]), 1, 40),
+        ];
+        assert!(numbers(&chains).is_empty());
+        chains.push(ending(chain(4, &[], &[0]), 4, 1));
+        assert_eq!(numbers(&chains), [2]);
+        chains[3] = Chain { number: 4, removed_revision: Some(1), ..Chain::default() };
+        assert!(numbers(&chains).is_empty());
+        chains[1].end = None;
+        assert_eq!(numbers(&chains), [2], "nothing shows that chain 3 continues an unreadable chain");
+    }
+
+    #[test]
+    fn safe_revision_is_far_above_the_highest_one() {
+        for highest in [0, 1, REVISION_MARGIN - 1, REVISION_MARGIN, 2 * REVISION_MARGIN + 15] {
+            assert!(safe_revision(highest) > highest + REVISION_MARGIN, "{highest}");
+        }
+        assert_eq!(safe_revision(4711), safe_revision(9000));
+    }
+}

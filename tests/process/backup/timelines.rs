@@ -1,0 +1,81 @@
+//! Checks what happens to a backup when its cluster is emptied or restored.
+
+use anyhow::Result;
+use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::Server;
+
+use super::{Check, Variant};
+
+/// The empty member has the old cluster ID. While no backup runs, it passes the old revision and Raft index and
+/// compacts, so that only its founding shows that it is another store.
+#[test]
+fn member_that_comes_back_empty_does_not_displace_the_backup() -> Result<()> {
+    let check = &mut Check::start(Variant::OneMember)?;
+    let backup = check.start_backup(&[])?;
+    backup.wait_for_revision(1)?;
+    check.stop(backup)?;
+    let lost = *check.source.samples.last().expect("there are samples");
+    check.replace_the_store(None)?;
+    check.source.write(30)?;
+    check.source.compact(check.source.revision)?;
+
+    let backup = check.start_backup(&["--snapshot-interval=1s", "--retain=1s"])?;
+    backup.wait_for_line("chain 1 is the last backup of a store")?;
+    let is_expiry = |line: &String| line.contains("deleted ") && line.contains("/chain-000002/snapshot-");
+    backup.wait("the expiry of a newer snapshot", || backup.process.lines().iter().any(is_expiry))?;
+    assert_eq!((backup.metric("abandoned_chains"), check.abandoned()?), (Some(1.0), vec![1]));
+    let scratch = Scratch::new("backup-file")?;
+    let file = format!("--snapshot-file={}", scratch.path().join("restored.db").display());
+    for flags in [&[&file[..]][..], &[&file, "--to-time=0s ago"]] {
+        let (succeeded, output) = check.try_command("restore", flags)?;
+        let has_asked = output.contains("--chain 1: cluster") && output.contains("--chain 2: cluster");
+        assert!(!succeeded && has_asked, "a restore has not asked for the chain: {output}");
+    }
+    check.restore_and_compare(lost, &["--chain=1"])?;
+
+    let (succeeded, output) = check.try_command("remove", &["--chain=2"])?;
+    assert!(!succeeded && output.contains("Stop the backup process"), "a chain in use was removed: {output}");
+    assert!(check.command("remove", &["--chain=1"])?.contains("/chain-000001/snapshot-"));
+    backup.wait("the end of the alert", || backup.metric("abandoned_chains") == Some(0.0))?;
+    check.stop(backup)?;
+    check.command("restore", &[&file])?;
+    let (succeeded, output) = check.try_command("remove", &["--chain=2"])?;
+    assert!(!succeeded && output.contains("the only backup"), "the only backup was removed: {output}");
+    Ok(())
+}
+
+#[test]
+fn second_restore_of_kubernetes_starts_above_the_first_even_after_its_chain_is_removed() -> Result<()> {
+    let check = &mut Check::start(Variant::OneMember)?;
+    let revision = |server: &Server| -> Result<i64> {
+        Ok(expect_ok(Client::open(server.client())?.status())?.header.unwrap_or_default().revision)
+    };
+    let back_up = |check: &mut Check| -> Result<i64> {
+        let backup = check.start_backup(&[])?;
+        backup.wait_for_revision(check.source.revision)?;
+        check.stop(backup).map(|()| check.source.revision)
+    };
+    check.source.put("/registry/pods/default/web", b"")?;
+    let first = back_up(check)?;
+    let same_bump =
+        ["--chain=1", "--bump-revision=1000000000", "--mark-compacted", "--initial-cluster-token=first"];
+    check.replace_the_store(Some(&same_bump))?;
+    let seen = back_up(check)?;
+
+    for is_removed in [false, true] {
+        if is_removed {
+            check.command("remove", &["--chain=2"])?;
+        }
+        let error = check.restore(&same_bump).map(drop).expect_err("the revision would fall");
+        assert!(error.to_string().contains(&format!("may have seen revision {seen}")), "{error}");
+        let (server, output) = check.restore(&["--chain=1"])?;
+        assert!(revision(&server)? > seen, "the revision has fallen: {output}");
+        let (_, flags) = output.split_once("on other members, use ").expect("the restore prints the flags");
+        let flags: Vec<&str> =
+            flags.lines().next().unwrap_or_default().trim_end_matches('.').split(' ').collect();
+        assert_eq!(revision(&check.restore(&flags)?.0)?, revision(&server)?, "with {flags:?}");
+    }
+    assert_eq!(revision(&check.restore(&["--auto-bump-revision=false"])?.0)?, first);
+    Ok(())
+}
