@@ -82,6 +82,12 @@ check_manifests() {
   validate --set tls.source=certManager,monitoring.enabled=true
   validate --set=tls.source=existingSecrets --set=tls.existingSecrets.{server=a,peer=b,client=c}
   validate --values tests/deploy/all-values.yaml --set=restore.{running=true,token=a,time=2026-01-31T12:00:00Z}
+  mkdir -p "$scratch/parent/charts"
+  cp -r "$chart" "$scratch/parent/charts/kontiki"
+  echo '{apiVersion: v2, name: parent, version: 1.0.0,
+    dependencies: [{name: kontiki, alias: store, version: "*", condition: store.enabled}]}' >"$scratch/parent/Chart.yaml"
+  helm template test "$scratch/parent" --set store.enabled=true,store.image.repository=kontiki >"$scratch/rendered"
+  grep -q 'kind: StatefulSet' "$scratch/rendered" || fail "the chart does not work as a dependency"
   rejects "image.repository is not set" helm template test "$chart"
   local message values
   while IFS='|' read -r message values; do
@@ -200,7 +206,7 @@ check_restore() {
   put_and_await_backup colour mistake
   (enter_pod backup deployment/kontiki-backup kontiki backup list --from /var/backups/kontiki/cluster)
   upgrade --set "restore.running=true,restore.token=restore-1,restore.revision=$wanted" \
-    --set 'restore.extraArgs={--bump-revision=1000000000,--mark-compacted}'
+    --set 'restore.extraArgs={--auto-bump-revision}'
   [ "$(kubectl get statefulset kontiki -o jsonpath='{.spec.replicas}')" = 0 ] || fail "the members keep running"
   rejects NotFound kubectl get deployment kontiki-backup
   for pod in backup "${members[@]}"; do stop_pod "$pod"; done
