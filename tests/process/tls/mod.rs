@@ -61,8 +61,8 @@ fn run_etcdctl(server: SocketAddr, flags: &[String], args: &[&str]) -> Result<St
 
 tls_test!(backup_loads_renewed_certificates: kontiki);
 
-/// Starts `kontiki backup run` with an expired certificate and another CA. It must survive files that are
-/// half written, and connect once they have been renewed.
+/// Starts `kontiki backup run` with an expired certificate and another CA, while the server does not respond.
+/// It must survive files that are half written, and connect once they have been renewed.
 fn backup_loads_renewed_certificates(binary: &Binary) -> Result<()> {
     let fixture = TlsServer::start_with_client_auth(binary)?;
     let (dir, ca) = (fixture.dir.path(), fixture.path("backup-ca.crt"));
@@ -74,6 +74,8 @@ fn backup_loads_renewed_certificates(binary: &Binary) -> Result<()> {
     {
         args.push(format!("--{flag}={}", path.display()));
     }
+    args.push("--command-timeout=2s".into());
+    fixture.server.process().pause()?;
     let backup = binary.spawn(args)?;
     let wait_for = |text: &str| {
         assert!(
@@ -85,8 +87,10 @@ fn backup_loads_renewed_certificates(binary: &Binary) -> Result<()> {
     wait_for("starting the backup failed");
     std::fs::write(&key, "")?;
     wait_for("reading the TLS files failed");
-    fixture.client.write(dir, "backup")?;
     std::fs::write(&ca, fixture.authority.pem())?;
+    fixture.client.write(dir, "backup")?;
+    wait_for("reading the TLS files works again");
+    fixture.server.process().signal(rustix::process::Signal::CONT)?;
     wait_for("saved a snapshot");
     Ok(())
 }

@@ -405,6 +405,11 @@ impl Server {
         &self.site
     }
 
+    /// Returns the server's process.
+    pub fn process(&self) -> &Process {
+        &self.process
+    }
+
     /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.process.id()
