@@ -25,8 +25,8 @@ const UNCERTAINTY_MAX: Duration = Duration::from_secs(5);
 pub struct Rebuilt {
     /// The number of the chain that was used.
     pub chain: u32,
-    /// The ID of the cluster that the chain records, or `None` if its last segment cannot be read.
-    pub cluster_id: Option<u64>,
+    /// The IDs of the clusters that the readable chains of the target record.
+    pub cluster_ids: Vec<u64>,
     /// The revision of the file.
     pub revision: i64,
     /// When the backup received that revision, in a segment or as a snapshot.
@@ -125,7 +125,7 @@ pub async fn rebuild(
     let differs = chain.snapshots.iter().any(is_too_late) || at_revision != unwatched;
     Ok(Rebuilt {
         chain: chain.number,
-        cluster_id: chain.end.map(|end| end.cluster_id),
+        cluster_ids: chains.iter().filter_map(|chain| Some(chain.end?.cluster_id)).collect(),
         revision,
         time,
         same_point: if differs { point } else { RestorePoint::Revision(revision) },

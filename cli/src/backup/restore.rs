@@ -71,9 +71,9 @@ pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
     let mut member = args.member.check()?;
     let file = tempfile::tempfile().map_err(Error::TemporaryFile)?;
     let rebuilt = rebuild(args, &file, |error| Error::TemporaryFile(error).into())?;
-    if rebuilt.cluster_id == Some(member.cluster_id()) {
+    if rebuilt.cluster_ids.contains(&member.cluster_id()) {
         note(format_args!(
-            "warning: The restored cluster gets the ID {:x}, which the cluster in the backup has too, so the ID does \
+            "warning: The restored cluster gets the ID {:x}, which a cluster in the backup has too, so the ID does \
              not keep old members out. To avoid that, restore every member with a new --initial-cluster-token.",
             member.cluster_id()
         ));

@@ -44,7 +44,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const FREQUENT: &str = "--snapshot-interval=3s";
 
 /// A part of the warning about a restore that gives the cluster its old ID.
-const SAME_ID: &str = "which the cluster in the backup has too";
+const SAME_ID: &str = "which a cluster in the backup has too";
 
 /// The source and the target of a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
