@@ -94,9 +94,9 @@ impl HashPart {
 /// The previous record of a record's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Predecessor {
-    /// Its sequence number.
+    /// The sequence number of the previous record.
     pub seq: Seq,
-    /// Whether it is a put and not a tombstone.
+    /// Whether the previous record is a put and not a tombstone.
     pub is_live: bool,
 }
 
