@@ -94,6 +94,8 @@ const FAIRNESS_BUGS: &[SeededBug] = &[
 /// The bugs that random faults rarely expose, each with the directed scenario that does.
 const DIRECTED_BUGS: &[(SeededBug, Scenario)] = &[
     (SeededBug::Engine(Bug::VoteNotWritten), directed::elections::RESTART_BETWEEN_VOTES),
+    (SeededBug::Raft(RaftBug::RequestVotesBeforeDurable), directed::elections::CAMPAIGN_WITH_STALLED_DISK),
+    (SeededBug::Raft(RaftBug::ReadWithoutRound), directed::elections::READ_AT_OLD_LEADER),
     (SeededBug::Raft(RaftBug::ReadBeforeCommitInTerm), directed::elections::READ_AT_NEW_LEADER),
     (SeededBug::Engine(Bug::LocalReadWithOtherVoters), directed::elections::READ_AT_OLD_LEADER),
     (SeededBug::Raft(RaftBug::CountAckOfOlderTerm), directed::replication::ACK_FROM_OLDER_TERM),

@@ -38,6 +38,20 @@ fn restart_between_votes(script: &mut Script<'_>) -> Step {
     script.settle()
 }
 
+/// A candidate loses power before its vote for itself is durable.
+pub const CAMPAIGN_WITH_STALLED_DISK: Scenario =
+    Scenario { name: "campaign-with-stalled-disk", steps: campaign_with_stalled_disk };
+
+fn campaign_with_stalled_disk(script: &mut Script<'_>) -> Step {
+    let [leader, candidate, _] = script.start()?;
+    let term = script.raft(leader).term();
+    script.on(candidate).block_wal();
+    script.move_leader(leader, candidate)?;
+    script.until_on(candidate, "the campaign begins", |replica| replica.raft().term() > term)?;
+    script.settle()?;
+    script.power_cycle(candidate)
+}
+
 /// A new leader receives a linearizable read while its commit index is still behind an acknowledged write.
 pub const READ_AT_NEW_LEADER: Scenario = Scenario { name: "read-at-new-leader", steps: read_at_new_leader };
 

@@ -24,6 +24,7 @@ use script::{Script, ScriptError, Step};
 /// Every directed scenario.
 pub const SCENARIOS: &[Scenario] = &[
     elections::RESTART_BETWEEN_VOTES,
+    elections::CAMPAIGN_WITH_STALLED_DISK,
     elections::READ_AT_NEW_LEADER,
     elections::READ_AT_OLD_LEADER,
     replication::ACK_FROM_OLDER_TERM,
