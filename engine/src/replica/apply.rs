@@ -447,8 +447,12 @@ impl Replica {
     fn deliver(&mut self, now: Instant, id: RequestId, result: ApplyResult) {
         if let Ok(response) = &result {
             self.leases.on_applied(now, response, &mut self.events);
-            if matches!(response, Response::Alarm { .. }) && !self.store.has_alarm(AlarmKind::NoSpace) {
-                self.maintenance.quota.on_alarm_disarmed();
+            if matches!(response, Response::Alarm { .. }) {
+                match self.store.has_alarm(AlarmKind::NoSpace) {
+                    // A compaction may free the space before the next tick.
+                    true => self.maintenance.quota.on_alarm_active(now, self.db_size()),
+                    false => self.maintenance.quota.on_alarm_disarmed(),
+                }
             }
         }
         if self.complete_proposal(id, result) {

@@ -64,6 +64,8 @@ pub struct Config {
     pub request_bytes_max: usize,
     /// The database size, in bytes, at which writes that add data are rejected. `None` disables the quota.
     pub quota_bytes: Option<u64>,
+    /// Whether the member disarms the NOSPACE alarms when a database that reached the quota has room again.
+    pub auto_clear_no_space: bool,
     /// The shares of the event loop that each class of work gets, on the replica thread and on frontend threads.
     pub scheduling: Policy,
     /// The memory, in bytes, at which the response of a write is dropped while the write is applied. A
@@ -136,6 +138,7 @@ impl Config {
             request_timeout: Duration::from_secs(7),
             request_bytes_max: 1536 << 10,
             quota_bytes: Some(2 << 30),
+            auto_clear_no_space: false,
             scheduling: Policy::DEFAULT,
             response_bytes_max: 128 << 20,
             wal: wal::Config::default(),

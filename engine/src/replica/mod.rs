@@ -316,6 +316,7 @@ impl Replica {
         self.reads.expire(now, &mut self.events);
         self.check_disk_stall(now);
         self.handle_disk_full(now);
+        self.clear_no_space_alarms(now);
         self.trim_log(now);
         let lease_timer = self.leases.handle_timeout(now, &mut self.events);
         let wal_timer = self.log.wal_mut().poll_timer(now);
@@ -576,9 +577,14 @@ impl Replica {
         Ok(())
     }
 
+    /// Returns whether the disk is full, or has been full since the reserve file was last created.
+    fn is_space_scarce(&self) -> bool {
+        self.maintenance.reserve.is_space_scarce() || self.is_disk_full()
+    }
+
     /// Compacts the Raft log and frees WAL segments, except for what followers and snapshot transfers need.
     fn trim_log(&mut self, now: Instant) {
-        let is_space_scarce = self.maintenance.reserve.is_space_scarce() || self.is_disk_full();
+        let is_space_scarce = self.is_space_scarce();
         let Replica { wal_retention, snapshot_sender, raft, cluster, log, .. } = self;
         let needed = [
             snapshot_sender.retain_log_after(now, |member| raft.matched(member)),

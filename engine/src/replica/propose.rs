@@ -276,7 +276,7 @@ impl Proposals {
 impl Replica {
     /// Checks that a write fits within the storage quota, and raises the NOSPACE alarm if it does not.
     ///
-    /// The alarm stays active until an operator disarms it. A full store still accepts deletes and
+    /// The alarm stays active until it is disarmed. A full store still accepts deletes and
     /// compactions. This check is separate from [`Replica::propose`] because it must precede the validation
     /// of the request.
     ///
@@ -465,6 +465,25 @@ impl Replica {
             // If the alarm is not admitted, the next write that finds no space tries again.
             let admitted = self.admit_internal(now, InternalCall::NoSpaceAlarm, &Write::Alarm(alarm));
             self.maintenance.quota.set_alarm_proposed(admitted);
+        }
+    }
+
+    /// Proposes to disarm all NOSPACE alarms, if that is configured and the database has room again.
+    ///
+    /// This includes the alarms of other members, which may be down or removed. A member that is still above its
+    /// quota raises its alarm again with the next write.
+    pub(super) fn clear_no_space_alarms(&mut self, now: Instant) {
+        if !self.config.auto_clear_no_space || !self.store.has_alarm(AlarmKind::NoSpace) {
+            return;
+        }
+        let has_room = self.maintenance.quota.poll_disarm(now, self.db_size());
+        if has_room && !self.is_space_scarce() && !self.stopping {
+            let alarms: Vec<_> =
+                self.store.alarms().filter(|(_, kind)| *kind == AlarmKind::NoSpace).collect();
+            for (member, kind) in alarms {
+                let alarm = Alarm { action: AlarmAction::Deactivate, member, kind };
+                self.admit_internal(now, InternalCall::Detached, &Write::Alarm(alarm));
+            }
         }
     }
 

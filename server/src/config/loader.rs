@@ -253,6 +253,7 @@ fn build(
             compaction_interval: flags::gate_enabled(&gates, "CompactHashCheck")
                 .then(|| duration("compact-hash-check-time")),
         },
+        auto_clear_no_space: values.bool("kontiki-auto-clear-nospace"),
         scrub_interval: optional(duration("kontiki-scrub-interval")),
         history_cache_bytes: values.uint("kontiki-history-cache-bytes"),
         catch_up_wal_bytes: values.uint("kontiki-catch-up-wal-bytes"),

@@ -89,6 +89,8 @@ pub struct Config {
     pub snapshot_catchup_entries: u64,
     /// The data size in bytes at which the `NOSPACE` alarm is raised. `None` disables the quota.
     pub quota_backend_bytes: Option<u64>,
+    /// Whether the member disarms the NOSPACE alarms when a database that reached the quota has room again.
+    pub auto_clear_no_space: bool,
     /// The maximum number of operations in one transaction.
     pub max_txn_ops: u64,
     /// The maximum size of one request in bytes, at most 48 MiB.

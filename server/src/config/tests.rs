@@ -455,6 +455,7 @@ fn flag_values_are_converted_to_settings() {
         c.etcd_version.release() == "3.6.18"
             && c.feature_gates.iter().all(|(gate, _)| gate.name != "PriorityRequest")
     });
+    check("--kontiki-auto-clear-nospace", |c| c.auto_clear_no_space);
     check("--kontiki-scrub-interval=0", |c| c.scrub_interval.is_none());
     check("--kontiki-history-cache-bytes=9", |c| c.history_cache_bytes == 9);
     check("--kontiki-catch-up-wal-bytes=9", |c| c.catch_up_wal_bytes == 9);

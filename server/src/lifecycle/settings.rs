@@ -68,6 +68,7 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
     settings.checkpoint_entries = config.test.checkpoint_entries.unwrap_or(settings.checkpoint_entries);
     settings.locks_index = config.memory_mlock;
     settings.quota_bytes = config.quota_backend_bytes;
+    settings.auto_clear_no_space = config.auto_clear_no_space;
     settings.lease_checkpoint_interval =
         config.is_gate_enabled("LeaseCheckpoint").then_some(LEASE_CHECKPOINT_INTERVAL);
     settings.history.cache_bytes = usize::try_from(config.history_cache_bytes).unwrap_or(usize::MAX);

@@ -1,5 +1,13 @@
-//! The storage quota (etcd's `--quota-backend-bytes`), and whether this member's NOSPACE alarm has been
-//! proposed.
+//! The storage quota (etcd's `--quota-backend-bytes`), and the NOSPACE alarms that it causes.
+
+use std::time::{Duration, Instant};
+
+/// A database counts as full, for [`StorageQuota::poll_disarm`], from this percentage of the quota on.
+const FULL_PERCENT: u64 = 90;
+
+/// The time for which the database must have had room before the alarms are disarmed, and the time between two
+/// attempts. It lets the other members reclaim their space too.
+const DISARM_DELAY: Duration = Duration::from_secs(3);
 
 /// Decides whether writes that add data are admitted.
 #[derive(Debug)]
@@ -9,12 +17,14 @@ pub struct StorageQuota {
     exceeded_at_bytes: Option<u64>,
     /// Whether a proposal that activates the NOSPACE alarm is pending, because of the quota or a full disk.
     alarm_proposed: bool,
+    /// When to disarm the active alarms. It is `None` unless the database has been full while they were active.
+    disarm_at: Option<Instant>,
 }
 
 impl StorageQuota {
     /// Creates a quota of `limit_bytes`. `None` means no limit.
     pub fn new(limit_bytes: Option<u64>) -> StorageQuota {
-        StorageQuota { limit_bytes, exceeded_at_bytes: None, alarm_proposed: false }
+        StorageQuota { limit_bytes, exceeded_at_bytes: None, alarm_proposed: false, disarm_at: None }
     }
 
     /// Returns whether a write of `cost` bytes may be added to a database of `size` bytes.
@@ -37,7 +47,30 @@ impl StorageQuota {
 
     /// Admits writes that fit again, even if nothing has been freed.
     pub fn on_alarm_disarmed(&mut self) {
-        self.exceeded_at_bytes = None;
+        (self.exceeded_at_bytes, self.disarm_at) = (None, None);
+    }
+
+    /// Returns whether to disarm the NOSPACE alarms now, with a database of `size` bytes. Call it regularly
+    /// while one is active.
+    ///
+    /// An alarm does not record its cause, and one that an operator or a full disk has raised must stay. The
+    /// result is therefore true only if this member has seen its database full, and then with room again.
+    pub fn poll_disarm(&mut self, now: Instant, size: u64) -> bool {
+        self.on_alarm_active(now, size);
+        let is_due = self.disarm_at.is_some_and(|at| now >= at);
+        if is_due {
+            self.disarm_at = Some(now + DISARM_DELAY);
+        }
+        is_due
+    }
+
+    /// Records that the database has `size` bytes while a NOSPACE alarm is active.
+    pub fn on_alarm_active(&mut self, now: Instant, size: u64) {
+        // A large write can exceed a small quota long before the database counts as full.
+        let has_rejected_write = self.disarm_at.is_none() && self.exceeded_at_bytes.is_some();
+        if has_rejected_write || self.is_reached(size.saturating_mul(100) / FULL_PERCENT) {
+            self.disarm_at = Some(now + DISARM_DELAY);
+        }
     }
 
     pub fn is_alarm_proposed(&self) -> bool {
@@ -52,6 +85,30 @@ impl StorageQuota {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::tests::fixtures::Clock;
+
+    /// Polls once per second with each of `sizes`, and returns the seconds at which the alarms are disarmed.
+    fn disarm_seconds(quota: &mut StorageQuota, sizes: &[u64]) -> Vec<u64> {
+        let clock = Clock::new();
+        let disarms = |second: &u64| quota.poll_disarm(clock.at(second * 1000), sizes[*second as usize]);
+        (0..sizes.len() as u64).filter(disarms).collect()
+    }
+
+    #[test]
+    fn alarms_are_disarmed_repeatedly_once_a_full_database_has_kept_its_room() {
+        let sizes = [100, 89, 89, 90, 89, 89, 89, 89, 89, 89];
+        assert_eq!(disarm_seconds(&mut StorageQuota::new(Some(100)), &sizes), [6, 9]);
+    }
+
+    #[test]
+    fn only_an_alarm_that_the_quota_explains_is_disarmed() {
+        assert!(disarm_seconds(&mut StorageQuota::new(None), &[u64::MAX, 0, 0, 0, 0]).is_empty());
+        let mut quota = StorageQuota::new(Some(100));
+        assert!(!quota.admits(60, 40));
+        assert_eq!(disarm_seconds(&mut quota, &[60; 5]), [3]);
+        quota.on_alarm_disarmed();
+        assert!(disarm_seconds(&mut quota, &[60; 20]).is_empty());
+    }
 
     #[test]
     fn exceeded_quota_rejects_small_writes_until_space_is_freed_or_the_alarm_is_disarmed() {
