@@ -4,11 +4,12 @@
 
 use std::ffi::OsString;
 use std::process::ExitCode;
+use std::time::UNIX_EPOCH;
 
 use clap::Args;
 use server::config::{ClusterState, Config, Loaded};
 use server::datadir::DirState;
-use server::lifecycle::{dry_run, load_config};
+use server::lifecycle::{DryRun, dry_run, load_config};
 use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 
 use crate::output::{print_line, printable};
@@ -47,14 +48,14 @@ pub(crate) fn run(args: CheckConfigArgs) -> Result<ExitCode, CheckConfigError> {
     let log = Logger::open(&Options::for_terminal()).map_err(CheckConfigError::Log)?;
     let checked = dry_run(&config, &log);
     log.flush();
-    let state = checked.map_err(|failure| CheckConfigError::Invalid(failure.cause()))?;
+    let found = checked.map_err(|failure| CheckConfigError::Invalid(failure.cause()))?;
     // The exit status is the result, whether or not anything reads the text.
-    let _ = print_line(summary(&config, &state));
+    let _ = print_line(summary(&config, &found));
     Ok(ExitCode::SUCCESS)
 }
 
-fn summary(config: &Config, state: &DirState) -> String {
-    let start = match (state, config.initial_cluster_state) {
+fn summary(config: &Config, found: &DryRun) -> String {
+    let start = match (&found.state, config.initial_cluster_state) {
         (DirState::Initialized(identity), _) => {
             format!("Restarts member {:x} of cluster {:x}", identity.member_id, identity.cluster_id)
         }
@@ -70,7 +71,10 @@ fn summary(config: &Config, state: &DirState) -> String {
         ("Data directory", config.data_dir.display().to_string()),
         ("Next start", start),
     ];
-    let rows = rows.map(|(label, value)| format!("  {label:<16}{}\n", printable(value.as_bytes()))).concat();
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let expiry = found.first_expiry.as_ref().map(|expiry| ("Next expiry", expiry.describe(now)));
+    let line = |(label, value): (&str, String)| format!("  {label:<16}{}\n", printable(value.as_bytes()));
+    let rows: String = rows.into_iter().chain(expiry).map(line).collect();
     format!(
         "The configuration is valid.\n\n{rows}\n\
          This command did not try the ports, the other members, the I/O backend or the stored data."

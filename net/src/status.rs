@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::tls::expiry::CertificateExpiry;
 use crate::usage::UsageReport;
 
 /// The state of one member at one moment, as served by `GET /status/data`. It contains no values of keys.
@@ -53,6 +54,8 @@ pub struct StatusReport {
     pub scrub: ScrubReport,
     /// The latest report of a backup process, or `None` if there has been none since the member started.
     pub backup: Option<ReceivedBackup>,
+    /// The expiry of each certificate file, in the version that the member has loaded.
+    pub certificates: Vec<CertificateExpiry>,
 }
 
 /// The Raft state of one member.

@@ -245,6 +245,20 @@ tests:
               summary: kontiki-backup is not running, or Prometheus cannot reach it.
               runbook: docs/guides/monitoring.md#when-a-backup-alert-fires
 
+  - name: an expiring certificate is reported until it is replaced
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_certificate_expiring{job="kontiki", instance="a", file="peer.crt"}', values: 1x9 0x9}
+    alert_rule_test:
+      - alertname: KontikiCertificateExpiring
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, file: peer.crt, severity: warning}
+            exp_annotations:
+              summary: A certificate in peer.crt on a expires soon or has expired.
+              runbook: docs/guides/security.md#renew-certificates
+      - {alertname: KontikiCertificateExpiring, eval_time: 12m}
+
   - name: a missing snapshot is reported
     interval: 1m
     input_series:

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use net::tls::expiry::ExpiryState;
+
 use super::survey::{MemberReport, NoStatus, Survey};
 use crate::cluster::NoClientUrl;
 use crate::output::printable;
@@ -118,6 +120,11 @@ impl Survey {
             let name = owner.map_or_else(|| format!("{:x}", alarm.member_id), MemberReport::name);
             problems.push(format!("Member {name} has raised the {} alarm.{}", alarm.kind, alarm.advice()));
         }
+        // Open connections outlive a certificate, so the cluster may work until one of them breaks.
+        let expired =
+            self.certificates.iter().filter(|file| file.expiry.is_leaf && file.state == ExpiryState::Expired);
+        problems
+            .extend(expired.map(|file| format!("{}\nNew connections that use it fail.", file.description)));
         let foreign = self.foreign_endpoints.iter();
         problems.extend(
             foreign.map(|endpoint| format!("The endpoint {endpoint} belongs to a different cluster.")),

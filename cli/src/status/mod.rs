@@ -13,6 +13,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use client::Client;
+use net::tls::expiry::ExpiryState;
 use serde_json::{Value, json};
 use service::http::status::SnapshotReport;
 
@@ -53,7 +54,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     }
     let (survey, mut problems) = client::block_on(async {
         let (mut survey, problems) = survey_even_without_login(&client).await?;
-        survey.find_snapshots(&client).await;
+        survey.read_status_pages(&client).await;
         Ok::<_, CommandError>((survey, problems))
     })?;
     problems.extend(survey.problems());
@@ -145,7 +146,20 @@ fn to_table(survey: &Survey) -> String {
     let snapshots = survey.members.iter().filter_map(|report| {
         Some(format!("\n\n{}", describe_snapshot(&report.name(), survey.snapshots.get(&report.member.id)?)))
     });
-    table(&header, &[4, 5, 6], survey.members.iter().map(row)) + &snapshots.collect::<String>()
+    table(&header, &[4, 5, 6], survey.members.iter().map(row))
+        + &snapshots.collect::<String>()
+        + &describe_certificates(survey)
+}
+
+/// Returns a paragraph with the certificates that need to be replaced, or else with the one that expires first.
+fn describe_certificates(survey: &Survey) -> String {
+    let due = survey.certificates.iter().filter(|certificate| certificate.state != ExpiryState::Valid);
+    let due: String = due.map(|certificate| format!("\n- {}", certificate.description)).collect();
+    match survey.certificates.first() {
+        None => String::new(),
+        Some(first) if due.is_empty() => format!("\n\n{} No certificate expires earlier.", first.description),
+        Some(_) => format!("\n\nReplace these certificates:{due}"),
+    }
 }
 
 fn describe_snapshot(name: &str, snapshot: &SnapshotReport) -> String {
@@ -158,6 +172,7 @@ fn describe_snapshot(name: &str, snapshot: &SnapshotReport) -> String {
 /// Returns the array of `etcdctl endpoint status -w json`, with more fields besides `Endpoint` and `Status`.
 fn to_json(survey: &Survey) -> Value {
     let element = |report: &MemberReport| {
+        let certificates = survey.certificates.iter().filter(|file| file.member_id == report.member.id);
         json!({
             "Endpoint": report.endpoint.as_ref().map(ToString::to_string),
             "Status": report.status.as_ref().ok().map(json::status),
@@ -168,6 +183,7 @@ fn to_json(survey: &Survey) -> Value {
             "KontikiVersion": report.kontiki_version,
             "Lag": survey.lag(report),
             "Snapshot": survey.snapshots.get(&report.member.id),
+            "Certificates": certificates.map(|file| &file.expiry).collect::<Vec<_>>(),
             "Alarms": alarms_of(survey, report),
         })
     };

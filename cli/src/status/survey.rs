@@ -8,10 +8,12 @@ use std::sync::Arc;
 use client::{AuthToken, Client, Endpoint};
 use futures_util::future::{join, join_all};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, StatusResponse};
+use net::tls::expiry::{CertificateExpiry, ExpiryState};
 use serde::Deserialize;
 use service::http::status::{DATA_PATH, SnapshotReport, StatusReport};
 
 use crate::cluster::{self, CommandError, NoClientUrl, RequestError};
+use crate::output::printable;
 
 /// The status reports of the members of one cluster.
 #[derive(Debug, Default)]
@@ -22,28 +24,52 @@ pub(crate) struct Survey {
     pub(crate) foreign_endpoints: Vec<Endpoint>,
     /// The token with which the members were asked, if the client has logged in.
     pub(crate) token: Option<AuthToken>,
-    /// The snapshots that the leader is sending, by recipient ID. See [`Survey::find_snapshots`].
+    /// The snapshots that the leader is sending, by recipient ID. See [`Survey::read_status_pages`].
     pub(crate) snapshots: BTreeMap<u64, SnapshotReport>,
+    /// The certificate files of the members, starting with the one that expires first.
+    pub(crate) certificates: Vec<MemberCertificate>,
+}
+
+/// One certificate file of a member.
+#[derive(Debug)]
+pub(crate) struct MemberCertificate {
+    pub(crate) member_id: u64,
+    pub(crate) expiry: CertificateExpiry,
+    /// The state by the member's clock.
+    pub(crate) state: ExpiryState,
+    /// A printable sentence that names the member, the file and the expiry.
+    pub(crate) description: String,
 }
 
 impl Survey {
-    /// Asks the leader which snapshots it is sending, if a member may need one. The result stays empty if the
-    /// leader is etcd, or if the client may not read its status page.
-    pub(super) async fn find_snapshots(&mut self, client: &Client) {
-        let is_current = |report: &MemberReport| {
-            self.lag(report) == Some(0) && report.status.as_ref().is_ok_and(|status| status.errors.is_empty())
-        };
-        let is_leader =
-            |report: &&MemberReport| report.role() == "leader" && report.kontiki_version.is_some();
-        let leader = self.members.iter().find(is_leader).and_then(|leader| leader.endpoint.as_ref());
-        let Some(endpoint) = leader.filter(|_| !self.members.iter().all(is_current)) else { return };
+    /// Adds what etcd's API does not report: the snapshots and the certificates. A member is left out if it is etcd,
+    /// or if the client may not read its status page.
+    pub(super) async fn read_status_pages(&mut self, client: &Client) {
         let token = self.token.as_ref().map(|token| token.0.as_str());
-        let Ok(response) = client.http(endpoint, DATA_PATH, token, None).await else { return };
-        let members = serde_json::from_slice::<StatusReport>(&response.body).unwrap_or_default().members;
-        self.snapshots = members
-            .into_iter()
-            .filter_map(|member| Some((u64::from_str_radix(&member.id, 16).ok()?, member.snapshot?)))
-            .collect();
+        let read = async |report: &MemberReport| {
+            let has_page = report.status.is_ok() && report.kontiki_version.is_some();
+            let endpoint = report.endpoint.as_ref().filter(|_| has_page)?;
+            let response = client.http(endpoint, DATA_PATH, token, None).await.ok()?;
+            serde_json::from_slice::<StatusReport>(&response.body).ok()
+        };
+        let pages = join_all(self.members.iter().map(&read)).await;
+        for (report, page) in self.members.iter().zip(pages) {
+            let Some(StatusReport { members, certificates, time_unix_ms, .. }) = page else { continue };
+            if report.role() == "leader" {
+                self.snapshots = members
+                    .into_iter()
+                    .filter_map(|member| Some((u64::from_str_radix(&member.id, 16).ok()?, member.snapshot?)))
+                    .collect();
+            }
+            let (name, now) = (report.name(), time_unix_ms / 1000);
+            self.certificates.extend(certificates.into_iter().map(|expiry| MemberCertificate {
+                member_id: report.member.id,
+                state: expiry.state(now),
+                description: format!("On member {name}, {}.", printable(expiry.describe(now).as_bytes())),
+                expiry,
+            }));
+        }
+        self.certificates.sort_by_key(|certificate| certificate.expiry.not_after_unix_seconds);
     }
 }
 
@@ -114,7 +140,7 @@ pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
     let mut members = join_all(known.contacts[0].members.iter().map(|member| known.ask(member))).await;
     members.sort_by(|a, b| a.member.name.cmp(&b.member.name));
     let foreign_endpoints = foreign.into_iter().map(|contact| contact.endpoint).collect();
-    Ok(Survey { members, foreign_endpoints, token: known.client.token, snapshots: BTreeMap::new() })
+    Ok(Survey { members, foreign_endpoints, token: known.client.token, ..Survey::default() })
 }
 
 async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, RequestError> {

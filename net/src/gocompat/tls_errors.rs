@@ -1,10 +1,9 @@
 //! Translates TLS handshake errors into the texts of Go's `crypto/tls`, which operators know from etcd's log
 //! and search for.
 
-use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible};
-use x509_cert::der::DateTime;
 
+use crate::tls::expiry::date;
 use crate::tls::verifier::CertError;
 
 /// Returns Go's text for `error`. An error that has no Go equivalent keeps the text from rustls.
@@ -91,12 +90,6 @@ fn certificate(error: &CertificateError) -> String {
     }
 }
 
-fn date(time: &UnixTime) -> String {
-    let since_1970 = core::time::Duration::from_secs(time.as_secs());
-    DateTime::from_unix_duration(since_1970)
-        .map_or_else(|_| "(date out of range)".to_owned(), |date| date.to_string())
-}
-
 /// Returns Go's name for a TLS alert.
 fn alert_name(alert: AlertDescription) -> String {
     let name = match alert {
@@ -132,6 +125,8 @@ fn alert_name(alert: AlertDescription) -> String {
 
 #[cfg(test)]
 mod tests {
+    use rustls::pki_types::UnixTime;
+
     use super::*;
 
     #[test]

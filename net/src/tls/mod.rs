@@ -20,6 +20,7 @@ mod certificate;
 pub mod client;
 pub mod crl;
 mod ecdsa;
+pub mod expiry;
 pub mod identity;
 mod limits;
 pub mod names;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use engine::replica::{Direction, TransferProgress};
 use engine::types::Member;
+use net::tls::expiry::CertificateExpiry;
 use net::usage::UsageReport;
 use service::http::status::{
     AlarmReport, BackupReport, FlagReport, MemberReport, RaftReport, ReceivedBackup, ScrubReport,
@@ -30,6 +31,7 @@ pub(crate) struct StatusSource {
     started_at: Instant,
     flags: Vec<FlagReport>,
     backup: Mutex<Option<ReceivedBackup>>,
+    certificates: Mutex<Vec<CertificateExpiry>>,
 }
 
 impl StatusSource {
@@ -43,6 +45,7 @@ impl StatusSource {
             started_at: Instant::now(),
             flags: config.redacted_flags.clone(),
             backup: Mutex::default(),
+            certificates: Mutex::default(),
         }
     }
 
@@ -55,6 +58,11 @@ impl StatusSource {
     pub fn set_backup(&self, report: BackupReport) {
         let received = ReceivedBackup { report, received_unix_ms: unix_ms() };
         *self.backup.lock().unwrap_or_else(PoisonError::into_inner) = Some(received);
+    }
+
+    /// Replaces the list of the certificate files in use.
+    pub fn set_certificates(&self, certificates: Vec<CertificateExpiry>) {
+        *self.certificates.lock().unwrap_or_else(PoisonError::into_inner) = certificates;
     }
 
     /// Builds the report from a `status` that has just been captured.
@@ -105,6 +113,7 @@ impl StatusSource {
                 progress_permille: status.scrub.progress_permille,
                 completed_unix_ms: summary.scrub_completed_unix_ms,
             },
+            certificates: self.certificates.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             backup: self.backup.lock().unwrap_or_else(PoisonError::into_inner).clone(),
         }
     }

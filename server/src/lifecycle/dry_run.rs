@@ -5,10 +5,11 @@ use std::io;
 use std::path::Path;
 
 use net::gocompat::url::Scheme;
+use net::tls::expiry::CertificateExpiry;
 use net::tls::names::CertNames;
 use rustix::fs::{Access, access};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::error::RunError;
 use super::listeners::resolve;
@@ -18,9 +19,18 @@ use crate::config::flags::StartupError;
 use crate::config::{ClusterState, Config};
 use crate::datadir::{DirState, check_no_member_below, member_dir};
 use crate::telemetry::logging::{Logger, Output};
+use crate::tls::ExpiryLog;
 
-/// Checks whether a member could start with `config`, and returns what its data directory holds. Warnings are
-/// written to `log`.
+/// What [`dry_run`] has found out about a valid configuration.
+#[derive(Debug)]
+pub struct DryRun {
+    /// What the data directory holds.
+    pub state: DirState,
+    /// The configured certificate that expires first, if there is one.
+    pub first_expiry: Option<CertificateExpiry>,
+}
+
+/// Checks whether a member could start with `config`. Warnings are written to `log`.
 ///
 /// The checks cover the limits of this process, the data directory, the log files, the TLS files, the key for
 /// tokens and the listen URLs. For a new member they also cover the clustering flags, which may resolve host names.
@@ -28,13 +38,13 @@ use crate::telemetry::logging::{Logger, Output};
 /// # Errors
 ///
 /// Returns the first error that a start would report.
-pub fn dry_run(config: &Config, log: &Logger) -> Result<DirState, StartupError> {
+pub fn dry_run(config: &Config, log: &Logger) -> Result<DryRun, StartupError> {
     tuning::probe::limits::prepare();
     config.deferred_logs.iter().for_each(|message| message.log(log));
     check(config, log).map_err(|error| error.into_startup_error(config))
 }
 
-fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {
+fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {
     for output in &config.log.outputs {
         match output {
             Output::File(path) => check_writable(path, 1)?,
@@ -44,10 +54,14 @@ fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {
     }
     check_host(config)?;
     let state = inspect_data_dir(config, log)?;
+    let mut expiries = Vec::new();
     // Automatic TLS reads no configured file, and loading it would generate a certificate.
     for tls in [&config.peer_tls, &config.client_tls].into_iter().filter(|tls| tls.self_signed.is_none()) {
-        load_tls(config, tls, "read the TLS files", log)?;
+        if let Some((_, configs)) = load_tls(config, tls, "read the TLS files", log)? {
+            expiries.extend(configs.expiries);
+        }
     }
+    ExpiryLog::default().observe(UnixTime::now().as_secs(), &expiries, log);
     warn_about_names(config, log);
     load_jwt(config, log)?;
     let (clients, peers) = (&config.listen_client_urls, &config.listen_peer_urls);
@@ -67,7 +81,10 @@ fn check(config: &Config, log: &Logger) -> Result<DirState, RunError> {
     for dir in config.wal_dir.iter().chain([&member_dir(&config.data_dir)]) {
         check_writable(dir, usize::MAX)?;
     }
-    Ok(state)
+    Ok(DryRun {
+        state,
+        first_expiry: expiries.into_iter().min_by_key(|expiry| expiry.not_after_unix_seconds),
+    })
 }
 
 /// Warns if clients or peers are likely to reject the names in the member's certificates. These are not errors,

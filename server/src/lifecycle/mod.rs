@@ -15,6 +15,7 @@
 //! peers can repair re-executes itself; see `crate::damage`.
 
 mod bus_error;
+mod certificates;
 mod dry_run;
 mod error;
 mod greeting;
@@ -45,7 +46,7 @@ use crate::config::{self, Config, HostInfo, Loaded};
 use crate::datadir::member_dir;
 pub use crate::runtime::random;
 use crate::telemetry::logging::Logger;
-pub use dry_run::dry_run;
+pub use dry_run::{DryRun, dry_run};
 use error::RunError;
 pub use migrate_check::{CheckResult, CheckStatus, ReportCheck, check_migration};
 use shutdown::ExitReason;

@@ -16,6 +16,7 @@ use service::http::endpoints::{Port, Traffic};
 use service::jwt::Jwt;
 use tuning::probe::limits::{DescriptorBudget, open_files};
 
+use super::certificates::report_expiry;
 use super::error::RunError;
 use super::greeting::greeting;
 use super::listeners::{BoundListener, ListenAddress, ListenGuard};
@@ -99,6 +100,9 @@ pub(super) async fn serve(
     let handshake_max = peer::connections::Timeouts::new(config.election_timeout).handshake_max();
     let (peer_acceptor, peer_connector) =
         tls::open_with_timeout(runtime, log, ConnectionKind::Peer, credentials.peer_tls, handshake_max);
+    let (metrics, status) = (Arc::clone(&template.metrics), Arc::clone(&template.status));
+    let acceptors = [client_acceptor.clone(), peer_acceptor.clone()];
+    runtime.spawn_local(report_expiry(runtime, acceptors, log.clone(), metrics, status));
     let deps = ReplicaDeps {
         settings: template.settings(),
         replica: storage.opened.replica,

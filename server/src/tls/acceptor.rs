@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use net::tls::expiry::CertificateExpiry;
 use net::tls::names::CertNames;
 
 use super::handshake::{self, HandshakeFailure, timed_out};
@@ -30,6 +31,11 @@ impl TlsAcceptor {
 
     pub(super) fn with_tls(state: &Rc<TlsState>) -> TlsAcceptor {
         TlsAcceptor(Some(Rc::clone(state)))
+    }
+
+    /// Returns the expiry of each certificate file that new connections use.
+    pub fn expiries(&self) -> Vec<CertificateExpiry> {
+        self.0.as_ref().map(|tls| tls.configs.borrow().expiries.clone()).unwrap_or_default()
     }
 
     /// Runs the handshake on `stream` and returns the stream to use from now on. `head` is the start of the

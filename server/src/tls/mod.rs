@@ -12,6 +12,7 @@
 mod acceptor;
 mod connector;
 mod error;
+mod expiry;
 mod handshake;
 mod queue;
 mod reload;
@@ -25,6 +26,7 @@ use std::time::Duration;
 pub use acceptor::TlsAcceptor;
 pub use connector::TlsConnector;
 pub use error::TlsError;
+pub(crate) use expiry::ExpiryLog;
 pub use reload::{TlsConfigs, TlsFiles, system_cas};
 pub use self_signed::is_generated;
 pub use state::ConnectionKind;

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use net::tls::client::{Client, Trust};
 use net::tls::crl::Crl;
+use net::tls::expiry::CertificateExpiry;
 use net::tls::identity::{self, CaBundleError};
 use net::tls::protocol::Protocol;
 use net::tls::server::Server;
@@ -34,6 +35,8 @@ pub struct TlsConfigs {
     pub server: Option<Server>,
     /// The configuration for outgoing connections.
     pub client: Client,
+    /// The expiry of each certificate file that the configurations were built from.
+    pub expiries: Vec<CertificateExpiry>,
 }
 
 /// The TLS files of one kind of connection, and the metadata that they had when they were last read.
@@ -128,14 +131,26 @@ impl TlsFiles {
     /// Builds the configurations from the current files.
     fn read(&self, fallback: TrustFallback<'_>) -> Result<TlsConfigs, TlsError> {
         let TlsInfo { cert_file, key_file, client_cert_file, client_key_file, allowed, .. } = &self.tls_info;
-        let server_cert = self.key_pair(cert_file, key_file)?;
+        let mut expiries = Vec::new();
+        let mut read_certificates = |file: &str, starts_with_leaf| {
+            read(file).inspect(|pem| expiries.extend(CertificateExpiry::of(file, pem, starts_with_leaf)))
+        };
+        let mut key_pair = |certificate: &str, key: &str| {
+            if certificate.is_empty() {
+                return Ok(None);
+            }
+            let pair =
+                identity::parse_key_pair(&read_certificates(certificate, true)?, &read(key)?, &self.protocol);
+            pair.map(Some).map_err(invalid(&format!("{certificate}, {key}")))
+        };
+        let server_cert = key_pair(cert_file, key_file)?;
         let client_cert = match client_cert_file.as_str() {
             "" => server_cert.clone(),
-            _ => self.key_pair(client_cert_file, client_key_file)?,
+            _ => key_pair(client_cert_file, client_key_file)?,
         };
         let cas = match self.tls_info.trusted_ca_file.as_str() {
             "" => None,
-            file => Some(match identity::read_ca_bundle(&read(file)?) {
+            file => Some(match identity::read_ca_bundle(&read_certificates(file, false)?) {
                 Err(error @ CaBundleError::Empty) => fallback(invalid(file)(error))?,
                 bundle => bundle.map_err(invalid(file))?,
             }),
@@ -159,19 +174,11 @@ impl TlsFiles {
         };
         let client = Client::new(&self.protocol, client_cert, trust, allowed.clone())
             .map_err(|error| TlsError::Config(error.to_string()))?;
-        Ok(TlsConfigs { server, client })
-    }
-
-    fn key_pair(
-        &self,
-        certificate: &str,
-        key: &str,
-    ) -> Result<Option<Arc<rustls::sign::CertifiedKey>>, TlsError> {
-        if certificate.is_empty() {
-            return Ok(None);
+        if self.tls_info.skip_server_verification {
+            // The certificate of automatic TLS is not verified, so it keeps working after it has expired.
+            expiries.retain(|expiry| !expiry.is_leaf);
         }
-        let key_pair = identity::parse_key_pair(&read(certificate)?, &read(key)?, &self.protocol);
-        key_pair.map(Some).map_err(invalid(&format!("{certificate}, {key}")))
+        Ok(TlsConfigs { server, client, expiries })
     }
 
     /// Returns the verifier for client certificates, or `None` if listeners do not require one.

@@ -2,10 +2,12 @@
 //! files, and existing connections must keep working.
 
 use std::fs;
+use std::process::Command;
 use std::sync::Arc;
 
 use anyhow::Result;
 use kontiki_tests::harness::certificates::{self, CertificateAuthority};
+use kontiki_tests::harness::client::http_get;
 use kontiki_tests::harness::secure::HttpsConn;
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::tls_server::TlsServer;
@@ -57,5 +59,37 @@ fn certificates_are_replaced_without_a_restart(binary: &Binary) -> Result<()> {
         let (status, body) = secure.get("/health")?;
         assert_eq!(status, 200, "an existing connection got {body}");
     }
+    Ok(())
+}
+
+tls_test!(expired_certificate_is_reported_until_it_is_replaced: kontiki);
+
+fn expired_certificate_is_reported_until_it_is_replaced(binary: &Binary) -> Result<()> {
+    let fixture = TlsServer::start_with_client_auth(binary)?;
+    let path = |name| fixture.path(name).display().to_string();
+    let (address, file) = (fixture.server.client(), path("server.crt"));
+    let (expired, valid) = (fixture.authority.issue_expired("s"), fixture.authority.issue("s", &[]));
+    for (certificate, is_expired, phrase) in
+        [(expired, true, "expired at 2000-"), (valid, false, "expires in ")]
+    {
+        certificate.write(fixture.dir.path(), "server")?;
+        let series = format!("kontiki_certificate_expiring{{file=\"{file}\"}} {}", u8::from(is_expired));
+        let has_series = || http_get(address, "/metrics").is_ok_and(|text| text.contains(&series));
+        assert!(wait_until(HANG_TIMEOUT, has_series).is_some(), "the metrics lack {series}");
+
+        let status =
+            Command::new(&binary.path).args(["status", "--endpoints", &address.to_string()]).output()?;
+        assert_eq!(status.status.success(), !is_expired);
+        let check = Command::new(&binary.path)
+            .args(["check-config", "--data-dir", &path("data"), "--cert-file", &file])
+            .args(["--key-file", &path("server.key")])
+            .args(["--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1"])
+            .output()?;
+        for output in [status, check] {
+            let expected = format!("{file} (CN=s) {phrase}");
+            assert!(String::from_utf8_lossy(&output.stdout).contains(&expected), "{output:?}");
+        }
+    }
+    assert!(fixture.server.wait_for_line("a certificate has expired", HANG_TIMEOUT));
     Ok(())
 }

@@ -84,6 +84,13 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full."
           runbook: docs/guides/full-disk.md#free-space-on-the-disk
 
+      - alert: KontikiCertificateExpiring
+        expr: kontiki_certificate_expiring{job="kontiki"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate in {{ $labels.file }} on {{ $labels.instance }} expires soon or has expired."
+          runbook: docs/guides/security.md#renew-certificates
+
       # A member restarts itself when the scrub or a read finds damage. The repair can finish before the next
       # scrape, so Prometheus may never see the counter rise. The second half of the expression covers that.
       - alert: KontikiDamageRepaired

@@ -218,6 +218,11 @@ metrics! {
             "Number of requests that had to wait for their client's fair share of a resource.";
         slowed_clients: GaugeVec(labels: &["address"]), "kontiki_client_slowed_requests_per_second",
             "Slowed requests per second over the last 5 s, for the five most affected client addresses.";
+        certificate_expiration: GaugeVec(labels: &["file"]), "kontiki_certificate_expiration_timestamp_seconds",
+            "Time at which the first certificate of a loaded file expires, in seconds since the Unix epoch.";
+        certificate_expiring: GaugeVec(labels: &["file"]), "kontiki_certificate_expiring",
+            "1 if a certificate of a loaded file has at most 30 days and at most a fifth of its lifetime left, \
+             otherwise 0.";
         terms_rejected: IntCounter, "kontiki_raft_terms_rejected_total",
             "Number of peer messages that were rejected because their term was more than 2^32 ahead.";
     }

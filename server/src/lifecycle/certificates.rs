@@ -1,0 +1,42 @@
+//! Reports the expiry of the certificates in use to the log, the metrics and the status endpoints.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use net::tls::expiry::ExpiryState;
+use rustls::pki_types::UnixTime;
+
+use crate::http::StatusSource;
+use crate::runtime::Runtime;
+use crate::telemetry::logging::Logger;
+use crate::telemetry::metrics::Metrics;
+use crate::tls::{ExpiryLog, TlsAcceptor};
+
+/// The time between two reports, which is also how long a reloaded file can take to show in them.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reports on the certificates of `acceptors` for as long as the member runs.
+pub(super) async fn report_expiry(
+    runtime: Runtime,
+    acceptors: [TlsAcceptor; 2],
+    log: Logger,
+    metrics: Arc<Metrics>,
+    status: Arc<StatusSource>,
+) {
+    let mut warnings = ExpiryLog::default();
+    loop {
+        let now = UnixTime::now().as_secs();
+        let mut expiries: Vec<_> = acceptors.iter().flat_map(TlsAcceptor::expiries).collect();
+        // Several flags can name one file.
+        expiries.sort_by_key(|expiry| (expiry.file.clone(), expiry.not_after_unix_seconds));
+        expiries.dedup_by(|a, b| a.file == b.file);
+        warnings.observe(now, &expiries, &log);
+        for expiry in &expiries {
+            let (file, is_expiring) = ([&expiry.file], expiry.state(now) != ExpiryState::Valid);
+            metrics.certificate_expiration.with_label_values(&file).set(expiry.not_after_unix_seconds as f64);
+            metrics.certificate_expiring.with_label_values(&file).set(f64::from(u8::from(is_expiring)));
+        }
+        status.set_certificates(expiries);
+        runtime.sleep(INTERVAL).await;
+    }
+}
