@@ -13,11 +13,13 @@ mod tour;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::OnceLock;
+use std::thread;
 use std::time::Instant;
 
 use clap::{Args, Parser, ValueEnum};
 
-use checks::Server;
+use checks::{Queue, Server};
 use step::Step;
 
 /// Development commands for Kontiki.
@@ -141,8 +143,25 @@ fn main() -> ExitCode {
 fn run_ci(full: bool) -> bool {
     let start = Instant::now();
     let checks = if full { checks::ci(Server::Debug) } else { checks::quick(Server::Debug) };
-    let failed = checks.iter().find(|check| !check.steps.iter().all(Step::run));
-    let result = failed.map_or("passed".to_owned(), |check| format!("FAILED in {}", check.name));
+    let failed = OnceLock::new();
+    let run_groups = |is_selected: fn(&str) -> bool| {
+        for check in checks.iter().filter(|check| is_selected(check.group())) {
+            if failed.get().is_none() && !check.steps.iter().all(Step::run) {
+                failed.get_or_init(|| &check.name);
+            }
+        }
+    };
+    run_groups(|group| group == "lint");
+    thread::scope(|scope| {
+        // The simulator has no real timers, so it uses the CPU time during which the other tests wait.
+        scope.spawn(|| {
+            rustix::process::nice(Queue::Background.niceness()).expect("a thread may lower its own priority");
+            run_groups(|group| group == "simulator");
+        });
+        run_groups(|group| !matches!(group, "lint" | "simulator"));
+    });
+    let failed = failed.into_inner();
+    let result = failed.map_or("passed".to_owned(), |name| format!("FAILED in {name}"));
     println!("xtask: ci {result} after {:.1} s", start.elapsed().as_secs_f64());
     failed.is_none()
 }
