@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! chain-000001/changes-0000000012-after-345                     segment 12, which begins with revision 346
-//! chain-000001/snapshot-20261226T164500.123Z-rev-340-auth-7-on.db
+//! chain-000001/snapshot-20261226T164500.123Z-rev-340-auth-7-on-5f3a9c01.db.zst.age
 //! chain-000002/removed-at-rev-9000                              all that is left of a chain after `remove`
 //! ```
 //!
@@ -61,6 +61,14 @@ impl SegmentName {
     }
 }
 
+/// How a snapshot file has been turned into an object. It is always compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SnapshotEncoding {
+    pub is_encrypted: bool,
+    /// The CRC-32 of the object. It reveals damage without a private key, and tells damage from a wrong key.
+    pub checksum: u32,
+}
+
 /// The name and the size of a snapshot. Snapshots of a chain sort from the oldest to the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SnapshotName {
@@ -70,19 +78,34 @@ pub(crate) struct SnapshotName {
     pub time: Time,
     /// The state of users and roles just before the snapshot.
     pub auth: AuthState,
+    /// It is `None` for an unchanged snapshot file, as version 1 of the format stores it.
+    pub encoding: Option<SnapshotEncoding>,
+    /// The size of the object.
     pub size_bytes: u64,
 }
 
 impl SnapshotName {
+    pub fn is_encrypted(&self) -> bool {
+        self.encoding.is_some_and(|encoding| encoding.is_encrypted)
+    }
+
     pub fn path(&self) -> String {
         let SnapshotName { chain, revision, time, auth, .. } = self;
         let time = time.timestamp().strftime(TIME_FORMAT);
         let enabled = if auth.is_enabled { "on" } else { "off" };
-        format!("chain-{chain:06}/snapshot-{time}-rev-{revision}-auth-{}-{enabled}.db", auth.revision)
+        let suffix = self.encoding.map_or(".db".into(), |SnapshotEncoding { is_encrypted, checksum }| {
+            format!("-{checksum:08x}.db.zst{}", if is_encrypted { ".age" } else { "" })
+        });
+        format!("chain-{chain:06}/snapshot-{time}-rev-{revision}-auth-{}-{enabled}{suffix}", auth.revision)
     }
 
     fn parse(chain: u32, file: &str, size_bytes: u64) -> Option<SnapshotName> {
-        let parts: Vec<&str> = file.strip_suffix(".db")?.split('-').collect();
+        let (stem, extensions) = file.split_once(".db")?;
+        let (mut parts, mut encoding) = (stem.split('-').collect::<Vec<_>>(), None);
+        if !extensions.is_empty() {
+            let checksum = u32::from_str_radix(parts.pop()?, 16).ok()?;
+            encoding = Some(SnapshotEncoding { is_encrypted: extensions.ends_with(".age"), checksum });
+        }
         let ["snapshot", time, "rev", revision, "auth", auth, enabled] = parts[..] else { return None };
         let time = Offset::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()?;
         let auth = AuthState { revision: number(auth)?, is_enabled: enabled == "on" };
@@ -91,6 +114,7 @@ impl SnapshotName {
             revision: number(revision)?,
             time: Time(time.as_millisecond()),
             auth,
+            encoding,
             size_bytes,
         })
     }
@@ -110,6 +134,8 @@ pub(crate) fn removal_path(chain: u32, revision: i64) -> String {
 /// The state of a chain in its last readable segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ChainEnd {
+    pub sequence: u64,
+    pub is_encrypted: bool,
     pub cluster_id: u64,
     /// The number of the first chain of the timeline.
     pub timeline: u32,
@@ -133,6 +159,8 @@ pub(crate) struct Chain {
     pub removed_revision: Option<i64>,
     /// It is `None` if no segment is readable. A listing alone does not reveal it.
     pub end: Option<ChainEnd>,
+    /// The message of the error with which the storage has refused to deliver the end.
+    pub read_error: Option<String>,
 }
 
 impl Chain {
@@ -150,6 +178,20 @@ impl Chain {
             self.segments.last().map(|segment| segment.after_revision),
         ];
         known.into_iter().flatten().max().unwrap_or(0)
+    }
+
+    /// Returns whether the last writer of the chain has encrypted it, or `None` if nothing shows that.
+    pub fn is_encrypted(&self) -> Option<bool> {
+        let snapshot = self.snapshots.last().filter(|_| !self.end.is_some_and(|end| end.is_last));
+        self.end.map(|end| end.is_encrypted).max(snapshot.map(SnapshotName::is_encrypted))
+    }
+
+    /// Describes the chain so that the operator can tell it from the others.
+    pub fn describe(&self) -> String {
+        let Some(snapshot) = self.snapshots.last() else { return "it has no snapshot".into() };
+        let cluster = self.end.map_or("unknown".to_owned(), |end| format!("{:x}", end.cluster_id));
+        let until = self.end.map_or(snapshot.time, |end| end.complete.max(snapshot.time));
+        format!("cluster {cluster}, up to revision {} at {until}", self.highest_revision())
     }
 
     /// Returns the segments that are needed to continue from `revision`.
@@ -208,6 +250,7 @@ pub(crate) mod tests {
             revision,
             time: Time(time),
             auth: AuthState::default(),
+            encoding: None,
             size_bytes: 0,
         };
         let segment = |(sequence, &after_revision)| SegmentName { chain: number, sequence, after_revision };
@@ -234,6 +277,8 @@ pub(crate) mod tests {
             "chain-000002/changes-3-after-9",
             "chain-000002/changes-18446744073709551615-after-9",
             "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-maybe.db",
+            "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-off-0000abcd.db.zst#1",
+            "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-off-0000abcd.db",
             "chain-4294967295/changes-0000000000-after-0",
             "chain-000003/notes.txt",
             "other/chain-000004/changes-0000000000-after-0",

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use engine::snapshot::bbolt::read;
 
+use crate::codec::KeyError;
 use crate::s3;
 use crate::time::Time;
 
@@ -38,6 +39,24 @@ pub enum Error {
         /// A description of the problem.
         reason: String,
     },
+    /// A recipient or an identity cannot be loaded.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// An object is encrypted, and the target has no identities. The string is its URL.
+    #[error("{0} is encrypted. Give the file that holds the private key with --identity")]
+    MissingIdentity(String),
+    /// An object is intact, but none of the target's identities decrypts it. The string is its URL.
+    #[error(
+        "{0} is encrypted to another key than those in --identity. If the recipients have changed, give --identity \
+         once for each key"
+    )]
+    WrongIdentity(String),
+    /// A process without recipients would continue an encrypted backup. The string is the URL of the target.
+    #[error(
+        "the backup in {0} is encrypted, but no recipient is given. Add --recipient or --recipients-file, or \
+         --no-encryption to continue in plain text"
+    )]
+    MissingRecipient(String),
     /// A request to the cluster failed.
     #[error("{0}{advice}", advice = advice(.0))]
     Cluster(#[from] client::Error),
@@ -79,6 +98,12 @@ pub enum Error {
     /// A chain is not removed, because no other has a snapshot.
     #[error("chain {0} is the only backup in this target. If you no longer need it, delete the whole target")]
     OnlyBackup(u32),
+    /// A chain is not removed, because the snapshots of all others are damaged or unreadable.
+    #[error(
+        "chain {0} may be the only usable backup in this target: {1}. Remove it when another chain has an intact \
+         snapshot"
+    )]
+    OnlyIntactBackup(u32, Box<Error>),
     /// The target has several timelines. Each string describes a chain that can be chosen.
     #[error(
         "the cluster was restored, emptied or replaced while it was backed up, so the newest backup may not be \
@@ -133,7 +158,7 @@ impl Error {
             Error::Cluster(error) => !advice(error).is_empty(),
             Error::Target { error, .. } => self.is_denied() || s3::is_mistake(&with_causes(error)),
             Error::TemporaryFile(error) => error.kind() == io::ErrorKind::NotFound || is_read_only(error),
-            Error::NeedsTls(_) => true,
+            Error::NeedsTls(_) | Error::MissingRecipient(_) => true,
             _ => false,
         }
     }

@@ -5,7 +5,7 @@ use futures_util::StreamExt;
 use serde::Serialize;
 
 use crate::ReportProgress;
-use crate::catalog::SnapshotName;
+use crate::catalog::{Chain, SnapshotName};
 use crate::error::Error;
 use crate::rebuild::{check_revision, snapshot_error};
 use crate::segment::Position;
@@ -31,9 +31,11 @@ pub struct ChainSummary {
     pub snapshots: Vec<SnapshotSummary>,
     /// The restorable ranges. There is none before the first snapshot, and several if segments are missing.
     pub restorable: Vec<RestorableRange>,
+    /// The reasons why the end of a range could not be read. The chain may hold more than `restorable` shows.
+    pub problems: Vec<String>,
 }
 
-/// One snapshot, which is an ordinary etcd snapshot file.
+/// One snapshot, which is a compressed etcd snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SnapshotSummary {
     /// The path of the file within the target.
@@ -44,6 +46,8 @@ pub struct SnapshotSummary {
     pub time: Time,
     /// The size of the file.
     pub size_bytes: u64,
+    /// Whether a private key is needed to read the file.
+    pub is_encrypted: bool,
 }
 
 /// Consecutive revisions that can all be restored. The bounds are inclusive.
@@ -60,7 +64,7 @@ pub struct RestorableRange {
 }
 
 /// Summarizes the chains of `target`, from the oldest to the newest. It reads only the last segment of each range,
-/// so it does not notice damage elsewhere.
+/// so it does not notice damage elsewhere. It needs no identity.
 ///
 /// # Errors
 ///
@@ -68,38 +72,72 @@ pub struct RestorableRange {
 pub async fn list(target: &Target) -> Result<Vec<ChainSummary>, Error> {
     let (chains, mut summaries) = (target.chains().await?, Vec::new());
     for chain in chains.iter().filter(|chain| !chain.is_empty()) {
-        let mut runs = Vec::new();
-        for run in chain.unbroken_runs() {
-            runs.extend(
-                target.last_intact(run).await.unwrap_or(None).map(|end| (run[0].after_revision, end)),
-            );
-        }
+        let (runs, problems) = read_runs(target, chain).await;
         let snapshot = |name: &SnapshotName| SnapshotSummary {
             path: name.path(),
             revision: name.revision,
             time: name.time,
             size_bytes: name.size_bytes,
+            is_encrypted: name.is_encrypted(),
         };
         summaries.push(ChainSummary {
             chain: chain.number,
-            cluster_id: runs.last().map(|(_, end)| format!("{:x}", end.cluster_id)),
+            cluster_id: chain.end.map(|end| format!("{:x}", end.cluster_id)),
             timeline: timeline::of(chain),
             is_abandoned: timeline::abandoned(&chains).any(|other| other.number == chain.number),
             size_bytes: chain.size_bytes,
             snapshots: chain.snapshots.iter().map(snapshot).collect(),
             restorable: restorable_ranges(&chain.snapshots, &runs),
+            problems,
         });
     }
     Ok(summaries)
 }
 
-/// Combines snapshots with unbroken runs of segments. Each run is given by the revision before it and by its end.
-fn restorable_ranges(snapshots: &[SnapshotName], runs: &[(i64, Position)]) -> Vec<RestorableRange> {
+/// Consecutive segments, up to the last one that can be read.
+struct Run {
+    after_revision: i64,
+    last_revision: i64,
+    complete: Time,
+}
+
+/// Returns the unbroken runs of `chain`, and the reasons why some are shorter than their listing.
+async fn read_runs(target: &Target, chain: &Chain) -> (Vec<Run>, Vec<String>) {
+    let (mut runs, mut problems) = (Vec::new(), Vec::new());
+    for names in chain.unbroken_runs() {
+        let (first, last) = (names[0], names[names.len() - 1]);
+        // `Target::chains` has read the segments from the last one back to the end of the chain.
+        let end = match (chain.end, &chain.read_error) {
+            (_, Some(error)) if chain.segments.last() == Some(&last) => Err(error.clone()),
+            (end, None) if end.is_none_or(|end| end.sequence <= last.sequence) => Ok(end
+                .filter(|end| end.sequence >= first.sequence)
+                .map(|end| (end.sequence, end.revision, end.complete))),
+            _ => match target.last_intact(names).await {
+                Ok(end) => Ok(end.map(|end| (end.sequence, end.revision, Time(end.complete_ms)))),
+                Err(error) => Err(error.to_string()),
+            },
+        };
+        if let Ok(Some((_, last_revision, complete))) = end {
+            runs.push(Run { after_revision: first.after_revision, last_revision, complete });
+        }
+        match end {
+            Ok(Some((sequence, ..))) if sequence == last.sequence => {}
+            Ok(_) => {
+                problems.push(format!("{} is damaged or has just been deleted", target.url_of(&last.path())))
+            }
+            Err(error) => problems.push(error),
+        }
+    }
+    (runs, problems)
+}
+
+/// Combines snapshots with the runs of segments that continue them.
+fn restorable_ranges(snapshots: &[SnapshotName], runs: &[Run]) -> Vec<RestorableRange> {
     let mut ranges: Vec<RestorableRange> = Vec::new();
     for &SnapshotName { revision, time, .. } in snapshots {
-        let run = runs.iter().rfind(|(after, end)| (*after..=end.revision).contains(&revision));
+        let run = runs.iter().rfind(|run| (run.after_revision..=run.last_revision).contains(&revision));
         let (last_revision, last_time) =
-            run.map_or((revision, time), |(_, end)| (end.revision, time.max(Time(end.complete_ms))));
+            run.map_or((revision, time), |run| (run.last_revision, time.max(run.complete)));
         match ranges.last_mut().filter(|range| revision <= range.last_revision) {
             Some(range) => (range.last_revision, range.last_time) = (last_revision, last_time),
             None => ranges.push(RestorableRange {
@@ -142,7 +180,8 @@ impl Verification {
 ///
 /// # Errors
 ///
-/// Fails if the target has no snapshot or cannot be read, or if a temporary file fails. Damage is not an error.
+/// Fails if the target has no snapshot or cannot be read or decrypted, or if a temporary file fails. Damage is not
+/// an error.
 pub async fn verify(target: &Target, progress: ReportProgress<'_>) -> Result<Verification, Error> {
     let chains = target.chains().await?;
     let snapshots = || chains.iter().flat_map(|chain| &chain.snapshots);
@@ -176,17 +215,24 @@ pub async fn verify(target: &Target, progress: ReportProgress<'_>) -> Result<Ver
     }
     let (mut done, total) = (0, snapshots().map(|name| name.size_bytes).sum());
     for name in snapshots() {
-        let spool =
-            target.download(name, |bytes| progress("Verifying the snapshots", done + bytes, total)).await;
-        let result = spool.and_then(|spool| {
-            let checked = spool.open(|database| {
-                check_revision(name, snapshot_revision(database)?)?;
-                RestorePlan::new(database, 0).map(drop)
-            });
-            checked.map_err(|error| snapshot_error(target, name, error))
-        });
+        let result =
+            check_snapshot(target, name, |bytes| progress("Verifying the snapshots", done + bytes, total))
+                .await;
         report.snapshots += u64::from(report.check(result)?.is_some());
         done += name.size_bytes;
     }
     Ok(report)
+}
+
+/// Downloads a snapshot, and gives it the checks of a restore.
+pub(crate) async fn check_snapshot(
+    target: &Target,
+    name: &SnapshotName,
+    progress: impl FnMut(u64),
+) -> Result<(), Error> {
+    let checked = target.download(name, progress).await?.open(|database| {
+        check_revision(name, snapshot_revision(database)?)?;
+        RestorePlan::new(database, 0).map(drop)
+    });
+    checked.map_err(|error| snapshot_error(target, name, error))
 }

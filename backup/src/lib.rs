@@ -1,13 +1,14 @@
 //! Continuous backups of an etcd cluster, and restores to a revision or a time.
 //!
 //! A backup is written to a [`Target`], which is a directory or an S3 bucket. It consists of *chains*. A chain
-//! records one unbroken history of one cluster, as ordinary etcd snapshot files and as *segments*, which hold
+//! records one unbroken history of one cluster, as compressed etcd snapshot files and as *segments*, which hold
 //! the events of a watch on all keys. `docs/internals/formats/backup.md` describes the design.
 //!
 //! - [`run()`] follows a cluster and writes the backup.
-//! - [`list`] and [`verify`] inspect a backup, and [`remove()`] deletes one of its chains.
+//! - [`list`] and [`verify`] inspect a backup, and a [`Removal`] deletes one of its chains.
 //! - [`rebuild`] combines a snapshot and the segments after it into a new snapshot file, which the usual
 //!   restore then turns into a data directory.
+//! - A target with [`Recipients`] encrypts what it writes, and one with [`Identities`] decrypts what it reads.
 //!
 //! The modules `catalog`, `segment`, `recorder`, `timeline`, `retention` and `select` make the decisions and do
 //! no I/O. The asynchronous functions need a Tokio runtime, and may block it while they work on temporary files.
@@ -15,6 +16,7 @@
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
 mod catalog;
+mod codec;
 mod error;
 mod inspect;
 mod merge;
@@ -34,10 +36,11 @@ mod tests;
 mod time;
 mod timeline;
 
+pub use codec::{Identities, KeyError, Recipients};
 pub use error::Error;
 pub use inspect::{ChainSummary, RestorableRange, SnapshotSummary, Verification, list, verify};
 pub use rebuild::{Rebuilt, rebuild};
-pub use remove::remove;
+pub use remove::Removal;
 pub use run::{Level, ReadTls, RunOptions, run};
 pub use select::RestorePoint;
 pub use target::Target;

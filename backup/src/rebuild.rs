@@ -61,6 +61,7 @@ impl Rebuilt {
 ///
 /// Fails if the backup does not contain `point` or if several timelines could be meant, if a segment that is needed
 /// is damaged or missing, if all usable snapshots are damaged, or if the target, `file` or a temporary file fails.
+/// It also fails, and tries no older snapshot, if the target's identities do not decrypt an object.
 pub async fn rebuild(
     target: &Target,
     point: RestorePoint,
@@ -88,6 +89,9 @@ pub async fn rebuild(
             Err(error) => return Err(error),
         }
     };
+    if target.has_identities() && !snapshot.is_encrypted() {
+        warnings.push(format!("The snapshot {} is not encrypted.", target.url_of(&snapshot.path())));
+    }
     let reached = replay(target, chain, snapshot, point, &mut merger, progress).await?;
     match point {
         RestorePoint::Revision(revision) if revision != reached.revision => {
@@ -207,9 +211,10 @@ async fn copy_snapshot<'a>(
 ) -> Result<Merger<'a>, Error> {
     let spool =
         target.download(name, |done| progress("Downloading the snapshot", done, name.size_bytes)).await?;
+    let len = spool.len()?;
     let merger = spool.open(|database| {
         check_revision(name, snapshot_revision(database)?)?;
-        Merger::new(file, database, |done| progress("Reading the snapshot", done, name.size_bytes))
+        Merger::new(file, database, |done| progress("Reading the snapshot", done, len))
     });
     merger.map_err(|error| match error {
         MergeError::Read(error) => snapshot_error(target, name, error),

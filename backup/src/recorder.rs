@@ -151,19 +151,28 @@ impl Recorder {
     pub fn compare(&mut self, cluster: &Observation) -> Result<Comparison, Break> {
         check_not_replaced(&self.sealed, self.revision(), cluster)?;
         self.ahead.clear();
-        let queued = self.queue.iter().rev().map(Change::fingerprint);
-        let newest_first = queued.chain(self.sealed.fingerprints.iter().rev().copied());
+        // A process that has resumed an encrypted chain knows only the outlines, until it has accepted a member.
+        let (sealed, digest): (_, fn(&Change) -> u32) = match &self.sealed {
+            end if end.fingerprints.is_empty() && !end.outlines.is_empty() => {
+                (&end.outlines, Change::outline)
+            }
+            end => (&end.fingerprints, Change::fingerprint),
+        };
+        let newest_first = self.queue.iter().rev().map(digest).chain(sealed.iter().rev().copied());
         let expected: Vec<u32> = newest_first.take(FINGERPRINTS_MAX).collect();
         let last = self.revision();
         // A new chain has no fingerprints, and learns them from the cluster's history.
         let count = if expected.is_empty() { FINGERPRINTS_MAX } else { expected.len() };
-        Ok(Comparison { next: (last - count as i64 + 1).max(1), last, expected, found: Vec::new() })
+        Ok(Comparison { next: (last - count as i64 + 1).max(1), last, digest, expected, found: Vec::new() })
     }
 
     /// Accepts a member for which `comparison` has passed.
     pub fn accept(&mut self, comparison: Comparison) {
-        if comparison.expected.is_empty() {
-            self.sealed.fingerprints = comparison.found;
+        let (end, (fingerprints, outlines)) = (&mut self.sealed, comparison.found.into_iter().unzip());
+        for (known, found) in [(&mut end.fingerprints, fingerprints), (&mut end.outlines, outlines)] {
+            if known.is_empty() && self.queue.is_empty() {
+                *known = found;
+            }
         }
     }
 
@@ -208,17 +217,19 @@ impl Recorder {
     /// Returns the next segment, with the oldest revisions up to and including the one that reaches `bytes_max`.
     pub fn seal(&mut self, now: Time, bytes_max: usize) -> Segment {
         let (end, mut changes, mut bytes) = (&mut self.sealed, Vec::new(), 0);
-        let previous_checksum = end.history_checksum;
+        let (previous_checksum, previous_fingerprints) = (end.history_checksum, end.fingerprints.clone());
         while let Some(change) = self.queue.pop_front_if(|_| self.next_sequence > 0 && bytes < bytes_max) {
-            let fingerprint = change.fingerprint();
+            let outline = change.outline();
             end.history_checksum =
-                crc32fast::hash([end.history_checksum, fingerprint].map(u32::to_le_bytes).as_flattened());
-            end.fingerprints.push(fingerprint);
+                crc32fast::hash([end.history_checksum, outline].map(u32::to_le_bytes).as_flattened());
+            end.fingerprints.push(change.fingerprint());
+            end.outlines.push(outline);
             end.revision += 1;
             bytes += memory_bytes(&change);
             changes.push(change);
         }
         end.fingerprints.drain(..end.fingerprints.len().saturating_sub(FINGERPRINTS_MAX));
+        end.outlines.drain(..end.outlines.len().saturating_sub(FINGERPRINTS_MAX));
         while let Some((_, state)) = self.unwatched.pop_front_if(|(revision, _)| *revision <= end.revision) {
             end.set_unwatched(state);
         }
@@ -227,7 +238,7 @@ impl Recorder {
         end.complete_ms = self.queue.front().map_or(self.complete.0, |next| next.absent_ms);
         self.next_sequence += 1;
         self.queued_bytes -= bytes;
-        Segment { end: end.clone(), previous_checksum, changes, is_last_of_run: false }
+        Segment { end: end.clone(), previous_checksum, changes, is_last_of_run: false, previous_fingerprints }
     }
 }
 
@@ -261,9 +272,12 @@ pub(crate) struct Comparison {
     next: i64,
     /// The last revision of the chain.
     last: i64,
-    /// The fingerprints of the chain, from `last` backwards.
+    /// Computes the fingerprint or the outline of a revision, whichever `expected` holds.
+    digest: fn(&Change) -> u32,
+    /// The digests of the chain's revisions, from `last` backwards.
     expected: Vec<u32>,
-    found: Vec<u32>,
+    /// The fingerprint and the outline of each revision that the member has delivered.
+    found: Vec<(u32, u32)>,
 }
 
 impl Comparison {
@@ -289,12 +303,11 @@ impl Comparison {
         if !(self.next..=self.last).contains(&revision) {
             return Ok(());
         }
-        let fingerprint = change.fingerprint();
         let expected = self.expected.get((self.last - revision) as usize);
-        if expected.is_some_and(|&expected| (revision, fingerprint) != (self.next, expected)) {
+        if expected.is_some_and(|&expected| (revision, (self.digest)(change)) != (self.next, expected)) {
             return Err(Break::OtherHistory);
         }
-        self.found.push(fingerprint);
+        self.found.push((change.fingerprint(), change.outline()));
         self.next = revision + 1;
         Ok(())
     }
@@ -311,6 +324,8 @@ impl Comparison {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::codec::tests::keys;
+    use crate::segment::Header;
     use crate::segment::tests::{change, put};
 
     pub(crate) fn cluster(revision: i64, time: i64) -> Observation {
@@ -374,6 +389,41 @@ pub(crate) mod tests {
                 let history = |revision| if revision == at { other.clone() } else { Some(write(revision)) };
                 assert_eq!(compare(&mut recorder(), 0, history), Err(Break::OtherHistory), "{at}");
             }
+        }
+    }
+
+    /// Returns a revision that differs from that of [`write`] only in the contents of its key and value.
+    fn similar(revision: i64) -> Change {
+        change(vec![put(revision, "KEY", 0)], revision * 10)
+    }
+
+    fn encrypted_header(segment: Segment) -> Header {
+        Header::parse(segment.name(), &segment.into_object(&keys("first").0)).unwrap()
+    }
+
+    #[test]
+    fn header_of_an_encrypted_segment_does_not_depend_on_keys_or_values() {
+        let [first, second] = [write, similar].map(|history| {
+            let mut recorder = recorder();
+            recorder.push(history(401)).unwrap();
+            encrypted_header(recorder.seal(Time(0), usize::MAX))
+        });
+        assert_eq!(first, second);
+    }
+
+    #[test]
+    fn encrypted_chain_is_resumed_by_its_outlines_and_a_reader_compares_the_contents() {
+        let last = recorder().seal(Time(0), usize::MAX);
+        let resume = || Recorder::resume(encrypted_header(last.clone()).end);
+        let other = |revision| Some(change(vec![put(revision, "other", 0)], 0));
+        assert_eq!(compare(&mut resume(), 0, other), Err(Break::OtherHistory));
+        for compacted in [0, 400] {
+            let (mut same, mut replaced) = (resume(), resume());
+            assert_eq!(compare(&mut same, compacted, |revision| Some(write(revision))), Ok(true));
+            assert!(same.seal(Time(0), 0).continues(&last.end));
+            assert_eq!(compare(&mut same, 0, |revision| Some(similar(revision))), Err(Break::OtherHistory));
+            assert_eq!(compare(&mut replaced, compacted, |revision| Some(similar(revision))), Ok(true));
+            assert!(!replaced.seal(Time(0), 0).continues(&last.end));
         }
     }
 

@@ -1,35 +1,124 @@
-//! Removes a chain at the request of the operator.
+//! Removes a chain at the request of the operator, given evidence that nothing writes it and that a backup remains.
 
+use crate::ReportProgress;
 use crate::catalog::{Chain, SegmentName, SnapshotName, removal_path};
 use crate::error::Error;
+use crate::inspect::check_snapshot;
+use crate::segment::WRITER_TIMEOUT;
 use crate::target::Target;
 use crate::time::Time;
 
-/// Deletes the snapshots and segments of chain `number`, and passes a description of each deletion to `log`.
-///
-/// An empty object remains. It records the last revision, which later restores must stay above, and keeps the number
-/// from being used again. A removal that was interrupted can be repeated.
-///
-/// # Errors
-///
-/// Fails if the chain does not exist, if a process may still be writing it, if it is the only one that has a
-/// snapshot, or if the target fails.
-pub async fn remove(target: &Target, number: u32, log: &dyn Fn(&str)) -> Result<(), Error> {
-    let chains = target.chains().await?;
-    let chain = chains.iter().find(|chain| chain.number == number && !chain.is_empty());
-    let chain = chain.ok_or(Error::NoSuchChain(number))?;
-    let has_snapshot = |chain: &&Chain| !chain.snapshots.is_empty();
-    if chains.iter().filter(has_snapshot).eq([chain]) {
-        return Err(Error::OnlyBackup(number));
+/// The removal of a chain that has been checked, and waits for the operator's confirmation.
+#[derive(Debug)]
+pub struct Removal<'a> {
+    target: &'a Target,
+    chain: Chain,
+    /// Another chain that has an intact snapshot. It is `None` if `chain` has no snapshot to lose.
+    remaining: Option<Chain>,
+}
+
+impl<'a> Removal<'a> {
+    /// Checks that chain `number` may be removed. This reads a whole snapshot of another chain. If that is encrypted
+    /// and the target has no identities, only its checksum is verified.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the chain does not exist, if a process may still be writing it, if no other chain has an intact
+    /// snapshot, or if the target fails.
+    pub async fn prepare(
+        target: &'a Target,
+        number: u32,
+        progress: ReportProgress<'_>,
+    ) -> Result<Removal<'a>, Error> {
+        let mut others = target.chains().await?;
+        others.retain(|chain| !chain.is_empty());
+        let index =
+            others.iter().position(|chain| chain.number == number).ok_or(Error::NoSuchChain(number))?;
+        let chain = others.remove(index);
+        let remaining = match chain.snapshots.is_empty() {
+            true => None,
+            false => Some(find_intact(target, &others, number, progress).await?),
+        };
+        if index == others.len() && may_have_writer(target, &chain).await? {
+            return Err(Error::ChainInUse(number));
+        }
+        Ok(Removal { target, chain, remaining })
     }
-    if let Some(&last) = chain.segments.last().filter(|_| chains.last() == Some(chain))
-        && target.segment(last).await.is_ok_and(|last| last.may_have_writer(Time::now()))
-    {
-        return Err(Error::ChainInUse(number));
+
+    /// Says what would be lost and what would remain, in one line each.
+    pub fn describe(&self) -> String {
+        let line = |chain: &Chain, fate| format!("Chain {} {fate}: {}.", chain.number, chain.describe());
+        let remaining = self.remaining.iter().map(|chain| line(chain, "remains and has an intact snapshot"));
+        [line(&self.chain, "will be deleted")].into_iter().chain(remaining).collect::<Vec<_>>().join("\n")
     }
-    target.put_new(&removal_path(number, chain.highest_revision()), Default::default()).await?;
-    let snapshots = chain.snapshots.iter().map(SnapshotName::path);
-    target
-        .delete(&snapshots.chain(chain.segments.iter().map(SegmentName::path)).collect::<Vec<_>>(), log)
-        .await
+
+    /// Deletes the snapshots and segments of the chain, and passes a description of each deletion to `log`.
+    ///
+    /// An empty object remains. It records the last revision, which later restores must stay above, and keeps the
+    /// number from being used again. A removal that was interrupted can be repeated.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the chain has grown or the remaining one has gone since [`Removal::prepare`], or if the target fails.
+    pub async fn execute(self, log: &dyn Fn(&str)) -> Result<(), Error> {
+        let Removal { target, chain, remaining } = self;
+        let chains = target.listed_chains().await?;
+        let current = |earlier: &Chain| chains.iter().find(|chain| chain.number == earlier.number);
+        let has_grown = |now: &Chain| {
+            now.segments.last() > chain.segments.last() || now.snapshots.last() > chain.snapshots.last()
+        };
+        if current(&chain).is_some_and(has_grown) {
+            return Err(Error::ChainInUse(chain.number));
+        }
+        if remaining.is_some_and(|remaining| !current(&remaining).is_some_and(is_backup)) {
+            return Err(Error::OnlyBackup(chain.number));
+        }
+        target.put_new(&removal_path(chain.number, chain.highest_revision()), Default::default()).await?;
+        let snapshots = chain.snapshots.iter().map(SnapshotName::path);
+        let paths: Vec<String> = snapshots.chain(chain.segments.iter().map(SegmentName::path)).collect();
+        target.delete(&paths, log).await
+    }
+}
+
+/// Returns whether `chain` has a snapshot, and nobody has begun to remove it.
+fn is_backup(chain: &Chain) -> bool {
+    !chain.snapshots.is_empty() && chain.removed_revision.is_none()
+}
+
+async fn may_have_writer(target: &Target, chain: &Chain) -> Result<bool, Error> {
+    let Some(&last) = chain.segments.last() else { return Ok(false) };
+    match target.header(last).await {
+        Ok(header) => Ok(header.may_have_writer(Time::now())),
+        Err(Error::Damaged { .. }) => {
+            Ok(Time::now().since(target.modified(&last.path()).await?) < WRITER_TIMEOUT)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the newest of `chains` that has an intact snapshot, or the reason why chain `removed` must stay.
+async fn find_intact(
+    target: &Target,
+    chains: &[Chain],
+    removed: u32,
+    progress: ReportProgress<'_>,
+) -> Result<Chain, Error> {
+    let mut failure = None;
+    for chain in chains.iter().rev().filter(|chain| is_backup(chain)) {
+        for name in chain.snapshots.iter().rev() {
+            let report = |done| progress("Checking the backup that remains", done, name.size_bytes);
+            let result = match name.is_encrypted() && !target.has_identities() {
+                true => target.download_stored(name, report).await.map(drop),
+                false => check_snapshot(target, name, report).await,
+            };
+            match result {
+                Ok(()) => return Ok(chain.clone()),
+                Err(error @ (Error::Damaged { .. } | Error::Target { .. })) => {
+                    failure = failure.or(Some(error))
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Err(failure.map_or(Error::OnlyBackup(removed), |cause| Error::OnlyIntactBackup(removed, Box::new(cause))))
 }

@@ -3,29 +3,31 @@
 //! ```text
 //! offset  size
 //!      0     8  magic, "KTKCHNGS"
-//!      8     4  format version, 1, little endian
-//!     12     n  a `Segment` in protobuf encoding, compressed with DEFLATE (RFC 1951)
-//!   12+n    32  SHA-256 of all bytes before it
+//!      8     4  format version, 2, little endian
+//!     12     h  a `Header` in protobuf encoding, after its length as a varint
+//!   12+h     n  a `Body` in protobuf encoding, compressed and possibly encrypted by `codec`
+//! 12+h+n    32  SHA-256 of all bytes before it
 //! ```
+//!
+//! In version 1, a `Segment` in protobuf encoding, compressed with DEFLATE (RFC 1951), takes the place of both parts.
 
 use std::collections::{BTreeMap, HashSet};
-use std::io::{Read, Write};
+use std::io::Read;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flate2::Compression;
 use flate2::read::DeflateDecoder;
-use flate2::write::DeflateEncoder;
 use net::pb::mvccpb::event::EventType;
 use net::pb::mvccpb::{Event, KeyValue};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
 use crate::catalog::{AuthState, SegmentName, Unwatched};
+use crate::codec::{DecodeError, Identities, Recipients};
 use crate::time::Time;
 
 const MAGIC: &[u8; 8] = b"KTKCHNGS";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// The maximum size of a decompressed segment. A revision must fit in a gRPC message of 2 GiB.
 const DECODED_BYTES_MAX: u64 = 3 << 30;
@@ -51,6 +53,37 @@ pub(crate) struct Segment {
     /// Whether the process wrote this segment as its last one before it stopped.
     #[prost(bool, tag = "4")]
     pub is_last_of_run: bool,
+    /// The fingerprints of the revisions before this segment, as its writer has received them.
+    #[prost(fixed32, repeated, tag = "5")]
+    pub previous_fingerprints: Vec<u32>,
+}
+
+/// The part of a [`Segment`] that can be read without a private key. It suffices to continue, list and expire a chain.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Header {
+    /// It has only the outlines if the segment is encrypted, and otherwise only the fingerprints.
+    #[prost(message, required, tag = "1")]
+    pub end: Position,
+    #[prost(fixed32, tag = "2")]
+    previous_checksum: u32,
+    /// The revision in the name of the segment.
+    #[prost(int64, tag = "3")]
+    after_revision: i64,
+    #[prost(bool, tag = "4")]
+    is_last_of_run: bool,
+    #[prost(bool, tag = "5")]
+    pub is_encrypted: bool,
+}
+
+/// The part of a [`Segment`] that depends on the contents of keys and values.
+#[derive(Message)]
+struct Body {
+    #[prost(message, repeated, tag = "1")]
+    changes: Vec<Change>,
+    #[prost(fixed32, repeated, tag = "2")]
+    fingerprints: Vec<u32>,
+    #[prost(fixed32, repeated, tag = "3")]
+    previous_fingerprints: Vec<u32>,
 }
 
 /// Everything that a process needs to continue a chain. Times are in milliseconds since the Unix epoch.
@@ -74,7 +107,7 @@ pub(crate) struct Position {
     /// A Raft index that the cluster has applied. A restore sets the index of a cluster back.
     #[prost(uint64, tag = "7")]
     pub raft_index: u64,
-    /// A CRC-32 over the fingerprints of all revisions of the chain.
+    /// A CRC-32 over the outlines of all revisions of the chain. Version 1 has used their fingerprints.
     #[prost(fixed32, tag = "8")]
     pub history_checksum: u32,
     /// The fingerprints of the most recent revisions, ending with that of `revision`.
@@ -95,6 +128,9 @@ pub(crate) struct Position {
     /// Whether authentication was enabled at that time.
     #[prost(bool, tag = "14")]
     pub is_auth_enabled: bool,
+    /// The outlines of the most recent revisions, ending with that of `revision`.
+    #[prost(fixed32, repeated, tag = "15")]
+    pub outlines: Vec<u32>,
 }
 
 impl Position {
@@ -147,19 +183,36 @@ impl Change {
         self.events.iter().filter_map(move |event| Some((event.kv.as_ref()?, is_delete(event))))
     }
 
-    /// Returns a CRC-32 of the last event of each key. A compaction at this revision keeps only those events.
+    /// Returns a CRC-32 of the keys, values and revisions of the events.
     pub fn fingerprint(&self) -> u32 {
+        self.checksum(KeyValue::encode_to_vec)
+    }
+
+    /// Returns a CRC-32 like [`Change::fingerprint`], but with only the lengths of keys and values. It may be stored in
+    /// plain text, whereas a fingerprint would let anyone test guesses of a value.
+    pub fn outline(&self) -> u32 {
+        self.checksum(|kv| {
+            let (key_len, value_len) = (kv.key.len() as i64, kv.value.len() as i64);
+            [kv.create_revision, kv.mod_revision, kv.version, kv.lease, key_len, value_len]
+                .map(i64::to_le_bytes)
+                .concat()
+        })
+    }
+
+    /// Returns a CRC-32 of the last event of each key. A compaction at this revision keeps only those events.
+    fn checksum(&self, encode: fn(&KeyValue) -> Vec<u8>) -> u32 {
         let (mut hasher, mut seen) = (crc32fast::Hasher::new(), HashSet::new());
-        for (kv, _) in self.key_values().rev().filter(|(kv, _)| seen.insert(&kv.key[..])) {
-            hasher.update(&kv.encode_to_vec());
+        let is_single = self.events.len() == 1;
+        for (kv, _) in self.key_values().rev().filter(|(kv, _)| is_single || seen.insert(&kv.key[..])) {
+            hasher.update(&encode(kv));
         }
         hasher.finalize()
     }
 }
 
-/// The reason why an object is not a valid segment.
+/// The reason why an object cannot be read as a segment.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub(crate) enum SegmentError {
     #[error("it is not a segment of a backup")]
     Magic,
     #[error("its checksum does not match")]
@@ -170,12 +223,54 @@ pub(crate) enum Malformed {
     Encoding,
     #[error("its revisions do not match its name")]
     Misplaced,
+    /// The object is intact.
+    #[error("no identity matches")]
+    NoIdentity,
+}
+
+/// Verifies the checksum of an object, and returns its format version and the bytes between the two.
+fn unwrap_object(bytes: &[u8]) -> Result<(u32, &[u8]), SegmentError> {
+    let (covered, digest) = bytes.split_last_chunk::<32>().ok_or(SegmentError::Magic)?;
+    let parts = covered.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk);
+    let (version, contents) = parts.ok_or(SegmentError::Magic)?;
+    if Sha256::digest(covered)[..] != digest[..] {
+        return Err(SegmentError::Checksum);
+    }
+    match u32::from_le_bytes(*version) {
+        version @ 1..=VERSION => Ok((version, contents)),
+        version => Err(SegmentError::Version(version)),
+    }
+}
+
+impl Header {
+    /// Verifies the checksum of the whole object that is stored under `name`, and decodes its header.
+    pub fn parse(name: SegmentName, bytes: &[u8]) -> Result<Header, SegmentError> {
+        match unwrap_object(bytes)? {
+            (1, _) => Ok(Segment::parse(name, bytes, &Identities::default())?.header(false)),
+            (_, mut contents) => Header::take(name, &mut contents),
+        }
+    }
+
+    /// Removes the header from the start of `contents`.
+    fn take(name: SegmentName, contents: &mut &[u8]) -> Result<Header, SegmentError> {
+        let header = Header::decode_length_delimited(contents).map_err(|_| SegmentError::Encoding)?;
+        let Header { end: Position { chain, sequence, revision, .. }, after_revision, .. } = header;
+        let fits = name == SegmentName { chain, sequence, after_revision }
+            && (after_revision.max(1)..=REVISION_MAX).contains(&revision);
+        if fits { Ok(header) } else { Err(SegmentError::Misplaced) }
+    }
+
+    /// Returns whether a process may still be writing the chain that ends with this segment. A wrong answer cannot
+    /// mix two histories. It only delays a backup, or lets two processes alternate.
+    pub fn may_have_writer(&self, now: Time) -> bool {
+        !self.is_last_of_run && now.distance(Time(self.end.written_ms)) < WRITER_TIMEOUT
+    }
 }
 
 impl Segment {
     /// Returns the revision before the first change.
     pub fn after_revision(&self) -> i64 {
-        self.end.revision - self.changes.len() as i64
+        self.end.revision.saturating_sub(self.changes.len() as i64)
     }
 
     pub fn name(&self) -> SegmentName {
@@ -185,39 +280,58 @@ impl Segment {
 
     /// Returns whether the changes of this segment directly continue the history that leads to `previous`.
     pub fn continues(&self, previous: &Position) -> bool {
+        let mut pairs = self.previous_fingerprints.iter().rev().zip(previous.fingerprints.iter().rev());
         (self.after_revision(), self.previous_checksum) == (previous.revision, previous.history_checksum)
+            && pairs.all(|(ours, theirs)| ours == theirs)
     }
 
-    /// Returns whether a process may still be writing the chain that ends with this segment. A wrong answer cannot
-    /// mix two histories. It only delays a backup, or lets two processes alternate.
-    pub fn may_have_writer(&self, now: Time) -> bool {
-        !self.is_last_of_run && now.distance(Time(self.end.written_ms)) < WRITER_TIMEOUT
+    fn header(&self, is_encrypted: bool) -> Header {
+        let (&Segment { previous_checksum, is_last_of_run, .. }, mut end) = (self, self.end.clone());
+        match is_encrypted {
+            true => end.fingerprints.clear(),
+            false => end.outlines.clear(),
+        }
+        Header {
+            end,
+            previous_checksum,
+            after_revision: self.name().after_revision,
+            is_last_of_run,
+            is_encrypted,
+        }
     }
 
-    pub fn encode(&self) -> Bytes {
-        let mut encoder =
-            DeflateEncoder::new([&MAGIC[..], &VERSION.to_le_bytes()].concat(), Compression::fast());
-        let written = encoder.write_all(&self.encode_to_vec()).and_then(|()| encoder.finish());
-        let mut bytes = written.expect("writing to memory cannot fail");
+    /// Returns the object that stores this segment, encrypted to `recipients` if there are any.
+    pub fn into_object(self, recipients: &Recipients) -> Bytes {
+        let header = self.header(!recipients.is_empty()).encode_length_delimited_to_vec();
+        let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes(), &header].concat();
+        let Segment { end: Position { fingerprints, .. }, changes, previous_fingerprints, .. } = self;
+        let body = Body { changes, fingerprints, previous_fingerprints }.encode_to_vec();
+        recipients
+            .encode(&mut &body[..], body.len() as u64, &mut bytes)
+            .expect("writing to memory cannot fail");
         bytes.extend(Sha256::digest(&bytes));
         bytes.into()
     }
 
     /// Decodes the object that is stored under `name`.
-    pub fn parse(name: SegmentName, bytes: &[u8]) -> Result<Segment, Malformed> {
-        let (covered, digest) = bytes.split_last_chunk::<32>().ok_or(Malformed::Magic)?;
-        let header = covered.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk);
-        let (version, compressed) = header.ok_or(Malformed::Magic)?;
-        if Sha256::digest(covered)[..] != digest[..] {
-            return Err(Malformed::Checksum);
-        }
-        if u32::from_le_bytes(*version) != VERSION {
-            return Err(Malformed::Version(u32::from_le_bytes(*version)));
-        }
-        let mut message = Vec::new();
-        let mut decoder = DeflateDecoder::new(compressed).take(DECODED_BYTES_MAX);
-        decoder.read_to_end(&mut message).map_err(|_| Malformed::Encoding)?;
-        let segment = Segment::decode(Bytes::from(message)).map_err(|_| Malformed::Encoding)?;
+    pub fn parse(name: SegmentName, bytes: &[u8], identities: &Identities) -> Result<Segment, SegmentError> {
+        let ((version, mut contents), mut message) = (unwrap_object(bytes)?, Vec::new());
+        let segment = if version == 1 {
+            let mut decoder = DeflateDecoder::new(contents).take(DECODED_BYTES_MAX);
+            decoder.read_to_end(&mut message).map_err(|_| SegmentError::Encoding)?;
+            Segment::decode(Bytes::from(message)).map_err(|_| SegmentError::Encoding)?
+        } else {
+            let Header { end, previous_checksum, is_last_of_run, is_encrypted, .. } =
+                Header::take(name, &mut contents)?;
+            match identities.decode(&mut contents, is_encrypted, DECODED_BYTES_MAX, &mut message) {
+                Err(DecodeError::NoIdentity) => return Err(SegmentError::NoIdentity),
+                result => result.map_err(|_| SegmentError::Encoding)?,
+            }
+            let Body { changes, fingerprints, previous_fingerprints } =
+                Body::decode(Bytes::from(message)).map_err(|_| SegmentError::Encoding)?;
+            let end = Position { fingerprints, ..end };
+            Segment { end, previous_checksum, changes, is_last_of_run, previous_fingerprints }
+        };
         let has_revision = |(change, revision): (&Change, i64)| {
             let is_at_revision =
                 |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision == revision);
@@ -226,13 +340,18 @@ impl Segment {
         let fits = (1..=REVISION_MAX).contains(&segment.end.revision)
             && segment.name() == name
             && segment.changes.iter().zip(segment.after_revision() + 1..).all(has_revision);
-        if fits { Ok(segment) } else { Err(Malformed::Misplaced) }
+        if fits { Ok(segment) } else { Err(SegmentError::Misplaced) }
     }
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use crate::codec::tests::keys;
+
+    fn parse(name: SegmentName, bytes: &[u8]) -> Result<Segment, SegmentError> {
+        Segment::parse(name, bytes, &keys("first").1)
+    }
 
     /// Returns the event that creates `key`.
     pub(crate) fn put(revision: i64, key: &str, lease: i64) -> Event {
@@ -267,23 +386,42 @@ pub(crate) mod tests {
         let leased =
             Change { lease_ttls: [(4, 30)].into(), absent_ms: 400, ..change(vec![put(5, "a", 4)], 500) };
         let changes = vec![leased, change(vec![put(6, "b", 0), delete(6, "b")], 600)];
-        Segment { end, previous_checksum: 11, changes, is_last_of_run: true }
+        Segment {
+            end,
+            previous_checksum: 11,
+            changes,
+            is_last_of_run: true,
+            previous_fingerprints: Vec::new(),
+        }
     }
 
     #[test]
-    fn fixture_of_version_1_is_read() {
-        assert_eq!(Segment::parse(example().name(), include_bytes!("../fixtures/segment-v1")), Ok(example()));
+    fn fixtures_of_all_versions_are_read() {
+        let plain = Segment { previous_fingerprints: vec![12], ..example() };
+        let encrypted =
+            Segment { end: Position { outlines: vec![13, 14], ..example().end }, ..plain.clone() };
+        for (version, segment) in [("v1", example()), ("v2", plain), ("v2-encrypted", encrypted)] {
+            let bytes = std::fs::read(format!("fixtures/segment-{version}")).unwrap();
+            assert_eq!(Header::parse(segment.name(), &bytes), Ok(segment.header(version == "v2-encrypted")));
+            assert_eq!(parse(segment.name(), &bytes), Ok(segment));
+        }
     }
 
     #[test]
     fn any_changed_byte_or_truncation_is_detected() {
-        let (name, bytes) = (example().name(), example().encode());
-        assert_eq!(Segment::parse(name, &bytes), Ok(example()));
-        for at in 0..bytes.len() {
-            let mut damaged = bytes.to_vec();
-            damaged[at] ^= 1 << (at % 8);
-            assert!(Segment::parse(name, &damaged).is_err(), "byte {at}");
-            assert!(Segment::parse(name, &bytes[..at]).is_err(), "{at} bytes");
+        for (recipients, identities) in [Default::default(), keys("first")] {
+            let (name, bytes) = (example().name(), example().into_object(&recipients));
+            assert_eq!(parse(name, &bytes), Ok(example()));
+            let is_damaged = |bytes: &[u8]| {
+                Header::parse(name, bytes).is_err()
+                    && Segment::parse(name, bytes, &identities)
+                        .is_err_and(|error| error != SegmentError::NoIdentity)
+            };
+            for at in 0..bytes.len() {
+                let mut damaged = bytes.to_vec();
+                damaged[at] ^= 1 << (at % 8);
+                assert!(is_damaged(&damaged) && is_damaged(&bytes[..at]), "byte {at}");
+            }
         }
     }
 
@@ -300,11 +438,14 @@ pub(crate) mod tests {
         for edit in edits {
             let mut segment = example();
             edit(&mut segment);
-            assert_eq!(Segment::parse(name, &segment.encode()), Err(Malformed::Misplaced));
+            assert_eq!(
+                parse(name, &segment.into_object(&Recipients::default())),
+                Err(SegmentError::Misplaced)
+            );
         }
-        let mut newer = [&MAGIC[..], &2u32.to_le_bytes()].concat();
+        let mut newer = [&MAGIC[..], &3u32.to_le_bytes()].concat();
         newer.extend(Sha256::digest(&newer));
-        assert_eq!(Segment::parse(name, &newer), Err(Malformed::Version(2)));
+        assert_eq!(parse(name, &newer), Err(SegmentError::Version(3)));
     }
 
     #[test]

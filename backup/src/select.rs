@@ -87,18 +87,10 @@ pub(crate) fn candidates(
         let mut choices: Vec<&Chain> = timeline::last_backups(chains).chain([chain]).collect();
         choices.sort_by_key(|chain| chain.number);
         choices.dedup_by_key(|chain| chain.number);
+        let describe = |chain: &Chain| format!("--chain {}: {}", chain.number, chain.describe());
         return Err(Error::AmbiguousTimeline(choices.into_iter().map(describe).collect()));
     }
     Ok((chain, snapshots))
-}
-
-/// Describes a chain that has a snapshot, so that the operator can choose one.
-fn describe(chain: &Chain) -> String {
-    let snapshot = chain.snapshots.last().expect("the chain has a snapshot");
-    let cluster = chain.end.map_or("unknown".to_owned(), |end| format!("{:x}", end.cluster_id));
-    let until = chain.end.map_or(snapshot.time, |end| end.complete.max(snapshot.time));
-    let (number, revision) = (chain.number, chain.highest_revision());
-    format!("--chain {number}: cluster {cluster}, up to revision {revision} at {until}")
 }
 
 #[cfg(test)]

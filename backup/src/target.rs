@@ -18,9 +18,10 @@ use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
-use crate::catalog::{self, Chain, ChainEnd, SegmentName, SnapshotName};
+use crate::catalog::{self, Chain, ChainEnd, SegmentName, SnapshotEncoding, SnapshotName};
+use crate::codec::{DecodeError, Identities, Recipients};
 use crate::error::{Error, with_causes};
-use crate::segment::{Position, Segment};
+use crate::segment::{Header, Position, Segment, SegmentError};
 use crate::spool::{Spool, unblock};
 use crate::stall::StallConnector;
 use crate::time::Time;
@@ -31,6 +32,9 @@ const PART_BYTES: u64 = 8 << 20;
 /// The number of parts that S3 allows for one object. Larger snapshots use larger parts.
 const PARTS_MAX: u64 = 10_000;
 
+/// The size beyond which a snapshot is not decompressed. It is far above that of any store.
+const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
+
 /// The number of attempts for one part, before the transfer of the whole snapshot fails.
 const PART_ATTEMPTS: usize = 3;
 
@@ -40,7 +44,7 @@ const CONCURRENT_READS: usize = 8;
 /// The folder in which each unfinished multipart upload to S3 has an object that holds its ID.
 const UPLOADS: &str = "unfinished-uploads";
 
-/// The place where a backup is stored.
+/// The place where a backup is stored, and the keys with which it is encrypted and decrypted.
 #[derive(Clone, Debug)]
 pub struct Target {
     url: String,
@@ -48,6 +52,8 @@ pub struct Target {
     /// The path of the backup within `store`.
     prefix: Path,
     kind: Kind,
+    recipients: Recipients,
+    identities: Identities,
 }
 
 #[derive(Clone, Debug)]
@@ -57,6 +63,17 @@ enum Kind {
 }
 
 impl Target {
+    fn new(url: String, store: Arc<dyn ObjectStore>, prefix: Path, kind: Kind) -> Target {
+        Target {
+            url,
+            store,
+            prefix,
+            kind,
+            recipients: Recipients::default(),
+            identities: Identities::default(),
+        }
+    }
+
     /// Opens `s3://BUCKET/PREFIX`, `file:///PATH` or the path of an existing directory. The settings for S3 come
     /// from the `AWS_*` environment variables. This function makes no request.
     ///
@@ -71,7 +88,7 @@ impl Target {
             let path = fs::canonicalize(path).map_err(|error| invalid(&error))?;
             let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| invalid(&error))?;
             let store = Arc::new(store.with_fsync(true).with_automatic_cleanup(true));
-            return Ok(Target { url: name, store, prefix: Path::default(), kind: Kind::Directory(path) });
+            return Ok(Target::new(name, store, Path::default(), Kind::Directory(path)));
         }
         let location = url.strip_prefix("s3://").filter(|location| !location.is_empty());
         let location = location.ok_or_else(|| invalid(&"give a directory or s3://BUCKET/PREFIX"))?;
@@ -92,7 +109,7 @@ impl Target {
         let builder = builder.with_retry(retry).with_http_connector(StallConnector);
         let s3 = builder.build().map_err(|error| invalid(&with_causes(&error)))?;
         let prefix = Path::parse(prefix).map_err(|error| invalid(&error))?;
-        Ok(Target { url: name, store: Arc::new(s3.clone()), prefix, kind: Kind::S3(s3) })
+        Ok(Target::new(name, Arc::new(s3.clone()), prefix, Kind::S3(s3)))
     }
 
     /// Opens a target like [`Target::open`], but first creates a missing directory, for its owner only.
@@ -110,6 +127,24 @@ impl Target {
         let created = directory_of(url).map_or(Ok(()), create);
         created.map_err(|error| Error::InvalidTarget { url: url.into(), reason: error.to_string() })?;
         Target::open(url)
+    }
+
+    /// Makes the target encrypt all snapshots and segments that it writes to `recipients`, if there are any.
+    pub fn with_recipients(self, recipients: Recipients) -> Target {
+        Target { recipients, ..self }
+    }
+
+    /// Makes the target decrypt snapshots and segments with `identities`.
+    pub fn with_identities(self, identities: Identities) -> Target {
+        Target { identities, ..self }
+    }
+
+    pub(crate) fn has_recipients(&self) -> bool {
+        !self.recipients.is_empty()
+    }
+
+    pub(crate) fn has_identities(&self) -> bool {
+        !self.identities.is_empty()
     }
 
     /// Returns the URL with which the target was opened.
@@ -132,6 +167,11 @@ impl Target {
 
     pub(crate) fn damaged(&self, path: &str, reason: impl ToString) -> Error {
         Error::Damaged { object: self.url_of(path), reason: reason.to_string() }
+    }
+
+    fn cannot_decrypt(&self, path: &str) -> Error {
+        let object = self.url_of(path);
+        if self.has_identities() { Error::WrongIdentity(object) } else { Error::MissingIdentity(object) }
     }
 
     /// Returns the size of each object in `folder`, by its path within that folder.
@@ -164,8 +204,12 @@ impl Target {
         let mut chains = self.listed_chains().await?;
         for (age, chain) in chains.iter_mut().rev().enumerate() {
             // An old chain may be archived or unreadable, which must not keep the others from being used.
-            let end = self.last_intact(&chain.segments).await;
-            chain.end = if age == 0 { end? } else { end.unwrap_or(None) }.map(|end| ChainEnd {
+            let header = self.last_header(&chain.segments).await;
+            chain.read_error = header.as_ref().err().map(Error::to_string);
+            let header = if age == 0 { header? } else { header.unwrap_or(None) };
+            chain.end = header.map(|Header { end, is_encrypted, .. }| ChainEnd {
+                sequence: end.sequence,
+                is_encrypted,
                 auth: end.unwatched().auth,
                 cluster_id: end.cluster_id,
                 timeline: end.timeline(),
@@ -177,11 +221,15 @@ impl Target {
         Ok(chains)
     }
 
-    /// Returns the end of the last of `segments` that can be read.
+    /// Returns the end of the last of `segments` that can be read. It needs no identity.
     pub(crate) async fn last_intact(&self, segments: &[SegmentName]) -> Result<Option<Position>, Error> {
+        Ok(self.last_header(segments).await?.map(|header| header.end))
+    }
+
+    async fn last_header(&self, segments: &[SegmentName]) -> Result<Option<Header>, Error> {
         for &name in segments.iter().rev() {
-            match self.segment(name).await {
-                Ok(segment) => return Ok(Some(segment.end)),
+            match self.header(name).await {
+                Ok(header) => return Ok(Some(header)),
                 Err(error) if error.is_not_found() || matches!(error, Error::Damaged { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -195,7 +243,14 @@ impl Target {
         matches!(first_byte, Err(object_store::Error::NotFound { .. }))
     }
 
-    async fn listed_chains(&self) -> Result<Vec<Chain>, Error> {
+    /// Returns when the object at `path` was written, by the clock of the storage.
+    pub(crate) async fn modified(&self, path: &str) -> Result<Time, Error> {
+        let object = self.store.head(&self.locate(path)).await.map_err(self.failure("read", path))?;
+        Ok(Time(object.last_modified.timestamp_millis()))
+    }
+
+    /// Returns all chains without their ends.
+    pub(crate) async fn listed_chains(&self) -> Result<Vec<Chain>, Error> {
         let mut listing = self.list_chains().await?;
         let chains = catalog::chains(listing.clone());
         if chains.iter().all(|chain| chain.unbroken_runs().count() <= 1) {
@@ -215,7 +270,21 @@ impl Target {
 
     pub(crate) async fn segment(&self, name: SegmentName) -> Result<Segment, Error> {
         let path = name.path();
-        Segment::parse(name, &self.get(&path).await?).map_err(|reason| self.damaged(&path, reason))
+        Segment::parse(name, &self.get(&path).await?, &self.identities).map_err(|reason| match reason {
+            SegmentError::NoIdentity => self.cannot_decrypt(&path),
+            reason => self.damaged(&path, reason),
+        })
+    }
+
+    pub(crate) async fn header(&self, name: SegmentName) -> Result<Header, Error> {
+        let path = name.path();
+        Header::parse(name, &self.get(&path).await?).map_err(|reason| self.damaged(&path, reason))
+    }
+
+    /// Compresses and encrypts a segment on another thread.
+    pub(crate) async fn encode_segment(&self, segment: Segment) -> Bytes {
+        let recipients = self.recipients.clone();
+        unblock(move || segment.into_object(&recipients)).await
     }
 
     /// Reads the segments in order, several at a time.
@@ -274,8 +343,33 @@ impl Target {
         }
     }
 
-    /// Copies a snapshot to a temporary file, and reports the number of bytes copied after each part.
+    /// Copies a snapshot to a temporary file as an etcd snapshot file. `progress` counts up to `name.size_bytes`, half
+    /// for the transfer and half for the decoding.
     pub(crate) async fn download(
+        &self,
+        name: &SnapshotName,
+        mut progress: impl FnMut(u64),
+    ) -> Result<Spool, Error> {
+        let Some(SnapshotEncoding { is_encrypted, .. }) = name.encoding else {
+            return self.download_stored(name, progress).await;
+        };
+        if is_encrypted && !self.has_identities() {
+            return Err(self.cannot_decrypt(&name.path()));
+        }
+        let stored = self.download_stored(name, |done| progress(done / 2)).await?;
+        let mut spool = if is_encrypted { Spool::encrypted()? } else { Spool::new()? };
+        let mut input = stored.reader(|done| progress(name.size_bytes.midpoint(done)));
+        match self.identities.decode(&mut input, is_encrypted, SNAPSHOT_BYTES_MAX, &mut spool) {
+            Ok(()) => Ok(spool),
+            Err(DecodeError::NoIdentity) => Err(self.cannot_decrypt(&name.path())),
+            Err(DecodeError::System(error)) => Err(Error::TemporaryFile(error)),
+            Err(reason) => Err(self.damaged(&name.path(), reason)),
+        }
+    }
+
+    /// Copies the object of a snapshot to a temporary file, and verifies the checksum in its name. `progress` receives
+    /// the number of bytes copied.
+    pub(crate) async fn download_stored(
         &self,
         name: &SnapshotName,
         mut progress: impl FnMut(u64),
@@ -288,7 +382,28 @@ impl Target {
             spool.append(with_attempts(read).await?).await?;
             progress(end);
         }
+        if let Some(encoding) = name.encoding
+            && encoding.checksum != spool.checksum().map_err(Error::TemporaryFile)?
+        {
+            return Err(self.damaged(&path, "its checksum does not match"));
+        }
         Ok(spool)
+    }
+
+    /// Compresses and encrypts an etcd snapshot file on another thread. Returns the object and its name.
+    pub(crate) async fn encode_snapshot(
+        &self,
+        name: SnapshotName,
+        file: Spool,
+    ) -> Result<(SnapshotName, Spool), Error> {
+        let (recipients, len, mut object) = (self.recipients.clone(), file.len()?, Spool::new()?);
+        let encode = move || {
+            recipients.encode(&mut file.reader(drop), len, &mut object)?;
+            Ok((object.checksum()?, object))
+        };
+        let (checksum, object) = unblock(encode).await.map_err(Error::TemporaryFile)?;
+        let encoding = Some(SnapshotEncoding { is_encrypted: self.has_recipients(), checksum });
+        Ok((SnapshotName { encoding, size_bytes: object.len()?, ..name }, object))
     }
 
     /// Writes a snapshot. The parts are sent one at a time, which leaves bandwidth for the segments.
@@ -442,7 +557,7 @@ mod tests {
         let builder = crate::s3::configure("bucket", "", []).unwrap().with_skip_signature(true);
         let s3 = builder.with_http_connector(bucket.clone()).build().unwrap();
         let (store, prefix) = (Arc::new(s3.clone()), Path::default());
-        let target = Target { url: "s3://bucket".into(), store, prefix, kind: Kind::S3(s3) };
+        let target = Target::new("s3://bucket".into(), store, prefix, Kind::S3(s3));
         let names = chain(1, &[(5, 100), (9, 200)], &[]).snapshots;
         let deleted = block_on(async {
             let spool = Spool::new()?;

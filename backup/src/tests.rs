@@ -1,8 +1,9 @@
-//! Tests of restoring, listing and verifying, on a directory target that is written without a cluster.
+//! Tests of restoring, listing, verifying and removing, on a directory target that is written without a cluster.
 
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::FileExt;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use client::block_on;
@@ -15,13 +16,16 @@ use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 use tempfile::TempDir;
 
 use crate::catalog::{AuthState, Chain, SnapshotName, Unwatched};
+use crate::codec::tests::keys;
 use crate::merge::{Merger, UNKNOWN_LEASE_TTL_SECONDS};
 use crate::recorder::tests::cluster;
 use crate::recorder::{Observation, Recorder};
 use crate::segment::tests::{change, delete, put};
 use crate::segment::{Change, Segment};
 use crate::spool::Spool;
-use crate::{Error, Rebuilt, RestorePoint, Target, Time, list, rebuild, verify};
+use crate::{
+    Error, Identities, Rebuilt, Recipients, Removal, RestorePoint, Target, Time, list, rebuild, verify,
+};
 
 /// Returns the revision that is written at second `revision`. Revision 3 has the same key twice, lease 7 has a TTL
 /// of 30 seconds, and lease 8 was gone before it was looked up.
@@ -72,8 +76,18 @@ struct Backup {
 }
 
 impl Backup {
-    /// Revision 10 is received a minute late.
+    /// Returns a backup without encryption, whose snapshots are stored as in version 1 of the format.
     fn new() -> Backup {
+        Backup::encoded(|_| None)
+    }
+
+    /// Returns a backup that is encrypted to the first key from revision 6 on. Its target has no identities.
+    fn encrypted_later() -> Backup {
+        Backup::encoded(|revision| Some(if revision < 6 { Recipients::default() } else { keys("first").0 }))
+    }
+
+    /// Writes the objects that end at each revision with its `recipients`. Revision 10 is received a minute late.
+    fn encoded(recipients: fn(i64) -> Option<Recipients>) -> Backup {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap()).unwrap();
         let mut recorder = Recorder::begin(1, &cluster(1, 1000), None);
@@ -87,18 +101,20 @@ impl Backup {
                     recorder.observe(cluster(revision, revision * 1000 + delay)).unwrap();
                 }
                 let segment = recorder.seal(Time(last * 1000), usize::MAX);
-                assert!(target.put_new(&segment.name().path(), segment.encode()).await?);
+                let recipients = recipients(last).unwrap_or_default();
+                assert!(target.put_new(&segment.name().path(), segment.into_object(&recipients)).await?);
             }
             for revision in [2, 6] {
                 let spool = Spool::new()?;
                 spool.append(snapshot(revision).into()).await?;
                 let (time, auth) = (Time(revision * 1000 + 500), AuthState::default());
-                target
-                    .upload(
-                        &SnapshotName { chain: 1, revision, time, auth, size_bytes: spool.len()? },
-                        &spool,
-                    )
-                    .await?;
+                let name =
+                    SnapshotName { chain: 1, revision, time, auth, encoding: None, size_bytes: spool.len()? };
+                let (name, spool) = match recipients(revision) {
+                    Some(keys) => target.clone().with_recipients(keys).encode_snapshot(name, spool).await?,
+                    None => (name, spool),
+                };
+                target.upload(&name, &spool).await?;
             }
             target.chains().await
         });
@@ -112,7 +128,25 @@ impl Backup {
     }
 
     fn append(&self, segment: &Segment) {
-        assert!(block_on(self.target.put_new(&segment.name().path(), segment.encode())).unwrap());
+        let object = segment.clone().into_object(&Recipients::default());
+        assert!(block_on(self.target.put_new(&segment.name().path(), object)).unwrap());
+    }
+
+    fn with_identities(self, identities: Identities) -> Backup {
+        Backup { target: self.target.with_identities(identities), ..self }
+    }
+
+    /// Adds chain 2 with one old segment and a snapshot, and returns its recorder.
+    fn add_chain(&self) -> Recorder {
+        let mut recorder = Recorder::begin(2, &cluster(2, 90_000), None);
+        self.append(&recorder.seal(Time(90_000), 0));
+        let name = SnapshotName { chain: 2, encoding: None, ..self.chain.snapshots[0] };
+        fs::write(self.dir.path().join(name.path()), snapshot(2)).unwrap();
+        recorder
+    }
+
+    fn removal(&self, chain: u32) -> Result<Removal<'_>, Error> {
+        block_on(Removal::prepare(&self.target, chain, &mut |_, _, _| {}))
     }
 
     fn problems(&self) -> Vec<String> {
@@ -244,6 +278,112 @@ fn damaged_or_missing_segment_affects_only_the_restores_that_need_it() {
 }
 
 #[test]
+fn missing_or_wrong_identity_is_not_damage_and_never_leads_to_an_older_backup() {
+    for identities in [Identities::default(), keys("second").1] {
+        let backup = Backup::encrypted_later().with_identities(identities);
+        let is_expected = |error| match backup.target.has_identities() {
+            true => matches!(error, Error::WrongIdentity(_)),
+            false => matches!(error, Error::MissingIdentity(_)),
+        };
+        for has_encrypted_snapshot in [true, false] {
+            if !has_encrypted_snapshot {
+                fs::remove_file(backup.dir.path().join(backup.chain.snapshots[1].path())).unwrap();
+            }
+            assert_eq!(backup.ranges(), [(2, 10)]);
+            assert!(block_on(verify(&backup.target, &mut |_, _, _| {})).is_err_and(is_expected));
+            for point in [RestorePoint::Latest, RestorePoint::Revision(6), RestorePoint::Time(Time(8000))] {
+                assert!(backup.restore(point).is_err_and(is_expected), "{point:?}");
+            }
+        }
+        let (rebuilt, file) = backup.restore(RestorePoint::Revision(5)).unwrap();
+        assert!(file == snapshot(5) && rebuilt.warnings.is_empty() != backup.target.has_identities());
+    }
+}
+
+#[test]
+fn damage_to_an_encrypted_snapshot_is_not_taken_for_a_wrong_identity() {
+    // Byte 40 is in the part of age's header that holds the key for the recipient.
+    let edits: [fn(&mut Vec<u8>); 3] =
+        [|bytes| bytes[40] ^= 1, |bytes| bytes.truncate(bytes.len() - 1), Vec::clear];
+    for edit in edits {
+        let backup = Backup::encrypted_later().with_identities(keys("first").1);
+        let (rebuilt, file) = backup.restore(RestorePoint::Latest).unwrap();
+        assert!(file == snapshot(10) && rebuilt.warnings.is_empty());
+        backup.edit(&backup.chain.snapshots[1].path(), edit);
+        assert_eq!(backup.problems().len(), 1);
+        let (rebuilt, file) = backup.restore(RestorePoint::Latest).unwrap();
+        assert!(file == snapshot(10) && rebuilt.warnings[0].contains("An older snapshot is used"));
+    }
+}
+
+#[test]
+fn damaged_end_is_listed_and_does_not_hide_that_a_chain_is_encrypted() {
+    let backup = Backup::encrypted_later();
+    let problems = || block_on(list(&backup.target)).unwrap().remove(0).problems.len();
+    assert_eq!(problems(), 0);
+    for name in backup.chain.segments.iter().rev() {
+        backup.edit(&name.path(), Vec::clear);
+        assert_eq!(
+            (problems(), block_on(backup.target.chains()).unwrap()[0].is_encrypted()),
+            (1, Some(true))
+        );
+    }
+}
+
+#[test]
+fn unreadable_old_chain_is_reported_and_kept_but_does_not_count_as_a_backup() {
+    let backup = Backup::new();
+    backup.add_chain();
+    for file in fs::read_dir(backup.dir.path().join("chain-000001")).unwrap().flatten().collect::<Vec<_>>() {
+        fs::remove_file(file.path()).unwrap();
+        // Not even root can open this file for reading.
+        std::os::unix::fs::symlink("/proc/sys/vm/drop_caches", file.path()).unwrap();
+    }
+    let chains = block_on(list(&backup.target)).unwrap();
+    assert!(chains[0].is_abandoned && chains[0].problems[0].starts_with("cannot read"), "{chains:?}");
+    assert_eq!(chains[1].problems, [""; 0]);
+    let file = tempfile::tempfile().unwrap();
+    block_on(rebuild(&backup.target, RestorePoint::Latest, Some(2), &file, &mut |_, _, _| {})).unwrap();
+    assert!(matches!(backup.removal(2), Err(Error::OnlyIntactBackup(2, _))));
+    assert!(backup.removal(1).is_ok());
+}
+
+#[test]
+fn chain_is_removed_only_if_another_has_an_intact_snapshot() {
+    for backup in [Backup::new(), Backup::encoded(|_| Some(keys("first").0))] {
+        backup.add_chain();
+        for name in backup.chain.snapshots.iter().rev() {
+            assert!(backup.removal(2).unwrap().describe().contains("Chain 1 remains"));
+            backup.edit(&name.path(), |bytes| bytes[300] ^= 1);
+        }
+        assert!(matches!(backup.removal(2), Err(Error::OnlyIntactBackup(2, _))));
+    }
+}
+
+#[test]
+fn chain_whose_last_segment_is_damaged_is_in_use_while_that_is_recent() {
+    let backup = Backup::new();
+    let path = backup.add_chain().seal(Time(0), 0).name().path();
+    let file = File::create(backup.dir.path().join(path)).unwrap();
+    file.set_modified(SystemTime::now() + Duration::from_secs(3600)).unwrap();
+    assert!(matches!(backup.removal(2), Err(Error::ChainInUse(2))));
+    file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    assert!(backup.removal(2).is_ok());
+}
+
+#[test]
+fn removal_notices_what_has_changed_while_it_waited_for_confirmation() {
+    let backup = Backup::new();
+    let execute = |removal: Removal<'_>| block_on(removal.execute(&|_| {}));
+    let (mut recorder, removal) = (backup.add_chain(), backup.removal(2).unwrap());
+    backup.append(&recorder.seal(Time(0), 0));
+    assert!(matches!(execute(removal), Err(Error::ChainInUse(2))));
+    let [first, second] = [1, 2].map(|chain| backup.removal(chain).unwrap());
+    execute(first).unwrap();
+    assert!(matches!(execute(second), Err(Error::OnlyBackup(2))));
+}
+
+#[test]
 fn failure_of_the_output_is_not_blamed_on_the_temporary_directory() {
     let (backup, read_only) = (Backup::new(), File::open("/dev/null").unwrap());
     let result = block_on(rebuild(&backup.target, RestorePoint::Latest, None, &read_only, &mut |_, _, _| {}));
@@ -256,7 +396,7 @@ fn segment_of_another_history_is_never_applied() {
     let name = backup.chain.segments[5];
     let mut segment = block_on(backup.target.segment(name)).unwrap();
     segment.previous_checksum ^= 1;
-    backup.edit(&name.path(), |bytes| *bytes = segment.encode().into());
+    backup.edit(&name.path(), |bytes| *bytes = segment.into_object(&Recipients::default()).into());
     assert_eq!(backup.problems().len(), 1);
     assert!(matches!(backup.restore(RestorePoint::Latest), Err(Error::Interrupted { revision: 7, .. })));
 }
@@ -306,7 +446,7 @@ fn users_come_from_the_snapshot_that_has_the_state_of_the_restore_point() {
     let (name, auth) = (backup.chain.segments[3], AuthState { revision: 2, is_enabled: false });
     let mut segment = block_on(backup.target.segment(name)).unwrap();
     segment.end.auth_revision = auth.revision;
-    backup.edit(&name.path(), |bytes| *bytes = segment.encode().into());
+    backup.edit(&name.path(), |bytes| *bytes = segment.into_object(&Recipients::default()).into());
     let warnings = || backup.restore(RestorePoint::Time(Time(5000))).unwrap().0.warnings;
     assert!(warnings()[0].contains("A deleted user"), "{:?}", warnings());
 
@@ -326,7 +466,7 @@ fn revision_that_has_lost_an_event_to_a_compaction_is_restored() {
         let mut segment = block_on(backup.target.segment(name)).unwrap();
         segment.changes[1].events.remove(0);
         segment.changes[1].is_compacted = is_compacted;
-        backup.edit(&name.path(), |bytes| *bytes = segment.encode().into());
+        backup.edit(&name.path(), |bytes| *bytes = segment.into_object(&Recipients::default()).into());
         for revision in [3, 5] {
             let (_, file) = backup.restore(RestorePoint::Revision(revision)).unwrap();
             assert_eq!(open(&file, |database| RestorePlan::new(database, 0).is_ok()), is_compacted);

@@ -43,6 +43,7 @@ mod backup;
 mod bench;
 mod check_config;
 mod cluster;
+mod confirm;
 mod connection;
 mod debug;
 mod du;

@@ -13,12 +13,21 @@ use super::member::{Member, within};
 use super::monitor::Monitor;
 use super::{ReadTls, RunOptions};
 use crate::error::{Error, is_about_a_certificate};
+use crate::recorder::Observation;
 use crate::target::Target;
 
 /// The time after which the next endpoint is tried while the earlier ones have not responded (RFC 8305 §5).
 const CONNECT_DELAY: Duration = Duration::from_millis(250);
 
 const READING_TLS: &str = "reading the TLS files";
+
+/// A member that has just served a linearizable read.
+pub(super) struct Connected {
+    /// The client for further connections to the member.
+    pub client: Client,
+    pub member: Member,
+    pub cluster: Observation,
+}
 
 pub(super) struct Context<'a> {
     /// The client with the last TLS settings that were valid.
@@ -86,9 +95,9 @@ impl<'a> Context<'a> {
         client.clone()
     }
 
-    /// Connects to the first member that serves a linearizable read, other than the one at `except`. Also returns
-    /// the client for further connections to it. If all fail, the error is a mistake in the settings if there is one.
-    pub async fn connect(&self, except: Option<&Endpoint>) -> Result<(Client, Member), Error> {
+    /// Connects to the first member that serves a linearizable read, other than the one at `except`. If all fail,
+    /// the error is a mistake in the settings if there is one.
+    pub async fn connect(&self, except: Option<&Endpoint>) -> Result<Connected, Error> {
         let client = self.current_client();
         let first = self.attempts.replace(self.attempts.get() + 1) % client.endpoints.len();
         let (later, earlier) = client.endpoints.split_at(first);
@@ -102,7 +111,7 @@ impl<'a> Context<'a> {
         let mut failure = Error::Cluster(client::Error::NoEndpoints);
         while let Some(result) = attempts.next().await {
             match result {
-                Ok(member) => return Ok((client.clone(), member)),
+                Ok(connected) => return Ok(connected),
                 Err(error) if !failure.is_mistake() => failure = error,
                 Err(_) => {}
             }
@@ -110,13 +119,13 @@ impl<'a> Context<'a> {
         Err(failure)
     }
 
-    async fn connect_to(&self, client: &Client, endpoint: &Endpoint) -> Result<Member, Error> {
+    async fn connect_to(&self, client: &Client, endpoint: &Endpoint) -> Result<Connected, Error> {
         let connect = async {
             let member = Member::connect(client, endpoint).await?;
-            member.observe().await.map(|_| member)
+            member.observe().await.map(|cluster| Connected { client: client.clone(), member, cluster })
         };
         let error: client::Error = match connect.await {
-            Ok(member) => return Ok(member),
+            Ok(connected) => return Ok(connected),
             Err(error) => error,
         };
         // A TLS port closes a plain connection without saying why.

@@ -189,7 +189,7 @@ impl Member {
 
     /// Copies a snapshot to a temporary file. Also returns when its first bytes arrived.
     pub async fn snapshot(&self) -> Result<(Spool, Time), Error> {
-        let (spool, mut connection) = (Spool::new()?, self.connection.borrow().clone());
+        let (spool, mut connection) = (Spool::encrypted()?, self.connection.borrow().clone());
         let request = stream::iter([pb::SnapshotRequest {}]);
         let responses = connection.stream("/etcdserverpb.Maintenance/Snapshot", request).await;
         let mut responses = responses.map_err(|error| error.at(&self.endpoint))?;

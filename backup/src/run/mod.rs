@@ -1,7 +1,7 @@
 //! The process that follows a cluster and writes its backup.
 //!
 //! This module decides which chain to write. `writer` then extends that chain until it cannot be continued.
-//! Everything runs on one thread, except for hashing, compression and file I/O.
+//! Everything runs on one thread, except for hashing, compression, encryption and file I/O.
 
 mod context;
 mod member;
@@ -18,11 +18,12 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use self::context::Context;
+use self::context::{Connected, Context};
 pub use self::monitor::Level;
 use self::monitor::Monitor;
 use self::session::{Session, SessionError};
 use self::writer::{End, Start};
+use crate::catalog::Chain;
 use crate::error::Error;
 use crate::recorder::{Break, Recorder};
 use crate::target::Target;
@@ -45,6 +46,8 @@ pub struct RunOptions {
     pub retain: Duration,
     /// The address on which `/metrics` is served, if any.
     pub listen_metrics: Option<SocketAddr>,
+    /// Whether a target without recipients may continue an encrypted backup in plain text.
+    pub may_end_encryption: bool,
 }
 
 /// Reads the certificates, the key and the CAs of a client from their files.
@@ -59,7 +62,8 @@ pub type ReadTls<'a> = &'a dyn Fn() -> Result<TlsConfig, Box<dyn std::error::Err
 ///
 /// Fails if the client has no endpoints, if the metrics address cannot be bound, or if the last changes cannot be
 /// written after the signal. Until the backup has started once, it also fails after an error that no retry
-/// can resolve, such as a rejected certificate or password, a missing bucket, or a target that it may not write.
+/// can resolve, such as a rejected certificate or password, a missing bucket, a target that it may not write, or
+/// an encrypted backup for which it has no recipients.
 pub fn run(
     client: &Client,
     read_tls: ReadTls<'_>,
@@ -144,18 +148,22 @@ async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
 /// Continues the newest chain if the cluster has its history, and otherwise begins a new one. `previous` is the
 /// reason why this process stopped writing its last chain.
 async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Start, Error> {
-    let Context { target, monitor, .. } = context;
-    let (client, member) = &context.connect(None).await?;
-    if previous.is_none() {
-        member.check_root_role().await?;
+    let Context { target, monitor, options, .. } = context;
+    let mut chains = target.chains().await?;
+    let was_encrypted = chains.iter().rev().find_map(Chain::is_encrypted);
+    if was_encrypted == Some(true) && !target.has_recipients() && !options.may_end_encryption {
+        return Err(Error::MissingRecipient(target.url().into()));
     }
-    let newest = target.chains().await?.pop().unwrap_or_default();
+    let newest = chains.pop().unwrap_or_default();
     let last = match newest.segments.last() {
-        Some(&name) => Some(target.segment(name).await),
+        Some(&name) => Some(target.header(name).await),
         None => None,
     };
     // The cluster is observed last, so that it is not behind a segment that another process has just written.
-    let cluster = member.observe().await?;
+    let Connected { ref client, member, cluster } = context.connect(None).await?;
+    if previous.is_none() {
+        member.check_root_role().await?;
+    }
     let end = last.as_ref().and_then(|last| last.as_ref().ok()).map(|last| last.end.clone());
     let (mut reason, mut is_gap) = (None, false);
     let mut broken = |cause: &Break| (reason, is_gap) = (Some(cause.to_string()), cause.is_gap());
@@ -177,7 +185,14 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
                         Level::Info,
                         format_args!("continuing chain {} after revision {revision}", newest.number),
                     );
-                    return Ok(Start { recorder, session, snapshot: newest.current_snapshot() });
+                    log_encryption(context, was_encrypted);
+                    // The recipients may have changed, and only outlines may have been compared. With a new
+                    // snapshot, restores of later points depend on nothing that an earlier process has written.
+                    let snapshot = newest.current_snapshot();
+                    let needs_snapshot = target.has_recipients()
+                        || last.is_encrypted
+                        || snapshot.is_some_and(|name| name.is_encrypted());
+                    return Ok(Start { recorder, session, snapshot, needs_snapshot });
                 }
                 Err(SessionError::Failed(error)) => return Err(error.into()),
                 // A chain that a compaction has overtaken is of no use to another process either.
@@ -209,5 +224,18 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
             cluster.cluster_id
         ),
     );
-    Ok(Start { recorder, session, snapshot: None })
+    log_encryption(context, was_encrypted);
+    Ok(Start { recorder, session, snapshot: None, needs_snapshot: true })
+}
+
+/// Warns if this process turns encryption on or off for an existing backup.
+fn log_encryption(context: &Context<'_>, was_encrypted: Option<bool>) {
+    let message = match (was_encrypted, context.target.has_recipients()) {
+        (Some(false), true) => {
+            "encryption is now on. Earlier backups stay in plain text until they are deleted"
+        }
+        (Some(true), false) => "encryption is now off. Keep the private key for the earlier backups",
+        _ => return,
+    };
+    context.monitor.log(Level::Warn, message);
 }

@@ -8,13 +8,12 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use client::Client;
 use futures_util::future::join_all;
 use net::status::BackupReport;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::context::Context;
+use super::context::{Connected, Context};
 use super::member::{AUTH_INTERVAL, Member};
 use super::monitor::Level;
 use super::session::{POLL_INTERVAL, Session, SessionError};
@@ -71,6 +70,8 @@ pub(super) struct Start {
     pub session: Session,
     /// The newest snapshot from which the end of the chain can be restored.
     pub snapshot: Option<SnapshotName>,
+    /// Whether a snapshot must be taken even if `snapshot` is recent.
+    pub needs_snapshot: bool,
 }
 
 /// The reason why this process no longer writes a chain. The numbers are those of chains.
@@ -114,6 +115,7 @@ struct Writer<'a> {
     /// The last revision in the target, or 0 until this process has written a segment.
     written: watch::Sender<i64>,
     snapshot: Cell<Option<SnapshotName>>,
+    needs_snapshot: Cell<bool>,
     /// Wakes the task that takes snapshots.
     check_snapshot: Notify,
     /// Wakes the task that lists the target and applies the retention policy.
@@ -123,7 +125,8 @@ struct Writer<'a> {
 }
 
 /// Extends the chain of `start` for as long as possible.
-pub(super) async fn write(context: &Context<'_>, Start { recorder, session, snapshot }: Start) -> End {
+pub(super) async fn write(context: &Context<'_>, start: Start) -> End {
+    let Start { recorder, session, snapshot, needs_snapshot } = start;
     let chain = recorder.borrow().chain();
     let writer = Writer {
         context,
@@ -132,6 +135,7 @@ pub(super) async fn write(context: &Context<'_>, Start { recorder, session, snap
         member: watch::Sender::new(None),
         written: watch::Sender::new(0),
         snapshot: Cell::new(snapshot),
+        needs_snapshot: Cell::new(needs_snapshot),
         check_snapshot: Notify::new(),
         list_target: Notify::new(),
         end: RefCell::new(None),
@@ -172,11 +176,13 @@ impl Writer<'_> {
             self.member.send_replace(None);
             session = loop {
                 let error = match next {
-                    Ok((client, member)) => match self.open_session(&client, member).await {
-                        Ok(session) => break session,
-                        Err(SessionError::Failed(error)) => Error::Cluster(error),
-                        Err(SessionError::Broken(cause)) => return cause,
-                    },
+                    Ok(Connected { client, member, cluster }) => {
+                        match Session::open(&client, member, cluster, &self.recorder).await {
+                            Ok(session) => break session,
+                            Err(SessionError::Failed(error)) => Error::Cluster(error),
+                            Err(SessionError::Broken(cause)) => return cause,
+                        }
+                    }
                     Err(error) => error,
                 };
                 monitor.failed(FOLLOWING, error);
@@ -188,25 +194,20 @@ impl Writer<'_> {
         }
     }
 
-    async fn open_session(&self, client: &Client, member: Member) -> Result<Session, SessionError> {
-        let cluster = member.observe().await?;
-        Session::open(client, member, cluster, &self.recorder).await
-    }
-
     /// Returns another member once that responds while `member` does not. Waiting for the timeout of a member that
     /// hangs would put the backup further behind than it promises.
-    async fn replace_if_silent(&self, member: &Member) -> (Client, Member) {
+    async fn replace_if_silent(&self, member: &Member) -> Connected {
         loop {
             sleep(SILENCE_MAX.saturating_sub(member.silence()).max(RETRY_INTERVAL_MIN)).await;
             if member.silence() >= SILENCE_MAX
-                && let Ok((client, other)) = self.context.connect(Some(&member.endpoint)).await
+                && let Ok(other) = self.context.connect(Some(&member.endpoint)).await
                 && member.silence() >= SILENCE_MAX
             {
-                let (silent, next) = (&member.endpoint, &other.endpoint);
+                let (silent, next) = (&member.endpoint, &other.member.endpoint);
                 self.context
                     .monitor
                     .log(Level::Warn, format_args!("{silent} does not respond; following {next}"));
-                return (client, other);
+                return other;
             }
         }
     }
@@ -309,7 +310,7 @@ impl Writer<'_> {
     async fn write_segment(&self, segment: Segment) -> Result<bool, Error> {
         let Context { target, monitor, .. } = self.context;
         let path = segment.name().path();
-        let bytes = unblock(move || segment.encode()).await;
+        let bytes = target.encode_segment(segment).await;
         let mut backoff = Backoff::up_to(RETRY_INTERVAL_MAX);
         loop {
             match target.put_new(&path, bytes.clone()).await {
@@ -371,7 +372,7 @@ impl Writer<'_> {
     }
 
     async fn take_snapshots(&self) -> Result<Infallible, Error> {
-        let Context { monitor, options, .. } = self.context;
+        let Context { target, monitor, options, .. } = self.context;
         let mut sessions = self.member.subscribe();
         let mut backoff = Backoff::up_to(SNAPSHOT_RETRY_INTERVAL_MAX);
         // A process that loses the chain to another one must not load the cluster with a snapshot.
@@ -387,6 +388,10 @@ impl Writer<'_> {
                     continue;
                 }
                 result = self.download_if_due(member) => result,
+            };
+            let result = match result {
+                Ok(Some((name, file))) => target.encode_snapshot(name, file).await.map(Some),
+                other => other,
             };
             match result {
                 Ok(snapshot) => {
@@ -416,14 +421,15 @@ impl Writer<'_> {
         let is_current = |last: SnapshotName| {
             last.auth == auth && Time::now().distance(last.time) < self.context.options.snapshot_interval
         };
-        if self.snapshot.get().is_some_and(is_current) {
+        if self.snapshot.get().is_some_and(is_current) && !self.needs_snapshot.get() {
             return Ok(None);
         }
         let (spool, time) = member.snapshot().await?;
         let copy = spool.clone();
         let revision = unblock(move || copy.open(snapshot_revision)).await.map_err(Error::InvalidSnapshot)?;
         self.recorded(revision).await;
-        Ok(Some((SnapshotName { chain: self.chain, revision, time, auth, size_bytes: spool.len()? }, spool)))
+        let (chain, size_bytes) = (self.chain, spool.len()?);
+        Ok(Some((SnapshotName { chain, revision, time, auth, encoding: None, size_bytes }, spool)))
     }
 
     /// Writes a snapshot, however many attempts that takes.
@@ -441,6 +447,7 @@ impl Writer<'_> {
         let url = target.url_of(&name.path());
         monitor.log(Level::Info, format_args!("saved a snapshot of revision {} as {url}", name.revision));
         self.snapshot.set(Some(name));
+        self.needs_snapshot.set(false);
         self.list_target.notify_one();
         Ok(())
     }

@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use ::backup::{ChainSummary, Target};
+use ::backup::ChainSummary;
 use clap::Args;
 use serde_json::json;
 
-use super::{BackupError, print, show_progress};
+use super::{BackupError, IdentityArgs, print, show_progress};
 use crate::output::{Format, OutputArgs, printable, size, table};
 
 #[derive(Debug, Args)]
@@ -16,11 +16,14 @@ pub(crate) struct InspectArgs {
     from: String,
 
     #[command(flatten)]
+    identities: IdentityArgs,
+
+    #[command(flatten)]
     output: OutputArgs,
 }
 
 pub(super) fn list(args: &InspectArgs) -> Result<(), BackupError> {
-    let chains = client::block_on(::backup::list(&Target::open(&args.from)?))?;
+    let chains = client::block_on(::backup::list(&args.identities.open(&args.from)?))?;
     if chains.is_empty() {
         return Err(BackupError::NoBackup(args.from.clone()));
     }
@@ -59,17 +62,23 @@ fn tables(chains: &[ChainSummary]) -> String {
              until you remove it."
         )
     });
+    let problems = chains.iter().flat_map(|ChainSummary { chain, problems, .. }| {
+        problems.iter().map(move |problem| {
+            format!("\nwarning: Chain {chain} is not shown in full: {}", printable(problem.as_bytes()))
+        })
+    });
     format!(
         "Snapshots:\n{}\n\nRestorable:\n{}\n\nThe backup takes {}.{}",
         table(&["CHAIN", "REVISION", "TIME", "SIZE", "FILE"], &[0, 1, 3], snapshots),
         table(&["CHAIN", "CLUSTER", "REVISIONS", "FROM", "UNTIL"], &[0], ranges),
         size(chains.iter().map(|chain| chain.size_bytes).sum()),
-        abandoned.collect::<String>(),
+        abandoned.chain(problems).collect::<String>(),
     )
 }
 
 pub(super) fn verify(args: &InspectArgs) -> Result<ExitCode, BackupError> {
-    let report = client::block_on(::backup::verify(&Target::open(&args.from)?, &mut show_progress()))?;
+    let report =
+        client::block_on(::backup::verify(&args.identities.open(&args.from)?, &mut show_progress()))?;
     let intact =
         format!("Intact snapshots: {}. Intact segments of changes: {}.", report.snapshots, report.segments);
     match args.output.format {

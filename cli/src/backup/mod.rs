@@ -9,11 +9,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ::backup::{Level, RunOptions, Target, Time};
+use ::backup::{Identities, Level, Recipients, Removal, RunOptions, Target, Time};
 use clap::{Args, Subcommand};
 use rustix::fs::Mode;
 use server::telemetry::logging::printable_document;
 
+use crate::confirm::{NotConfirmed, confirm};
 use crate::connection::{ConnectionArgs, ConnectionError};
 use crate::output::{Progress, printable};
 use crate::utl::restore::RestoreError;
@@ -28,6 +29,7 @@ Examples:
 const RUN_EXAMPLES: &str = "\
 Examples:
   kontiki backup run --to /mnt/backups/kontiki
+  kontiki backup run --to /mnt/backups/kontiki --recipients-file backup.pub
   kontiki backup run --to s3://backups/kontiki --retain 7d --listen-metrics 0.0.0.0:2382 \\
     --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379";
 
@@ -40,7 +42,7 @@ pub(crate) enum Command {
     /// error that only you can correct, and retries after any other failure.
     /// It continues where it stopped when it is restarted. With authentication, it needs the
     /// root role. The settings for S3 come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
-    /// AWS_REGION and AWS_ENDPOINT_URL. TMPDIR needs room for one snapshot.
+    /// AWS_REGION and AWS_ENDPOINT_URL. TMPDIR needs room for one snapshot and its compressed copy.
     #[command(verbatim_doc_comment, after_help = RUN_EXAMPLES)]
     Run(Box<RunArgs>),
 
@@ -64,7 +66,8 @@ pub(crate) enum Command {
     ///
     /// When a cluster has been restored, emptied or replaced, the last backup from before is kept
     /// at any age, and a restore asks which chain is meant. Remove the chain that you no longer
-    /// need to end that.
+    /// need to end that. The command first checks that another chain has an intact snapshot, and
+    /// asks for confirmation. Without --identity, it checks only the checksum of an encrypted one.
     #[command(
         verbatim_doc_comment,
         after_help = "Example:\n  kontiki backup remove --from s3://backups/kontiki --chain 1"
@@ -95,6 +98,18 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_interval)]
     retain: Duration,
 
+    /// Encrypt to this public key from age-keygen; may be repeated
+    #[arg(long, value_name = "AGE_KEY")]
+    recipient: Vec<String>,
+
+    /// Encrypt to the public keys in this file, one on each line; may be repeated
+    #[arg(long, value_name = "FILE")]
+    recipients_file: Vec<PathBuf>,
+
+    /// Continue an encrypted backup in plain text
+    #[arg(long, conflicts_with_all = ["recipient", "recipients_file"])]
+    no_encryption: bool,
+
     /// Serve Prometheus metrics at /metrics on this address
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
     listen_metrics: Option<SocketAddr>,
@@ -112,12 +127,36 @@ pub(crate) struct RemoveArgs {
     /// The chain to delete, as numbered by "kontiki backup list"
     #[arg(long, value_name = "N")]
     chain: u32,
+
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+
+    #[command(flatten)]
+    identities: IdentityArgs,
+}
+
+/// The flags with which a command reads an encrypted backup. The command must have the flag `--from`.
+#[derive(Debug, Args)]
+pub(crate) struct IdentityArgs {
+    /// Decrypt the backup with the private keys in this file from age-keygen; may be repeated
+    #[arg(long, value_name = "FILE", requires = "from")]
+    identity: Vec<PathBuf>,
+}
+
+impl IdentityArgs {
+    /// Opens the backup at `url` for reading.
+    pub(crate) fn open(&self, url: &str) -> Result<Target, ::backup::Error> {
+        Ok(Target::open(url)?.with_identities(Identities::load(&self.identity)?))
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
     #[error(transparent)]
     Backup(#[from] ::backup::Error),
+    #[error(transparent)]
+    Confirm(#[from] NotConfirmed),
     #[error(transparent)]
     Connection(#[from] ConnectionError),
     #[error(transparent)]
@@ -153,15 +192,24 @@ fn back_up(args: &RunArgs) -> Result<(), BackupError> {
     // A backup holds all values and the password hashes, and `object_store` has no setting for file modes.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let RunArgs { snapshot_interval, retain, listen_metrics, .. } = *args;
-    let (client, target) = (args.connection.client()?, Target::create(&args.to)?);
-    let options = RunOptions { snapshot_interval, retain, listen_metrics };
+    let recipients =
+        Recipients::load(&args.recipient, &args.recipients_file).map_err(::backup::Error::Key)?;
+    let (client, target) = (args.connection.client()?, Target::create(&args.to)?.with_recipients(recipients));
+    let options =
+        RunOptions { snapshot_interval, retain, listen_metrics, may_end_encryption: args.no_encryption };
     Ok(::backup::run(&client, &|| Ok(args.connection.tls()?), &target, options, &log)?)
 }
 
-fn remove(RemoveArgs { from, chain }: &RemoveArgs) -> Result<(), BackupError> {
+fn remove(RemoveArgs { from, chain, yes, identities }: &RemoveArgs) -> Result<(), BackupError> {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let log = |deletion: &str| log(Level::Info, deletion);
-    client::block_on(::backup::remove(&Target::open(from)?, *chain, &log))?;
+    let target = identities.open(from)?;
+    let removal = client::block_on(Removal::prepare(&target, *chain, &mut show_progress()))?;
+    print(removal.describe())?;
+    if !yes {
+        confirm(&format!("Delete chain {chain} permanently?"))?;
+    }
+    client::block_on(removal.execute(&log))?;
     print(format_args!("Removed chain {chain}."))
 }
 

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use ::backup::{Error, Rebuilt, RestorePoint, Target, Time};
+use ::backup::{Error, Rebuilt, RestorePoint, Time};
 use clap::{ArgAction, Args, value_parser};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::{BackupError, print, show_progress};
+use super::{BackupError, IdentityArgs, print, show_progress};
 use crate::output::note;
 use crate::utl::restore::NewMemberArgs;
 
@@ -36,6 +36,9 @@ pub(crate) struct RestoreArgs {
     /// Directory or s3://BUCKET/PREFIX that holds the backup
     #[arg(long, value_name = "URL")]
     from: String,
+
+    #[command(flatten)]
+    identities: IdentityArgs,
 
     /// Restore exactly this revision
     #[arg(long, value_name = "N", value_parser = value_parser!(i64).range(1..), conflicts_with = "to_time")]
@@ -140,7 +143,7 @@ fn rebuild(
         (None, Some(time)) => RestorePoint::Time(time),
         (None, None) => RestorePoint::Latest,
     };
-    let target = Target::open(&args.from)?;
+    let target = args.identities.open(&args.from)?;
     let rebuilt = client::block_on(::backup::rebuild(&target, point, args.chain, file, &mut show_progress()));
     let rebuilt = rebuilt.map_err(|error| match error {
         Error::Output(error) => failure(error),

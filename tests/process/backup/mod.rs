@@ -5,6 +5,8 @@
 //! pass `backup verify`. At the end, members are restored at some of those revisions, and must have the same
 //! hashes.
 
+mod encryption;
+mod members;
 mod mistakes;
 mod random;
 mod source;
@@ -12,6 +14,7 @@ mod storage;
 mod timelines;
 mod unwatched;
 
+use std::fs::File;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -114,6 +117,12 @@ test_variants!(killed_backup_continues_its_chain, also one_member);
 
 fn killed_backup_continues_its_chain(check: &mut Check) -> Result<()> {
     check.expect_no_gap_after(Check::kill_the_backup)
+}
+
+test_variants!(encryption_is_turned_on_rotated_and_turned_off, also one_member);
+
+fn encryption_is_turned_on_rotated_and_turned_off(check: &mut Check) -> Result<()> {
+    encryption::change_the_recipients(check)
 }
 
 test_variants!(unreachable_target_leaves_no_gap, also one_member);
@@ -277,6 +286,8 @@ struct Check {
     cluster: Cluster,
     storage: Storage,
     source: Source,
+    /// The `--identity` flags of every `restore` and `verify`.
+    identities: Vec<String>,
     _scratch: Scratch,
 }
 
@@ -293,7 +304,17 @@ impl Check {
             Storage::start(scratch.path().join("storage"), variant.is_large(), variant == Variant::S3)?;
         let source = Source::new(cluster.clients()[cluster.wait_leader()?], subject::seed()?)?;
         let tool = storage.connect(&server);
-        Ok(Check { variant, tool, server, source_binary, cluster, storage, source, _scratch: scratch })
+        Ok(Check {
+            variant,
+            tool,
+            server,
+            source_binary,
+            cluster,
+            storage,
+            source,
+            identities: Vec::new(),
+            _scratch: scratch,
+        })
     }
 
     /// Starts the first backup, and passes it to `fault`, which returns the process that runs afterwards. The
@@ -321,19 +342,26 @@ impl Check {
     }
 
     fn start_backup(&self, flags: &[&str]) -> Result<Backup> {
+        self.start_backup_of(&self.cluster.clients(), &[&["--command-timeout=30s"], flags].concat())
+    }
+
+    fn start_backup_of(&self, endpoints: &[SocketAddr], flags: &[&str]) -> Result<Backup> {
         let metrics = SocketAddr::from(([127, 0, 0, 1], free_ports::<1>()?[0]));
-        let endpoints: Vec<String> = self.cluster.clients().iter().map(SocketAddr::to_string).collect();
+        let endpoints: Vec<String> = endpoints.iter().map(SocketAddr::to_string).collect();
         let (to, endpoints, address) = (self.storage.url(), endpoints.join(","), metrics.to_string());
         let args = ["backup", "run", "--to", &to, "--endpoints", &endpoints, "--listen-metrics", &address];
-        let process =
-            self.tool.spawn([&args[..], &["--user=root:secret", "--command-timeout=30s"], flags].concat())?;
+        let process = self.tool.spawn([&args[..], &["--user=root:secret"], flags].concat())?;
         Ok(Backup { process, metrics })
     }
 
     /// Runs a subcommand of `kontiki backup`, and returns whether it succeeded and its output.
     fn try_command(&self, name: &str, flags: &[&str]) -> Result<(bool, String)> {
         let url = self.storage.url();
-        let result = self.tool.run(&[&["backup", name, "--from", &url], flags].concat(), PROGRESS_TIMEOUT)?;
+        let mut args = [&["backup", name, "--from", &url], flags].concat();
+        if matches!(name, "restore" | "verify") {
+            args.extend(self.identities.iter().map(String::as_str));
+        }
+        let result = self.tool.run(&args, PROGRESS_TIMEOUT)?;
         Ok((result.status.success(), result.output.join("\n")))
     }
 
@@ -545,8 +573,8 @@ impl Check {
                 &pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() },
             )?;
             call_auth(&mut self.source.client, "AuthEnable", &pb::AuthEnableRequest {})?;
-            backup.wait_for_line("-on.db")?;
-            let without_auth = backup.count_lines("-off.db");
+            backup.wait_for_line("-on-")?;
+            let without_auth = backup.count_lines("-off-");
             let request = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };
             let reply = self.source.client.call("/etcdserverpb.Auth/Authenticate", &request);
             self.source.client.token = Some(expect_ok::<pb::AuthenticateResponse>(reply)?.token);
@@ -554,7 +582,7 @@ impl Check {
             call_auth(&mut self.source.client, "AuthDisable", &pb::AuthDisableRequest {})?;
             self.source.client.token = None;
             backup
-                .wait("a snapshot without authentication", || backup.count_lines("-off.db") > without_auth)?;
+                .wait("a snapshot without authentication", || backup.count_lines("-off-") > without_auth)?;
         }
         self.stop(backup)?;
 
@@ -633,18 +661,14 @@ impl Check {
             assert!(file.metadata()?.permissions().mode() & 0o077 == 0, "others can read {}", file.display());
         }
         let Some(snapshot) =
-            files.iter().find(|file| file.extension().is_some_and(|extension| extension == "db"))
+            files.iter().find(|file| file.extension().is_some_and(|extension| extension == "zst"))
         else {
             return Ok(());
         };
         let restored = Scratch::new("backup-etcdutl")?;
-        etcdutl(&[
-            "snapshot",
-            "restore",
-            &text(snapshot),
-            "--data-dir",
-            &text(&restored.path().join("data")),
-        ])?;
+        let file = restored.path().join("snapshot.db");
+        zstd::stream::copy_decode(File::open(snapshot)?, File::create(&file)?)?;
+        etcdutl(&["snapshot", "restore", &text(&file), "--data-dir", &text(&restored.path().join("data"))])?;
         let bytes = std::fs::read(snapshot)?;
         std::fs::write(snapshot, &bytes[1..])?;
         let (succeeded, output) = self.try_command("verify", &[])?;
@@ -691,7 +715,7 @@ impl Check {
         })?;
         assert_eq!(self.abandoned()?.last(), Some(&2), "the last chain before the restore must be kept");
         while let Some(chain) = self.abandoned()?.pop() {
-            self.command("remove", &[&format!("--chain={chain}")])?;
+            self.command("remove", &[&format!("--chain={chain}"), "--yes"])?;
         }
         assert_eq!(self.ranges()?.len(), 1, "the old chains remain");
         self.stop(backup)?;

@@ -1,5 +1,6 @@
-//! Mixes a running backup with random restores, emptied members, a second cluster, clock changes, compactions and
-//! kills. After each step, every revision that retention promises must be restorable with the right hash.
+//! Mixes a running backup with random restores, emptied members, a second cluster, clock changes, compactions,
+//! kills and changes of the encryption. After each step, every revision that retention promises must be restorable
+//! with the right hash.
 //!
 //! The backup's clock is set with libfaketime. It moves in steps that are long compared with the test, so that
 //! only those steps make anything expire.
@@ -14,6 +15,7 @@ use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::scratch::Scratch;
 
+use super::encryption::{identity, recipient};
 use super::source::Sample;
 use super::{Backup, Check, Variant};
 use crate::subject;
@@ -74,6 +76,7 @@ fn promised_revisions_survive_random_operations() -> Result<()> {
     let other_cluster = Cluster::start(&check.server, Network::Loopback, scratch.path(), 1)?;
     let library = Command::new("faketime").args(["-m", "now", "printenv", "LD_PRELOAD"]).output();
     let library = String::from_utf8(library.context("install faketime")?.stdout)?;
+    check.identities = vec![identity("first"), identity("second")];
     let clock_file = scratch.path().join("clock");
     check.tool.launcher = vec![
         "env".into(),
@@ -161,7 +164,12 @@ impl Run {
     fn save_a_revision(&mut self) -> Result<()> {
         let backup = match self.backup.take() {
             Some(backup) => backup,
-            None => self.check.start_backup(&["--snapshot-interval=1s", RETAIN])?,
+            None => {
+                let choices = [recipient("first"), recipient("second"), "--no-encryption".into()];
+                let encryption = self.random.pick(&choices).as_str();
+                println!("{encryption}");
+                self.check.start_backup(&["--snapshot-interval=1s", RETAIN, encryption])?
+            }
         };
         // One snapshot may have begun before the step.
         let before = backup.count_lines("saved a snapshot");

@@ -116,7 +116,7 @@ impl Storage {
             return files(&self.dir.join(".minio.sys/multipart"));
         }
         let mut files = files(&self.dir);
-        files.retain(|file| file.to_string_lossy().contains(".db#"));
+        files.retain(|file| file.to_string_lossy().contains(".db.zst#"));
         files
     }
 

@@ -34,13 +34,15 @@ fn member_that_comes_back_empty_does_not_displace_the_backup() -> Result<()> {
     }
     check.restore_and_compare(lost, &["--chain=1"])?;
 
-    let (succeeded, output) = check.try_command("remove", &["--chain=2"])?;
+    let (succeeded, output) = check.try_command("remove", &["--chain=2", "--yes"])?;
     assert!(!succeeded && output.contains("Stop the backup process"), "a chain in use was removed: {output}");
-    assert!(check.command("remove", &["--chain=1"])?.contains("/chain-000001/snapshot-"));
+    let (succeeded, output) = check.try_command("remove", &["--chain=1"])?;
+    assert!(!succeeded && output.contains("--yes"), "a chain was removed without confirmation: {output}");
+    assert!(check.command("remove", &["--chain=1", "--yes"])?.contains("/chain-000001/snapshot-"));
     backup.wait("the end of the alert", || backup.metric("abandoned_chains") == Some(0.0))?;
     check.stop(backup)?;
     check.command("restore", &[&file])?;
-    let (succeeded, output) = check.try_command("remove", &["--chain=2"])?;
+    let (succeeded, output) = check.try_command("remove", &["--chain=2", "--yes"])?;
     assert!(!succeeded && output.contains("the only backup"), "the only backup was removed: {output}");
     Ok(())
 }
@@ -65,7 +67,7 @@ fn second_restore_of_kubernetes_starts_above_the_first_even_after_its_chain_is_r
 
     for is_removed in [false, true] {
         if is_removed {
-            check.command("remove", &["--chain=2"])?;
+            check.command("remove", &["--chain=2", "--yes"])?;
         }
         let error = check.restore(&same_bump).map(drop).expect_err("the revision would fall");
         assert!(error.to_string().contains(&format!("may have seen revision {seen}")), "{error}");
