@@ -80,7 +80,7 @@ impl<'a> Removal<'a> {
     }
 }
 
-/// Returns whether `chain` has a snapshot, and nobody has begun to remove it.
+/// Returns whether `chain` has a snapshot, and its removal has not begun.
 fn is_backup(chain: &Chain) -> bool {
     !chain.snapshots.is_empty() && chain.removed_revision.is_none()
 }
