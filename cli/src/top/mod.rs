@@ -3,6 +3,7 @@
 //! Each member reports its own rates over the last few seconds (see `net::usage`), so this command only adds up
 //! the current reports. `screen` formats the result.
 
+mod keyboard;
 mod screen;
 
 use std::cell::{Cell, RefCell};
@@ -13,7 +14,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use client::Client;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
+use keyboard::Keyboard;
 use net::usage::{Measure, UsageReport};
 use screen::Screen;
 use serde::Serialize;
@@ -94,7 +96,7 @@ pub(crate) fn run(args: &TopArgs) -> Result<ExitCode, CommandError> {
         match args.output.format {
             Format::Json => print_line(serde_json::to_string(&usage).map_err(io::Error::from)?)?,
             Format::Table if args.once || !io::stdout().is_terminal() => {
-                print_line(screen::render(&usage, measure, usize::MAX).join("\n"))?;
+                print_line(screen::render(&usage, measure, usize::MAX, screen::width()).join("\n"))?;
             }
             Format::Table => show_live(&client, members, usage, measure).await?,
         }
@@ -102,7 +104,7 @@ pub(crate) fn run(args: &TopArgs) -> Result<ExitCode, CommandError> {
     })
 }
 
-/// Updates the display until a signal ends the command. Failures of members are displayed and do not end it.
+/// Updates the display until `q` or a signal ends the command. Failures of members are displayed and do not end it.
 async fn show_live(
     client: &Client,
     members: Survey,
@@ -113,7 +115,10 @@ async fn show_live(
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut quit = signal(SignalKind::quit())?;
-    let mut screen = Screen::open()?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let keyboard = Keyboard::open();
+    let mut screen =
+        Screen::open(if keyboard.is_some() { "Press q to quit." } else { "Press Ctrl-C to quit." })?;
     let members = RefCell::new(Rc::new(members));
     let needs_login = Cell::new(false);
     // A survey waits for members that do not respond, so it runs beside the display.
@@ -143,6 +148,8 @@ async fn show_live(
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = quit.recv() => Ok(()),
+        _ = hangup.recv() => Ok(()),
+        Some(()) = OptionFuture::from(keyboard.as_ref().map(Keyboard::quit)) => Ok(()),
     }
 }
 

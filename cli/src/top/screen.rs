@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use console::{Term, truncate_str};
+use console::{Term, measure_text_width, truncate_str};
 use net::usage::{ClientUsage, Measure, Rates, UsageReport};
 
 use super::ClusterUsage;
@@ -21,34 +21,59 @@ const PORT_SHARE_MIN: f64 = 0.3;
 /// A share that is at least this large is not printed, because the rest may be sampling error.
 const WHOLE_SHARE_MIN: f64 = 0.95;
 
+/// The width of a report that is not printed on a terminal.
+const DEFAULT_WIDTH: usize = 100;
+const CLIENT_HEADER: [&str; 9] =
+    ["REQ/S", "IN/S", "OUT/S", "SLOWED/S", "CLIENT", "PORT", "USER", "MAIN PREFIX", "USER AGENT"];
+/// The columns that are narrowed, in this order, until a table fits, and the width that each keeps in that step.
+const NARROWING: [(&str, usize); 9] = [
+    ("USER AGENT", 14),
+    ("PORT", 8),
+    ("USER", 14),
+    ("MAIN PREFIX", 24),
+    ("USER AGENT", 10),
+    ("USER", 8),
+    ("MAIN PREFIX", 11),
+    ("CLIENT", 15),
+    ("PREFIX", 11),
+];
+
+/// Returns the number of columns that a report may fill.
+pub(super) fn width() -> usize {
+    Term::stdout().size_checked().map_or(DEFAULT_WIDTH, |(_, width)| width.into())
+}
+
 /// The terminal on standard output, which is restored when this value is dropped.
-pub(super) struct Screen(Term);
+pub(super) struct Screen {
+    term: Term,
+    footer: &'static str,
+}
 
 impl Screen {
-    pub(super) fn open() -> io::Result<Screen> {
-        let mut screen = Screen(Term::stdout());
-        screen.0.write_all(ENTER.as_bytes())?;
+    pub(super) fn open(footer: &'static str) -> io::Result<Screen> {
+        let mut screen = Screen { term: Term::stdout(), footer };
+        screen.term.write_all(ENTER.as_bytes())?;
         Ok(screen)
     }
 
     /// Replaces the contents of the screen with as much of `usage` as fits.
     pub(super) fn draw(&mut self, usage: &ClusterUsage, measure: Measure) -> io::Result<()> {
-        let (height, width) = self.0.size();
+        let (height, width) = self.term.size();
         // The last line stays free for the cursor, so that the screen does not scroll.
-        let lines = render(usage, measure, usize::from(height).saturating_sub(1));
+        let lines = render(usage, measure, usize::from(height).saturating_sub(1), width.into());
         let mut frame = MOVE_TO_TOP.to_owned();
         for line in lines {
             frame.extend([CLEAR_LINE, &truncate_str(&line, width.into(), ""), "\n"]);
         }
-        frame.extend([CLEAR_BELOW, &truncate_str("Press Ctrl-C to quit.", width.into(), "")]);
-        self.0.write_all(frame.as_bytes())
+        frame.extend([CLEAR_BELOW, &truncate_str(self.footer, width.into(), "")]);
+        self.term.write_all(frame.as_bytes())
     }
 }
 
 impl Drop for Screen {
     fn drop(&mut self) {
         // If the terminal has gone, there is nothing to restore.
-        let _ = self.0.write_all(LEAVE.as_bytes());
+        let _ = self.term.write_all(LEAVE.as_bytes());
     }
 }
 
@@ -58,8 +83,13 @@ pub(super) fn member_errors(usage: &ClusterUsage) -> Vec<String> {
     failed.map(|(name, error)| format!("  {}: {error}", printable(name.as_bytes()))).collect()
 }
 
-/// Formats `cluster`, which is sorted by `measure`, as at most `lines_max` lines.
-pub(super) fn render(cluster: &ClusterUsage, measure: Measure, lines_max: usize) -> Vec<String> {
+/// Formats `cluster`, which is sorted by `measure`, as at most `lines_max` lines with tables of `width` columns.
+pub(super) fn render(
+    cluster: &ClusterUsage,
+    measure: Measure,
+    lines_max: usize,
+    width: usize,
+) -> Vec<String> {
     let (usage, errors) = (&cluster.usage, member_errors(cluster));
     let [requests, received, sent] = rate_cells(&usage.total);
     let mut lines = vec![format!(
@@ -80,19 +110,44 @@ pub(super) fn render(cluster: &ClusterUsage, measure: Measure, lines_max: usize)
     let clients = shown_clients(usage, client_count).map(|client| client_row(client, measure));
     let prefixes = usage.prefixes.iter().take(rows_max - client_count);
     let prefixes = prefixes.map(|row| [&rate_cells(&row.rates)[..], &[prefix_cell(&row.prefix)]].concat());
-    let header = |names: &[&'static str]| [&["REQ/S", "IN/S", "OUT/S"], names].concat();
-    let clients = table(
-        &header(&["SLOWED/S", "CLIENT", "PORT", "USER", "MAIN PREFIX", "USER AGENT"]),
-        &[0, 1, 2, 3],
-        clients,
-    );
-    let prefixes = table(&header(&["PREFIX"]), &[0, 1, 2], prefixes);
+    let clients = fitted_table(&CLIENT_HEADER, &[0, 1, 2, 3], clients.collect(), width);
+    let prefixes = fitted_table(&["REQ/S", "IN/S", "OUT/S", "PREFIX"], &[0, 1, 2], prefixes.collect(), width);
     for text in [Some(clients), (!usage.prefixes.is_empty()).then_some(prefixes)].into_iter().flatten() {
         lines.push(String::new());
         lines.extend(text.lines().map(str::to_owned));
     }
     lines.truncate(lines_max);
     lines
+}
+
+/// Formats a table, and shortens its cells as far as [`NARROWING`] allows if it is wider than `width`.
+fn fitted_table(header: &[&str], numeric: &[usize], mut rows: Vec<Vec<String>>, width: usize) -> String {
+    for (name, width_min) in NARROWING {
+        let Some(column) = header.iter().position(|title| *title == name) else { continue };
+        let width_of = |column: usize| {
+            rows.iter().map(|row| measure_text_width(&row[column])).fold(header[column].len(), usize::max)
+        };
+        let total = (0..header.len()).map(width_of).sum::<usize>() + 2 * (header.len() - 1);
+        let allowed = (width_of(column) + width).saturating_sub(total).max(width_min);
+        for cell in
+            rows.iter_mut().map(|row| &mut row[column]).filter(|cell| measure_text_width(cell) > allowed)
+        {
+            *cell = shorten(name, cell, allowed);
+        }
+    }
+    table(header, numeric, rows)
+}
+
+/// Shortens a cell of the column `name`. Prefixes and addresses differ at their ends, and names at their starts.
+fn shorten(name: &str, cell: &str, width: usize) -> String {
+    let reversed = |text: &str| text.chars().rev().collect::<String>();
+    let without_share =
+        cell.rsplit_once(" (").filter(|_| cell.ends_with("%)")).map_or(cell, |(text, _)| text);
+    match name {
+        "PORT" => cell.chars().take_while(char::is_ascii_digit).collect(),
+        "USER" | "USER AGENT" => truncate_str(cell, width, "...").into_owned(),
+        _ => reversed(&truncate_str(&reversed(without_share), width, "...")),
+    }
 }
 
 /// Returns `count` clients in the order of the report. Up to half of them are chosen because they were slowed
@@ -204,14 +259,32 @@ mod tests {
             "REQ/S     IN/S  OUT/S  PREFIX",
             r"   99  2.0 KiB   30 B  jobs\n/",
         ];
-        assert_eq!(render(&cluster(1, 1), Measure::Requests, usize::MAX), expected);
+        assert_eq!(render(&cluster(1, 1), Measure::Requests, usize::MAX, 100), expected);
+    }
+
+    #[test]
+    fn long_cells_are_shortened_to_fit_100_columns() {
+        let mut cluster = cluster(1, 1);
+        cluster.usage.prefixes[0].prefix = "/long".repeat(40);
+        let client = &mut cluster.usage.clients[0];
+        client.rates.received_bytes_per_second = 1e6;
+        client.rates.sent_bytes_per_second = 1e6;
+        client.address = Some([0xabcd_u16; 8].into());
+        client.user = Some("kube-apiserver-etcd-client".into());
+        client.user_agent = Some("é".repeat(60));
+        client.ports[0].port = 57544;
+        client.prefixes[0] = PrefixUsage { prefix: "/registry/leases/".into(), rates: rates(50.0) };
+        let lines = render(&cluster, Measure::Requests, usize::MAX, 100);
+        assert!(lines.iter().all(|line| measure_text_width(line) <= 100), "{lines:#?}");
+        assert!(lines[5].contains(":abcd  57544  kube-...  .../leases/  ééé"), "{lines:#?}");
+        assert!(!render(&cluster, Measure::Requests, usize::MAX, 300).concat().contains("..."));
     }
 
     #[test]
     fn slowed_client_is_shown_although_busier_ones_fill_the_terminal() {
         let mut cluster = cluster(30, 0);
         cluster.usage.clients[29].slowed_requests_per_second = 2.5;
-        let lines = render(&cluster, Measure::Requests, 12);
+        let lines = render(&cluster, Measure::Requests, 12, 100);
         assert_eq!(lines.iter().filter(|line| line.contains("10.0.0.7")).count(), 5);
         assert!(lines.last().unwrap().contains(" 2.5  10.0.0.7"), "{lines:#?}");
     }
@@ -219,10 +292,12 @@ mod tests {
     #[test]
     fn tables_share_the_height_of_the_terminal() {
         for (clients, prefixes, expected) in [(30, 30, (8, 8)), (2, 30, (2, 14)), (30, 3, (13, 3))] {
-            let lines = render(&cluster(clients, prefixes), Measure::Bytes, 23);
+            let lines = render(&cluster(clients, prefixes), Measure::Bytes, 23, 100);
             let rows = |start| lines.iter().filter(|line| line.trim_start().starts_with(start)).count();
             assert_eq!((rows("100 "), rows("99 ")), expected);
         }
-        (0..12).for_each(|height| assert_eq!(render(&cluster(30, 30), Measure::Bytes, height).len(), height));
+        (0..12).for_each(|height| {
+            assert_eq!(render(&cluster(30, 30), Measure::Bytes, height, 100).len(), height)
+        });
     }
 }
