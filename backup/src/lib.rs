@@ -7,7 +7,8 @@
 //! - [`run()`] follows a cluster and writes the backup.
 //! - [`list`] and [`verify`] inspect a backup, and a [`Removal`] deletes one of its chains.
 //! - [`rebuild`] combines a snapshot and the segments after it into a new snapshot file, which the usual
-//!   restore then turns into a data directory.
+//!   restore then turns into a data directory. [`SavedKeys`] takes individual keys from that file.
+//! - [`history()`] lists the versions of one key.
 //! - A target with [`Recipients`] encrypts what it writes, and one with [`Identities`] decrypts what it reads.
 //!
 //! The modules `catalog`, `segment`, `recorder`, `timeline`, `retention` and `select` make the decisions and do
@@ -18,7 +19,9 @@
 mod catalog;
 mod codec;
 mod error;
+mod history;
 mod inspect;
+mod keys;
 mod merge;
 mod rebuild;
 mod recorder;
@@ -38,7 +41,9 @@ mod timeline;
 
 pub use codec::{Identities, KeyError, Recipients};
 pub use error::Error;
+pub use history::{SavedVersion, history};
 pub use inspect::{ChainSummary, RestorableRange, SnapshotSummary, Verification, list, verify};
+pub use keys::{SavedKey, SavedKeys};
 pub use rebuild::{Rebuilt, rebuild};
 pub use remove::Removal;
 pub use run::{Level, ReadTls, RunOptions, run};

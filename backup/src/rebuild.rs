@@ -25,6 +25,8 @@ const UNCERTAINTY_MAX: Duration = Duration::from_secs(5);
 pub struct Rebuilt {
     /// The number of the chain that was used.
     pub chain: u32,
+    /// The ID of the cluster that this chain records, unless none of its segments is readable.
+    pub cluster_id: Option<u64>,
     /// The IDs of the clusters that the readable chains of the target record.
     pub cluster_ids: Vec<u64>,
     /// The revision of the file.
@@ -42,6 +44,8 @@ pub struct Rebuilt {
     pub is_kubernetes: bool,
     /// Complete sentences about ways in which the result may differ from what the operator expects.
     pub warnings: Vec<String>,
+    /// Further warnings about users and leases, which do not matter if only keys are taken from the file.
+    pub member_warnings: Vec<String>,
 }
 
 impl Rebuilt {
@@ -72,7 +76,7 @@ pub async fn rebuild(
     let chains = target.chains().await?;
     let is_automatic = chain.is_none();
     let (chain, snapshots) = candidates(&chains, point, chain)?;
-    let mut warnings = Vec::new();
+    let (mut warnings, mut member_warnings) = (Vec::new(), Vec::new());
     let newest = chains.iter().rfind(|chain| !chain.is_empty()).map_or(chain.number, |newest| newest.number);
     if point == RestorePoint::Latest && is_automatic && newest != chain.number {
         warnings
@@ -116,19 +120,22 @@ pub async fn rebuild(
     let is_copied = auth == snapshot.auth || copy_auth(target, chain, auth, &mut merger, progress).await?;
     // The backup has seen a change that was made while it was away only when it had caught up.
     if !is_copied || (was_late && chain.end.is_some_and(|end| end.auth > auth)) {
-        warnings.push(format!(
+        member_warnings.push(format!(
             "Users or roles may have changed since the snapshot of {}, and the backup does not have them for this \
              point. A deleted user or a revoked permission may be back.",
             snapshot.time
         ));
     }
     let contents = merger.finish().map_err(Error::Output)?;
-    warnings.extend(describe(&contents));
+    let (leases, alarm) = describe(&contents);
+    member_warnings.extend(leases);
+    warnings.extend(alarm);
     let is_too_late =
         |snapshot: &SnapshotName| snapshot.revision <= revision && !point.includes_snapshot(snapshot);
     let differs = chain.snapshots.iter().any(is_too_late) || at_revision != unwatched;
     Ok(Rebuilt {
         chain: chain.number,
+        cluster_id: chain.end.map(|end| end.cluster_id),
         cluster_ids: chains.iter().filter_map(|chain| Some(chain.end?.cluster_id)).collect(),
         revision,
         time,
@@ -137,13 +144,14 @@ pub async fn rebuild(
         highest_revision: chains.iter().map(Chain::highest_revision).max().unwrap_or(revision),
         is_kubernetes: contents.is_kubernetes,
         warnings,
+        member_warnings,
     })
 }
 
-/// Returns the warnings about the contents of a file.
+/// Returns the warnings about the leases and about the alarms of a file.
 fn describe(
     &Contents { unknown_leases, had_corrupt_alarm, .. }: &Contents,
-) -> impl Iterator<Item = String> + use<> {
+) -> (Option<String>, Option<String>) {
     let leases = (unknown_leases > 0).then(|| {
         format!(
             "The TTL of {unknown_leases} leases is unknown, because they ended before the backup could look them \
@@ -152,7 +160,7 @@ fn describe(
     });
     let alarm = "The cluster had a CORRUPT alarm when the snapshot was taken, so it may come from a member with \
                  wrong data. The alarm is not restored.";
-    leases.into_iter().chain(had_corrupt_alarm.then(|| alarm.to_owned()))
+    (leases, had_corrupt_alarm.then(|| alarm.to_owned()))
 }
 
 /// Returns the unwatched state in the last readable segment that passes neither `revision` nor `point`.

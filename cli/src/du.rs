@@ -11,11 +11,11 @@ use std::process::ExitCode;
 
 use clap::Args;
 use clap::builder::{NonEmptyStringValueParser, RangedU64ValueParser};
-use net::pb::etcdserverpb::RangeRequest;
 use serde_json::{Value, json};
 
 use crate::cluster::CommandError;
 use crate::connection::ConnectionArgs;
+use crate::kubernetes;
 use crate::kv::{KeyRange, Pages};
 use crate::output::{Format, OutputArgs, Progress, print_line, printable, size, table};
 
@@ -30,9 +30,10 @@ pub(crate) struct DuArgs {
     prefix: Option<OsString>,
 
     /// Number of levels below PREFIX by which the keys are grouped
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    /// (default: 1; without PREFIX, the keys of Kubernetes are grouped by resource)
+    #[arg(long, value_name = "N")]
     #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
-    depth: usize,
+    depth: Option<usize>,
 
     /// Text that separates the levels of a key
     #[arg(long, value_name = "TEXT", default_value = "/", value_parser = NonEmptyStringValueParser::new())]
@@ -52,8 +53,7 @@ pub(crate) struct DuArgs {
 
 pub(crate) fn run(args: &DuArgs) -> Result<ExitCode, CommandError> {
     let prefix = args.prefix.as_ref().map_or(&[][..], |prefix| prefix.as_encoded_bytes());
-    let range = KeyRange::prefix(prefix);
-    let request = RangeRequest { key: range.key, range_end: range.end, ..RangeRequest::default() };
+    let request = KeyRange::prefix(prefix).request();
     let client = args.connection.client()?;
     let grouping = Grouping { start: prefix.len(), separator: args.separator.as_bytes(), depth: args.depth };
     let mut tally = Tally::new(grouping, args.limit);
@@ -85,18 +85,24 @@ struct Grouping<'a> {
     /// The length of the prefix that all keys share.
     start: usize,
     separator: &'a [u8],
-    depth: usize,
+    /// The number of levels, if the user has chosen one.
+    depth: Option<usize>,
 }
 
 impl Grouping<'_> {
     /// Returns the prefix of the group of `key`, and whether the key has fewer levels than the depth.
     fn group_of<'k>(&self, key: &'k [u8]) -> (&'k [u8], bool) {
+        let is_default = self.start == 0 && self.depth.is_none() && self.separator == b"/";
+        if is_default && key.starts_with(kubernetes::ROOT.as_bytes()) {
+            let resource = kubernetes::resource_prefix(kubernetes::ROOT, key);
+            return (resource.unwrap_or(kubernetes::ROOT.as_bytes()), resource.is_none());
+        }
         let mut end = self.start.min(key.len());
         // A leading separator is not a level, or else `/a/1` and `/b/2` would both be in the group `/`.
         if key[end..].starts_with(self.separator) {
             end += self.separator.len();
         }
-        for _ in 0..self.depth {
+        for _ in 0..self.depth.unwrap_or(1) {
             match key[end..].windows(self.separator.len()).position(|window| window == self.separator) {
                 Some(offset) => end += offset + self.separator.len(),
                 None => return (&key[..end], true),
@@ -219,7 +225,8 @@ mod tests {
             ("/a/", "/", 1, "/a/", "/a/", true),
             ("", "::", 1, "a:b::c", "a:b::", false),
         ] {
-            let grouping = Grouping { start: prefix.len(), separator: separator.as_bytes(), depth };
+            let grouping =
+                Grouping { start: prefix.len(), separator: separator.as_bytes(), depth: Some(depth) };
             assert_eq!(
                 grouping.group_of(key.as_bytes()),
                 (group.as_bytes(), is_direct),
@@ -229,8 +236,22 @@ mod tests {
     }
 
     #[test]
+    fn keys_of_kubernetes_are_grouped_by_resource_unless_a_depth_is_given() {
+        for (depth, key, group, is_direct) in [
+            (None, "/registry/pods/shop/web", "/registry/pods/", false),
+            (None, "/registry/example.com/widgets/a", "/registry/example.com/widgets/", false),
+            (None, "/registry/health", "/registry/", true),
+            (None, "/app/a/b", "/app/", false),
+            (Some(1), "/registry/pods/shop/web", "/registry/", false),
+        ] {
+            let grouping = Grouping { start: 0, separator: b"/", depth };
+            assert_eq!(grouping.group_of(key.as_bytes()), (group.as_bytes(), is_direct), "{key}");
+        }
+    }
+
+    #[test]
     fn keys_of_one_level_are_added_up_across_the_prefixes_between_them() {
-        let mut tally = Tally::new(Grouping { start: 0, separator: b"/", depth: 1 }, 2);
+        let mut tally = Tally::new(Grouping { start: 0, separator: b"/", depth: None }, 2);
         for (key, value_len) in [("a", 9), ("b/1", 27), ("b/2", 27), ("c", 19), ("d/1", 2), ("e/1", 2)] {
             tally.add(key.as_bytes(), value_len);
         }
@@ -246,7 +267,7 @@ Total                6  100 B   100%";
 
     #[test]
     fn memory_does_not_grow_with_the_number_of_prefixes() {
-        let mut tally = Tally::new(Grouping { start: 0, separator: b"/", depth: 2 }, 3);
+        let mut tally = Tally::new(Grouping { start: 0, separator: b"/", depth: Some(2) }, 3);
         for number in 0..1000 {
             for key in [format!("{number:04}/a"), format!("{number:04}/b/c")] {
                 tally.add(key.as_bytes(), number);

@@ -3,6 +3,7 @@
 //! | Command | Purpose |
 //! |---|---|
 //! | `kontiki put`, `get`, `del`, `watch` | Write, read, delete and watch the keys of a running cluster. |
+//! | `kontiki history` | Lists the versions of a key in a cluster or a backup. |
 //! | `kontiki status` | Shows the state of each member, and whether the cluster is healthy. |
 //! | `kontiki top` | Shows the busiest clients and key prefixes. |
 //! | `kontiki du` | Shows the number and size of the keys under each prefix. |
@@ -48,7 +49,9 @@ mod connection;
 mod debug;
 mod du;
 mod flag_order;
+mod history;
 mod json;
+mod kubernetes;
 mod kv;
 mod man;
 mod migrate;
@@ -131,7 +134,8 @@ enum Command {
     /// Read a key or a range of keys.
     ///
     /// A large range is read in pages, all at the same revision. Control characters and invisible
-    /// characters are escaped on a terminal; a file or a pipe receives the exact bytes.
+    /// characters are escaped on a terminal, and a binary Kubernetes object is shown by its kind and
+    /// name. A file or a pipe receives the exact bytes.
     #[command(verbatim_doc_comment, after_help = kv::GET_EXAMPLES)]
     Get(kv::GetArgs),
 
@@ -148,6 +152,13 @@ enum Command {
     /// a change. Press Ctrl-C to stop it.
     #[command(verbatim_doc_comment, after_help = kv::WATCH_EXAMPLES)]
     Watch(kv::WatchArgs),
+
+    /// List the versions of a key, including its deletions, oldest first.
+    ///
+    /// A cluster has the versions since its last compaction. A backup usually reaches further back,
+    /// and also has their times. The JSON output has one line for each version, with the whole value.
+    #[command(verbatim_doc_comment, after_help = history::EXAMPLES)]
+    History(history::HistoryArgs),
 
     /// Show the state of each member, and whether the cluster is healthy.
     ///
@@ -171,7 +182,7 @@ enum Command {
     ///
     /// One endpoint is enough to find all members. The rates are their sum, averaged over the last
     /// five seconds, and are estimates under load. If authentication is enabled, the command needs
-    /// the root role. It does not work with etcd.
+    /// the root role. It does not work with etcd. Press q to quit.
     #[command(verbatim_doc_comment, after_help = top::EXAMPLES)]
     Top(top::TopArgs),
 
@@ -263,6 +274,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Get(args)) => kv::get(&args).unwrap_or_else(report_command_error),
         Ok(Command::Del(args)) => kv::del(&args).unwrap_or_else(report_command_error),
         Ok(Command::Watch(args)) => kv::watch(&args).unwrap_or_else(report_command_error),
+        Ok(Command::History(args)) => history::run(&args).unwrap_or_else(report_error),
         Ok(Command::Status(args)) => status::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Top(args)) => top::run(&args).unwrap_or_else(report_command_error),
         Ok(Command::Du(args)) => du::run(&args).unwrap_or_else(report_command_error),

@@ -100,11 +100,16 @@ impl Progress {
         }
     }
 
+    /// Hides the bar while `print` writes to the terminal.
+    pub(crate) fn suspend(&self, print: impl FnOnce()) {
+        self.bar.suspend(print);
+    }
+
     /// Reports that `done` of `total` units of work are complete.
     pub(crate) fn update(&mut self, done: u64, total: u64) {
         self.bar.set_length(total);
         self.bar.set_position(done);
-        if !io::stderr().is_terminal() && self.reported_at.elapsed() >= PROGRESS_LINE_INTERVAL {
+        if self.reported_at.elapsed() >= PROGRESS_LINE_INTERVAL && !io::stderr().is_terminal() {
             note(format_args!("{}: {:.0}%", self.label, 100.0 * done as f64 / total.max(1) as f64));
             self.reported_at = Instant::now();
         }

@@ -1,6 +1,7 @@
 //! `kontiki backup`: the arguments and the output of the commands that the `backup` crate implements.
 
 mod inspect;
+mod into_cluster;
 mod restore;
 
 use std::io::{self, IsTerminal, Write};
@@ -14,6 +15,7 @@ use clap::{Args, Subcommand};
 use rustix::fs::Mode;
 use server::telemetry::logging::printable_document;
 
+use crate::cluster::CommandError;
 use crate::confirm::{NotConfirmed, confirm};
 use crate::connection::{ConnectionArgs, ConnectionError};
 use crate::output::{Progress, printable};
@@ -74,12 +76,16 @@ pub(crate) enum Command {
     )]
     Remove(RemoveArgs),
 
-    /// Create a data directory from a backup, for a member of a new cluster.
+    /// Create a data directory from a backup, or write some of its keys to a running cluster.
     ///
     /// Without --to-revision or --to-time, the command restores the newest state. To restore
     /// several members, restore the same revision on each, with the same --initial-cluster and
     /// --initial-cluster-token. Existing data is never overwritten. TMPDIR needs room for two
     /// snapshots.
+    ///
+    /// With --into-cluster, the command shows how the selected keys differ from the chosen point,
+    /// asks for confirmation, and sets them back. It skips keys that have or had a lease. It leaves
+    /// out any key that changes after the comparison, and then exits with status 1.
     #[command(verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Restore(Box<restore::RestoreArgs>),
 }
@@ -161,6 +167,10 @@ pub(crate) enum BackupError {
     Connection(#[from] ConnectionError),
     #[error(transparent)]
     Restore(#[from] RestoreError),
+    #[error(transparent)]
+    Cluster(#[from] CommandError),
+    #[error(transparent)]
+    IntoCluster(#[from] into_cluster::IntoClusterError),
     #[error("{0} is in the future. Check the time zone, or leave out --to-time to restore the newest state")]
     FutureTime(Time),
     #[error(
@@ -176,6 +186,12 @@ pub(crate) enum BackupError {
     CreateFile(PathBuf, io::Error),
     #[error("cannot write the output: {0}")]
     Output(io::Error),
+}
+
+impl From<client::Error> for BackupError {
+    fn from(error: client::Error) -> BackupError {
+        BackupError::Cluster(error.into())
+    }
 }
 
 pub(crate) fn run(command: Command) -> Result<ExitCode, BackupError> {
@@ -240,7 +256,7 @@ fn print(text: impl std::fmt::Display) -> Result<(), BackupError> {
 }
 
 /// Returns a function that shows the progress of one step after another.
-fn show_progress() -> impl FnMut(&'static str, u64, u64) {
+pub(crate) fn show_progress() -> impl FnMut(&'static str, u64, u64) {
     let mut current: Option<(&str, Progress)> = None;
     move |step, done, total| {
         current.take_if(|(shown, _)| *shown != step);

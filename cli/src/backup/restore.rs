@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
+use super::into_cluster::{self, IntoClusterArgs};
 use super::{BackupError, IdentityArgs, print, show_progress};
 use crate::output::note;
 use crate::utl::restore::NewMemberArgs;
@@ -29,7 +30,11 @@ Examples:
   Write a snapshot file that etcd can restore too:
     kontiki backup restore --from s3://backups/kontiki --to-revision 4711 --snapshot-file 4711.db
 
-For every restore, choose a token that the cluster has never had, and use it on all members.";
+  Set one prefix of a running cluster back:
+    kontiki backup restore --from s3://backups/kontiki --to-time 2026-03-01T14:29:59Z \\
+      --into-cluster --prefix /app/
+
+For every new cluster, choose a token that the old one has never had, and use it on all members.";
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
@@ -41,11 +46,12 @@ pub(crate) struct RestoreArgs {
     identities: IdentityArgs,
 
     /// Restore exactly this revision
-    #[arg(long, value_name = "N", value_parser = value_parser!(i64).range(1..), conflicts_with = "to_time")]
+    #[arg(long, value_name = "N", value_parser = value_parser!(i64).range(1..), group = "point")]
     to_revision: Option<i64>,
 
     /// Restore no write after this time: 2026-03-01T14:29:59Z, "2026-03-01 15:29:59" (local) or "5m ago"
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_time(text, Time::now(), TimeZone::system()))]
+    #[arg(group = "point")]
     to_time: Option<Time>,
 
     /// Use only this chain, as numbered by "kontiki backup list"
@@ -65,9 +71,17 @@ pub(crate) struct RestoreArgs {
 
     #[command(flatten)]
     member: NewMemberArgs,
+
+    #[command(flatten)]
+    live: IntoClusterArgs,
 }
 
 pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
+    if args.live.into_cluster {
+        return into_cluster::run(&args.live, |file| {
+            rebuild(args, file, |error| Error::TemporaryFile(error).into())
+        });
+    }
     if let Some(path) = &args.snapshot_file {
         return write_snapshot(args, path);
     }
@@ -151,7 +165,7 @@ fn rebuild(
     })?;
     let Rebuilt { chain, revision, time, warnings, .. } = &rebuilt;
     print(format_args!("Chose revision {revision} of chain {chain}, which the backup received at {time}."))?;
-    for warning in warnings {
+    for warning in warnings.iter().chain(rebuilt.member_warnings.iter().filter(|_| !args.live.into_cluster)) {
         note(format_args!("warning: {warning}"));
     }
     Ok(rebuilt)

@@ -12,8 +12,8 @@ use super::pages::Pages;
 use super::range::RangeArgs;
 use crate::cluster::CommandError;
 use crate::connection::ConnectionArgs;
-use crate::json;
 use crate::output::{printable, size, table};
+use crate::{json, kubernetes};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -156,12 +156,14 @@ async fn print_table(args: &GetArgs, pages: &mut Pages, out: &mut impl Write) ->
     Ok(writeln!(out, "{}", table(&header[..columns], &[1, 2, 4], rows))?)
 }
 
-fn table_row(kv: &KeyValue) -> [String; 6] {
+/// Returns the key, the revision, the version, the lease, the size and the start of the value.
+pub(crate) fn table_row(kv: &KeyValue) -> [String; 6] {
     // A character has at most four bytes, so these bytes are enough to tell whether the value is cut off.
     let mut value = printable(&kv.value[..kv.value.len().min(4 * (TABLE_VALUE_CHARS_MAX + 1))]);
     if let Some((end, _)) = value.char_indices().nth(TABLE_VALUE_CHARS_MAX) {
         value.replace_range(end.., "...");
     }
+    let value = kubernetes::describe(&kv.value).unwrap_or(value);
     let lease = if kv.lease == 0 { "-".to_owned() } else { format!("{:x}", kv.lease) };
     let value_size = size(kv.value.len() as u64);
     [printable(&kv.key), kv.mod_revision.to_string(), kv.version.to_string(), lease, value_size, value]

@@ -4,6 +4,7 @@ use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
 
 use net::pb::mvccpb::KeyValue;
 
+use crate::kubernetes;
 use crate::output::printable;
 
 /// Buffered output for keys and values. A terminal receives them escaped, and anything else receives them exactly.
@@ -28,9 +29,13 @@ impl<W: Write> Lines<W> {
         self.out.write_all(b"\n")
     }
 
+    /// Prints a key and its value. A terminal receives a description instead of a binary Kubernetes object.
     pub(super) fn key_value(&mut self, kv: &KeyValue) -> io::Result<()> {
         self.line(&kv.key)?;
-        self.line(&kv.value)
+        match self.is_terminal.then(|| kubernetes::describe(&kv.value)).flatten() {
+            Some(description) => writeln!(self.out, "{description}"),
+            None => self.line(&kv.value),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ mod range;
 mod watch;
 mod write;
 
-pub(crate) use get::{EXAMPLES as GET_EXAMPLES, GetArgs, get};
+pub(crate) use get::{EXAMPLES as GET_EXAMPLES, GetArgs, get, table_row};
 pub(crate) use pages::Pages;
 pub(crate) use range::KeyRange;
 pub(crate) use watch::{EXAMPLES as WATCH_EXAMPLES, WatchArgs, watch};

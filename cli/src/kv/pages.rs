@@ -1,4 +1,4 @@
-//! Reads a range of any size in pages, all at one revision.
+//! Reads a range of any size in pages, by default all at one revision.
 //!
 //! etcd's API limits a response by its number of keys and not by its size, so the number of keys in each page
 //! is derived from the size of the previous one. If the values suddenly become much larger, the client discards
@@ -27,9 +27,20 @@ pub(crate) struct Pages {
 
 impl Pages {
     /// Connects to a member. The `limit` of `request` applies to all pages together.
-    pub(crate) async fn open(mut client: Client, request: RangeRequest) -> Result<Pages, CommandError> {
-        client.response_bytes_max = client.response_bytes_max.min(PAGE_BYTES_MAX);
+    pub(crate) async fn open(client: Client, request: RangeRequest) -> Result<Pages, CommandError> {
+        let client = Pages::limit_responses(client);
         Ok(Pages { connection: cluster::connect(&client).await?, cursor: Cursor::new(request) })
+    }
+
+    /// Reads each page at the revision that is current then, so that no compaction can interrupt the read.
+    /// `connection` should come from a client that [`Pages::limit_responses`] has returned.
+    pub(crate) fn latest(connection: Connection, request: RangeRequest) -> Pages {
+        Pages { connection, cursor: Cursor { keeps_revision: false, ..Cursor::new(request) } }
+    }
+
+    /// Makes `client` discard pages that are far too large.
+    pub(crate) fn limit_responses(client: Client) -> Client {
+        Client { response_bytes_max: client.response_bytes_max.min(PAGE_BYTES_MAX), ..client }
     }
 
     /// Returns the next page, or `None` after the last one. There is always a first page, and its `count` is that
@@ -57,11 +68,13 @@ struct Cursor {
     /// The request for all that has not been read yet, or `None` at the end.
     rest: Option<RangeRequest>,
     page_keys: i64,
+    /// Whether all pages are read at the revision of the first.
+    keeps_revision: bool,
 }
 
 impl Cursor {
     fn new(request: RangeRequest) -> Cursor {
-        Cursor { rest: Some(request), page_keys: FIRST_PAGE_KEYS }
+        Cursor { rest: Some(request), page_keys: FIRST_PAGE_KEYS, keeps_revision: true }
     }
 
     fn request(&self) -> Option<RangeRequest> {
@@ -79,7 +92,7 @@ impl Cursor {
         if rest.limit != 0 {
             rest.limit -= keys as i64;
         }
-        if rest.revision == 0 {
+        if rest.revision == 0 && self.keeps_revision {
             rest.revision = page.header.as_ref().map_or(0, |header| header.revision);
         }
         // The member has shown that it has this revision, so the other pages need no confirmation by a quorum.

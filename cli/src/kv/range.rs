@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
+use net::pb::etcdserverpb::RangeRequest;
 
 #[derive(Debug, Args)]
 pub(super) struct RangeArgs {
@@ -48,6 +49,15 @@ pub(crate) struct KeyRange {
 }
 
 impl KeyRange {
+    pub(crate) fn single(key: Bytes) -> KeyRange {
+        KeyRange { key, end: Bytes::new() }
+    }
+
+    /// Returns a request for the current keys and values of the range.
+    pub(crate) fn request(self) -> RangeRequest {
+        RangeRequest { key: self.key, range_end: self.end, ..RangeRequest::default() }
+    }
+
     /// Selects all keys that start with `prefix`, which may be empty.
     pub(crate) fn prefix(prefix: &[u8]) -> KeyRange {
         match prefix.iter().rposition(|&byte| byte != 0xff) {

@@ -4,9 +4,10 @@
 //! reference for that of the commands.
 
 /// Defines the tests `scenario::kontiki`, `scenario::etcd` and `scenario::etcd_3_6`, each of which calls the
-/// function `scenario` with the client programs and with that server.
+/// function `scenario` with the client programs and with that server. An optional attribute applies to
+/// `scenario::etcd`.
 macro_rules! test_against_each_server {
-    ($scenario:ident) => {
+    ($scenario:ident $(, etcd: #[$attribute:meta])?) => {
         mod $scenario {
             use kontiki_tests::harness::server::Binary;
 
@@ -18,6 +19,7 @@ macro_rules! test_against_each_server {
             }
 
             #[test]
+            $(#[$attribute])?
             fn etcd() -> anyhow::Result<()> {
                 super::$scenario(&Tools::find()?, &without_fsync(Binary::etcd()?))
             }
@@ -35,6 +37,8 @@ mod bench;
 mod keys;
 mod members;
 mod security;
+mod terminal;
+mod undo;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

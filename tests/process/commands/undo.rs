@@ -1,0 +1,243 @@
+//! Checks the commands that find and undo a mistake: `history` and `backup restore --into-cluster`.
+
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::{fs, thread};
+
+use anyhow::Result;
+use serde_json::Value;
+
+use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Server};
+use kontiki_tests::harness::wait::HANG_TIMEOUT;
+
+use super::security::enable_auth;
+use super::terminal::Terminal;
+use super::{Shell, Tools, without_fsync};
+use crate::subject;
+
+const QUESTION: &str = "[y/N]";
+/// The path of a key pair, without the extension.
+const AGE_KEY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/fixtures/first");
+
+/// A server, and a directory for its encrypted backup.
+struct Setup<'a> {
+    server: Server,
+    shell: Shell<'a>,
+    target: Scratch,
+}
+
+impl<'a> Setup<'a> {
+    fn start(tools: &'a Tools, binary: &Binary, flags: &[&str]) -> Result<Setup<'a>> {
+        let quick = ["--heartbeat-interval=10", "--election-timeout=100", "--bcrypt-cost=4"];
+        let server = Server::start(binary, &[&quick, flags].concat())?;
+        let shell = tools.with(format!("--endpoints={}", server.client()));
+        Ok(Setup { server, shell, target: Scratch::new("undo")? })
+    }
+
+    fn run(&self, lines: &[&str]) -> Result<()> {
+        lines.iter().try_for_each(|line| self.shell.kontiki(line).map(|outcome| drop(outcome.succeeds())))
+    }
+
+    fn put_all(&self, keys: impl IntoIterator<Item = String>, value: &str) -> Result<()> {
+        let mut client = Client::open(self.server.client())?;
+        for key in keys {
+            expect_ok(client.put(key.as_bytes(), value.as_bytes()))?;
+        }
+        Ok(())
+    }
+
+    /// Saves a snapshot and then the changes that `lines` make. Returns the command that restores the result.
+    fn back_up(&self, lines: &[&str]) -> Result<String> {
+        let target = self.target.path().display();
+        let mut backup =
+            self.shell.spawn(&format!("backup run --to {target} --recipients-file {AGE_KEY}.recipient"))?;
+        assert!(backup.wait_for_line("saved a snapshot", HANG_TIMEOUT), "{:?}", backup.lines());
+        self.run(lines)?;
+        backup.terminate()?;
+        Ok(format!(
+            "backup restore {} --to-revision {} --into-cluster",
+            self.backup_flags(),
+            self.shell.revision()?
+        ))
+    }
+
+    fn backup_flags(&self) -> String {
+        format!("--from {} --identity {AGE_KEY}.identity", self.target.path().display())
+    }
+
+    /// Returns the keys under `prefix` and their values, separated by spaces.
+    fn contents(&self, prefix: &str) -> Result<String> {
+        Ok(self.shell.kontiki(&format!("get {prefix} --prefix"))?.succeeds().stdout.trim().replace('\n', " "))
+    }
+
+    /// Returns the change and the revision of each version. A star marks one whose time is known.
+    fn history(&self, args: &str, note: &str) -> Result<String> {
+        let outcome = self.shell.kontiki(&format!("history {args} -w json"))?.succeeds().mentions(note);
+        assert_eq!(outcome.stderr.is_empty(), note.is_empty(), "{outcome:?}");
+        let describe = |line| {
+            let version: Value = serde_json::from_str(line)?;
+            let star = if version["time"].is_string() { "*" } else { "" };
+            Ok(format!(
+                "{} {}{star}",
+                version["change"].as_str().unwrap_or(""),
+                version["kv"]["mod_revision"]
+            ))
+        };
+        Ok(outcome.stdout.lines().map(describe).collect::<Result<Vec<_>>>()?.join(", "))
+    }
+}
+
+test_against_each_server!(only_confirmed_keys_without_leases_or_later_changes_are_restored, etcd: #[ignore = "is slow"]);
+
+fn only_confirmed_keys_without_leases_or_later_changes_are_restored(
+    tools: &Tools,
+    binary: &Binary,
+) -> Result<()> {
+    let setup @ Setup { shell, server, .. } = &Setup::start(tools, binary, &[])?;
+    let lease = pb::LeaseGrantRequest { id: 7, ttl: 3600 };
+    expect_ok::<pb::LeaseGrantResponse>(
+        Client::open(server.client())?.call("/etcdserverpb.Lease/LeaseGrant", &lease),
+    )?;
+    setup.put_all(["ka", "kb", "kc", "kd", "ke", "kgone", "l"].map(String::from), "1")?;
+    let command = setup.back_up(&["put ka 2", "del kgone", "put klock 1 --lease 7"])?;
+    setup.run(&["del k m", "put kb 3", "put kd 3", "put ke 3 --lease 7", "put knew 3"])?;
+
+    let (restore, revision) = (format!("{command} --prefix k --prefix ka"), shell.revision()?);
+    shell.kontiki(&format!("{command} --prefix typo --yes"))?.fails_with("none of the selected keys");
+    shell.kontiki(&format!("{restore} --dry-run --yes"))?.succeeds().mentions("or now):\n  ke\n  klock\n");
+    shell.kontiki(&restore)?.fails_with("--yes");
+    assert_eq!(Terminal::until(shell, &restore, QUESTION)?.answer("\n")?.status, Some(1));
+    assert_eq!(shell.revision()?, revision);
+
+    let mut waiting = Terminal::until(shell, &restore, QUESTION)?;
+    setup.run(&["put kc 4", "put kd 4"])?;
+    shell.etcdctl(&format!("compaction {}", revision + 2))?;
+    waiting.answer("y\n")?.fails_with("left out 2 keys").mentions("Left out kc").mentions("Left out kd");
+    assert_eq!(setup.contents("''")?, "ka 2 kb 1 kc 4 kd 4 ke 3 knew 3");
+
+    setup.run(&[&format!("{restore} --yes --delete-new-keys")])?;
+    assert_eq!(setup.contents("''")?, "ka 2 kb 1 kc 1 kd 1 ke 3");
+    shell.kontiki(&restore)?.succeeds().mentions("nothing to change");
+
+    setup.run(&["del ka"])?;
+    enable_auth(shell)?;
+    let limited = format!("{restore} --user reader:pw");
+    shell.kontiki(&format!("{limited} --yes"))?.fails_with("permission denied").mentions("after 0 of 1");
+    let mut waiting = Terminal::until(shell, &limited, QUESTION)?;
+    // Turning authentication off discards all tokens.
+    for line in
+        ["auth disable --user root:pw", "role grant-permission reader readwrite k --prefix", "auth enable"]
+    {
+        shell.etcdctl(line)?;
+    }
+    waiting.answer("y\n")?.succeeds().mentions("Changed 1 key");
+    Ok(())
+}
+
+test_against_each_server!(copy_to_another_cluster_survives_low_limits_an_alarm_and_a_lost_response, etcd: #[ignore = "is slow"]);
+
+fn copy_to_another_cluster_survives_low_limits_an_alarm_and_a_lost_response(
+    tools: &Tools,
+    binary: &Binary,
+) -> Result<()> {
+    let source = Setup::start(tools, &without_fsync(subject::kontiki()?), &[])?;
+    source.put_all((0..130).map(|number| format!("k{number}")), "small")?;
+    source.put_all((130..136).map(|number| format!("k{number}")), &"v".repeat(9000))?;
+    source.put_all(["large".into()], &"v".repeat(600_000))?;
+    let restore = source.back_up(&["put klast last-value"])? + " --prefix k --yes";
+    let setup @ Setup { shell, server, .. } =
+        &Setup::start(tools, binary, &["--max-txn-ops=5", "--max-request-bytes=20000"])?;
+    shell.kontiki(&restore)?.fails_with("--allow-other-cluster");
+    let restore = restore + " --allow-other-cluster";
+
+    let action = pb::alarm_request::AlarmAction::Activate.into();
+    let alarm = pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace.into() };
+    expect_ok(Client::open(server.client())?.alarm(&alarm))?;
+    shell.kontiki(&restore)?.fails_with("NOSPACE").mentions("after 0 of 137");
+    shell.etcdctl("alarm disarm")?;
+
+    let proxy = tools.with(format!("--endpoints={}", start_proxy(server.client(), b"last-value")?));
+    proxy.kontiki(&restore)?.fails_with("may or may not");
+    assert!(setup.contents("k")?.starts_with("k0 small"));
+    shell
+        .kontiki(&format!("{restore} --exact-key large"))?
+        .fails_with("Left out large, which needs a higher");
+    assert!(setup.contents("''")? == source.contents("k")?, "the keys differ");
+    assert_eq!(setup.history("klast", "")?.matches("update").count(), 0, "a key was written twice");
+    Ok(())
+}
+
+/// Starts a proxy that disconnects a client just before it forwards the request that contains `text`.
+fn start_proxy(server: SocketAddr, text: &'static [u8]) -> io::Result<SocketAddr> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let address = listener.local_addr();
+    thread::spawn(move || -> io::Result<()> {
+        loop {
+            let (mut client, mut upstream) = (listener.accept()?.0, TcpStream::connect(server)?);
+            client.set_nodelay(true).and(upstream.set_nodelay(true))?;
+            let (mut from, mut to) = (upstream.try_clone()?, client.try_clone()?);
+            thread::spawn(move || io::copy(&mut from, &mut to));
+            let mut buffer = vec![0; 1 << 16];
+            while let Ok(len @ 1..) = client.read(&mut buffer) {
+                if buffer[..len].windows(text.len()).any(|window| window == text) {
+                    client.shutdown(Shutdown::Both)?;
+                }
+                upstream.write_all(&buffer[..len])?;
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn kubernetes_namespace_is_restored_without_its_neighbours() -> Result<()> {
+    let tools = Tools::find()?;
+    let setup = Setup::start(&tools, &without_fsync(subject::kontiki()?), &[])?;
+    let inside = ["a.io/things/shop/x", "namespaces/shop", "pods/shop/x", "services/specs/shop/x"];
+    let outside = ["a.io/shop/x", "minions/shop", "namespaces/shop-2", "pods/shop-2/x"];
+    setup.put_all(inside.iter().chain(&outside).map(|path| format!("/k8s/{path}")), "1")?;
+    let restore =
+        setup.back_up(&[])? + " --kubernetes-namespace shop --kubernetes-prefix /k8s --yes --delete-new-keys";
+    setup.run(&[
+        "del / --prefix",
+        "put /k8s/pods/shop/x 2",
+        "put /k8s/jobs/shop/x 2",
+        "put /k8s/z/shop-2/x 2",
+        &restore,
+    ])?;
+    assert_eq!(
+        setup.contents("/")?,
+        inside.map(|path| format!("/k8s/{path} 1 ")).concat() + "/k8s/z/shop-2/x 2"
+    );
+    Ok(())
+}
+
+test_against_each_server!(history_has_deletions_and_says_what_is_missing, etcd: #[ignore = "is slow"]);
+
+fn history_has_deletions_and_says_what_is_missing(tools: &Tools, binary: &Binary) -> Result<()> {
+    let setup @ Setup { shell, target, .. } = &Setup::start(tools, binary, &[])?;
+    shell.kontiki("history k")?.prints("No version of this key was found.\n");
+    setup.run(&["put k a", "put k b", "put k2 x", "del k", "put k c"])?;
+    assert_eq!(setup.history("k", "")?, "create 2, update 3, delete 5, create 6");
+    shell.etcdctl("compaction 4 --physical")?;
+    setup.back_up(&["put k d", "del k", "put k2 y"])?;
+    assert_eq!(setup.history("k", "before revision 4")?, "update 3, delete 5, create 6, update 7, delete 8");
+    shell.etcdctl("compaction 7 --physical")?;
+    assert_eq!(setup.history("k", "before revision 7")?, "update 7, delete 8");
+
+    let saved = format!("k {}", setup.backup_flags());
+    assert_eq!(
+        setup.history(&saved, "revisions 2 to 3")?,
+        "update 3, delete 5, create 6, update 7*, delete 8*"
+    );
+    for file in fs::read_dir(target.path().join("chain-000001"))?.flatten() {
+        if file.file_name().to_string_lossy().starts_with("snapshot") {
+            fs::write(file.path(), "damaged")?;
+        }
+    }
+    assert_eq!(setup.history(&saved, "lacks the revisions 2 to 6")?, "update 7*, delete 8*");
+    Ok(())
+}
