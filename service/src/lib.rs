@@ -28,9 +28,11 @@
 //! | `Responder` | sending responses, in turns if they are large |
 //! | `Watches` | the watchers of all `Watch` streams |
 //! | `Authenticator` | turning credentials into users |
+//! | `Auditor` | the records of open calls for the [audit log](audit) |
 //! | `Forwarder` | [forwarding](forward) from a frontend thread to the replica thread |
 //! | [`stats::Counters`] | counters for metrics |
 
+pub mod audit;
 mod authn;
 mod calls;
 mod config;

@@ -12,12 +12,15 @@ use engine::replica::view::ReadStore;
 use net::grpc::stats::CallTimings;
 use net::grpc::{Code, Status};
 
+use crate::audit::{AuditedCall, Auditor};
 use crate::authn::{Credentials, Identity};
 use crate::calls::{CallState, Calls, Wait};
 use crate::config::Config;
 use crate::connections::{Connection, Connections, Transport};
 use crate::error::RpcError;
-use crate::forward::{CallHead, ForwardedCall, ForwardedResponse, Forwarder, ResponseBatch};
+use crate::forward::{
+    CallHead, ForwardedCall, ForwardedIdentity, ForwardedResponse, Forwarder, ResponseBatch,
+};
 use crate::ids::{CallKey, ConnId};
 use crate::leader_check::LeaderCheck;
 use crate::route::{self, KvMethod, Method};
@@ -42,6 +45,8 @@ pub struct OpenCalls {
     /// Forwards calls to the replica thread. `None` on the replica thread itself.
     pub forwarder: Option<Forwarder>,
     pub leader_check: LeaderCheck,
+    /// `None` if the member has no audit log.
+    pub auditor: Option<Box<Auditor>>,
 }
 
 impl OpenCalls {
@@ -52,6 +57,7 @@ impl OpenCalls {
             watches: Watches::new(config),
             forwarder: None,
             leader_check: LeaderCheck::default(),
+            auditor: None,
         }
     }
 
@@ -80,8 +86,24 @@ impl OpenCalls {
         self.connections.mark_dirty(conn);
     }
 
+    /// Returns the audit record of a call, if it has one.
+    #[inline]
+    pub fn audited(&mut self, call_key: CallKey) -> Option<&mut AuditedCall> {
+        self.auditor.as_mut()?.get(call_key)
+    }
+
+    /// Ends the audit record of a call with `status`, if it has one.
+    pub fn audit_status(&mut self, call_key: CallKey, status: &Status) {
+        if let Some(auditor) = &mut self.auditor {
+            auditor.on_status(call_key, status);
+        }
+    }
+
     /// Releases everything that is held for a call that has ended or is about to end.
     pub fn release(&mut self, call_key: CallKey) {
+        if let Some(auditor) = &mut self.auditor {
+            drop(auditor.take(call_key));
+        }
         match self.calls.take(call_key) {
             Some(CallState::Watch(call)) => self.watches.close(&call),
             Some(CallState::Forwarded(call)) => self.forwarder().cancel(call),
@@ -92,6 +114,7 @@ impl OpenCalls {
 
     /// Releases a call and sends `status` to its client. The call's connection must not be in use.
     pub fn end(&mut self, call_key: CallKey, status: &Status) {
+        self.audit_status(call_key, status);
         self.release(call_key);
         self.with_call(call_key, |_, server| server.finish(call_key.call, status));
     }
@@ -105,6 +128,9 @@ impl OpenCalls {
     /// Removes a closed connection and releases all of its calls.
     pub fn close(&mut self, conn: ConnId) {
         self.connections.remove(conn);
+        if let Some(auditor) = &mut self.auditor {
+            auditor.on_closed(conn);
+        }
         self.calls.calls_of(conn).into_iter().for_each(|call_key| self.release(call_key));
     }
 
@@ -165,6 +191,7 @@ impl OpenCalls {
             }
             StreamAction::Writable => server.want_writable(call_key.call),
             StreamAction::End(status) => {
+                self.audit_status(call_key, &status);
                 self.release(call_key);
                 server.finish(call_key.call, &status);
             }
@@ -236,7 +263,11 @@ impl OpenCalls {
         if let Some((caller, _)) = &identity.authenticated {
             head.source.client = caller.client(head.source.client);
         }
-        head.identity = (identity.credentials != Credentials::default()).then(|| Box::new(identity));
+        if identity.credentials != Credentials::default() || self.auditor.is_some() {
+            let Identity { credentials, authenticated } = identity;
+            let audited = self.auditor.as_mut().and_then(|auditor| auditor.take(call_key));
+            head.identity = Some(Box::new(ForwardedIdentity { credentials, authenticated, audited }));
+        }
         let call = self.forwarder().begin(call_key, head, request);
         self.calls.insert(call_key, CallState::Forwarded(call));
     }

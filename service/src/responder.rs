@@ -63,6 +63,9 @@ impl Responder {
         if let Some(stages) = server.timings(call) {
             stages.responded = stages.responded.or(open.connections.call_stats().now());
         }
+        if let Some(auditor) = &mut open.auditor {
+            auditor.on_reply(call_key, &reply);
+        }
         let state = match reply {
             Reply::Error(error) => {
                 server.finish(call, &error.into());

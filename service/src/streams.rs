@@ -75,7 +75,8 @@ impl<S: ReadStore> StreamStep<'_, S> {
         let StreamStep { now, call_key, config, .. } = *self;
         Ok(match self.open.calls.get_mut(call_key) {
             Some(CallState::Watch(call)) => {
-                self.open.watches.handle_request(call, message, self.store, |credentials| {
+                let audited = self.open.auditor.as_mut().and_then(|auditor| auditor.get(call_key));
+                self.open.watches.handle_request(call, message, self.store, audited, |credentials| {
                     self.authn.reauthenticate(now, Method::Watch, credentials, config, self.store)
                 })
             }
@@ -192,6 +193,10 @@ impl<S: ReadStore> StreamStep<'_, S> {
         };
         let caller =
             self.authn.reauthenticate(now, Method::LeaseKeepAlive, call.credentials(), config, self.store);
+        if let Some(audited) = self.open.auditor.as_mut().and_then(|auditor| auditor.get(call_key)) {
+            caller.iter().for_each(|caller| audited.set_caller(caller, self.store.auth()));
+            audited.set_lease(call.next_lease());
+        }
         let (caller, replica) = match (caller, replica_of(self.store)) {
             (Ok(caller), Ok(replica)) => (caller, replica),
             (Err(error), _) => return Ok(StreamAction::fail(error)),

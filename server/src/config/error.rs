@@ -103,6 +103,19 @@ pub(super) enum ConfigError {
     #[error("--{0} must be >0 (set to {1})")]
     NonPositiveDuration(&'static str, GoDuration),
 
+    // The audit log. These messages are Kontiki's own.
+    #[error("--{0} has no effect without an audit log; set --kontiki-audit-log to a file, stdout or stderr")]
+    AuditLogMissing(&'static str),
+    #[error("--kontiki-audit-log and --log-outputs both name {0}; give the audit log a file of its own")]
+    AuditLogShared(String),
+    #[error(
+        "--{flag} has the invalid prefix {prefix:?}; separate prefixes with single commas and no spaces, and \
+         use * only by itself, for all keys"
+    )]
+    AuditPrefix { flag: &'static str, prefix: String },
+    #[error("--kontiki-audit-log-rotation-config-json: {0}")]
+    AuditRotation(Box<ConfigError>),
+
     // Errors in the TLS settings.
     #[error("unexpected TLS version {0:?} (must be one of: TLS1.2, TLS1.3)")]
     UnknownTlsVersion(String),

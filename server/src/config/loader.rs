@@ -11,7 +11,7 @@ use super::flags::{self, DeferredLog, EarlyExit, FlagValues, Invocation, Outcome
 use super::settings::{
     AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions, TestSettings,
 };
-use super::{check, security, support};
+use super::{audit, check, security, support};
 use crate::telemetry::logging::{self, Level};
 use crate::version::EtcdVersion;
 
@@ -282,6 +282,7 @@ fn build(
             "fdatasync" => Some(WalSync::Fdatasync),
             _ => None,
         },
+        audit: audit::options(values, log)?,
         test: test_settings(values),
         log: log.clone(),
         deferred_logs: Vec::new(),

@@ -11,6 +11,7 @@
 //!
 //! Loading does no I/O of its own. The facts that it needs about the host are passed in as a [`HostInfo`].
 
+mod audit;
 mod banner;
 mod check;
 mod error;

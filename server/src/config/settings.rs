@@ -13,6 +13,7 @@ use tuning::profile::{IoBackendKind, WalSync};
 
 use super::flags::{DeferredLog, Gate, StartupError};
 use super::security::TlsInfo;
+use crate::telemetry::audit::AuditOptions;
 use crate::telemetry::logging::{self, Logger};
 use crate::version::EtcdVersion;
 
@@ -159,6 +160,8 @@ pub struct Config {
     pub threads: Option<usize>,
     /// The requested method for making WAL writes durable, or `None` to choose it for the host.
     pub wal_sync: Option<WalSync>,
+    /// The settings of the audit log, or `None` if there is none.
+    pub audit: Option<AuditOptions>,
     /// The values of the test-only flags.
     pub test: TestSettings,
     /// The level, format and outputs of the server's log.
@@ -293,14 +296,18 @@ pub enum AutoCompaction {
 }
 
 impl Config {
-    /// Opens the logger that this configuration describes.
+    /// Opens the logger that this configuration describes, together with its audit log.
     ///
     /// # Errors
     ///
     /// Fails if a log output cannot be opened. The caller should report the error by other means and exit
     /// with status 1.
     pub fn open_log(&self) -> Result<Logger, StartupError> {
-        Logger::open(&self.log).map_err(|error| {
+        let with_audit = |log: Logger| match &self.audit {
+            Some(audit) => log.with_audit(&audit.output),
+            None => Ok(log),
+        };
+        Logger::open(&self.log).and_then(with_audit).map_err(|error| {
             let running = self.deferred_logs.iter().filter(|entry| entry.msg == RUNNING).cloned().collect();
             StartupError::verify(running, error.to_string())
         })

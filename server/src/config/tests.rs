@@ -45,6 +45,22 @@ fn messages(deferred_logs: &[DeferredLog]) -> Vec<&str> {
     deferred_logs.iter().map(|entry| entry.msg.as_str()).collect()
 }
 
+#[test]
+fn audit_flags_that_would_lose_lines_are_rejected() {
+    assert_eq!(config("").audit, None);
+    let audit = config("--kontiki-audit-log=stdout --kontiki-audit-read-prefixes=/a/,*").audit.unwrap();
+    assert_eq!((audit.output, audit.prefixes.reads), (Output::Stdout, vec![vec![], b"/a/".to_vec()]));
+    for (line, expected) in [
+        ("--kontiki-audit-write-prefixes=/a", "write-prefixes has no effect"),
+        ("--kontiki-audit-log=a --kontiki-audit-read-prefixes=/a/*", "invalid prefix"),
+        ("--kontiki-audit-log=a --kontiki-audit-read-prefixes=/a,", "invalid prefix"),
+        ("--kontiki-audit-log=a --log-outputs=./a", "a file of its own"),
+        ("--kontiki-audit-log=a --kontiki-audit-log-rotation-config-json={", "end of JSON input"),
+    ] {
+        assert!(failure(line).error().contains(expected), "{line}");
+    }
+}
+
 /// etcd 3.6.16 logs each of these errors as `failed to verify flags` and exits with status 1.
 #[test]
 fn validation_errors_match_etcd() {

@@ -36,21 +36,29 @@ pub(crate) struct GatewayHost<H> {
     pub gateway: Gateway,
     /// The client's address, or `None` for a Unix socket.
     pub remote: Option<SocketAddr>,
+    /// The user that the client certificate of the connection identifies.
+    pub common_name: Option<Rc<str>>,
 }
 
 impl<H> Clone for GatewayHost<H> {
     fn clone(&self) -> Self {
-        GatewayHost { handler: Rc::clone(&self.handler), gateway: self.gateway.clone(), remote: self.remote }
+        GatewayHost {
+            handler: Rc::clone(&self.handler),
+            gateway: self.gateway.clone(),
+            remote: self.remote,
+            common_name: self.common_name.clone(),
+        }
     }
 }
 
 impl<H: ConnectionHandler> service::http::gateway::Host for GatewayHost<H> {
     fn call_local(&self, path: &str, metadata: Metadata) -> Result<LocalCall, Status> {
         let dispatcher = &mut self.handler.connections().context.state.borrow_mut().dispatcher;
-        dispatcher.connections_mut().call_local(
+        dispatcher.call_for_http(
             Instant::now(),
             path,
             LocalCaller::Client(metadata, self.remote),
+            self.common_name.as_deref(),
         )
     }
 

@@ -35,8 +35,6 @@ pub(crate) struct HealthProbes<H> {
     /// Opens the local calls of the requests, and runs their background work.
     pub host: GatewayHost<H>,
     pub status: Arc<StatusSource>,
-    /// The user that the client certificate of the connection identifies.
-    pub common_name: Option<String>,
 }
 
 impl<H: ConnectionHandler> HealthProbes<H> {
@@ -87,6 +85,9 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
     fn metrics(&self) -> Box<dyn FnOnce() -> String + Send> {
         let context = &self.server.host.handler.connections().context;
         context.metrics.shared.set_slowed_clients(&context.usage.member_report(Instant::now()));
+        if let Some(audit) = context.log.audit() {
+            context.metrics.shared.set_audit_dropped_lines(audit.dropped_lines());
+        }
         context.metrics.scrape(&context.state.borrow().dispatcher)
     }
 
@@ -141,18 +142,25 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
 impl<H: ConnectionHandler + ReplicaQueries> StatusBackend for HealthProbes<H> {
     async fn authorize_root(&self, token: Option<&[u8]>) -> Result<(), ApiError> {
         let context = &self.host.handler.connections().context;
+        let (remote, common_name) = (self.host.remote, self.host.common_name.as_deref());
         let check = || {
             let LoopState { store, dispatcher } = &mut *context.state.borrow_mut();
-            dispatcher.check_root(Instant::now(), token, self.common_name.as_deref(), &store.pin())
+            dispatcher.check_root(Instant::now(), token, common_name, &store.pin())
         };
-        if check()? == RootCheck::Allowed {
-            return Ok(());
-        }
-        context.linearizable_read().await?;
-        match check()? {
-            RootCheck::Allowed => Ok(()),
-            RootCheck::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
-        }
+        let authorize = async {
+            if check()? == RootCheck::Allowed {
+                return Ok(());
+            }
+            context.linearizable_read().await?;
+            match check()? {
+                RootCheck::Allowed => Ok(()),
+                RootCheck::NeedsReadIndex => Err(ApiError::InvalidAuthToken),
+            }
+        };
+        authorize.await.inspect_err(|error| {
+            let LoopState { store, dispatcher } = &mut *context.state.borrow_mut();
+            dispatcher.audit_status_request(Instant::now(), remote, token, common_name, *error, &store.pin());
+        })
     }
 
     async fn report(&self) -> Option<StatusReport> {

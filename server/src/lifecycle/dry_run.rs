@@ -45,8 +45,11 @@ pub fn dry_run(config: &Config, log: &Logger) -> Result<DryRun, StartupError> {
 }
 
 fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {
-    for output in &config.log.outputs {
+    for output in config.log.outputs.iter().chain(config.audit.as_ref().map(|audit| &audit.output)) {
         match output {
+            Output::File(path) | Output::RotatedFile(path, _) if path.is_dir() => {
+                return Err(RunError::NotWritable(path.clone(), io::ErrorKind::IsADirectory.into()));
+            }
             Output::File(path) => check_writable(path, 1)?,
             Output::RotatedFile(path, _) => check_writable(path, usize::MAX)?,
             Output::Stderr | Output::Stdout => {}

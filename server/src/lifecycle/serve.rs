@@ -212,6 +212,7 @@ impl ThreadTemplate<'_> {
                 unary: config.warning_unary_request_duration,
             },
             usage: Arc::clone(&self.usage),
+            audited_prefixes: config.audit.as_ref().map(|audit| audit.prefixes.clone()),
             key_prefix_depth: config.key_prefix_depth,
             clients_max: self.clients_max,
             gateway_request_bytes_max: gateway_request_bytes_max(config),

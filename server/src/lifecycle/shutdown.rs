@@ -101,10 +101,12 @@ pub(super) async fn shut_down(
     );
     drain_calls(thread, started_at).await;
     if let (ExitReason::Signal(signal), true) = (reason, thread.context().is_store_closed.get()) {
+        thread.context().state.borrow_mut().dispatcher.audit_open_calls();
         abandon_installation(log, signal);
     }
     transfer_leadership(thread).await;
     stop_replica(thread, started_at + SHUTDOWN_TIMEOUT).await;
+    thread.context().state.borrow_mut().dispatcher.audit_open_calls();
     log.announce("closed etcd server", &[("name", &config.name)]);
 }
 

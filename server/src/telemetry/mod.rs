@@ -7,6 +7,7 @@
 //! `status` defines the summary of the replica that health checks and
 //! metrics read, and `rate_limit` keeps repeated warnings from flooding the log.
 
+pub mod audit;
 pub(crate) mod cluster_events;
 pub mod logging;
 pub(crate) mod metrics;

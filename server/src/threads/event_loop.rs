@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 use engine::sched::Wakeup;
 use futures_lite::future::yield_now;
 use service::Dispatcher;
+use service::audit::AuditedPrefixes;
 use service::rpc::request_key;
 
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;
 use crate::http::StatusSource;
 use crate::runtime::Runtime;
+use crate::telemetry::audit::JsonAuditLog;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{Metrics, ThreadMetrics};
 use crate::telemetry::slow_requests::{SlowRequestLog, SlowThresholds};
@@ -38,6 +40,8 @@ pub(crate) struct ThreadSettings {
     pub slow_thresholds: SlowThresholds,
     /// The recent traffic of all threads, by client and by key prefix.
     pub usage: Arc<UsageHistory>,
+    /// `None` if the member has no audit log.
+    pub audited_prefixes: Option<AuditedPrefixes>,
     /// The value of `--kontiki-key-prefix-depth`.
     pub key_prefix_depth: usize,
     /// Maximum number of client connections on this thread.
@@ -55,7 +59,10 @@ pub(super) struct EventLoop<S> {
 impl<S> EventLoop<S> {
     /// Creates the context of the current thread, with a new dispatcher that serves `store`.
     pub fn new(settings: ThreadSettings, store: S) -> EventLoop<S> {
-        let dispatcher = Dispatcher::new(settings.dispatcher);
+        let mut dispatcher = Dispatcher::new(settings.dispatcher);
+        if let Some((log, prefixes)) = settings.log.audit().cloned().zip(settings.audited_prefixes) {
+            dispatcher.start_auditing(Arc::new(JsonAuditLog { log, prefixes }));
+        }
         // Have the dispatcher keep completed calls for `record_completed_calls`.
         // The last iteration of a call also counts toward its duration, so the origin is kept well before it is slow.
         let SlowThresholds { apply, unary } = settings.slow_thresholds;

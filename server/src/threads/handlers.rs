@@ -38,8 +38,10 @@ impl ReplicaHandler {
         remote: Option<SocketAddr>,
         common_name: Option<String>,
     ) -> HealthProbes<ReplicaHandler> {
-        let host = GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote };
-        HealthProbes { host, status: Arc::clone(&self.status), common_name }
+        let common_name = common_name.map(Rc::from);
+        let host =
+            GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote, common_name };
+        HealthProbes { host, status: Arc::clone(&self.status) }
     }
 }
 
@@ -93,8 +95,10 @@ impl FrontendHandler {
         remote: Option<SocketAddr>,
         common_name: Option<String>,
     ) -> HealthProbes<FrontendHandler> {
-        let host = GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote };
-        HealthProbes { host, status: Arc::clone(&self.status), common_name }
+        let common_name = common_name.map(Rc::from);
+        let host =
+            GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote, common_name };
+        HealthProbes { host, status: Arc::clone(&self.status) }
     }
 }
 

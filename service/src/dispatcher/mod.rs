@@ -9,6 +9,7 @@
 //! its interface to the tasks of the event loop. `serve` takes a call from its arrival to its response, and
 //! `iteration` lists the steps that run in every iteration.
 
+mod audit;
 mod iteration;
 mod serve;
 
@@ -306,6 +307,7 @@ impl Dispatcher {
     /// Sends an encoded response message for a Lock or Election call. `Observe` sends any number of them.
     pub fn send_concurrency_response(&mut self, call: &ConcurrencyCall, message: Vec<u8>) {
         let call_key = call.call_key;
+        self.open.audit_status(call_key, &Status::OK);
         self.open
             .with_call(call_key, |open, server| open.apply(call_key, StreamAction::Message(message), server));
         self.open.balance_memory();

@@ -158,6 +158,9 @@ impl Dispatcher {
                 Ok(None) => return Ok(Ok(())),
                 Err(error) => return Ok(Err(error)),
             };
+            if self.open.auditor.is_some() && !*is_internal {
+                self.audit_event(now, conn, &source, common_name.as_ref(), &event, store);
+            }
             match event {
                 grpc::Event::Request { call, method: id, metadata, message } => {
                     let (call_key, method) = (CallKey { conn, call }, route::method_of(id));
@@ -201,7 +204,7 @@ impl Dispatcher {
                     identity.authenticated.iter().for_each(|(caller, _)| user_label.prepare(caller));
                     user_label.apply(server, call);
                     match admitted {
-                        Err(error) => drop(server.finish(call, &RpcError::from(error).into())),
+                        Err(error) => self.open.apply(call_key, StreamAction::fail(error), server),
                         Ok(()) if self.open.forwarder.is_some() && method != Method::Watch => {
                             self.open.forward(call_key, head, identity, None);
                         }
@@ -280,11 +283,16 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         call_key: CallKey,
-        request: ForwardedRequest,
+        mut request: ForwardedRequest,
         data: &[u8],
         server: &mut Transport,
         replica: &mut Replica,
     ) -> Result<(), Fatal> {
+        if let Some(auditor) = &mut self.open.auditor
+            && let Some(audited) = request.take_audited()
+        {
+            auditor.insert(call_key, audited);
+        }
         let (id, frontend) = (call_key.call, server.frontend());
         let action = match request {
             ForwardedRequest::Unary { head, .. } | ForwardedRequest::Open(head)
@@ -457,6 +465,9 @@ impl Dispatcher {
         request: Result<Request<'_>, Malformed>,
         store: &mut impl ReadStore,
     ) -> Result<Outcome, Fatal> {
+        if let Some(audited) = self.open.audited(step.call_key) {
+            audited.set_caller(caller, store.auth());
+        }
         let mut request = match request {
             Ok(request) => request,
             Err(malformed) => return Ok(malformed.into()),

@@ -7,7 +7,8 @@ use engine::auth::Auth;
 use net::grpc::stats::CallTimings;
 use net::grpc::{CallId, MethodId, Status};
 
-use crate::authn::{Caller, Identity};
+use crate::audit::AuditedCall;
+use crate::authn::{Caller, Credentials};
 use crate::ids::Source;
 
 /// A batch is full at this size. Its last item may take it beyond that by the length of one message.
@@ -46,14 +47,30 @@ pub enum Request {
     Cancel,
 }
 
+impl Request {
+    /// Takes the audit record of the call that this item starts.
+    pub(crate) fn take_audited(&mut self) -> Option<Box<AuditedCall>> {
+        let (Request::Unary { head, .. } | Request::Open(head)) = self else { return None };
+        head.identity.as_mut()?.audited.take()
+    }
+}
+
+/// The fields of a call's [`Identity`](crate::authn::Identity), and its audit record.
+#[derive(Debug)]
+pub(crate) struct ForwardedIdentity {
+    pub credentials: Credentials,
+    pub authenticated: Option<(Caller, u64)>,
+    pub audited: Option<Box<AuditedCall>>,
+}
+
 /// The part of a call's headers that the replica thread needs.
 #[derive(Debug)]
 pub struct CallHead {
     pub(crate) method: MethodId,
     pub(crate) requires_leader: bool,
     pub(crate) source: Source,
-    /// `None` if the call has no credentials.
-    pub(crate) identity: Option<Box<Identity>>,
+    /// `None` if the call has no credentials and the member has no audit log.
+    pub(crate) identity: Option<Box<ForwardedIdentity>>,
 }
 
 impl CallHead {

@@ -29,10 +29,10 @@ mod batch;
 mod frontend;
 mod replica;
 
-pub(crate) use batch::CallHead;
 pub use batch::{
     Batch, Request as ForwardedRequest, RequestBatch, Response as ForwardedResponse, ResponseBatch,
 };
+pub(crate) use batch::{CallHead, ForwardedIdentity};
 pub(crate) use frontend::{ForwardedCall, Forwarder};
 pub(crate) use replica::FrontendServer;
 

@@ -26,6 +26,7 @@ use engine::types::{Revision, Seq};
 use engine::watch::{StreamId, WatchCounts, Watchers};
 use net::grpc::{Code, Status};
 
+use crate::audit::AuditedCall;
 use crate::authn::{Caller, Credentials};
 use crate::config::Config;
 use crate::error::RpcError;
@@ -162,12 +163,13 @@ impl Watches {
     /// Handles a request of a stream: creates or cancels a watcher, or requests a progress notification.
     ///
     /// `authenticate` determines the user of the stream. Permissions are checked only when a watcher is
-    /// created, so later changes do not cancel it.
+    /// created, so later changes do not cancel it. `audited` is the stream's audit record.
     pub fn handle_request(
         &mut self,
         call: &mut WatchCall,
         message: &[u8],
         store: &impl ReadStore,
+        audited: Option<&mut AuditedCall>,
         authenticate: impl FnOnce(&Credentials) -> Result<Caller, ApiError>,
     ) -> StreamAction {
         // The gRPC layer has just replaced the call's key with that of this request.
@@ -180,9 +182,15 @@ impl Watches {
             Ok(Request::Create(create)) => {
                 // As in etcd, an empty key stands for the smallest possible key.
                 let key = if create.keys.key.is_empty() { &[0][..] } else { create.keys.key };
-                let allowed = authenticate(&call.credentials).and_then(|caller| {
-                    store.auth().check(caller.principal(), Access::Read, KeyRange { key, ..create.keys })
-                });
+                let (keys, caller) = (KeyRange { key, ..create.keys }, authenticate(&call.credentials));
+                let allowed = match &caller {
+                    Ok(caller) => store.auth().check(caller.principal(), Access::Read, keys),
+                    Err(error) => Err(*error),
+                };
+                if let Some(audited) = audited {
+                    caller.iter().for_each(|caller| audited.set_caller(caller, store.auth()));
+                    audited.on_watcher(keys, allowed);
+                }
                 match allowed {
                     Ok(()) => self.watchers.create(stream, &create, &view),
                     Err(error) => self.watchers.reject(stream, error, view.revision),

@@ -5,6 +5,7 @@
 //! builders and the tests of the KV service, streamed responses, reclaim and cache misses. `frontend` repeats
 //! many tests on a frontend thread, and the other modules cover one feature each.
 
+mod audit;
 mod auth;
 mod bounds;
 mod call_table;

@@ -12,6 +12,8 @@ use super::values::FlagValues;
 const PUBLIC_TEXT_FLAGS: &[&str] = &[
     "name", "data-dir", "wal-dir", "initial-cluster", "backend-bbolt-freelist-type",
     "discovery-endpoints", "discovery-cert", "discovery-key", "discovery-cacert", "discovery-srv", "discovery-srv-name",
+    "kontiki-audit-log", "kontiki-audit-log-rotation-config-json", "kontiki-audit-read-prefixes",
+    "kontiki-audit-write-prefixes",
     "auto-compaction-retention", "auto-compaction-mode",
     "cert-file", "key-file", "client-cert-file", "client-key-file", "trusted-ca-file", "client-crl-file",
     "peer-cert-file", "peer-key-file", "peer-client-cert-file", "peer-client-key-file", "peer-trusted-ca-file",

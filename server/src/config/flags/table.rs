@@ -437,6 +437,16 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
              It should hold what clients write while a snapshot is sent and installed. At most half of the \
              free space is used. With 0, a follower that lags by more than --snapshot-catchup-entries gets a \
              snapshot."),
+        define("kontiki-audit-log", Text, "", Supported,
+            "Destination of the audit log: the path of a file, stdout or stderr. It gets one JSON line for each \
+             login, denied call, snapshot download, and change of users, roles or members."),
+        define("kontiki-audit-write-prefixes", List, "", Supported,
+            "Comma-separated key prefixes under which the audit log also records writes. * means all keys."),
+        define("kontiki-audit-read-prefixes", List, "", Supported,
+            "Comma-separated key prefixes under which the audit log also records reads and new watchers. * \
+             means all keys."),
+        define("kontiki-audit-log-rotation-config-json", Text, r#"{"maxsize": 100, "maxbackups": 10}"#, Supported,
+            "Rotation of the audit log's file, in the format of --log-rotation-config-json."),
         define("kontiki-client-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. A client certificate must have one of them. In a configuration \
              file, use the key allowed-cn under client-transport-security."),

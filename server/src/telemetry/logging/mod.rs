@@ -11,6 +11,8 @@
 //!                          │ full: dropped += 1
 //! ```
 //!
+//! The audit log is a second logger with its own queue and thread; see [`Logger::with_audit`].
+//!
 //! On a terminal, and without any log flag, only warnings, errors and the messages of [`Logger::announce`]
 //! are written, as plain text.
 //!
@@ -25,8 +27,8 @@ mod rotation;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::panic::Location;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
 pub use escape::{printable, printable_document};
@@ -38,6 +40,16 @@ pub use rotation::Rotation;
 /// Capacity of the queue. At a typical 300 bytes per line, a full queue takes about 1 MiB.
 const QUEUE_LINES_MAX: usize = 4096;
 
+/// Capacity of the audit log's queue, which may get a line for every request.
+const AUDIT_QUEUE_LINES_MAX: usize = 64 << 10;
+
+/// Maximum total size of the lines in a queue.
+const QUEUE_BYTES_MAX: usize = 32 << 20;
+
+/// Minimum time between two errors about dropped audit lines. An idle writer also tries this often to write their
+/// number to an output that has failed.
+const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The writer combines queued lines into one write until the batch reaches this size.
 const WRITE_BYTES_MAX: usize = 64 * 1024;
 
@@ -45,6 +57,9 @@ const WRITE_BYTES_MAX: usize = 64 * 1024;
 const FLUSH_WAIT: Duration = Duration::from_secs(5);
 /// Delay before a flush tries again to add its marker to a full queue.
 const FLUSH_RETRY: Duration = Duration::from_millis(1);
+
+/// The value of the `logger` key in the audit log.
+const AUDIT_LOGGER: &str = "audit";
 
 /// The logging configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +94,16 @@ pub struct Logger {
     format: Format,
     name: Option<&'static str>,
     queue: SyncSender<Message>,
-    dropped: Arc<AtomicU64>,
+    counts: Arc<QueueCounts>,
+    audit: Option<Arc<Logger>>,
+}
+
+/// The figures that the handles of a log share with its writer.
+#[derive(Debug, Default)]
+struct QueueCounts {
+    queued_bytes: AtomicUsize,
+    /// The number of lines that have been dropped since the log was opened.
+    dropped: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -96,15 +120,40 @@ impl Logger {
     ///
     /// Returns [`OpenError`] if a log file cannot be opened or the thread cannot be started.
     pub fn open(options: &Options) -> Result<Logger, OpenError> {
+        let (log, writer) = Logger::with_writer(options, QUEUE_LINES_MAX)?;
+        writer.spawn("log").map(|()| log)
+    }
+
+    fn with_writer(options: &Options, lines_max: usize) -> Result<(Logger, Writer), OpenError> {
         let sinks = options.outputs.iter().map(Sink::open).collect::<Result<Vec<_>, _>>()?;
-        let (queue, lines) = sync_channel(QUEUE_LINES_MAX);
-        let dropped = Arc::new(AtomicU64::new(0));
-        let writer = Writer { format: options.format, lines, sinks, dropped: Arc::clone(&dropped) };
-        std::thread::Builder::new()
-            .name("log".to_owned())
-            .spawn(move || writer.run())
-            .map_err(OpenError::Thread)?;
-        Ok(Logger { level: options.level, format: options.format, name: None, queue, dropped })
+        let ((queue, lines), counts) = (sync_channel(lines_max), Arc::default());
+        let Options { level, format, .. } = *options;
+        let writer = Writer { format, lines, sinks, counts: Arc::clone(&counts), reported: 0, losses: None };
+        Ok((Logger { level, format, name: None, queue, counts, audit: None }, writer))
+    }
+
+    /// Opens an audit log at `output`, and attaches it to this log, so that every flush before an exit covers both.
+    ///
+    /// The audit log also counts the lines of failed writes as dropped, and reports its losses to this log.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OpenError`] if the file cannot be opened or the thread cannot be started.
+    pub fn with_audit(self, output: &Output) -> Result<Logger, OpenError> {
+        let options = Options { outputs: vec![output.clone()], ..Options::default() };
+        let (audit, writer) = Logger::with_writer(&options, AUDIT_QUEUE_LINES_MAX)?;
+        Writer { losses: Some(LossReporter::new(self.clone())), ..writer }.spawn("audit-log")?;
+        Ok(Logger { audit: Some(Arc::new(audit.named(AUDIT_LOGGER))), ..self })
+    }
+
+    /// Returns the log that [`Logger::with_audit`] has attached.
+    pub fn audit(&self) -> Option<&Logger> {
+        self.audit.as_deref()
+    }
+
+    /// Returns the number of lines that have been dropped since the log was opened.
+    pub fn dropped_lines(&self) -> u64 {
+        self.counts.dropped.load(Ordering::Relaxed)
     }
 
     /// Returns a handle that adds etcd's `logger` key with the value `name`, for example `raft`.
@@ -227,12 +276,15 @@ impl Logger {
     }
 
     fn push_line(&self, line: Vec<u8>) {
-        if let Err(TrySendError::Full(_)) = self.queue.try_send(Message::Line(line)) {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+        let len = line.len();
+        let has_room = self.counts.queued_bytes.fetch_add(len, Ordering::Relaxed) + len <= QUEUE_BYTES_MAX;
+        if !has_room || self.queue.try_send(Message::Line(line)).is_err() {
+            self.counts.queued_bytes.fetch_sub(len, Ordering::Relaxed);
+            self.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Blocks until all earlier messages have been written, or for at most five seconds.
+    /// Blocks until all earlier messages have been written, or for at most five seconds for each log.
     ///
     /// Call this only before the process exits. It must not be called from a running event loop.
     pub fn flush(&self) {
@@ -241,6 +293,12 @@ impl Logger {
 
     /// Returns whether all earlier messages were written within `timeout`.
     fn flush_within(&self, timeout: Duration) -> bool {
+        if let Some(audit) = self.audit()
+            && !audit.flush_within(timeout)
+        {
+            let msg = "the output of the audit log is blocked, so the lines in its queue are lost too";
+            self.error(msg, &[("dropped-lines-total", &audit.dropped_lines())]);
+        }
         // Both steps have a deadline, so that a blocked output cannot prevent the process from exiting.
         let deadline = Instant::now() + timeout;
         let (done, wait) = sync_channel(1);
@@ -261,15 +319,28 @@ struct Writer {
     format: Format,
     lines: Receiver<Message>,
     sinks: Vec<Sink>,
-    dropped: Arc<AtomicU64>,
+    counts: Arc<QueueCounts>,
+    /// The number of dropped lines that the outputs have been told of.
+    reported: u64,
+    /// Set only for the audit log, which has exactly one output.
+    losses: Option<LossReporter>,
 }
 
 impl Writer {
+    fn spawn(self, name: &str) -> Result<(), OpenError> {
+        let thread = std::thread::Builder::new().name(name.to_owned());
+        thread.spawn(move || self.run()).map(drop).map_err(OpenError::Thread)
+    }
+
     fn run(mut self) {
         let mut batch = Vec::with_capacity(WRITE_BYTES_MAX);
-        while let Ok(first) = self.lines.recv() {
+        loop {
+            let timeout = if self.losses.is_some() { LOSS_REPORT_INTERVAL } else { Duration::MAX };
+            let mut next = match self.lines.recv_timeout(timeout) {
+                Err(RecvTimeoutError::Disconnected) => return,
+                first => first.ok(),
+            };
             let mut flushes = Vec::new();
-            let mut next = Some(first);
             while let Some(message) = next {
                 match message {
                     Message::Line(line) => batch.extend_from_slice(&line),
@@ -278,25 +349,75 @@ impl Writer {
                 let has_capacity = batch.len() < WRITE_BYTES_MAX;
                 next = if has_capacity { self.lines.try_recv().ok() } else { None };
             }
-            self.write(&mut batch);
+            self.counts.queued_bytes.fetch_sub(batch.len(), Ordering::Relaxed);
+            self.write(&batch);
+            batch.clear();
+            if let Some(losses) = &mut self.losses {
+                losses.report(self.counts.dropped.load(Ordering::Relaxed), !flushes.is_empty());
+            }
             for done in flushes {
                 let _ = done.send(());
             }
         }
     }
 
-    fn write(&mut self, batch: &mut Vec<u8>) {
-        let dropped = self.dropped.swap(0, Ordering::Relaxed);
+    /// Writes `batch`, and then the number of dropped lines that the outputs have not been told of.
+    fn write(&mut self, batch: &[u8]) {
+        let lost = self.write_to_sinks(batch);
+        let dropped = self.counts.dropped.fetch_add(lost, Ordering::Relaxed) + lost - self.reported;
         if dropped > 0 {
             let fields: &[(&str, &dyn Value)] = &[("dropped-lines", &dropped)];
-            let msg = "log lines were dropped because the log output is too slow";
-            let event = Event { level: Level::Warn, logger: None, caller: Location::caller(), msg, fields };
-            batch.extend_from_slice(&event.render(self.format, &jiff::Zoned::now()));
+            let (logger, msg) = match self.losses {
+                Some(_) => (Some(AUDIT_LOGGER), "dropped"),
+                None => (None, "log lines were dropped because the log output is too slow"),
+            };
+            let event = Event { level: Level::Warn, logger, caller: Location::caller(), msg, fields };
+            if self.write_to_sinks(&event.render(self.format, &jiff::Zoned::now())) == 0 {
+                self.reported += dropped;
+            }
         }
+    }
+
+    /// Returns the number of lines that the audit log has lost. The server's log has no place to report a failure.
+    fn write_to_sinks(&mut self, lines: &[u8]) -> u64 {
         for sink in &mut self.sinks {
-            sink.write(batch);
+            let mut unwritten = lines;
+            if let (Err(error), Some(losses)) = (sink.write(&mut unwritten), &mut self.losses) {
+                losses.error = Some(error);
+                return unwritten.split_inclusive(|byte| *byte == b'\n').count() as u64;
+            }
         }
-        batch.clear();
+        0
+    }
+}
+
+/// Tells the server's log about the lines that the audit log has dropped.
+struct LossReporter {
+    log: Logger,
+    /// The latest error of the output since the previous report.
+    error: Option<std::io::Error>,
+    reported: u64,
+    next_report_at: Instant,
+}
+
+impl LossReporter {
+    fn new(log: Logger) -> LossReporter {
+        LossReporter { log, error: None, reported: 0, next_report_at: Instant::now() }
+    }
+
+    /// Logs an error if `total` has grown, and either a report is due or the process is about to exit.
+    fn report(&mut self, total: u64, is_exiting: bool) {
+        if total > self.reported && (is_exiting || Instant::now() >= self.next_report_at) {
+            let error = self
+                .error
+                .take()
+                .map_or_else(|| "the output is too slow".to_owned(), |error| error.to_string());
+            self.log.error(
+                "lines of the audit log were dropped; check its output, or audit fewer prefixes",
+                &[("dropped-lines", &(total - self.reported)), ("error", &error)],
+            );
+            (self.reported, self.next_report_at) = (total, Instant::now() + LOSS_REPORT_INTERVAL);
+        }
     }
 }
 
@@ -346,12 +467,9 @@ mod tests {
 
     #[test]
     fn full_queue_drops_lines_and_logs_their_count() {
-        let (queue, lines) = sync_channel(2);
-        let dropped = Arc::new(AtomicU64::new(0));
         let file = tempfile::NamedTempFile::new().unwrap();
-        let sinks = vec![Sink::open(&Output::File(file.path().to_owned())).unwrap()];
-        let writer = Writer { format: Format::Json, lines, sinks, dropped: Arc::clone(&dropped) };
-        let log = Logger { level: Level::Info, format: Format::Json, name: None, queue, dropped };
+        let outputs = vec![Output::File(file.path().to_owned())];
+        let (log, writer) = Logger::with_writer(&Options { outputs, ..Options::default() }, 2).unwrap();
         for _ in 0..5 {
             log.info("line", &[]);
         }
@@ -360,6 +478,18 @@ mod tests {
         let lines = lines_of(file.path());
         assert_eq!(lines.len(), 3);
         assert_eq!(lines[2]["dropped-lines"], 3);
+    }
+
+    #[test]
+    fn queue_of_long_lines_is_bounded_by_their_size() {
+        let (log, _writer) = Logger::with_writer(&Options::default(), 10).unwrap();
+        for len in [QUEUE_BYTES_MAX - 1, 2, 1, 1] {
+            log.push_line(vec![0; len]);
+        }
+        assert_eq!(
+            (log.dropped_lines(), log.counts.queued_bytes.load(Ordering::Relaxed)),
+            (2, QUEUE_BYTES_MAX)
+        );
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Log destinations: standard error, standard output and files.
 //!
-//! Only the writer thread writes to them. If a write fails, the messages are lost and the process continues,
-//! because there is no other place to report the error.
+//! Only the writer thread writes to them. If a write fails, the messages are lost and the process continues.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -45,14 +44,14 @@ impl Sink {
         })
     }
 
-    /// Writes complete lines and flushes them. Errors are ignored.
-    pub(super) fn write(&mut self, lines: &[u8]) {
-        let _ = match self {
+    /// Writes complete lines and flushes them. After an error, `lines` holds those that may be missing.
+    pub(super) fn write(&mut self, lines: &mut &[u8]) -> io::Result<()> {
+        match self {
             Sink::Stderr => write_and_flush(&mut io::stderr(), lines),
             Sink::Stdout => write_and_flush(&mut io::stdout(), lines),
             Sink::File(file) => write_and_flush(file, lines),
             Sink::RotatedFile(file) => file.write(jiff::Timestamp::now(), lines),
-        };
+        }
     }
 }
 

@@ -63,7 +63,9 @@ impl RotatingFile {
     ///
     /// If the file cannot be rotated, the lines are appended nevertheless, and the next call tries again. If
     /// another program has removed the file or its directory, they are created again.
-    pub fn write(&mut self, now: Timestamp, mut lines: &[u8]) -> io::Result<()> {
+    ///
+    /// After an error, `lines` holds those that have not been written.
+    pub fn write(&mut self, now: Timestamp, lines: &mut &[u8]) -> io::Result<()> {
         if self.file.metadata()?.nlink() == 0 {
             self.file = open_file(&self.path)?;
         }
@@ -80,8 +82,18 @@ impl RotatingFile {
                 None if self.rotate(now).is_ok() => continue,
                 None => lines.len(),
             };
-            self.file.write_all(&lines[..len])?;
-            lines = &lines[len..];
+            if let Err(error) = self.file.write_all(&lines[..len]) {
+                // A full disk may have taken a part of a line, which would also spoil the next one.
+                let written = self.file.metadata()?.len().saturating_sub(size).min(len as u64) as usize;
+                let complete =
+                    lines[..written].iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+                if complete < written {
+                    _ = self.file.set_len(size + complete as u64);
+                }
+                *lines = &lines[complete..];
+                return Err(error);
+            }
+            *lines = &lines[len..];
         }
         Ok(())
     }
@@ -243,7 +255,7 @@ mod tests {
     /// Writes `lines` to `dir/a.log` at noon on 10 March 2026.
     fn write(dir: &Path, rotation: Rotation, lines: &str) {
         let mut file = RotatingFile::open(&dir.join("a.log"), rotation).unwrap();
-        file.write("2026-03-10T12:00:00.0005Z".parse().unwrap(), lines.as_bytes()).unwrap();
+        file.write("2026-03-10T12:00:00.0005Z".parse().unwrap(), &mut lines.as_bytes()).unwrap();
     }
 
     /// Returns `name=contents` for each file in `dir`, in order of name. Compressed files are decompressed.
@@ -368,10 +380,10 @@ mod tests {
         let dir = parent.path().join("logs");
         let mut file = RotatingFile::open(&dir.join("a.log"), SMALL).unwrap();
         fs::remove_file(dir.join("a.log")).unwrap();
-        file.write(Timestamp::UNIX_EPOCH, b"one\n").unwrap();
+        file.write(Timestamp::UNIX_EPOCH, &mut &b"one\n"[..]).unwrap();
         assert_eq!(files(&dir), ["a.log=one\n"]);
         fs::remove_dir_all(&dir).unwrap();
-        file.write(Timestamp::UNIX_EPOCH, b"two\n").unwrap();
+        file.write(Timestamp::UNIX_EPOCH, &mut &b"two\n"[..]).unwrap();
         assert_eq!(files(&dir), ["a.log=two\n"]);
     }
 
@@ -380,12 +392,12 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let (dir, now) = (parent.path().join("logs"), Timestamp::UNIX_EPOCH);
         let mut file = RotatingFile::open(&dir.join("a.log"), SMALL).unwrap();
-        file.write(now, b"first\n").unwrap();
+        file.write(now, &mut &b"first\n"[..]).unwrap();
         fs::remove_dir_all(&dir).unwrap();
         File::create(&dir).unwrap();
-        file.write(now, b"second\n").unwrap_err();
+        file.write(now, &mut &b"second\n"[..]).unwrap_err();
         fs::remove_file(&dir).unwrap();
-        file.write(now, b"third\n").unwrap();
+        file.write(now, &mut &b"third\n"[..]).unwrap();
         assert_eq!(files(&dir), ["a.log=third\n"]);
     }
 }

@@ -373,6 +373,10 @@ metrics! {
         io_limiter_wait: Counter, "kontiki_io_limiter_wait_seconds_total",
             "Time for which checkpoints, new files and deletions have paused for WAL writes, in seconds.";
     }
+    "Audit log" {
+        audit_dropped_lines: IntCounter, "kontiki_audit_dropped_lines_total",
+            "Number of lines that are missing from the audit log, because its output was too slow or failed.";
+    }
     "Repair" {
         repairs: IntCounterVec(labels: &["kind"]), "kontiki_repairs_total",
             "Number of repairs from other members that have completed, by the kind of data that was lost.";
@@ -533,6 +537,12 @@ impl Metrics {
         set_total(&self.leases_revoked, status.leases_revoked);
         set_total(&self.leases_renewed, status.leases_renewed);
         set_total(&self.leases_expired, status.leases_expired);
+    }
+
+    /// Sets the number of lines that the audit log has dropped. Any thread may call this.
+    pub fn set_audit_dropped_lines(&self, total: u64) {
+        let _guard = self.lock();
+        set_total(&self.audit_dropped_lines, total);
     }
 
     /// Sets the totals of the I/O limiter. Only the replica thread may call this.

@@ -27,6 +27,7 @@ use error::ConcurrencyError;
 use net::grpc::{Code, LocalCall, Status};
 use prost::Message;
 use session::Session;
+pub(crate) use session::{key_prefix, prefix_end};
 
 use super::{Action, Context, Job, Stop};
 use crate::route::Method;

@@ -76,6 +76,11 @@ impl KeepAlive {
         self.half_closed = true;
     }
 
+    /// Returns the lease of the oldest unanswered request.
+    pub fn next_lease(&self) -> Option<LeaseId> {
+        self.queue.front().copied()
+    }
+
     /// Returns whether any request is unanswered.
     pub fn has_requests(&self) -> bool {
         !self.queue.is_empty()

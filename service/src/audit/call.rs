@@ -1,0 +1,132 @@
+//! The record of a call whose outcome is not known yet.
+
+use std::sync::Arc;
+
+use engine::auth::Auth;
+use engine::auth::permission::Access;
+use engine::error::ApiError;
+use engine::request::KeyRange;
+use engine::response::Response;
+use engine::types::{LeaseId, MemberId};
+use net::pb::{self, etcdserverpb::MemberAddResponse};
+
+use super::AuditLog;
+use super::record::{AuditRecord, CallOutcome, Category, ClientText};
+use super::request::Describer;
+use crate::authn::Caller;
+use crate::route::Method;
+use crate::rpc::Reply;
+
+/// The record of one open call. Dropping it writes the line, if the call is audited or has been denied.
+#[derive(Debug)]
+pub struct AuditedCall {
+    log: Arc<dyn AuditLog>,
+    record: AuditRecord,
+    /// Whether the caller may manage users.
+    is_admin: bool,
+}
+
+impl AuditedCall {
+    /// Starts with a `record` that says where the call comes from.
+    pub(super) fn new(log: &Arc<dyn AuditLog>, record: AuditRecord) -> AuditedCall {
+        AuditedCall { log: Arc::clone(log), record, is_admin: false }
+    }
+
+    fn describer(&mut self) -> Describer<'_> {
+        Describer { prefixes: self.log.prefixes(), record: &mut self.record }
+    }
+
+    /// Records the encoded request. `txn_ops_max` is `--max-txn-ops`.
+    pub fn set_request(&mut self, method: Method, message: &[u8], txn_ops_max: usize) {
+        // The handler rejects a malformed request with the same error.
+        _ = self.describer().request(method, message, txn_ops_max);
+    }
+
+    /// Records the result of authenticating the call against `auth`.
+    #[cold]
+    pub fn set_caller(&mut self, caller: &Caller, auth: &Auth) {
+        self.is_admin = auth.check_admin(caller.principal()).is_ok();
+        if let Some(name) = caller.user_name() {
+            self.record.user = Some(ClientText::new(name));
+        }
+    }
+
+    /// Records the lease that a `LeaseKeepAlive` stream is about to renew.
+    pub fn set_lease(&mut self, lease: Option<LeaseId>) {
+        self.record.lease = lease;
+    }
+
+    /// Reports a request of this `Watch` stream for a new watcher as a call of its own.
+    #[cold]
+    pub fn on_watcher(&self, keys: KeyRange<'_>, allowed: Result<(), ApiError>) {
+        let mut watcher = AuditedCall::new(&self.log, self.record.clone());
+        watcher.describer().keys("watch", Access::Read, keys);
+        watcher.finish(allowed.map_err(ApiError::text));
+    }
+
+    /// Ends the call with the response that is about to be sent.
+    pub(super) fn reply(mut self, reply: &Reply) {
+        let record = &mut self.record;
+        match reply {
+            Reply::Error(error) => return self.finish(Err(&error.message)),
+            Reply::Response(Response::Range(range)) => record.revision = Some(range.revision),
+            Reply::Response(Response::Put(put)) => record.revision = Some(put.revision),
+            Reply::Response(Response::DeleteRange(delete)) => record.revision = Some(delete.revision),
+            Reply::Response(Response::LeaseRevoke { revision, .. }) => record.revision = Some(*revision),
+            Reply::Response(Response::Txn(txn)) => {
+                (record.revision, record.txn_succeeded) = (Some(txn.revision), Some(txn.succeeded));
+            }
+            // The ID of a new member is only in the response.
+            Reply::Message(message)
+                if record.category == Category::MemberChange && record.member.is_none() =>
+            {
+                let added =
+                    pb::decode::<MemberAddResponse>(message).ok().and_then(|response| response.member);
+                record.member = added.map(|member| MemberId(member.id));
+            }
+            _ => {}
+        }
+        self.finish(Ok(()));
+    }
+
+    /// Ends the call with success or with an error message.
+    pub fn finish(mut self, result: Result<(), &str>) {
+        self.record.outcome = result.map_or_else(|error| self.outcome_of(error), |()| CallOutcome::Ok);
+        self.record.error = result.err().map(ClientText::new);
+    }
+
+    /// Classifies an error by the end of its message, because locks and elections keep only that, and because
+    /// several denials have the code `INVALID_ARGUMENT`.
+    fn outcome_of(&self, message: &str) -> CallOutcome {
+        use ApiError::*;
+        match ApiError::ALL.iter().find(|error| message.ends_with(error.text())) {
+            // etcd has the same errors for the caller and for the user that an administrator names.
+            Some(UserEmpty | UserNotFound) if self.is_admin && self.record.target_user.is_some() => {
+                CallOutcome::Failed
+            }
+            Some(
+                UserEmpty | UserNotFound | PermissionDenied | InvalidAuthToken | AuthOldRevision | AuthFailed,
+            ) => CallOutcome::Denied,
+            Some(NoPasswordUser) if self.record.category == Category::Login => CallOutcome::Denied,
+            Some(
+                Timeout
+                | TimeoutLeaderFailed
+                | TimeoutWaitingForApplied
+                | DeadlineExceeded
+                | LeaderChanged
+                | Stopped
+                | Reopening,
+            ) => CallOutcome::Unknown,
+            Some(ResponseDropped) => CallOutcome::Ok,
+            _ => CallOutcome::Failed,
+        }
+    }
+}
+
+impl Drop for AuditedCall {
+    fn drop(&mut self) {
+        if self.record.category != Category::Denial || self.record.outcome == CallOutcome::Denied {
+            self.log.write(&self.record);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The contents of one line of the audit log.
+
+use core::net::SocketAddr;
+
+use engine::types::{LeaseId, MemberId, Revision};
+
+/// The length at which keys, names and error messages are cut off, in bytes.
+pub const TEXT_BYTES_MAX: usize = 1024;
+
+/// Bytes that a client may have chosen. They are bounded, but not escaped.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientText {
+    /// The first [`TEXT_BYTES_MAX`] bytes.
+    pub bytes: Box<[u8]>,
+    /// Whether the text was longer.
+    pub is_truncated: bool,
+}
+
+impl ClientText {
+    /// Copies the start of `text`.
+    pub fn new(text: impl AsRef<[u8]>) -> ClientText {
+        let text = text.as_ref();
+        let bytes = text[..text.len().min(TEXT_BYTES_MAX)].into();
+        ClientText { bytes, is_truncated: text.len() > TEXT_BYTES_MAX }
+    }
+}
+
+/// The reason why a call is in the audit log. If several apply, the last of these variants is reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Category {
+    /// The call is logged only if it is denied.
+    #[default]
+    Denial,
+    /// The call may read keys under an audited prefix.
+    Read,
+    /// The call may change keys under an audited prefix.
+    Write,
+    /// The call asks for a token.
+    Login,
+    /// The call changes a user or a role, or turns authentication on or off.
+    AuthChange,
+    /// The call adds, removes, updates or promotes a member.
+    MemberChange,
+    /// The call downloads the whole store.
+    Snapshot,
+}
+
+impl Category {
+    /// Returns the name that the log uses.
+    pub fn name(self) -> &'static str {
+        match self {
+            Category::Denial => "denial",
+            Category::Read => "read",
+            Category::Write => "write",
+            Category::Login => "login",
+            Category::AuthChange => "auth-change",
+            Category::MemberChange => "member-change",
+            Category::Snapshot => "snapshot",
+        }
+    }
+}
+
+/// The way in which an audited call has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CallOutcome {
+    /// The call was carried out, and its response has begun.
+    Ok,
+    /// The credentials were missing or invalid, or did not permit the call.
+    Denied,
+    /// The call failed for another reason.
+    Failed,
+    /// The call was cancelled or interrupted, or timed out. A change may take effect nevertheless.
+    #[default]
+    Unknown,
+}
+
+impl CallOutcome {
+    /// Returns the name that the log uses.
+    pub fn name(self) -> &'static str {
+        match self {
+            CallOutcome::Ok => "ok",
+            CallOutcome::Denied => "denied",
+            CallOutcome::Failed => "failed",
+            CallOutcome::Unknown => "unknown",
+        }
+    }
+}
+
+/// A key or a range that a request names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyUse {
+    /// The operation, such as `put`.
+    pub op: &'static str,
+    /// The key, or the start of the range.
+    pub key: ClientText,
+    /// etcd's `range_end`, or `None` for a single key.
+    pub range_end: Option<ClientText>,
+    /// The lease to which a put attaches the key.
+    pub lease: Option<LeaseId>,
+}
+
+/// One line of the audit log. It has no field that could hold a value, a password or a token.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AuditRecord {
+    /// The reason for the line.
+    pub category: Category,
+    /// The path of the method, such as `/etcdserverpb.KV/Put`.
+    pub method: &'static str,
+    /// The authenticated user, or the name with which a login was attempted.
+    pub user: Option<ClientText>,
+    /// The common name of the client's certificate.
+    pub certificate: Option<ClientText>,
+    /// The client's address, or `None` for a Unix socket.
+    pub remote: Option<SocketAddr>,
+    /// Whether the request came through the JSON gateway or another HTTP endpoint.
+    pub is_http: bool,
+    /// The user that the request is about.
+    pub target_user: Option<ClientText>,
+    /// The role that the request is about.
+    pub role: Option<ClientText>,
+    /// The member that the request is about.
+    pub member: Option<MemberId>,
+    /// The comma-separated peer URLs of that member, without credentials.
+    pub peer_urls: Option<ClientText>,
+    /// The lease that the request is about.
+    pub lease: Option<LeaseId>,
+    /// All audited prefixes that the request touches, even with keys that are omitted.
+    pub prefixes: Vec<ClientText>,
+    /// The keys, in the order of the request.
+    pub keys: Vec<KeyUse>,
+    /// The number of further keys.
+    pub omitted_keys: usize,
+    /// The way in which the call has ended.
+    pub outcome: CallOutcome,
+    /// The error message that the client was sent.
+    pub error: Option<ClientText>,
+    /// The revision in the response.
+    pub revision: Option<Revision>,
+    /// Whether the comparisons of a transaction held.
+    pub txn_succeeded: Option<bool>,
+}
