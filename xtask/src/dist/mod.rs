@@ -74,6 +74,8 @@ fn build(architectures: &[Arch]) -> Result<(), Error> {
     for program in &programs {
         files.push(tarball(program, commit.time)?);
         files.push(deb::package(program, &commit)?);
+        let symbols = format!("kontiki-{}-symbols-{}.gz", program.versions.kontiki, program.arch.name());
+        files.push((symbols, gzip(&program.unstripped)?));
     }
     files.push(image::archive(&programs, tools, &certificates, &commit)?);
     write_with_checksums(&root().join(OUTPUT_DIR), &files)?;

@@ -58,6 +58,11 @@ impl Arch {
         format!("{}-linux-gnu-gcc", self.cpu())
     }
 
+    /// Returns the name of `strip`, which is installed together with the C compiler.
+    fn strip(self) -> String {
+        if self.is_native() { "strip".to_owned() } else { format!("{}-linux-gnu-strip", self.cpu()) }
+    }
+
     fn emulator(self) -> String {
         format!("qemu-{}", self.cpu())
     }
@@ -120,6 +125,8 @@ impl Versions {
 pub struct Program {
     pub arch: Arch,
     pub binary: Vec<u8>,
+    /// The binary before it was stripped. A profiler matches the two by their build ID.
+    pub unstripped: Vec<u8>,
     pub versions: Versions,
     /// The manual pages, all of which belong to section 1.
     pub manual: Vec<NamedFile>,
@@ -136,6 +143,7 @@ impl Program {
         // Only the final link has to be static. In RUSTFLAGS, the option would replace the user's own flags.
         let mut step = Step::cargo(["rustc", "--locked", "--package", "kontiki", "--bin", "kontiki"])
             .args(["--profile", PROFILE, "--target", &target, "--", "-Ctarget-feature=+crt-static"])
+            .args(["-Clink-arg=-Wl,--build-id"])
             .env("KONTIKI_GIT_SHA", commit);
         let linker = format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_"));
         if !arch.is_native() && std::env::var_os(&linker).is_none() {
@@ -145,7 +153,10 @@ impl Program {
 
         let target_dir = std::env::var_os("CARGO_TARGET_DIR").map_or("target".into(), PathBuf::from);
         let dir = root().join(target_dir).join(&target).join(PROFILE);
-        let (path, manual_dir) = (dir.join("kontiki"), dir.join("man1"));
+        let (unstripped, path, manual_dir) =
+            (dir.join("kontiki"), dir.join("stripped/kontiki"), dir.join("man1"));
+        empty_dir(&dir.join("stripped"))?;
+        output(Command::new(arch.strip()).arg("-o").arg(&path).arg(&unstripped))?;
         let kontiki = || {
             let mut command =
                 Command::new(if arch.is_native() { path.clone() } else { arch.emulator().into() });
@@ -161,6 +172,7 @@ impl Program {
         Ok(Program {
             arch,
             binary: read(&path)?,
+            unstripped: read(&unstripped)?,
             versions: Versions::parse(&output(kontiki().arg("--version"))?)?,
             manual: read_dir(&manual_dir)?,
             completions,
