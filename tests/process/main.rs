@@ -74,5 +74,6 @@ mod subject;
 mod terminal;
 mod tls;
 mod top;
+mod tracing;
 mod upgrade;
 mod watch;

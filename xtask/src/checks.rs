@@ -180,7 +180,12 @@ pub fn release() -> Vec<Check> {
 fn slow_process_checks(server: Server) -> Vec<Check> {
     let ignored = |filter| {
         let tests = process_tests().args(["--run-ignored", "only", "--filterset", filter]);
-        [get_etcd(&["etcd35", "etcd36", "etcd37"]), script("borrowed/get-h2spec.sh", &[]), tests]
+        [
+            get_etcd(&["etcd35", "etcd36", "etcd37"]),
+            script("borrowed/get-h2spec.sh", &[]),
+            script("borrowed/get-otel-collector.sh", &[]),
+            tests,
+        ]
     };
     vec![
         server.check("process/slow", ignored("not test(/^(cluster|upgrade)::/)")),

@@ -25,7 +25,7 @@ pub enum Event<C = CallId> {
         call: C,
         /// The response to the write, or its error.
         result: ApplyResult,
-        /// When the write was submitted to the WAL and when it became durable.
+        /// When the write passed through its stages.
         timings: WriteTimings,
     },
     /// A waiting call may continue: its read index is published, the data that it missed may now be in

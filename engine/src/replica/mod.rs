@@ -80,6 +80,7 @@ mod snapshot;
 mod tokens;
 pub mod view;
 pub mod write_timings;
+mod write_tracer;
 
 use std::time::Instant;
 
@@ -355,6 +356,9 @@ impl Replica {
             if self.raft.is_leader() {
                 self.leases.on_appended(&append.entries);
             }
+            if let Some(tracer) = &mut self.proposals.tracer {
+                tracer.on_appended(&append.entries, append.position);
+            }
             self.log.append(append, self.cluster.active_conf.index(), &mut self.raft);
         }
         // Accepting a snapshot also ends Raft's recovery, but that counts only once the snapshot is
@@ -381,6 +385,9 @@ impl Replica {
 
     fn queue_committed(&mut self) {
         while let Some(entries) = self.raft.poll_committed(APPLY_BYTES_MAX) {
+            if let Some(tracer) = &mut self.proposals.tracer {
+                tracer.on_committed(&entries);
+            }
             self.applies.extend(entries);
         }
     }

@@ -24,6 +24,7 @@ use raft::{EntryKind, LogPosition, MemberId, ProposeError, Term};
 use super::maintenance::Maintenance;
 use super::pending::PendingRequests;
 use super::write_timings::{BatchTimings, WriteTimings};
+use super::write_tracer::WriteTracer;
 use super::{CallId, Caller, Event, InternalCall, Replica};
 use crate::apply::{ApplyResult, authorize, quota};
 use crate::auth::Principal;
@@ -72,6 +73,8 @@ pub struct Proposals {
     /// Requests that are known to be lost and must be proposed again, in ascending order of ID.
     lost: Vec<EncodedRequest>,
     timings: BatchTimings,
+    /// The more detailed timings that are kept for distributed tracing.
+    pub(super) tracer: Option<WriteTracer>,
     failed_count: u64,
     /// Whether anything has been proposed since the WAL last had nothing to write.
     recently_proposed: bool,
@@ -95,6 +98,7 @@ impl Proposals {
             in_flight: VecDeque::new(),
             lost: Vec::new(),
             timings: BatchTimings::default(),
+            tracer: None,
             failed_count: 0,
             recently_proposed: false,
         }
@@ -195,7 +199,8 @@ impl Proposals {
 
     /// Removes a pending request, and returns its caller and its timings.
     fn remove(&mut self, id: RequestId) -> Option<(Caller, WriteTimings)> {
-        self.pending.remove(id).map(|caller| (caller, self.timings.get(id)))
+        let caller = self.pending.remove(id)?;
+        Some((caller, self.tracer.as_mut().map_or_else(|| self.timings.get(id), |tracer| tracer.remove(id))))
     }
 
     /// Returns whether the pending requests of the batch have more than `bytes_max` bytes. It drops those
@@ -300,6 +305,22 @@ impl Replica {
     pub fn write_capacity(&self) -> (usize, usize) {
         let raft = &self.config.raft;
         (raft.apply_gap_max.div_ceil(8) as usize, raft.uncommitted_bytes_max.div_ceil(8) as usize)
+    }
+
+    /// Makes the replica record all [`WriteTimings`], also as a follower. A driver that traces writes calls this
+    /// before every [`Replica::advance`], and [`Replica::end_traced_iteration`] after it.
+    pub fn begin_traced_iteration(&mut self, now: Instant) {
+        self.proposals.tracer.get_or_insert_with(|| WriteTracer::new(now)).advance(now, self.log.durable());
+    }
+
+    /// Sets the time at which the writes in the waiting events have completed. Most writes are committed and
+    /// applied in one iteration, so `now` must be a new reading of the clock.
+    pub fn end_traced_iteration(&mut self, now: Instant) {
+        for event in self.events.iter_mut() {
+            if let Event::Applied { timings, .. } = event {
+                timings.completed_us = timings.offset_us(now);
+            }
+        }
     }
 
     /// Returns the time after which a write that has no outcome fails with [`ApiError::Timeout`].
@@ -545,6 +566,9 @@ impl Replica {
         debug_assert!(accepted <= count, "Raft accepted {accepted} of {count} requests");
         for (id, _) in requests.split_off(accepted) {
             self.fail_proposal(id, ApiError::TooManyRequests);
+        }
+        if let Some(tracer) = &mut self.proposals.tracer {
+            requests.iter().for_each(|(id, _)| tracer.on_proposed(*id));
         }
         let last = requests.last().map(|(id, _)| *id);
         if last.is_some() && has_peers {

@@ -4,18 +4,41 @@
 //! time is that of the iteration that noticed the change, so this module reads no clock.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU32;
 use std::time::Instant;
 
 use crate::command::RequestId;
 
-/// The times at which a write passed through this member's WAL. Both are `None` for a write that was
-/// forwarded to another leader.
+/// The times at which a write passed through its stages on this member.
+///
+/// Every write carries these times, so the later ones are stored compactly, in microseconds after `submitted_at`.
+/// Unless [writes are traced](super::Replica::begin_traced_iteration), only `submitted_at` and `durable_us` are
+/// set, and only on the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteTimings {
-    /// When the write's batch was submitted to the WAL.
+    /// When the write's batch was submitted to Raft. The leader submits it to the WAL at the same time.
     pub submitted_at: Option<Instant>,
-    /// When the write's batch was first seen to be durable.
-    pub durable_at: Option<Instant>,
+    /// When the write's entry was submitted to this member's WAL.
+    pub appended_us: Option<NonZeroU32>,
+    /// When the write's entry was first seen to be durable.
+    pub durable_us: Option<NonZeroU32>,
+    /// When the write's entry was first seen to be committed.
+    pub committed_us: Option<NonZeroU32>,
+    /// When the write had been applied and published, or had failed.
+    pub completed_us: Option<NonZeroU32>,
+}
+
+impl WriteTimings {
+    /// Returns the timings of a write that is submitted at `now`.
+    pub fn submitted(now: Instant) -> WriteTimings {
+        WriteTimings { submitted_at: Some(now), ..WriteTimings::default() }
+    }
+
+    /// Returns the microseconds from `submitted_at` to `now`, but at least one and at most about 71 minutes.
+    pub(super) fn offset_us(&self, now: Instant) -> Option<NonZeroU32> {
+        let micros = now.saturating_duration_since(self.submitted_at?).as_micros();
+        NonZeroU32::new(micros.clamp(1, u32::MAX.into()) as u32)
+    }
 }
 
 #[derive(Debug)]
@@ -45,7 +68,7 @@ impl BatchTimings {
             "{first:?} at position {position} is submitted after {:?}",
             self.batches.back()
         );
-        let timings = WriteTimings { submitted_at: Some(now), durable_at: None };
+        let timings = WriteTimings::submitted(now);
         self.batches.push_back(Batch { first, last, position, timings });
     }
 
@@ -60,7 +83,7 @@ impl BatchTimings {
         while let Some(batch) = self.batches.get_mut(self.durable_count)
             && batch.position <= position
         {
-            batch.timings.durable_at = Some(now);
+            batch.timings.durable_us = batch.timings.offset_us(now);
             self.durable_count += 1;
         }
     }
@@ -96,7 +119,12 @@ mod tests {
         timings.record_submitted(start + Duration::from_secs(1), RequestId(7), RequestId(7), 11);
         timings.record_durable(start + Duration::from_secs(2), 10);
         let check = |timings: &BatchTimings, id, submitted_at, durable_at| {
-            assert_eq!(timings.get(RequestId(id)), WriteTimings { submitted_at, durable_at }, "request {id}");
+            let found = timings.get(RequestId(id));
+            let durable = found
+                .submitted_at
+                .zip(found.durable_us)
+                .map(|(at, offset)| at + Duration::from_micros(offset.get().into()));
+            assert_eq!((found.submitted_at, durable), (submitted_at, durable_at), "request {id}");
         };
         check(&timings, 1, after(0), after(2));
         check(&timings, 4, after(0), after(2));

@@ -172,6 +172,9 @@ impl Call {
         if let Some(received_at) = self.received_at {
             let Call { method, timings, request_bytes, response_bytes, .. } = *self;
             let call = CompletedCall { method, received_at, timings, request_bytes, response_bytes, code };
+            if let Some(tracer) = stats.tracer.get() {
+                tracer.on_completed(&call, &self.origin, self.metadata.trace_parent());
+            }
             stats.on_completed(call, &self.origin);
         }
     }

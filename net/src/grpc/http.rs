@@ -69,6 +69,8 @@ impl HttpRequest {
                 | FieldName::MetadataAuthorization
                 | FieldName::MetadataToken
                 | FieldName::MetadataHasLeader
+                | FieldName::MetadataTraceParent
+                | FieldName::TraceParent
                 | FieldName::UserAgent
                 | FieldName::GrpcTimeout => {
                     request.forwarded_headers.extend(name.text().map(|name| (name, value.to_vec())));

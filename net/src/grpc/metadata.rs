@@ -43,6 +43,8 @@ pub struct Metadata {
     from_gateway: bool,
     /// Whether requests may be compressed with gzip. If so, responses are compressed too.
     pub(super) gzip: bool,
+    /// The length of the `traceparent` header, which comes last in `text` so that it needs no range.
+    trace_parent_len: u8,
     pub(super) timeout: Option<Duration>,
     /// The buffer that the ranges in the other fields refer to. Their type is narrow because a busy thread cycles
     /// through thousands of calls, which should fit in its cache.
@@ -76,6 +78,7 @@ impl Metadata {
         metadata.authorization = header("authorization").and_then(|value| metadata.store(value));
         metadata.client_api_version = header("client-api-version").and_then(|value| metadata.store(value));
         metadata.user_agent = header("user-agent").and_then(|value| metadata.store(value));
+        metadata.set_trace_parent(header("traceparent").unwrap_or_default());
         Ok(metadata)
     }
 
@@ -117,6 +120,19 @@ impl Metadata {
     /// Returns the raw `client-api-version` header. The caller must check that it is valid UTF-8.
     pub fn client_api_version(&self) -> Option<&[u8]> {
         Some(self.stored(self.client_api_version.as_ref()?))
+    }
+
+    /// Returns the `traceparent` header of W3C Trace Context, which is empty if it has not been set.
+    pub(super) fn trace_parent(&self) -> &[u8] {
+        &self.text[self.text.len().saturating_sub(self.trace_parent_len.into())..]
+    }
+
+    /// Keeps the `traceparent` header, unless it is far too long. No other header may be stored afterwards.
+    pub(super) fn set_trace_parent(&mut self, value: &[u8]) {
+        if let Ok(len) = value.len().try_into() {
+            self.trace_parent_len = len;
+            self.text.extend_from_slice(value);
+        }
     }
 
     pub(super) fn user_agent(&self) -> Option<Rc<str>> {

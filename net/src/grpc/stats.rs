@@ -8,7 +8,8 @@
 use super::metadata::MethodId;
 use super::status::Code;
 use crate::usage::{CallOrigin, UsageMeter};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 /// The number of gRPC status codes.
@@ -73,13 +74,22 @@ impl Resource {
 
 /// The times at which a call reached each processing stage, with the resolution of an event-loop iteration. A
 /// field is `None` if the call did not reach that stage.
+///
+/// The fields that end in `_us` are microseconds after `started`, which keeps a call small. Of those, only
+/// `durable_us` is set while distributed tracing is off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CallTimings {
-    /// The time at which a write was passed to the WAL, or at which a read finished its last wait. It is
+    /// The time at which a write was proposed, or at which a read finished its last wait. It is
     /// `None` for a read that never waited.
     pub started: Option<Instant>,
+    /// The time at which a write was passed to this member's WAL.
+    pub appended_us: Option<NonZeroU32>,
     /// The time at which a write became durable.
-    pub durable: Option<Instant>,
+    pub durable_us: Option<NonZeroU32>,
+    /// The time at which a write was known to be committed.
+    pub committed_us: Option<NonZeroU32>,
+    /// The time at which a write had been applied, or had failed.
+    pub completed_us: Option<NonZeroU32>,
     /// The time at which the response was built from applied and published state.
     pub responded: Option<Instant>,
     /// How far the call got. Among other things, it tells a writing transaction from a read-only one.
@@ -88,6 +98,20 @@ pub struct CallTimings {
     /// counts one slowed request and clears the field, so it may be set again for each message of a request
     /// stream.
     pub slowed_by: Option<Resource>,
+}
+
+impl CallTimings {
+    /// Returns the time that one of the fields in microseconds stands for.
+    pub fn at(&self, offset_us: Option<NonZeroU32>) -> Option<Instant> {
+        Some(self.started? + Duration::from_micros(offset_us?.get().into()))
+    }
+}
+
+/// The receiver of completed calls for distributed tracing.
+pub trait CallTracer: std::fmt::Debug {
+    /// Receives a call at the moment when it ends. `trace_parent` is its unvalidated `traceparent` header, or is
+    /// empty.
+    fn on_completed(&self, call: &CompletedCall, origin: &CallOrigin, trace_parent: &[u8]);
 }
 
 /// The record of one completed call.
@@ -112,6 +136,8 @@ pub struct CompletedCall {
 pub struct CallStats {
     /// The traffic by client and by key prefix.
     pub usage: UsageMeter,
+    /// The tracer, if distributed tracing is on.
+    pub tracer: OnceCell<Box<dyn CallTracer>>,
     methods: RefCell<Vec<MethodCounts>>,
     /// Total length of the received messages, without their prefixes.
     received_bytes: Cell<u64>,

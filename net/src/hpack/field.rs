@@ -56,6 +56,10 @@ pub enum FieldName {
     MetadataHasLeader,
     /// `grpc-metadata-authorization`, which the JSON gateway forwards as `authorization`.
     MetadataAuthorization,
+    /// `traceparent`, which names the trace and the span that a request belongs to (W3C Trace Context).
+    TraceParent,
+    /// `grpc-metadata-traceparent`, which the JSON gateway forwards as `traceparent`.
+    MetadataTraceParent,
     /// A well-formed name that the server does not use.
     Other,
     /// A connection-specific header such as `connection` or `upgrade`, which HTTP/2 forbids (RFC 9113
@@ -96,6 +100,8 @@ impl FieldName {
             b"grpc-metadata-authorization" => FieldName::MetadataAuthorization,
             b"grpc-metadata-token" => FieldName::MetadataToken,
             b"grpc-metadata-hasleader" => FieldName::MetadataHasLeader,
+            b"traceparent" => FieldName::TraceParent,
+            b"grpc-metadata-traceparent" => FieldName::MetadataTraceParent,
             b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => {
                 FieldName::ConnectionSpecific
             }
@@ -133,6 +139,8 @@ impl FieldName {
             FieldName::MetadataAuthorization => "grpc-metadata-authorization",
             FieldName::MetadataToken => "grpc-metadata-token",
             FieldName::MetadataHasLeader => "grpc-metadata-hasleader",
+            FieldName::TraceParent => "traceparent",
+            FieldName::MetadataTraceParent => "grpc-metadata-traceparent",
             FieldName::Other
             | FieldName::ConnectionSpecific
             | FieldName::UnknownPseudo

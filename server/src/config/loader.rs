@@ -13,6 +13,7 @@ use super::settings::{
 };
 use super::{audit, check, security, support};
 use crate::telemetry::logging::{self, Level};
+use crate::telemetry::tracing::TracingSettings;
 use crate::version::EtcdVersion;
 
 /// The quota when `--quota-backend-bytes` is 0, as in etcd.
@@ -233,6 +234,14 @@ fn build(
         enable_grpc_gateway: values.bool("enable-grpc-gateway"),
         memory_mlock: values.bool(support::effective_name(values, "memory-mlock")),
         enable_pprof: values.bool("enable-pprof"),
+        tracing: values.bool(effective_name("enable-distributed-tracing")).then(|| TracingSettings {
+            address: values.text(effective_name("distributed-tracing-address")).to_owned(),
+            service_name: values.text(effective_name("distributed-tracing-service-name")).to_owned(),
+            instance_id: values.text(effective_name("distributed-tracing-instance-id")).to_owned(),
+            samples_per_million: values
+                .int(effective_name("distributed-tracing-sampling-rate"))
+                .unsigned_abs(),
+        }),
         metrics: match values.text("metrics") {
             "extensive" => MetricsDetail::Extensive,
             _ => MetricsDetail::Basic,

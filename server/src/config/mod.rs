@@ -22,6 +22,7 @@ mod security;
 mod settings;
 mod support;
 
+pub use crate::telemetry::tracing::TracingSettings;
 pub use loader::{Loaded, load};
 pub use security::{SelfSignedCert, TlsInfo};
 pub use settings::{

@@ -15,6 +15,7 @@ use super::flags::{DeferredLog, Gate, StartupError};
 use super::security::TlsInfo;
 use crate::telemetry::audit::AuditOptions;
 use crate::telemetry::logging::{self, Logger};
+use crate::telemetry::tracing::TracingSettings;
 use crate::version::EtcdVersion;
 
 /// The text of etcd's log message that lists the command-line arguments.
@@ -112,6 +113,8 @@ pub struct Config {
     pub memory_mlock: bool,
     /// The value of `--enable-pprof`. Profiling endpoints are not implemented.
     pub enable_pprof: bool,
+    /// The settings of distributed tracing, or `None` if it is off.
+    pub tracing: Option<TracingSettings>,
     /// The level of detail of the exported metrics.
     pub metrics: MetricsDetail,
     /// The automatic compaction policy.

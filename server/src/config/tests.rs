@@ -327,7 +327,7 @@ fn ineffective_and_deprecated_flags_are_logged() {
         (
             "--experimental-enable-distributed-tracing",
             Level::Warn,
-            "--experimental-enable-distributed-tracing is not implemented yet: ",
+            "--experimental-enable-distributed-tracing is deprecated in 3.6",
         ),
         ("--vv=3", Level::Info, "flag is no longer supported - ignoring"),
         (

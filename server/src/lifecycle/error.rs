@@ -65,6 +65,8 @@ pub(super) enum RunError {
     ForceNewCluster(Cause),
     #[error("cannot start the WAL writer thread: {0}")]
     WalThread(io::Error),
+    #[error("cannot start the thread that exports traces: {0}")]
+    TracingThread(io::Error),
     #[error("cannot start the executor of the replica thread: {0}")]
     Executor(io::Error),
     /// The text is etcd's.

@@ -41,6 +41,7 @@ use crate::telemetry::logging::{Logger, Value};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::repairs::{self, RepairKind};
 use crate::telemetry::slow_requests::SlowThresholds;
+use crate::telemetry::tracing::Tracer;
 use crate::telemetry::usage::UsageHistory;
 use crate::threads::{FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready};
 use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
@@ -66,6 +67,11 @@ pub(super) async fn serve(
     let gates =
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
     let blocking_io = storage.blocking_io.clone();
+    let metrics = Arc::new(Metrics::new(identity.member_id, config.etcd_version, gates));
+    let tracer = config
+        .tracing
+        .as_ref()
+        .map(|tracing| Tracer::start(tracing, config.etcd_version, config.key_prefix_depth, &metrics, log));
     let template = ThreadTemplate {
         client_memory: Arc::new(client_memory(config)),
         config,
@@ -73,7 +79,8 @@ pub(super) async fn serve(
         runtime,
         jwt: credentials.jwt,
         usage: Arc::default(),
-        metrics: Arc::new(Metrics::new(identity.member_id, config.etcd_version, gates)),
+        tracer: tracer.transpose().map_err(RunError::TracingThread)?,
+        metrics,
         damage: Arc::new(DamageHandler::new(Box::new(move || blocking_io.disk()), reexec)),
         status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
         clients_max: descriptors.clients / thread_count as u64,
@@ -179,6 +186,9 @@ pub(super) async fn serve(
         log.warn("cannot record that this member must stay stopped", &[("error", &error.to_string())]);
     }
     shutdown::shut_down(&replica, reason, ports.guards, config).await;
+    if let Some(tracer) = &template.tracer {
+        tracer.flush(runtime).await;
+    }
     Ok(reason)
 }
 
@@ -191,6 +201,7 @@ struct ThreadTemplate<'a> {
     jwt: Option<Arc<Jwt>>,
     metrics: Arc<Metrics>,
     usage: Arc<UsageHistory>,
+    tracer: Option<Tracer>,
     damage: Arc<DamageHandler>,
     status: Arc<StatusSource>,
     /// Maximum number of client connections per thread.
@@ -213,6 +224,7 @@ impl ThreadTemplate<'_> {
             },
             usage: Arc::clone(&self.usage),
             audited_prefixes: config.audit.as_ref().map(|audit| audit.prefixes.clone()),
+            tracer: self.tracer.clone(),
             key_prefix_depth: config.key_prefix_depth,
             clients_max: self.clients_max,
             gateway_request_bytes_max: gateway_request_bytes_max(config),

@@ -163,12 +163,12 @@ impl SlowRequestLog {
 /// call ended.
 fn stages(call: &CompletedCall, is_range: bool, now: Instant) -> Vec<(&'static str, Duration)> {
     let marks = call.timings;
-    let is_write = marks.durable.is_some() || (!is_range && call.code != Code::Ok);
+    let is_write = marks.durable_us.is_some() || (!is_range && call.code != Code::Ok);
     // A read that did not have to wait has no start mark and spent no time queued.
     let started = marks.started.or((!is_write).then_some(call.received_at));
     let mut ends = vec![("queued", started)];
     if is_write {
-        ends.extend([("logged", marks.durable), ("applied", marks.responded)]);
+        ends.extend([("logged", marks.at(marks.durable_us)), ("applied", marks.responded)]);
     } else {
         ends.push(("read", marks.responded));
     }
@@ -245,7 +245,10 @@ mod tests {
         let at = |ms: Option<u64>| ms.map(|ms| begun + Duration::from_millis(ms));
         let check = |marks: [Option<u64>; 3], is_range, code, expected: &[(&str, u64)]| {
             let [started, durable, responded] = marks.map(at);
-            let stages = CallTimings { started, durable, responded, ..CallTimings::default() };
+            let durable_us = durable
+                .zip(started)
+                .and_then(|(end, start)| ((end - start).as_micros() as u32).try_into().ok());
+            let stages = CallTimings { started, durable_us, responded, ..CallTimings::default() };
             let ended = CompletedCall {
                 method: MethodId(0),
                 received_at: begun,

@@ -18,6 +18,7 @@ use crate::telemetry::audit::JsonAuditLog;
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::{Metrics, ThreadMetrics};
 use crate::telemetry::slow_requests::{SlowRequestLog, SlowThresholds};
+use crate::telemetry::tracing::Tracer;
 use crate::telemetry::usage::{ThreadUsage, UsageHistory};
 
 /// Maximum time between two timer ticks of a busy thread. A deadline that is set between two ticks is handled
@@ -42,6 +43,8 @@ pub(crate) struct ThreadSettings {
     pub usage: Arc<UsageHistory>,
     /// `None` if the member has no audit log.
     pub audited_prefixes: Option<AuditedPrefixes>,
+    /// The tracer, if distributed tracing is on.
+    pub tracer: Option<Tracer>,
     /// The value of `--kontiki-key-prefix-depth`.
     pub key_prefix_depth: usize,
     /// Maximum number of client connections on this thread.
@@ -69,6 +72,9 @@ impl<S> EventLoop<S> {
         dispatcher.connections().call_stats().enable_recording(apply.min(unary) / 4);
         dispatcher.connections().call_stats().usage.enable(request_key::find, settings.key_prefix_depth);
         let metrics = ThreadMetrics::new(settings.metrics, settings.has_extensive_metrics);
+        if let Some(tracer) = settings.tracer {
+            dispatcher.connections().call_stats().tracer.get_or_init(|| Box::new(tracer));
+        }
         let state = LoopState { store, dispatcher };
         let context = ThreadContext::new(
             settings.runtime,

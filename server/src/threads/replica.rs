@@ -65,6 +65,7 @@ pub(crate) struct ReplicaThread {
     rollback: RollbackGuard,
     monitor: Rc<ReplicaMonitor>,
     service_jobs: Rc<ServiceJobs>,
+    is_tracing: bool,
     /// The read views for the frontend threads that have been created since the replica was replaced.
     new_views: Cell<Vec<ReadView>>,
 }
@@ -83,6 +84,7 @@ impl ReplicaThread {
     fn new(deps: ReplicaDeps) -> ReplicaThread {
         let (clients_max, gateway) = (deps.settings.clients_max, deps.settings.gateway_request_bytes_max);
         let status = Arc::clone(&deps.settings.status);
+        let is_tracing = deps.settings.tracer.is_some();
         let event_loop = EventLoop::new(deps.settings, deps.replica);
         let context = || Rc::clone(&event_loop.context);
         let transport = Rc::new(Transport::new(
@@ -119,6 +121,7 @@ impl ReplicaThread {
             peers: PeerSender::new(transport),
             rollback: deps.rollback,
             monitor,
+            is_tracing,
             new_views: Cell::default(),
             event_loop,
         }
@@ -228,7 +231,13 @@ impl ReplicaThread {
         // Messages are sent before the local WAL write starts, so that the followers write in parallel with
         // this member.
         let (published_before, pending_before) = (replica.published().index, replica.pending_proposals());
+        if self.is_tracing {
+            replica.begin_traced_iteration(now);
+        }
         dispatcher.advance_replica(now, replica)?;
+        if self.is_tracing {
+            replica.end_traced_iteration(Instant::now());
+        }
         self.context().metrics.on_replica_advanced(now, replica);
         self.rollback.close_if_due(replica, &self.context().log);
         self.peers.send_messages(now, replica);

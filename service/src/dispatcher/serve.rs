@@ -705,9 +705,7 @@ impl Dispatcher {
                 }
                 (call, result.map(Some), None, timings)
             }
-            Event::Resume { call } => {
-                (call, Ok(None), None, WriteTimings { submitted_at: Some(now), durable_at: None })
-            }
+            Event::Resume { call } => (call, Ok(None), None, WriteTimings::submitted(now)),
             Event::Failed { call, error } => (call, Err(error), None, WriteTimings::default()),
             Event::Lease { call, times } => (call, Ok(None), Some(times), WriteTimings::default()),
         };
@@ -719,7 +717,8 @@ impl Dispatcher {
         // must not change the times of earlier stages.
         if let Some(stages) = stages.filter(|stages| stages.responded.is_none()) {
             stages.started = timings.submitted_at.or(stages.started);
-            stages.durable = timings.durable_at.or(stages.durable);
+            (stages.appended_us, stages.durable_us) = (timings.appended_us, timings.durable_us);
+            (stages.committed_us, stages.completed_us) = (timings.committed_us, timings.completed_us);
         }
         let Wait::Outcome(_, kind) = wait else {
             return self.resume_call(now, call_key, result.map(|_| lease_reply), store);

@@ -121,6 +121,12 @@ impl Server {
                 return None;
             }
         }
+        if self.stats.tracer.get().is_some()
+            && let Some((_, value)) =
+                self.http.fields().iter().find(|(name, _)| *name == FieldName::TraceParent)
+        {
+            call.metadata.set_trace_parent(value);
+        }
         call.account_memory(&mut self.http);
         if let Some(timeout) = call.metadata.timeout {
             self.set_deadline(now, id, timeout);

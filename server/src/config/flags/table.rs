@@ -102,7 +102,9 @@ const NO_V2_DISCOVERY: Support = NotImplemented(
 );
 const NO_DISCOVERY_TUNING: Support =
     NoEffect("each discovery request uses a new connection and is limited by --discovery-request-timeout");
-const NO_TRACING: Support = NotImplemented("no traces are exported");
+const NO_PPROF: Support = NotImplemented(
+    "no profiling data is served; record a flame graph with perf, as in docs/guides/profiling.md",
+);
 const NO_PEER_TIMEOUT: Support =
     NoEffect("Kontiki reconnects to a member that is silent for three election timeouts");
 const NO_COMPACTION_TUNING: Support =
@@ -331,7 +333,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Time after which an unused simple token expires, in seconds. 0 means 300."),
     ]),
     ("Profiling and Monitoring", &[
-        define("enable-pprof", Bool, "false", NotImplemented("no profiling data is served"),
+        define("enable-pprof", Bool, "false", NO_PPROF,
             "Serve profiling data under /debug/pprof."),
         define("metrics", Text, "basic", Supported,
             "Level of detail of the metrics: basic, or extensive to add histograms of gRPC handling time."),
@@ -341,16 +343,16 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Log a warning when a request takes longer than this duration to apply."),
         define("warning-unary-request-duration", Duration, "300ms", Supported,
             "Log a warning when a unary request takes longer than this duration. 0 means 300ms."),
-        define("enable-distributed-tracing", Bool, "false", NO_TRACING,
+        define("enable-distributed-tracing", Bool, "false", Supported,
             "Export traces to an OpenTelemetry collector."),
-        define("distributed-tracing-address", Text, "localhost:4317", NO_TRACING,
-            "Address of the OpenTelemetry collector."),
-        define("distributed-tracing-service-name", Text, "etcd", NO_TRACING,
+        define("distributed-tracing-address", Text, "localhost:4317", Supported,
+            "Host and port at which the collector accepts OTLP over gRPC, without TLS."),
+        define("distributed-tracing-service-name", Text, "etcd", Supported,
             "Service name to report in traces."),
-        define("distributed-tracing-instance-id", Text, "", NO_TRACING,
+        define("distributed-tracing-instance-id", Text, "", Supported,
             "Instance ID to report in traces."),
-        define("distributed-tracing-sampling-rate", Int, "0", NO_TRACING,
-            "Number of spans to sample out of every million."),
+        define("distributed-tracing-sampling-rate", Int, "0", Supported,
+            "Number of calls to trace out of every million that are not part of a client's trace."),
     ]),
     ("Logging", &[
         define("logger", Text, "zap", Supported,

@@ -377,6 +377,13 @@ metrics! {
         audit_dropped_lines: IntCounter, "kontiki_audit_dropped_lines_total",
             "Number of lines that are missing from the audit log, because its output was too slow or failed.";
     }
+    "Tracing" {
+        spans_exported: IntCounter, "kontiki_tracing_spans_exported_total",
+            "Number of spans that the OpenTelemetry collector has accepted.";
+        spans_dropped: IntCounter, "kontiki_tracing_spans_dropped_total",
+            "Number of sampled spans that were lost because the collector was unreachable, was too slow or \
+             rejected them.";
+    }
     "Repair" {
         repairs: IntCounterVec(labels: &["kind"]), "kontiki_repairs_total",
             "Number of repairs from other members that have completed, by the kind of data that was lost.";

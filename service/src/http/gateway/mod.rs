@@ -198,6 +198,7 @@ async fn start_call<'a, H: Host>(
         "authorization" => header(name).or_else(|| header("grpc-metadata-authorization")),
         "token" => header("grpc-metadata-token"),
         "hasleader" => header("grpc-metadata-hasleader"),
+        "traceparent" => header("grpc-metadata-traceparent").or_else(|| header(name)),
         "user-agent" => header(name),
         _ => None,
     })?
