@@ -14,6 +14,7 @@
 //! | `kontiki debug` | Collects the state of a cluster for a bug report. |
 //! | `kontiki tune` | Checks whether a host and its disk are suitable for a server. |
 //! | `kontiki bench` | Measures the throughput and latency of a running server. |
+//! | `kontiki chart` | Starts, adds and removes members in the pods of the Helm chart. |
 //!
 //! This crate defines the arguments with `clap` and formats the output. The work is done by the `engine`,
 //! `tuning` and `load` crates. The server's own flags are not parsed here: they follow Go's syntax, and
@@ -42,6 +43,7 @@
 
 mod backup;
 mod bench;
+mod chart;
 mod check_config;
 mod cluster;
 mod confirm;
@@ -227,6 +229,12 @@ enum Command {
     #[command(verbatim_doc_comment, after_help = bench::EXAMPLES)]
     Bench(bench::BenchArgs),
 
+    /// Manage the members of the Helm chart. The chart's pods run these commands.
+    ///
+    /// --endpoints must list the client URL of every pod that the StatefulSet can have, in order.
+    #[command(subcommand, verbatim_doc_comment, after_help = chart::EXAMPLES)]
+    Chart(chart::Command),
+
     /// Print a script that completes the commands and their flags in a shell.
     #[command(verbatim_doc_comment, after_help = COMPLETION_EXAMPLES)]
     Completion {
@@ -286,6 +294,7 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
         Ok(Command::Utl(command)) => utl::run(command).unwrap_or_else(report_error),
         Ok(Command::Tune(command)) => tune::run(command).unwrap_or_else(report_error),
         Ok(Command::Bench(args)) => bench::run(&args).unwrap_or_else(report_error),
+        Ok(Command::Chart(command)) => chart::run(command).unwrap_or_else(report_error),
         Ok(Command::Man(args)) => man::run(args, Cli::command()).unwrap_or_else(report_error),
         // A usage error repeats the user's argument, which `note` makes safe to print.
         Err(error) if error.use_stderr() => {

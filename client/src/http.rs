@@ -80,7 +80,21 @@ impl Client {
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, token);
         }
-        let request = request.header(HOST, endpoint.authority()).body(Full::new(json.unwrap_or_default()));
+        self.send_http(endpoint, request, json.unwrap_or_default()).await
+    }
+
+    /// Sends `request` with a `Host` header and `body` to `endpoint`, and returns the response, whatever its status.
+    ///
+    /// # Errors
+    ///
+    /// See [`http_get`].
+    pub async fn send_http(
+        &self,
+        endpoint: &Endpoint,
+        request: hyper::http::request::Builder,
+        body: Bytes,
+    ) -> Result<HttpResponse, Error> {
+        let request = request.header(HOST, endpoint.authority()).body(Full::new(body));
         let request = request.map_err(|error| Error::Http(Box::new(error)))?;
         let dial_timeout = self.dial_timeout.unwrap_or(self.request_timeout);
         let stream = transport::connect(endpoint, self.tls.as_ref(), Vec::new(), dial_timeout).await?;

@@ -88,8 +88,8 @@ const BOUNDARIES: [Boundary; 6] = [
             "server/src/",
             "cli/src/",
         ],
-        // The proxy of `status --web` is a client program, and has no part in the server's event loops.
-        except: &["cli/src/status/web.rs"],
+        // These commands are client programs, and have no part in the server's event loops.
+        except: &["cli/src/chart/control.rs", "cli/src/status/web.rs"],
         words: &["glommio::", "use glommio", "tokio::net", "tokio::runtime", "tokio::task"],
         remedy: "this code must run on both I/O backends; use the server's `runtime` module",
     },
