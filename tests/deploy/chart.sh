@@ -15,6 +15,7 @@ source tests/deploy/pods.sh
 unset "${!ETCD@}" http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
 
 image=--set=image.repository=registry.example.com/kontiki
+settings=("$image")
 members=(kontiki-0 kontiki-1 kontiki-2)
 
 fail() { echo "$1" >&2; exit 1; }
@@ -39,6 +40,7 @@ start_api_server() {
   openssl genrsa -out "$scratch/accounts.key" 2048 2>/dev/null
   echo test,test,test,system:masters >"$scratch/tokens"
   "$apiserver" --etcd-servers http://127.0.0.1:2379 --cert-dir "$scratch/api" --advertise-address 10.0.0.1 \
+    --authorization-mode RBAC \
     --token-auth-file "$scratch/tokens" --service-cluster-ip-range 10.0.1.0/24 --service-account-issuer test \
     --service-account-{,signing-}key-file="$scratch/accounts.key" >"$scratch/api.log" 2>&1 &
   export KUBECONFIG=$scratch/kubeconfig KUBECACHEDIR=$scratch/kube-cache
@@ -79,6 +81,7 @@ check_manifests() {
   validate
   validate --values tests/deploy/all-values.yaml
   grep -qF '3 * 95400' "$scratch/rendered" || fail "the snapshot alert does not follow backup.snapshotInterval"
+  validate --set members=1 --set-json 'networkPolicy={"enabled": true, "clientsFrom": [], "metricsFrom": []}'
   validate --set tls.source=certManager,monitoring.enabled=true
   validate --set=tls.source=existingSecrets --set=tls.existingSecrets.{server=a,peer=b,client=c}
   validate --values tests/deploy/all-values.yaml --set=restore.{running=true,token=a,time=2026-01-31T12:00:00Z}
@@ -99,12 +102,35 @@ exactly one of backup.url|backup.enabled=true
 must name a Secret|tls.source=existingSecrets
 restore.token must be set|restore.running=true,restore.revision=1,backup.url=s3://a
 restore.time|restore.time=5m ago
-exactly one of restore.revision|restore.running=true,restore.token=a,backup.url=s3://a
+only one of restore.revision|restore.running=true,restore.token=a,restore.revision=1,restore.time=2026-01-31T12:00:00Z
+exactly one of auth.rootPassword|auth.enabled=true
+unless auth.enabled|auth.rootPassword=a
+digest|image.digest=latest
 END
 }
 
+# Installs or upgrades the release with the flags of all successful calls so far. There is no Job controller, so this
+# function runs the hook itself. Like Argo CD, it renders the hook without access to the cluster.
 upgrade() { # HELM_FLAG...
-  helm upgrade kontiki "$chart" --reuse-values "$@" >/dev/null
+  kubectl delete job kontiki-prepare --ignore-not-found >/dev/null
+  helm template kontiki "$chart" "${settings[@]}" "$@" --show-only templates/prepare.yaml | kubectl apply -f - >/dev/null
+  (enter_pod prepare job/kontiki-prepare) || return
+  settings+=("$@")
+  helm upgrade --install --no-hooks kontiki "$chart" "${settings[@]}" >/dev/null
+}
+
+start_controller() { start_pod controller deployment/kontiki-controller; }
+
+# Checks that a pod waits with the given message instead of starting a server.
+expect_waiting() { # POD MESSAGE
+  mv "$scratch/$1.log" "$scratch/$1.log.$SECONDS"
+  start_pod "$1" statefulset/kontiki
+  eventually grep "Waiting: $2" "$scratch/$1.log"
+  kill_pod "$1"
+}
+
+has_members() { # COUNT
+  client kontiki.store.svc:2379 member list -w json | jq -e ".members | length == $1"
 }
 
 start_members() { # POD...
@@ -128,10 +154,13 @@ expect_value() { # KEY VALUE
 }
 
 check_installation() {
-  helm install kontiki "$chart" "$image" --set backup.enabled=true,backup.existingClaim=backups
+  add_host prepare 10.0.0.21
+  add_host controller 10.0.0.22
+  upgrade --set backup.enabled=true,backup.existingClaim=backups
   domain=$(kubectl get statefulset kontiki -o jsonpath='{.spec.serviceName}').store.svc.cluster.local
   for i in 0 1 2; do add_host "kontiki-$i" "10.0.0.1$i" "kontiki-$i.$domain"; done
   echo "10.0.0.10 kontiki.store.svc" >>/etc/hosts
+  start_controller
   start_members "${members[@]}"
   write_secret kontiki-client-tls "$scratch/client"
   client kontiki.store.svc:2379 put colour blue
@@ -154,8 +183,64 @@ check_upgrade_and_lost_volume() {
   rm -r "$scratch/claims/data-kontiki-0"
   start_members kontiki-0
   expect_value colour blue
-  rejects "cannot be changed" upgrade --set members=5
+  rejects "cannot be changed" upgrade --set clusterDomain=other
   rejects "cannot change while the members run" upgrade --set restore.token=other
+}
+
+check_auth() {
+  local password
+  for password in first second; do
+    upgrade --set "auth.enabled=true,auth.rootPassword=$password"
+    kill_pod controller
+    start_controller
+    eventually bash -c ': </dev/tcp/controller/2381'
+  done
+  write_secret kontiki-login-tls "$scratch/login"
+  local get=(client kontiki.store.svc:2379 --cert "$scratch/login/tls.crt" --key "$scratch/login/tls.key" get colour)
+  "${get[@]}" --user root:second
+  rejects "authentication failed" "${get[@]}" --user root:first
+  rejects "permission denied" "${get[@]}"
+}
+
+check_resize() {
+  # No member is removed while one that should remain is down.
+  stop_pod kontiki-0
+  eventually client "kontiki-1.$domain:2379" endpoint health
+  rejects "member in pod 0 is not running" upgrade --set members=1,controller.stepTimeout=3s
+  start_members kontiki-0
+  has_members 3
+
+  # One of the surplus members is down, and never learns of its removal.
+  stop_pod kontiki-1
+  upgrade --set members=1
+  has_members 1
+  kill_pod kontiki-2
+  expect_waiting kontiki-1 "this pod is not a member"
+  client kontiki.store.svc:2379 put size one
+
+  # The only member does not found another cluster when its volume is empty.
+  stop_pod kontiki-0
+  mv "$scratch/claims/data-kontiki-0" "$scratch/detached"
+  expect_waiting kontiki-0 "this pod has no data"
+  mv -T "$scratch/detached" "$scratch/claims/data-kontiki-0"
+  start_members kontiki-0
+
+  # A resize whose pods never start leaves the cluster working, and can be taken back.
+  upgrade --set members=5
+  eventually has_members 2
+  upgrade --set members=1
+  has_members 1
+
+  # A pod waits until DNS has its address, because its peers would reject it.
+  upgrade --set members=3
+  local hosts
+  hosts=$(</etc/hosts)
+  grep -v kontiki-1 <<<"$hosts" >/etc/hosts
+  expect_waiting kontiki-1 "this pod is not accepted"
+  echo "$hosts" >/etc/hosts
+  start_members kontiki-1 kontiki-2
+  expect_value size one
+  ls -d "$scratch"/claims/data-kontiki-{1,2}/data.removed-*/member
 }
 
 # Succeeds if Prometheus has a result for the query. Each attempt also sends a valid and an invalid request,
@@ -210,8 +295,10 @@ check_restore() {
   [ "$(kubectl get statefulset kontiki -o jsonpath='{.spec.replicas}')" = 0 ] || fail "the members keep running"
   rejects NotFound kubectl get deployment kontiki-backup
   for pod in backup "${members[@]}"; do stop_pod "$pod"; done
-  for pod in "${members[@]}"; do (enter_pod "$pod" "job/$pod-restore-1"); done
+  kill_pod controller
+  (enter_pod kontiki-0 job/kontiki-0-restore-1)
   upgrade --set restore.running=false
+  start_controller
   start_members "${members[@]}"
   expect_value colour green
 
@@ -224,13 +311,13 @@ check_restore() {
   expect_value colour red
 }
 
-# If the Jobs have not restored anything, the members must not found an empty cluster.
+# If the Job has not restored anything, the members must not found an empty cluster.
 check_failed_restore() {
   local pod
   upgrade --set restore.running=true,restore.token=restore-2
   for pod in backup "${members[@]}"; do stop_pod "$pod"; done
   upgrade --set restore.running=false
-  rejects "cannot fetch cluster info" enter_pod kontiki-0 statefulset/kontiki
+  expect_waiting kontiki-0 "this pod has no data"
 }
 
 create_network
@@ -239,6 +326,8 @@ check_versions
 check_manifests
 check_installation
 check_upgrade_and_lost_volume
+check_auth
+check_resize
 add_host backup 10.0.0.20
 start_backup
 check_dashboard

@@ -28,16 +28,30 @@ add_host() { # POD ADDRESS [DNS_NAME]
 
 write_secret() { # SECRET DIRECTORY
   local secret key
-  secret=$(kubectl get secret "$1" -o json)
+  secret=$(kubectl get secret "$1" --ignore-not-found -o json)
   mkdir -p "$2"
   for key in $(jq -r '.data | keys[]' <<<"$secret"); do
     jq -j --arg key "$key" '.data[$key] | @base64d' <<<"$secret" >"$2/$key"
   done
 }
 
+write_config_map() { # CONFIG_MAP DIRECTORY
+  local key value
+  mkdir -p "$2"
+  kubectl get configmap "$1" --ignore-not-found -o json | jq -r '.data | to_entries[] | "\(.key) \(.value)"' |
+    while read -r key value; do printf %s "$value" >"$2/$key"; done
+}
+
+write_account() { # SERVICE_ACCOUNT DIRECTORY
+  mkdir -p "$2"
+  kubectl create token "$1" >"$2/token"
+  echo store >"$2/namespace"
+  install -m 644 "$scratch/api/apiserver.crt" "$2/ca.crt"
+}
+
 # Replaces this process with the container of RESOURCE, or with COMMAND in the same surroundings.
 enter_pod() { # POD RESOURCE [COMMAND...]
-  local pod=$1 spec top path mode kind source user variables command
+  local pod=$1 spec top path mode kind source user variables command account
   spec=$(kubectl get "$2" -o jsonpath='{.spec.template.spec}')
   shift 2
   top=$(mktemp -d "$scratch/root.XXXXXX")
@@ -48,6 +62,8 @@ enter_pod() { # POD RESOURCE [COMMAND...]
 
   mkdir -p "$top"/{usr/local/bin,etc}
   touch "$top/usr/local/bin/kontiki" "$top/etc/hosts"
+  account=$(jq -r 'select(.automountServiceAccountToken != false).serviceAccountName' <<<"$spec")
+  [ -z "$account" ] || write_account "$account" "$top/var/run/secrets/kubernetes.io/serviceaccount"
   # Each mount is a source, a path in the pod and an option.
   local mounts=("$server" /usr/local/bin/kontiki ro /etc/hosts /etc/hosts ro)
   for path in /lib /lib64 /dev /proc /sys; do
@@ -56,6 +72,7 @@ enter_pod() { # POD RESOURCE [COMMAND...]
   while read -r path mode kind source; do
     case $kind in
       secret) write_secret "$source" "$top.$source" && source=$top.$source ;;
+      config) write_config_map "$source" "$top.$source" && source=$top.$source ;;
       claim) source=$scratch/claims/$source ;;
       empty) source=$top.$source ;;
     esac
@@ -68,10 +85,11 @@ enter_pod() { # POD RESOURCE [COMMAND...]
     [.mountPath, if .readOnly then "ro" else "rw" end] +
       if $volume == null then ["claim", "\(.name)-\($pod)"]
       elif $volume.secret then ["secret", $volume.secret.secretName]
+      elif $volume.configMap then ["config", $volume.configMap.name]
       elif $volume.emptyDir then ["empty", .name]
       else ["claim", $volume.persistentVolumeClaim.claimName] end | join(" ")' <<<"$spec")
 
-  local environment='.containers[0] | (.env | map({(.name): (.value // {"metadata.name": $pod}[.valueFrom.fieldRef.fieldPath])}) | add) as $env'
+  local environment='.containers[0] | (.env // [] | map({(.name): (.value // {"metadata.name": $pod}[.valueFrom.fieldRef.fieldPath])}) | add // {}) as $env'
   mapfile -t variables < <(jq -r --arg pod "$pod" "$environment"' | $env | to_entries[] | "\(.key)=\(.value)"' <<<"$spec")
   mapfile -t command < <(jq -r --arg pod "$pod" "$environment"' |
     (.command + .args)[] | gsub("\\$\\((?<name>\\w+)\\)"; $env[.name])' <<<"$spec")
@@ -82,7 +100,7 @@ enter_pod() { # POD RESOURCE [COMMAND...]
     for ((i = 0; i < ${#mounts[@]}; i += 3)); do
       printf 'mount --rbind -o %q %q %q\n' "${mounts[i + 2]}" "${mounts[i]}" "$top${mounts[i + 1]}"
     done
-    printf '%q ' exec env -i PATH=/usr/local/bin "${variables[@]}" \
+    printf '%q ' exec env -i PATH=/usr/local/bin KUBERNETES_SERVICE_{HOST=10.0.0.1,PORT=6443} "${variables[@]}" \
       "$(command -v chroot)" ${user:+"--userspec=$user"} "$top" "${command[@]}"
   } >"$top.sh"
   exec nsenter --net="/run/netns/$pod" unshare --mount bash -e "$top.sh"
@@ -97,6 +115,12 @@ stop_pod() { # POD
   kill "${pod_pids[$1]}"
   # Like etcd, the server ends with the signal that it has received.
   wait "${pod_pids[$1]}" || [ $? -eq 143 ]
+}
+
+# Ends a pod whose container may have exited already.
+kill_pod() { # POD
+  kill -KILL "${pod_pids[$1]}" 2>/dev/null || true
+  wait "${pod_pids[$1]}" 2>/dev/null || true
 }
 
 # Waits until each probe that RESOURCE defines has succeeded for POD.

@@ -1,4 +1,4 @@
-//! What the chart remembers about a release, and the rules for changing it. This module does no I/O.
+//! The recorded state of a release, and the rules for changing it. This module does no I/O.
 
 use serde_json::{Value, json};
 

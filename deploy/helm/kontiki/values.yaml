@@ -5,11 +5,13 @@ image:
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
+  # A digest such as sha256:0123..., which takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   # The names of Secrets with credentials for the registry.
   pullSecrets: []
 
-# The number of members, 3 or 5. It cannot be changed after the installation.
+# The number of members: 1, 3 or 5. An upgrade that changes it adds or removes one member at a time.
 members: 3
 
 # The DNS domain of the Kubernetes cluster. It cannot be changed after the installation.
@@ -24,7 +26,23 @@ autoCompactionRetention: 1h
 # Further server flags, such as --metrics=extensive.
 extraArgs: []
 
+# Further entries for env, envFrom, volumes and volumeMounts in the pods of the members.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+auth:
+  # Creates the user root and enables authentication. Setting this back to false does not disable it.
+  enabled: false
+  # The password of root. Set either this or existingSecret.
+  rootPassword: ""
+  # The name of a Secret that holds the password, and its key in that Secret.
+  existingSecret: ""
+  existingSecretKey: password
+
 storage:
+  # An upgrade can raise the size if the storage class allows volume expansion.
   size: 8Gi
   # An empty name selects the default class.
   className: ""
@@ -52,6 +70,26 @@ antiAffinity:
   required: true
   # Use topology.kubernetes.io/zone to place each member in a zone of its own.
   topologyKey: kubernetes.io/hostname
+
+# Constraints for the pods of the members. A constraint without a labelSelector gets the one for those pods.
+topologySpreadConstraints: []
+
+networkPolicy:
+  # Lets only members reach the peer port. Outgoing connections are not restricted.
+  enabled: false
+  # Who else may reach the client port and the metrics, as in the `from` of a NetworkPolicy. An empty list allows
+  # nobody. The defaults allow clients in this namespace, and Prometheus in any namespace.
+  clientsFrom: [{podSelector: {}}]
+  metricsFrom: [{namespaceSelector: {}}]
+
+controller:
+  # The resources of the pod that adds members, and of the hook that removes them.
+  resources:
+    requests:
+      cpu: 10m
+      memory: 32Mi
+  # How long the hook repeats a step, such as the removal of a member, before the upgrade fails.
+  stepTimeout: 1m
 
 # These three settings apply to all pods.
 nodeSelector: {}
@@ -91,21 +129,29 @@ backup:
   serviceAccountName: ""
   snapshotInterval: 1h
   retain: 24h
+  # The public age keys, such as age1..., to which the backups are encrypted.
+  recipients: []
   extraArgs: []
+  # Further entries for env, volumes and volumeMounts in the pods that back up and restore.
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
   resources:
     requests:
       cpu: 100m
       memory: 512Mi
 
 restore:
-  # While this is true, the members and the backup are stopped, and one Job for each member restores the backup.
+  # While this is true, the members and the backup are stopped, and a Job restores the backup.
   running: false
   # A name that is new for each restore. It is the cluster token and the name of the data directory, so it must
   # keep its value after the restore.
   token: ""
-  # The point to restore: either a revision, or a time such as 2026-01-31T12:00:00Z.
+  # The point to restore: either a revision, or a time such as 2026-01-31T12:00:00Z. The default is the newest state.
   revision: 0
   time: ""
+  # For an encrypted backup, the name of a Secret whose key `identity` holds the private age key.
+  identitySecret: ""
   # Further flags of `kontiki backup restore`.
   extraArgs: []
 

@@ -30,24 +30,24 @@ labels:
 {{ include "kontiki.name" . }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The DNS names of the members, separated by commas. */}}
+{{/*
+The DNS names of all pods that the StatefulSet can have, separated by commas. They do not depend on the number of
+members, so that a resize needs neither new certificates nor a restart.
+*/}}
 {{- define "kontiki.hosts" -}}
-{{- range $i := until (int .Values.members) -}}
+{{- range $i := until 5 -}}
 {{ if $i }},{{ end }}{{ include "kontiki.name" $ }}-{{ $i }}.{{ include "kontiki.domain" $ }}
 {{- end -}}
 {{- end }}
 
-{{/* The flags that a member and the Job that restores it must agree on. They need the variable MEMBER. */}}
-{{- define "kontiki.identityArgs" -}}
-{{- $peers := list -}}
-{{- range splitList "," (include "kontiki.hosts" .) -}}
-{{- $peers = append $peers (printf "%s=https://%s:2380" (first (splitList "." .)) .) -}}
-{{- end -}}
-- --name=$(MEMBER)
-- --data-dir=/var/lib/kontiki/{{ .Values.restore.token | default "data" }}
-- --initial-advertise-peer-urls=https://$(MEMBER).{{ include "kontiki.domain" . }}:2380
-- --initial-cluster={{ join "," $peers }}
-- --initial-cluster-token={{ .Values.restore.token | default (include "kontiki.name" .) }}
+{{/* The client URLs of those pods, separated by commas. */}}
+{{- define "kontiki.endpoints" -}}
+https://{{ include "kontiki.hosts" . | replace "," ":2379,https://" }}:2379
+{{- end }}
+
+{{/* The data directory of a member. */}}
+{{- define "kontiki.dataDir" -}}
+/var/lib/kontiki/{{ .Values.restore.token | default "data" }}
 {{- end }}
 
 {{/* The name of the Secret with a certificate. The argument is (list ROOT ROLE), for server, peer or client. */}}
@@ -84,12 +84,19 @@ client:
   commonName: root
   dnsNames: []
   ipAddresses: []
+{{- if .Values.auth.enabled }}
+{{- /* No user has this name, so the certificate only lets a client connect and log in with a password. */}}
+login:
+  ca: client
+  commonName: {{ $name }}-login
+  dnsNames: []
+  ipAddresses: []
+{{- end }}
 {{- end }}
 
 {{/* The settings that all pods share. The argument is (list ROOT SECCOMP_PROFILE). */}}
 {{- define "kontiki.pod" -}}
 {{- $values := (first .).Values -}}
-automountServiceAccountToken: false
 # The variables for a Service whose name starts with "etcd" would look like server flags.
 enableServiceLinks: false
 securityContext:
@@ -118,7 +125,7 @@ imagePullSecrets:
 
 {{/* The settings that all containers share. */}}
 {{- define "kontiki.container" -}}
-image: {{ required "image.repository is not set; push Kontiki's image to your registry and give its name" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+image: {{ required "image.repository is not set; push Kontiki's image to your registry and give its name" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:
@@ -142,4 +149,36 @@ securityContext:
 {{- fail "set exactly one of backup.url and backup.existingClaim" -}}
 {{- end -}}
 {{ .Values.backup.url | default "/var/backups/kontiki/cluster" }}
+{{- end }}
+
+{{/* Further items of a list, each on a new line. The argument is (list ITEMS INDENTATION). */}}
+{{- define "kontiki.items" -}}
+{{- with first . }}{{ toYaml . | nindent (last $) }}{{ end -}}
+{{- end }}
+
+{{/* A ServiceAccount with a Role of its own. The argument is (list ROOT COMPONENT RULES ANNOTATIONS). */}}
+{{- define "kontiki.account" -}}
+{{- $root := first . }}
+{{- $component := index . 1 }}
+{{- $metadata := include "kontiki.metadata" (list $root (printf "-%s" $component) $component) | fromYaml }}
+{{- with last . }}{{ $_ := set $metadata "annotations" . }}{{ end -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+rules:
+  {{- index . 2 | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- toYaml $metadata | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $metadata.name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $metadata.name }}, namespace: {{ quote $metadata.namespace }}}
 {{- end }}

@@ -1,8 +1,5 @@
 {{- if and .Values.backup.enabled (not .Values.restore.running) }}
-{{- $endpoints := list }}
-{{- range splitList "," (include "kontiki.hosts" .) }}
-{{- $endpoints = append $endpoints (printf "https://%s:2379" .) }}
-{{- end }}
+{{- $endpoints := slice (include "kontiki.endpoints" . | splitList ",") 0 (int .Values.members) }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -21,6 +18,7 @@ spec:
         {{- include "kontiki.selector" (list . "backup") | nindent 8 }}
     spec:
       {{- include "kontiki.pod" (list . "") | nindent 6 }}
+      automountServiceAccountToken: false
       {{- with .Values.backup.serviceAccountName }}
       serviceAccountName: {{ quote . }}
       {{- end }}
@@ -33,11 +31,15 @@ spec:
             - --snapshot-interval={{ .Values.backup.snapshotInterval }}
             - --retain={{ .Values.backup.retain }}
             - --listen-metrics=0.0.0.0:2381
+            {{- range .Values.backup.recipients }}
+            - {{ printf "--recipient=%s" . | quote }}
+            {{- end }}
             {{- range .Values.backup.extraArgs }}
             - {{ quote . }}
             {{- end }}
           env:
             {{- include "kontiki.clientEnv" (join "," $endpoints) | nindent 12 }}
+            {{- include "kontiki.items" (list .Values.backup.extraEnv 12) }}
           {{- with .Values.backup.envSecret }}
           envFrom:
             - secretRef: {name: {{ quote . }}}
@@ -54,6 +56,7 @@ spec:
             {{- if .Values.backup.existingClaim }}
             - {name: backups, mountPath: /var/backups/kontiki}
             {{- end }}
+            {{- include "kontiki.items" (list .Values.backup.extraVolumeMounts 12) }}
       volumes:
         - name: client-tls
           secret: {secretName: {{ include "kontiki.secret" (list . "client") | quote }}, defaultMode: 0440}
@@ -63,4 +66,5 @@ spec:
         - name: backups
           persistentVolumeClaim: {claimName: {{ quote . }}}
         {{- end }}
+        {{- include "kontiki.items" (list .Values.backup.extraVolumes 8) }}
 {{- end }}

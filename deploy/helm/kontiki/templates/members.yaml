@@ -1,22 +1,9 @@
 {{- $name := include "kontiki.name" . }}
-{{- $layout := printf "%v members in %s" .Values.members (include "kontiki.domain" .) }}
-{{- /* Reject the changes that a rolling restart cannot make, and that would cost the cluster its quorum. */}}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-{{- $installed := .metadata.annotations }}
-{{- if ne (get $installed "kontiki/layout") $layout }}
-{{- fail (printf "the cluster has %s, so members and clusterDomain cannot be changed; install a new release and restore a backup into it" (get $installed "kontiki/layout")) }}
-{{- end }}
-{{- if and (ne (get $installed "kontiki/restore-token") $.Values.restore.token) .spec.replicas (not $.Values.restore.running) }}
-{{- fail (printf "restore.token selects the data directory and cannot change while the members run; set it to %q" (get $installed "kontiki/restore-token")) }}
-{{- end }}
-{{- end }}
+{{- $selector := dict "matchLabels" (include "kontiki.selector" (list . "member") | fromYaml) }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "kontiki.metadata" (list . "" "member") | nindent 2 }}
-  annotations:
-    kontiki/layout: {{ $layout }}
-    kontiki/restore-token: {{ quote .Values.restore.token }}
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ ternary 0 .Values.members .Values.restore.running }}
@@ -36,9 +23,15 @@ spec:
       {{- end }}
     spec:
       {{- include "kontiki.pod" (list . .Values.ioUringSeccompProfile) | nindent 6 }}
+      automountServiceAccountToken: false
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range . }}
+        - {{ set (deepCopy .) "labelSelector" (.labelSelector | default $selector) | toJson }}
+        {{- end }}
+      {{- end }}
       affinity:
         podAntiAffinity:
-          {{- $selector := dict "matchLabels" (include "kontiki.selector" (list . "member") | fromYaml) }}
           {{- $term := dict "topologyKey" .Values.antiAffinity.topologyKey "labelSelector" $selector }}
           {{- if .Values.antiAffinity.required }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -52,11 +45,13 @@ spec:
       containers:
         - name: kontiki
           {{- include "kontiki.container" . | nindent 10 }}
-          command: [/usr/local/bin/kontiki]
+          command: [/usr/local/bin/kontiki, chart, start]
           args:
-            {{- include "kontiki.identityArgs" . | nindent 12 }}
-            {{- /* A restored cluster already exists. If its restore has failed, it must not start empty. */}}
-            - --initial-cluster-state={{ if .Values.restore.token }}existing{{ else }}new{{ end }}
+            - --name=$(MEMBER)
+            - --data-dir={{ include "kontiki.dataDir" . }}
+            - --bootstrap-file=/etc/kontiki/state/bootstrap
+            - --endpoints={{ include "kontiki.endpoints" . }}
+            - --
             - --advertise-client-urls=https://$(MEMBER).{{ include "kontiki.domain" . }}:2379
             - --listen-client-urls=https://0.0.0.0:2379
             - --listen-peer-urls=https://0.0.0.0:2380
@@ -71,6 +66,7 @@ spec:
             - --peer-client-cert-auth
             - --quota-backend-bytes={{ int64 .Values.quotaBytes }}
             - --auto-compaction-retention={{ .Values.autoCompactionRetention }}
+            - --kontiki-auto-clear-nospace
             - --kontiki-io-backend={{ if .Values.ioUringSeccompProfile }}auto{{ else }}epoll{{ end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
@@ -80,6 +76,10 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             {{- include "kontiki.clientEnv" "https://127.0.0.1:2379" | nindent 12 }}
+            {{- include "kontiki.items" (list .Values.extraEnv 12) }}
+          {{- with .Values.extraEnvFrom }}
+          envFrom: {{ toJson . }}
+          {{- end }}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -103,14 +103,20 @@ spec:
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kontiki}
+            - {name: state, mountPath: /etc/kontiki/state, readOnly: true}
             {{- range list "server" "peer" "client" }}
             - {name: {{ . }}-tls, mountPath: /etc/kontiki/{{ . }}, readOnly: true}
             {{- end }}
+            {{- include "kontiki.items" (list .Values.extraVolumeMounts 12) }}
       volumes:
+        # The hook creates this ConfigMap. A member with data starts without it.
+        - name: state
+          configMap: {name: {{ $name }}-state, optional: true}
         {{- range list "server" "peer" "client" }}
         - name: {{ . }}-tls
           secret: {secretName: {{ include "kontiki.secret" (list $ .) | quote }}, defaultMode: 0440}
         {{- end }}
+        {{- include "kontiki.items" (list .Values.extraVolumes 8) }}
   volumeClaimTemplates:
     - metadata:
         name: data

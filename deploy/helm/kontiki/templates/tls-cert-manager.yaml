@@ -49,7 +49,7 @@ spec:
   ipAddresses: {{ toJson . }}
   {{- end }}
   duration: {{ mul $.Values.tls.validityDays 24 }}h
-  usages: [digital signature, client auth{{ if ne $role "client" }}, server auth{{ end }}]
+  usages: [digital signature, client auth{{ if $spec.dnsNames }}, server auth{{ end }}]
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   issuerRef: {{ get $issuers $spec.ca | toJson }}
 {{- end }}
