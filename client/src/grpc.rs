@@ -8,8 +8,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::Stream;
+use http_body_util::BodyExt;
 use hyper::Uri;
-use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper::header::{HeaderValue, USER_AGENT};
 use hyper::http::uri::PathAndQuery;
@@ -24,6 +24,7 @@ use tonic::client::{Grpc, GrpcService};
 use tonic::metadata::AsciiMetadataValue;
 use tonic_prost::ProstCodec;
 
+use crate::activity::Activity;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::runtime::with_timeout;
@@ -73,7 +74,8 @@ pub struct Client {
     /// The token with which new connections start, instead of authenticating. If the server rejects it, the
     /// connection falls back on `credentials`.
     pub token: Option<AuthToken>,
-    /// The time allowed for a call on one endpoint, including connecting and authenticating.
+    /// The time allowed for a call on one endpoint, including connecting and authenticating. On an open
+    /// [`Connection`], it is instead the time for which the server may send nothing.
     pub request_timeout: Duration,
     /// The time allowed for connecting, and again for the TLS handshake. `None` uses `request_timeout`.
     pub dial_timeout: Option<Duration>,
@@ -176,6 +178,15 @@ impl Client {
     ///
     /// Fails if the server cannot be reached in time, or if the TLS handshake or the authentication fails.
     pub async fn connect(&self, endpoint: &Endpoint) -> Result<Connection, Error> {
+        self.connect_with(endpoint, Activity::new()).await
+    }
+
+    /// Opens a connection that records its responses in `activity`.
+    pub(crate) async fn connect_with(
+        &self,
+        endpoint: &Endpoint,
+        activity: Activity,
+    ) -> Result<Connection, Error> {
         let timeout = self.request_timeout;
         let dial_timeout = self.dial_timeout.unwrap_or(timeout);
         let alpn = vec![b"h2".to_vec()];
@@ -192,11 +203,11 @@ impl Client {
             .await?;
         // This task ends when the `Connection` is dropped. Its errors are also reported through `sender`.
         tokio::spawn(io_task);
-        let grpc =
-            Grpc::with_origin(Channel(sender), origin).max_decoding_message_size(self.response_bytes_max);
+        let grpc = Grpc::with_origin(Channel { sender, activity: activity.clone() }, origin)
+            .max_decoding_message_size(self.response_bytes_max);
         let credentials = self.credentials.clone();
         let mut connection =
-            Connection { grpc, endpoint: endpoint.clone(), credentials, token: None, timeout };
+            Connection { grpc, endpoint: endpoint.clone(), credentials, token: None, timeout, activity };
         match &self.token {
             Some(AuthToken(token)) => {
                 connection.token = Some(token.parse().map_err(|_| Error::InvalidToken)?)
@@ -216,9 +227,15 @@ pub struct Connection {
     credentials: Option<Credentials>,
     token: Option<AsciiMetadataValue>,
     timeout: Duration,
+    activity: Activity,
 }
 
 impl Connection {
+    /// Returns the record of when this connection last received something.
+    pub fn activity(&self) -> &Activity {
+        &self.activity
+    }
+
     /// Returns the endpoint to which this connection leads.
     pub fn endpoint(&self) -> &Endpoint {
         &self.endpoint
@@ -237,7 +254,7 @@ impl Connection {
     /// # Errors
     ///
     /// Returns [`Error::Rpc`] or [`Error::Http`] if the server rejects the call or the connection breaks,
-    /// and [`Error::Timeout`] if the client's request timeout expires.
+    /// and [`Error::Timeout`] if the connection is silent for the client's request timeout.
     ///
     /// # Panics
     ///
@@ -325,7 +342,7 @@ impl Connection {
             let response = self.grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::default());
             Ok(response.await?.into_inner())
         };
-        with_timeout(self.timeout, call).await
+        self.activity.unless_silent(self.timeout, call).await
     }
 
     fn with_token<T>(&self, message: T) -> tonic::Request<T> {
@@ -339,22 +356,30 @@ impl Connection {
 
 /// Lets tonic send its requests over one HTTP/2 connection of hyper.
 #[derive(Clone)]
-struct Channel(http2::SendRequest<Body>);
+struct Channel {
+    sender: http2::SendRequest<Body>,
+    activity: Activity,
+}
 
 impl GrpcService<Body> for Channel {
-    type ResponseBody = Incoming;
+    type ResponseBody = Body;
     type Error = hyper::Error;
-    type Future = Pin<Box<dyn Future<Output = hyper::Result<hyper::Response<Incoming>>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = hyper::Result<hyper::Response<Body>>> + Send>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<hyper::Result<()>> {
-        self.0.poll_ready(context)
+        self.sender.poll_ready(context)
     }
 
     fn call(&mut self, mut request: hyper::Request<Body>) -> Self::Future {
         // The name identifies these calls in `kontiki top`.
         let name = HeaderValue::from_static(concat!("kontiki/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().insert(USER_AGENT, name);
-        Box::pin(self.0.send_request(request))
+        let (response, activity) = (self.sender.send_request(request), self.activity.clone());
+        let observe = move |frame| {
+            activity.on_received();
+            frame
+        };
+        Box::pin(async { Ok(response.await?.map(|body| Body::new(body.map_frame(observe)))) })
     }
 }
 
@@ -365,6 +390,7 @@ mod tests {
     use bytes::Bytes;
     use http_body_util::{BodyExt, Full};
     use hyper::HeaderMap;
+    use hyper::body::Incoming;
     use hyper::header::HeaderValue;
     use hyper::service::service_fn;
     use tokio::net::TcpListener;

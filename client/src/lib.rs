@@ -45,6 +45,7 @@
 //! # Ok::<(), Error>(())
 //! ```
 
+mod activity;
 mod endpoint;
 mod error;
 mod grpc;
@@ -53,6 +54,7 @@ mod runtime;
 mod transport;
 mod watch;
 
+pub use activity::Activity;
 pub use endpoint::Endpoint;
 pub use error::Error;
 pub use grpc::{AuthToken, Client, Connection, Credentials};

@@ -6,9 +6,10 @@ use net::pb::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchReque
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
+use crate::activity::Activity;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::grpc::Client;
+use crate::grpc::{Client, Connection};
 
 /// One watch on a cluster. It delivers each event once and in order, across failures of members.
 pub struct Watcher {
@@ -18,6 +19,7 @@ pub struct Watcher {
     /// The number of failures so far, which selects the endpoint.
     failures: usize,
     call: Option<Call>,
+    activity: Activity,
 }
 
 /// An open `Watch` call.
@@ -35,7 +37,13 @@ impl Watcher {
             request: WatchCreateRequest { fragment: false, ..request },
             failures: 0,
             call: None,
+            activity: Activity::new(),
         }
+    }
+
+    /// Returns the record of when the watch last received something, on any of its connections.
+    pub fn activity(&self) -> &Activity {
+        &self.activity
     }
 
     /// Returns the endpoint that the watch uses now or will try next, or `None` if there are no endpoints.
@@ -77,7 +85,10 @@ impl Watcher {
     async fn receive(&mut self, endpoint: &Endpoint) -> Result<WatchResponse, Error> {
         let call = match &mut self.call {
             Some(call) => call,
-            None => self.call.insert(open(&self.client, endpoint, self.request.clone()).await?),
+            None => {
+                let connection = self.client.connect_with(endpoint, self.activity.clone()).await?;
+                self.call.insert(open(connection, self.request.clone()).await?)
+            }
         };
         let response = call.responses.message().await?.ok_or(Error::StreamClosed)?;
         if response.compact_revision != 0 {
@@ -91,11 +102,11 @@ impl Watcher {
     }
 }
 
-async fn open(client: &Client, endpoint: &Endpoint, request: WatchCreateRequest) -> Result<Call, Error> {
+async fn open(mut connection: Connection, request: WatchCreateRequest) -> Result<Call, Error> {
     let (requests, mut receiver) = mpsc::unbounded_channel();
     let _ = requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
     let outgoing = stream::poll_fn(move |context| receiver.poll_recv(context));
-    let responses = client.connect(endpoint).await?.stream("/etcdserverpb.Watch/Watch", outgoing).await?;
+    let responses = connection.stream("/etcdserverpb.Watch/Watch", outgoing).await?;
     Ok(Call { requests, responses })
 }
 

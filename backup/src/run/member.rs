@@ -1,7 +1,6 @@
 //! The requests that a backup sends to one member. None of them changes a key.
 
 use std::cell::{Cell, RefCell};
-use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -43,7 +42,6 @@ pub(super) struct Member {
 
 /// The state of a member according to its responses so far.
 struct Seen {
-    responded_at: Cell<Instant>,
     unwatched: Cell<Unwatched>,
     /// When users and roles were last checked, and at which revision.
     auth_check: Cell<Option<(Instant, i64)>>,
@@ -55,8 +53,7 @@ impl Member {
         let client = Client { request_timeout: SNAPSHOT_TIMEOUT, ..client.clone() };
         let connection =
             within(timeout, client.connect(endpoint)).await.map_err(|error| error.at(endpoint))?;
-        let responded_at = Cell::new(Instant::now());
-        let seen = Rc::new(Seen { responded_at, unwatched: Cell::default(), auth_check: Cell::default() });
+        let seen = Rc::new(Seen { unwatched: Cell::default(), auth_check: Cell::default() });
         Ok(Member {
             endpoint: endpoint.clone(),
             connection: Rc::new(RefCell::new(connection)),
@@ -67,21 +64,7 @@ impl Member {
 
     /// Returns the time since the last response or part of a snapshot.
     pub fn silence(&self) -> Duration {
-        self.seen.responded_at.get().elapsed()
-    }
-
-    /// Waits for `response` while the member is sending anything. On a slow link, it may be behind a snapshot.
-    async fn await_response<T>(
-        &self,
-        response: impl Future<Output = Result<T, client::Error>>,
-    ) -> Result<T, client::Error> {
-        let (mut response, mut wait) = (pin!(response), self.timeout);
-        loop {
-            if let Ok(result) = tokio::time::timeout(wait, &mut response).await {
-                return result.inspect(|_| self.seen.responded_at.set(Instant::now()));
-            }
-            wait = self.timeout.checked_sub(self.silence()).ok_or(client::Error::Timeout(self.timeout))?;
-        }
+        self.connection.borrow().activity().silence()
     }
 
     pub fn token(&self) -> Option<String> {
@@ -98,7 +81,8 @@ impl Member {
         Response: Message + Default + 'static,
     {
         let (mut connection, token) = (self.connection.borrow().clone(), self.token());
-        let response = self.await_response(connection.unary(path, request)).await;
+        let activity = connection.activity().clone();
+        let response = activity.unless_silent(self.timeout, connection.unary(path, request)).await;
         if response.is_ok() && connection.token() != token.as_deref() {
             self.connection.replace(connection);
         }
@@ -196,7 +180,6 @@ impl Member {
         let (mut buffer, mut time) = (BytesMut::new(), None);
         loop {
             let next = within(SNAPSHOT_TIMEOUT, async { Ok(responses.message().await?) }).await;
-            self.seen.responded_at.set(Instant::now());
             let time = *time.get_or_insert_with(Time::now);
             let Some(pb::SnapshotResponse { blob, .. }) = next.map_err(|error| error.at(&self.endpoint))?
             else {

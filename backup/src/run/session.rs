@@ -15,7 +15,7 @@ use net::pb::mvccpb::Event;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::member::{Member, within};
+use super::member::Member;
 use crate::recorder::{Break, Observation, Recorder};
 use crate::segment::Change;
 use crate::time::Time;
@@ -39,7 +39,7 @@ const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two checks of a condition that another task brings about.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The time allowed for each response while the histories are compared.
+/// The time for which the watch may be silent while the histories are compared.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why a session ended or could not begin.
@@ -76,10 +76,11 @@ impl Session {
         };
         let (mut watcher, mut is_created) = (watch(comparison.start_revision()), false);
         let mut batch = loop {
+            let activity = watcher.activity().clone();
             let next = async {
                 if is_created { next_or_progress(&mut watcher).await } else { watcher.next().await }
             };
-            let response = match within(COMPARE_TIMEOUT, next).await {
+            let response = match activity.unless_silent(COMPARE_TIMEOUT, next).await {
                 Err(client::Error::Compacted(revision)) => {
                     comparison.skip_to(revision)?;
                     (watcher, is_created) = (watch(revision), false);
