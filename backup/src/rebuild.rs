@@ -42,6 +42,8 @@ pub struct Rebuilt {
     pub highest_revision: i64,
     /// Whether kube-apiserver has written some of the keys.
     pub is_kubernetes: bool,
+    /// Whether the point is a time at which the backup was behind, so that earlier writes may be missing.
+    pub may_lack_writes: bool,
     /// Complete sentences about ways in which the result may differ from what the operator expects.
     pub warnings: Vec<String>,
     /// Further warnings about users and leases, which do not matter if only keys are taken from the file.
@@ -97,11 +99,13 @@ pub async fn rebuild(
         warnings.push(format!("The snapshot {} is not encrypted.", target.url_of(&snapshot.path())));
     }
     let reached = replay(target, chain, snapshot, point, &mut merger, progress).await?;
+    let may_lack_writes =
+        matches!(point, RestorePoint::Time(time) if time.since(reached.complete) > UNCERTAINTY_MAX);
     match point {
         RestorePoint::Revision(revision) if revision != reached.revision => {
             return Err(Error::RevisionNotCovered(revision));
         }
-        RestorePoint::Time(time) if time.since(reached.complete) > UNCERTAINTY_MAX => warnings.push(format!(
+        RestorePoint::Time(time) if may_lack_writes => warnings.push(format!(
             "Writes between {} and {time} may be missing, because the backup was not running or was catching up.",
             reached.complete
         )),
@@ -143,6 +147,7 @@ pub async fn rebuild(
         last_row_revision: contents.last_row_revision,
         highest_revision: chains.iter().map(Chain::highest_revision).max().unwrap_or(revision),
         is_kubernetes: contents.is_kubernetes,
+        may_lack_writes,
         warnings,
         member_warnings,
     })

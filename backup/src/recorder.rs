@@ -37,6 +37,8 @@ pub(crate) enum Break {
     OtherCluster { recorded: u64, found: u64 },
     #[error("the cluster has been restored or replaced, and its history is not the one in the chain")]
     OtherHistory,
+    #[error("it is encrypted, and the server does not identify its store, so that may have been replaced")]
+    Unverifiable,
     #[error(
         "the cluster has compacted its history at revision {compacted}, but the chain ends at revision \
          {recorded}. The revisions between that and the next snapshot cannot be restored"
@@ -154,6 +156,10 @@ impl Recorder {
         // A process that has resumed an encrypted chain knows only the outlines, until it has accepted a member.
         let (sealed, digest): (_, fn(&Change) -> u32) = match &self.sealed {
             end if end.fingerprints.is_empty() && !end.outlines.is_empty() => {
+                // A script that fills an empty store again produces the same outlines.
+                if end.founding_id == 0 || cluster.founding_id == 0 {
+                    return Err(Break::Unverifiable);
+                }
                 (&end.outlines, Change::outline)
             }
             end => (&end.fingerprints, Change::fingerprint),
@@ -424,6 +430,16 @@ pub(crate) mod tests {
             assert_eq!(compare(&mut same, 0, |revision| Some(similar(revision))), Err(Break::OtherHistory));
             assert_eq!(compare(&mut replaced, compacted, |revision| Some(similar(revision))), Ok(true));
             assert!(!replaced.seal(Time(0), 0).continues(&last.end));
+        }
+    }
+
+    #[test]
+    fn outlines_are_not_enough_without_a_founding() {
+        let end = encrypted_header(recorder().seal(Time(0), usize::MAX)).end;
+        for (recorded, found) in [(0, 0), (0, 7), (7, 0)] {
+            let mut recorder = Recorder::resume(Position { founding_id: recorded, ..end.clone() });
+            let result = recorder.compare(&Observation { founding_id: found, ..cluster(500, 0) });
+            assert_eq!(result.unwrap_err(), Break::Unverifiable);
         }
     }
 

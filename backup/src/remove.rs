@@ -7,14 +7,15 @@ use crate::inspect::check_snapshot;
 use crate::segment::WRITER_TIMEOUT;
 use crate::target::Target;
 use crate::time::Time;
+use crate::timeline;
 
 /// The removal of a chain that has been checked, and waits for the operator's confirmation.
 #[derive(Debug)]
 pub struct Removal<'a> {
     target: &'a Target,
     chain: Chain,
-    /// Another chain that has an intact snapshot. It is `None` if `chain` has no snapshot to lose.
-    remaining: Option<Chain>,
+    /// Another chain, and its newest intact snapshot. It is `None` if `chain` has no snapshot to lose.
+    remaining: Option<(Chain, SnapshotName)>,
 }
 
 impl<'a> Removal<'a> {
@@ -45,11 +46,19 @@ impl<'a> Removal<'a> {
         Ok(Removal { target, chain, remaining })
     }
 
-    /// Says what would be lost and what would remain, in one line each.
+    /// Says what would be lost and what would remain.
     pub fn describe(&self) -> String {
-        let line = |chain: &Chain, fate| format!("Chain {} {fate}: {}.", chain.number, chain.describe());
-        let remaining = self.remaining.iter().map(|chain| line(chain, "remains and has an intact snapshot"));
-        [line(&self.chain, "will be deleted")].into_iter().chain(remaining).collect::<Vec<_>>().join("\n")
+        let mut text = format!("Chain {} will be deleted: {}.", self.chain.number, self.chain.describe());
+        if let Some((other, SnapshotName { chain, revision, time, .. })) = &self.remaining {
+            text += &format!(
+                "\nChain {chain} remains, with an intact snapshot of revision {revision} at {time}. Its later changes \
+                 have not been checked; `kontiki backup verify` does that."
+            );
+            if timeline::of(other) != timeline::of(&self.chain) {
+                text += "\nThe store may have been emptied or replaced between them, so the data may exist nowhere else.";
+            }
+        }
+        text
     }
 
     /// Deletes the snapshots and segments of the chain, and passes a description of each deletion to `log`.
@@ -70,7 +79,7 @@ impl<'a> Removal<'a> {
         if current(&chain).is_some_and(has_grown) {
             return Err(Error::ChainInUse(chain.number));
         }
-        if remaining.is_some_and(|remaining| !current(&remaining).is_some_and(is_backup)) {
+        if remaining.is_some_and(|(remaining, _)| !current(&remaining).is_some_and(is_backup)) {
             return Err(Error::OnlyBackup(chain.number));
         }
         target.put_new(&removal_path(chain.number, chain.highest_revision()), Default::default()).await?;
@@ -96,13 +105,13 @@ async fn may_have_writer(target: &Target, chain: &Chain) -> Result<bool, Error> 
     }
 }
 
-/// Returns the newest of `chains` that has an intact snapshot, or the reason why chain `removed` must stay.
+/// Returns the newest intact snapshot of `chains` with its chain, or the reason why chain `removed` must stay.
 async fn find_intact(
     target: &Target,
     chains: &[Chain],
     removed: u32,
     progress: ReportProgress<'_>,
-) -> Result<Chain, Error> {
+) -> Result<(Chain, SnapshotName), Error> {
     let mut failure = None;
     for chain in chains.iter().rev().filter(|chain| is_backup(chain)) {
         for name in chain.snapshots.iter().rev() {
@@ -112,7 +121,7 @@ async fn find_intact(
                 false => check_snapshot(target, name, report).await,
             };
             match result {
-                Ok(()) => return Ok(chain.clone()),
+                Ok(()) => return Ok((chain.clone(), *name)),
                 Err(error @ (Error::Damaged { .. } | Error::Target { .. })) => {
                     failure = failure.or(Some(error))
                 }

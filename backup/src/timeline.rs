@@ -16,9 +16,13 @@ pub(crate) fn of(chain: &Chain) -> u32 {
     chain.end.map_or(chain.number, |end| end.timeline)
 }
 
-/// Divides `chains` into timelines, from the oldest to the newest.
-pub(crate) fn split(chains: &[Chain]) -> impl DoubleEndedIterator<Item = &[Chain]> {
-    chains.chunk_by(|previous, next| of(previous) == of(next))
+/// Divides `chains` into timelines, from the oldest to the newest. A removed chain does not interrupt one.
+pub(crate) fn split(mut chains: &[Chain]) -> impl Iterator<Item = &[Chain]> {
+    std::iter::from_fn(move || {
+        let timeline = of(chains.iter().find(|chain| !chain.is_empty())?);
+        let len = chains.iter().take_while(|chain| chain.is_empty() || of(chain) == timeline).count();
+        chains.split_off(..len)
+    })
 }
 
 /// Returns the newest chain that has a snapshot of each timeline.
@@ -60,6 +64,14 @@ mod tests {
         assert!(numbers(&chains).is_empty());
         chains[1].end = None;
         assert_eq!(numbers(&chains), [2], "nothing shows that chain 3 continues an unreadable chain");
+    }
+
+    #[test]
+    fn removed_chain_neither_divides_nor_joins_timelines() {
+        let removed = |number| Chain { number, removed_revision: Some(1), ..Chain::default() };
+        let kept = |number, timeline| ending(chain(number, &[(5, 100)], &[0]), timeline, 9);
+        let chains = [kept(1, 1), removed(2), kept(3, 1), removed(4), kept(5, 4)];
+        assert_eq!(last_backups(&chains).map(|chain| chain.number).collect::<Vec<_>>(), [3, 5]);
     }
 
     #[test]

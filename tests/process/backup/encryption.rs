@@ -46,6 +46,11 @@ pub(super) fn change_the_recipients(check: &mut Check) -> Result<()> {
     assert_eq!(check.chains()?, before, "a process without recipients has written something");
 
     let second = back_up(check, &[&recipient("second")])?;
+    if check.variant == Variant::FromEtcd {
+        // Nothing proves that etcd still has the same store, so the old chain is kept beside a new one.
+        check.restore_and_compare(first, &["--chain=1"])?;
+        return check.restore_and_compare(second, &["--chain=2"]).map(drop);
+    }
     check.identities.clear();
     for (flags, text) in
         [(&[][..], "Give the file that holds"), (&[&both[0][..]], "encrypted to another key")]

@@ -2,6 +2,8 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
+use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::Result;
@@ -239,5 +241,22 @@ fn history_has_deletions_and_says_what_is_missing(tools: &Tools, binary: &Binary
         }
     }
     assert_eq!(setup.history(&saved, "lacks the revisions 2 to 6")?, "update 7*, delete 8*");
+    Ok(())
+}
+
+#[test]
+#[ignore = "waits until the backup is out of date"]
+fn time_at_which_the_backup_was_not_running_only_brings_back_missing_keys() -> Result<()> {
+    let tools = Tools::find()?;
+    let setup = Setup::start(&tools, &subject::kontiki()?, &[])?;
+    setup.back_up(&["put ka 1", "put kb 1"])?;
+    setup.run(&["put ka 2", "del kb"])?;
+    thread::sleep(Duration::from_secs(7));
+    let (flags, now) = (setup.backup_flags(), Command::new("date").args(["-u", "+%FT%TZ"]).output()?.stdout);
+    let now = str::from_utf8(&now)?.trim();
+    let restore = format!("backup restore {flags} --to-time {now} --into-cluster --prefix k --yes");
+    setup.shell.kontiki(&restore)?.fails_with("would undo them");
+    setup.shell.kontiki(&format!("{restore} --only-missing"))?.succeeds();
+    assert_eq!(setup.contents("k")?, "ka 2 kb 1");
     Ok(())
 }

@@ -72,6 +72,11 @@ pub(crate) enum IntoClusterError {
     )]
     NothingSaved(i64),
     #[error(
+        "the backup may lack writes from before that time, and this restore would undo them. Find the revision \
+         with `kontiki history KEY --from URL` and give --to-revision, or restore with --only-missing"
+    )]
+    UncertainTime,
+    #[error(
         "{cause}\nThe restore has stopped after {written} of {total} keys. {}Run the command again to see what \
          remains, and to write it.",
         if cause.is_rejection() { "" } else { "One more transaction may or may not have been applied. " }
@@ -114,6 +119,9 @@ pub(super) fn run(
     let steps = client::block_on(async { compare(args, &reconnect().await?, &saved).await })?;
     show(&steps, if options.dry_run { usize::MAX } else { LISTED_KEYS_MAX })?;
     let steps = plan::writes(steps);
+    if rebuilt.may_lack_writes && steps.iter().any(|step| step.action != Action::Create) {
+        return Err(IntoClusterError::UncertainTime.into());
+    }
     let keys = counted(steps.len() as u64, "key");
     if steps.iter().any(|step| selection.is_of_kubernetes(&step.key)) {
         note(
