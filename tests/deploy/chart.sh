@@ -290,6 +290,9 @@ check_restore() {
   local wanted=$revision pod
   put_and_await_backup colour mistake
   (enter_pod backup deployment/kontiki-backup kontiki backup list --from /var/backups/kontiki/cluster)
+  rejects "no volume to restore into" upgrade --set restore.running=true,restore.token=restore-1
+  kubectl get statefulset kontiki -o json |
+    jq '.spec.volumeClaimTemplates[0] | .metadata.name = "data-kontiki-0"' | kubectl create --filename -
   upgrade --set "restore.running=true,restore.token=restore-1,restore.revision=$wanted" \
     --set 'restore.extraArgs={--auto-bump-revision}'
   [ "$(kubectl get statefulset kontiki -o jsonpath='{.spec.replicas}')" = 0 ] || fail "the members keep running"
@@ -297,6 +300,7 @@ check_restore() {
   for pod in backup "${members[@]}"; do stop_pod "$pod"; done
   kill_pod controller
   (enter_pod kontiki-0 job/kontiki-0-restore-1)
+  kubectl patch job kontiki-0-restore-1 --subresource status --patch '{"status": {"succeeded": 1}}'
   upgrade --set restore.running=false
   start_controller
   start_members "${members[@]}"
@@ -314,8 +318,11 @@ check_restore() {
 # If the Job has not restored anything, the members must not found an empty cluster.
 check_failed_restore() {
   local pod
+  rejects "choose a new token" upgrade --set restore.running=true
   upgrade --set restore.running=true,restore.token=restore-2
   for pod in backup "${members[@]}"; do stop_pod "$pod"; done
+  rejects "has not succeeded" upgrade --set restore.running=false
+  kubectl delete job kontiki-0-restore-2
   upgrade --set restore.running=false
   expect_waiting kontiki-0 "this pod has no data"
 }

@@ -87,6 +87,11 @@ impl KubernetesClient {
         self.send(Method::DELETE, path, JSON, None).await.map(drop)
     }
 
+    pub(super) async fn restore_job(&self, token: &str) -> Result<Option<Value>, ChartError> {
+        self.get(format!("/apis/batch/v1/namespaces/{}/jobs/{}-0-{token}", self.namespace, self.statefulset))
+            .await
+    }
+
     pub(super) async fn claim(&self, ordinal: usize) -> Result<Option<Value>, ChartError> {
         self.get(self.claim_path(ordinal)).await
     }

@@ -97,12 +97,27 @@ async fn accept_values(args: &PrepareArgs, api: &KubernetesClient) -> Result<(),
     for ordinal in 0..pods.len() {
         claims.extend(api.claim(ordinal).await?.map(|claim| (ordinal, claim)));
     }
+    if values.is_restoring && !claims.iter().any(|(ordinal, _)| *ordinal == 0) {
+        return Err(Rejection::NoVolumes.into());
+    }
+    // Helm is about to delete the Job, and to start the members on its result.
+    if !values.is_restoring
+        && !values.restore_token.is_empty()
+        && api.restore_job(&values.restore_token).await?.is_some_and(|job| job["status"]["succeeded"] != 1)
+    {
+        return Err(Rejection::UnfinishedRestore.into());
+    }
     let running = previous.as_ref().map_or(values.members, |state| state.voters_max);
     let state = match previous {
         _ if statefulset.is_none() && claims.is_empty() => ReleaseState::install(values)?,
         Some(previous) => previous.upgrade(values)?,
         // The volumes may hold a cluster whose state has been lost.
-        None => ReleaseState { voters_max: replicas.max(values.members), may_bootstrap: false, values },
+        None => ReleaseState {
+            voters_max: replicas.max(values.members),
+            may_bootstrap: false,
+            values,
+            used_tokens: Default::default(),
+        },
     };
 
     let is_resized = statefulset.is_some_and(|set| has_other_size(args, &set));

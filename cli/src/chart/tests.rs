@@ -103,7 +103,12 @@ fn values(members: usize, token: &str, is_restoring: bool) -> ReleaseValues {
 }
 
 fn running(members: usize) -> ReleaseState {
-    ReleaseState { values: values(members, "", false), voters_max: members, may_bootstrap: false }
+    ReleaseState {
+        values: values(members, "", false),
+        voters_max: members,
+        may_bootstrap: false,
+        used_tokens: [].into(),
+    }
 }
 
 #[test]
@@ -129,4 +134,16 @@ fn token_changes_only_while_the_members_are_stopped() {
     assert_eq!(stopped().upgrade(values(1, "r", false)), Err(Rejection::ShrinkDuringRestore(3)));
     let restored = stopped().upgrade(values(3, "r", false)).unwrap();
     assert_eq!(restored.upgrade(values(3, "", false)), Err(Rejection::Token("r".into())));
+}
+
+#[test]
+fn token_with_which_members_have_run_is_never_restored_into_again() {
+    let step = |state: ReleaseState, (token, is_restoring)| {
+        ReleaseState::decode(&state.encode()).unwrap().upgrade(values(3, token, is_restoring))
+    };
+    let mut state = running(3);
+    for token in ["a", "b"] {
+        state = [(token, true), (token, true), (token, false)].into_iter().try_fold(state, step).unwrap();
+        assert_eq!(step(state.clone(), ("a", true)), Err(Rejection::UsedToken("a".into())));
+    }
 }

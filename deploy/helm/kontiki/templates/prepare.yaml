@@ -14,6 +14,9 @@
   resources: [statefulsets]
   resourceNames: [{{ . }}]
   verbs: [get, delete]
+- apiGroups: [batch]
+  resources: [jobs]
+  verbs: [get]
 {{- end }}
 {{- $name := include "kontiki.name" . }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" }}
