@@ -10,6 +10,7 @@ use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::scratch::Scratch;
+use kontiki_tests::harness::server::{Binary, Server};
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
 use pb::alarm_request::AlarmAction;
@@ -54,5 +55,23 @@ fn compaction_clears_the_alarm_of_a_stopped_member_with_auth_enabled() -> Result
     expect_ok(client.compact(revision, false))?;
     assert!(wait_until(HANG_TIMEOUT, || !is_active(&mut client).unwrap()).is_some(), "the alarm stays");
     expect_ok(client.put(b"k", &value))?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "waits for the delay twice"]
+fn compaction_clears_an_alarm_that_was_imported_from_etcd() -> Result<()> {
+    let (quota, value) = ("--quota-backend-bytes=8000000", vec![b'v'; 100_000]);
+    let etcd = Server::start(&Binary::etcd()?, &[quota])?;
+    let mut client = Client::open(etcd.client())?;
+    let written = (0..1000).map_while(|_| expect_ok(client.put(b"k", &value)).ok()).count();
+    drop(client);
+    let flags = [quota, "--kontiki-auto-clear-nospace"];
+    let server =
+        Server::start_at(&subject::kontiki()?, etcd.terminate()?.1, &flags).map_err(|(error, _)| error)?;
+    let mut client = Client::open(server.client())?;
+    assert!(is_active(&mut client)?);
+    expect_ok(client.compact(written as i64, false))?;
+    assert!(wait_until(HANG_TIMEOUT, || !is_active(&mut client).unwrap()).is_some(), "the alarm stays");
     Ok(())
 }

@@ -20,7 +20,7 @@ clusterDomain: cluster.local
 # The storage quota in bytes. The volume should be three times as large.
 quotaBytes: 2147483648
 
-# How much history is kept. Set it to "0" if a client compacts the history, as kube-apiserver does.
+# How much history is kept. Keep this also under kube-apiserver, which cannot compact a full store itself.
 autoCompactionRetention: 1h
 
 # Further server flags, such as --metrics=extensive.

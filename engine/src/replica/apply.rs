@@ -450,7 +450,7 @@ impl Replica {
             if matches!(response, Response::Alarm { .. }) {
                 match self.store.has_alarm(AlarmKind::NoSpace) {
                     // A compaction may free the space before the next tick.
-                    true => self.maintenance.quota.on_alarm_active(now, self.db_size()),
+                    true => self.maintenance.quota.on_alarm_active(self.db_size()),
                     false => self.maintenance.quota.on_alarm_disarmed(),
                 }
             }

@@ -584,14 +584,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether the disk is full, or has been full since the reserve file was last created.
-    fn is_space_scarce(&self) -> bool {
-        self.maintenance.reserve.is_space_scarce() || self.is_disk_full()
-    }
-
     /// Compacts the Raft log and frees WAL segments, except for what followers and snapshot transfers need.
     fn trim_log(&mut self, now: Instant) {
-        let is_space_scarce = self.is_space_scarce();
+        let is_space_scarce = self.maintenance.reserve.is_space_scarce() || self.is_disk_full();
         let Replica { wal_retention, snapshot_sender, raft, cluster, log, .. } = self;
         let needed = [
             snapshot_sender.retain_log_after(now, |member| raft.matched(member)),

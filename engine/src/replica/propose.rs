@@ -497,8 +497,13 @@ impl Replica {
         if !self.config.auto_clear_no_space || !self.store.has_alarm(AlarmKind::NoSpace) {
             return;
         }
-        let has_room = self.maintenance.quota.poll_disarm(now, self.db_size());
-        if has_room && !self.is_space_scarce() && !self.stopping {
+        if !self.maintenance.quota.poll_disarm(now, self.db_size()) || self.is_disk_full() || self.stopping {
+            return;
+        }
+        if self.maintenance.reserve.is_space_scarce() {
+            // The reserve is missing after a full disk, a restore or an import. New data must not take its place.
+            self.maintenance.reserve.restore(now);
+        } else {
             let alarms: Vec<_> =
                 self.store.alarms().filter(|(_, kind)| *kind == AlarmKind::NoSpace).collect();
             for (member, kind) in alarms {

@@ -2,7 +2,7 @@
 //!
 //! The file contains no data, and is deleted when the disk fills up. The freed space is enough for deletes, a
 //! compaction, the checkpoint that makes the compaction durable, and rewritten history chunks until their old
-//! files are deleted. The file is created again after the NOSPACE alarm has been disarmed.
+//! files are deleted. The file is created again when the NOSPACE alarm is disarmed.
 //!
 //! In between, space is *scarce*: reclaim frees history files one at a time, each with its own checkpoints,
 //! before it rewrites anything more.

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// A database counts as full, for [`StorageQuota::poll_disarm`], from this percentage of the quota on.
-const FULL_PERCENT: u64 = 90;
+/// A database has room again below this percentage of the quota, and of its largest size during the alarm.
+const ROOM_PERCENT: u64 = 90;
 
 /// The time for which the database must have had room before the alarms are disarmed, and the time between two
 /// attempts. It lets the other members reclaim their space too.
@@ -17,14 +17,22 @@ pub struct StorageQuota {
     exceeded_at_bytes: Option<u64>,
     /// Whether a proposal that activates the NOSPACE alarm is pending, because of the quota or a full disk.
     alarm_proposed: bool,
-    /// When to disarm the active alarms. It is `None` unless the database has been full while they were active.
+    /// The largest size that the database has had while the current alarms were active.
+    alarm_peak_bytes: u64,
+    /// When to disarm the alarms. It is `None` unless the database has room again.
     disarm_at: Option<Instant>,
 }
 
 impl StorageQuota {
     /// Creates a quota of `limit_bytes`. `None` means no limit.
     pub fn new(limit_bytes: Option<u64>) -> StorageQuota {
-        StorageQuota { limit_bytes, exceeded_at_bytes: None, alarm_proposed: false, disarm_at: None }
+        StorageQuota {
+            limit_bytes,
+            exceeded_at_bytes: None,
+            alarm_proposed: false,
+            alarm_peak_bytes: 0,
+            disarm_at: None,
+        }
     }
 
     /// Returns whether a write of `cost` bytes may be added to a database of `size` bytes.
@@ -47,30 +55,31 @@ impl StorageQuota {
 
     /// Admits writes that fit again, even if nothing has been freed.
     pub fn on_alarm_disarmed(&mut self) {
-        (self.exceeded_at_bytes, self.disarm_at) = (None, None);
+        (self.exceeded_at_bytes, self.alarm_peak_bytes, self.disarm_at) = (None, 0, None);
     }
 
     /// Returns whether to disarm the NOSPACE alarms now, with a database of `size` bytes. Call it regularly
     /// while one is active.
     ///
-    /// An alarm does not record its cause, and one that an operator or a full disk has raised must stay. The
-    /// result is therefore true only if this member has seen its database full, and then with room again.
+    /// An alarm does not record its cause. The evidence is therefore that the database has shrunk, and that it had
+    /// reached half of the quota. A restored database can be that much smaller than the one that raised the alarm.
     pub fn poll_disarm(&mut self, now: Instant, size: u64) -> bool {
-        self.on_alarm_active(now, size);
-        let is_due = self.disarm_at.is_some_and(|at| now >= at);
-        if is_due {
-            self.disarm_at = Some(now + DISARM_DELAY);
+        self.on_alarm_active(size);
+        let peak = self.alarm_peak_bytes;
+        let has_room =
+            |limit: u64| peak >= limit / 2 && size < limit.min(peak).saturating_mul(ROOM_PERCENT) / 100;
+        if !self.limit_bytes.is_some_and(has_room) {
+            self.disarm_at = None;
+            return false;
         }
+        let is_due = self.disarm_at.take_if(|at| now >= *at).is_some();
+        self.disarm_at.get_or_insert(now + DISARM_DELAY);
         is_due
     }
 
     /// Records that the database has `size` bytes while a NOSPACE alarm is active.
-    pub fn on_alarm_active(&mut self, now: Instant, size: u64) {
-        // A large write can exceed a small quota long before the database counts as full.
-        let has_rejected_write = self.disarm_at.is_none() && self.exceeded_at_bytes.is_some();
-        if has_rejected_write || self.is_reached(size.saturating_mul(100) / FULL_PERCENT) {
-            self.disarm_at = Some(now + DISARM_DELAY);
-        }
+    pub fn on_alarm_active(&mut self, size: u64) {
+        self.alarm_peak_bytes = self.alarm_peak_bytes.max(size);
     }
 
     pub fn is_alarm_proposed(&self) -> bool {
@@ -96,18 +105,19 @@ mod tests {
 
     #[test]
     fn alarms_are_disarmed_repeatedly_once_a_full_database_has_kept_its_room() {
-        let sizes = [100, 89, 89, 90, 89, 89, 89, 89, 89, 89];
+        let sizes = [180, 89, 90, 89, 89, 89, 89, 89, 89, 89];
         assert_eq!(disarm_seconds(&mut StorageQuota::new(Some(100)), &sizes), [6, 9]);
     }
 
     #[test]
-    fn only_an_alarm_that_the_quota_explains_is_disarmed() {
+    fn alarms_stay_unless_a_database_near_its_quota_has_shrunk() {
         assert!(disarm_seconds(&mut StorageQuota::new(None), &[u64::MAX, 0, 0, 0, 0]).is_empty());
         let mut quota = StorageQuota::new(Some(100));
-        assert!(!quota.admits(60, 40));
-        assert_eq!(disarm_seconds(&mut quota, &[60; 5]), [3]);
-        quota.on_alarm_disarmed();
-        assert!(disarm_seconds(&mut quota, &[60; 20]).is_empty());
+        for (peak, size, is_disarmed) in [(80, 71, true), (80, 72, false), (60, 60, false), (49, 1, false)] {
+            let seconds = disarm_seconds(&mut quota, &[peak, size, size, size, size]);
+            assert_eq!(seconds.len(), usize::from(is_disarmed), "from {peak} to {size}");
+            quota.on_alarm_disarmed();
+        }
     }
 
     #[test]

@@ -422,8 +422,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
              after each write, and auto chooses by measuring the disk at startup. On file systems other \
              than ext4 and XFS, the server always uses fdatasync."),
         define("kontiki-auto-clear-nospace", Bool, "false", Supported,
-            "Disarm the NOSPACE alarm once a compaction has brought the database below 90% of its quota. An \
-             alarm that a full disk or an operator has raised stays active."),
+            "Disarm the NOSPACE alarm once a compaction has shrunk the database by a tenth, and to less than \
+             90% of its quota."),
         define("kontiki-scrub-interval", Duration, "24h0m0s", Supported,
             "Time between two passes of the scrub, which reads the index and the history from disk to find \
              damage. The first pass starts at most five minutes after startup. 0 disables the scrub."),
