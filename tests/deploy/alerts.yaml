@@ -259,6 +259,20 @@ tests:
               runbook: docs/guides/security.md#renew-certificates
       - {alertname: KontikiCertificateExpiring, eval_time: 12m}
 
+  - name: dropped audit lines are reported for a while
+    interval: 1m
+    input_series:
+      - {series: 'kontiki_audit_dropped_lines_total{job="kontiki", instance="a"}', values: 0x4 7x30}
+    alert_rule_test:
+      - alertname: KontikiAuditLinesDropped
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: kontiki, instance: a, severity: warning}
+            exp_annotations:
+              summary: a has dropped lines of its audit log.
+              runbook: docs/guides/audit-log.md#rotation-and-lost-lines
+      - {alertname: KontikiAuditLinesDropped, eval_time: 30m}
+
   - name: a missing snapshot is reported
     interval: 1m
     input_series:

@@ -126,6 +126,13 @@ impl AuditedCall {
 impl Drop for AuditedCall {
     fn drop(&mut self) {
         if self.record.category != Category::Denial || self.record.outcome == CallOutcome::Denied {
+            // A client needs no credentials for the other outcomes, and long lines would soon rotate the log away.
+            if !matches!(
+                (self.record.outcome, &self.record.user),
+                (CallOutcome::Ok, _) | (CallOutcome::Unknown, Some(_))
+            ) {
+                self.record.shorten();
+            }
             self.log.write(&self.record);
         }
     }

@@ -41,6 +41,8 @@ pub enum Category {
     AuthChange,
     /// The call adds, removes, updates or promotes a member.
     MemberChange,
+    /// The call compacts, defragments or downgrades, changes an alarm, or transfers the leadership.
+    Maintenance,
     /// The call downloads the whole store.
     Snapshot,
 }
@@ -55,6 +57,7 @@ impl Category {
             Category::Login => "login",
             Category::AuthChange => "auth-change",
             Category::MemberChange => "member-change",
+            Category::Maintenance => "maintenance",
             Category::Snapshot => "snapshot",
         }
     }
@@ -138,4 +141,22 @@ pub struct AuditRecord {
     pub revision: Option<Revision>,
     /// Whether the comparisons of a transaction held.
     pub txn_succeeded: Option<bool>,
+}
+
+impl AuditRecord {
+    /// Omits the keys after the first one that exceed [`TEXT_BYTES_MAX`] together.
+    pub(super) fn shorten(&mut self) {
+        /// The approximate size of a key's operation and punctuation in a line.
+        const OVERHEAD_BYTES: usize = 32;
+        let mut bytes = 0;
+        let fitting = self.keys.iter().take_while(|used| {
+            bytes += OVERHEAD_BYTES
+                + used.key.bytes.len()
+                + used.range_end.as_ref().map_or(0, |end| end.bytes.len());
+            bytes <= TEXT_BYTES_MAX
+        });
+        let kept = fitting.count().max(1);
+        self.omitted_keys += self.keys.len().saturating_sub(kept);
+        self.keys.truncate(kept);
+    }
 }

@@ -7,6 +7,7 @@ use engine::auth::AuthRequest;
 use engine::auth::permission::Access;
 use engine::request::{DeleteRange, KeyRange, Op, Put, Txn};
 use engine::types::{LeaseId, MemberId};
+use net::pb::etcdserverpb::alarm_request::AlarmAction;
 use net::pb::{self, etcdserverpb, v3electionpb, v3lockpb};
 
 use super::record::{AuditRecord, Category, ClientText, KeyUse};
@@ -16,9 +17,12 @@ use crate::rpc::concurrency::{key_prefix, prefix_end};
 use crate::rpc::kv::hot;
 use crate::rpc::{auth, lease};
 
-/// Maximum number of keys in a record. It exceeds that of a transaction without nested ones at the default
-/// `--max-txn-ops`.
-const KEYS_MAX: usize = 512;
+/// Maximum number of keys in a record.
+const KEYS_MAX: usize = 1024;
+
+/// A key that is only read is listed only among this many first keys, so that reads cannot displace writes. A
+/// transaction without nested ones has fewer at the default `--max-txn-ops`.
+const READ_KEYS_MAX: usize = 512;
 
 /// A key that is not audited is listed only among this many first keys, so that such keys cannot displace others.
 const UNAUDITED_KEYS_MAX: usize = 16;
@@ -60,6 +64,11 @@ impl Describer<'_> {
                 self.record.lease = Some(lease::decode_revoke(message)?);
             }
             MemberAdd | MemberRemove | MemberUpdate | MemberPromote => self.member_change(method, message)?,
+            Alarm if pb::decode::<etcdserverpb::AlarmRequest>(message)?.action == AlarmAction::Get as i32 => {
+            }
+            Kv(KvMethod::Compact) | Alarm | Defragment | MoveLeader | Downgrade => {
+                self.record.category = Category::Maintenance;
+            }
             Snapshot => self.record.category = Category::Snapshot,
             Authenticate => self.auth(Category::Login, method, message)?,
             AuthEnable
@@ -96,22 +105,8 @@ impl Describer<'_> {
             }
             // The messages of a request stream are described when they are authorized.
             Watch | LeaseKeepAlive => {}
-            Kv(KvMethod::Compact)
-            | LeaseLeases
-            | MemberList
-            | Alarm
-            | Status
-            | Defragment
-            | Hash
-            | HashKV
-            | MoveLeader
-            | Downgrade
-            | AuthStatus
-            | AuthUserList
-            | AuthRoleList
-            | HealthCheck
-            | HealthList
-            | HealthWatch => {}
+            LeaseLeases | MemberList | Status | Hash | HashKV | AuthStatus | AuthUserList | AuthRoleList
+            | HealthCheck | HealthList | HealthWatch => {}
         }
         Ok(())
     }
@@ -119,12 +114,12 @@ impl Describer<'_> {
     /// Matches `keys` against the prefixes, and lists them if there is room. Returns their entry in that case.
     pub fn keys(&mut self, op: &'static str, access: Access, keys: KeyRange<'_>) -> Option<&mut KeyUse> {
         let (record, mut keys_max) = (&mut *self.record, UNAUDITED_KEYS_MAX);
-        for (category, prefixes, applies) in [
-            (Category::Read, &self.prefixes.reads, access != Access::Write),
-            (Category::Write, &self.prefixes.writes, access != Access::Read),
+        for (category, prefixes, applies, limit) in [
+            (Category::Read, &self.prefixes.reads, access != Access::Write, READ_KEYS_MAX),
+            (Category::Write, &self.prefixes.writes, access != Access::Read, KEYS_MAX),
         ] {
             for prefix in prefixes.iter().filter(|prefix| applies && overlaps(keys, prefix)) {
-                (record.category, keys_max) = (record.category.max(category), KEYS_MAX);
+                (record.category, keys_max) = (record.category.max(category), limit);
                 let prefix = ClientText::new(prefix);
                 if !record.prefixes.contains(&prefix) {
                     record.prefixes.push(prefix);

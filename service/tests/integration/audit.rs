@@ -88,6 +88,10 @@ fn sample(route: &Route) -> (Vec<u8>, Option<Category>) {
         "Txn" => (txn(vec![put_op("w/1", "")]).encode_to_vec(), Category::Write),
         "LeaseRevoke" => (Vec::new(), Category::Write),
         "Authenticate" => (get("ann").encode_to_vec(), Category::Login),
+        "Compact" | "Defragment" | "MoveLeader" | "Downgrade" => (Vec::new(), Category::Maintenance),
+        "Alarm" => {
+            (pb::AlarmRequest { action: 2, ..Default::default() }.encode_to_vec(), Category::Maintenance)
+        }
         "Snapshot" => (Vec::new(), Category::Snapshot),
         name if ["Get", "List", "Status"].iter().any(|end| name.ends_with(end)) => return (Vec::new(), None),
         _ if route.service().ends_with("Auth") => (Vec::new(), Category::AuthChange),
@@ -232,7 +236,16 @@ fn padding_hides_neither_an_audited_key_nor_its_prefix() {
         line.keys
     };
     assert_eq!(padded_with("a").pop().map(|listed| listed.key), text(&key));
-    assert_eq!(padded_with("r/1").len(), 512);
+    assert_eq!(padded_with("r/1").get(512).map(|listed| listed.key.clone()), text(&key));
+}
+
+#[test]
+fn denied_call_has_a_short_line() {
+    let (mut node, client) = node_with_auth();
+    let lines = Lines::of(&mut node);
+    node.send(client, TXN, &txn(vec![get_op(&format!("r/{}", "x".repeat(400))); 50]));
+    let line = lines.next(&mut node).unwrap();
+    assert_eq!((line.outcome, line.keys.len(), line.omitted_keys), (CallOutcome::Denied, 2, 48));
 }
 
 #[test]

@@ -91,6 +91,13 @@ groups:
           summary: "A certificate in {{ $labels.file }} on {{ $labels.instance }} expires soon or has expired."
           runbook: docs/guides/security.md#renew-certificates
 
+      - alert: KontikiAuditLinesDropped
+        expr: increase(kontiki_audit_dropped_lines_total{job="kontiki"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped lines of its audit log."
+          runbook: docs/guides/audit-log.md#rotation-and-lost-lines
+
       # A member restarts itself when the scrub or a read finds damage. The repair can finish before the next
       # scrape, so Prometheus may never see the counter rise. The second half of the expression covers that.
       - alert: KontikiDamageRepaired

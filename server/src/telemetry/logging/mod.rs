@@ -102,6 +102,8 @@ pub struct Logger {
 #[derive(Debug, Default)]
 struct QueueCounts {
     queued_bytes: AtomicUsize,
+    /// The lines that are neither written nor dropped yet.
+    pending: AtomicU64,
     /// The number of lines that have been dropped since the log was opened.
     dropped: AtomicU64,
 }
@@ -277,9 +279,11 @@ impl Logger {
 
     fn push_line(&self, line: Vec<u8>) {
         let len = line.len();
+        self.counts.pending.fetch_add(1, Ordering::Relaxed);
         let has_room = self.counts.queued_bytes.fetch_add(len, Ordering::Relaxed) + len <= QUEUE_BYTES_MAX;
         if !has_room || self.queue.try_send(Message::Line(line)).is_err() {
             self.counts.queued_bytes.fetch_sub(len, Ordering::Relaxed);
+            self.counts.pending.fetch_sub(1, Ordering::Relaxed);
             self.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -297,7 +301,8 @@ impl Logger {
             && !audit.flush_within(timeout)
         {
             let msg = "the output of the audit log is blocked, so the lines in its queue are lost too";
-            self.error(msg, &[("dropped-lines-total", &audit.dropped_lines())]);
+            let lost = audit.dropped_lines() + audit.counts.pending.load(Ordering::Relaxed);
+            self.error(msg, &[("dropped-lines-total", &lost)]);
         }
         // Both steps have a deadline, so that a blocked output cannot prevent the process from exiting.
         let deadline = Instant::now() + timeout;
@@ -340,10 +345,13 @@ impl Writer {
                 Err(RecvTimeoutError::Disconnected) => return,
                 first => first.ok(),
             };
-            let mut flushes = Vec::new();
+            let (mut flushes, mut count) = (Vec::new(), 0);
             while let Some(message) = next {
                 match message {
-                    Message::Line(line) => batch.extend_from_slice(&line),
+                    Message::Line(line) => {
+                        batch.extend_from_slice(&line);
+                        count += 1;
+                    }
                     Message::Flush(done) => flushes.push(done),
                 }
                 let has_capacity = batch.len() < WRITE_BYTES_MAX;
@@ -351,6 +359,7 @@ impl Writer {
             }
             self.counts.queued_bytes.fetch_sub(batch.len(), Ordering::Relaxed);
             self.write(&batch);
+            self.counts.pending.fetch_sub(count, Ordering::Relaxed);
             batch.clear();
             if let Some(losses) = &mut self.losses {
                 losses.report(self.counts.dropped.load(Ordering::Relaxed), !flushes.is_empty());

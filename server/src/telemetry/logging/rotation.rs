@@ -62,11 +62,13 @@ impl RotatingFile {
     /// Appends complete `lines`, and rotates between two lines where necessary. `now` names the backups.
     ///
     /// If the file cannot be rotated, the lines are appended nevertheless, and the next call tries again. If
-    /// another program has removed the file or its directory, they are created again.
+    /// another program has removed or renamed the file or its directory, they are created again.
     ///
     /// After an error, `lines` holds those that have not been written.
     pub fn write(&mut self, now: Timestamp, lines: &mut &[u8]) -> io::Result<()> {
-        if self.file.metadata()?.nlink() == 0 {
+        let open = self.file.metadata()?;
+        if !fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino()))
+        {
             self.file = open_file(&self.path)?;
         }
         while !lines.is_empty() {
@@ -385,6 +387,9 @@ mod tests {
         fs::remove_dir_all(&dir).unwrap();
         file.write(Timestamp::UNIX_EPOCH, &mut &b"two\n"[..]).unwrap();
         assert_eq!(files(&dir), ["a.log=two\n"]);
+        fs::rename(dir.join("a.log"), dir.join("b")).unwrap();
+        file.write(Timestamp::UNIX_EPOCH, &mut &b"3\n"[..]).unwrap();
+        assert_eq!(files(&dir), ["a.log=3\n", "b=two\n"]);
     }
 
     #[test]
