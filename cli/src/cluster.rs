@@ -141,7 +141,7 @@ impl RequestError {
         // then depends on what the client was doing at that moment, so all such errors get the same advice.
         let closed = match self.endpoint.is_secure {
             true => {
-                "If the server requires a client certificate, give one that its CA signed with --cert and --key."
+                "If the server requires a client certificate, give an unexpired one that its CA signed with --cert and --key."
             }
             false => "If the server uses TLS, use an https:// endpoint and give its CA with --cacert.",
         };

@@ -64,6 +64,22 @@ struct ObjectMeta {
     deletion_timestamp: Option<Bytes>,
 }
 
+fn decode(value: &[u8]) -> Option<Envelope> {
+    Envelope::decode(value.strip_prefix(b"k8s\0")?).ok()
+}
+
+/// Returns whether `value` is an object that Kubernetes is deleting together with everything in it.
+pub(crate) fn is_terminating_container(value: &[u8]) -> bool {
+    let kind = match decode(value) {
+        Some(Envelope { type_meta, object }) => object.metadata.deletion_timestamp.map(|_| type_meta.kind),
+        None => serde_json::from_slice::<serde_json::Value>(value)
+            .ok()
+            .filter(|object| object["metadata"]["deletionTimestamp"].is_string())
+            .and_then(|object| object["kind"].as_str().map(str::to_owned)),
+    };
+    matches!(kind.as_deref(), Some("Namespace" | "CustomResourceDefinition"))
+}
+
 /// Describes a value that Kubernetes has encoded as protobuf or encrypted. The text is safe to print on a terminal.
 pub(crate) fn describe(value: &[u8]) -> Option<String> {
     if let Some(rest) = value.strip_prefix(b"k8s:enc:") {
@@ -71,7 +87,7 @@ pub(crate) fn describe(value: &[u8]) -> Option<String> {
         let [provider, _version, name, _data] = parts[..] else { return None };
         return Some(format!("<encrypted by Kubernetes: {} {}>", printable(provider), printable(name)));
     }
-    let Envelope { type_meta, object } = Envelope::decode(value.strip_prefix(b"k8s\0")?).ok()?;
+    let Envelope { type_meta, object } = decode(value)?;
     let TypeMeta { api_version, kind } = type_meta;
     let ObjectMeta { name, namespace, deletion_timestamp } = object.metadata;
     let slash = if namespace.is_empty() { "" } else { "/" };
@@ -83,6 +99,22 @@ pub(crate) fn describe(value: &[u8]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn terminating_namespaces_and_resource_definitions_are_recognized_in_both_encodings() {
+        for kind in ["Namespace", "CustomResourceDefinition", "Pod"] {
+            for deleted in [None, Some("")] {
+                let mut envelope = Envelope::default();
+                envelope.type_meta.kind = kind.into();
+                envelope.object.metadata.deletion_timestamp = deleted.map(Bytes::from);
+                let json = serde_json::json!({ "kind": kind, "metadata": { "deletionTimestamp": deleted } });
+                for value in [[b"k8s\0".to_vec(), envelope.encode_to_vec()].concat(), json.to_string().into()]
+                {
+                    assert_eq!(is_terminating_container(&value), kind != "Pod" && deleted.is_some());
+                }
+            }
+        }
+    }
 
     #[test]
     fn only_the_level_after_the_resource_is_the_namespace() {

@@ -29,6 +29,7 @@ use self::selection::{OTHER_DESTINATIONS, Selection};
 use super::{BackupError, print, show_progress};
 use crate::cluster::{self, CommandError, RequestError};
 use crate::connection::ConnectionArgs;
+use crate::kubernetes::is_terminating_container;
 use crate::kv::Pages;
 use crate::output::{Progress, counted, note, printable};
 
@@ -77,6 +78,11 @@ pub(crate) enum IntoClusterError {
     )]
     UncertainTime,
     #[error(
+        "{0} was already terminating at that point, so Kubernetes would delete it again with all its objects. \
+         Choose a point before the deletion began; `kontiki history {0} --from URL` shows its versions"
+    )]
+    Terminating(String),
+    #[error(
         "{cause}\nThe restore has stopped after {written} of {total} keys. {}Run the command again to see what \
          remains, and to write it.",
         if cause.is_rejection() { "" } else { "One more transaction may or may not have been applied. " }
@@ -121,6 +127,13 @@ pub(super) fn run(
     let steps = plan::writes(steps);
     if rebuilt.may_lack_writes && steps.iter().any(|step| step.action != Action::Create) {
         return Err(IntoClusterError::UncertainTime.into());
+    }
+    for step in &steps {
+        if let Some(key) = &step.saved
+            && is_terminating_container(&saved.value(key)?)
+        {
+            return Err(IntoClusterError::Terminating(printable(&step.key)).into());
+        }
     }
     let keys = counted(steps.len() as u64, "key");
     if steps.iter().any(|step| selection.is_of_kubernetes(&step.key)) {
