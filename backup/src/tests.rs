@@ -202,7 +202,7 @@ fn leases_of_existing_keys_are_restored_even_if_their_ttl_is_unknown() {
     };
     for (revision, leases) in [(8, vec![(7, 30), (8, UNKNOWN_LEASE_TTL_SECONDS)]), (9, vec![(7, 30)])] {
         let (rebuilt, file) = backup.restore(RestorePoint::Revision(revision)).unwrap();
-        assert_eq!(rebuilt.warnings.len(), leases.len() - 1);
+        assert_eq!(rebuilt.member_warnings.len(), leases.len() - 1);
         assert!(
             open(&file, |database| database.rows("lease").unwrap())
                 .into_values()
@@ -447,14 +447,14 @@ fn users_come_from_the_snapshot_that_has_the_state_of_the_restore_point() {
     let mut segment = block_on(backup.target.segment(name)).unwrap();
     segment.end.auth_revision = auth.revision;
     backup.edit(&name.path(), |bytes| *bytes = segment.into_object(&Recipients::default()).into());
-    let warnings = || backup.restore(RestorePoint::Time(Time(5000))).unwrap().0.warnings;
+    let warnings = || backup.restore(RestorePoint::Time(Time(5000))).unwrap().0.member_warnings;
     assert!(warnings()[0].contains("A deleted user"), "{:?}", warnings());
 
     let later = backup.chain.snapshots[1];
     let path = |name: SnapshotName| backup.dir.path().join(name.path());
     fs::rename(path(later), path(SnapshotName { auth, ..later })).unwrap();
     let (rebuilt, file) = backup.restore(RestorePoint::Time(Time(5000))).unwrap();
-    assert_eq!((rebuilt.revision, rebuilt.warnings), (5, Vec::new()));
+    assert_eq!((rebuilt.revision, [rebuilt.warnings, rebuilt.member_warnings].concat()), (5, Vec::new()));
     assert!(open(&file, |database| database.bucket_names().any(|name| name == b"authUsers")));
 }
 
@@ -484,7 +484,8 @@ fn revision_that_was_received_late_warns_about_users_that_changed_meanwhile() {
     let unwatched = Unwatched { auth, ..Unwatched::default() };
     recorder.observe(Observation { unwatched, ..cluster(11, 80_000) }).unwrap();
     backup.append(&recorder.seal(Time(80_000), usize::MAX));
-    let warns = |revision| !backup.restore(RestorePoint::Revision(revision)).unwrap().0.warnings.is_empty();
+    let warns =
+        |revision| !backup.restore(RestorePoint::Revision(revision)).unwrap().0.member_warnings.is_empty();
     assert_eq!([9, 10].map(warns), [false, true]);
 }
 
