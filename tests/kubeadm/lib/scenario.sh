@@ -11,6 +11,7 @@ source "$LAB_REPOSITORY/tests/kubeadm/lib/nodes.sh"
 source "$LAB_REPOSITORY/tests/kubeadm/lib/release.sh"
 source "$LAB_REPOSITORY/tests/kubeadm/lib/kubernetes.sh"
 source "$LAB_REPOSITORY/tests/kubeadm/lib/members.sh"
+source "$LAB_REPOSITORY/tests/kubeadm/lib/guide.sh"
 source "$LAB_REPOSITORY/tests/kubeadm/lib/writer.sh"
 
 # The limit of every wait. It only ends a wait that would never succeed, so it is generous enough for a busy host.

@@ -17,6 +17,7 @@ create_cluster_with_etcd() {
   for node in "${NODES[@]}"; do
     pull_image "$node" "$KONTIKI_IMAGE"
     install_package "$node"
+    check "$node can be switched" follow_guide "$node" "Prepare every node"
   done
 }
 
@@ -28,7 +29,7 @@ waits_for_quorum() {
 switch_to_kontiki() {
   local node
   start_writer
-  set_image cp1 "$KONTIKI_IMAGE"
+  follow_guide cp1 "Switch the first node"
   require "switch: the first member waits for the others" eventually waits_for_quorum cp1
   check "switch: the other two nodes serve" eventually all_serve cp2 cp3
 
@@ -40,16 +41,28 @@ switch_to_kontiki() {
   require "switch: all nodes serve after the rollback" eventually all_serve "${NODES[@]}"
   check "switch: the first member is etcd again" runs_etcd cp1
 
-  set_image cp1 "$KONTIKI_IMAGE"
+  follow_guide cp1 "Switch the first node"
   require "switch: the first member waits again" eventually waits_for_quorum cp1
-  for node in cp2 cp3; do set_image "$node" "$KONTIKI_IMAGE"; done
+  check "switch: the trial has lost no acknowledged write" no_write_is_lost
+
+  start_writer
+  for node in cp2 cp3; do follow_guide "$node" "Switch the other nodes"; done
   for node in cp2 cp3; do require "switch: $node runs Kontiki" eventually runs_kontiki "$node"; done
   require "switch: all nodes serve" eventually all_serve "${NODES[@]}"
   for node in "${NODES[@]}"; do
     check "switch: $node has verified its data" eventually member_logged "$node" 'verified the data imported from etcd'
   done
-  eventually record_image "$KONTIKI_TAG"
   check "switch: no acknowledged write is lost" no_write_is_lost
+
+  start_writer
+  for node in cp2 cp3; do
+    follow_guide "$node" "Correct their manifests"
+    require "switch: the pod on $node names the new image" eventually prints "$KONTIKI_IMAGE true" \
+      kubectl -n kube-system get pod "etcd-$node" -o 'jsonpath={.spec.containers[0].image} {.status.containerStatuses[0].ready}'
+    require "switch: all nodes serve" eventually all_serve "${NODES[@]}"
+  done
+  eventually record_image "$KONTIKI_TAG"
+  check "switch: the restarts have lost no acknowledged write" no_write_is_lost
   check "switch: the members have equal hashes" hashes_are_equal 3
 }
 
@@ -99,31 +112,31 @@ repair() {
 
 # Follows "Restore a snapshot on every node" in docs/guides/kubernetes.md. NAME is also the new cluster token.
 restore() { # NAME IMAGE RESTORE_COMMAND...
-  local node
+  local node command
   kubectl create configmap "before-$1"
   for node in "${NODES[@]}"; do
     pull_image "$node" "$2"
-    on "$node" mv /etc/kubernetes/manifests/kube-apiserver.yaml /etc/kubernetes/
+    follow_guide "$node" "1. Stop the API server on every node"
   done
   for node in "${NODES[@]}"; do eventually has_no_process "$node" kube-apiserver; done
 
-  etcdctl_on cp1 snapshot save "$SNAPSHOT"
+  eventually follow_guide cp1 "2. Save a snapshot from the leader"
   for node in cp2 cp3; do on cp1 cat "$SNAPSHOT" | write_file "$node" "$SNAPSHOT"; done
 
-  for node in "${NODES[@]}"; do disable_member "$node"; done
+  for node in "${NODES[@]}"; do follow_guide "$node" "3. Stop etcd on every node" 1; done
   for node in "${NODES[@]}"; do
     eventually member_has_stopped "$node"
-    on "$node" mv -T /var/lib/etcd "/var/lib/etcd.before-$1"
-    require "$1: $3 restores the snapshot on $node" on "$node" "${@:3}" "$SNAPSHOT" --data-dir /var/lib/etcd \
-      --name "$node" --initial-advertise-peer-urls "https://${ADDRESS[$node]}:2380" \
-      --initial-cluster "$INITIAL_CLUSTER" --initial-cluster-token "$1"
+    follow_guide "$node" "3. Stop etcd on every node" 2
+    command=$(guide_commands "4. Restore the snapshot on every node" |
+      sed "s/^kontiki utl snapshot restore/${*:3}/; s/kontiki-1/$1/; /--name/ { s/cp1/$node/; s/${ADDRESS[cp1]}/${ADDRESS[$node]}/ }")
+    require "$1: $3 restores the snapshot on $node" shell_on "$node" "$command"
     set_image "$node" "$2" "$DISABLED_MANIFEST"
     list_all_members "$node"
   done
 
-  for node in "${NODES[@]}"; do enable_member "$node"; done
+  for node in "${NODES[@]}"; do follow_guide "$node" "5. Start Kontiki on every node" 1; done
   require "$1: all members are healthy" eventually etcdctl_on cp1 endpoint health --cluster
-  for node in "${NODES[@]}"; do on "$node" mv /etc/kubernetes/kube-apiserver.yaml /etc/kubernetes/manifests/; done
+  for node in "${NODES[@]}"; do follow_guide "$node" "6. Start the API server on every node"; done
   require "$1: all nodes serve" eventually all_serve "${NODES[@]}"
   check "$1: the last write before the snapshot is there" eventually kubectl get configmap "before-$1"
 }
