@@ -21,10 +21,10 @@ use crate::datadir::{DirState, check_no_member_below, member_dir};
 use crate::telemetry::logging::{Logger, Output};
 use crate::tls::ExpiryLog;
 
-/// What [`dry_run`] has found out about a valid configuration.
+/// The result of [`dry_run`] for a valid configuration.
 #[derive(Debug)]
 pub struct DryRun {
-    /// What the data directory holds.
+    /// The contents of the data directory.
     pub state: DirState,
     /// The configured certificate that expires first, if there is one.
     pub first_expiry: Option<CertificateExpiry>,
