@@ -317,8 +317,12 @@ impl Writer {
         self.checkpoints.in_progress
     }
 
+    /// Returns the size in bytes of the pages that are reachable from the newest root.
+    pub fn live_bytes(&self) -> u64 {
+        u64::from(self.slots.live().count()) * super::page::PAGE_SIZE as u64
+    }
+
     /// Returns the current memory and file usage.
-    #[inline]
     pub fn usage(&self) -> PageUsage {
         PageUsage {
             live: self.slots.live().count(),

@@ -98,8 +98,7 @@ impl Replica {
     /// Returns etcd's `dbSize`: the bytes of live index pages and of history that has not been reclaimed. The
     /// WAL and preallocated files are not included.
     pub fn db_size(&self) -> u64 {
-        let pages = u64::from(self.store.pages().usage().live) * pager::page::PAGE_SIZE as u64;
-        pages + self.store.history().size()
+        self.store.pages().live_bytes() + self.store.history().size()
     }
 
     /// Returns etcd's `dbSizeInUse`: [`Replica::db_size`] minus the bytes of records known to be obsolete.

@@ -17,7 +17,6 @@ use crate::checkpoint_meta::IndexedConfState;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::ALIGN;
 use crate::mvcc::index::table::Table;
-use crate::pager::page::PAGE_SIZE;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Config, Fatal, WritableStore};
@@ -462,7 +461,7 @@ impl OutgoingTransfer {
 
 /// Returns the disk space that a copy of the store needs without its obsolete records, in bytes.
 fn estimate_size(store: &WritableStore) -> u64 {
-    let index_bytes = u64::from(store.pages().usage().live) * PAGE_SIZE as u64;
+    let index_bytes = store.pages().live_bytes();
     index_bytes + live_history_bytes(store)
 }
 
