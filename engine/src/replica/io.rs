@@ -225,7 +225,10 @@ impl Replica {
             self.outbox.send_membership(from, MembershipBody::Removed);
             return Ok(());
         }
-        self.cluster.liveness.on_message(now, from);
+        // This notice goes to all members, so it is no evidence that its sender still hears or follows this one.
+        if !matches!(&message, Message::Membership { body, .. } if *body == MembershipBody::DISK_HAS_ROOM) {
+            self.cluster.liveness.on_message(now, from);
+        }
         self.cluster.local_member.on_message(now, &message);
         let is_for_this_member = message.to() == self.config.member && from != self.config.member;
         match message {
@@ -327,6 +330,10 @@ impl Replica {
             // This is a report of a full disk, not a rejection; see `MembershipBody::DISK_FULL`.
             MembershipBody::Rejected { request_id: 0, error: ApiError::NoSpace } => {
                 self.maintenance.disk_space.on_peer_full(now, from);
+            }
+            // See `MembershipBody::DISK_HAS_ROOM`.
+            MembershipBody::Rejected { request_id: 0, error: ApiError::Compacted } => {
+                self.maintenance.disk_space.on_peer_has_room(now, from);
             }
             // See `MembershipBody::TRANSFER_DECLINED`.
             MembershipBody::Rejected { request_id: 0, error: ApiError::BadLeaderTransferee } => {

@@ -109,9 +109,9 @@ pub enum MembershipBody {
     },
     /// Reports that the leader will not propose a forwarded change.
     ///
-    /// With request ID zero and [`ApiError::NoSpace`], it instead reports to the leader that the sender's
-    /// disk is full. With request ID zero and [`ApiError::BadLeaderTransferee`], it declines a leader
-    /// transfer.
+    /// With request ID zero, it is instead a notice that older versions ignore. [`ApiError::NoSpace`] then reports
+    /// that the sender's disk is full, and [`ApiError::Compacted`] that it has room.
+    /// [`ApiError::BadLeaderTransferee`] declines a leader transfer.
     Rejected {
         /// The request ID of the change.
         request_id: u64,
@@ -130,6 +130,10 @@ impl MembershipBody {
     /// it.
     pub(super) const DISK_FULL: MembershipBody =
         MembershipBody::Rejected { request_id: 0, error: ApiError::NoSpace };
+
+    /// Reports that the sender's disk is no reason to keep the NOSPACE alarm.
+    pub(super) const DISK_HAS_ROOM: MembershipBody =
+        MembershipBody::Rejected { request_id: 0, error: ApiError::Compacted };
 
     /// Tells the leader that the sender will not take over, so that it can try another voter at once.
     pub(super) const TRANSFER_DECLINED: MembershipBody =

@@ -489,7 +489,8 @@ impl Replica {
         }
     }
 
-    /// Proposes to disarm all NOSPACE alarms, if that is configured and the database has room again.
+    /// Proposes to disarm all NOSPACE alarms, if that is configured, and if the database and most disks have room
+    /// again.
     ///
     /// This includes the alarms of other members, which may be down or removed. A member that is still above its
     /// quota raises its alarm again with the next write.
@@ -497,13 +498,15 @@ impl Replica {
         if !self.config.auto_clear_no_space || !self.store.has_alarm(AlarmKind::NoSpace) {
             return;
         }
-        if !self.maintenance.quota.poll_disarm(now, self.db_size()) || self.is_disk_full() || self.stopping {
+        let has_shrunk = self.maintenance.quota.poll_disarm(now, self.db_size());
+        if self.is_disk_full() || self.stopping {
             return;
         }
-        if self.maintenance.reserve.is_space_scarce() {
+        let Maintenance { reserve, disk_space, .. } = &mut self.maintenance;
+        if reserve.is_space_scarce() {
             // The reserve is missing after a full disk, a restore or an import. New data must not take its place.
-            self.maintenance.reserve.restore(now);
-        } else {
+            reserve.restore(now);
+        } else if disk_space.report_room(now, &self.raft, &mut self.outbox) && has_shrunk {
             let alarms: Vec<_> =
                 self.store.alarms().filter(|(_, kind)| *kind == AlarmKind::NoSpace).collect();
             for (member, kind) in alarms {

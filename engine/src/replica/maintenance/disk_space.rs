@@ -14,6 +14,9 @@
 //!
 //! In all other cases the driver only logs the condition. See `disk_reserve` for how a member gets enough
 //! space to recover.
+//!
+//! An alarm does not record whose disks caused it. Members that disarm it by themselves therefore tell each other
+//! when their disks have room, and wait until a majority of the voters has said so.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -25,7 +28,7 @@ use crate::replica::cluster::disk_stall::transfer_round_time;
 use crate::replica::cluster::liveness::PeerLiveness;
 use crate::replica::message::{MembershipBody, Outbox};
 
-/// How long a peer's report of a full disk remains valid, unless two election timeouts are longer. The peer
+/// How long a peer's report about its disk remains valid, unless two election timeouts are longer. The peer
 /// repeats it four times within this period.
 const REPORT_TTL: Duration = Duration::from_secs(2);
 
@@ -51,6 +54,8 @@ pub struct DiskSpaceMonitor {
     reported_at: Option<Instant>,
     /// Since when the active voters with free space have not been a majority.
     no_quorum_since: Option<Instant>,
+    /// When each member, including this one, last reported that its disk has room.
+    room_reports: BTreeMap<MemberId, Instant>,
 }
 
 impl DiskSpaceMonitor {
@@ -63,6 +68,7 @@ impl DiskSpaceMonitor {
             peer_reports: BTreeMap::new(),
             reported_at: None,
             no_quorum_since: None,
+            room_reports: BTreeMap::new(),
         }
     }
 
@@ -74,6 +80,25 @@ impl DiskSpaceMonitor {
     /// Records a peer's report that its disk is full.
     pub fn on_peer_full(&mut self, now: Instant, peer: MemberId) {
         self.peer_reports.insert(peer, now);
+    }
+
+    /// Records a peer's report that its disk has room.
+    pub fn on_peer_has_room(&mut self, now: Instant, peer: MemberId) {
+        self.room_reports.insert(peer, now);
+    }
+
+    /// Tells the peers that the local disk has room, and returns whether the disks of a majority of the voters have.
+    /// Call it on each timer tick at which the local disk has room and an alarm is to be disarmed.
+    pub fn report_room(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) -> bool {
+        if self.room_reports.get(&self.local_id).is_none_or(|at| now >= *at + REPORT_TTL / 4) {
+            self.room_reports.insert(self.local_id, now);
+            for peer in raft.conf_state().members().filter(|peer| *peer != self.local_id) {
+                outbox.send_membership(peer, MembershipBody::DISK_HAS_ROOM);
+            }
+        }
+        self.room_reports.retain(|_, at| now < *at + REPORT_TTL.max(2 * self.election_timeout));
+        let voters = &raft.conf_state().voters;
+        voters.iter().filter(|voter| self.room_reports.contains_key(voter)).count() > voters.len() / 2
     }
 
     /// Updates the state on a timer tick, and returns whether to raise the NOSPACE alarm. `is_blocked` means

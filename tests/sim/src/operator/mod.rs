@@ -17,6 +17,8 @@ mod known_data;
 mod links;
 mod mistakes;
 mod site;
+#[cfg(test)]
+mod tests;
 mod tools;
 
 use std::time::Duration;

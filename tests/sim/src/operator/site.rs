@@ -51,7 +51,7 @@ pub struct Site {
     pub(super) restored_again: Option<FoundingId>,
     pub(super) now: Instant,
     origin: Instant,
-    config: Config,
+    pub(super) config: Config,
     /// The puts that have no response yet, by their numbers.
     pending: BTreeMap<u64, Version>,
     put_count: u64,
@@ -327,8 +327,14 @@ impl Site {
             let revision = replica.view().revision.0 - 1 - self.rng.below(4) as i64;
             let compact = Write::Compact(Compact { revision: revision.max(1), physical: false });
             let _ = replica.propose(self.now, CallId::DETACHED, &compact, 1);
-            return;
+        } else {
+            self.put(host);
         }
+    }
+
+    /// Sends a put to `host`, which must be running.
+    pub(super) fn put(&mut self, host: usize) {
+        let replica = self.hosts[host].replica_mut().expect("it runs");
         self.put_count += 1;
         let version = Version { key: b'a' + self.rng.below(KEY_COUNT.into()) as u8, number: self.put_count };
         let put = Put { key: &[version.key], value: &version.value(), ..Put::default() };

@@ -1,0 +1,71 @@
+//! Scripted cases that need full control over the writes and the disks of a [`Site`].
+
+use std::time::Duration;
+
+use engine::disk::{Disk, FileName};
+use engine::replica::CallId;
+use engine::request::{AlarmKind, Compact, Write};
+
+use super::Site;
+use crate::faults::lost_files::FileLoss;
+
+const RESERVE_BYTES: u64 = 4 << 20;
+
+impl Site {
+    fn has_no_space_alarm(&self) -> bool {
+        self.hosts[0].replica().expect("it runs").store().has_alarm(AlarmKind::NoSpace)
+    }
+
+    fn wait(&mut self, seconds: u64) {
+        let until = self.now + Duration::from_secs(seconds);
+        while self.now < until {
+            self.step().unwrap();
+        }
+    }
+
+    /// Leaves `host` as a full disk would: it has released its reserve, and used a part of that space.
+    fn use_reserve(&mut self, host: usize) {
+        self.stop(host);
+        let disk = &mut self.hosts[host].directory.disk;
+        FileLoss::Deleted.apply(disk, FileName::Reserve);
+        let used_bytes: u64 = disk.list().unwrap().iter().map(|(_, len)| len).sum();
+        disk.set_capacity(Some(used_bytes + RESERVE_BYTES / 2));
+        self.start(host).unwrap();
+    }
+}
+
+#[test]
+fn no_space_alarm_clears_itself_only_when_most_disks_have_room() {
+    for seed in 0..12 {
+        let mut site = Site::new(seed);
+        site.config.auto_clear_no_space = true;
+        (site.config.quota_bytes, site.config.reserve_bytes) = (Some(200 << 10), RESERVE_BYTES);
+        site.require_convergence(None).unwrap();
+        for _ in 0..20_000 {
+            if site.has_no_space_alarm() {
+                break;
+            }
+            site.put(0);
+            site.step().unwrap();
+        }
+        site.wait(10);
+        (1..=site.hosts.len() / 2 + 1).for_each(|host| site.use_reserve(host));
+        site.wait(10);
+
+        let replica = site.hosts[0].replica_mut().unwrap();
+        let compact = Compact { revision: replica.view().revision.0, physical: false };
+        replica.propose(site.now, CallId::DETACHED, &Write::Compact(compact), 1).unwrap();
+        site.wait(60);
+        assert!(site.has_no_space_alarm(), "seed {seed}: there is no alarm although most disks are full");
+
+        // A member that is restarted with a larger disk has not seen the database shrink.
+        if seed % 2 == 0 {
+            site.stop(1);
+        }
+        site.hosts[1].directory.disk.set_capacity(None);
+        site.start(1).unwrap();
+        site.wait(60);
+        assert!(!site.has_no_space_alarm(), "seed {seed}: the alarm stays although most disks have room");
+        site.serve().unwrap();
+    }
+}
