@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use net::tls::expiry::ExpiryState;
 
-use super::survey::{MemberReport, NoStatus, Survey};
+use super::survey::{Impairment, MemberReport, NoStatus, Survey};
 use crate::cluster::NoClientUrl;
 use crate::output::printable;
 
@@ -38,6 +38,16 @@ impl Alarm {
             "CORRUPT" => "\nReplace that member, and then run `etcdctl alarm disarm`.",
             _ => "",
         }
+    }
+}
+
+impl Impairment {
+    fn describe(self, name: &str) -> String {
+        let state = match self {
+            Impairment::Recovering => "has lost log entries, and is fetching them from the leader",
+            Impairment::FullDisk => "has a full disk, and is waiting for free space",
+        };
+        format!("Member {name} {state}.\nDo not count on it for a quorum in the meantime.")
     }
 }
 
@@ -90,6 +100,8 @@ impl Survey {
         }
         for report in &self.members {
             let name = report.name();
+            let impairments = self.impairments.iter().filter(|(id, _)| *id == report.member.id);
+            problems.extend(impairments.map(|(_, impairment)| impairment.describe(&name)));
             match &report.status {
                 Err(_) if self.snapshots.get(&report.member.id).is_some_and(|sent| !sent.is_stalled) => {
                     problems.push(format!(
@@ -186,6 +198,18 @@ mod tests {
             survey.snapshots.insert(3, SnapshotReport { is_stalled, ..SnapshotReport::default() });
             assert!(survey.problems()[0].starts_with(start), "{:?}", survey.problems());
         }
+    }
+
+    #[test]
+    fn a_member_that_responds_but_cannot_commit_is_a_problem() {
+        let impairments = vec![(2, Impairment::Recovering), (3, Impairment::FullDisk)];
+        assert_eq!(
+            first_lines(&Survey { impairments, ..healthy() }),
+            [
+                "Member m2 has lost log entries, and is fetching them from the leader.",
+                "Member m3 has a full disk, and is waiting for free space."
+            ]
+        );
     }
 
     #[test]

@@ -28,6 +28,15 @@ pub(crate) struct Survey {
     pub(crate) snapshots: BTreeMap<u64, SnapshotReport>,
     /// The certificate files of the members, starting with the one that expires first.
     pub(crate) certificates: Vec<MemberCertificate>,
+    /// The IDs of the members that respond but cannot help to commit writes, each with the reason.
+    pub(crate) impairments: Vec<(u64, Impairment)>,
+}
+
+/// A state in which the failure of another member can cost the quorum.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Impairment {
+    Recovering,
+    FullDisk,
 }
 
 /// One certificate file of a member.
@@ -42,8 +51,8 @@ pub(crate) struct MemberCertificate {
 }
 
 impl Survey {
-    /// Adds what etcd's API does not report: the snapshots and the certificates. A member is left out if it is etcd,
-    /// or if the client may not read its status page.
+    /// Adds what etcd's API does not report: the snapshots, impairments and certificates. A member is left out if it
+    /// is etcd, or if the client may not read its status page.
     pub(super) async fn read_status_pages(&mut self, client: &Client) {
         let token = self.token.as_ref().map(|token| token.0.as_str());
         let read = async |report: &MemberReport| {
@@ -54,7 +63,14 @@ impl Survey {
         };
         let pages = join_all(self.members.iter().map(&read)).await;
         for (report, page) in self.members.iter().zip(pages) {
-            let Some(StatusReport { members, certificates, time_unix_ms, .. }) = page else { continue };
+            let Some(StatusReport { members, certificates, time_unix_ms, raft, store, .. }) = page else {
+                continue;
+            };
+            let impairments = [
+                raft.is_recovering.then_some(Impairment::Recovering),
+                store.is_disk_full.then_some(Impairment::FullDisk),
+            ];
+            self.impairments.extend(impairments.into_iter().flatten().map(|found| (report.member.id, found)));
             if report.role() == "leader" {
                 self.snapshots = members
                     .into_iter()
