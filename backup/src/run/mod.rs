@@ -14,7 +14,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use client::{Client, TlsConfig};
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
@@ -87,9 +86,7 @@ async fn supervise(context: &Context<'_>) -> Result<(), Error> {
     let mut terminate = signal(SignalKind::terminate()).map_err(client::Error::Runtime)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(client::Error::Runtime)?;
     let listener = match context.options.listen_metrics {
-        Some(address) => {
-            Some(TcpListener::bind(address).await.map_err(|error| Error::Listen(address, error))?)
-        }
+        Some(address) => Some(monitor::listen(address).await.map_err(|error| Error::Listen(address, error))?),
         None => None,
     };
     let mut signalled = async || tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} };

@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,7 +18,8 @@ use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use prometheus::core::Collector;
 use prometheus::{Gauge, IntCounter, IntGauge, Registry, TEXT_FORMAT, TextEncoder};
-use tokio::net::TcpListener;
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::time::{sleep, timeout};
 
 use crate::time::Time;
@@ -143,5 +146,35 @@ impl<'a> Monitor<'a> {
             let _ = timeout(METRICS_TIMEOUT, connection).await;
         });
         serve.await;
+    }
+}
+
+/// Listens on `address`. As in the server, `0.0.0.0` also accepts IPv6 if the host has it.
+pub(super) async fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    if address.ip().is_unspecified()
+        && let Ok(socket) = TcpSocket::new_v6()
+    {
+        SockRef::from(&socket).set_only_v6(false)?;
+        socket.set_reuseaddr(true)?;
+        if socket.bind((Ipv6Addr::UNSPECIFIED, address.port()).into()).is_ok() {
+            return socket.listen(METRICS_CONNECTIONS_MAX as u32);
+        }
+    }
+    TcpListener::bind(address).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpStream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn wildcard_address_accepts_every_family_that_the_host_has() {
+        let listener = listen(([0; 4], 0).into()).await.unwrap();
+        for host in ["127.0.0.1", "::1"] {
+            let is_reached = TcpStream::connect((host, listener.local_addr().unwrap().port())).is_ok();
+            assert_eq!(is_reached, TcpListener::bind((host, 0)).await.is_ok(), "{host}");
+        }
     }
 }
