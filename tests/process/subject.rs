@@ -1,6 +1,7 @@
 //! The server under test in each of its configurations, and the settings that all tests share.
 
 use std::env;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::server::Binary;
@@ -46,4 +47,10 @@ pub fn size<T>(usual: T, large: T) -> T {
 pub fn seed() -> Result<u64> {
     env::var("KONTIKI_TEST_SEED")
         .map_or(Ok(1), |seed| seed.parse().context("KONTIKI_TEST_SEED is not a number"))
+}
+
+/// Returns the duration of a long test: `KONTIKI_TEST_MINUTES` if set, and `default_minutes` otherwise.
+pub fn duration(default_minutes: u64) -> Result<Duration> {
+    let minutes = env::var("KONTIKI_TEST_MINUTES").map_or(Ok(default_minutes), |text| text.parse());
+    Ok(Duration::from_secs(60 * minutes.context("KONTIKI_TEST_MINUTES is not a number")?))
 }

@@ -44,6 +44,8 @@ impl Check {
             "lint" | "simulator" | "model" | "loom" | "miri" | "tour" => Queue::Background,
             "packages" | "kubeadm" => Queue::Packages,
             "etcd-common" | "kubernetes" | "envtest" => Queue::BorrowedSuites,
+            "differential" | "clients" => Queue::Clients,
+            "soak" | "power-cut" => Queue::Faults,
             _ => Queue::Servers,
         }
     }
@@ -57,6 +59,10 @@ pub enum Queue {
     Servers,
     /// The test suites of etcd and Kubernetes.
     BorrowedSuites,
+    /// The comparisons with etcd, and the client libraries.
+    Clients,
+    /// The long runs with faults.
+    Faults,
     /// The checks that write or read `target/dist`.
     Packages,
     /// The checks that mostly compile or compute.
@@ -65,13 +71,20 @@ pub enum Queue {
 
 impl Queue {
     /// Every queue.
-    pub const ALL: [Queue; 4] = [Queue::Servers, Queue::BorrowedSuites, Queue::Packages, Queue::Background];
+    pub const ALL: [Queue; 6] = [
+        Queue::Servers,
+        Queue::BorrowedSuites,
+        Queue::Clients,
+        Queue::Faults,
+        Queue::Packages,
+        Queue::Background,
+    ];
 
     /// Returns the amount by which the queue's nice value is raised. Long builds get only the CPU time that the
     /// servers under test leave unused.
     pub fn niceness(self) -> i32 {
         match self {
-            Queue::Servers | Queue::BorrowedSuites => 0,
+            Queue::Servers | Queue::BorrowedSuites | Queue::Clients | Queue::Faults => 0,
             Queue::Packages | Queue::Background => 15,
         }
     }
@@ -187,9 +200,11 @@ fn slow_process_checks(server: Server) -> Vec<Check> {
             tests,
         ]
     };
+    let soak = ["--run-ignored", "only", "--profile", "unlimited", "--no-capture", "cluster::soak::"];
     vec![
         server.check("process/slow", ignored("not test(/^(cluster|upgrade)::/)")),
-        server.check("process/cluster", ignored("test(/^cluster::/)")),
+        server.check("process/cluster", ignored("test(/^cluster::/) - test(/^cluster::soak::/)")),
+        server.check("soak", [process_tests().args(soak)]),
         server.check("process/upgrade", [script("upgrade/run.sh", &[&server.path()])]),
     ]
 }

@@ -12,12 +12,12 @@ use super::{Check, PROGRESS_TIMEOUT, Variant, etcdutl, text};
 const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/fixtures");
 
 /// Returns the flag that encrypts to the key pair `name`.
-pub(super) fn recipient(name: &str) -> String {
+pub fn recipient(name: &str) -> String {
     format!("--recipients-file={KEYS}/{name}.recipient")
 }
 
 /// Returns the flag that decrypts with the key pair `name`.
-pub(super) fn identity(name: &str) -> String {
+pub fn identity(name: &str) -> String {
     format!("--identity={KEYS}/{name}.identity")
 }
 
@@ -46,26 +46,27 @@ pub(super) fn change_the_recipients(check: &mut Check) -> Result<()> {
     assert_eq!(check.chains()?, before, "a process without recipients has written something");
 
     let second = back_up(check, &[&recipient("second")])?;
-    if check.variant == Variant::FromEtcd {
-        // Nothing proves that etcd still has the same store, so the old chain is kept beside a new one.
-        check.restore_and_compare(first, &["--chain=1"])?;
-        return check.restore_and_compare(second, &["--chain=2"]).map(drop);
-    }
+    // Without the key, nothing proves that etcd still has the same store, so each change begins a new chain.
+    let is_etcd = check.variant == Variant::FromEtcd;
+    let chain = |number| format!("--chain={}", if is_etcd { number } else { 1 });
     check.identities.clear();
     for (flags, text) in
         [(&[][..], "Give the file that holds"), (&[&both[0][..]], "encrypted to another key")]
     {
-        let error = check.restore(flags).map(drop).expect_err("the key is missing").to_string();
+        let restored = check.restore(&[flags, &[&chain(2)]].concat());
+        let error = restored.map(drop).expect_err("the key is missing").to_string();
         assert!(error.contains(text) && !error.contains("damaged"), "{error}");
     }
-    check.restore_and_compare(first, &[&both[0], &format!("--to-revision={}", first.revision)])?;
-    check.restore_and_compare(second, &[&both[1]])?;
+    check.restore_and_compare(first, &[&both[0], &chain(1), &format!("--to-revision={}", first.revision)])?;
+    check.restore_and_compare(second, &[&both[1], &chain(2)])?;
 
     check.identities = both;
     let plain = back_up(check, &["--no-encryption"])?;
     check.identities.clear();
-    check.restore_and_compare(plain, &[])?;
-    assert_eq!(check.ranges()?, [[1, check.source.revision]], "the backup has a gap");
+    check.restore_and_compare(plain, &[&chain(3)])?;
+    if !is_etcd {
+        assert_eq!(check.ranges()?, [[1, check.source.revision]], "the backup has a gap");
+    }
     Ok(())
 }
 

@@ -5,7 +5,7 @@
 //! pass `backup verify`. At the end, members are restored at some of those revisions, and must have the same
 //! hashes.
 
-mod encryption;
+pub mod encryption;
 mod members;
 mod mistakes;
 mod random;
@@ -41,7 +41,7 @@ use crate::subject;
 
 /// The time after which a backup that should have made progress is considered to hang. It exceeds the time
 /// for which a process waits before it takes over from another one.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
+pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The flag for frequent snapshots, so that restores start from many different ones.
 const FREQUENT: &str = "--snapshot-interval=3s";
@@ -240,12 +240,20 @@ fn each_chain_restores_its_own_history(check: &mut Check) -> Result<()> {
 }
 
 /// A process of `kontiki backup run`.
-struct Backup {
-    process: Process,
+pub struct Backup {
+    pub process: Process,
     metrics: SocketAddr,
 }
 
 impl Backup {
+    pub fn start(tool: &Binary, to: &str, endpoints: &[SocketAddr], flags: &[&str]) -> Result<Backup> {
+        let metrics = SocketAddr::from(([127, 0, 0, 1], free_ports::<1>()?[0]));
+        let endpoints: Vec<String> = endpoints.iter().map(SocketAddr::to_string).collect();
+        let (endpoints, address) = (endpoints.join(","), metrics.to_string());
+        let args = ["backup", "run", "--to", to, "--endpoints", &endpoints, "--listen-metrics", &address];
+        Ok(Backup { process: tool.spawn([&args[..], flags].concat())?, metrics })
+    }
+
     fn metric(&self, name: &str) -> Option<f64> {
         let text = http_get(self.metrics, "/metrics").ok()?;
         text.lines()
@@ -261,7 +269,7 @@ impl Backup {
         Ok(())
     }
 
-    fn wait_for_revision(&self, revision: i64) -> Result<()> {
+    pub fn wait_for_revision(&self, revision: i64) -> Result<()> {
         self.wait(&format!("revision {revision}"), || self.metric("revision") >= Some(revision as f64))
     }
 
@@ -346,12 +354,7 @@ impl Check {
     }
 
     fn start_backup_of(&self, endpoints: &[SocketAddr], flags: &[&str]) -> Result<Backup> {
-        let metrics = SocketAddr::from(([127, 0, 0, 1], free_ports::<1>()?[0]));
-        let endpoints: Vec<String> = endpoints.iter().map(SocketAddr::to_string).collect();
-        let (to, endpoints, address) = (self.storage.url(), endpoints.join(","), metrics.to_string());
-        let args = ["backup", "run", "--to", &to, "--endpoints", &endpoints, "--listen-metrics", &address];
-        let process = self.tool.spawn([&args[..], &["--user=root:secret"], flags].concat())?;
-        Ok(Backup { process, metrics })
+        Backup::start(&self.tool, &self.storage.url(), endpoints, &[&["--user=root:secret"], flags].concat())
     }
 
     /// Runs a subcommand of `kontiki backup`, and returns whether it succeeded and its output.

@@ -352,7 +352,7 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<()> {
 }
 
 /// Writes bulk values until all are written, the disk owner exits, or `BULK_DURATION_MAX` has passed.
-fn write_bulk(cluster: &mut Cluster) -> Result<()> {
+pub fn write_bulk(cluster: &mut Cluster) -> Result<()> {
     let (members, index) = (cluster.clients(), disk_owner(cluster));
     let value = vec![b'b'; BULK_LEN];
     let deadline = Instant::now() + BULK_DURATION_MAX;

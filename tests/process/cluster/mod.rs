@@ -10,9 +10,10 @@
 
 mod clocks;
 mod faults;
+mod soak;
 
-use std::time::{Duration, Instant};
-use std::{env, thread};
+use std::thread;
+use std::time::Instant;
 
 use anyhow::{Context, Result};
 use kontiki_tests::harness::cluster::Cluster;
@@ -82,8 +83,7 @@ fn inject_once(binary: &Binary, fault: Fault) -> Result<()> {
 #[test]
 #[ignore = "takes minutes, and needs Go, root and libfaketime"]
 fn random_faults() -> Result<()> {
-    let minutes = env::var("KONTIKI_TEST_MINUTES").map_or(Ok(subject::size(0, 30)), |text| text.parse());
-    let duration = Duration::from_secs(60 * minutes.context("KONTIKI_TEST_MINUTES is not a number")?);
+    let duration = subject::duration(subject::size(0, 30))?;
     let (mut check, seed) = (Check::start(&subject::default()?, FAULTS)?, subject::seed()?);
     let (mut random, started) = (Random::new(seed), Instant::now());
     for round in (0..).take_while(|round| *round < FAULTS.len() || started.elapsed() < duration) {

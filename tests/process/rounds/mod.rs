@@ -36,13 +36,15 @@ const QUIET_WRITES_MIN: u64 = 20;
 /// A cluster, and the state of its verification.
 pub struct Rounds {
     pub cluster: Cluster,
+    /// The operations of the load. The default is [`Mix::CONTENDED`].
+    pub mix: Mix,
     checker: Checker,
     porcupine: Porcupine,
 }
 
 impl Rounds {
     pub fn new(cluster: Cluster, porcupine: Porcupine) -> Rounds {
-        Rounds { cluster, checker: Checker::default(), porcupine }
+        Rounds { cluster, mix: Mix::CONTENDED, checker: Checker::default(), porcupine }
     }
 
     /// Starts a watcher on each member. The watchers of a round must start before its load.
@@ -57,8 +59,7 @@ impl Rounds {
         seed: u64,
         disturb: impl FnOnce(&mut Rounds, &Workload) -> Result<()>,
     ) -> Result<Record> {
-        let workload =
-            Workload::start(&self.cluster.clients(), Mix::CONTENDED, policies.iter().copied(), seed);
+        let workload = Workload::start(&self.cluster.clients(), self.mix, policies.iter().copied(), seed);
         thread::sleep(QUIET_PERIOD);
         workload.wait_for_writes(QUIET_WRITES_MIN)?;
         disturb(self, &workload)?;

@@ -39,6 +39,8 @@ struct Line {
 const INITIAL_STATE_TIME: u64 = 1;
 /// The end time of a call that got no response. The Go program uses signed 64-bit times.
 const NEVER: u64 = i64::MAX as u64;
+/// The length of the longest key, and of the longest unique text at the start of a value.
+const IDENTIFYING_BYTES: usize = 48;
 
 /// The compiled Porcupine program.
 #[derive(Debug)]
@@ -79,8 +81,9 @@ impl Porcupine {
     }
 }
 
+/// Returns enough of a key or value to identify it. The rest of a value is padding.
 fn text(bytes: &Bytes) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
+    String::from_utf8_lossy(&bytes[..bytes.len().min(IDENTIFYING_BYTES)]).into_owned()
 }
 
 /// Translates the initial state and the calls into operations on single keys.
@@ -128,8 +131,8 @@ fn lines(state: &State, history: &History, calls: &[Call]) -> Vec<Line> {
         };
         let compare_failed = call.outcome.as_ref().is_some_and(|outcome| !outcome.succeeded);
         let found = |key: &Bytes| {
-            let mut kvs = call.outcome.iter().flat_map(|outcome| &outcome.kvs);
-            kvs.find(|kv| kv.key == *key).map(|kv| text(&kv.value)).unwrap_or_default()
+            let kvs = call.outcome.as_ref().map_or(&[][..], |outcome| &outcome.kvs);
+            kvs.binary_search_by(|kv| kv.key.cmp(key)).map(|at| text(&kvs[at].value)).unwrap_or_default()
         };
         let read = |key: &Bytes| Line { kind: "read", found: found(key), ..write(key, None) };
         let call_lines: Vec<Line> = match &call.operation {

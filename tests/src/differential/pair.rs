@@ -231,10 +231,15 @@ impl Pair {
     /// Fails if either server does not start, does not accept a connection, or fails to enable authentication.
     pub fn start(servers: &Servers, flags: &[&str]) -> Result<Pair, StartError> {
         let flags = [if servers.auth { &auth::FLAGS[..] } else { &[] }, flags].concat();
-        let mut sides = [Side::start(&servers.reference, &flags)?, Side::start(&servers.subject, &flags)?];
-        if servers.auth {
-            sides.iter_mut().try_for_each(Side::enable_auth)?;
-        }
+        // A server with a short keep-alive closes a connection that sits idle while the other server starts.
+        let start = |binary| -> Result<Side, StartError> {
+            let mut side = Side::start(binary, &flags)?;
+            if servers.auth {
+                side.enable_auth()?;
+            }
+            Ok(side)
+        };
+        let sides = [start(&servers.reference)?, start(&servers.subject)?];
         Ok(Pair {
             sides,
             rows: Vec::new(),

@@ -14,6 +14,7 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::{ClientConfig, RootCertStore};
 
 /// A self-signed certificate authority (CA).
+#[derive(Debug)]
 pub struct CertificateAuthority {
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,

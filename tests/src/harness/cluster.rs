@@ -12,10 +12,12 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use crate::harness::certificates::{self, CertificateAuthority};
 use crate::harness::client::Client;
 use crate::harness::network::{MemberAddrs, Network};
 use crate::harness::proto::etcdserverpb as pb;
 use crate::harness::server::{Binary, Process, StartError};
+use crate::harness::wire::TlsPort;
 
 /// Timeout for a status request. It is short because callers skip members that do not respond, such as paused
 /// or partitioned ones, and poll again.
@@ -36,8 +38,10 @@ pub struct Member {
     /// The member's client and peer addresses.
     pub addrs: MemberAddrs,
     dir: PathBuf,
-    /// The scheme of the peer URLs, which is `https` if the server has the flag `--peer-auto-tls`.
+    /// The scheme of the peer URLs, which is `https` in a cluster with TLS or with the flag `--peer-auto-tls`.
     peer_scheme: &'static str,
+    /// The client port and the flags for the certificates, in a cluster with TLS.
+    tls: Option<(TlsPort, Vec<String>)>,
     /// The values of `--initial-cluster` and `--initial-cluster-state`.
     initial: (String, &'static str),
     process: Option<Process>,
@@ -67,9 +71,10 @@ impl Member {
     }
 
     fn flags(&self) -> Vec<String> {
-        let (client, peer) = (format!("http://{}", self.addrs.client), self.peer_url());
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let (client, peer) = (format!("{scheme}://{}", self.addrs.client), self.peer_url());
         let listens = format!("{}://{}", self.peer_scheme, self.addrs.peer_listen);
-        vec![
+        let flags = [
             format!("--name={}", self.name),
             format!("--data-dir={}", self.dir.join("data").display()),
             format!("--listen-client-urls={client}"),
@@ -78,7 +83,8 @@ impl Member {
             format!("--initial-advertise-peer-urls={peer}"),
             format!("--initial-cluster={}", self.initial.0),
             format!("--initial-cluster-state={}", self.initial.1),
-        ]
+        ];
+        flags.into_iter().chain(self.tls.iter().flat_map(|(_, flags)| flags.clone())).collect()
     }
 }
 
@@ -91,6 +97,7 @@ pub struct Cluster {
     members: Vec<Member>,
     /// Number of members created so far, including removed ones. It provides the next member's number.
     members_created: usize,
+    authority: Option<CertificateAuthority>,
 }
 
 impl Cluster {
@@ -100,8 +107,37 @@ impl Cluster {
     ///
     /// Fails if a directory or address cannot be set up, or if a member does not become ready.
     pub fn start(binary: &Binary, network: Network, dir: &Path, count: usize) -> Result<Cluster, StartError> {
+        Cluster::start_with_authority(binary, network, dir, count, None)
+    }
+
+    /// Works like [`Cluster::start`], but clients and peers use mutual TLS. Other programs find their certificates in
+    /// `ca.crt`, `client.crt` and `client.key` below `dir`.
+    ///
+    /// # Errors
+    ///
+    /// See [`Cluster::start`].
+    pub fn start_with_tls(
+        binary: &Binary,
+        network: Network,
+        dir: &Path,
+        count: usize,
+    ) -> Result<Cluster, StartError> {
+        let authority = CertificateAuthority::new("cluster");
+        std::fs::write(dir.join("ca.crt"), authority.pem())?;
+        authority.issue("root", &[]).write(dir, "client")?;
+        Cluster::start_with_authority(binary, network, dir, count, Some(authority))
+    }
+
+    fn start_with_authority(
+        binary: &Binary,
+        network: Network,
+        dir: &Path,
+        count: usize,
+        authority: Option<CertificateAuthority>,
+    ) -> Result<Cluster, StartError> {
         let (binary, dir) = (binary.clone(), dir.to_path_buf());
-        let mut cluster = Cluster { binary, network, dir, members: Vec::new(), members_created: 0 };
+        let mut cluster =
+            Cluster { binary, network, dir, members: Vec::new(), members_created: 0, authority };
         for _ in 0..count {
             let member = cluster.new_member()?;
             cluster.members.push(member);
@@ -122,16 +158,38 @@ impl Cluster {
         let dir = self.dir.join(&name);
         std::fs::create_dir_all(&dir)?;
         let addrs = self.network.allocate_addrs(number)?;
-        let has_peer_tls = self.binary.flags.iter().any(|flag| flag == "--peer-auto-tls");
+        let tls = self.issue_certificate(&name, addrs.client)?;
+        let has_peer_tls = tls.is_some() || self.binary.flags.iter().any(|flag| flag == "--peer-auto-tls");
         Ok(Member {
             name,
             addrs,
             dir,
             peer_scheme: if has_peer_tls { "https" } else { "http" },
+            tls,
             initial: (String::new(), "new"),
             process: None,
             earlier_log: Vec::new(),
         })
+    }
+
+    fn issue_certificate(
+        &self,
+        name: &str,
+        client: SocketAddr,
+    ) -> io::Result<Option<(TlsPort, Vec<String>)>> {
+        let Some(authority) = &self.authority else { return Ok(None) };
+        let issued = authority.issue(name, &["localhost", &client.ip().to_string()]);
+        let files = issued.write(&self.dir, name)?;
+        let flags = ["", "peer-"].map(|side| {
+            [
+                format!("--{side}cert-file={}", files.certificate.display()),
+                format!("--{side}key-file={}", files.key.display()),
+                format!("--{side}trusted-ca-file={}", self.dir.join("ca.crt").display()),
+                format!("--{side}client-cert-auth=true"),
+            ]
+        });
+        let port = TlsPort::register(client, certificates::client(authority, Some(&issued), &["h2"]));
+        Ok(Some((port, flags.concat())))
     }
 
     fn initial_cluster(&self) -> String {

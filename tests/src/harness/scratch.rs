@@ -91,14 +91,13 @@ pub fn free_ports<const N: usize>() -> io::Result<[u16; N]> {
 
 /// Returns the part of [`PORTS`] that this process uses. Under nextest, tests that run at the same time get
 /// different parts, so that none takes the port of a server that another one has stopped for a moment.
+/// All other programs share the last part.
 fn own_ports() -> Range<u16> {
-    const PARTS: u16 = 4;
+    const NEXTEST_PARTS: u16 = 4;
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
-    let count = PORTS.len() as u16 / PARTS;
-    slot.map_or(PORTS, |slot| {
-        let start = PORTS.start + slot % PARTS * count;
-        start..start + count
-    })
+    let count = PORTS.len() as u16 / (NEXTEST_PARTS + 1);
+    let start = PORTS.start + slot.map_or(NEXTEST_PARTS, |slot| slot % NEXTEST_PARTS) * count;
+    start..start + count
 }
 
 /// The ports used by tests. They are below the kernel's ephemeral range, because an outgoing connection could

@@ -4,10 +4,11 @@
 //! given, and reports exactly what it receives, down to the sequence of frames. It has no background thread,
 //! so frames are processed only during a method call. Many streams may be open at once.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustls::pki_types::ServerName;
@@ -60,7 +61,28 @@ trait ByteStream: Read + Write + Debug + Send + Sync {}
 
 impl<T: Read + Write + Debug + Send + Sync> ByteStream for T {}
 
-/// An HTTP/2 connection to a server, without TLS.
+/// The client configuration for each [`TlsPort`].
+static TLS_PORTS: Mutex<BTreeMap<SocketAddr, Arc<ClientConfig>>> = Mutex::new(BTreeMap::new());
+
+/// An address to which [`Conn::open`] connects with TLS, for as long as this value exists. Workloads, watchers and
+/// faults know a member only by its address, and therefore work with and without TLS.
+#[derive(Debug)]
+pub(super) struct TlsPort(SocketAddr);
+
+impl TlsPort {
+    pub(super) fn register(address: SocketAddr, config: Arc<ClientConfig>) -> TlsPort {
+        TLS_PORTS.lock().unwrap_or_else(PoisonError::into_inner).insert(address, config);
+        TlsPort(address)
+    }
+}
+
+impl Drop for TlsPort {
+    fn drop(&mut self) {
+        TLS_PORTS.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+    }
+}
+
+/// An HTTP/2 connection to a server.
 #[derive(Debug)]
 pub struct Conn {
     socket: TcpStream,
@@ -90,13 +112,18 @@ impl Conn {
     }
 
     /// Connects and sends the preface. The receive windows are set to their maximum, so that flow control
-    /// does not slow the server down.
+    /// does not slow the server down. The connection uses TLS if `address` belongs to a
+    /// [cluster with TLS](super::cluster::Cluster::start_with_tls).
     ///
     /// # Errors
     ///
     /// Fails if the connection cannot be established.
     pub fn open(address: SocketAddr) -> io::Result<Conn> {
-        Conn::open_with(address, |socket| socket)
+        let config = TLS_PORTS.lock().unwrap_or_else(PoisonError::into_inner).get(&address).cloned();
+        match config {
+            Some(config) => Conn::open_tls(address, &config),
+            None => Conn::open_with(address, |socket| socket),
+        }
     }
 
     /// Works like [`Conn::open`], but uses TLS with the server name `localhost`.

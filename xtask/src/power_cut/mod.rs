@@ -64,7 +64,7 @@ pub struct Options {
     #[arg(long, default_value_t = 20)]
     iops: u32,
     /// The first of the local ports through which the servers are reached, one for each case
-    #[arg(long, default_value_t = 23790, value_parser = clap::value_parser!(u16).range(1024..65000))]
+    #[arg(long, default_value_t = 9790, value_parser = clap::value_parser!(u16).range(1024..65000))]
     first_port: u16,
 }
 

@@ -149,6 +149,20 @@ impl Mix {
         expected_errors: ExpectedErrors::Transient,
     };
 
+    /// The requests of kube-apiserver, in about the proportions of the benchmarks' Kubernetes mix. Each
+    /// compare-and-swap follows a read of its key, so half of its weight goes to reads.
+    pub const KUBERNETES: Mix = Mix {
+        weights: &[
+            (Kind::CompareAndSwap, 92),
+            (Kind::Txn { puts: 1, deletes: 1 }, 6),
+            (Kind::List { serializable: false }, 2),
+        ],
+        keys: 500,
+        padding_bytes_max: 2000,
+        interval: Duration::from_millis(40),
+        ..Mix::CONTENDED
+    };
+
     /// Pipelined writes, as fast as the server accepts them. This is the mix for checking durability.
     pub const PIPELINED_WRITES: Mix = Mix {
         weights: &[

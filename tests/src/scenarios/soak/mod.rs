@@ -28,7 +28,8 @@ use crate::harness::server::{Binary, Server};
 
 use host::{Probe, is_idle};
 use latency_log::LatencyLog;
-use table::{Table, Usage};
+use table::Table;
+pub use table::{Growth, Usage};
 use workload::EventLease;
 
 /// The number of clients, each with one request in flight. The rate drops only if all of them are waiting.

@@ -27,6 +27,10 @@ const RESOURCES: [Resource; 5] =
 
 impl Usage {
     /// Measures the server `process` and its data directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the process has exited, or if the directory cannot be listed.
     pub fn read(process: u32, data_dir: &Path) -> io::Result<Usage> {
         let proc = Path::new("/proc").join(process.to_string());
         let mib = |bytes: u64| bytes >> 20;
@@ -37,6 +41,13 @@ impl Usage {
             fs::read_dir(proc.join("fd"))?.count() as u64,
             fs::read_to_string(proc.join("maps"))?.lines().count() as u64,
         ]))
+    }
+}
+
+impl fmt::Display for Usage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = RESOURCES.iter().zip(self.0).map(|((name, _), amount)| format!("{name} {amount}"));
+        f.write_str(&parts.collect::<Vec<_>>().join(", "))
     }
 }
 
@@ -117,22 +128,9 @@ impl Table {
         self.rows.len()
     }
 
-    /// Compares the median usage in the last quarter of the run with that in the second. The first quarter is
-    /// ignored, because the store is still filling.
+    /// Returns the growth over all rows.
     pub fn growth(&self) -> Growth {
-        let quarter = self.rows.len() / 4;
-        if self.rows.len() < ROWS_MIN {
-            return Growth(Vec::new());
-        }
-        let [before, after] =
-            [quarter, self.rows.len() - quarter].map(|from| median(&self.rows[from..from + quarter]));
-        Growth(
-            RESOURCES
-                .iter()
-                .zip(before.0.into_iter().zip(after.0))
-                .map(|(resource, pair)| (*resource, pair))
-                .collect(),
-        )
+        Growth::of(&self.rows)
     }
 }
 
@@ -152,6 +150,23 @@ type Resource = (&'static str, u64);
 pub struct Growth(Vec<(Resource, (u64, u64))>);
 
 impl Growth {
+    /// Compares the median usage in the last quarter of the run with that in the second. The first quarter is
+    /// ignored, because the store is still filling.
+    pub fn of(rows: &[Usage]) -> Growth {
+        let quarter = rows.len() / 4;
+        if rows.len() < ROWS_MIN {
+            return Growth(Vec::new());
+        }
+        let [before, after] = [quarter, rows.len() - quarter].map(|from| median(&rows[from..from + quarter]));
+        Growth(
+            RESOURCES
+                .iter()
+                .zip(before.0.into_iter().zip(after.0))
+                .map(|(resource, pair)| (*resource, pair))
+                .collect(),
+        )
+    }
+
     /// Returns whether no resource has grown.
     pub fn is_stable(&self) -> bool {
         self.0
