@@ -4,14 +4,14 @@
 //! finally measure how long it takes to catch up. CPU time is the sum over all members.
 
 use std::error::Error;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::StartError;
-use load::{LoadMode, Method, Plan, Workload, run};
+use load::{LoadMode, Method, Plan, Target, Workload, run};
 
 use super::contender::{Contender, ETCD_FLAGS};
 use super::results::Results;
@@ -149,6 +149,20 @@ pub(super) fn start(contender: &Contender, scratch: &Scratch, members: usize) ->
     let mut binary = contender.binary.clone();
     binary.flags.extend(ETCD_FLAGS.map(str::to_owned));
     Cluster::start(&binary, Network::Loopback, scratch.path(), members)
+}
+
+/// Starts a cluster whose members and clients use mutual TLS, and also returns the client port of its leader.
+pub(super) fn start_with_tls(
+    contender: &Contender,
+    scratch: &Scratch,
+    members: usize,
+) -> Result<(Cluster, Target), Box<dyn Error>> {
+    let binary = contender.binary.clone().with_flags(&ETCD_FLAGS);
+    let cluster = Cluster::start_with_tls(&binary, Network::Loopback, scratch.path(), members)?;
+    let read = |name| fs::read(scratch.path().join(name));
+    let identity = (read("client.crt")?, read("client.key")?);
+    let leader = Target::from(cluster.clients()[cluster.wait_leader()?]);
+    Ok((cluster, leader.with_tls("localhost", &read("ca.crt")?, Some(identity))?))
 }
 
 /// Waits until `member` has reached `revision`, and returns how long that took.

@@ -6,20 +6,17 @@
 //! estimate that rate, and only a run of the full duration produces a result.
 
 use std::error::Error;
-use std::fs;
 use std::io;
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use kontiki_tests::harness::certificates::CertificateAuthority;
-use kontiki_tests::harness::client::Client;
-use kontiki_tests::harness::scratch::{Scratch, free_ports};
-use kontiki_tests::harness::server::{READY, SERVER_START_TIMEOUT, Server, Site};
+use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::scratch::Scratch;
 use load::Target;
 
 use crate::streams::{Pace, UpdatePlan, Updates};
 
-use super::contender::{Contender, ETCD_FLAGS};
+use super::cluster;
+use super::contender::Contender;
 use super::restart::{anonymous_mb, directory_size_mb};
 use super::results::Results;
 use super::scenario::{OVERLOADED, Options, measure_usage};
@@ -51,7 +48,9 @@ pub fn run_node_leases(
     for (name, members) in [(NODE_LEASES, 1), (CLUSTER_NODE_LEASES, 3)] {
         for contender in contenders.iter().filter(|_| options.is_selected(name)) {
             results.begin_round(1, &contender.binary.name);
-            run_scenario(name, &TlsCluster::start(contender, members)?, options, results)?;
+            let scratch = Scratch::new(&contender.binary.name)?;
+            let (mut cluster, leader) = cluster::start_with_tls(contender, &scratch, members)?;
+            run_scenario(name, &mut cluster, &leader, options, results)?;
         }
     }
     Ok(())
@@ -59,7 +58,8 @@ pub fn run_node_leases(
 
 fn run_scenario(
     name: &str,
-    cluster: &TlsCluster,
+    cluster: &mut Cluster,
+    leader: &Target,
     options: &Options,
     results: &mut Results,
 ) -> Result<(), Box<dyn Error>> {
@@ -74,10 +74,10 @@ fn run_scenario(
         watch: true,
         compaction_interval: interval,
     };
-    let mut updates = Updates::open(&cluster.leader, &plan)?;
+    let mut updates = Updates::open(leader, &plan)?;
     let fixed = |rate| Pace::Fixed { rate, p99_max: P99_MAX };
 
-    let processes: Vec<u32> = cluster.servers.iter().map(Server::id).collect();
+    let processes = cluster::processes(cluster);
 
     // A server batches less at a lower rate, so the report also shows its CPU time where it is most efficient.
     let peak = measure_usage(&processes, name, || updates.run(Pace::Saturate, interval))??;
@@ -100,9 +100,9 @@ fn run_scenario(
         let nodes = (sample.rate * RENEWAL_PERIOD_SECONDS).floor();
         results.add_value(&format!("{name}, nodes at one renewal per 10 s"), "nodes", nodes);
         let (mut memory, mut disk) = (0f64, 0f64);
-        for server in &cluster.servers {
-            memory = memory.max(anonymous_mb(server.id())?);
-            disk = disk.max(directory_size_mb(&server.site().data_dir())?);
+        for (member, process) in cluster.members().iter().zip(&processes) {
+            memory = memory.max(anonymous_mb(*process)?);
+            disk = disk.max(directory_size_mb(&member.dir().join("data"))?);
         }
         results.add_value(&format!("{name}, anonymous memory per member"), "MB", memory);
         results.add_value(&format!("{name}, data directory per member"), "MB", disk);
@@ -129,68 +129,6 @@ fn bisect(peak: f64, mut passes: impl FnMut(f64) -> io::Result<bool>) -> io::Res
         }
     }
     Ok(passed.unwrap_or(failed))
-}
-
-/// Members that use mutual TLS with each other and with the load generator.
-struct TlsCluster {
-    servers: Vec<Server>,
-    /// The TLS client port of the member that was elected first.
-    leader: Target,
-    _certificates: Scratch,
-}
-
-impl TlsCluster {
-    fn start(contender: &Contender, members: usize) -> Result<TlsCluster, Box<dyn Error>> {
-        let certificates = Scratch::new("certificates")?;
-        let authority = CertificateAuthority::new("benches");
-        let files =
-            authority.issue("member", &["localhost", "127.0.0.1"]).write(certificates.path(), "member")?;
-        let ca_file = certificates.path().join("ca.crt");
-        fs::write(&ca_file, authority.pem())?;
-
-        let sites =
-            (0..members).map(|_| Site::new(&contender.binary.name)).collect::<io::Result<Vec<_>>>()?;
-        let peers = sites.iter().enumerate().map(|(index, site)| format!("m{index}=https://{}", site.peer()));
-        let mut common = vec![format!("--initial-cluster={}", peers.collect::<Vec<_>>().join(","))];
-        for side in ["", "peer-"] {
-            common.extend([
-                format!("--{side}cert-file={}", files.certificate.display()),
-                format!("--{side}key-file={}", files.key.display()),
-                format!("--{side}trusted-ca-file={}", ca_file.display()),
-                format!("--{side}client-cert-auth=true"),
-            ]);
-        }
-        let (mut servers, mut tls_addresses) = (Vec::new(), Vec::new());
-        for (index, site) in sites.into_iter().enumerate() {
-            let [port] = free_ports()?;
-            let address = SocketAddr::new(site.client().ip(), port);
-            // The plaintext port is used only to find the leader.
-            let own = [
-                format!("--name=m{index}"),
-                format!("--listen-client-urls=http://{},https://{address}", site.client()),
-                format!("--listen-peer-urls=https://{}", site.peer()),
-                format!("--initial-advertise-peer-urls=https://{}", site.peer()),
-            ];
-            let flags: Vec<_> = own.iter().chain(&common).map(String::as_str).chain(ETCD_FLAGS).collect();
-            servers.push(Server::launch(&contender.binary, site, &flags)?);
-            tls_addresses.push(address);
-        }
-        if let Some(server) = servers.iter().find(|server| !server.wait_for_line(READY, SERVER_START_TIMEOUT))
-        {
-            return Err(format!("a member did not become ready; its log: {:?}", server.log()).into());
-        }
-        let leader =
-            servers.iter().position(is_leader).ok_or("the members are ready, but none is the leader")?;
-        let identity = (fs::read(&files.certificate)?, fs::read(&files.key)?);
-        let leader = Target::from(tls_addresses[leader]);
-        let leader = leader.with_tls("localhost", authority.pem().as_bytes(), Some(identity))?;
-        Ok(TlsCluster { servers, leader, _certificates: certificates })
-    }
-}
-
-fn is_leader(server: &Server) -> bool {
-    let status = Client::open(server.client()).ok().and_then(|mut client| client.status().ok()?.ok());
-    status.is_some_and(|status| status.header.is_some_and(|header| header.member_id == status.leader))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The `updates` part: compare-and-swap of objects of the size that Kubernetes stores.
 //!
 //! Each scenario gets new servers. Rate, CPU time and bytes written are measured in a steady state: after a
-//! warm-up in which the files reach their size, and with compactions running.
+//! warm-up in which the files reach their size, and with compactions running. Clients and peers use mutual TLS.
 
 use std::error::Error;
 use std::time::Duration;
@@ -50,9 +50,8 @@ pub fn run_updates(
             continue;
         }
         let scratch = Scratch::new(&contender.binary.name)?;
-        let mut cluster = cluster::start(contender, &scratch, members)?;
-        let leader = cluster.clients()[cluster.wait_leader()?];
-        let mut updates = Updates::open(&leader.into(), &PLAN)?;
+        let (mut cluster, leader) = cluster::start_with_tls(contender, &scratch, members)?;
+        let mut updates = Updates::open(&leader, &PLAN)?;
         updates.run(Pace::Saturate, options.duration)?;
         // Writes that are still in the page cache count towards the period in which they were made.
         sync_disks()?;
