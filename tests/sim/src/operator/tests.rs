@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use engine::disk::{Disk, FileName};
+use engine::disk::FileName;
 use engine::replica::CallId;
 use engine::request::{AlarmKind, Compact, Write};
 
 use super::Site;
 use crate::faults::lost_files::FileLoss;
 
-const RESERVE_BYTES: u64 = 4 << 20;
+const RESERVE_BYTES: u64 = 16 << 20;
 
 impl Site {
     fn has_no_space_alarm(&self) -> bool {
@@ -23,13 +23,12 @@ impl Site {
         }
     }
 
-    /// Leaves `host` as a full disk would: it has released its reserve, and used a part of that space.
+    /// Leaves `host` as a full disk would: it has released its reserve, and its files have taken a part of that space.
     fn use_reserve(&mut self, host: usize) {
         self.stop(host);
         let disk = &mut self.hosts[host].directory.disk;
         FileLoss::Deleted.apply(disk, FileName::Reserve);
-        let used_bytes: u64 = disk.list().unwrap().iter().map(|(_, len)| len).sum();
-        disk.set_capacity(Some(used_bytes + RESERVE_BYTES / 2));
+        disk.set_capacity(Some(RESERVE_BYTES));
         self.start(host).unwrap();
     }
 }
@@ -49,6 +48,7 @@ fn no_space_alarm_clears_itself_only_when_most_disks_have_room() {
             site.step().unwrap();
         }
         site.wait(10);
+        assert!(site.has_no_space_alarm(), "seed {seed}: the quota has raised no alarm");
         (1..=site.hosts.len() / 2 + 1).for_each(|host| site.use_reserve(host));
         site.wait(10);
 
