@@ -32,8 +32,9 @@ impl Alarm {
     fn advice(&self) -> &'static str {
         match self.kind.as_str() {
             "NOSPACE" => {
-                "\nThe cluster rejects writes. Delete keys or compact the history (`etcdctl compaction`, then \
-                 `etcdctl defrag`), or raise --quota-backend-bytes. Then run `etcdctl alarm disarm`."
+                "\nThe cluster rejects writes. If a disk is full, free space on it. If the quota is reached, delete keys \
+                 or compact the history (`etcdctl compaction`, then `etcdctl defrag`), or raise \
+                 --quota-backend-bytes. Then run `etcdctl alarm disarm`."
             }
             "CORRUPT" => "\nReplace that member, and then run `etcdctl alarm disarm`.",
             _ => "",
