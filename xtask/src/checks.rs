@@ -268,13 +268,13 @@ fn deployment_checks(server: Server) -> Vec<Check> {
         checks.push(check(&format!("deploy/{name}"), [script("deploy/run.sh", &[name])]));
     }
     checks.push(server.check("deploy/chart", [script("deploy/run.sh", &["chart"])]));
-    for arch in ["arm64", "amd64"] {
-        checks.push(check(&format!("packages/{arch}"), [xtask(&["dist", "--arch", arch, "--check"])]));
-    }
+    let packages = |arch| check(&format!("packages/{arch}"), [xtask(&["dist", "--arch", arch, "--check"])]);
+    checks.push(packages("amd64"));
     for scenario in KUBEADM_SCENARIOS {
         let steps = [xtask(&["dist", "--arch", "amd64"]), script("kubeadm/run.sh", &[scenario])];
         checks.push(check(&format!("kubeadm/{scenario}"), steps));
     }
+    checks.push(packages("arm64"));
     checks
 }
 
