@@ -68,6 +68,9 @@ pub(super) struct Process {
     pub has_input: bool,
     /// The peers that had no space for this replica's last snapshot, and when they said so.
     pub refusals: Vec<(u64, Instant)>,
+    /// The index that a repaired store must have applied before it is read, or 0. A rebuild may anticipate a
+    /// compaction in the WAL, and the server admits no client until it has replayed that.
+    pub replay_end: u64,
 }
 
 /// A machine with its data directory.

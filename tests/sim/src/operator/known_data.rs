@@ -89,6 +89,13 @@ impl KnownData {
         known
     }
 
+    /// Returns a copy without the puts above `revision`.
+    pub fn up_to(&self, revision: i64) -> KnownData {
+        let mut known = self.clone();
+        known.versions.retain(|at, _| *at <= revision);
+        known
+    }
+
     /// Checks that `contents` includes the effect of every known put up to `revision`, and contradicts none.
     pub fn check(&self, contents: &Contents, revision: i64) -> Result<(), String> {
         for (at, put) in self.versions.range(..=revision) {

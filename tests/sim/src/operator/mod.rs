@@ -133,7 +133,7 @@ impl Site {
             for puts_back in [true, false].into_iter().filter(|puts_back| has_file_aside || !puts_back) {
                 let backup = self.export(host, puts_back);
                 let known = self.foundings.of(copies.founding);
-                match backup.and_then(|backup| known.check(&backup.contents, copies.revision)) {
+                match backup.and_then(|backup| backup.check(known, copies.revision)) {
                     Ok(()) => return Ok(()),
                     Err(failure) => failures.push(format!("host {host}: {failure}")),
                 }
@@ -191,8 +191,7 @@ impl Site {
         if let Some((keys, copies)) = backup.doubtful_keys.as_ref().zip(expectation.copies.first())
             && expectation.is_last
         {
-            let checked =
-                self.foundings.of(copies.founding).without(keys).check(&backup.contents, copies.revision);
+            let checked = backup.check(&self.foundings.of(copies.founding).without(keys), copies.revision);
             checked.map_err(|message| format!("an export has not listed a loss: {message}"))?;
         }
         Ok(self.restore_everywhere(&backup)?.founding)

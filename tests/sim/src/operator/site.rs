@@ -173,8 +173,15 @@ impl Site {
             return Err(format!("an intact store was quarantined on host {host}: {damage}"));
         }
         directory.initial_members = Some(initial_members);
-        *process =
-            Some(Process { replica: opened.replica, timer: now, has_input: true, refusals: Vec::new() });
+        let was_rebuilt = opened.was_repaired && raft.conf_state().voters.len() == 1;
+        let replay_end = if was_rebuilt { raft.last_index().0 } else { 0 };
+        *process = Some(Process {
+            replica: opened.replica,
+            timer: now,
+            has_input: true,
+            refusals: Vec::new(),
+            replay_end,
+        });
         Ok(())
     }
 
@@ -355,6 +362,9 @@ impl Site {
     pub(super) fn inspect(&mut self, host: usize) -> Result<Option<Contents>, String> {
         let Some(founding) = self.hosts[host].served_founding() else { return Ok(None) };
         let index = self.hosts[host].replica().expect("it runs").published().index;
+        if self.hosts[host].process.as_ref().is_some_and(|process| index < process.replay_end) {
+            return Ok(None);
+        }
         let outcome = self.hosts[host].read_store();
         let Some((hash, contents)) = self.survive(host, outcome)?.flatten() else { return Ok(None) };
         let known = self.foundings.of(founding);

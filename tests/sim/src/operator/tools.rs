@@ -32,9 +32,18 @@ pub(super) struct Backup {
     /// The keys that the export has listed as lost or unconfirmed, or `None` if it has reported a loss of
     /// unknown keys.
     pub doubtful_keys: Option<Vec<u8>>,
+    /// The number of entries at the end that the export has reported as possibly uncommitted.
+    uncommitted_entries: u64,
 }
 
 impl Backup {
+    /// Checks that the file has the `known` data up to `revision`. Above that, only its uncommitted entries may
+    /// differ, because a later leader may have replaced them.
+    pub fn check(&self, known: &KnownData, revision: i64) -> Result<(), String> {
+        let committed = self.contents.revision - self.uncommitted_entries as i64;
+        known.up_to(revision.max(committed)).check(&self.contents, revision)
+    }
+
     /// Calls `use_plan` with the plan for restoring the file.
     fn with_plan<T>(&self, use_plan: impl FnOnce(&RestorePlan<'_>) -> T) -> Result<T, String> {
         with_database(&self.file, |database| {
@@ -107,7 +116,13 @@ impl Site {
         let is_vague = loss.is_checkpoint_lost || loss.is_replay_uncertain || loss.unnamed_keys > 0;
         let listed = loss.lost_keys.keys().chain(&loss.unconfirmed_keys).flatten().copied().collect();
         let doubtful_keys = (!is_vague && exported.accepted_loss.is_none()).then_some(listed);
-        Ok(Backup { file, last_entry: exported.last_entry, contents, doubtful_keys })
+        Ok(Backup {
+            file,
+            last_entry: exported.last_entry,
+            contents,
+            doubtful_keys,
+            uncommitted_entries: exported.uncommitted_entries,
+        })
     }
 
     /// Stops `host` and gives it `directory`.
