@@ -65,6 +65,7 @@ pub(super) fn change_the_recipients(check: &mut Check) -> Result<()> {
     check.identities.clear();
     check.restore_and_compare(plain, &[&chain(3)])?;
     if !is_etcd {
+        check.restore_and_compare(plain, &[])?;
         assert_eq!(check.ranges()?, [[1, check.source.revision]], "the backup has a gap");
     }
     Ok(())
