@@ -34,11 +34,10 @@ pub enum SeededBug {
 }
 
 /// Engine bugs without a directed scenario that only have an effect in a cluster of several members.
-const CLUSTER_ONLY_BUGS: [Bug; 9] = [
+const CLUSTER_ONLY_BUGS: [Bug; 8] = [
     Bug::SendUnverifiedEntries,
     Bug::ForgetTruncation,
     Bug::ReadAtFollower,
-    Bug::ExpireWithoutLeadership,
     Bug::ProcessChunkTwice,
     Bug::SnapshotIndexTooHigh,
     Bug::SnapshotWithoutLeases,
@@ -104,6 +103,7 @@ const DIRECTED_BUGS: &[(SeededBug, Scenario)] = &[
     (SeededBug::Engine(Bug::ReadReplacedEntries), directed::replication::CATCH_UP_FROM_TRUNCATED_WAL),
     (SeededBug::Engine(Bug::KeepLeaseCheckpoint), directed::leases::RENEWAL_AFTER_CHECKPOINT),
     (SeededBug::Engine(Bug::KeepRevocation), directed::leases::EXPIRY_DURING_TRANSFER),
+    (SeededBug::Engine(Bug::ExpireWithoutLeadership), directed::leases::DEADLINE_OF_OLD_LEADER),
     (SeededBug::Engine(Bug::DenyLeaseWithoutRound), directed::leases::RENEWAL_AT_OLD_LEADER),
     (SeededBug::Raft(RaftBug::CountLearnerAck), directed::membership::LEADER_WITH_LEARNER),
     (SeededBug::Raft(RaftBug::CountLearnerVote), directed::membership::LEADER_WITH_LEARNER),

@@ -39,6 +39,22 @@ fn expiry_during_transfer(script: &mut Script<'_>) -> Step {
     script.settle()
 }
 
+/// A client renews a lease at the new leader, and the deadline that the old leader knew passes while the old leader
+/// is a follower that can forward writes.
+pub const DEADLINE_OF_OLD_LEADER: Scenario =
+    Scenario { name: "deadline-of-old-leader", steps: deadline_of_old_leader };
+
+fn deadline_of_old_leader(script: &mut Script<'_>) -> Step {
+    let [old, new, _] = script.start()?;
+    script.call(old, Request::Grant { id: LEASE, ttl: 8 })?;
+    script.call(old, put_with_lease(1, LEASE))?;
+    script.move_leader(old, new)?;
+    script.until_on(new, "the new leader takes over the leases", |replica| replica.lessor().is_primary())?;
+    script.world.wait(Duration::from_secs(5))?;
+    script.call(new, Request::Renew(LEASE))?;
+    Ok(script.world.wait(Duration::from_secs(6))?)
+}
+
 /// A new leader grants a lease, and a client renews it at the old leader, which knows of neither.
 pub const RENEWAL_AT_OLD_LEADER: Scenario =
     Scenario { name: "renewal-at-old-leader", steps: renewal_at_old_leader };

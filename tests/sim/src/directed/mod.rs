@@ -33,6 +33,7 @@ pub const SCENARIOS: &[Scenario] = &[
     replication::CATCH_UP_FROM_TRUNCATED_WAL,
     leases::RENEWAL_AFTER_CHECKPOINT,
     leases::EXPIRY_DURING_TRANSFER,
+    leases::DEADLINE_OF_OLD_LEADER,
     leases::RENEWAL_AT_OLD_LEADER,
     membership::LEADER_WITH_LEARNER,
     membership::LEADER_WITH_REMOVED_MEMBER,

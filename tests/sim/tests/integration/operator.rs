@@ -13,3 +13,13 @@ fn operator_runs_pass_and_are_deterministic() {
         assert_eq!(first, second, "seed {seed}");
     }
 }
+
+#[test]
+fn rebuilt_store_is_judged_after_its_replay() {
+    operator::run(10_198).unwrap();
+}
+
+#[test]
+fn export_may_end_with_an_uncommitted_entry_that_a_later_leader_replaced() {
+    operator::run(14_766).unwrap();
+}
