@@ -172,14 +172,14 @@ pub fn release() -> Vec<Check> {
     checks.extend(slow_process_checks(server));
     checks.extend(compatibility_checks(server));
     checks.extend([
-        check("simulator/catch-up-long", program("sim", &["--catch-up", "0..300"])),
-        check("simulator/cluster", program("sim", &["--cluster", "0..300"])),
-        check("simulator/cluster-long", program("sim", &["--cluster-once", "0..2000"])),
-        check("simulator/fairness-long", program("sim", &["--fairness", "0..60"])),
-        check("simulator/links-long", program("sim", &["--links", "0..1000"])),
-        check("simulator/operator-long", program("sim", &["--operator", "0..20000"])),
-        check("simulator/campaigns", program("sim", &["--faults"])),
-        check("simulator/seeded-bugs", [xtask(&["sim", "--bugs"])]),
+        check("simulator/catch-up-long", long_simulation(&["--catch-up", "0..300"])),
+        check("simulator/cluster", long_simulation(&["--cluster", "0..300"])),
+        check("simulator/cluster-long", long_simulation(&["--cluster-once", "0..2000"])),
+        check("simulator/fairness-long", long_simulation(&["--fairness", "0..60"])),
+        check("simulator/links-long", long_simulation(&["--links", "0..1000"])),
+        check("simulator/operator-long", long_simulation(&["--operator", "0..20000"])),
+        check("simulator/campaigns", long_simulation(&["--faults"])),
+        check("simulator/seeded-bugs", long_simulation(&["--bugs"])),
         server.check("power-cut", [xtask(&["power-cut", "--server", &server.path()])]),
         check("model", [Step::new("bash", ["raft/model/run.sh"])]),
         check("tour", [xtask(&["tour"])]),
@@ -296,6 +296,13 @@ pub fn program(name: &str, args: &[&str]) -> [Step; 2] {
 /// features as for `cargo test --workspace`, so that no dependency is compiled twice.
 fn build_program(name: &str) -> Step {
     Step::cargo(["build", "--quiet", "--workspace", "--bin", name, "--test", "monitoring"])
+}
+
+/// Returns the step that runs an optimized simulator with `args`. The seeded bugs are always compiled in, so that
+/// one build serves all long runs. Only `--bugs` enables them.
+fn long_simulation(args: &[&str]) -> [Step; 1] {
+    let run = Step::cargo(["run", "--quiet", "--profile", "simulation", "--package", "kontiki-sim"]);
+    [run.args(["--features", "seeded-bugs", "--"]).args(args.iter().copied())]
 }
 
 fn differential(args: &[&str]) -> Vec<Step> {
