@@ -2,8 +2,8 @@
 //!
 //! The members run under a memory limit that includes their page cache, and clients and peers use TLS. The store
 //! is filled and then [aged](objects::Objects::age), so that reclaim is in its steady state from the first minute
-//! of the [`mix`]. A restart, a snapshot, the replacement of a member and a restore follow. The server may also be
-//! etcd.
+//! of the [`mix`]. A restart, a snapshot, the replacement of a member and a restore follow, if the disk has
+//! room for them. The server may also be etcd.
 
 mod members;
 mod mix;
@@ -59,9 +59,7 @@ pub struct Load {
 /// Takes the measurement, and reports the kills for lack of memory even if it fails.
 pub fn run(binary: &Binary, options: &Options, load: Load, report: &mut Report) -> Result<()> {
     let scratch = Scratch::new("large-store")?;
-    let disk = rustix::fs::statvfs(scratch.path())?;
-    let copies = u64::from(options.members) + 1;
-    let fitting_bytes = disk.f_bavail * disk.f_frsize / (copies * COPY_PERCENT) * 100;
+    let fitting_bytes = fitting_value_bytes(scratch.path())? / u64::from(options.members);
     let objects = Objects::of_size((options.store_mb * 1_000_000).min(fitting_bytes));
     println!(
         "  {}: {} objects with {:.1} GB of values, on {} member(s) with {} MiB of memory each",
@@ -86,6 +84,12 @@ pub fn run(binary: &Binary, options: &Options, load: Load, report: &mut Report) 
     outcome
 }
 
+/// Returns the size of the values in the largest copy of a store that the file system of `dir` has room for.
+fn fitting_value_bytes(dir: &Path) -> Result<u64> {
+    let disk = rustix::fs::statvfs(dir)?;
+    Ok(disk.f_bavail * disk.f_frsize / COPY_PERCENT * 100)
+}
+
 fn measure(
     members: &mut Members,
     objects: &Objects,
@@ -97,6 +101,12 @@ fn measure(
     timed("aging", members, |members| objects.age(&members.leader()?))?;
     run_mix(members, objects, load, report)?;
     timed("restart after kill -9, until a linearizable read succeeds", members, Members::kill_and_restart)?;
+    if fitting_value_bytes(dir)? < objects.bytes() {
+        println!(
+            "    the disk has no room for another copy of the store, so the steps that make one are left out"
+        );
+        return Ok(());
+    }
     let snapshot = dir.join("snapshot.db");
     timed("snapshot", members, |members| save_snapshot(&members.leader()?, &snapshot))?;
     if members.count() > 1 {
