@@ -12,9 +12,12 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::contender::{BASELINE, ETCD, ETCD_36, KONTIKI, NO_FSYNC, REDIS, TWO_EXECUTORS};
 use super::results::{Metric, Results};
+use super::updates::{CLUSTER_UPDATES, UPDATES};
 
 /// The scenarios that are drawn if they were measured, each with the two lines of its label.
-const WORKLOADS: [(&str, [&str; 2]); 10] = [
+const WORKLOADS: [(&str, [&str; 2]); 12] = [
+    (CLUSTER_UPDATES, ["4 KiB updates, three members", "280 clients with mutual TLS"]),
+    (UPDATES, ["4 KiB updates", "280 clients with mutual TLS"]),
     ("put 1x1", ["Put", "1 client"]),
     ("put 100x1", ["Put", "100 clients on 100 connections"]),
     ("put 10x100", ["Put", "1,000 clients on 10 connections"]),

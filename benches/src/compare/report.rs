@@ -1,4 +1,4 @@
-//! Writes a report: a Markdown page with the setup, the goals and tables of medians, a CSV file with the
+//! Writes a report: a Markdown page with the setup and tables of medians, a CSV file with the
 //! values of every round, and a chart.
 
 use std::error::Error;
@@ -9,7 +9,7 @@ use super::baseline::baseline_table;
 use super::contender::{Contender, ETCD_FLAGS, Protocol};
 use super::results::{Metric, Results};
 use super::scenario::Options;
-use super::{Part, chart, cost, goals, host, node_leases};
+use super::{Part, chart, cost, host, node_leases};
 
 const INTRODUCTION: &str = "\
 Values are medians over the rounds, with the minimum and maximum in parentheses. In a scenario name, `10x100`
@@ -19,11 +19,6 @@ See the [benchmark guide](../../README.md) for the method and the scenarios.";
 const BASELINE_LEGEND: &str = "\
 Each ratio is Kontiki's median divided by the baseline's. Higher is better for ops/s, and lower is better for
 all other metrics. The last column shows how much the ratio varied between rounds.";
-
-const GOALS_LEGEND: &str = "\
-These are the project's own targets for Kontiki. `2.0x` means twice, and `1/2.0` half, the value named under
-\"Relative to\". Higher is better for ops/s, and lower is better for all other metrics. The goals that are
-relative to the baseline assume that it is a build of commit `c86a634`.";
 
 /// The flags whose values are paths on this machine, which a report does not show.
 const PATH_FLAGS: [&str; 3] = ["--subject", "--baseline", "--reference"];
@@ -85,7 +80,6 @@ impl Report<'_> {
             ("Throughput and latency", None, sample_table(results)),
             ("Times and resource usage", None, single_value_table(results)),
             ("Scenarios without a result", None, missing.collect()),
-            ("Performance goals", Some(GOALS_LEGEND), goals::goal_table(results, self.options.keys)),
         ];
         for (title, legend, body) in sections.into_iter().filter(|(_, _, body)| !body.is_empty()) {
             let legend = legend.map(|legend| format!("{legend}\n\n")).unwrap_or_default();
