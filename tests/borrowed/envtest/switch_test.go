@@ -59,7 +59,7 @@ func TestSwitch(t *testing.T) {
 	for _, n := range nodes {
 		n.waitForLog(t, "verified the data imported from etcd")
 		n.waitForProbe(t, "/readyz", 200)
-		if bytes.Contains(n.log(), []byte("the data imported from etcd differs")) {
+		if bytes.Contains(n.log(), []byte("the imported or repaired data differs")) {
 			t.Errorf("%s had to be repaired", n.name)
 		}
 	}

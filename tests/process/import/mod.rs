@@ -56,7 +56,7 @@ use crate::subject;
 /// Part of the message that an imported member logs while it has no quorum.
 const WAITING: &str = "waiting for more members to be switched";
 /// Part of the message that an imported member logs if its store differs from a verified one.
-const MISMATCH: &str = "the data imported from etcd differs";
+const MISMATCH: &str = "the imported or repaired data differs";
 
 /// Flags for both servers that shorten the elections and the hashing of passwords.
 const FLAGS: [&str; 4] =
