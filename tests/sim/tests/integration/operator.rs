@@ -15,7 +15,7 @@ fn operator_runs_pass_and_are_deterministic() {
 }
 
 #[test]
-fn rebuilt_store_is_judged_after_its_replay() {
+fn rebuilt_store_is_checked_after_its_replay() {
     operator::run(10_198).unwrap();
 }
 
