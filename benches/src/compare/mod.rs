@@ -11,7 +11,7 @@
 //! Each part has its own module; that of the `throughput` part is `scenario`. The modules `etcd_benchmark`
 //! and `clientv3` run external load generators. `pipeline`, `redis` and `zookeeper` implement the protocols
 //! of the other stores. `counters` and `host` read from the kernel. `report` writes the files, with the help
-//! of `baseline` and `chart`. `goals` judges the results, and `args` defines the command line.
+//! of `baseline` and `chart`. `goals` checks the results, and `args` defines the command line.
 
 mod args;
 mod baseline;
