@@ -2,8 +2,8 @@
 //!
 //! The members run under a memory limit that includes their page cache, and clients and peers use TLS. The store
 //! is filled and then [aged](objects::Objects::age), so that reclaim is in its steady state from the first minute
-//! of the [`mix`]. A restart, a snapshot, the replacement of a member and a restore follow, if the disk has
-//! room for them. The server may also be etcd.
+//! of the [`mix`]. A restart, a snapshot, the replacement of a member and a restore follow. The server may also be
+//! etcd.
 
 mod members;
 mod mix;
@@ -101,12 +101,11 @@ fn measure(
     timed("aging", members, |members| objects.age(&members.leader()?))?;
     run_mix(members, objects, load, report)?;
     timed("restart after kill -9, until a linearizable read succeeds", members, Members::kill_and_restart)?;
-    if fitting_value_bytes(dir)? < objects.bytes() {
-        println!(
-            "    the disk has no room for another copy of the store, so the steps that make one are left out"
-        );
-        return Ok(());
-    }
+    ensure!(
+        fitting_value_bytes(dir)? >= objects.bytes(),
+        "the snapshot and the steps after it were not measured, because the disk has no room for another copy of \
+         the store. Free some space, or lower --store-mb."
+    );
     let snapshot = dir.join("snapshot.db");
     timed("snapshot", members, |members| save_snapshot(&members.leader()?, &snapshot))?;
     if members.count() > 1 {
