@@ -156,6 +156,12 @@ fn restart_goals(keys: u64) -> [Goal; 2] {
     ]
 }
 
+/// The explanation of the table that [`goal_table`] returns.
+pub const GOALS_LEGEND: &str = "\
+These are the project's own targets for Kontiki. `2.0x` means twice, and `1/2.0` half, the value named under
+\"Relative to\". Higher is better for ops/s, and lower is better for all other metrics. The goals that are
+relative to the baseline assume that it is a build of commit `c86a634`.";
+
 /// Returns a Markdown table of the goals that `results` cover, or an empty string if they cover none.
 pub fn goal_table(results: &Results, keys: u64) -> String {
     let lines =

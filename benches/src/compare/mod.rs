@@ -46,7 +46,7 @@ use clap::ValueEnum;
 pub use args::Args;
 pub use baseline::baseline_table;
 pub use contender::{BASELINE, Contender, ETCD, KONTIKI, NO_FSYNC, NotInstalled, Protocol, RunningServer};
-pub use goals::goal_table;
+pub use goals::{GOALS_LEGEND, goal_table};
 pub use report::Report;
 pub use results::{Cost, Metric, Results, Sample};
 pub use scenario::{Options, SCENARIOS, Scenario};
