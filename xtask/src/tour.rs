@@ -13,8 +13,8 @@ use clap::Args;
 use crate::root;
 use crate::step::Step;
 
-/// The time after which a page counts as hung, in seconds. It includes a release build with an empty cache.
-const TIMEOUT_SECONDS: &str = "2400";
+/// The time after which a page counts as hung, in seconds.
+const TIMEOUT_SECONDS: &str = "1200";
 
 /// The options of `cargo xtask tour`.
 #[derive(Args)]
@@ -57,6 +57,13 @@ fn follow_pages(options: &Options) -> io::Result<bool> {
         fs::create_dir_all(clone.join("target/release"))?;
         fs::copy(server, clone.join("target/release/kontiki"))?;
         preamble += "cargo() { [[ $1 != run ]] || exec target/release/kontiki; }\n";
+    } else {
+        // The pages find this build up to date. It must not count towards their time limit, because the release check
+        // gives it only the CPU time that the other checks leave unused.
+        let mut build = Step::cargo(["build", "--release"]).command(&["CARGO_TARGET_DIR"]);
+        if !build.current_dir(&clone).status()?.success() {
+            return Ok(false);
+        }
     }
 
     let readme = fs::read_to_string(clone.join("README.md"))?;
