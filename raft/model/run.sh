@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks shortcuts.pml exhaustively in several small configurations, and checks that each of its deliberate bugs is
-# detected. It needs Spin (the Debian package `spin`), a C compiler and 2 GB of memory, and takes a few minutes.
+# detected. It needs Spin (the Debian package `spin`), a C compiler and up to 4 GB of memory.
 set -euo pipefail
 model=$(realpath "$(dirname "$0")/shortcuts.pml")
 command -v spin >/dev/null || { echo "run.sh needs Spin (https://spinroot.com)" >&2; exit 1; }
