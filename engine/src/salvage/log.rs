@@ -9,7 +9,7 @@ use crate::checkpoint_meta;
 use crate::command::{self, Command};
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{Disk, DiskError};
-use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, Txn, Write};
+use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use crate::types::{LeaseId, Revision};
 use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use crate::wal::{self, Entry, EntryId, Identity};
@@ -127,6 +127,11 @@ pub(super) struct Effects<'a> {
     pub granted: Option<LeaseId>,
     pub revoked: Option<LeaseId>,
     compaction: Option<(Revision, Principal<'a>)>,
+    /// The authenticated user who sent the request.
+    user: Option<&'a str>,
+    /// Whether the entry is a request about users, roles or authentication, other than a login.
+    is_auth_request: bool,
+    is_alarm_change: bool,
     /// Whether the entry is a put that does not depend on any key or lease.
     is_unconditional_put: bool,
     /// Whether the entry reads at an explicit revision, raises an alarm or may withdraw the right to compact.
@@ -138,6 +143,9 @@ impl<'a> Effects<'a> {
         let mut effects = Effects::default();
         let command = command::decode(&entry.data).ok().filter(|_| entry.kind == checkpoint_meta::NORMAL);
         let Some(Command { principal, write, .. }) = command else { return effects };
+        if let Principal::User(name, _) = principal {
+            effects.user = Some(name);
+        }
         match write {
             Write::Put(put) => {
                 effects.is_unconditional_put =
@@ -149,9 +157,12 @@ impl<'a> Effects<'a> {
             Write::Compact(compact) => effects.compaction = Some((Revision(compact.revision), principal)),
             Write::LeaseGrant(grant) => effects.granted = Some(grant.id),
             Write::LeaseRevoke(id) => effects.revoked = Some(id),
-            Write::Alarm(alarm) => effects.affects_compaction = alarm.action == AlarmAction::Activate,
+            Write::Alarm(alarm) => {
+                effects.is_alarm_change = alarm.action != AlarmAction::Get;
+                effects.affects_compaction = alarm.action == AlarmAction::Activate;
+            }
             Write::LeaseCheckpoint(_) | Write::Auth(AuthRequest::Authenticate(..)) => {}
-            Write::Auth(_) => effects.affects_compaction = true,
+            Write::Auth(_) => (effects.is_auth_request, effects.affects_compaction) = (true, true),
         }
         effects
     }
@@ -181,6 +192,26 @@ impl<'a> Effects<'a> {
         }
         let is_same = |(put, checksum): &(Put<'_>, u32)| put.ignore_value || *checksum == version.checksum;
         self.puts.iter().any(|put| *put.0.key == *version.key && is_same(put))
+    }
+
+    /// Describes each operation for which a user needed a permission, such as `by "ann": put "key"`.
+    pub fn describe_user_operations(&self) -> Vec<String> {
+        let Some(user) = self.user else { return Vec::new() };
+        let quote = |name: &[u8]| format!("\"{}\"", name.escape_ascii());
+        let puts = self.puts.iter().map(|(put, _)| format!("put {}", quote(put.key)));
+        let deletes = self.deletes.iter().map(|keys| match keys.end {
+            RangeEnd::Single => format!("delete {}", quote(keys.key)),
+            RangeEnd::Unbounded => format!("delete from {}", quote(keys.key)),
+            RangeEnd::Before(end) => format!("delete from {} up to {}", quote(keys.key), quote(end)),
+        });
+        let others = [
+            self.revoked.map(|LeaseId(id)| format!("revoke lease {id:016x}")),
+            self.compaction.map(|(revision, _)| format!("compact at revision {revision}")),
+            self.is_auth_request.then(|| "read or change users, roles or authentication".into()),
+            self.is_alarm_change.then(|| "change an alarm".into()),
+        ];
+        let operations = puts.chain(deletes).chain(others.into_iter().flatten());
+        operations.map(|operation| format!("by {}: {operation}", quote(user.as_bytes()))).collect()
     }
 
     /// Iterates over the ranges whose keys decide whether the entry creates a revision, and what it writes.

@@ -211,7 +211,12 @@ impl Salvage {
                 |range| loss.unnamed_keys > 0 || keys_in(&loss.unconfirmed_keys, range).next().is_some();
             let depends_on_unknown = entry.conditions().any(is_unknown);
             loss.is_replay_uncertain |= compares_lost_value || depends_on_unknown;
+            // Permissions are checked when an entry is applied, so the WAL also holds the denied requests.
+            if loss.damaged_tables.contains(&Table::Auth) {
+                loss.unchecked_requests.extend(entry.describe_user_operations());
+            }
         }
+        loss.is_replay_uncertain |= !loss.unchecked_requests.is_empty();
         let attached = lost.iter().filter(|(_, entry)| revoked.contains(&entry.lease));
         self.placeholders.extend(attached.map(|(key, entry)| (key.clone(), *entry)));
     }

@@ -27,6 +27,9 @@ pub struct LossReport {
     pub damaged_tables: Vec<Table>,
     /// The leases whose rows are lost, and that were created again with a default TTL.
     pub recreated_leases: BTreeSet<LeaseId>,
+    /// Descriptions of the users' requests that were replayed although the auth table is damaged. The cluster
+    /// may have denied any of them.
+    pub unchecked_requests: BTreeSet<String>,
     /// Whether the index had no usable checkpoint, so that nothing says which keys should exist.
     pub is_checkpoint_lost: bool,
     /// Whether the WAL entries may have had other results than they first had, or writes before them are
@@ -62,6 +65,12 @@ impl LossReport {
              Restore with --bump-revision and --mark-compacted."
                 .into(),
         );
+        add(
+            !self.unchecked_requests.is_empty(),
+            "Recent requests were applied without a permission check, even if the cluster had DENIED them. \
+             The report lists each as an unchecked request. Undo those that their user was not allowed to make."
+                .into(),
+        );
         if let Some(revision) = self.compacted {
             add(
                 true,
@@ -78,6 +87,11 @@ impl LossReport {
             };
             add(true, format!("{rows}, if there were any, may be missing or out of date."));
         }
+        add(
+            self.damaged_tables.iter().any(|table| matches!(table, Table::Alarm | Table::Lease)),
+            "A recent write that failed because of an alarm or an expired lease may have been applied."
+                .into(),
+        );
         add(
             self.damaged_tables.contains(&Table::Auth) && !self.may_have_disabled_auth,
             "Check with `etcdctl auth status` whether authentication is enabled as it was before.".into(),
@@ -96,7 +110,7 @@ impl LossReport {
         lines
     }
 
-    /// Iterates over lines that each name one affected key, range of revisions or lease.
+    /// Iterates over lines that each name one affected key, range of revisions, lease or request.
     pub fn details(&self) -> impl Iterator<Item = String> {
         let lost = (self.lost_keys.iter()).map(|(key, revision)| {
             format!("lost key \"{}\", written at revision {revision}", key.escape_ascii())
@@ -108,6 +122,7 @@ impl LossReport {
         let unconfirmed =
             self.unconfirmed_keys.iter().map(|key| format!("unconfirmed key \"{}\"", key.escape_ascii()));
         let leases = self.recreated_leases.iter().map(|LeaseId(id)| format!("recreated lease {id:016x}"));
-        lost.chain(revisions).chain(unconfirmed).chain(leases)
+        let requests = self.unchecked_requests.iter().map(|request| format!("unchecked request {request}"));
+        lost.chain(revisions).chain(unconfirmed).chain(leases).chain(requests)
     }
 }

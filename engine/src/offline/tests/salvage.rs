@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::auth::{AuthRequest, ROOT};
+use crate::auth::{AuthRequest, Principal, ROOT};
 use crate::disk::BLOCK_SIZE;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::RowKey;
@@ -74,6 +74,16 @@ fn key(n: usize) -> Vec<u8> {
 impl Member {
     fn put(&mut self, key: &[u8], n: u8) {
         self.write(&Write::Put(Put { key, value: &[n; 500], ..Put::default() }));
+    }
+
+    /// Proposes `write` on behalf of `user`, and waits until it has failed.
+    fn write_denied(&mut self, user: &str, write: &Write<'_>) {
+        let principal = Principal::User(user, self.replica.auth().revision);
+        self.replica.propose_as(self.now, CallId(1), principal, write, 1).unwrap();
+        self.run_until(|replica| {
+            std::iter::from_fn(|| replica.poll_event())
+                .any(|event| matches!(event, Event::Applied { call: CallId(1), result: Err(_), .. }))
+        });
     }
 
     fn revision(&self) -> Revision {
@@ -187,7 +197,9 @@ fn check_loss(intact: &Snapshot, found: &Snapshot, loss: &LossReport, damage: &s
             assert!(found.other_versions(loss) == intact.other_versions(loss), "{damage}: history");
         }
     }
-    assert!(found.leases == intact.leases || loss.damaged_tables.contains(&Table::Lease), "{damage}: leases");
+    let may_have_lost_lease = loss.damaged_tables.contains(&Table::Lease)
+        || loss.unchecked_requests.iter().any(|request| request.contains("revoke lease"));
+    assert!(found.leases == intact.leases || may_have_lost_lease, "{damage}: leases");
     assert!(found.auth == intact.auth || loss.damaged_tables.contains(&Table::Auth), "{damage}: auth");
     let is_enabled = found.auth[0].get(&b"authEnabled"[..]) == Some(&vec![1]);
     assert!(is_enabled || loss.may_have_disabled_auth, "{damage}: authentication was disabled silently");
@@ -384,6 +396,45 @@ fn history_and_wal_replace_a_missing_index() {
     assert!(found.versions == intact.versions && !loss.is_replay_uncertain, "{loss:?}");
     assert!(loss.may_have_disabled_auth && loss.unconfirmed_keys.is_empty(), "{loss:?}");
     assert_eq!(loss.recreated_leases, [LeaseId(7)].into());
+}
+
+#[test]
+fn denied_requests_stay_without_effect_or_are_listed() {
+    let mut member = Member::start(busy_member(false), 7);
+    member.write(&Write::Auth(AuthRequest::UserAdd(b"ann", b"hash", false)));
+    let mut member = member.checkpoint_twice(8);
+    let put = |key: &'static [u8]| Put { key, value: b"denied", ..Put::default() };
+    for write in [
+        Write::Put(put(b"first")),
+        Write::Txn(Txn { success: vec![TxnOp::Put(put(b"new"))], ..Txn::default() }),
+        Write::DeleteRange(DeleteRange { keys: KeyRange::new(b"00", b"01"), prev_kv: false }),
+        Write::LeaseRevoke(LeaseId(7)),
+        Write::Auth(AuthRequest::UserGrantRole(b"ann", ROOT)),
+    ] {
+        member.write_denied("ann", &write);
+    }
+    let expected = [
+        r#"unchecked request by "ann": delete from "00" up to "01""#,
+        r#"unchecked request by "ann": put "first""#,
+        r#"unchecked request by "ann": put "new""#,
+        r#"unchecked request by "ann": read or change users, roles or authentication"#,
+        r#"unchecked request by "ann": revoke lease 0000000000000007"#,
+    ];
+    let mut disk = member.disk;
+    let (_, intact) = salvage(&mut disk);
+    let mut with_lost_permissions = 0;
+    for (damage, mut copy) in all_damaged_copies(&disk, FileName::Index) {
+        let (loss, found) = salvage(&mut copy);
+        check_loss(&intact, &found, &loss, &damage);
+        let listed: Vec<String> = loss.details().filter(|line| line.starts_with("unchecked")).collect();
+        if loss.damaged_tables.contains(&Table::Auth) {
+            assert_eq!(listed, expected, "{damage}");
+            with_lost_permissions += 1;
+        } else {
+            assert!(listed.is_empty(), "{damage}: {listed:?}");
+        }
+    }
+    assert!(with_lost_permissions > 0);
 }
 
 #[test]
