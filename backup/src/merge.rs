@@ -13,6 +13,7 @@ use engine::mvcc::rows::RowKey;
 use engine::snapshot::bbolt::contents::{BucketRows, lease_value};
 use engine::snapshot::bbolt::layout::{FIRST_PAGE, PAGE_SIZE, put_meta};
 use engine::snapshot::bbolt::read::{self, Database};
+use engine::snapshot::bbolt::restore::read_leases;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 use engine::types::Revision;
 use engine::wire;
@@ -77,7 +78,8 @@ impl<'a> Merger<'a> {
     /// Replaces the contents of `file` with the rows of `base`. `progress` receives the number of bytes copied.
     ///
     /// Alarms are left out. They name members of the old cluster, and may have been cleared since. A restored member
-    /// raises its own if it has a reason.
+    /// raises its own if it has a reason. Lease checkpoints are left out too, because a backup does not see the
+    /// renewals that make them obsolete.
     pub fn new(
         mut file: &'a File,
         base: &Database<'_>,
@@ -100,6 +102,8 @@ impl<'a> Merger<'a> {
         for name in base.bucket_names().filter(|name| *name != b"key").map(String::from_utf8_lossy) {
             buckets.insert(name.to_string(), base.rows(&name)?);
         }
+        let leases = read_leases(base)?.into_iter().map(|(id, lease)| lease_row(id.0, lease.ttl));
+        buckets.insert("lease".into(), leases.collect());
         let alarms = buckets.get_mut("alarm").map(std::mem::take).unwrap_or_default();
         let mut alarms = alarms.keys().filter_map(|row| AlarmMember::decode(&row[..]).ok());
         contents.had_corrupt_alarm = alarms.any(|alarm| alarm.alarm() == AlarmType::Corrupt);
@@ -151,13 +155,10 @@ impl<'a> Merger<'a> {
     pub fn finish(self) -> io::Result<Contents> {
         let Merger { mut file, mut pages, keys, mut buckets, contents, attached } = self;
         let leases = buckets.entry("lease".into()).or_default();
-        let row = |id: i64, ttl| {
-            (id.to_be_bytes().to_vec(), lease_value(id.to_be_bytes(), &Lease { ttl, remaining: 0 }))
-        };
-        leases.extend(attached.values().filter_map(|&(id, ttl)| Some(row(id, ttl?))));
+        leases.extend(attached.values().filter_map(|&(id, ttl)| Some(lease_row(id, ttl?))));
         let ids = attached.values().map(|&(id, _)| id);
         let unknown: BTreeSet<i64> = ids.filter(|id| !leases.contains_key(&id.to_be_bytes()[..])).collect();
-        leases.extend(unknown.iter().map(|&id| row(id, UNKNOWN_LEASE_TTL_SECONDS)));
+        leases.extend(unknown.iter().map(|&id| lease_row(id, UNKNOWN_LEASE_TTL_SECONDS)));
 
         let mut roots = BTreeMap::from([("key".to_owned(), keys.finish(&mut pages))]);
         for (name, rows) in buckets {
@@ -182,6 +183,11 @@ impl<'a> Merger<'a> {
         file.write_all(&digest.finalize())?;
         Ok(Contents { unknown_leases: unknown.len(), ..contents })
     }
+}
+
+/// Returns the key and the value of a lease that has all of its `ttl` seconds left.
+fn lease_row(id: i64, ttl: i64) -> (Vec<u8>, Vec<u8>) {
+    (id.to_be_bytes().to_vec(), lease_value(id.to_be_bytes(), &Lease { ttl, remaining: 0 }))
 }
 
 /// Writes the finished pages if they have at least `bytes_min` bytes.

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use client::block_on;
+use engine::lease::record::Lease;
 use engine::mvcc::rows::RowKey;
 use engine::snapshot::bbolt::contents::lease_value;
 use engine::snapshot::bbolt::layout::put_meta;
@@ -44,15 +45,19 @@ fn history(revision: i64) -> Change {
 
 /// Returns a snapshot of the history up to `revision`.
 fn snapshot(revision: i64) -> Vec<u8> {
-    let mut pages = PageOutput::new(Vec::new());
-    let root = TreeWriter::new().finish(&mut pages);
-    let mut empty = Vec::new();
-    (0..2).for_each(|id| put_meta(&mut empty, id, root, pages.next, 1));
-    empty.extend(pages.out);
-    let read_at = |buffer: &mut [u8], at: u64| (&empty[at as usize..]).read_exact(buffer);
+    add_history(PageOutput::new(Vec::new()), TreeWriter::new(), revision)
+}
+
+/// Returns a snapshot that consists of `buckets`, whose rows are in `pages`, and the history up to `revision`.
+fn add_history(mut pages: PageOutput, buckets: TreeWriter, revision: i64) -> Vec<u8> {
+    let root = buckets.finish(&mut pages);
+    let mut base = Vec::new();
+    (0..2).for_each(|id| put_meta(&mut base, id, root, pages.next, 1));
+    base.extend(pages.out);
+    let read_at = |buffer: &mut [u8], at: u64| (&base[at as usize..]).read_exact(buffer);
     let file = tempfile::tempfile().unwrap();
     let mut merger =
-        Merger::new(&file, &Database::open(&read_at, empty.len() as u64, true).unwrap(), drop).unwrap();
+        Merger::new(&file, &Database::open(&read_at, base.len() as u64, true).unwrap(), drop).unwrap();
     (2..=revision).for_each(|revision| merger.add(&history(revision)).unwrap());
     merger.finish().unwrap();
     contents(&file)
@@ -197,9 +202,7 @@ fn every_revision_is_restored_with_its_whole_history() {
 #[test]
 fn leases_of_existing_keys_are_restored_even_if_their_ttl_is_unknown() {
     let backup = Backup::new();
-    let row = |(id, ttl): (i64, i64)| {
-        lease_value(id.to_be_bytes(), &engine::lease::record::Lease { ttl, remaining: 0 })
-    };
+    let row = |(id, ttl): (i64, i64)| lease_value(id.to_be_bytes(), &Lease { ttl, remaining: 0 });
     for (revision, leases) in [(8, vec![(7, 30), (8, UNKNOWN_LEASE_TTL_SECONDS)]), (9, vec![(7, 30)])] {
         let (rebuilt, file) = backup.restore(RestorePoint::Revision(revision)).unwrap();
         assert_eq!(rebuilt.member_warnings.len(), leases.len() - 1);
@@ -507,5 +510,21 @@ fn restore_to_a_time_has_the_compaction_that_an_idle_cluster_had_then() {
         let row = open(&file, |database| database.rows("meta").unwrap()).remove(&b"scheduledCompactRev"[..]);
         assert_eq!(RowKey::parse(&row.unwrap()).unwrap().0.0, compacted);
         assert_eq!(rebuilt.same_point, if compacted == 10 { RestorePoint::Revision(10) } else { point });
+    }
+}
+
+#[test]
+fn checkpointed_lease_is_restored_with_its_full_ttl() {
+    let with_lease = |ttl, remaining, revision| {
+        let (mut pages, id) = (PageOutput::new(Vec::new()), 5_i64.to_be_bytes());
+        let (mut buckets, mut leases) = (TreeWriter::new(), TreeWriter::new());
+        leases.push(&mut pages, &id, &lease_value(id, &Lease { ttl, remaining }));
+        let root = leases.finish(&mut pages);
+        buckets.push_bucket(&mut pages, "lease", root);
+        add_history(pages, buckets, revision)
+    };
+    for revision in [1, 9] {
+        let restored = with_lease(330, 30, revision);
+        assert!(restored == with_lease(330, 0, revision) && restored != with_lease(30, 0, revision));
     }
 }

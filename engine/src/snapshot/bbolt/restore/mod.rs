@@ -33,7 +33,7 @@ use crate::wal::recover::{RecoverError, Voters};
 use crate::wal::{self, EntryId, Identity};
 pub use founding::of_import as import_founding;
 use plan::KeyRow;
-pub use plan::RestorePlan;
+pub use plan::{RestorePlan, read_leases};
 
 /// The term of the entries that add the initial members.
 const BOOTSTRAP_TERM: u64 = 1;

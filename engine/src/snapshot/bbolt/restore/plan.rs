@@ -280,7 +280,12 @@ fn read_compaction_revision(database: &Database<'_>) -> Result<Revision, Error> 
     Ok(compacted)
 }
 
-fn read_leases(database: &Database<'_>) -> Result<BTreeMap<LeaseId, Lease>, Error> {
+/// Returns the leases of a snapshot file.
+///
+/// # Errors
+///
+/// Returns an error if a page cannot be read, or if a row is malformed.
+pub fn read_leases(database: &Database<'_>) -> Result<BTreeMap<LeaseId, Lease>, Error> {
     let mut leases = BTreeMap::new();
     database.for_each_row("lease", |key, value| {
         let is_valid = |[id, ttl, remaining]: &[i64; 3]| {
