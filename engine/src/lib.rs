@@ -86,7 +86,7 @@
 //! - [`types`] defines revisions, sequence numbers and other identifiers. [`key_range`], [`caller`] and
 //!   [`progress`] define further types that several modules share.
 //! - [`checkpoint_meta`] and [`wire`] are encodings that the store, the replica and the offline tools share.
-//! - [`seeded`] lists deliberate bugs that test the simulator.
+//! - [`seeded`](mod@seeded) lists deliberate bugs that test the simulator.
 //!
 //! Unsafe code is confined to [`pager`] and to one system call in [`disk`].
 

@@ -4,6 +4,19 @@
 //! They are compiled in only with the `seeded-bugs` feature. Each variant describes the faulty behaviour. See
 //! `raft::seeded` for the mechanism.
 
+/// Runs a faulty statement while a seeded [`Bug`] is active. **Skip these statements when you read the code:**
+/// what remains is exactly what a release does.
+///
+/// This is [`raft::seeded!`] for the bugs of this module.
+#[macro_export]
+macro_rules! seeded {
+    ($bug:ident $(&& $condition:expr)?, $fault:expr $(,)?) => {
+        if $crate::seeded::__IS_ENABLED && $crate::seeded::is($crate::seeded::Bug::$bug) $(&& $condition)? {
+            $fault;
+        }
+    };
+}
+
 raft::seeded_bugs! {
     /// An append is reported to Raft as durable as soon as it has been submitted to the WAL.
     AckBeforeDurable,

@@ -104,7 +104,7 @@
 //! | `recovery` | the state of a member that has lost acknowledged data |
 //! | `log`, `progress`, `inflights`, `quorum`, `random` | the data structures that the rules use |
 //! | `outbox`, `status` | pending outputs, and diagnostics |
-//! | [`seeded`] | deliberate bugs for testing the simulator |
+//! | [`seeded`](mod@seeded) | deliberate bugs for testing the simulator |
 //! | `cases` | a macro for table-driven tests |
 
 #![forbid(unsafe_code)]

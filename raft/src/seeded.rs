@@ -1,7 +1,36 @@
 //! Seeded bugs: deliberate faults that tests can switch on to verify that the simulator detects them.
 //!
-//! With the `seeded-bugs` feature, `choose` activates one bug at a time on the current thread. Without the
-//! feature, [`is`] returns the constant `false`, and the compiler removes the faulty code.
+//! With the `seeded-bugs` feature, `choose` activates one bug at a time on the current thread. The faulty
+//! code is in [`seeded!`](crate::seeded!) statements, and nowhere else.
+
+/// Runs a faulty statement while a seeded [`Bug`] is active. **Skip these statements when you read the code:**
+/// what remains is exactly what a release does.
+///
+/// The first argument names the bug, optionally followed by `&&` and a further condition. The second is the
+/// fault, which usually overwrites the result of the correct rule above it, or leaves before a necessary step.
+///
+/// ```
+/// use raft::seeded;
+///
+/// fn may_commit(entry_term: u64, current_term: u64) -> bool {
+///     let mut is_current_term = entry_term == current_term;
+///     seeded!(CommitOlderTerm, is_current_term = true);
+///     is_current_term
+/// }
+///
+/// assert!(!may_commit(1, 2));
+/// ```
+///
+/// Neither the condition nor the fault is evaluated unless the bug is active. Both are type-checked in every
+/// build, but they generate code only with the `seeded-bugs` feature.
+#[macro_export]
+macro_rules! seeded {
+    ($bug:ident $(&& $condition:expr)?, $fault:expr $(,)?) => {
+        if $crate::seeded::__IS_ENABLED && $crate::seeded::is($crate::seeded::Bug::$bug) $(&& $condition)? {
+            $fault;
+        }
+    };
+}
 
 /// Defines a `Bug` enum with the given variants, and the `choose` and `is` functions for it. The invoking
 /// crate must have a `seeded-bugs` feature.
@@ -19,6 +48,10 @@ macro_rules! seeded_bugs {
             /// Every seeded bug of this crate.
             pub const ALL: &'static [Bug] = &[$(Bug::$name,)*];
         }
+
+        /// A constant lets even an unoptimized build drop the faulty code.
+        #[doc(hidden)]
+        pub const __IS_ENABLED: bool = cfg!(feature = "seeded-bugs");
 
         #[cfg(feature = "seeded-bugs")]
         thread_local! {

@@ -28,7 +28,7 @@ use crate::request::AlarmKind;
 use crate::request_type::RequestType;
 use crate::response::Response;
 use crate::sched::{Budget, Task};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::wal::EntryId;
 
 /// Maximum number of entries that WAL replay applies between two publications. Their results stay in memory
@@ -219,10 +219,11 @@ impl ApplyQueue {
                     Ok(Progress::Done(mut result)) => {
                         if let Ok(Response::Auth { response: AuthResponse::Token(token, _), .. }) =
                             &mut result
-                            && !seeded::is(Bug::RespondBeforePublish)
                         {
                             // The suffix lets a member that is behind know which entry it has to wait for.
-                            *token += &format!(".{}", id.index);
+                            let suffix = format!(".{}", id.index);
+                            *token += &suffix;
+                            seeded!(RespondBeforePublish, token.truncate(token.len() - suffix.len()));
                         }
                         self.has_unchecked_growth |= current.has_added_data() && !is_awaited;
                         self.results.push((current.id(), result));
@@ -333,10 +334,10 @@ impl Replica {
                 EntryProgress::Applied => {}
                 EntryProgress::AppliedCommand(request_type) => {
                     applies.record_completed(now, request_type);
-                    if seeded::is(Bug::RespondBeforePublish) {
+                    seeded!(RespondBeforePublish, {
                         let (id, result) = applies.results.pop().expect("an applied command has a result");
                         self.deliver(now, id, result);
-                    }
+                    });
                 }
                 EntryProgress::OutOfBudget => break,
                 EntryProgress::Missed(miss) => applies.wait_for(&miss, store, loader)?,

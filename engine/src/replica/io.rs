@@ -5,8 +5,7 @@
 
 use std::time::Instant;
 
-use raft::seeded::{self, Bug};
-use raft::{LogIndex, MemberId, StepError};
+use raft::{LogIndex, MemberId, StepError, seeded};
 
 use super::lease::forward::PeerRequest;
 use super::maintenance::corruption_check::index_request_id;
@@ -221,7 +220,9 @@ impl Replica {
     }
 
     fn route_message(&mut self, now: Instant, from: MemberId, message: Message) -> Result<(), StepError> {
-        if self.store.members().is_removed(from) && !seeded::is(Bug::CountRemovedMember) {
+        let mut is_removed = self.store.members().is_removed(from);
+        seeded!(CountRemovedMember, is_removed = false);
+        if is_removed {
             self.outbox.send_membership(from, MembershipBody::Removed);
             return Ok(());
         }

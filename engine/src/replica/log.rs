@@ -6,7 +6,7 @@
 use raft::{LogIndex, LogPosition, MemberId, Raft, Term};
 
 use crate::checkpoint_meta::{self, IndexedConfState};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::wal::{self, EntryId};
 
 /// The WAL writer, and a summary of what has been submitted to it.
@@ -62,11 +62,12 @@ impl RaftLog {
             append.position,
             self.position
         );
-        let hard_state = wal::HardState {
+        let mut hard_state = wal::HardState {
             term: append.hard_state.term.0,
-            vote: append.hard_state.vote.filter(|_| !seeded::is(Bug::VoteNotWritten)),
+            vote: append.hard_state.vote,
             commit: append.hard_state.commit.0,
         };
+        seeded!(VoteNotWritten, hard_state.vote = None);
         let term_and_vote = (hard_state.term, hard_state.vote);
         if self.term_and_vote != term_and_vote {
             debug_assert!(
@@ -84,7 +85,9 @@ impl RaftLog {
             let mark = EntryId { index: snapshot.index.0, term: snapshot.term.0 };
             self.wal.push_snapshot_mark(position, mark);
         }
-        if let Some(from) = append.truncate_from.filter(|_| !seeded::is(Bug::ForgetTruncation)) {
+        let mut truncate_from = append.truncate_from;
+        seeded!(ForgetTruncation, truncate_from = None);
+        if let Some(from) = truncate_from {
             let keep = from.prev();
             let term = raft.term_at(keep).expect("the entry before a truncation point is in the Raft log");
             self.wal.push_truncate(position, EntryId { index: keep.0, term: term.0 });
@@ -103,9 +106,7 @@ impl RaftLog {
         // with whatever was submitted before it.
         self.wal.push_entries(position, &entries);
         self.position = append.position;
-        if seeded::is(Bug::AckBeforeDurable) {
-            raft.persisted(append.position);
-        }
+        seeded!(AckBeforeDurable, raft.persisted(append.position));
     }
 
     /// Records that the member has lost an unknown amount of data, unless the WAL already says so.

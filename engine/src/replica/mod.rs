@@ -92,7 +92,7 @@ use crate::mvcc::store::Store;
 use crate::pager;
 use crate::request::AlarmKind;
 use crate::sched::{Scheduler, Task, Wakeup};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::Revision;
 use apply::ApplyQueue;
 use cache_miss::CacheLoader;
@@ -409,11 +409,12 @@ impl Replica {
         }
         self.leases.on_published(self.applies.published().index);
         // Only a caught-up leader knows every lease, so only it may let leases expire.
-        match (self.is_caught_up_leader(), self.leases.lessor().is_primary()) {
+        let mut may_expire = self.is_caught_up_leader();
+        let is_expiring = self.leases.lessor().is_primary();
+        seeded!(ExpireWithoutLeadership, may_expire |= is_expiring);
+        match (may_expire, is_expiring) {
             (true, false) => self.leases.promote(now, &mut self.events),
-            (false, true) if !seeded::is(Bug::ExpireWithoutLeadership) => {
-                self.leases.demote(&mut self.proposals, &mut self.events);
-            }
+            (false, true) => self.leases.demote(&mut self.proposals, &mut self.events),
             _ => self.leases.advance_promotion(now),
         }
         self.cluster.leader_transfers.poll(now, &self.raft, &mut self.events);
@@ -435,7 +436,8 @@ impl Replica {
         }
         self.views.set_status(self.status());
         // If the only voter is a caught-up leader, no other member can have committed anything.
-        let is_sole_voter = self.raft.is_sole_voter() || seeded::is(Bug::LocalReadWithOtherVoters);
+        let mut is_sole_voter = self.raft.is_sole_voter();
+        seeded!(LocalReadWithOtherVoters, is_sole_voter = true);
         let is_linearizable = self.is_caught_up_leader() && is_sole_voter;
         self.views.set_local_reads_linearizable(is_linearizable && !self.is_removed());
     }
@@ -475,11 +477,15 @@ impl Replica {
     /// Returns the highest revision to which reclaim may raise its watermark without affecting a reader.
     fn reclaim_limit(&self) -> Revision {
         let compacted = self.store.published_state().compacted;
+        let mut oldest_pin = self.maintenance.reclaim.oldest_pin();
+        seeded!(IgnorePins, oldest_pin = None);
+        let mut oldest_view = self.views.watermark();
+        seeded!(IgnoreReadViews, oldest_view = None);
         let limits = [
-            self.maintenance.reclaim.oldest_pin().filter(|_| !seeded::is(Bug::IgnorePins)),
+            oldest_pin,
             self.snapshot_sender.oldest_revision(),
             self.maintenance.corruption_checker.oldest_revision(),
-            self.views.watermark().filter(|_| !seeded::is(Bug::IgnoreReadViews)),
+            oldest_view,
             Some(self.hashed_up_to()),
         ];
         limits.into_iter().flatten().fold(compacted, Revision::min)

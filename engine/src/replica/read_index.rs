@@ -15,7 +15,7 @@ use super::lease::forward::LeadershipCheck;
 use super::{CallId, Caller, Event, Fatal, Replica};
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// A read that waits longer than this for its read index is counted as slow, as in etcd.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
@@ -67,9 +67,7 @@ impl Reads {
 
     /// Begins a read on a member that has published the entries up to `published_index`.
     fn begin(&mut self, now: Instant, caller: Caller, raft: &mut Raft, published_index: u64) -> ReadStart {
-        if seeded::is(Bug::ReadAtFollower) && !raft.is_leader() {
-            return ReadStart::Ready;
-        }
+        seeded!(ReadAtFollower && !raft.is_leader(), return ReadStart::Ready);
         let deadline = now + self.timeout;
         let round = match raft.read_index() {
             Ok(round) => round,
@@ -82,9 +80,10 @@ impl Reads {
         while let Some(state) = raft.poll_read() {
             self.confirm(state);
             if state.round >= round {
-                if state.index.0 <= published_index || seeded::is(Bug::ReadBeforeApply) {
+                if state.index.0 <= published_index {
                     return ReadStart::Ready;
                 }
+                seeded!(ReadBeforeApply, return ReadStart::Ready);
                 self.awaiting_apply.push_back((state.index.0, caller));
                 return ReadStart::Waiting;
             }
@@ -114,9 +113,7 @@ impl Reads {
     /// Takes the read index from the reads that wait for an uncommitted entry, after the term or the leader
     /// has changed. The next leader may lack that entry, and without writes its log would never grow that long.
     pub fn restart_uncommitted(&mut self, now: Instant, raft: &mut Raft) {
-        if seeded::is(Bug::KeepUncommittedReads) {
-            return;
-        }
+        seeded!(KeepUncommittedReads, return);
         while let Some(state) = raft.poll_read() {
             self.confirm(state);
         }

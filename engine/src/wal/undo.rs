@@ -20,6 +20,7 @@ use crate::deletion::{self, Evidence};
 use crate::disk::lenient::LenientDisk;
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{BLOCK_SIZE, Disk, DiskError, FileName, Op};
+use crate::seeded;
 
 /// Copies the manifest if `recovered` has found a loss. The copy of an earlier loss from which the member has
 /// not recovered is kept instead. Call this before [`super::open()`].
@@ -46,6 +47,7 @@ pub fn save_manifest(disk: &mut dyn Disk, recovered: &Recovered) -> Result<(), D
 ///
 /// Returns an error if a disk operation fails.
 pub fn undo_cut(disk: &mut dyn Disk, identity: Identity, applied: EntryId) -> Result<bool, RecoverError> {
+    seeded!(KeepWalCut, return Ok(false));
     let Some((first_new, manifest)) = find_copy(disk)? else { return Ok(false) };
     let copy = FileName::WalManifestCopy(first_new);
     let Some(manifest) = manifest else {

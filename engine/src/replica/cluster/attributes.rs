@@ -12,7 +12,7 @@ use crate::membership::change::MemberProposal;
 use crate::membership::version::ClusterVersion;
 use crate::membership::{ClusterMembers, MemberChange};
 use crate::replica::Config;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// Proposes the changes of the [`ClusterAttributes`] that are due.
 #[derive(Debug)]
@@ -86,7 +86,8 @@ impl AttributeProposer {
             (Some(proposed), Some(Founding { id, origin: Origin::Restore { .. } }))
                 if id.is_provisional() =>
             {
-                let random = if seeded::is(Bug::ReuseRestoredFounding) { id } else { proposed.id };
+                let mut random = proposed.id;
+                seeded!(ReuseRestoredFounding, random = id);
                 Some(Founding { id: id.settle(random), origin: Origin::Restore { settled_index: index.0 } })
             }
             (proposed, current) => current.or(proposed),

@@ -26,7 +26,7 @@ use crate::mvcc::CacheMiss;
 use crate::replica::message::{MembershipBody, Outbox};
 use crate::replica::{Config, WritableStore};
 use crate::response::Response;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// Maximum number of changes that may be pending at one member, and that may be queued at the leader.
 const PENDING_MAX: usize = 64;
@@ -381,7 +381,8 @@ impl ActiveConf {
         if let Err(error) = store.members().check(&proposal.change, proposal.learners_max) {
             return Ok(Err(error));
         }
-        let is_new = index > self.index || seeded::is(Bug::ApplyConfChangeTwice);
+        let mut is_new = index > self.index;
+        seeded!(ApplyConfChangeTwice, is_new = true);
         let current = raft.conf_state();
         let conf_state = if is_new { current.after(change) } else { current.clone() };
         store.put_raft_config(&IndexedConfState { conf_state, index: self.index.max(index) }.encode())?;

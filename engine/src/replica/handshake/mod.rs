@@ -11,7 +11,7 @@ use crate::membership::ClusterMembers;
 use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::membership::version::{ClusterVersion, VersionSupport};
 use crate::mvcc::store::StoreState;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::MemberId;
 
 /// The state that a member sends to a peer in a handshake.
@@ -111,16 +111,17 @@ impl PeerCheck<'_> {
         let Some((ours, theirs)) = self.founding.map(|founding| founding.id).zip(state.founding) else {
             return false;
         };
+        if !ours.is_related_to(theirs) {
+            return true;
+        }
+        seeded!(IgnoreSettledIndex, return false);
         // A member that had followed the same log that far would have settled its identifier too.
-        let has_passed = |applied: u64, settled: u64| {
-            settled != 0 && applied >= settled && !seeded::is(Bug::IgnoreSettledIndex)
-        };
-        !ours.is_related_to(theirs)
-            || match (ours.is_provisional(), theirs.is_provisional()) {
-                (true, false) => has_passed(self.founding_index, state.founding_index),
-                (false, true) => has_passed(state.founding_index, self.founding_index),
-                _ => false,
-            }
+        let has_passed = |applied: u64, settled: u64| settled != 0 && applied >= settled;
+        match (ours.is_provisional(), theirs.is_provisional()) {
+            (true, false) => has_passed(self.founding_index, state.founding_index),
+            (false, true) => has_passed(state.founding_index, self.founding_index),
+            _ => false,
+        }
     }
 
     /// Returns whether a peer of another founding proves that this member was bootstrapped by accident.
@@ -213,7 +214,8 @@ impl Replica {
 
     /// Returns the founding of this member's log, if it is known.
     pub fn founding(&self) -> Option<Founding> {
-        let recorded = self.markers.founding().filter(|_| !seeded::is(Bug::ForgetFounding));
+        let mut recorded = self.markers.founding();
+        seeded!(ForgetFounding, recorded = None);
         let Some(stored) = self.members().attributes().founding else { return recorded };
         // After a restart, the entry that settles the identifier may not have been applied again.
         Some(recorded.filter(|recorded| recorded.id.to_provisional() == stored.id).unwrap_or(stored))
@@ -244,6 +246,7 @@ impl Replica {
     /// Returns whether `state` is that of a restored or imported peer, whereas this member knows no founding
     /// and its log starts from an empty store.
     fn is_empty_beside_restored(&self, state: &PeerState) -> bool {
+        seeded!(IgnoreRestoredPeer, return false);
         // A checkpoint may have compacted the start of the log. An initial member that was restored would
         // know its founding, so one that knows none has bootstrapped.
         let has_bootstrapped = !self.config.initial_members.is_empty() && !self.is_installing_snapshot();
@@ -252,7 +255,6 @@ impl Replica {
             && !self.is_quarantined()
             && (self.raft.first_index().0 == 1 || has_bootstrapped)
             && self.raft.last_index().0 > 0
-            && !seeded::is(Bug::IgnoreRestoredPeer)
     }
 
     /// Returns whether this member has already followed another empty member, whose founding it has yet to

@@ -21,7 +21,7 @@ use crate::replica::{Caller, Config, Event, InternalCall};
 use crate::request::{LeaseGrant, Write};
 use crate::response::Response;
 use crate::sched::Budget;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::LeaseId;
 
 /// The lessor, and the rules for granting and renewing leases in a cluster.
@@ -75,7 +75,8 @@ impl LeaseExpiry {
             Authority::UnconfirmedLeader => Renewal::Blocked(RenewalBlocker::LeadershipCheck),
             Authority::Leader => match self.lessor.renew(now, id) {
                 // A successor that this member does not know of may have granted the lease.
-                Renewal::NotFound if !seeded::is(Bug::DenyLeaseWithoutRound) => {
+                Renewal::NotFound => {
+                    seeded!(DenyLeaseWithoutRound, return Renewal::NotFound);
                     Renewal::Blocked(RenewalBlocker::LeadershipCheck)
                 }
                 Renewal::Renewed(_) if self.may_be_revoked(id) => {
@@ -89,7 +90,8 @@ impl LeaseExpiry {
 
     /// Returns whether a follower may have acknowledged a revocation of `id` that the lessor does not know.
     pub fn may_be_revoked(&self, id: LeaseId) -> bool {
-        self.revocations.contains(id) && !seeded::is(Bug::RenewDuringRevocation)
+        seeded!(RenewDuringRevocation, return false);
+        self.revocations.contains(id)
     }
 
     /// Takes note of the `entries` that this member has appended as the leader.
@@ -138,13 +140,16 @@ impl LeaseExpiry {
     pub fn demote(&mut self, proposals: &mut Proposals, events: &mut EventQueue) {
         resume(self.lessor.demote(), events);
         self.revocations = Revocations::default();
-        if !seeded::is(Bug::KeepRevocation) {
-            for _ in 0..proposals.withdraw(Caller::Internal(InternalCall::LeaseRevoke)) {
-                self.on_revoke_completed(false);
-            }
-        }
+        self.withdraw_revocations(proposals);
         if proposals.withdraw(Caller::Internal(InternalCall::LeaseCheckpoint)) > 0 {
             self.on_checkpoint_completed(false);
+        }
+    }
+
+    fn withdraw_revocations(&mut self, proposals: &mut Proposals) {
+        seeded!(KeepRevocation, return);
+        for _ in 0..proposals.withdraw(Caller::Internal(InternalCall::LeaseRevoke)) {
+            self.on_revoke_completed(false);
         }
     }
 

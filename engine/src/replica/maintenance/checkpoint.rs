@@ -18,7 +18,7 @@ use crate::mvcc::CacheMiss;
 use crate::pager::{self, PagerError};
 use crate::replica::view::ViewPublisher;
 use crate::replica::{Config, WritableStore};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::Revision;
 use crate::wal::EntryId;
 
@@ -219,12 +219,8 @@ impl Checkpointer {
         let (root, state) = store.publish_for_checkpoint()?;
         views.publish(store, root, state);
         let mut meta = CheckpointMeta { root, state, applied: status.published, mark };
-        if seeded::is(Bug::CheckpointIndexTooHigh) {
-            meta.applied.index += 1;
-        }
-        if seeded::is(Bug::ForgetCompaction) {
-            meta.state.compacted = Revision::NEVER_COMPACTED;
-        }
+        seeded!(CheckpointIndexTooHigh, meta.applied.index += 1);
+        seeded!(ForgetCompaction, meta.state.compacted = Revision::NEVER_COMPACTED);
         let checkpoint = store.pages_mut().begin_checkpoint(&meta.encode());
         store.history_mut().on_checkpoint_pinned();
         let job = Box::new(CheckpointJob { checkpoint, applied: status.published, is_idle: status.is_idle });
@@ -236,13 +232,11 @@ impl Checkpointer {
     /// Makes a pinned checkpoint ready to run once the history is durable and the WAL has reached its
     /// position.
     pub fn check_durability(&mut self, wal_durable: LogPosition, store: &WritableStore) {
+        let Phase::AwaitingDurability { position, .. } = self.phase else { return };
+        let mut is_durable = wal_durable >= position && store.history().is_stable();
+        seeded!(CheckpointBeforeHistory, is_durable = wal_durable >= position);
         self.phase = match std::mem::replace(&mut self.phase, Phase::Idle) {
-            Phase::AwaitingDurability { job, position }
-                if wal_durable >= position
-                    && (store.history().is_stable() || seeded::is(Bug::CheckpointBeforeHistory)) =>
-            {
-                Phase::Ready(job)
-            }
+            Phase::AwaitingDurability { job, .. } if is_durable => Phase::Ready(job),
             phase => phase,
         };
     }

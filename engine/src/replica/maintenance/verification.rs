@@ -28,7 +28,7 @@ use super::corruption_check::{HashState, index_request_id};
 use crate::mvcc::hash::KvHash;
 use crate::replica::message::HashBody;
 use crate::replica::{Caller, Fatal, InternalCall, ReadStart, Replica};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::Revision;
 
 /// The progress of a member's verification.
@@ -76,10 +76,9 @@ impl Verification {
 
     /// Starts the verification again, because the member is being repaired.
     pub fn require(&mut self) {
-        if !seeded::is(Bug::ServeUnverifiedRepair) {
-            self.is_import &= !self.is_verified();
-            self.step = Step::AwaitingLeader;
-        }
+        seeded!(ServeUnverifiedRepair, return);
+        self.is_import &= !self.is_verified();
+        self.step = Step::AwaitingLeader;
     }
 
     pub fn is_pending_after_repair(&self) -> bool {
@@ -184,8 +183,9 @@ impl Replica {
             let is_up =
                 |peer: &MemberId| !liveness.is_down(now, *peer) || (is_early && liveness.is_connected(*peer));
             let can_respond = |peer: &MemberId| {
-                let is_stuck = self.snapshot_sender.is_withheld_from(*peer);
-                is_up(peer) && (!is_stuck || seeded::is(Bug::AwaitHashOfLaggingPeer))
+                let mut is_stuck = self.snapshot_sender.is_withheld_from(*peer);
+                seeded!(AwaitHashOfLaggingPeer, is_stuck = false);
+                is_up(peer) && !is_stuck
             };
             // A leader that has lost contact with its quorum has learnt nothing about the other stores.
             let voters = &self.raft.conf_state().voters;

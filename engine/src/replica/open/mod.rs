@@ -53,7 +53,7 @@ use crate::pager::{self, PagerError};
 use crate::quarantine;
 use crate::request::AlarmKind;
 use crate::sched::Scheduler;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
 use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
@@ -255,10 +255,10 @@ pub(super) fn open_with_policy(
         }
         recovered.mark_unknown_loss();
     }
-    if seeded::is(Bug::RepairDropsEntries) && quarantine::records(disk).is_ok_and(|all| !all.is_empty()) {
+    seeded!(RepairDropsEntries && quarantine::records(disk).is_ok_and(|all| !all.is_empty()), {
         recovered.entries.clear();
         recovered.hard_state.commit = applied.index;
-    }
+    });
     warnings.extend(recovered.warnings.iter().cloned());
     let newest = newest_conf(&recovered, members)?;
     let is_voter = newest.as_ref().map_or(!config.initial_members.is_empty(), |newest| {
@@ -297,8 +297,8 @@ pub fn has_history_without_index(disk: &mut dyn Disk) -> Result<bool, PagerError
 /// Checks that the WAL holds every entry, because opening a blank index initializes it and deletes the
 /// history.
 fn check_wal_replaces_store(config: &Config, disk: &mut dyn Disk) -> Result<(), Error> {
-    let is_last_copy =
-        has_history_without_index(disk).map_err(Error::Index)? && !seeded::is(Bug::DiscardFilesWithoutIndex);
+    let mut is_last_copy = has_history_without_index(disk).map_err(Error::Index)?;
+    seeded!(DiscardFilesWithoutIndex, is_last_copy = false);
     match recover(config, disk, EntryId::default(), None, &|| ()) {
         // An earlier start or a cut may already have recorded that the WAL lacks entries.
         Ok(wal)
@@ -351,6 +351,10 @@ fn start(
         // No other member can be the leader, so there is no need to wait for an election timeout.
         raft.campaign();
     }
+    // Request IDs start at the nonce, so that an entry from an earlier process run cannot complete a new
+    // request.
+    let mut first_request_id = nonce;
+    seeded!(ReuseRequestIds, first_request_id = 0);
     let mut replica = Replica {
         log: RaftLog::new(wal, &recovered.hard_state),
         wal_reader: WalReader::default(),
@@ -358,9 +362,7 @@ fn start(
         raft,
         store,
         loader: CacheLoader::new(loader),
-        // Request IDs start at the nonce, so that an entry from an earlier process run cannot complete a new
-        // request.
-        proposals: Proposals::new(if seeded::is(Bug::ReuseRequestIds) { 0 } else { nonce }),
+        proposals: Proposals::new(first_request_id),
         applies: ApplyQueue::new(applied, recovered.last().index, config.checkpoint_idle),
         reads: Reads::new(config.request_timeout),
         cluster: Cluster::new(&config, conf_index, &recovered.entries),
@@ -429,10 +431,11 @@ fn recover(
     let read = |disk: &mut dyn Disk, voters| {
         wal::recover::recover_and_notify(disk, identity, applied, voters, on_unapplied).map_err(Error::Wal)
     };
-    let is_cut_undone =
-        !seeded::is(Bug::KeepWalCut) && wal::undo_cut(disk, identity, applied).map_err(Error::Wal)?;
+    let is_cut_undone = wal::undo_cut(disk, identity, applied).map_err(Error::Wal)?;
     let mut recovered = read(disk, Voters::Multiple)?;
-    if recovered.is_index_behind && !seeded::is(Bug::DiscardFilesWithoutIndex) {
+    let mut is_index_behind = recovered.is_index_behind;
+    seeded!(DiscardFilesWithoutIndex, is_index_behind = false);
+    if is_index_behind {
         // The WAL and the history must be kept. It is the index that needs a repair.
         return Err(Error::Wal(RecoverError::IndexBehind { applied: applied.index }));
     }

@@ -28,7 +28,7 @@ use crate::mvcc::history::History;
 use crate::pager::PagerError;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Config, Fatal};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::snapshot::transfer::SnapshotChunk;
 use crate::snapshot::transfer::spool::{Spool, Stage};
 use crate::types::{MemberId, Seq};
@@ -249,7 +249,9 @@ impl SnapshotReceiver {
             return None;
         }
         if let Some(mark) = self.mark {
-            if durable >= mark || seeded::is(Bug::CommitSnapshotBeforeMark) {
+            let mut is_mark_durable = durable >= mark;
+            seeded!(CommitSnapshotBeforeMark, is_mark_durable = true);
+            if is_mark_durable {
                 spool.commit();
             }
             return None;

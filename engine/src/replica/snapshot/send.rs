@@ -21,7 +21,7 @@ use crate::replica::cache_miss::CacheLoader;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Config, Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::snapshot::transfer::chunk::{METADATA_TABLES, PROBE_POSITION};
 use crate::snapshot::transfer::{SnapshotChunk, SnapshotHeader};
 use crate::types::{Revision, Seq};
@@ -278,9 +278,7 @@ impl SnapshotSender {
             }
             if transfer.window.poll_probe(now) {
                 transfer.send(SnapshotChunk::probe().encode(), store, outbox);
-                if seeded::is(Bug::ResendChunksAfterSilence) {
-                    transfer.on_repeated_ack(now);
-                }
+                seeded!(ResendChunksAfterSilence, transfer.on_repeated_ack(now));
             }
             if !has_grant || !transfer.can_send() {
                 continue;
@@ -324,9 +322,8 @@ impl SnapshotSender {
         if self.transfers.get(&from).is_some_and(|transfer| transfer.id == transfer_id) {
             self.end(from, Err(Some(shortage)));
             raft.snapshot_status(from, None);
-            if !seeded::is(Bug::ResendOversizedSnapshot) {
-                self.postponed.insert(from, now + NO_SPACE_RETRY_INTERVAL);
-            }
+            seeded!(ResendOversizedSnapshot, return);
+            self.postponed.insert(from, now + NO_SPACE_RETRY_INTERVAL);
         }
     }
 
@@ -478,20 +475,15 @@ fn build_header(
 ) -> Result<SnapshotHeader, CacheMiss> {
     let view = store.view();
     let mut rows = Vec::new();
-    let is_omitted = |table: &Table| match table {
-        Table::Lease => seeded::is(Bug::SnapshotWithoutLeases),
-        Table::Auth => seeded::is(Bug::SnapshotWithoutUsers),
-        _ => false,
-    };
-    for table in METADATA_TABLES.into_iter().filter(|table| !is_omitted(table)) {
+    for table in METADATA_TABLES {
+        seeded!(SnapshotWithoutLeases && table == Table::Lease, continue);
+        seeded!(SnapshotWithoutUsers && table == Table::Auth, continue);
         let mut cursor = view.index.rows(table, &[]);
         while let Some((key, value)) = cursor.next()? {
             rows.push((table, key.to_vec(), value.to_vec()));
         }
     }
-    if seeded::is(Bug::SnapshotIndexTooHigh) {
-        applied.index += 1;
-    }
+    seeded!(SnapshotIndexTooHigh, applied.index += 1);
     Ok(SnapshotHeader {
         applied,
         state: store.published_state(),
