@@ -17,7 +17,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::progress::{Progress, ProgressState};
 use crate::propose::{ProposeError, Proposed};
 use crate::raft::Raft;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{ConfState, EntryKind, LogIndex, MemberId};
 
 /// The operation that a [`ConfChange`] performs on its member.
@@ -162,7 +162,8 @@ impl Raft {
 
     /// Returns whether the leader's log may hold a membership change that it has not applied.
     fn has_pending_conf_change(&self) -> bool {
-        self.pending_conf_index > self.log.applied() && !seeded::is(Bug::OverlapConfChanges)
+        seeded!(OverlapConfChanges, return false);
+        self.pending_conf_index > self.log.applied()
     }
 
     /// Returns whether `member` has at least 90% of the leader's durable log (etcd's `isLearnerReady`).
@@ -217,9 +218,10 @@ impl Raft {
     /// configuration.
     pub(crate) fn sync_peers(&mut self) {
         let id = self.config.id;
-        if !seeded::is(Bug::CountRemovedMember) {
-            self.peers.retain(|peer, _| self.conf.is_voter(*peer) || self.conf.is_learner(*peer));
-        }
+        self.peers.retain(|peer, _| {
+            seeded!(CountRemovedMember, return true);
+            self.conf.is_voter(*peer) || self.conf.is_learner(*peer)
+        });
         let next = self.log.last_index().next();
         for peer in self.conf.members().filter(|&member| member != id) {
             self.peers.entry(peer).or_insert_with(|| Progress::for_new_member(&self.config, next));

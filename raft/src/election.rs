@@ -14,7 +14,7 @@ use crate::message::{Message, Payload};
 use crate::progress::Progress;
 use crate::quorum::{self, VoteResult};
 use crate::raft::{LeaderTransfer, Raft, Role};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{EntryKind, LogIndex, MemberId, NUMBER_MAX, Term};
 
 /// The reason why a leader transfer could not be started.
@@ -174,16 +174,17 @@ impl Raft {
         for peer in self.peers.values_mut() {
             peer.active = false;
         }
-        result == VoteResult::Won || seeded::is(Bug::LeadWithoutQuorum)
+        seeded!(LeadWithoutQuorum, return true);
+        result == VoteResult::Won
     }
 
     /// Returns whether leader stickiness applies: this member has had contact with its leader within the
     /// minimum election timeout, and therefore ignores vote requests (thesis §4.2.3).
     pub fn has_active_leader(&self) -> bool {
+        seeded!(IgnoreActiveLeader, return false);
         self.config.check_quorum
             && self.leader.is_some()
             && self.election_elapsed < self.config.election_ticks
-            && !seeded::is(Bug::IgnoreActiveLeader)
     }
 
     /// Returns whether this member is eligible to become leader. In the last valid term no member is, because
@@ -298,8 +299,8 @@ impl Raft {
             return;
         }
         let can_vote = term > self.term || self.may_vote_for(from);
-        let up_to_date =
-            self.log.is_candidate_up_to_date(last_index, last_term) || seeded::is(Bug::IgnoreCompleteness);
+        let mut up_to_date = self.log.is_candidate_up_to_date(last_index, last_term);
+        seeded!(IgnoreCompleteness, up_to_date = true);
         if !up_to_date {
             self.on_lagging_candidate(from);
         }
@@ -313,8 +314,8 @@ impl Raft {
         if self.recovering.is_some() {
             return;
         }
-        let up_to_date =
-            self.log.is_candidate_up_to_date(last_index, last_term) || seeded::is(Bug::IgnoreCompleteness);
+        let mut up_to_date = self.log.is_candidate_up_to_date(last_index, last_term);
+        seeded!(IgnoreCompleteness, up_to_date = true);
         if !up_to_date {
             self.on_lagging_candidate(from);
         }
@@ -379,16 +380,18 @@ impl Raft {
 
     /// Records a vote. Only the first reply from each voter counts, and replies from non-voters are ignored.
     fn record_vote(&mut self, from: MemberId, granted: bool) {
-        if self.conf.is_voter(from) || seeded::is(Bug::CountLearnerVote) {
+        let mut is_voter = self.conf.is_voter(from);
+        seeded!(CountLearnerVote, is_voter = true);
+        if is_voter {
             self.votes.entry(from).or_insert(granted);
             self.count_votes();
         }
     }
 
     fn count_votes(&mut self) {
-        let miscounted = self.miscounted_voters(&[Bug::CountLearnerVote]);
-        let voters = miscounted.as_deref().unwrap_or(&self.conf.voters);
-        let result = quorum::tally(voters, |id| self.votes.get(&id).copied());
+        let vote_of = |id| self.votes.get(&id).copied();
+        let mut result = quorum::tally(&self.conf.voters, vote_of);
+        seeded!(CountLearnerVote, result = quorum::tally(&self.tracked_members(), vote_of));
         match (result, self.role) {
             (VoteResult::Won, Role::PreCandidate) => self.become_candidate(false),
             (VoteResult::Won, _) => self.become_leader(),
@@ -406,8 +409,7 @@ impl Raft {
     }
 
     fn other_voters(&self) -> Vec<MemberId> {
-        let miscounted = self.miscounted_voters(&[Bug::CountLearnerVote]);
-        let voters = miscounted.as_deref().unwrap_or(&self.conf.voters);
-        voters.iter().copied().filter(|&id| id != self.config.id).collect()
+        seeded!(CountLearnerVote, return self.peers.keys().copied().collect());
+        self.conf.voters.iter().copied().filter(|&id| id != self.config.id).collect()
     }
 }

@@ -19,7 +19,7 @@
 
 use crate::message::Payload;
 use crate::raft::Raft;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{LogIndex, MemberId};
 
 /// The announcements of the current term. The state is cleared whenever the term or the role changes.
@@ -35,8 +35,11 @@ pub(crate) struct Announcements {
 
 impl Announcements {
     pub(crate) fn clear(&mut self) {
-        let received = if seeded::is(Bug::KeepAnnouncement) { self.received } else { LogIndex(0) };
-        *self = Self { received, ..Self::default() };
+        seeded!(KeepAnnouncement, {
+            *self = Self { received: self.received, ..Self::default() };
+            return;
+        });
+        *self = Self::default();
     }
 }
 
@@ -51,9 +54,7 @@ impl Raft {
     /// Returns the read index for reads that the leader confirms now. No member has committed a later entry
     /// in this term. The entry itself may be uncommitted, and can be lost in a leader change.
     pub(crate) fn current_read_index(&self) -> LogIndex {
-        if seeded::is(Bug::ReadBelowAnnouncement) {
-            return self.log.commit();
-        }
+        seeded!(ReadBelowAnnouncement, return self.log.commit());
         self.log.commit().max(self.announcements.sent)
     }
 
@@ -66,9 +67,7 @@ impl Raft {
     /// On the leader, records that the entries up to `last` include some that a follower has forwarded.
     pub(crate) fn on_forwarded(&mut self, last: LogIndex) {
         self.announcements.forwarded = last;
-        if seeded::is(Bug::AnnounceUnwritten) {
-            self.announce(last);
-        }
+        seeded!(AnnounceUnwritten, self.announce(last));
     }
 
     /// On the leader, announces the forwarded entries that have become durable and are not committed yet.

@@ -27,7 +27,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Entry, EntryKind, LogIndex, LogPosition, Term};
 
 /// The log of one member. The module documentation describes the indexes.
@@ -274,7 +274,8 @@ impl RaftLog {
 
     /// Returns the next batch of committed entries to apply. Each entry is returned once, in log order.
     pub(crate) fn next_committed(&mut self, bytes_max: u64) -> Option<Vec<Entry>> {
-        let upto = if seeded::is(Bug::ApplyUncommitted) { self.stable } else { self.commit };
+        let mut upto = self.commit;
+        seeded!(ApplyUncommitted, upto = self.stable);
         if self.applying >= upto || self.is_installing() {
             return None;
         }

@@ -17,7 +17,7 @@
 
 use crate::config::Config;
 use crate::inflights::Inflights;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{LogIndex, ReadRound};
 
 /// The mode in which the leader replicates to a follower.
@@ -106,7 +106,10 @@ impl Progress {
     /// still be on its way, and further copies would arrive faster than the link can deliver them.
     pub(crate) fn takes_no_entries(&self) -> bool {
         match self.state {
-            ProgressState::Probe => self.has_probed && !seeded::is(Bug::RepeatProbeEntries),
+            ProgressState::Probe => {
+                seeded!(RepeatProbeEntries, return false);
+                self.has_probed
+            }
             ProgressState::Replicate => self.inflights.is_full(),
             ProgressState::Snapshot => false,
         }

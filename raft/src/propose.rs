@@ -17,7 +17,7 @@ use crate::confchange::{ConfChange, ConfChangeError};
 use crate::log::entry_bytes;
 use crate::message::Payload;
 use crate::raft::Raft;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{EntryKind, LogIndex, MemberId, NUMBER_MAX, Term};
 
 /// The log range that was assigned to a batch of proposals. The entries can still be lost in a leader change,
@@ -98,7 +98,8 @@ impl ForwardSequence {
     /// Records `number` as received from `from`, and returns whether it is the highest of its series.
     fn accept(&mut self, from: MemberId, number: u64) -> bool {
         let last_accepted = self.last_accepted.entry((from, number >> SERIES_LENGTH_LOG2)).or_default();
-        let is_new = number > *last_accepted || seeded::is(Bug::ProposeDuplicateForwards);
+        let mut is_new = number > *last_accepted;
+        seeded!(ProposeDuplicateForwards, is_new = true);
         *last_accepted = number.max(*last_accepted);
         is_new
     }

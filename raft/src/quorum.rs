@@ -5,7 +5,7 @@
 //! overlap and no joint quorum is needed (thesis §4.1). This module corresponds to `quorum/majority.go` in
 //! etcd's Raft library.
 
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::MemberId;
 
 /// The result of counting the votes received so far.
@@ -33,8 +33,9 @@ pub(crate) fn majority_value<T: Ord + Copy + Default>(
         _ => {
             let mut values: Vec<T> = voters.iter().map(|&id| value_of(id)).collect();
             values.sort_unstable();
-            let missing = usize::from(seeded::is(Bug::CountMinority));
-            values[voters.len() - majority(voters.len()) + missing]
+            let mut quorum_size = majority(voters.len());
+            seeded!(CountMinority, quorum_size -= 1);
+            values[voters.len() - quorum_size]
         }
     }
 }

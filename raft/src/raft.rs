@@ -29,7 +29,7 @@ use crate::random::Pcg;
 use crate::read_index::{ReadRounds, ReadState};
 use crate::recovery::{RecoveryTarget, TermReports};
 use crate::restore::{BOOTSTRAP_TERM, RestoreError, Restored, bootstrap_changes};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{ConfState, Entry, EntryKind, HardState, LogIndex, LogPosition, MemberId, Term};
 
 /// The Raft state machine of one cluster member. The [crate documentation](crate) explains how to drive it.
@@ -124,10 +124,12 @@ impl Raft {
             restored;
         // The stored commit index is only a hint, and can be older than the applied state.
         let commit = hard_state.commit.max(applied);
+        let mut vote = hard_state.vote;
+        seeded!(ForgetVote, vote = None);
         let mut raft = Self {
             random: Pcg::new(config.seed, config.id.0),
             term: hard_state.term,
-            vote: hard_state.vote.filter(|_| !seeded::is(Bug::ForgetVote)),
+            vote,
             role: Role::Follower,
             leader: None,
             log: RaftLog::new((boundary_index, boundary_term), entries, commit, applied),
@@ -430,29 +432,29 @@ impl Raft {
 
     /// Queues `message` once the write at `position` is durable.
     pub(crate) fn send_after(&mut self, position: LogPosition, message: Message) {
-        if position <= self.outbox.durable() || self.skips_durability_wait(&message) {
+        let mut is_durable = position <= self.outbox.durable();
+        seeded!(
+            VoteBeforeDurable && message.to != self.config.id,
+            is_durable |= matches!(message.payload, Payload::VoteReply { .. })
+        );
+        seeded!(
+            RequestVotesBeforeDurable && message.to != self.config.id,
+            is_durable |= matches!(message.payload, Payload::Vote { .. })
+        );
+        seeded!(
+            AckUnwritten && message.to != self.config.id,
+            is_durable |= matches!(message.payload, Payload::AppendReply { .. })
+        );
+        if is_durable {
             self.outbox.send(message);
         } else {
             self.outbox.hold(position, message);
         }
     }
 
-    /// Returns whether an active seeded bug sends `message` before the state that it depends on is durable.
-    fn skips_durability_wait(&self, message: &Message) -> bool {
-        let bug = match message.payload {
-            Payload::VoteReply { .. } => Bug::VoteBeforeDurable,
-            Payload::Vote { .. } => Bug::RequestVotesBeforeDurable,
-            Payload::AppendReply { .. } => Bug::AckUnwritten,
-            _ => return false,
-        };
-        seeded::is(bug) && message.to != self.config.id
-    }
-
-    /// Returns this member and all its peers if one of the seeded `bugs` is active. The caller then counts
-    /// them in place of the voters.
-    pub(crate) fn miscounted_voters(&self, bugs: &[Bug]) -> Option<Vec<MemberId>> {
-        let is_active = bugs.iter().any(|&bug| seeded::is(bug));
-        is_active.then(|| self.peers.keys().copied().chain([self.config.id]).collect())
+    /// Returns this member and all its peers, which some seeded bugs count in place of the voters.
+    pub(crate) fn tracked_members(&self) -> Vec<MemberId> {
+        self.peers.keys().copied().chain([self.config.id]).collect()
     }
 
     pub(crate) fn message(&self, to: MemberId, payload: Payload) -> Message {

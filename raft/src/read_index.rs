@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::message::Payload;
 use crate::quorum;
 use crate::raft::{Raft, Role};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{LogIndex, MemberId, NUMBER_MAX, ReadRound};
 
 /// The confirmation of a read round. Every read in `round` *or an earlier round* may be served once `index`
@@ -94,7 +94,8 @@ impl ReadRounds {
     /// Adds a local read to the open round, and returns the number of that round.
     fn join(&mut self) -> ReadRound {
         self.open.local = true;
-        if seeded::is(Bug::JoinClosedRound) { self.closed } else { self.closed.next() }
+        seeded!(JoinClosedRound, return self.closed);
+        self.closed.next()
     }
 
     fn has_readers(&self) -> bool {
@@ -156,14 +157,15 @@ impl Raft {
 
     /// On the leader, responds to the `ReadIndex` request of follower `from`, or adds it to the open round.
     pub(crate) fn handle_read_index(&mut self, from: MemberId, round: ReadRound) {
-        let is_majority = self.is_majority_with_leader(from) || seeded::is(Bug::ConfirmReadByMinority);
+        let mut is_majority = self.is_majority_with_leader(from);
+        seeded!(ConfirmReadByMinority, is_majority = true);
         let has_committed_in_term = self.has_committed_in_term();
         let Some(progress) = self.peers.get_mut(&from) else { return };
         if is_majority && progress.counts_for_quorum && has_committed_in_term {
-            if seeded::is(Bug::RequestConfirmsSharedRound) {
+            seeded!(RequestConfirmsSharedRound, {
                 progress.round_acked = self.reads.closed;
                 self.confirm_reads();
-            }
+            });
             self.send(from, Payload::ReadIndexReply { round, index: self.current_read_index() });
             return;
         }
@@ -202,7 +204,9 @@ impl Raft {
     /// Closes the open round, so that the next messages carry its number. It has no effect until the leader
     /// has committed an entry in its term.
     pub(crate) fn close_round(&mut self) {
-        if self.has_committed_in_term() || seeded::is(Bug::ReadBeforeCommitInTerm) {
+        let mut has_committed_in_term = self.has_committed_in_term();
+        seeded!(ReadBeforeCommitInTerm, has_committed_in_term = true);
+        if has_committed_in_term {
             self.reads.close(self.current_read_index());
         }
     }
@@ -222,15 +226,15 @@ impl Raft {
             return;
         }
         let own = self.reads.closed;
-        let echoed = quorum::majority_value(&self.conf.voters, |id| {
-            if id == self.config.id || seeded::is(Bug::ReadWithoutRound) {
+        let mut echoed = quorum::majority_value(&self.conf.voters, |id| {
+            seeded!(ReadWithoutRound, return own);
+            if id == self.config.id {
                 own
             } else {
                 self.peers.get(&id).map_or(ReadRound(0), |p| p.round_acked)
             }
         });
-        let confirms_all = seeded::is(Bug::EchoConfirmsLaterRounds) && self.reads.pending[0].round <= echoed;
-        let echoed = if confirms_all { own } else { echoed };
+        seeded!(EchoConfirmsLaterRounds && self.reads.pending[0].round <= echoed, echoed = own);
         while self.reads.pending.front().is_some_and(|pending| pending.round <= echoed) {
             let PendingRound { round, index, readers } =
                 self.reads.pending.pop_front().expect("the queue is not empty");

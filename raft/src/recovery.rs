@@ -30,7 +30,7 @@ use crate::message::Payload;
 use crate::quorum;
 use crate::raft::{Raft, Role};
 use crate::restore::BOOTSTRAP_TERM;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Entry, EntryKind, LogIndex, MemberId, NUMBER_MAX, Term};
 
 /// The highest term and index that a member may have acknowledged before it lost data. See
@@ -146,9 +146,7 @@ impl Raft {
         if index <= self.log.commit() || self.log.matches(index, term) {
             return true;
         }
-        if seeded::is(Bug::IgnoreLostEntries) {
-            return true;
-        }
+        seeded!(IgnoreLostEntries, return true);
         let is_lost = index > self.log.last_index() || term != Term(0);
         let is_expected = self.recovering.is_some_and(|target| index <= target.index);
         if is_lost && !is_expected {
@@ -160,9 +158,10 @@ impl Raft {
     /// Returns whether an `Append` that follows `prev_index` must be rejected, because it would rely on
     /// bootstrap entries that the leader's log may never have had.
     pub(crate) fn doubts_log_start(&mut self, prev_index: LogIndex) -> bool {
-        if !self.has_unknown_loss() || seeded::is(Bug::TrustBootstrapEntries) {
+        if !self.has_unknown_loss() {
             return false;
         }
+        seeded!(TrustBootstrapEntries, return false);
         if prev_index == LogIndex(0) {
             self.log_start_confirmed_in = Some(self.term);
         }
@@ -209,9 +208,7 @@ impl Raft {
 
     /// Returns whether the three steps in the module documentation are complete.
     fn has_recovered_unknown_loss(&self, matched: LogIndex) -> bool {
-        if seeded::is(Bug::RecoverWithoutReports) {
-            return true;
-        }
+        seeded!(RecoverWithoutReports, return true);
         let Some(report) = self.leader.and_then(|leader| self.term_reports.get(&leader)) else {
             return false;
         };

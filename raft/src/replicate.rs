@@ -15,7 +15,7 @@ use crate::message::{AppendOutcome, Payload};
 use crate::progress::{Progress, ProgressState};
 use crate::quorum;
 use crate::raft::Raft;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Entry, LogIndex, MemberId, ReadRound, SnapshotMeta, Term};
 
 impl Raft {
@@ -132,9 +132,8 @@ impl Raft {
     pub(crate) fn send_heartbeat(&mut self, to: MemberId) {
         let round = self.reads.closed();
         let Some(progress) = self.peers.get_mut(&to) else { return };
-        let bound =
-            if seeded::is(Bug::HeartbeatCommitsAll) { self.log.commit() } else { progress.match_index };
-        let commit = self.log.commit().min(bound);
+        let mut commit = self.log.commit().min(progress.match_index);
+        seeded!(HeartbeatCommitsAll, commit = self.log.commit());
         progress.record_sent_state(commit, round);
         let match_index = progress.match_index;
         let match_term = self.log.term(match_index).unwrap_or_default();
@@ -160,8 +159,9 @@ impl Raft {
             self.reply_append(from, AppendOutcome::Matched { index: self.log.commit() }, round);
             return;
         }
-        let skips = seeded::is(Bug::SkipConsistencyCheck) && prev_index <= self.log.last_index();
-        if !self.log.matches(prev_index, prev_term) && !skips {
+        let mut is_consistent = self.log.matches(prev_index, prev_term);
+        seeded!(SkipConsistencyCheck && prev_index <= self.log.last_index(), is_consistent = true);
+        if !is_consistent {
             let start = prev_index.min(self.log.last_index());
             let (hint_index, hint_term) = self.log.find_conflict_by_term(start, prev_term);
             let hint_term = hint_term.unwrap_or_default();
@@ -170,11 +170,13 @@ impl Raft {
         }
         let last_new = LogIndex(prev_index.0 + entries.len() as u64);
         self.store_entries(entries);
-        if seeded::is(Bug::TruncateRepeated) && last_new < self.log.last_index() && !self.is_leader() {
-            self.truncate_from(last_new.next());
-        }
-        let bound = if seeded::is(Bug::CommitBeyondAppend) { self.log.last_index() } else { last_new };
-        self.commit_to(leader_commit.min(bound));
+        seeded!(
+            TruncateRepeated && last_new < self.log.last_index() && !self.is_leader(),
+            self.truncate_from(last_new.next())
+        );
+        let mut commit = leader_commit.min(last_new);
+        seeded!(CommitBeyondAppend, commit = leader_commit.min(self.log.last_index()));
+        self.commit_to(commit);
         self.leave_recovery(last_new, leader_commit);
         self.reply_append(from, AppendOutcome::Matched { index: last_new }, round);
     }
@@ -185,9 +187,7 @@ impl Raft {
         let Some(at) = self.log.find_conflict(&entries) else { return };
         assert!(!self.is_leader(), "the leader of term {} must not store entries from a peer", self.term);
         let mut fresh = entries.split_off(at);
-        if seeded::is(Bug::KeepConflict) {
-            fresh.retain(|entry| entry.index > self.log.last_index());
-        }
+        seeded!(KeepConflict, fresh.retain(|entry| entry.index > self.log.last_index()));
         let Some(first) = fresh.first().map(|entry| entry.index) else { return };
         if first <= self.log.last_index() {
             self.truncate_from(first);
@@ -300,7 +300,8 @@ impl Raft {
         // A probe checks the entry just before `progress.next`, so its reply acknowledges at least that
         // entry. An index below that entry comes from a late reply, or from the reply to a message of an
         // older term, for which the follower did not compare logs.
-        let is_probe_reply = index >= progress.next.prev() || seeded::is(Bug::CommitBeyondAppend);
+        let mut is_probe_reply = index >= progress.next.prev();
+        seeded!(CommitBeyondAppend, is_probe_reply = true);
         let advanced = progress.on_matched(index);
         match progress.state {
             ProgressState::Probe if is_probe_reply => progress.become_replicate(),
@@ -341,18 +342,12 @@ impl Raft {
     /// current term (thesis §3.6.2). If the commit index advances, this notifies the followers and returns
     /// `true`.
     pub(crate) fn maybe_commit(&mut self) -> bool {
-        let local_id = self.config.id;
-        let miscounted = self.miscounted_voters(&[Bug::CountLearnerAck, Bug::CountRemovedMember]);
-        let voters = miscounted.as_deref().unwrap_or(&self.conf.voters);
-        let majority_index = quorum::majority_value(voters, |id| {
-            if id == local_id {
-                if seeded::is(Bug::CountUnwritten) { self.log.last_index() } else { self.log.stable() }
-            } else {
-                self.peers.get(&id).map_or(LogIndex(0), Progress::quorum_match_index)
-            }
-        });
-        let own_term = self.log.matches(majority_index, self.term) || seeded::is(Bug::CommitOlderTerm);
-        if majority_index <= self.log.commit() || !own_term {
+        let mut majority_index = self.majority_index(&self.conf.voters);
+        seeded!(CountLearnerAck, majority_index = self.majority_index(&self.tracked_members()));
+        seeded!(CountRemovedMember, majority_index = self.majority_index(&self.tracked_members()));
+        let mut is_current_term = self.log.matches(majority_index, self.term);
+        seeded!(CommitOlderTerm, is_current_term = true);
+        if majority_index <= self.log.commit() || !is_current_term {
             return false;
         }
         let first_of_term = !self.has_committed_in_term();
@@ -362,6 +357,18 @@ impl Raft {
         }
         self.broadcast_append();
         true
+    }
+
+    /// Returns the last index that is durable on a majority of `voters`.
+    fn majority_index(&self, voters: &[MemberId]) -> LogIndex {
+        quorum::majority_value(voters, |id| {
+            if id == self.config.id {
+                seeded!(CountUnwritten, return self.log.last_index());
+                self.log.stable()
+            } else {
+                self.peers.get(&id).map_or(LogIndex(0), Progress::quorum_match_index)
+            }
+        })
     }
 }
 

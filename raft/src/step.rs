@@ -10,7 +10,7 @@ use crate::confchange::ConfChange;
 use crate::message::{AppendOutcome, Message, Payload};
 use crate::raft::Raft;
 use crate::recovery::TermReport;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Entry, EntryKind, LogIndex, MemberId, NUMBER_MAX, SnapshotMeta, Term};
 
 /// The reason why an incoming message was rejected. The member's state is unchanged.
@@ -94,11 +94,11 @@ impl Raft {
         }
         if message.term < self.term {
             self.handle_older_term(message, from_leader);
-            return match message.payload {
-                Payload::TermRequest { .. } | Payload::TermReport { .. } => true,
-                Payload::AppendReply { .. } => seeded::is(Bug::CountAckOfOlderTerm),
-                _ => false,
-            };
+            seeded!(
+                CountAckOfOlderTerm && matches!(message.payload, Payload::AppendReply { .. }),
+                return true
+            );
+            return matches!(message.payload, Payload::TermRequest { .. } | Payload::TermReport { .. });
         }
         true
     }
@@ -108,10 +108,14 @@ impl Raft {
             Payload::Vote { transfer: false, .. } | Payload::PreVote { .. } if self.has_active_leader() => {
                 return false;
             }
-            Payload::PreVote { .. } if seeded::is(Bug::PreVoteRaisesTerm) => {}
             // A pre-vote request and a granted pre-vote carry a term that has not started, so they do not
             // change this member's term.
-            Payload::PreVote { .. } | Payload::PreVoteReply { granted: true, .. } => return true,
+            Payload::PreVote { .. } | Payload::PreVoteReply { granted: true, .. } => {
+                seeded!(PreVoteRaisesTerm && matches!(message.payload, Payload::PreVote { .. }), {
+                    self.become_follower(message.term, from_leader.then_some(message.from));
+                });
+                return true;
+            }
             Payload::TermRequest { .. } => return true,
             _ => {}
         }
