@@ -8,7 +8,7 @@
 
 use std::time::Instant;
 
-use engine::seeded::{self, Bug};
+use engine::seeded;
 
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
@@ -54,8 +54,8 @@ impl WriteQueue {
     }
 
     /// Makes a write whose message has `len` bytes wait for the turn of its client.
-    pub fn push(&mut self, now: Instant, client: ClientId, call_key: CallKey, len: usize) {
-        let client = if seeded::is(Bug::FifoQueues) { ClientId::Unknown } else { client };
+    pub fn push(&mut self, now: Instant, mut client: ClientId, call_key: CallKey, len: usize) {
+        seeded!(FifoQueues, client = ClientId::Unknown);
         self.waiting.push(client, (call_key, len, now));
     }
 

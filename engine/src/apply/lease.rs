@@ -13,7 +13,7 @@ use crate::pager::page::WritePages;
 use crate::request::{LeaseCheckpoint, LeaseGrant};
 use crate::response::Response;
 use crate::sched::Budget;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::LeaseId;
 
 /// Maximum number of keys that a revocation collects before deleting them. It works in batches because the
@@ -82,9 +82,7 @@ impl RevokeTask {
                 let entry = attached_entry(store, id, key)?;
                 store.delete(key, &entry)?;
                 self.batch.pop_front();
-                if seeded::is(Bug::SplitRevoke) {
-                    store.end_transaction();
-                }
+                seeded!(SplitRevoke, store.end_transaction());
             }
             if self.exhausted {
                 store.remove_lease(id)?;

@@ -25,7 +25,7 @@ use crate::mvcc::results::PrevKv;
 use crate::mvcc::view::View;
 use crate::pager::page::WritePages;
 use crate::request::{AlarmKind, Put};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{LeaseId, MemberId, Revision, Seq};
 
 /// The current revision and the compaction revision of one version of the store.
@@ -177,7 +177,8 @@ impl<W: WritePages> Store<W> {
             Some(entry) if put.ignore_lease => entry.lease,
             _ => put.lease,
         };
-        let generation = if seeded::is(Bug::KeepGeneration) { newest } else { alive };
+        let mut generation = alive;
+        seeded!(KeepGeneration, generation = newest);
         let (created, version) = generation.map_or((main, 1), |entry| (entry.created, entry.version + 1));
         let change = Change::Put { value, created, version, lease };
         // If reclaim has removed the key's tombstone from the index, the record gets no `prev` pointer.
@@ -221,11 +222,13 @@ impl<W: WritePages> Store<W> {
     ///
     /// This is idempotent, so it may run before a step that can have a cache miss.
     fn attach(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> Result<(), CacheMiss> {
-        if from != LeaseId::NONE && !seeded::is(Bug::KeepAttachment) {
+        let mut must_detach = from != LeaseId::NONE;
+        seeded!(KeepAttachment, must_detach = false);
+        if must_detach {
             self.index.remove_row(Table::LeaseKeys, &record::attachment_row(from, key))?;
         }
-        let forgets = seeded::is(Bug::ForgetAttachment) && from != LeaseId::NONE;
-        if to != LeaseId::NONE && !forgets {
+        seeded!(ForgetAttachment && from != LeaseId::NONE, return Ok(()));
+        if to != LeaseId::NONE {
             self.index.put_row(Table::LeaseKeys, &record::attachment_row(to, key), &[])?;
         }
         Ok(())
@@ -307,9 +310,8 @@ impl<W: WritePages> Store<W> {
     pub fn set_alarm(&mut self, member: MemberId, kind: AlarmKind, raised: bool) -> Result<bool, CacheMiss> {
         let row = alarm_row(member, kind);
         if raised {
-            if !seeded::is(Bug::ForgetAlarm) {
-                self.index.put_row(Table::Alarm, &row, &[])?;
-            }
+            seeded!(ForgetAlarm, return Ok(!self.alarms.insert((member, kind))));
+            self.index.put_row(Table::Alarm, &row, &[])?;
             Ok(!self.alarms.insert((member, kind)))
         } else {
             self.index.remove_row(Table::Alarm, &row)?;
@@ -323,10 +325,9 @@ impl<W: WritePages> Store<W> {
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn put_lease(&mut self, id: LeaseId, lease: Lease) -> Result<(), CacheMiss> {
-        if !seeded::is(Bug::ForgetLease) {
-            self.index.put_row(Table::Lease, &record::row(id), &lease.encode())?;
-            self.lease_changes.record(id);
-        }
+        seeded!(ForgetLease, return Ok(()));
+        self.index.put_row(Table::Lease, &record::row(id), &lease.encode())?;
+        self.lease_changes.record(id);
         Ok(())
     }
 
@@ -397,9 +398,9 @@ impl<W: WritePages> Store<W> {
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn change_auth(&mut self, after: Auth, request: &AuthRequest<'_>) -> Result<(), CacheMiss> {
         for (key, value) in self.auth.changed_rows(&after, request) {
+            seeded!(ForgetUser && value.is_some(), continue);
             match value {
                 None => drop(self.index.remove_row(Table::Auth, &key)?),
-                Some(_) if seeded::is(Bug::ForgetUser) => {}
                 Some(value) => drop(self.index.put_row(Table::Auth, &key, &value)?),
             }
         }

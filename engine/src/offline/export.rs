@@ -28,7 +28,7 @@ use crate::quarantine;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{Config, Fatal};
 use crate::salvage::{self, LossReport, Salvage};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::leases;
@@ -143,12 +143,9 @@ pub fn export(
 ) -> Result<Exported, ExportError> {
     (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
     let mut exporter = Exporter { config, options, now, out, on_progress };
+    seeded!(ExportWithoutSalvage, return exporter.export_from(Start::Checkpoint, disk));
     let damage = match exporter.export_from(Start::Checkpoint, disk) {
-        Err(ExportError::Damaged(damage))
-            if options.accept_data_loss && !seeded::is(Bug::ExportWithoutSalvage) =>
-        {
-            damage
-        }
+        Err(ExportError::Damaged(damage)) if options.accept_data_loss => damage,
         outcome => return outcome,
     };
     for start in [Start::ReceivedSnapshot, Start::PreviousCheckpoint, Start::EmptyStore] {

@@ -25,7 +25,7 @@ use std::collections::VecDeque;
 use super::bitmap::Bitmap;
 use super::layout::FIRST_PAGE;
 use super::page::PageNo;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// The number of pages for which the lists of a batch keep their memory for the next batch.
 const BATCH_CAPACITY_RETAINED: usize = 4096;
@@ -235,7 +235,8 @@ impl SlotAllocator {
     /// uses any longer. They may be freed once no reader can be using them.
     pub fn finish_checkpoint(&mut self, generation: u64) -> Vec<PageNo> {
         let mut released = Vec::new();
-        let kept = if seeded::is(Bug::ReuseSlotEarly) { 1 } else { 2 };
+        let mut kept = 2;
+        seeded!(ReuseSlotEarly, kept = 1);
         while self.held.front().is_some_and(|held| held.generation + kept <= generation) {
             released.append(&mut self.held.pop_front().expect("the front entry was just checked").pages);
         }

@@ -30,7 +30,7 @@ use super::page::{PAGE_SIZE, Page, PageNo};
 use super::range::PopulateError;
 use super::space::{AddressSpace, PageLocation};
 use crate::disk::{Disk, Durability, FileName, Op, Outcome, Owner, Token};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// The maximum number of consecutive pages in one write (256 KiB).
 const RUN_PAGES_MAX: u32 = 64;
@@ -133,7 +133,8 @@ impl Checkpoint {
                 return Some(self.emit(write, pages));
             }
             if self.in_flight.is_empty() && self.unwritten.count() == 0 {
-                self.phase = if seeded::is(Bug::MetaBeforeData) { Phase::Meta } else { Phase::SyncPages };
+                self.phase = Phase::SyncPages;
+                seeded!(MetaBeforeData, self.phase = Phase::Meta);
             }
         }
         if !self.in_flight.is_empty() {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::page::PageNo;
 use super::space::Frame;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// Retired resources, in the order in which they were retired.
 #[derive(Debug, Default)]
@@ -56,7 +56,9 @@ impl Limbo {
     pub fn pop(&mut self, oldest: u64) -> Option<FreedItem> {
         loop {
             let batch = self.batches.front_mut()?;
-            if batch.last >= oldest && !seeded::is(Bug::ReusePinnedPage) {
+            let mut is_in_use = batch.last >= oldest;
+            seeded!(ReusePinnedPage, is_in_use = false);
+            if is_in_use {
                 return None;
             }
             let free = match &mut batch.items {

@@ -17,7 +17,7 @@ mod tests;
 
 use std::time::{Duration, Instant};
 
-use crate::seeded::{self, Bug};
+use crate::seeded;
 pub use bucket::TokenBucket;
 pub use budget::Budget;
 pub use policy::{BYTES_PER_UNIT, Class, Policy, QUANTUM, Share, Task, WriteLoad};
@@ -136,9 +136,7 @@ impl Scheduler {
             if !share.is_limited {
                 state.tokens = TokenBucket::FULL;
             }
-            if class == Class::Bulk && self.load != WriteLoad::Idle && seeded::is(Bug::StarveBulk) {
-                state.granted = 0;
-            }
+            seeded!(StarveBulk && class == Class::Bulk && self.load != WriteLoad::Idle, state.granted = 0);
             (state.task_max, state.used) = (state.granted / waiting.max(1), 0);
         }
     }
@@ -279,9 +277,7 @@ impl Scheduler {
     }
 
     fn available(&self, task: Task) -> u32 {
-        if seeded::is(Bug::IgnoreIterationBudget) {
-            return 1 << 24;
-        }
+        seeded!(IgnoreIterationBudget, return 1 << 24);
         let state = &self.classes[task.class() as usize];
         let of_task = (i64::from(state.task_max) - self.task_used[task as usize]).max(0);
         (of_task as u32).min(state.granted.saturating_sub(state.used))

@@ -12,7 +12,7 @@ use super::layout::flags;
 use super::manifest::{LostSegment, SegmentDamage};
 use super::scan::{FullScan, ValidBlock};
 use crate::disk::FileName;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// The result of following the chain of blocks.
 #[derive(Default)]
@@ -44,7 +44,8 @@ pub(super) fn follow(scan: &FullScan, applied: u64) -> Chain {
         None => last,
         Some(_) => scan.live.iter().max_by_key(|block| block.header.number),
     };
-    let lost_end = find_lost_end(scan, end, applied).filter(|_| !seeded::is(Bug::IgnoreLostSegment));
+    let mut lost_end = find_lost_end(scan, end, applied);
+    seeded!(IgnoreLostSegment, lost_end = None);
     let first_segment = last.map_or(0, |last| last.segment);
     // If the first segment is lost, the chain may have started at the stale blocks of a recycled one.
     let in_gap = scan.lost_segments.iter().find(|lost| lost.segment >= first_segment);

@@ -17,7 +17,7 @@ use super::config::Config;
 use super::frame::{self, Frame};
 use super::layout::{HEADER_BYTES, Header};
 use crate::disk::{Caching, FileName, Op};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// The size up to which an extent grows, in bytes. A larger block is an extent of its own.
 const EXTENT_BYTES_MAX: u64 = 2 << 20;
@@ -92,7 +92,8 @@ impl ExtentList {
         let (first, last) = indexes.into_inner();
         let next = self.extents.partition_point(|extent| extent.first_index <= first);
         let blocks = self.extents.get(next.checked_sub(1)?)?.blocks;
-        let bound = self.extents.get(next).filter(|_| !seeded::is(Bug::ReadReplacedEntries));
+        let mut bound = self.extents.get(next);
+        seeded!(ReadReplacedEntries, bound = None);
         let last = bound.map_or(last, |next| last.min(next.first_index - 1));
         Some(ExtentRead { blocks, indexes: first..=last })
     }
@@ -138,7 +139,8 @@ impl ExtentRead {
                 match frame {
                     Frame::Entry(entry) => {
                         let is_replaced = |earlier: &mut Entry| {
-                            earlier.index >= entry.index && !seeded::is(Bug::ReadReplacedEntries)
+                            seeded!(ReadReplacedEntries, return false);
+                            earlier.index >= entry.index
                         };
                         while entries.pop_if(is_replaced).is_some() {}
                         entries.push(entry);
@@ -159,8 +161,8 @@ impl ExtentRead {
     fn decode_block(&self, data: &Bytes, at: usize, number: u64) -> Option<(Vec<Frame>, usize)> {
         let (header, _) = Header::decode(data.get(at..)?).ok()?;
         let body = at + HEADER_BYTES..at + HEADER_BYTES + header.body_length as usize;
-        let is_intact = crc32fast::hash(data.get(body.clone())?) == header.body_crc
-            || seeded::is(Bug::SendUnverifiedEntries);
+        let mut is_intact = crc32fast::hash(data.get(body.clone())?) == header.body_crc;
+        seeded!(SendUnverifiedEntries, is_intact = true);
         if !is_intact || (header.nonce, header.number) != (self.blocks.nonce, number) {
             return None;
         }

@@ -32,7 +32,7 @@ use super::segment::{Segment, Spare};
 use super::{Entry, EntryId, HardState, Identity};
 use crate::disk::lenient::LenientDisk;
 use crate::disk::{Disk, FileName, Op};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// Specifies whether other members hold copies of the data, which determines how data loss is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -210,9 +210,7 @@ pub fn recover_and_notify(
         Voters::Multiple => LossPolicy::Recover,
     };
     let recovered = recover_with_policy(disk, identity, applied, policy, on_unapplied)?;
-    if seeded::is(Bug::RecoverWithoutSync) {
-        return Ok(recovered);
-    }
+    seeded!(RecoverWithoutSync, return Ok(recovered));
     for segment in recovered.segments.iter().chain(&recovered.unused) {
         disk.run(Op::Sync { file: FileName::Wal(segment.number) })?;
     }
@@ -238,9 +236,7 @@ pub(super) fn recover_with_policy(
     policy: LossPolicy,
     on_unapplied: &dyn Fn(),
 ) -> Result<Recovered, RecoverError> {
-    if seeded::is(Bug::FailOnUnreadableWal) {
-        fast_scan(disk, identity, applied.index, on_unapplied)?;
-    }
+    seeded!(FailOnUnreadableWal, fast_scan(disk, identity, applied.index, on_unapplied)?);
     let disk = &mut LenientDisk::new(disk);
     let mut scan = fast_scan(disk, identity, applied.index, on_unapplied)?;
     scan.unreadable = disk.unreadable().clone();
@@ -267,7 +263,9 @@ pub(super) fn recover_with_policy(
     {
         return Err(RecoverError::Mismatch { applied, term });
     }
-    if policy == LossPolicy::Fail && !seeded::is(Bug::TruncateAtFirstBadBlock) {
+    let mut is_loss_fatal = policy == LossPolicy::Fail;
+    seeded!(TruncateAtFirstBadBlock, is_loss_fatal = false);
+    if is_loss_fatal {
         if is_index_behind {
             return Err(RecoverError::IndexBehind { applied: applied.index });
         }

@@ -20,7 +20,7 @@ use super::manifest::{self, Manifest};
 use super::recover::{Recovered, RecoveryStatus};
 use crate::deletion::{self, Evidence};
 use crate::disk::{DiskError, FileName, Op};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// Each checkpoint lowers the estimate of the space between two checkpoints by at most itself divided by this.
 /// Reclaim causes checkpoints in quick succession, and the spares must outlast them.
@@ -241,9 +241,10 @@ impl SegmentAllocator {
         if self.offset + len > self.active.len - HEAD_BLOCK_BYTES as u64 {
             return None;
         }
-        if seeded::is(Bug::RewriteTailBlock) && self.offset > HEAD_BLOCK_BYTES as u64 {
-            self.offset -= HEAD_BLOCK_BYTES as u64;
-        }
+        seeded!(
+            RewriteTailBlock && self.offset > HEAD_BLOCK_BYTES as u64,
+            self.offset -= HEAD_BLOCK_BYTES as u64
+        );
         let at = self.offset;
         self.offset += len;
         self.active.max_index = self.active.max_index.max(max_index);
@@ -383,7 +384,8 @@ impl SegmentAllocator {
         assert!(upto >= self.checkpoint, "checkpoint index decreased from {} to {upto}", self.checkpoint);
         let earlier_bytes = self.cycle_bytes.map_or(0, |bytes| bytes - bytes.div_ceil(CYCLE_DECAY_DIVISOR));
         self.cycle_bytes = (!low_on_space).then(|| self.needed_bytes().max(earlier_bytes));
-        self.releasable = if seeded::is(Bug::ReleaseWalEarly) { upto } else { self.checkpoint };
+        self.releasable = self.checkpoint;
+        seeded!(ReleaseWalEarly, self.releasable = upto);
         (self.checkpoint, self.manifest.checkpoint) = (upto, upto);
         self.manifest.released = self.manifest.released.max(self.releasable);
         self.advance_freed();

@@ -51,7 +51,7 @@ use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::request::{KeyRange, RangeEnd};
 use crate::sched::Budget;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Revision, Seq};
 use keys::{KeyIndex, Keys};
 use lag::{HistoryPosition, LagTracker};
@@ -301,7 +301,8 @@ impl Watchers {
         } else {
             self.synced += 1;
         }
-        if is_past && start < view.compacted && !seeded::is(Bug::IgnoreWatchCompaction) {
+        seeded!(IgnoreWatchCompaction, return Ok(()));
+        if is_past && start < view.compacted {
             self.remove(slot);
             self.stream(id.0).reserve_compacted_id(watch_id);
             self.push(id.0, QueueItem::Compacted { id: watch_id, compacted: view.compacted });
@@ -421,7 +422,9 @@ impl Watchers {
         }
         self.matched = seq;
         self.lag.add_bytes(record.padded_len() as u64);
-        if record.is_last() || seeded::is(Bug::SplitRevision) {
+        let mut ends_revision = record.is_last();
+        seeded!(SplitRevision, ends_revision = true);
+        if ends_revision {
             self.on_revision_complete(HistoryPosition { seq, revision: main });
         }
     }
@@ -433,13 +436,14 @@ impl Watchers {
     fn enqueue_event(&mut self, slot: u32, main: Revision, seq: Seq) {
         let watcher = self.table.get_mut(slot);
         let stream = self.streams[watcher.stream as usize].as_mut().expect("a watcher's stream is open");
-        let split = seeded::is(Bug::SplitRevision);
-        if watcher.queued > 0 && !split && stream.extend(watcher.last_item, main, seq) {
+        let mut may_extend = watcher.queued > 0;
+        seeded!(SplitRevision, may_extend = false);
+        if may_extend && stream.extend(watcher.last_item, main, seq) {
             return;
         }
         if stream.events >= self.config.queue_max {
-            let lost = u64::from(seeded::is(Bug::SkipAtBoundary));
-            let at = Some(Seq(seq.0 + lost));
+            let mut at = Some(seq);
+            seeded!(SkipAtBoundary, at = Some(Seq(seq.0 + 1)));
             return self.mark_unsynced(slot, UnsyncedWatcher { from: main, at, found: None });
         }
         watcher.last_item =

@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use super::{StreamId, Watchers};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::Revision;
 
 /// The watch ID in the response to a progress request, which applies to all watchers of the stream.
@@ -20,7 +20,9 @@ impl Watchers {
     /// response if the stream has no watchers at that point, or if one of them is unsynced or starts at a
     /// later revision.
     pub fn request_progress(&mut self, id: StreamId, current: Revision) {
-        if self.complete.revision >= current || seeded::is(Bug::ProgressBeforeEvents) {
+        let mut is_matched = self.complete.revision >= current;
+        seeded!(ProgressBeforeEvents, is_matched = true);
+        if is_matched {
             self.queue_stream_progress(id.0, current);
         } else {
             self.defer_progress(id.0, current);
@@ -51,7 +53,8 @@ impl Watchers {
 
     fn queue_stream_progress(&mut self, slot: u32, current: Revision) {
         let stream = self.stream(slot);
-        let is_due = stream.can_report_progress(current) || seeded::is(Bug::ProgressBeforeEvents);
+        let mut is_due = stream.can_report_progress(current);
+        seeded!(ProgressBeforeEvents, is_due = true);
         if !stream.watchers.is_empty() && is_due {
             self.stream(slot).push_progress(ALL_WATCHERS_ID, current);
             self.mark_ready(slot);

@@ -16,7 +16,7 @@ use crate::mvcc::history::record::Record;
 use crate::mvcc::view::View;
 use crate::pager::page::ReadPages;
 use crate::sched::Budget;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Revision, Seq};
 
 /// The result of searching for a record.
@@ -316,7 +316,9 @@ fn previous<'a>(
     compacted: Revision,
 ) -> Result<SearchResult<'a>, CacheMiss> {
     let main = record.main();
-    if (creates_key(record) && !seeded::is(Bug::TombstoneAsPrevKv)) || main.0 - 1 < compacted.0 {
+    let mut is_creation = creates_key(record);
+    seeded!(TombstoneAsPrevKv, is_creation = false);
+    if is_creation || main.0 - 1 < compacted.0 {
         return Ok(SearchResult::End);
     }
     // The transaction may have changed the key more than once, so follow the chain until it leaves this
@@ -326,7 +328,8 @@ fn previous<'a>(
     while let Some(seq) = newer.prev() {
         match history.record(seq)? {
             Some(prev) if prev.main() < main => {
-                let existed = !prev.is_tombstone() || seeded::is(Bug::TombstoneAsPrevKv);
+                let mut existed = !prev.is_tombstone();
+                seeded!(TombstoneAsPrevKv, existed = true);
                 return Ok(if existed { SearchResult::Found(prev) } else { SearchResult::End });
             }
             Some(prev) => newer = prev,

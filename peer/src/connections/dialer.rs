@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use engine::seeded::{self, Bug};
+use engine::seeded;
 use engine::types::MemberId;
 
 use super::action::{Action, CloseReason, Dial, PeerUrl, SocketId};
@@ -124,15 +124,18 @@ impl Dialer {
                     self.on_ended(now);
                 }
                 State::Handshaking { socket, .. } => {
-                    if !seeded::is(Bug::FixedHandshakeLimit) {
-                        self.handshake_limit.on_timeout();
-                    }
+                    self.raise_handshake_limit();
                     shared.actions.push_back(Action::Close(socket, CloseReason::HandshakeTimeout));
                     self.on_ended(now);
                 }
                 State::Connected { .. } => unreachable!("a connected lane has no timeout"),
             }
         }
+    }
+
+    fn raise_handshake_limit(&mut self) {
+        seeded!(FixedHandshakeLimit, return);
+        self.handshake_limit.on_timeout();
     }
 
     fn start_attempt(&mut self, now: Instant, shared: &mut Shared) {

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Instant;
 
-use engine::seeded::{self, Bug};
+use engine::seeded;
 use engine::types::MemberId;
 
 use crate::{Lane, Liveness};
@@ -169,11 +169,10 @@ impl Connections {
     /// Closes the connections with any other process of `member` than the one that has sent `liveness`.
     fn on_handshake(&mut self, now: Instant, member: MemberId, liveness: Liveness) {
         let incarnation = liveness.incarnation;
-        if !seeded::is(Bug::KeepConnectionsOfOldProcess) {
-            self.close_if(now, CloseReason::Replaced, |old| {
-                old.peer == member && old.liveness.incarnation != incarnation
-            });
-        }
+        self.close_if(now, CloseReason::Replaced, |old| {
+            seeded!(KeepConnectionsOfOldProcess, return false);
+            old.peer == member && old.liveness.incarnation != incarnation
+        });
         if let Some(peer) = self.peers.get_mut(&member)
             && peer.incarnation.replace(incarnation) != Some(incarnation)
         {
@@ -192,9 +191,8 @@ impl Connections {
     /// Reports that the caller does not read `socket` at the moment, so that its silence is not the peer's.
     /// The caller repeats this at least once per keepalive interval. It causes no action and moves no timer.
     pub fn on_paused(&mut self, socket: SocketId) {
-        if !seeded::is(Bug::CountPauseAsSilence) {
-            self.on_received(socket, 0);
-        }
+        seeded!(CountPauseAsSilence, return);
+        self.on_received(socket, 0);
     }
 
     /// Reports that `socket` could not be opened, was rejected, or has ended.
@@ -227,7 +225,9 @@ impl Connections {
                 self.established.values().filter(|socket| socket.lane == Lane::Bulk && socket.is_busy());
             let congested: BTreeSet<MemberId> = busy.map(|socket| socket.peer).collect();
             self.close_if(now, CloseReason::Silent, |socket| {
-                socket.check_silence(congested.contains(&socket.peer)) && !seeded::is(Bug::IgnoreSilence)
+                let is_silent = socket.check_silence(congested.contains(&socket.peer));
+                seeded!(IgnoreSilence, return false);
+                is_silent
             });
         }
         for (id, socket) in &mut self.established {

@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use engine::seeded::{self, Bug};
+use engine::seeded;
 
 /// Time after the start of a lookup at which attempts stop waiting for it. This does not limit how slow a
 /// name server may be, because a later result is kept for the next attempt.
@@ -32,7 +32,8 @@ impl Names {
     /// which its result is worth waiting for.
     pub fn request(&mut self, now: Instant, name: &str) -> (bool, Instant) {
         let started_at = &mut self.0.entry(name.to_owned()).or_default().lookup_started_at;
-        let must_start = started_at.is_none() || seeded::is(Bug::LookUpNameTwice);
+        let mut must_start = started_at.is_none();
+        seeded!(LookUpNameTwice, must_start = true);
         (must_start, *started_at.get_or_insert(now) + LOOKUP_WAIT_MAX)
     }
 

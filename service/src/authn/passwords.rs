@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use engine::seeded::{self, Bug};
+use engine::seeded;
 
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
@@ -111,9 +111,9 @@ pub struct PasswordQueue {
 
 impl PasswordQueue {
     /// Queues the work of a call. If the queue is full, that displaces this call or another one.
-    pub fn push(&mut self, client: ClientId, call_key: CallKey, work: PasswordWork) {
+    pub fn push(&mut self, mut client: ClientId, call_key: CallKey, work: PasswordWork) {
         assert!(work.password.len() <= PASSWORD_LEN_MAX, "a job keeps {} bytes", work.password.len());
-        let client = if seeded::is(Bug::FifoQueues) { ClientId::Unknown } else { client };
+        seeded!(FifoQueues, client = ClientId::Unknown);
         self.jobs.push(client, PasswordJob { call_key, work });
         if self.jobs.len() > PASSWORD_JOBS_MAX {
             self.displaced.extend(self.jobs.remove_from_longest().map(|job| job.call_key));

@@ -14,7 +14,7 @@ use core::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use engine::seeded::{self, Bug};
+use engine::seeded;
 use net::grpc::local::{LocalCall, LocalServer};
 use net::grpc::{self, Status, metadata};
 use net::tls::names::CertNames;
@@ -141,7 +141,8 @@ impl Connections {
                 base_client: source.client,
                 ..connection
             });
-            if !(is_member || is_internal && seeded::is(Bug::UnchargedLockSteps)) {
+            seeded!(UnchargedLockSteps && is_internal, return connection);
+            if !is_member {
                 self.admission.on_opened(&mut connection);
             }
             connection

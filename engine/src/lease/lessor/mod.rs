@@ -31,7 +31,7 @@ pub use checkpoint::LEASE_CHECKPOINT_INTERVAL;
 use super::record::Lease;
 use crate::caller::Caller;
 use crate::request::LeaseCheckpoint;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::LeaseId;
 use checkpoint::LeaseCheckpoints;
 use promotion::Promotion;
@@ -287,12 +287,13 @@ impl Lessor {
         if expires_at <= now {
             return Renewal::Blocked(RenewalBlocker::Revocation);
         }
-        if (timer.checkpoint_proposed || timer.remaining > 0) && !seeded::is(Bug::KeepLeaseCheckpoint) {
+        let mut has_checkpoint = timer.checkpoint_proposed || timer.remaining > 0;
+        seeded!(KeepLeaseCheckpoint, has_checkpoint = false);
+        if has_checkpoint {
             return Renewal::Blocked(RenewalBlocker::CheckpointClear);
         }
-        if !seeded::is(Bug::ForgetRenewal) {
-            timer.expires_at = Some(now + ttl_duration(timer.ttl));
-        }
+        timer.expires_at = Some(now + ttl_duration(timer.ttl));
+        seeded!(ForgetRenewal, timer.expires_at = Some(expires_at));
         self.stats.renewed += 1;
         Renewal::Renewed(timer.ttl)
     }
@@ -458,7 +459,8 @@ impl Lessor {
 /// Converts a TTL in seconds to a duration. A negative TTL becomes zero.
 fn ttl_duration(ttl: i64) -> Duration {
     let time = Duration::from_secs(u64::try_from(ttl).unwrap_or(0));
-    if seeded::is(Bug::ExpireEarly) { time / 2 } else { time }
+    seeded!(ExpireEarly, return time / 2);
+    time
 }
 
 /// Converts a duration to seconds, rounding up.

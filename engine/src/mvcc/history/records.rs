@@ -10,7 +10,7 @@ use super::directory::{ChunkDirectory, ChunkInfo, FinishedChunk};
 use super::key_cache::KeyCache;
 use super::record::{HEADER_LEN, Record};
 use crate::mvcc::CacheMiss;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Revision, Seq};
 
 /// The number of steps after which a search uses a bookmark even without a cache miss. A search that can
@@ -226,9 +226,12 @@ impl Records {
     fn walk(&self, at: &mut Option<Seq>, last: Seq, steps_max: usize) -> Result<bool, CacheMiss> {
         for _ in 0..steps_max {
             let Some(seq) = at.filter(|seq| *seq > last) else { return Ok(true) };
-            *at = self.record(seq)?.and_then(|record| match record.jump() {
-                Some(jump) if jump > last || seeded::is(Bug::JumpOvershoots) => Some(jump),
-                _ => record.prev(),
+            *at = self.record(seq)?.and_then(|record| {
+                seeded!(JumpOvershoots && record.jump().is_some(), return record.jump());
+                match record.jump() {
+                    Some(jump) if jump > last => Some(jump),
+                    _ => record.prev(),
+                }
             });
         }
         Ok(false)

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use crate::mvcc::history::directory::ChunkInfo;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// The space used in one segment file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -110,9 +110,7 @@ impl SegmentTable {
     /// Reports that the pinned checkpoint is durable, and returns the segments that may now be deleted.
     pub fn on_durable(&mut self) -> Vec<u64> {
         let released_segments = std::mem::take(&mut self.pinned);
-        if seeded::is(Bug::RemoveFileEarly) {
-            return released_segments;
-        }
+        seeded!(RemoveFileEarly, return released_segments);
         std::mem::replace(&mut self.held, released_segments)
     }
 }

@@ -34,7 +34,7 @@ use std::borrow::Cow;
 
 use crate::pager::page::{Miss, PageNo, ReadPages, WritePages};
 use crate::request::{KeyRange, RangeEnd};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 pub mod bulk;
 pub mod check;
@@ -282,7 +282,8 @@ impl<W: WritePages> KeyPosition<'_, W> {
     /// Panics if `entry` is not [valid](KeyEntry::is_valid).
     #[inline]
     pub fn put(mut self, entry: &KeyEntry) -> Result<PreviousEntry, Error> {
-        let live = entry.is_live() || seeded::is(Bug::CountTombstones);
+        let mut live = entry.is_live();
+        seeded!(CountTombstones, live = true);
         let Index { pages, root } = self.index;
         write::put_at(pages, root, (&mut self.path, self.exists), &self.key, &entry.encode(), live)
     }

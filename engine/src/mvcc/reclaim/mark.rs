@@ -5,7 +5,7 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::history::{History, RecordSummary};
 use crate::mvcc::index::Index;
 use crate::pager::page::WritePages;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Revision, Seq};
 
 /// Maximum number of records read from the history at a time.
@@ -57,7 +57,8 @@ impl ObsoleteScan {
 /// Returns whether a tombstone at revision `main` is obsolete. One exactly at the watermark is still needed
 /// by watches.
 pub fn is_obsolete_tombstone(main: Revision, watermark: Revision) -> bool {
-    main < watermark || (main == watermark && seeded::is(Bug::FreeTombstoneAtCompaction))
+    seeded!(FreeTombstoneAtCompaction, return main <= watermark);
+    main < watermark
 }
 
 impl Reclaim {

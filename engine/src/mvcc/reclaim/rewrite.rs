@@ -10,7 +10,7 @@ use crate::mvcc::history::record::Record;
 use crate::mvcc::history::{ChunkReader, History};
 use crate::mvcc::index::Index;
 use crate::pager::page::WritePages;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::{Revision, Seq};
 
 /// A rewrite in progress.
@@ -142,9 +142,7 @@ pub fn is_record_needed<W: WritePages>(
     watermark: Revision,
     watermark_last_seq: Seq,
 ) -> Result<bool, CacheMiss> {
-    if seeded::is(Bug::LoseRewrittenRecord) && record.seq().0.is_multiple_of(5) {
-        return Ok(false);
-    }
+    seeded!(LoseRewrittenRecord && record.seq().0.is_multiple_of(5), return Ok(false));
     if record.main() > watermark {
         return Ok(true);
     }
@@ -156,9 +154,10 @@ pub fn is_record_needed<W: WritePages>(
     if newest.seq == record.seq() {
         return Ok(true);
     }
-    if newest.modified <= watermark || seeded::is(Bug::FreeVisibleVersion) {
+    if newest.modified <= watermark {
         return Ok(false);
     }
+    seeded!(FreeVisibleVersion, return Ok(false));
     // Compare only sequence numbers. The version at the watermark is old, so reading it would probably be a
     // cache miss.
     Ok(history.records().seq_at(key, newest.seq, watermark_last_seq)? == Some(record.seq()))

@@ -10,7 +10,7 @@ use super::hint::Hint;
 use crate::disk::{Durability, FileName, Op};
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::Record;
-use crate::seeded::{self, Bug};
+use crate::seeded;
 use crate::types::Seq;
 
 const FILE: FileName = FileName::Incoming;
@@ -111,8 +111,9 @@ impl Spool {
             // take a repeated acknowledgement for the loss of the last chunk, so it gets its position back.
             return Some(if chunk.start() == PROBE_POSITION { PROBE_POSITION } else { self.acknowledged });
         }
-        let accept_duplicate = seeded::is(Bug::ProcessChunkTwice) && chunk.start() < self.next;
-        if chunk.start() != self.next && !accept_duplicate {
+        let mut is_expected = chunk.start() == self.next;
+        seeded!(ProcessChunkTwice, is_expected = chunk.start() <= self.next);
+        if !is_expected {
             // If writes are pending, the acknowledgement is sent when they complete.
             return self.actions.is_empty().then_some(self.next);
         }

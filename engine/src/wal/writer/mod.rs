@@ -33,7 +33,7 @@ use super::segment::SegmentAllocator;
 use super::tail::Tail;
 use super::{Entry, EntryId, HardState};
 use crate::disk::{DiskError, Durability, FileName, Op, Outcome, Owner, Token};
-use crate::seeded::{self, Bug};
+use crate::seeded;
 
 /// A WAL operation failed. The writer accepts no more data, and the process must restart to reopen the WAL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -623,14 +623,13 @@ impl Writer {
             })
             .unwrap_or_else(|| panic!("completion of unknown operation {token}"));
         inflight.stage = match inflight.stage {
-            BlockStage::Writing if needs_separate_sync && !seeded::is(Bug::AckBeforeSync) => {
-                BlockStage::Written
-            }
+            BlockStage::Writing if needs_separate_sync => BlockStage::Written,
             _ => BlockStage::Done,
         };
-        if inflight.stage == BlockStage::Done && seeded::is(Bug::AckOutOfOrder) {
+        seeded!(AckBeforeSync, inflight.stage = BlockStage::Done);
+        seeded!(AckOutOfOrder && inflight.stage == BlockStage::Done, {
             self.durable_position = self.durable_position.max(inflight.position);
-        }
+        });
         while self.inflight_blocks.front().is_some_and(|inflight| inflight.stage == BlockStage::Done) {
             let inflight = self.inflight_blocks.pop_front().expect("the front block was just checked");
             self.durable_number = inflight.number;

@@ -23,7 +23,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use engine::seeded::{self, Bug};
+use engine::seeded;
 use net::grpc::{Code, Status};
 use net::h2::abuse;
 
@@ -130,9 +130,7 @@ impl Admission {
 
     /// Releases the share of a closed connection.
     pub(super) fn on_closed(&mut self, connection: &mut Connection) {
-        if seeded::is(Bug::LeakClosedConnection) {
-            return;
-        }
+        seeded!(LeakClosedConnection, return);
         self.record(connection, 0, 0);
         if let Some(client) = connection.share.client.take() {
             self.clients.leave(client);
@@ -252,18 +250,17 @@ impl Admission {
     /// Returns the connection, whose aborted calls the caller must release.
     #[inline]
     pub(super) fn shrink_largest(&mut self, table: &mut Table) -> Option<ConnId> {
-        if self.memory.used_bytes() <= self.memory.limit_bytes() || seeded::is(Bug::IgnoreMemoryLimit) {
+        if self.memory.used_bytes() <= self.memory.limit_bytes() {
             return None;
         }
+        seeded!(IgnoreMemoryLimit, return None);
         let largest =
             self.memory.choose_client(self.clients.iter().map(|client| (client.id, &client.memory)))?;
         let (key, connection) = table.iter_mut().max_by_key(|(_, connection)| {
             let share = &connection.share;
-            match seeded::is(Bug::ShrinkAnyConnection) {
-                true => (true, share.memory_bytes.min(1)),
-                false if seeded::is(Bug::ShrinkLargestConnection) => (true, share.memory_bytes),
-                false => (self.client_of(connection) == Some(largest), share.memory_bytes),
-            }
+            seeded!(ShrinkAnyConnection, return (true, share.memory_bytes.min(1)));
+            seeded!(ShrinkLargestConnection, return (true, share.memory_bytes));
+            (self.client_of(connection) == Some(largest), share.memory_bytes)
         })?;
         assert!(connection.share.memory_bytes > 0, "{largest:?} holds memory on a connection that is in use");
         let target_bytes = connection.share.memory_bytes / 2;

@@ -13,7 +13,7 @@
 //! A connection that renews leases has an allowance beyond these limits for small amounts of input, so that a
 //! saturated server does not let leases expire.
 
-use engine::seeded::{self, Bug};
+use engine::seeded;
 
 use super::clients::{Client, Clients};
 use crate::connections::connection::{Connection, Table};
@@ -71,9 +71,7 @@ impl InputTurns {
         let share = &mut connection.share;
         let Some(client) = share.client.map(|client| &mut clients[client]) else { return Some(i64::MAX) };
         let left = self.units_left(client).min(SHARES_PER_ROUND * self.share_units - self.used_units);
-        if seeded::is(Bug::UnlimitedInput) {
-            return Some(i64::MAX);
-        }
+        seeded!(UnlimitedInput, return Some(i64::MAX));
         if share.turn_units > 0 {
             return Some(share.turn_units);
         }

@@ -10,7 +10,7 @@ use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
 use engine::membership::record::Row;
 use engine::offline::export::{ExportOptions, export};
 use engine::replica::force_new_cluster::force_new_cluster;
-use engine::seeded::{self, Bug};
+use engine::seeded;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
 use engine::types::Member;
@@ -182,7 +182,8 @@ impl Site {
         let (identity, config, nonce) = (self.identity(host), self.config(host), self.nonce());
         let last = log.entries.last().map_or(log.applied, Entry::id);
         let founding = backup.with_plan(|plan| restore::import_founding(plan, identity.cluster, last))?;
-        let founding = founding.ok().filter(|_| !seeded::is(Bug::ImportWithoutFounding));
+        let mut founding = founding.ok();
+        seeded!(ImportWithoutFounding, founding = None);
         let mut members = self.initial_members();
         for (member, host) in members.iter_mut().zip(&self.members).filter(|_| last.term > 1) {
             member.client_urls = vec![format!("http://client:{host}")];

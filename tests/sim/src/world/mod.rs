@@ -56,7 +56,7 @@ use engine::disk::pcg::Pcg;
 use engine::disk::{Disk, FileName, Op, Owner, Token};
 use engine::replica::view::ReadView;
 use engine::replica::{self, CheckpointJob, Fatal, Replica, Work};
-use engine::seeded::{self, Bug};
+use engine::seeded;
 use frontend::Frontend;
 use inspect::Inspection;
 use raft::MemberId;
@@ -690,9 +690,9 @@ impl World {
         };
         let op = self.disk().in_flight()[index].op.clone();
         let (token, outcome) = self.disk_mut().complete(index);
-        if seeded::is(Bug::SkipDirectorySync) && matches!(op, Op::Create { .. } | Op::Rename { .. }) {
+        seeded!(SkipDirectorySync && matches!(op, Op::Create { .. } | Op::Rename { .. }), {
             self.nodes[self.selected].unsynced_name = Some(op);
-        }
+        });
         self.save_disk_image();
         if let Err(error) = &outcome {
             self.trace.record(format_args!("{} {error}\n", self.now.as_micros()));
