@@ -11,7 +11,10 @@
 #[macro_export]
 macro_rules! seeded {
     ($bug:ident $(&& $condition:expr)?, $fault:expr $(,)?) => {
-        if $crate::seeded::__IS_ENABLED && $crate::seeded::is($crate::seeded::Bug::$bug) $(&& $condition)? {
+        if $crate::seeded::__IS_ENABLED
+            && $crate::seeded::__is_active($crate::seeded::Bug::$bug)
+            $(&& $condition)?
+        {
             $fault;
         }
     };

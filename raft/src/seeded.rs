@@ -26,14 +26,18 @@
 #[macro_export]
 macro_rules! seeded {
     ($bug:ident $(&& $condition:expr)?, $fault:expr $(,)?) => {
-        if $crate::seeded::__IS_ENABLED && $crate::seeded::is($crate::seeded::Bug::$bug) $(&& $condition)? {
+        if $crate::seeded::__IS_ENABLED
+            && $crate::seeded::__is_active($crate::seeded::Bug::$bug)
+            $(&& $condition)?
+        {
             $fault;
         }
     };
 }
 
-/// Defines a `Bug` enum with the given variants, and the `choose` and `is` functions for it. The invoking
-/// crate must have a `seeded-bugs` feature.
+/// Defines a `Bug` enum with the given variants, the function `choose`, and the hidden items that `seeded!`
+/// expands to. The invoking crate must have a `seeded-bugs` feature. It also needs its own `seeded!`, because
+/// `$crate` in a macro that is defined here would name this crate.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! seeded_bugs {
@@ -49,11 +53,10 @@ macro_rules! seeded_bugs {
             pub const ALL: &'static [Bug] = &[$(Bug::$name,)*];
         }
 
-        /// A constant lets even an unoptimized build drop the faulty code.
+        /// Whether the bugs are compiled in. A constant lets even an unoptimized build drop the faulty code.
         #[doc(hidden)]
         pub const __IS_ENABLED: bool = cfg!(feature = "seeded-bugs");
 
-        #[cfg(feature = "seeded-bugs")]
         thread_local! {
             static CHOSEN: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
         }
@@ -65,16 +68,10 @@ macro_rules! seeded_bugs {
             CHOSEN.set(bug);
         }
 
-        /// Returns whether `bug` is active on the current thread.
-        #[cfg(feature = "seeded-bugs")]
-        pub fn is(bug: Bug) -> bool {
+        /// Returns whether `bug` is active on the current thread. Only `seeded!` may call this.
+        #[doc(hidden)]
+        pub fn __is_active(bug: Bug) -> bool {
             CHOSEN.get() == Some(bug)
-        }
-
-        /// Always returns `false`, because the `seeded-bugs` feature is disabled.
-        #[cfg(not(feature = "seeded-bugs"))]
-        pub const fn is(_: Bug) -> bool {
-            false
         }
     };
 }
