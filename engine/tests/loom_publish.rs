@@ -9,10 +9,9 @@
 //! it. Without `--cfg loom`, this file is empty.
 #![cfg(loom)]
 
+use engine::pager::ReadWatermark;
 use engine::pager::epoch::{Publication, TAG_WORDS, Version};
 use engine::pager::page::PageNo;
-use engine::replica::view::ReadWatermark;
-use engine::types::Revision;
 use loom::cell::UnsafeCell;
 use loom::sync::Arc;
 use loom::thread;
@@ -145,7 +144,7 @@ fn reclaim_waits_for_readers_on_other_threads() {
         let reader = {
             let (model, watermark) = (Arc::clone(&model), Arc::clone(&watermark));
             thread::spawn(move || {
-                watermark.set(Some(Revision(model.publication.newest().tag[0] as i64)));
+                watermark.set(Some(model.publication.newest().tag[0] as i64));
                 if model.publication.pin(slot).tag[0] == 1 {
                     // SAFETY: loom fails the test if another thread frees the page concurrently.
                     assert_eq!(model.pages[0].with(|cell| unsafe { *cell }), 1);
@@ -155,7 +154,7 @@ fn reclaim_waits_for_readers_on_other_threads() {
             })
         };
         model.publication.publish(version(2, 1));
-        if watermark.get().is_none_or(|watermark| watermark >= Revision(2)) {
+        if watermark.get().is_none_or(|watermark| watermark >= 2) {
             model.write(0, 0);
         }
         reader.join().unwrap();

@@ -81,6 +81,7 @@ mod range;
 mod reader;
 mod scrub;
 mod space;
+mod watermark;
 mod writer;
 
 #[cfg(test)]
@@ -100,10 +101,11 @@ pub use range::free_to_os;
 pub use reader::{Reader, VersionGuard};
 pub use scrub::ScrubWindow;
 pub use space::Locator;
+pub use watermark::ReadWatermark;
 pub use writer::{PageUsage, ReachabilityReport, Writer};
 
 /// Atomic types that are replaced by loom's in model-checking builds (`--cfg loom`).
-pub(crate) mod sync {
+mod sync {
     #[cfg(loom)]
     pub use loom::sync::atomic::{AtomicU64, Ordering, fence};
     #[cfg(not(loom))]

@@ -45,9 +45,7 @@ mod mailbox;
 mod publisher;
 mod reader;
 mod recent_auth;
-mod watermark;
 
 pub use backend::{MemberStatus, ReadStore, StoreHandle};
 pub(super) use publisher::ViewPublisher;
 pub use reader::{ReadGuard, ReadView};
-pub use watermark::ReadWatermark;

@@ -161,7 +161,7 @@ impl ViewPublisher {
 
     /// Returns the oldest revision that any view may be reading. Reclaim must not pass it.
     pub fn watermark(&self) -> Option<Revision> {
-        self.views.iter().filter_map(|view| view.mailbox.watermark.get()).min()
+        self.views.iter().filter_map(|view| view.mailbox.watermark.get()).min().map(Revision)
     }
 
     /// Returns the index of the next view whose thread must be woken.

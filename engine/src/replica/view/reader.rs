@@ -77,7 +77,7 @@ impl ReadView {
         let compacted = Published::of(&self.reader.newest()).state.compacted;
         if self.watermark.is_none_or(|watermark| compacted < watermark) {
             self.watermark = Some(compacted);
-            self.mailbox.watermark.set(self.watermark);
+            self.mailbox.watermark.set(Some(compacted.0));
         }
         let ReadView { reader, records, mailbox, status, auth, tokens, requests, replies, scheduler, .. } =
             self;
@@ -122,7 +122,7 @@ impl ReadView {
     pub fn set_watermark(&mut self, oldest: Option<Revision>) {
         if self.watermark != oldest {
             self.watermark = oldest;
-            self.mailbox.watermark.set(oldest);
+            self.mailbox.watermark.set(oldest.map(|oldest| oldest.0));
         }
     }
 
