@@ -1,13 +1,14 @@
-//! The storage and replication engine of Kontiki, an etcd v3 compatible server.
+//! The engine of Kontiki, an etcd v3 compatible server.
 //!
 //! This crate turns a client's write into a durable, replicated and queryable state change. It contains
 //! everything between the Raft state machine (the `raft` crate) and the etcd API (the `service` crate).
-//! It does not depend on gRPC, HTTP or sockets.
+//! It keeps its data in the WAL and the pages of the [`storage`] crate, and does not depend on gRPC, HTTP or
+//! sockets.
 //!
 //! The components are sans-IO state machines: they take the current time, bytes and I/O completions as input,
-//! and return the work that the caller has to perform. File and io_uring operations are implemented by the
-//! backends in [`disk`]. The server and the deterministic simulator therefore run the same code. The entry
-//! point for both is [`replica::Replica`], which represents one member of a cluster.
+//! and return the work that the caller has to perform. File operations are implemented by the backends in
+//! [`storage::disk`]. The server and the deterministic simulator therefore run the same code. The entry point
+//! for both is [`replica::Replica`], which represents one member of a cluster.
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 //!
@@ -15,10 +16,10 @@
 //!
 //! 1. The caller builds a [`request::Write`] and checks it with [`validate`].
 //! 2. The [`replica`] encodes it as a [`command`] and proposes it to Raft.
-//! 3. The [`wal`] makes the Raft entry durable, through the operations defined in [`disk`].
+//! 3. The [WAL](storage::wal) makes the Raft entry durable.
 //! 4. Once the entry is committed, [`apply`] executes it against the [`mvcc`] store. The store consists of
 //!    the *history*, which holds one record for each version of each key, and the *index*, a B+tree that maps
-//!    each key to its newest record. The [`pager`] manages the pages of the index file.
+//!    each key to its newest record. The [pager](storage::pager) manages the pages of the index file.
 //! 5. The replica *publishes* the new version of the store, which makes it visible to readers, and returns a
 //!    [`response`] or an [`error::ApiError`]. The [`watch`] module delivers the change to watchers.
 //!
@@ -82,28 +83,23 @@
 //!   *metadata tables* of the index.
 //! - [`snapshot`] exports and imports the whole store, both as an etcd snapshot file and as a Raft snapshot.
 //! - [`offline`] verifies and exports the data directory of a stopped member.
-//! - [`sched`] divides the time of an event loop among requests and background work.
 //! - [`types`] defines revisions, sequence numbers and other identifiers. [`key_range`], [`caller`] and
 //!   [`progress`] define further types that several modules share.
 //! - [`checkpoint_meta`] and [`wire`] are encodings that the store, the replica and the offline tools share.
-//! - [`seeded`](mod@seeded) lists deliberate bugs that test the simulator.
-//!
-//! Unsafe code is confined to [`pager`] and to one system call in [`disk`].
+
+#![forbid(unsafe_code)]
 
 pub mod apply;
 pub mod auth;
 pub mod caller;
 pub mod checkpoint_meta;
 pub mod command;
-pub mod deletion;
-pub mod disk;
 pub mod error;
 pub mod key_range;
 pub mod lease;
 pub mod membership;
 pub mod mvcc;
 pub mod offline;
-pub mod pager;
 pub mod progress;
 pub mod quarantine;
 pub mod replica;
@@ -111,12 +107,11 @@ pub mod request;
 pub mod request_type;
 pub mod response;
 pub mod salvage;
-pub mod sched;
-pub mod seeded;
 pub mod snapshot;
 mod steps;
 pub mod types;
 pub mod validate;
-pub mod wal;
 pub mod watch;
 pub mod wire;
+
+pub use storage::{deletion, disk, pager, sched, seeded, wal};

@@ -1,8 +1,8 @@
 //! The Kontiki server: everything that owns a thread, a socket, a file or a clock.
 //!
-//! The `raft`, `engine`, `net` and `service` crates are state machines that do no I/O. This crate feeds them
-//! network input, disk completions and the time, and carries out the work that they return. [`run`] starts a
-//! member from a [`Config`]. [`DataDir`] gives the offline tools access to a data directory.
+//! The `raft`, `storage`, `engine`, `net` and `service` crates provide state machines that do no I/O. This
+//! crate feeds them network input, disk completions and the time, and carries out the work that they return.
+//! [`run`] starts a member from a [`Config`]. [`DataDir`] gives the offline tools access to a data directory.
 //!
 //! One *replica thread* runs Raft, the WAL and apply. On larger hosts, additional *frontend threads* accept
 //! client connections, serve reads and watches, and forward all other requests to the replica thread

@@ -240,23 +240,23 @@ fn compatibility_checks(server: Server) -> Vec<Check> {
 /// Returns the checks of the pager with loom and Miri. `docs/internals/testing/miri.md` explains the
 /// selection.
 fn unsafe_code_checks() -> Vec<Check> {
-    let loom = Step::cargo(["test", "--package", "kontiki-engine", "--test", "loom_publish"]);
-    let miri = |tests: &[&str]| {
-        Step::new(
-            "rustup",
-            ["run", "nightly", "cargo", "miri", "test", "--package", "kontiki-engine", "--lib", "--"],
-        )
-        .args(tests.iter().copied())
-        .env("MIRIFLAGS", "-Zmiri-disable-isolation")
-        .env("PROPTEST_CASES", "2")
+    let loom = Step::cargo(["test", "--package", "kontiki-storage", "--test", "loom_publish"]);
+    let miri = |package: &str, tests: &[&str]| {
+        Step::new("rustup", ["run", "nightly", "cargo", "miri", "test", "--package", package, "--lib", "--"])
+            .args(tests.iter().copied())
+            .env("MIRIFLAGS", "-Zmiri-disable-isolation")
+            .env("PROPTEST_CASES", "2")
     };
-    let structures =
-        ["pager::alloc", "pager::epoch", "pager::layout", "mvcc::index::entry", "mvcc::index::table"];
+    let structures = [
+        miri("kontiki-storage", &["pager::alloc", "pager::epoch", "pager::layout"])
+            .args(["--skip", "bit_flip_in_any_byte_of_a_meta_page"]),
+        miri("kontiki-engine", &["mvcc::index::entry", "mvcc::index::table"]),
+    ];
     vec![
         // Other RUSTFLAGS would invalidate everything in the usual target directory.
         check("loom", [loom.args(["--target-dir", "target/loom"]).env("RUSTFLAGS", "--cfg loom")]),
-        check("miri/structures", [miri(&structures).args(["--skip", "bit_flip_in_any_byte_of_a_meta_page"])]),
-        check("miri/page-loads", [miri(&["pager::tests::loads"])]),
+        check("miri/structures", structures),
+        check("miri/page-loads", [miri("kontiki-storage", &["pager::tests::loads"])]),
     ]
 }
 

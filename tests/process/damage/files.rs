@@ -1,7 +1,7 @@
 //! Finds each [`Part`] in a member's directory, and damages it.
 //!
 //! WAL and history segments are told apart by the values that they contain, so their formats need not be
-//! known. Only the meta and bitmap pages of the index are decoded (see `engine/src/pager/layout.rs`).
+//! known. Only the meta and bitmap pages of the index are decoded (see `storage/src/pager/layout.rs`).
 
 use std::fs::{self, File};
 use std::io;

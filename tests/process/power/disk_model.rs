@@ -1,7 +1,7 @@
 //! A model of a disk that distinguishes durable from cached data, and computes what a power failure may
 //! leave.
 //!
-//! The model follows the guarantees in `engine/src/disk/mod.rs`:
+//! The model follows the guarantees in `storage/src/disk/mod.rs`:
 //!
 //! - A durable write is stable once it completes. A cached write is stable once a sync completes that started
 //!   after the write had completed. Until then, each of its 512-byte sectors may or may not survive.

@@ -1,5 +1,5 @@
 //! Parses the recording that a server writes with `--kontiki-record-disk`. The format is documented in
-//! `engine/src/disk/record.rs`.
+//! `storage/src/disk/record.rs`.
 
 use std::io;
 

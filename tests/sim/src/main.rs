@@ -411,7 +411,7 @@ fn find_bugs(names: Option<&str>) -> bool {
     });
     let selected: Vec<SeededBug> = selected.collect();
     if selected.is_empty() {
-        println!("sim: no seeded bug has this name; see engine/src/seeded.rs and raft/src/seeded.rs");
+        println!("sim: no seeded bug has this name; see storage/src/seeded.rs and raft/src/seeded.rs");
         return false;
     }
     let mut all_found = true;

@@ -15,11 +15,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::{File, Finding};
 
 /// The source root of each crate that is checked, and the modules to which the rule applies.
-const CRATES: [(&str, Scope); 4] = [
+const CRATES: [(&str, Scope); 5] = [
     ("engine/src/", Scope::TopLevel),
     ("net/src/", Scope::TopLevel),
     ("server/src/", Scope::AllSiblings),
     ("service/src/", Scope::TopLevel),
+    ("storage/src/", Scope::TopLevel),
 ];
 
 /// The modules of a crate that must not form a cycle.
@@ -358,7 +359,7 @@ mod tests {
     fn other_crates_are_checked_only_between_top_level_modules() {
         let inside = [("m/mod.rs", ""), ("m/x.rs", "use super::y::Y;"), ("m/y.rs", "use super::x::X;")];
         let between = [("a.rs", "use crate::m::y::Y;"), ("m/mod.rs", ""), ("m/x.rs", "use crate::a::A;")];
-        for source_root in ["engine/src/", "net/src/", "service/src/"] {
+        for source_root in ["engine/src/", "net/src/", "service/src/", "storage/src/"] {
             assert_eq!(cycles_in(source_root, &inside), []);
             assert_eq!(cycles_in(source_root, &between).len(), 1, "{source_root}");
         }

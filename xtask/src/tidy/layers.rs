@@ -11,22 +11,31 @@ struct Layer {
     may_use: &'static [&'static str],
 }
 
-const LAYERS: [Layer; 14] = [
+const LAYERS: [Layer; 15] = [
     Layer { folder: "raft", may_use: &[] },
     Layer { folder: "tuning", may_use: &[] },
     Layer { folder: "tests/http2", may_use: &[] },
-    Layer { folder: "engine", may_use: &["raft"] },
+    Layer { folder: "storage", may_use: &["raft"] },
+    Layer { folder: "engine", may_use: &["storage", "raft"] },
     Layer { folder: "net", may_use: &[] },
-    Layer { folder: "peer", may_use: &["engine", "raft"] },
-    Layer { folder: "service", may_use: &["peer", "net", "engine", "raft"] },
+    Layer { folder: "peer", may_use: &["engine", "storage", "raft"] },
+    Layer { folder: "service", may_use: &["peer", "net", "engine", "storage", "raft"] },
     Layer { folder: "client", may_use: &["net"] },
     Layer { folder: "benches/load", may_use: &["net"] },
-    Layer { folder: "tests/sim", may_use: &["test-client", "service", "peer", "net", "engine", "raft"] },
-    Layer { folder: "server", may_use: &["client", "service", "peer", "net", "engine", "raft", "tuning"] },
-    Layer { folder: "backup", may_use: &["client", "net", "engine", "raft"] },
+    Layer {
+        folder: "tests/sim",
+        may_use: &["test-client", "service", "peer", "net", "engine", "storage", "raft"],
+    },
+    Layer {
+        folder: "server",
+        may_use: &["client", "service", "peer", "net", "engine", "storage", "raft", "tuning"],
+    },
+    Layer { folder: "backup", may_use: &["client", "net", "engine", "storage", "raft"] },
     Layer {
         folder: "cli",
-        may_use: &["server", "backup", "client", "load", "service", "net", "engine", "raft", "tuning"],
+        may_use: &[
+            "server", "backup", "client", "load", "service", "net", "engine", "storage", "raft", "tuning",
+        ],
     },
     Layer { folder: "bin", may_use: &["cli", "server"] },
 ];
@@ -34,11 +43,11 @@ const LAYERS: [Layer; 14] = [
 /// The modules that perform I/O on behalf of the state machines. [`BOUNDARIES`] does not apply to them, so keep
 /// this list short.
 const IO_MODULES: [&str; 11] = [
-    "engine/src/disk/file.rs",
-    "engine/src/disk/limiter.rs",
-    "engine/src/disk/nowait.rs",
-    "engine/src/disk/thread.rs",
-    "engine/src/disk/zeroes.rs",
+    "storage/src/disk/file.rs",
+    "storage/src/disk/limiter.rs",
+    "storage/src/disk/nowait.rs",
+    "storage/src/disk/thread.rs",
+    "storage/src/disk/zeroes.rs",
     "server/src/runtime/listen.rs",
     "server/src/runtime/dial.rs",
     "server/src/runtime/uring/mod.rs",
@@ -67,8 +76,8 @@ const BOUNDARIES: [Boundary; 6] = [
         remedy: "raft must be deterministic; pass the value in as an argument, or use a BTreeMap",
     },
     Boundary {
-        inside: &["engine/src/"],
-        except: &["engine/src/pager/"],
+        inside: &["storage/src/", "engine/src/"],
+        except: &["storage/src/pager/"],
         words: &["std::net", "Instant::now", "SystemTime::now"],
         remedy: "the engine is sans-IO; pass in the time and I/O completions from the server",
     },
@@ -81,6 +90,7 @@ const BOUNDARIES: [Boundary; 6] = [
     Boundary {
         inside: &[
             "raft/src/",
+            "storage/src/",
             "engine/src/",
             "net/src/",
             "peer/src/",
@@ -96,6 +106,7 @@ const BOUNDARIES: [Boundary; 6] = [
     Boundary {
         inside: &[
             "raft/src/",
+            "storage/src/",
             "engine/src/",
             "net/src/",
             "peer/src/",
@@ -103,12 +114,13 @@ const BOUNDARIES: [Boundary; 6] = [
             "server/src/",
             "cli/src/",
         ],
-        except: &["engine/src/pager/", "engine/src/disk/mapped.rs"],
+        except: &["storage/src/pager/", "storage/src/disk/mapped.rs"],
         words: &["memmap2"],
         remedy: "only the pager and disk::mapped map memory; use the bytes that they return",
     },
     Boundary {
         inside: &[
+            "storage/src/",
             "engine/src/",
             "server/src/datadir/",
             "server/src/lifecycle/",
@@ -116,13 +128,13 @@ const BOUNDARIES: [Boundary; 6] = [
             "cli/src/",
         ],
         except: &[
-            "engine/src/deletion.rs",
-            "engine/src/disk/",
+            "storage/src/deletion.rs",
+            "storage/src/disk/",
             "engine/src/quarantine.rs",
             "server/src/lifecycle/listeners.rs",
         ],
         words: &["fs::remove_file", "remove_dir_all", " Op::Remove", "(Op::Remove"],
-        remedy: "a deletion needs evidence that a better copy exists; use `engine::deletion`",
+        remedy: "a deletion needs evidence that a better copy exists; use `storage::deletion`",
     },
 ];
 
@@ -149,8 +161,8 @@ fn check_manifest(file: &File) -> Vec<Finding> {
     ours.filter(|name| !layer.may_use.contains(&name.trim_start_matches("kontiki-")))
         .map(|name| {
             finding(format!(
-                "{} may not use {name}: dependencies go bin -> cli -> server -> service -> engine -> raft; \
-                 move the code to a lower crate or pass the value in",
+                "{} may not use {name}: dependencies go bin -> cli -> server -> service -> engine -> \
+                 storage -> raft; move the code to a lower crate or pass the value in",
                 layer.folder
             ))
         })
@@ -213,11 +225,11 @@ mod tests {
         check("raft/src/log.rs", "use std::collections::HashMap;", 1);
         check("raft/src/log.rs", "// not a HashMap", 0);
         check("raft/src/log.rs", "#[cfg(test)]\nmod tests { use std::fs; }", 0);
-        check("engine/src/wal/writer.rs", "use glommio::io::DmaFile;", 1);
+        check("storage/src/wal/writer.rs", "use glommio::io::DmaFile;", 1);
         check("server/src/runtime/uring/mod.rs", "use glommio::io::DmaFile;", 0);
         check("server/src/version.rs", "glommio::executor().yield_now().await;", 1);
         check("server/src/version.rs", "let now = Instant::now();", 0);
-        check("engine/src/pager/file.rs", "use memmap2::Mmap;", 0);
+        check("storage/src/pager/file.rs", "use memmap2::Mmap;", 0);
         check("net/src/h2/stream.rs", "let now = Instant::now();", 1);
         check("service/src/dispatcher/tests/node.rs", "let now = Instant::now();", 0);
         check("service/src/dispatcher/tests.rs", "let now = Instant::now();", 0);

@@ -11,11 +11,11 @@ const GENERATED: &str = "_generated.rs";
 /// The directories and files that may contain unsafe code.
 const UNSAFE_ALLOWED: [&str; 12] = [
     "bin/src/resolver.rs",
-    "engine/src/pager/",
-    "engine/src/disk/mapped.rs",
-    "engine/src/disk/writeback.rs",
+    "storage/src/pager/",
+    "storage/src/disk/mapped.rs",
+    "storage/src/disk/writeback.rs",
     // The loom model shares cells between threads on purpose.
-    "engine/tests/loom_publish.rs",
+    "storage/tests/loom_publish.rs",
     "server/src/runtime/listen.rs",
     "server/src/runtime/dial.rs",
     "server/src/config/flags/yaml/events.rs",
@@ -144,7 +144,7 @@ mod tests {
     fn permitted_code_gives_no_finding() {
         let check = |path: &str, text: &str| assert_eq!(messages(path, text), [""; 0], "{path}");
         check("raft/src/a.rs", "//! A.\n// unsafe { in a comment }");
-        check("engine/src/pager/page.rs", "//! A.\nlet a = unsafe { b() };");
+        check("storage/src/pager/page.rs", "//! A.\nlet a = unsafe { b() };");
         check("server/src/runtime/listen.rs", "//! A.\nlet a = unsafe { b() };");
         check("server/src/config/flags/mod.rs", "//! A.\nconst A: &str = \"--unsafe-no-fsync\";");
         check("docs/a.md", &format!("a{}b", MACHINE_PATHS[2]));

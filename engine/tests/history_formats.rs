@@ -2,8 +2,7 @@
 //! helpful error.
 //!
 //! After an intentional format change, create a new fixture with `KONTIKI_REWRITE=1 cargo test -p
-//! kontiki-engine --test integration history_formats::`. Give it a new version number, and keep the old
-//! fixture.
+//! kontiki-engine --test history_formats`. Give it a new version number, and keep the old fixture.
 
 use std::path::{Path, PathBuf};
 

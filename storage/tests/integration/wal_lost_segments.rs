@@ -1,11 +1,11 @@
 //! Tests that a missing, empty, truncated, zeroed or outdated WAL segment is never taken for an unused one.
 
-use engine::disk::mem::{Fault, MemDisk};
-use engine::disk::pcg::Pcg;
-use engine::disk::{Disk, FileName, Op};
-use engine::wal::inspect::{self, CheckResult};
-use engine::wal::recover::{RecoverError, Voters};
-use engine::wal::{EntryId, Mode, SegmentDamage, open, recover};
+use storage::disk::mem::{Fault, MemDisk};
+use storage::disk::pcg::Pcg;
+use storage::disk::{Disk, FileName, Op};
+use storage::wal::inspect::{self, CheckResult};
+use storage::wal::recover::{RecoverError, Voters};
+use storage::wal::{EntryId, Mode, SegmentDamage, open, recover};
 
 use crate::wal_world::{IDENTITY, World, config, segments};
 

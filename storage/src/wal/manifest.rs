@@ -22,11 +22,11 @@
 use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes};
+use raft::MemberId;
 
 use super::Identity;
 use super::layout::{HEAD_BLOCK_BYTES, HEADER_BYTES};
 use crate::disk::{self, BLOCK_SIZE, Disk, DiskError, Durability, FileName, Op};
-use crate::types::MemberId;
 
 const MAGIC: [u8; 8] = *b"KontiMan";
 const FORMAT: u32 = 1;

@@ -9,7 +9,7 @@ use super::{EntryId, Identity};
 use crate::disk::{DiskError, FileName};
 
 /// The last resort that error messages suggest when no other copy of the data exists.
-pub(crate) const CUT_ADVICE: &str =
+pub const CUT_ADVICE: &str =
     "accept the loss with `kontiki utl wal cut --accept-data-loss DIR`, where DIR is the data directory";
 
 /// Puts `data_dir` and the value of `--wal-dir` in place of the placeholder in the advice that `message` may

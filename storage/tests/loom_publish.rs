@@ -2,19 +2,19 @@
 //! and every value that a relaxed load may return.
 //!
 //! ```text
-//! RUSTFLAGS="--cfg loom" cargo test -p kontiki-engine --test loom_publish --target-dir target/loom
+//! RUSTFLAGS="--cfg loom" cargo test -p kontiki-storage --test loom_publish --target-dir target/loom
 //! ```
 //!
 //! Each page is a loom cell, so loom reports a data race if a page is written while a reader may still access
 //! it. Without `--cfg loom`, this file is empty.
 #![cfg(loom)]
 
-use engine::pager::ReadWatermark;
-use engine::pager::epoch::{Publication, TAG_WORDS, Version};
-use engine::pager::page::PageNo;
 use loom::cell::UnsafeCell;
 use loom::sync::Arc;
 use loom::thread;
+use storage::pager::ReadWatermark;
+use storage::pager::epoch::{Publication, TAG_WORDS, Version};
+use storage::pager::page::PageNo;
 
 /// Page `i` of the model has page number `FIRST + i`. Each page contains the number of the version whose root
 /// it is.

@@ -113,8 +113,7 @@ pub struct HardState {
 
 pub use boundary::oldest_boundary;
 pub use config::{Config, Mode};
-pub(crate) use error::CUT_ADVICE;
-pub use error::with_data_dir;
+pub use error::{CUT_ADVICE, with_data_dir};
 pub use extent::{DamagedBlock, ExtentRead};
 pub use manifest::{LostSegment, SegmentDamage};
 pub use open::open;

@@ -1,12 +1,12 @@
 //! Tests recovery, opening and truncation of the WAL on real files, using blocking I/O.
 
 use bytes::Bytes;
-use engine::disk::Disk;
-use engine::disk::file::FileDisk;
-use engine::types::MemberId;
-use engine::wal::inspect::{self, CutError};
-use engine::wal::recover::Voters;
-use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Writer, open, recover};
+use raft::MemberId;
+use storage::disk::Disk;
+use storage::disk::file::FileDisk;
+use storage::wal::inspect::{self, CutError};
+use storage::wal::recover::Voters;
+use storage::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Writer, open, recover};
 
 const IDENTITY: Identity = Identity { cluster: 1, member: MemberId(2) };
 

@@ -39,9 +39,10 @@
 
 use std::ops::Range;
 
+use raft::MemberId;
+
 use super::{HardState, Identity};
 use crate::disk::BLOCK_SIZE;
-use crate::types::MemberId;
 
 /// The format version that this code writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;

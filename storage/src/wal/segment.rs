@@ -515,11 +515,12 @@ fn is_full(error: &DiskError) -> bool {
 mod tests {
     use std::io::{Error, ErrorKind};
 
+    use raft::MemberId;
+
     use super::super::recover::{Recovered, Voters, recover};
     use super::super::{EntryId, Identity};
     use super::*;
     use crate::disk::mem::MemDisk;
-    use crate::types::MemberId;
 
     const KIB: u64 = 1 << 10;
 

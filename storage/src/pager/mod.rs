@@ -2,9 +2,9 @@
 //!
 //! The index is a copy-on-write B+tree, so old versions of it must stay readable while the next one is built.
 //! The pager tracks where each page is in memory, which readers may still use it, and which parts of the file
-//! may be overwritten. It also writes checkpoints. It knows nothing about keys: the tree (`mvcc/index`)
-//! accesses pages as byte arrays through [`page::ReadPages`] and [`page::WritePages`]. Apart from a few
-//! calls in `disk`, all unsafe code of the engine is in this module.
+//! may be overwritten. It also writes checkpoints. It knows nothing about keys: the tree
+//! (`engine::mvcc::index`) accesses pages as byte arrays through [`page::ReadPages`] and
+//! [`page::WritePages`]. Apart from a few calls in `disk`, all unsafe code of the crate is in this module.
 //!
 //! The page table with one entry per page comes from vmcache (Leis et al., SIGMOD 2023). The two alternating
 //! meta pages come from LMDB and bbolt. `docs/internals/formats/index.md` explains the design.

@@ -2,14 +2,14 @@
 //! not change the result. Blocks and segments are large here, so that there is plenty to skip.
 
 use bytes::Bytes;
-use engine::disk::mem::MemDisk;
-use engine::disk::pcg::Pcg;
-use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
-use engine::types::MemberId;
-use engine::wal::inspect::{self, CheckResult};
-use engine::wal::layout::Header;
-use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
-use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
+use raft::MemberId;
+use storage::disk::mem::MemDisk;
+use storage::disk::pcg::Pcg;
+use storage::disk::{Disk, DiskError, FileName, Op, Outcome};
+use storage::wal::inspect::{self, CheckResult};
+use storage::wal::layout::Header;
+use storage::wal::recover::{RecoverError, RecoveryStatus, Voters};
+use storage::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
 
 const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(0x3e) };
 

@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use engine::disk::mem::{Fault, MemDisk};
-use engine::disk::pcg::Pcg;
-use engine::disk::{Disk, FileName};
-use engine::types::MemberId;
-use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
-use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
+use raft::MemberId;
+use storage::disk::mem::{Fault, MemDisk};
+use storage::disk::pcg::Pcg;
+use storage::disk::{Disk, FileName};
+use storage::wal::recover::{RecoverError, RecoveryStatus, Voters};
+use storage::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
 
 pub const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(0x3e) };
 

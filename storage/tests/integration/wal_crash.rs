@@ -3,11 +3,11 @@
 //! Recovery must find everything that was reported as durable, must return nothing that was not written, and
 //! must never report a torn tail as corruption.
 
-use engine::disk::mem::{Fault, MemDisk};
-use engine::disk::pcg::Pcg;
-use engine::disk::{Disk, Output};
-use engine::wal::recover::Voters;
-use engine::wal::{EntryId, Mode, open, recover};
+use storage::disk::mem::{Fault, MemDisk};
+use storage::disk::pcg::Pcg;
+use storage::disk::{Disk, Output};
+use storage::wal::recover::Voters;
+use storage::wal::{EntryId, Mode, open, recover};
 
 use crate::wal_world::{IDENTITY, World, config};
 

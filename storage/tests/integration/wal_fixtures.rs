@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::disk::mem::MemDisk;
-use engine::disk::{Disk, FileName, Op};
-use engine::types::MemberId;
-use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
-use engine::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Writer, inspect, open, recover};
+use raft::MemberId;
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, FileName, Op};
+use storage::wal::recover::{RecoverError, RecoveryStatus, Voters};
+use storage::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Writer, inspect, open, recover};
 
 const IDENTITY: Identity =
     Identity { cluster: 0xcdf8_18c7_5aa1_ebc3, member: MemberId(0x8e9e_05c5_2164_694d) };

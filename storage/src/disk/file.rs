@@ -2,7 +2,7 @@
 //!
 //! I/O goes through the page cache, except for reads of whole WAL blocks and those with [`Caching::Direct`].
 //! A running server writes its WAL with direct I/O instead, through io_uring or [`thread`](super::thread).
-//! This is one of the few modules in the engine that may access the file system.
+//! This is one of the few modules in this crate that may access the file system.
 #![allow(clippy::disallowed_methods, reason = "this I/O backend opens files on behalf of the state machines")]
 
 use std::collections::BTreeMap;

@@ -252,7 +252,7 @@ pub(super) fn check_page(page: &Page, no: PageNo) -> Result<(), PagerError> {
 }
 
 /// Returns the version that created the page.
-pub(crate) fn birth_of(page: &Page) -> u64 {
+pub fn birth_of(page: &Page) -> u64 {
     u64_at(page, PAGE_BIRTH)
 }
 

@@ -6,14 +6,14 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
-use engine::disk::mem::{Fault, MemDisk};
-use engine::disk::pcg::Pcg;
-use engine::disk::{Disk, FileName};
-use engine::types::MemberId;
-use engine::wal::inspect::{self, CheckResult};
-use engine::wal::layout::{HEADER_BYTES, Header};
-use engine::wal::recover::{RecoverError, RecoveryStatus, Voters};
-use engine::wal::{Config, Entry, EntryId, HardState, Mode, Recovered, Writer, open, recover};
+use raft::MemberId;
+use storage::disk::mem::{Fault, MemDisk};
+use storage::disk::pcg::Pcg;
+use storage::disk::{Disk, FileName};
+use storage::wal::inspect::{self, CheckResult};
+use storage::wal::layout::{HEADER_BYTES, Header};
+use storage::wal::recover::{RecoverError, RecoveryStatus, Voters};
+use storage::wal::{Config, Entry, EntryId, HardState, Mode, Recovered, Writer, open, recover};
 
 use crate::wal_world::{IDENTITY, World, config, segments};
 
@@ -564,7 +564,7 @@ fn wal_opens_on_a_full_disk() {
 #[test]
 fn wal_of_another_member_is_rejected() {
     let mut world = World::new(DSYNC, 8);
-    let other = engine::wal::Identity { member: MemberId(9), ..IDENTITY };
+    let other = storage::wal::Identity { member: MemberId(9), ..IDENTITY };
     let error = recover(&mut world.disk, other, EntryId::default(), Voters::Single).unwrap_err();
     assert!(matches!(error, RecoverError::WrongIdentity { found: IDENTITY, .. }), "{error}");
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use raft::MemberId;
+
 use super::super::frame::Frame;
 use super::super::layout::Header;
 use super::super::recover::{Voters, recover};
@@ -9,7 +11,6 @@ use super::super::{Identity, open};
 use super::*;
 use crate::disk::mem::MemDisk;
 use crate::disk::{Disk, Output};
-use crate::types::MemberId;
 
 fn writer(mode: Mode) -> Writer {
     let mut disk = MemDisk::new();
