@@ -65,6 +65,7 @@ struct Bucket {
 
 impl IoLimiter {
     /// Records that the WAL is being written.
+    #[inline]
     pub fn on_wal_write(&self) {
         self.0.has_wal_write.store(true, Ordering::Relaxed);
     }

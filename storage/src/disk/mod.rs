@@ -259,6 +259,7 @@ pub enum Op {
 
 impl Op {
     /// Returns the file that the operation acts on. For a rename, this is the old name.
+    #[inline]
     pub fn file(&self) -> FileName {
         match *self {
             Op::Write { file, .. }

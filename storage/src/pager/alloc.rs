@@ -137,6 +137,7 @@ impl SlotAllocator {
     }
 
     /// Returns whether the page was allocated in the current batch.
+    #[inline]
     pub fn is_private(&self, no: PageNo) -> bool {
         self.private.get(no.0)
     }
@@ -152,16 +153,19 @@ impl SlotAllocator {
         self.live.get(no.0) && !self.dirty.get(no.0)
     }
 
+    #[inline]
     pub fn live(&self) -> &Bitmap {
         &self.live
     }
 
     /// Returns the number of live pages that are not in any checkpoint yet.
+    #[inline]
     pub fn dirty_count(&self) -> u32 {
         self.dirty.count()
     }
 
     /// Returns the number of slots that can still be allocated.
+    #[inline]
     pub fn available(&self) -> u32 {
         self.page_count_max - self.used.count()
     }

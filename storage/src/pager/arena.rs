@@ -98,11 +98,13 @@ impl FrameArena {
     }
 
     /// Returns the number of frames that can still be allocated.
+    #[inline]
     pub fn available(&self) -> u32 {
         self.free.len() as u32 + (self.space.limits().frame_count_max - self.backed_count())
     }
 
     /// Returns the number of frames that are backed by memory, whether in use or free.
+    #[inline]
     pub fn backed_count(&self) -> u32 {
         self.next_chunk - self.released_chunks.len() as u32 * CHUNK_UNITS
     }

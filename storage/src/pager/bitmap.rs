@@ -19,11 +19,13 @@ pub struct Bitmap {
 
 impl Bitmap {
     /// Returns the number of elements in the set.
+    #[inline]
     pub fn count(&self) -> u32 {
         self.count
     }
 
     /// Returns whether `no` is in the set.
+    #[inline]
     pub fn get(&self, no: u32) -> bool {
         self.bits.contains(no as usize)
     }

@@ -110,6 +110,7 @@ impl Publication {
     }
 
     /// Returns the newest version. Its pages may be read only by the writer or by a reader that holds a pin.
+    #[inline]
     pub fn newest(&self) -> Version {
         loop {
             let number = self.current.load(Ordering::Acquire);
@@ -140,6 +141,7 @@ impl Publication {
 
     /// Returns the newest version, and protects it and all later versions from reuse until
     /// [`Publication::unpin`] is called for `slot`.
+    #[inline]
     pub fn pin(&self, slot: usize) -> Version {
         let seen = self.current.load(Ordering::Relaxed);
         // Release ordering ensures that a writer that sees this pin is ordered after all reads made under the
@@ -150,6 +152,7 @@ impl Publication {
     }
 
     /// Releases the pin in `slot`. The reader's accesses happen before any later reuse of the pages.
+    #[inline]
     pub fn unpin(&self, slot: usize) {
         self.slots[slot].0.store(IDLE, Ordering::Release);
     }
@@ -163,6 +166,7 @@ impl Publication {
         claimed.iter().map(|slot| slot.0.load(Ordering::Acquire)).min().unwrap_or(VACANT)
     }
 
+    #[inline]
     fn record(&self, number: u64) -> &Record {
         &self.ring[(number % RING as u64) as usize]
     }

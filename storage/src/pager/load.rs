@@ -96,6 +96,7 @@ impl Loader {
     }
 
     /// Returns whether [`Loader::poll`] may return a load.
+    #[inline]
     pub fn has_loads(&self, writer: &Writer) -> bool {
         writer.loads.len() < LOADS_MAX && !self.requested.is_empty()
     }
@@ -359,6 +360,7 @@ impl InflightLoads {
         self.windows.values().any(|window| window.contains(no))
     }
 
+    #[inline]
     pub fn len(&self) -> usize {
         self.windows.len()
     }

@@ -70,6 +70,7 @@ impl Writer {
 
     /// Returns whether some frames could not be locked since [`Writer::lock_frames`]. They are used
     /// nevertheless.
+    #[inline]
     pub fn has_lock_failed(&self) -> bool {
         self.space.has_lock_failed.load(Ordering::Relaxed)
     }

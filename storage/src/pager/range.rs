@@ -83,6 +83,7 @@ impl ReservedRange {
     /// # Safety
     ///
     /// `unit` must be inside the range.
+    #[inline]
     pub unsafe fn unit(&self, unit: u32) -> NonNull<u8> {
         debug_assert!((unit as usize) < self.units, "unit {unit} is outside a range of {} units", self.units);
         // SAFETY: The caller guarantees that the unit is inside the range, so the result stays within the

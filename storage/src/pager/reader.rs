@@ -31,6 +31,7 @@ impl Reader {
 
     /// Returns the newest version without pinning it. Only its number and tag may be used, because its pages
     /// can be reused at any time.
+    #[inline]
     pub fn newest(&self) -> Version {
         self.space.publication.newest()
     }
@@ -42,6 +43,7 @@ impl Reader {
     ///
     /// Guards may be nested. The inner guard sees the same version or a newer one, and the pin of the first
     /// guard stays in effect until all of them are dropped.
+    #[inline]
     pub fn pin(&self) -> VersionGuard<'_> {
         let guards = self.guards.get();
         let version =
@@ -79,11 +81,13 @@ pub struct VersionGuard<'a> {
 
 impl VersionGuard<'_> {
     /// Returns the number, root and tag of the pinned version.
+    #[inline]
     pub fn version(&self) -> Version {
         self.version
     }
 
     /// Returns the root page of the pinned version, or `None` if no tree has been published yet.
+    #[inline]
     pub fn root(&self) -> Option<PageNo> {
         self.version.root
     }
@@ -92,6 +96,7 @@ impl VersionGuard<'_> {
 impl ReadPages for VersionGuard<'_> {
     /// Returns page `no`, which must be the root of the pinned version or be referenced by one of its pages.
     /// The pin protects no other pages.
+    #[inline]
     fn page(&self, no: PageNo) -> Result<&Page, Miss> {
         // SAFETY: The page belongs to the pinned version, and the result borrows this guard. Until the guard
         // is dropped, the writer neither modifies the page nor reuses its memory, and no checkpoint
@@ -101,6 +106,7 @@ impl ReadPages for VersionGuard<'_> {
 }
 
 impl Drop for VersionGuard<'_> {
+    #[inline]
     fn drop(&mut self) {
         let guards = self.reader.guards.get() - 1;
         self.reader.guards.set(guards);

@@ -99,11 +99,13 @@ impl AddressSpace {
         self.mapped
     }
 
+    #[inline]
     pub fn limits(&self) -> Limits {
         self.limits
     }
 
     /// Returns the current location of page `no`.
+    #[inline]
     pub fn location(&self, no: PageNo) -> PageLocation {
         match self.entry(no) & !COLD {
             NOT_RESIDENT => PageLocation::NotResident,
@@ -156,6 +158,7 @@ impl AddressSpace {
     }
 
     /// Returns the number of pages in memory.
+    #[inline]
     pub fn resident(&self) -> u32 {
         self.resident.load(Ordering::Relaxed)
     }
@@ -172,6 +175,7 @@ impl AddressSpace {
     /// The page's memory must not be modified or reused while the returned reference exists. This holds if
     /// the page belongs to a version that the caller has pinned, or if the reference borrows the writer,
     /// since only the writer reuses memory.
+    #[inline]
     pub unsafe fn page(&self, no: PageNo) -> Option<&Page> {
         let mut unit = self.entry(no);
         // One comparison detects both an entry of 0 and an entry with the cold bit.
@@ -211,6 +215,7 @@ impl AddressSpace {
         clippy::mut_from_ref,
         reason = "frames are allocated individually, and the caller guarantees exclusive access"
     )]
+    #[inline]
     pub unsafe fn frame_mut(&self, frame: Frame) -> &mut Page {
         assert!(frame.0 < self.limits.frame_count_max, "{frame:?} is out of range");
         // SAFETY: The assertion above ensures that the unit is inside the range. The caller guarantees that
@@ -309,6 +314,7 @@ impl AddressSpace {
         Locator { start: self.range.start(), len }
     }
 
+    #[inline]
     fn entry(&self, no: PageNo) -> u32 {
         match self.table.get(no.0 as usize) {
             Some(entry) => entry.load(Ordering::Acquire),

@@ -116,6 +116,7 @@ impl Writer {
     }
 
     /// Returns the newest published version.
+    #[inline]
     pub fn version(&self) -> Version {
         self.published
     }
@@ -192,6 +193,7 @@ impl Writer {
     /// Returns the number of pages that can still be allocated before slots or frames run out.
     ///
     /// Allocating more than this panics, so callers use [`Writer::check_capacity`] to keep a reserve.
+    #[inline]
     pub fn available_pages(&self) -> u32 {
         self.slots.available().min(self.frames.available())
     }
@@ -201,6 +203,7 @@ impl Writer {
     /// # Errors
     ///
     /// Returns [`PagerError::Full`] if only the reserve is left.
+    #[inline]
     pub fn check_capacity(&self) -> Result<(), PagerError> {
         let limits = self.space.limits();
         let reserve = limits.page_count_max.min(limits.frame_count_max) / CAPACITY_RESERVE_DIVISOR;
@@ -293,6 +296,7 @@ impl Writer {
     }
 
     /// Returns the size of the pages in the newest version that are not in any checkpoint yet, in bytes.
+    #[inline]
     pub fn dirty_bytes(&self) -> u64 {
         u64::from(self.slots.dirty_count()) * super::page::PAGE_SIZE as u64
     }
@@ -313,11 +317,13 @@ impl Writer {
     }
 
     /// Returns whether a checkpoint is in progress.
+    #[inline]
     pub(super) fn is_checkpointing(&self) -> bool {
         self.checkpoints.in_progress
     }
 
     /// Returns the size in bytes of the pages that are reachable from the newest root.
+    #[inline]
     pub fn live_bytes(&self) -> u64 {
         u64::from(self.slots.live().count()) * super::page::PAGE_SIZE as u64
     }
@@ -415,6 +421,7 @@ pub struct ReachabilityReport {
 }
 
 impl ReadPages for Writer {
+    #[inline]
     fn page(&self, no: PageNo) -> Result<&Page, Miss> {
         // SAFETY: The result borrows the writer, and modifying a private page or reusing memory requires
         // `&mut self`. Checkpoints never overwrite the slot of a page that is read through the mapping.
@@ -433,10 +440,12 @@ impl WritePages for Writer {
         })
     }
 
+    #[inline]
     fn is_private(&self, no: PageNo) -> bool {
         self.slots.is_private(no)
     }
 
+    #[inline]
     fn page_mut(&mut self, no: PageNo) -> &mut Page {
         assert!(self.slots.is_private(no), "{no:?} is not private to the batch");
         let PageLocation::Frame(frame) = self.space.location(no) else {

@@ -12,16 +12,19 @@ impl TokenBucket {
     pub const FULL: TokenBucket = TokenBucket(f64::MAX);
 
     /// Adds the tokens that `elapsed` earns at `per_second`, up to a balance of `capacity`.
+    #[inline]
     pub fn refill(&mut self, per_second: u64, elapsed: Duration, capacity: u64) {
         self.0 = (self.0 + per_second as f64 * elapsed.as_secs_f64()).min(capacity as f64);
     }
 
     /// Returns the number of whole tokens, which is negative while the bucket is in debt.
+    #[inline]
     pub fn balance(&self) -> i64 {
         self.0 as i64
     }
 
     /// Takes `tokens` out of the bucket, even if it holds fewer.
+    #[inline]
     pub fn spend(&mut self, tokens: u64) {
         self.0 -= tokens as f64;
     }

@@ -16,6 +16,7 @@ impl Budget {
     pub const OLD_VERSION_UNITS: u32 = 16;
 
     /// Spends one unit. Returns `false` if the budget was already used up.
+    #[inline]
     pub fn spend(&mut self) -> bool {
         let left = self.0 > 0;
         self.0 = self.0.saturating_sub(1);
@@ -23,11 +24,13 @@ impl Budget {
     }
 
     /// Charges for processing `bytes` bytes, at one unit per full KiB.
+    #[inline]
     pub fn charge(&mut self, bytes: usize) {
         self.pay(u32::try_from(bytes >> 10).unwrap_or(u32::MAX));
     }
 
     /// Spends `keys` units, or the rest of the budget if that is less.
+    #[inline]
     pub fn pay(&mut self, keys: u32) {
         self.0 = self.0.saturating_sub(keys);
     }

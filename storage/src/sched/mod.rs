@@ -54,6 +54,7 @@ pub enum Wakeup {
 impl Wakeup {
     /// Returns [`Wakeup::Now`] if `has_work` is true, and otherwise `self`.
     #[must_use]
+    #[inline]
     pub fn or_now(self, has_work: bool) -> Wakeup {
         if has_work { Wakeup::Now } else { self }
     }
@@ -142,16 +143,19 @@ impl Scheduler {
     }
 
     /// Updates the number of pending writes within an iteration, which [`Scheduler::next_wakeup`] depends on.
+    #[inline]
     pub fn set_pending_writes(&mut self, pending_writes: usize) {
         self.pending_writes = pending_writes;
     }
 
     /// Returns the number of steps that `task` may still take in this iteration; see [`Task::step_units`].
+    #[inline]
     pub fn grant(&self, task: Task) -> Budget {
         Budget(self.available(task).div_ceil(task.step_units()))
     }
 
     /// Records that `task` has taken `steps` steps of its [`Scheduler::grant`].
+    #[inline]
     pub fn charge(&mut self, task: Task, steps: u32) {
         // The grant was rounded up to whole steps, which must not look like an overrun.
         let (units, available) = (steps.saturating_mul(task.step_units()), self.available(task));
@@ -190,6 +194,7 @@ impl Scheduler {
 
     /// Adds `steps` to the grant of reclaim, outside the rate limit, so that it keeps up with writes. It may
     /// be called once per iteration.
+    #[inline]
     pub fn assist(&mut self, steps: u32) {
         let units = steps.saturating_mul(Task::Reclaim.step_units()).min(self.policy.assist_max);
         self.classes[Class::Maintenance as usize].granted += units;
@@ -198,6 +203,7 @@ impl Scheduler {
 
     /// Reports whether `task` has work that lacks only a budget. Work that waits for a load or for a client
     /// is not a backlog. The report lasts until the next iteration begins.
+    #[inline]
     pub fn set_backlog(&mut self, task: Task, has_backlog: bool) {
         let backlog = &mut self.classes[task.class() as usize].backlog;
         *backlog = *backlog & !(1 << task as u16) | u16::from(has_backlog) << task as u16;
@@ -205,6 +211,7 @@ impl Scheduler {
 
     /// Reports that `calls` calls wait for a turn in `task`, which is a backlog unless the number is 0. It may
     /// be called once per task and iteration.
+    #[inline]
     pub fn set_waiting_calls(&mut self, task: Task, calls: usize) {
         self.classes[task.class() as usize].waiting_calls += calls;
         self.set_backlog(task, calls > 0);
@@ -228,16 +235,19 @@ impl Scheduler {
     }
 
     /// Returns the write load of the current iteration.
+    #[inline]
     pub fn load(&self) -> WriteLoad {
         self.load
     }
 
     /// Returns whether a task of `class` has reported a backlog in the current iteration.
+    #[inline]
     pub fn has_backlog(&self, class: Class) -> bool {
         self.classes[class as usize].backlog != 0
     }
 
     /// Returns the units that `class` has used in the current iteration.
+    #[inline]
     pub fn used(&self, class: Class) -> u32 {
         self.classes[class as usize].used
     }
@@ -249,6 +259,7 @@ impl Scheduler {
     }
 
     /// Returns the units that `class` has used since the previous call, for metrics.
+    #[inline]
     pub fn take_work(&mut self, class: Class) -> u64 {
         std::mem::take(&mut self.classes[class as usize].unreported)
     }
@@ -276,6 +287,7 @@ impl Scheduler {
         share.min.max(if should_yield { YIELD_MS * share.units_per_ms } else { 0 })
     }
 
+    #[inline]
     fn available(&self, task: Task) -> u32 {
         seeded!(IgnoreIterationBudget, return 1 << 24);
         let state = &self.classes[task.class() as usize];
@@ -284,6 +296,7 @@ impl Scheduler {
     }
 
     /// Records `units` of work, of which `counted` belong to this iteration.
+    #[inline]
     fn record(&mut self, task: Task, units: u32, counted: u32) {
         let (state, task_used) =
             (&mut self.classes[task.class() as usize], &mut self.task_used[task as usize]);

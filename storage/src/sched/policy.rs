@@ -85,6 +85,7 @@ impl Task {
     ];
 
     /// Returns the class whose share the task uses.
+    #[inline]
     pub const fn class(self) -> Class {
         match self {
             Task::Apply | Task::WatchMatch | Task::Send | Task::InlineRead => Class::Foreground,
@@ -101,6 +102,7 @@ impl Task {
 
     /// Returns the units that one step of the task's `Budget` costs. A step of reclaim or of a client
     /// snapshot takes about a microsecond.
+    #[inline]
     pub const fn step_units(self) -> u32 {
         if matches!(self, Task::Reclaim | Task::ClientSnapshot) { 10 } else { 1 }
     }

@@ -94,6 +94,7 @@ pub struct Entry {
 
 impl Entry {
     /// Returns the entry's index and term.
+    #[inline]
     pub fn id(&self) -> EntryId {
         EntryId { index: self.index, term: self.term }
     }

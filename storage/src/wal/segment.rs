@@ -219,6 +219,7 @@ impl SegmentAllocator {
     }
 
     /// Returns whether a write of the manifest is waiting to start.
+    #[inline]
     pub fn is_manifest_due(&self) -> bool {
         self.is_manifest_due && !self.is_write_blocked
     }
@@ -424,6 +425,7 @@ impl SegmentAllocator {
     }
 
     /// Returns the index up to which entries may be in free segments.
+    #[inline]
     pub fn freed_index(&self) -> u64 {
         self.freed
     }
@@ -434,6 +436,7 @@ impl SegmentAllocator {
     }
 
     /// Returns whether preallocation has stopped because the disk is full.
+    #[inline]
     pub fn needs_space(&self) -> bool {
         self.disk_full || self.is_write_blocked
     }

@@ -195,6 +195,7 @@ impl Writer {
 
     /// Records the commit index for inclusion in the next block. It is only a hint, so it does not cause a
     /// write of its own.
+    #[inline]
     pub fn record_commit(&mut self, commit: u64) {
         self.hard_state.commit = self.hard_state.commit.max(commit);
         if let Some(block) = self.queued.back_mut() {
@@ -266,6 +267,7 @@ impl Writer {
     }
 
     /// Returns the recovery target as of the latest push, or `None` if the member is not recovering.
+    #[inline]
     pub fn recovery_target(&self) -> Option<EntryId> {
         self.recovery_target
     }
@@ -368,17 +370,20 @@ impl Writer {
     }
 
     /// Returns the position up to which all pushed data is durable.
+    #[inline]
     pub fn durable(&self) -> u64 {
         self.durable_position
     }
 
     /// Returns the number of bytes that have been pushed but not submitted. The writer does not limit this
     /// amount, so the caller must use it to apply backpressure.
+    #[inline]
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
 
     /// Returns whether nothing is waiting to be written and no operation is in flight.
+    #[inline]
     pub fn is_idle(&self) -> bool {
         self.queued.is_empty()
             && self.inflight_blocks.is_empty()
@@ -388,6 +393,7 @@ impl Writer {
     }
 
     /// Returns the failure that stopped the writer, if any.
+    #[inline]
     pub fn failure(&self) -> Option<&WalFailure> {
         self.failure.as_ref()
     }
@@ -419,6 +425,7 @@ impl Writer {
     }
 
     /// Returns the index up to which entries may be gone, because their segments are free.
+    #[inline]
     pub fn freed_index(&self) -> u64 {
         self.allocator.freed_index()
     }
@@ -440,6 +447,7 @@ impl Writer {
 
     /// Returns whether preallocation has stopped because the disk is full. The space that is already
     /// preallocated still accepts writes, so the caller has time to raise an alarm.
+    #[inline]
     pub fn needs_space(&self) -> bool {
         self.allocator.needs_space()
     }
