@@ -25,7 +25,7 @@ const MEMLOCK_ADVICE: &str = "(ulimit -l, LimitMEMLOCK=";
 const WARNING: &str = "io_uring is not available; falling back to the epoll backend";
 /// The files that the warning must refer the operator to.
 const REMEDIES: [&str; 3] =
-    ["tuning/host/seccomp.json", "tuning/host/kontiki.service", "docs/guides/tuning.md"];
+    ["deploy/host/seccomp.json", "deploy/host/kontiki.service", "docs/guides/tuning.md"];
 
 #[test]
 fn server_falls_back_to_epoll_under_a_seccomp_filter() -> Result<()> {
@@ -105,7 +105,7 @@ fn check_fallback_disabled(restricted: &Binary, expected_text: &str) -> Result<(
 /// arguments are considered.
 #[test]
 fn seccomp_profile_allows_io_uring_and_has_no_duplicates() {
-    let text = std::fs::read(workspace().join("tuning/host/seccomp.json")).unwrap();
+    let text = std::fs::read(workspace().join("deploy/host/seccomp.json")).unwrap();
     let profile: serde_json::Value = serde_json::from_slice(&text).unwrap();
     assert_eq!(profile["defaultAction"], "SCMP_ACT_ERRNO");
     let rules = profile["syscalls"].as_array().unwrap();

@@ -54,7 +54,7 @@ resources:
     memory: 1Gi
 
 # The default seccomp profile of container runtimes blocks io_uring, so the members use epoll. To use io_uring,
-# install tuning/host/seccomp.json on each node, and give its path relative to the kubelet's seccomp directory.
+# install deploy/host/seccomp.json on each node, and give its path relative to the kubelet's seccomp directory.
 ioUringSeccompProfile: ""
 
 # The user and groups of all pods. On OpenShift, which assigns them itself, set the three IDs to null.

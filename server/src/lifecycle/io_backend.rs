@@ -30,7 +30,7 @@ const FALLBACK_COST: &str =
 
 /// The remedy, for the fallback warning.
 const FALLBACK_REMEDY: &str = "remove the cause given in the reason field (see docs/guides/tuning.md; if io_uring is blocked, \
-    use tuning/host/seccomp.json for containers or tuning/host/kontiki.service for systemd), or set \
+    use deploy/host/seccomp.json for containers or deploy/host/kontiki.service for systemd), or set \
     --kontiki-io-backend=epoll to silence this warning";
 
 /// The I/O backend and the host-specific settings for this process.

@@ -128,7 +128,7 @@ record_image() { # TAG
 
 # Installs the seccomp profile and the patch of "Allow io_uring" in docs/guides/kubernetes.md.
 allow_io_uring() { # NODE
-  write_file "$1" /var/lib/kubelet/seccomp/kontiki.json <"$LAB_REPOSITORY/tuning/host/seccomp.json"
+  write_file "$1" /var/lib/kubelet/seccomp/kontiki.json <"$LAB_REPOSITORY/deploy/host/seccomp.json"
   write_file "$1" "$PATCH_DIR/etcd+strategic.yaml" <<END
 spec:
   securityContext:

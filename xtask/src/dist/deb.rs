@@ -1,4 +1,4 @@
-//! Builds a Debian package, as `deb(5)` describes it, from a program and the files in `tuning/host`.
+//! Builds a Debian package, as `deb(5)` describes it, from a program and the files in `deploy/host`.
 //!
 //! The package shares no path, user or service name with Debian's etcd packages, so that both can be
 //! installed during a migration. In particular, it does not provide a command named `etcd`. Its service
@@ -30,10 +30,10 @@ pub fn package(program: &Program, commit: &Commit) -> Result<NamedFile, Error> {
         "Maintainer: {MAINTAINER}\nVersion: {version}\nArchitecture: {arch}\nInstalled-Size: {}\n",
         data.size_kib()
     );
-    control.add_file("control", [read("tuning/host/debian/control")?, fields.into_bytes()].concat());
+    control.add_file("control", [read("deploy/host/debian/control")?, fields.into_bytes()].concat());
     control.add_file("conffiles", format!("/{CONFIG_PATH}\n"));
     for script in ["postinst", "prerm", "postrm"] {
-        control.add_executable(script, read(format!("tuning/host/debian/{script}"))?);
+        control.add_executable(script, read(format!("deploy/host/debian/{script}"))?);
     }
 
     let members = [
@@ -47,15 +47,15 @@ pub fn package(program: &Program, commit: &Commit) -> Result<NamedFile, Error> {
 fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error> {
     let mut tree = FileTree::default();
     tree.add_executable("usr/bin/kontiki", program.binary.clone());
-    tree.add_file(CONFIG_PATH, read("tuning/host/kontiki.env")?);
-    let unit = String::from_utf8_lossy(&read("tuning/host/kontiki.service")?).into_owned();
+    tree.add_file(CONFIG_PATH, read("deploy/host/kontiki.env")?);
+    let unit = String::from_utf8_lossy(&read("deploy/host/kontiki.service")?).into_owned();
     // The prefix `+` runs the script as root and without the unit's restrictions.
     let commands = format!("ExecStartPre=+/{ETCD_CHECK_PATH}\nExecStart=/usr/bin/");
     tree.add_file(
         "usr/lib/systemd/system/kontiki.service",
         unit.replace("ExecStart=/usr/local/bin/", &commands),
     );
-    tree.add_executable(ETCD_CHECK_PATH, read("tuning/host/debian/check-etcd-data")?);
+    tree.add_executable(ETCD_CHECK_PATH, read("deploy/host/debian/check-etcd-data")?);
     for (page, text) in &program.manual {
         tree.add_file(format!("usr/share/man/man1/{page}.gz"), gzip(text)?);
     }
@@ -69,13 +69,13 @@ fn installed_files(program: &Program, commit: &Commit) -> Result<FileTree, Error
     );
     tree.add_file("usr/share/doc/kontiki/changelog.gz", gzip(changelog.as_bytes())?);
     tree.add_file("usr/share/doc/kontiki/NEWS.gz", gzip(&read("CHANGELOG.md")?)?);
-    tree.add_file("usr/share/doc/kontiki/copyright", read("tuning/host/debian/copyright")?);
+    tree.add_file("usr/share/doc/kontiki/copyright", read("deploy/host/debian/copyright")?);
     tree.add_file(
         format!("usr/share/doc/kontiki/{}.gz", super::notices::FILE_NAME),
         gzip(program.notices.as_bytes())?,
     );
-    tree.add_file("usr/share/doc/kontiki/examples/sysctl.conf", read("tuning/host/sysctl.conf")?);
-    tree.add_file("usr/share/lintian/overrides/kontiki", read("tuning/host/debian/lintian-overrides")?);
+    tree.add_file("usr/share/doc/kontiki/examples/sysctl.conf", read("deploy/host/sysctl.conf")?);
+    tree.add_file("usr/share/lintian/overrides/kontiki", read("deploy/host/debian/lintian-overrides")?);
     Ok(tree)
 }
 

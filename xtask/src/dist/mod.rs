@@ -119,7 +119,7 @@ fn tarball(program: &Program, time: u64) -> Result<NamedFile, Error> {
     }
     tree.add_file(format!("{name}/{}", notices::FILE_NAME), program.notices.clone());
     for file in ["kontiki.service", "kontiki.env", "seccomp.json", "sysctl.conf"] {
-        tree.add_file(format!("{name}/{file}"), read(format!("tuning/host/{file}"))?);
+        tree.add_file(format!("{name}/{file}"), read(format!("deploy/host/{file}"))?);
     }
     for (page, text) in &program.manual {
         tree.add_file(format!("{name}/man1/{page}"), text.clone());
