@@ -21,7 +21,7 @@ const LAYERS: [Layer; 15] = [
     Layer { folder: "peer", may_use: &["engine", "storage", "raft"] },
     Layer { folder: "service", may_use: &["peer", "net", "engine", "storage", "raft"] },
     Layer { folder: "client", may_use: &["net"] },
-    Layer { folder: "benches/load", may_use: &["net"] },
+    Layer { folder: "load", may_use: &["net"] },
     Layer {
         folder: "tests/sim",
         may_use: &["test-client", "service", "peer", "net", "engine", "storage", "raft"],

@@ -101,7 +101,7 @@ func main() {
 }
 
 // keyOf returns the key with the given number: the first output of SplitMix64 for that seed, in hex. It must
-// match the keys of benches/load/src/workload.rs.
+// match the keys of load/src/workload.rs.
 func keyOf(number uint64) string {
 	word := number + 0x9e3779b97f4a7c15
 	word = (word ^ (word >> 30)) * 0xbf58476d1ce4e5b9
