@@ -44,13 +44,6 @@ impl Announcements {
 }
 
 impl Raft {
-    /// Sets whether this member may send [`Payload::DurableIndex`] as the leader. A new member does not.
-    ///
-    /// Allow it only if every other member understands that message.
-    pub fn allow_announcements(&mut self, is_allowed: bool) {
-        self.may_announce = is_allowed;
-    }
-
     /// Returns the read index for reads that the leader confirms now. No member has committed a later entry
     /// in this term. The entry itself may be uncommitted, and can be lost in a leader change.
     pub(crate) fn current_read_index(&self) -> LogIndex {
@@ -78,7 +71,7 @@ impl Raft {
     /// Announces `index` to every voter, not only to the one that forwarded it: the read indexes cover it
     /// from now on, so the reads on the other follower would wait for the leader's commit index.
     fn announce(&mut self, index: LogIndex) {
-        if !self.may_announce || index <= self.log.commit().max(self.announcements.sent) {
+        if index <= self.log.commit().max(self.announcements.sent) {
             return;
         }
         for at in 0..self.conf.voters.len() {

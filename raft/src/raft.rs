@@ -69,8 +69,6 @@ pub struct Raft {
     pub(crate) reads: ReadRounds,
     pub(crate) forwards: ForwardSequence,
     pub(crate) announcements: Announcements,
-    /// See [`Raft::allow_announcements`].
-    pub(crate) may_announce: bool,
     /// Set while this member is recovering from the loss of acknowledged data.
     pub(crate) recovering: Option<RecoveryTarget>,
     pub(crate) term_reports: TermReports,
@@ -148,7 +146,6 @@ impl Raft {
             reads: ReadRounds::new(config.nonce),
             forwards: ForwardSequence::new(config.nonce),
             announcements: Announcements::default(),
-            may_announce: false,
             recovering,
             term_reports: TermReports::new(),
             lost_state: None,

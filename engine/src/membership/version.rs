@@ -19,9 +19,6 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// The version of a new cluster, which every release supports.
     pub const INITIAL: ClusterVersion = ClusterVersion(1);
-
-    /// The version from which the leader announces its durable index, so that followers can commit entries.
-    pub const FOLLOWER_COMMIT: ClusterVersion = ClusterVersion(2);
 }
 
 impl Default for ClusterVersion {
@@ -107,9 +104,8 @@ pub struct VersionSupport {
 }
 
 impl VersionSupport {
-    /// The cluster versions that this release supports.
-    pub const CURRENT: VersionSupport =
-        VersionSupport { latest: ClusterVersion::FOLLOWER_COMMIT, imitated_new_type: None };
+    /// The cluster versions that this release supports. Versions 1 and 2 allow the same entries and messages.
+    pub const CURRENT: VersionSupport = VersionSupport { latest: ClusterVersion(2), imitated_new_type: None };
 
     /// Returns whether an entry of type `entry` may be proposed in a cluster of version `cluster`.
     pub fn allows(&self, entry: EntryType, cluster: ClusterVersion) -> bool {

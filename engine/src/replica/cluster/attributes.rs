@@ -44,14 +44,12 @@ impl AttributeProposer {
         self.peer_versions.remove(&peer);
     }
 
-    /// On the leader, enables the messages of the current cluster version, and proposes new attributes if
-    /// they are due. Returns whether it proposed any.
+    /// On the leader, proposes new attributes if they are due. Returns whether it proposed any.
     pub fn poll(&self, raft: &mut Raft, members: &ClusterMembers) -> bool {
         if !raft.is_leader() {
             return false;
         }
         let current = members.attributes();
-        raft.allow_announcements(current.version >= ClusterVersion::FOLLOWER_COMMIT);
         let attributes = ClusterAttributes {
             version: self.next_version(members),
             founding: self.next_founding(current, raft.last_index().next()),

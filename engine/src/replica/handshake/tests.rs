@@ -5,8 +5,6 @@ mod imported;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use raft::Payload;
-
 use super::*;
 use crate::disk::Disk;
 use crate::disk::mem::MemDisk;
@@ -16,7 +14,6 @@ use crate::membership::attributes::{ClusterAttributes, Founding};
 use crate::membership::record::Row;
 use crate::membership::version::{EntryType, TooOld};
 use crate::replica::force_new_cluster::force_new_cluster;
-use crate::replica::message::Message;
 use crate::replica::tests::fixtures::Clock;
 use crate::replica::{CallId, Config, Event, Fatal, Work, open};
 use crate::request::{LeaseGrant, Write};
@@ -120,8 +117,6 @@ struct TestCluster {
     losses: Vec<u64>,
     /// A member whose disk completes no operation.
     stalled: Option<u64>,
-    /// The number of `DurableIndex` messages that were sent.
-    announcements: usize,
 }
 
 impl TestCluster {
@@ -137,7 +132,6 @@ impl TestCluster {
             failures: Vec::new(),
             losses: Vec::new(),
             stalled: None,
-            announcements: 0,
         };
         (1..).zip(releases).for_each(|(id, release)| cluster.start(MemberId(id), release).unwrap());
         cluster.replica(MemberId(1)).raft.campaign();
@@ -246,9 +240,6 @@ impl TestCluster {
             }
         }
         while let Some(message) = self.replica(id).poll_message() {
-            if let Message::Raft(raft::Message { payload: Payload::DurableIndex { .. }, .. }) = message {
-                self.announcements += 1;
-            }
             let state = self.replica(id).handshake_state(message.to());
             let (Some(state), Some(receiver)) = (state, self.running.get_mut(&message.to())) else {
                 continue;
@@ -286,16 +277,6 @@ impl TestCluster {
         self.replica(MemberId(1)).change_member(now, CallId(1), change)?;
         self.wait_for_result()
     }
-}
-
-#[test]
-fn leader_announces_its_durable_index_only_when_every_member_is_upgraded() {
-    let mut cluster = TestCluster::new([VersionSupport::CURRENT, VersionSupport::CURRENT, OLD]);
-    cluster.settle();
-    assert_eq!((cluster.propose_new_entry(MemberId(2)), cluster.announcements), (Ok(()), 0));
-    cluster.start(MemberId(3), VersionSupport::CURRENT).unwrap();
-    cluster.settle();
-    assert_eq!((cluster.propose_new_entry(MemberId(3)), cluster.announcements), (Ok(()), 2));
 }
 
 #[test]

@@ -131,8 +131,7 @@ impl Cluster {
         self.insert(id, raft, Disk { incarnation: disk.incarnation + 1, ..disk });
     }
 
-    fn insert(&mut self, id: u64, mut raft: Raft, disk: Disk) {
-        raft.allow_announcements(true);
+    fn insert(&mut self, id: u64, raft: Raft, disk: Disk) {
         self.invariants.on_start(id, &raft, &disk);
         let node = Node {
             raft,

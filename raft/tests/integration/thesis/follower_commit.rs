@@ -16,9 +16,8 @@ fn announcements(messages: &[Message]) -> Vec<(u64, u64)> {
 }
 
 /// Returns the leader of term 2, which has committed its entries 1 and 2.
-fn settled_leader(voters: u64, may_announce: bool) -> Raft {
+fn settled_leader(voters: u64) -> Raft {
     let mut raft = leader(voters, 2, &[1]);
-    raft.allow_announcements(may_announce);
     (2..=voters).for_each(|from| drop(step(&mut raft, from, 2, matched(2))));
     raft
 }
@@ -27,8 +26,8 @@ fn forwarded() -> Payload {
     Payload::Propose { number: 1, kind: EntryKind::Normal, data: vec![Bytes::from("a")] }
 }
 
-fn forwarded_entry_is(voters: u64, may_announce: bool, expected: &[(u64, u64)]) {
-    let mut raft = settled_leader(voters, may_announce);
+fn forwarded_entry_is(voters: u64, expected: &[(u64, u64)]) {
+    let mut raft = settled_leader(voters);
     raft.apply_conf_change(&change_of(ConfChangeOp::AddLearner, 9));
     deliver(&mut raft, 2, 2, forwarded());
     let before_write: Vec<Message> = std::iter::from_fn(|| raft.poll_message()).collect();
@@ -38,31 +37,42 @@ fn forwarded_entry_is(voters: u64, may_announce: bool, expected: &[(u64, u64)]) 
 
 cases! {
     forwarded_entry_is {
-        announced_to_the_other_of_two_voters: (2, true, &[(2, 3)]);
-        announced_to_both_followers_of_three_voters: (3, true, &[(2, 3), (3, 3)]);
-        not_announced_with_four_voters: (4, true, &[]);
-        not_announced_before_the_caller_allows_it: (3, false, &[]);
+        announced_to_the_other_of_two_voters: (2, &[(2, 3)]);
+        announced_to_both_followers_of_three_voters: (3, &[(2, 3), (3, 3)]);
+        not_announced_with_four_voters: (4, &[]);
     }
 }
 
 #[test]
 fn entries_of_the_leader_itself_are_not_announced() {
-    let mut raft = settled_leader(3, true);
+    let mut raft = settled_leader(3);
     raft.propose([Bytes::from("a")]).unwrap();
     assert_eq!(announcements(&run(&mut raft)), []);
 }
 
 #[test]
-fn read_indexes_cover_an_announcement_even_after_announcements_have_stopped() {
-    let mut raft = settled_leader(3, true);
+fn read_index_of_a_follower_covers_an_announcement() {
+    let mut raft = settled_leader(3);
     step(&mut raft, 2, 2, forwarded());
-    raft.allow_announcements(false);
     let sent = step(&mut raft, 3, 2, Payload::ReadIndex { round: ReadRound(5) });
     assert_eq!(sent[0].payload, Payload::ReadIndexReply { round: ReadRound(5), index: LogIndex(3) });
+}
+
+#[test]
+fn read_indexes_cover_an_announcement_even_after_announcements_have_stopped() {
+    let mut raft = settled_leader(3);
+    step(&mut raft, 2, 2, forwarded());
+    // A leader of four voters announces nothing.
+    raft.apply_conf_change(&change_of(ConfChangeOp::AddVoter, 4));
+    run(&mut raft);
+    let sent = step(&mut raft, 3, 2, Payload::ReadIndex { round: ReadRound(5) });
+    assert_eq!(announcements(&sent), []);
 
     let round = raft.read_index().unwrap();
     run(&mut raft);
-    step(&mut raft, 3, 2, heartbeat_reply(round));
+    let sent = [2, 3].map(|from| step(&mut raft, from, 2, heartbeat_reply(round))).concat();
+    let reply = Payload::ReadIndexReply { round: ReadRound(5), index: LogIndex(3) };
+    assert!(sent.iter().any(|message| message.payload == reply), "{sent:?}");
     assert_eq!((raft.poll_read().unwrap().index, raft.commit_index()), (LogIndex(3), LogIndex(2)));
 }
 
