@@ -2,10 +2,10 @@
 //! of the fields.
 
 use bytes::{Bytes, BytesMut};
-use engine::error::ApiError;
+use engine::membership::ChangeRejection;
 use engine::mvcc::hash::KvHash;
 use engine::replica::message::{
-    HashBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
+    HashBody, HashOf, HealthBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
 };
 use engine::types::{LeaseId, Revision, Seq};
 use raft::{
@@ -48,67 +48,156 @@ impl DataReader {
 }
 
 fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
-    let (from, to, term) = (MemberId(envelope.from()), MemberId(envelope.to()), Term(envelope.term()));
-    let lease = |number, body| Message::Lease { from, to, request_id: number, body };
+    let from = MemberId(envelope.from());
+    let to = MemberId(envelope.to());
+    let term = Term(envelope.term());
     let member = |body| Message::Membership { from, to, body };
-    let hash = |number, body| Message::Hash { from, to, request_id: number, body };
-    let transfer = |number, body| Message::Snapshot { from, to, request_id: number, body };
+    let health = |body| Message::Health { from, to, body };
     let raft = |payload| raft::Message { from, to, term, payload };
+    Some(match envelope.body_type() {
+        Body::LeaseRequest | Body::LeaseResponse | Body::LeaseNotFound => {
+            let (request_id, body) = lease(envelope)?;
+            Message::Lease { from, to, request_id, body }
+        }
+        Body::MembershipChange => {
+            let request_id = envelope.body_as_membership_change()?.request_id();
+            let change = ConfChange::decode(&data.take_rest()).ok()?;
+            member(MembershipBody::Change { term, request_id, change })
+        }
+        Body::MembershipRejected => {
+            let body = envelope.body_as_membership_rejected()?;
+            member(MembershipBody::Rejected {
+                request_id: body.request_id(),
+                reason: rejection(body.reason())?,
+            })
+        }
+        Body::MembershipProbe => member(MembershipBody::Probe),
+        Body::MembershipRemoved => member(MembershipBody::Removed),
+        Body::DiskStatus => {
+            health(HealthBody::DiskStatus { is_full: envelope.body_as_disk_status()?.is_full() })
+        }
+        Body::TransferDeclined => health(HealthBody::TransferDeclined),
+        Body::HashOfCompaction
+        | Body::HashOfRevision
+        | Body::HashAfterIndex
+        | Body::HashResponse
+        | Body::HashCompacted
+        | Body::HashUnverified => {
+            let (request_id, body) = hash(envelope)?;
+            Message::Hash { from, to, request_id, body }
+        }
+        Body::SnapshotRequest => Message::SnapshotRequest { from, to },
+        Body::SnapshotChunk
+        | Body::SnapshotProbe
+        | Body::SnapshotAck
+        | Body::SnapshotSyncing
+        | Body::SnapshotUnknownTransfer
+        | Body::SnapshotObsolete
+        | Body::SnapshotRefused => {
+            let (transfer_id, body) = transfer(envelope, data, raft)?;
+            Message::Snapshot { from, to, transfer_id, body }
+        }
+        _ => Message::Raft(raft(payload(envelope, data)?)),
+    })
+}
+
+/// Returns the request ID and the content of a lease message.
+fn lease(envelope: &Envelope<'_>) -> Option<(u64, LeaseBody)> {
     Some(match envelope.body_type() {
         Body::LeaseRequest => {
             let body = envelope.body_as_lease_request()?;
-            lease(body.number(), LeaseBody::Request { id: LeaseId(body.id()), renew: body.renew() })
+            (body.request_id(), LeaseBody::Request { id: LeaseId(body.id()), renew: body.renew() })
         }
         Body::LeaseResponse => {
             let body = envelope.body_as_lease_response()?;
             let times = LeaseTimes { granted_ttl: body.granted(), remaining_ttl: body.left() };
-            lease(body.number(), LeaseBody::Response(body.exists().then_some(times)))
+            (body.request_id(), LeaseBody::Response(Some(times)))
         }
-        Body::MembershipChange => {
-            let number = envelope.body_as_membership_change()?.number();
-            let change = ConfChange::decode(&data.take_rest()).ok()?;
-            member(MembershipBody::Change { term, request_id: number, change })
+        Body::LeaseNotFound => (envelope.body_as_lease_not_found()?.request_id(), LeaseBody::Response(None)),
+        _ => return None,
+    })
+}
+
+fn rejection(reason: fb::ChangeRejection) -> Option<ChangeRejection> {
+    Some(match reason {
+        fb::ChangeRejection::TooManyRequests => ChangeRejection::TooManyRequests,
+        fb::ChangeRejection::NotCapable => ChangeRejection::NotCapable,
+        fb::ChangeRejection::MemberExists => ChangeRejection::MemberExists,
+        fb::ChangeRejection::MemberNotFound => ChangeRejection::MemberNotFound,
+        fb::ChangeRejection::MemberNotLearner => ChangeRejection::MemberNotLearner,
+        fb::ChangeRejection::LearnerNotReady => ChangeRejection::LearnerNotReady,
+        fb::ChangeRejection::NotEnoughStartedMembers => ChangeRejection::NotEnoughStartedMembers,
+        fb::ChangeRejection::UnhealthyCluster => ChangeRejection::UnhealthyCluster,
+        _ => return None,
+    })
+}
+
+/// Returns the request ID and the content of a hash message.
+fn hash(envelope: &Envelope<'_>) -> Option<(u64, HashBody)> {
+    Some(match envelope.body_type() {
+        Body::HashOfCompaction => {
+            let body = envelope.body_as_hash_of_compaction()?;
+            (body.request_id(), HashBody::Request(HashOf::Compaction(Revision(body.revision()))))
         }
-        Body::MembershipRejected => {
-            let body = envelope.body_as_membership_rejected()?;
-            let text = body.error()?;
-            let error = *ApiError::ALL.iter().find(|error| error.text() == text)?;
-            member(MembershipBody::Rejected { request_id: body.number(), error })
+        Body::HashOfRevision => {
+            let body = envelope.body_as_hash_of_revision()?;
+            (body.request_id(), HashBody::Request(HashOf::Revision(Revision(body.revision()))))
         }
-        Body::MembershipProbe => member(MembershipBody::Probe),
-        Body::MembershipRemoved => member(MembershipBody::Removed),
-        Body::SnapshotChunk => {
-            let body = envelope.body_as_snapshot_chunk()?;
-            let meta = raft(Payload::Snapshot { meta: snapshot(&body.snapshot()) });
-            transfer(
-                body.number(),
-                SnapshotBody::Chunk { meta, size_bytes: body.size_bytes(), bytes: data.take_rest() },
-            )
-        }
-        Body::SnapshotAck => {
-            let body = envelope.body_as_snapshot_ack()?;
-            let reply = match (body.needed_bytes(), body.free_bytes()) {
-                (0, _) => SnapshotBody::Ack(Seq(body.next())),
-                (needed_bytes, free_bytes) => {
-                    SnapshotBody::NoSpace(SpaceShortage { needed_bytes, free_bytes })
-                }
-            };
-            transfer(body.number(), reply)
-        }
-        Body::SnapshotRequest => {
-            transfer(envelope.body_as_snapshot_request()?.number(), SnapshotBody::Request)
-        }
-        Body::HashRequest => {
-            let body = envelope.body_as_hash_request()?;
-            hash(body.number(), HashBody::Request(Revision(body.revision())))
+        Body::HashAfterIndex => {
+            let body = envelope.body_as_hash_after_index()?;
+            (body.request_id(), HashBody::Request(HashOf::AfterIndex(LogIndex(body.index()))))
         }
         Body::HashResponse => {
             let body = envelope.body_as_hash_response()?;
-            let (compacted, revision) = (Revision(body.compacted()), Revision(body.revision()));
-            let kv_hash = KvHash { hash: body.hash(), compacted, revision };
-            hash(body.number(), HashBody::Response(body.exists().then_some(kv_hash)))
+            let hash = KvHash {
+                hash: body.hash(),
+                compacted: Revision(body.compacted()),
+                revision: Revision(body.revision()),
+            };
+            (body.request_id(), HashBody::Response(hash))
         }
-        _ => Message::Raft(raft(payload(envelope, data)?)),
+        Body::HashCompacted => (envelope.body_as_hash_compacted()?.request_id(), HashBody::Compacted),
+        Body::HashUnverified => (envelope.body_as_hash_unverified()?.request_id(), HashBody::Unverified),
+        _ => return None,
+    })
+}
+
+/// Returns the transfer ID and the content of a snapshot transfer message. `raft` adds the envelope's
+/// members and term to a payload.
+fn transfer(
+    envelope: &Envelope<'_>,
+    data: &mut DataReader,
+    raft: impl Fn(Payload) -> raft::Message,
+) -> Option<(u64, SnapshotBody)> {
+    Some(match envelope.body_type() {
+        Body::SnapshotChunk => {
+            let body = envelope.body_as_snapshot_chunk()?;
+            let meta = raft(Payload::Snapshot { meta: snapshot(&body.snapshot()) });
+            let bytes = data.take_rest();
+            (body.transfer_id(), SnapshotBody::Chunk { meta, size_bytes: body.size_bytes(), bytes })
+        }
+        Body::SnapshotProbe => {
+            let body = envelope.body_as_snapshot_probe()?;
+            let meta = raft(Payload::Snapshot { meta: snapshot(&body.snapshot()) });
+            (body.transfer_id(), SnapshotBody::Probe { meta })
+        }
+        Body::SnapshotAck => {
+            let body = envelope.body_as_snapshot_ack()?;
+            (body.transfer_id(), SnapshotBody::Ack(Seq(body.next())))
+        }
+        Body::SnapshotSyncing => (envelope.body_as_snapshot_syncing()?.transfer_id(), SnapshotBody::Syncing),
+        Body::SnapshotUnknownTransfer => {
+            (envelope.body_as_snapshot_unknown_transfer()?.transfer_id(), SnapshotBody::UnknownTransfer)
+        }
+        Body::SnapshotObsolete => {
+            (envelope.body_as_snapshot_obsolete()?.transfer_id(), SnapshotBody::Obsolete)
+        }
+        Body::SnapshotRefused => {
+            let body = envelope.body_as_snapshot_refused()?;
+            let shortage = SpaceShortage { needed_bytes: body.needed_bytes(), free_bytes: body.free_bytes() };
+            (body.transfer_id(), SnapshotBody::Refused(shortage))
+        }
+        _ => return None,
     })
 }
 

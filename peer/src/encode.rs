@@ -1,8 +1,12 @@
 //! Encodes peer messages as a FlatBuffers table (see `envelope.fbs`) and a data section.
 
 use bytes::Bytes;
+use engine::membership::ChangeRejection;
 use engine::mvcc::hash::KvHash;
-use engine::replica::message::{HashBody, LeaseBody, MembershipBody, Message, SnapshotBody, SpaceShortage};
+use engine::replica::message::{
+    HashBody, HashOf, HealthBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
+};
+use engine::types::Revision;
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
 use raft::{AppendOutcome, EntryKind, MemberId, Payload, SnapshotMeta, Term};
 
@@ -15,37 +19,6 @@ const TABLE_LEN: usize = 256;
 type Builder = FlatBufferBuilder<'static>;
 type Body<'a> = (fb::Body, WIPOffset<UnionWIPOffset>, Data<'a>);
 
-/// Encodes `message` and appends the result to `out`, as buffers that must be written in order. Entry data is
-/// shared rather than copied, unless it is small.
-///
-/// A batch of proposals that exceeds [`frame::FRAME_LEN_MAX`] is dropped, just as the network might drop it.
-/// The clients that sent them later receive an error that leaves the outcome unknown.
-///
-/// # Panics
-///
-/// Panics if any other message exceeds the maximum frame length, if the entries of an append are not
-/// consecutive, or if the metadata of a snapshot chunk is not a snapshot message between the same two
-/// members.
-pub fn encode(message: &Message, out: &mut Vec<Bytes>) {
-    let mut builder = FlatBufferBuilder::with_capacity(TABLE_LEN);
-    let ((body_type, body, data), term) = match message {
-        Message::Raft(message) => (payload(&mut builder, &message.payload), message.term),
-        Message::Lease { request_id: number, body, .. } => (lease(&mut builder, *number, *body), Term(0)),
-        Message::Membership { body, .. } => member(&mut builder, body),
-        Message::Hash { request_id: number, body, .. } => (hash(&mut builder, *number, *body), Term(0)),
-        Message::Snapshot { from, to, request_id: number, body } => {
-            transfer(&mut builder, (*from, *to), *number, body)
-        }
-    };
-    let (from, to) = (message.from(), message.to());
-    let envelope = fb::EnvelopeArgs { from: from.0, to: to.0, term: term.0, body_type, body: Some(body) };
-    let envelope = fb::Envelope::create(&mut builder, &envelope);
-    builder.finish_minimal(envelope);
-    let fits = frame::write(builder.finished_data(), &data, out);
-    let is_proposal = body_type == fb::Body::Propose;
-    assert!(fits || is_proposal, "{body_type:?} to {to:x} is longer than {} bytes", frame::FRAME_LEN_MAX);
-}
-
 /// Builds a message body that has no data section, together with its tag in the `Body` union.
 macro_rules! body {
     ($builder:expr, $name:ident, $args:ident { $($fields:tt)* }) => {
@@ -55,6 +28,41 @@ macro_rules! body {
             Data::Many(&[]),
         )
     };
+}
+
+/// Encodes `message` and appends the result to `out`, as buffers that must be written in order. Entry data is
+/// shared rather than copied, unless it is small.
+///
+/// A batch of proposals that exceeds [`frame::FRAME_LEN_MAX`] is dropped, just as the network might drop it.
+/// The clients that sent them later receive an error that leaves the outcome unknown.
+///
+/// # Panics
+///
+/// Panics if any other message exceeds the maximum frame length, if the entries of an append are not
+/// consecutive, or if the metadata of a snapshot chunk or probe is not a snapshot message between the same
+/// two members.
+pub fn encode(message: &Message, out: &mut Vec<Bytes>) {
+    let mut builder = FlatBufferBuilder::with_capacity(TABLE_LEN);
+    let ((body_type, body, data), term) = match message {
+        Message::Raft(message) => (payload(&mut builder, &message.payload), message.term),
+        Message::Lease { request_id, body, .. } => (lease(&mut builder, *request_id, *body), Term(0)),
+        Message::Membership { body, .. } => member(&mut builder, body),
+        Message::Health { body, .. } => (health(&mut builder, *body), Term(0)),
+        Message::Hash { request_id, body, .. } => (hash(&mut builder, *request_id, *body), Term(0)),
+        Message::Snapshot { from, to, transfer_id, body } => {
+            transfer(&mut builder, (*from, *to), *transfer_id, body)
+        }
+        Message::SnapshotRequest { .. } => {
+            (body!(&mut builder, SnapshotRequest, SnapshotRequestArgs {}), Term(0))
+        }
+    };
+    let (from, to) = (message.from(), message.to());
+    let envelope = fb::EnvelopeArgs { from: from.0, to: to.0, term: term.0, body_type, body: Some(body) };
+    let envelope = fb::Envelope::create(&mut builder, &envelope);
+    builder.finish_minimal(envelope);
+    let fits = frame::write(builder.finished_data(), &data, out);
+    let is_proposal = body_type == fb::Body::Propose;
+    assert!(fits || is_proposal, "{body_type:?} to {to:x} is longer than {} bytes", frame::FRAME_LEN_MAX);
 }
 
 fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
@@ -136,45 +144,53 @@ fn payload<'a>(builder: &mut Builder, payload: &'a Payload) -> Body<'a> {
     }
 }
 
-fn lease(builder: &mut Builder, number: u64, body: LeaseBody) -> Body<'static> {
+fn lease(builder: &mut Builder, request_id: u64, body: LeaseBody) -> Body<'static> {
     match body {
         LeaseBody::Request { id, renew } => {
-            body!(builder, LeaseRequest, LeaseRequestArgs { number, id: id.0, renew })
+            body!(builder, LeaseRequest, LeaseRequestArgs { request_id, id: id.0, renew })
         }
-        LeaseBody::Response(times) => {
-            let (exists, times) =
-                (times.is_some(), times.map(|times| (times.granted_ttl, times.remaining_ttl)));
-            let (granted, left) = times.unwrap_or_default();
-            body!(builder, LeaseResponse, LeaseResponseArgs { number, exists, granted, left })
+        LeaseBody::Response(Some(LeaseTimes { granted_ttl: granted, remaining_ttl: left })) => {
+            body!(builder, LeaseResponse, LeaseResponseArgs { request_id, granted, left })
         }
+        LeaseBody::Response(None) => body!(builder, LeaseNotFound, LeaseNotFoundArgs { request_id }),
     }
 }
 
-fn hash(builder: &mut Builder, number: u64, body: HashBody) -> Body<'static> {
+fn health(builder: &mut Builder, body: HealthBody) -> Body<'static> {
     match body {
-        HashBody::Request(revision) => {
-            body!(builder, HashRequest, HashRequestArgs { number, revision: revision.0 })
+        HealthBody::DiskStatus { is_full } => body!(builder, DiskStatus, DiskStatusArgs { is_full }),
+        HealthBody::TransferDeclined => body!(builder, TransferDeclined, TransferDeclinedArgs {}),
+    }
+}
+
+fn hash(builder: &mut Builder, request_id: u64, body: HashBody) -> Body<'static> {
+    match body {
+        HashBody::Request(HashOf::Compaction(Revision(revision))) => {
+            body!(builder, HashOfCompaction, HashOfCompactionArgs { request_id, revision })
         }
-        HashBody::Response(None) => {
-            body!(builder, HashResponse, HashResponseArgs { number, ..Default::default() })
+        HashBody::Request(HashOf::Revision(Revision(revision))) => {
+            body!(builder, HashOfRevision, HashOfRevisionArgs { request_id, revision })
         }
-        HashBody::Response(Some(KvHash { hash, compacted, revision })) => {
-            let (compacted, revision) = (compacted.0, revision.0);
-            body!(builder, HashResponse, HashResponseArgs { number, exists: true, hash, compacted, revision })
+        HashBody::Request(HashOf::AfterIndex(index)) => {
+            body!(builder, HashAfterIndex, HashAfterIndexArgs { request_id, index: index.0 })
         }
+        HashBody::Response(KvHash { hash, compacted: Revision(compacted), revision: Revision(revision) }) => {
+            body!(builder, HashResponse, HashResponseArgs { request_id, hash, compacted, revision })
+        }
+        HashBody::Compacted => body!(builder, HashCompacted, HashCompactedArgs { request_id }),
+        HashBody::Unverified => body!(builder, HashUnverified, HashUnverifiedArgs { request_id }),
     }
 }
 
 fn member(builder: &mut Builder, body: &MembershipBody) -> (Body<'static>, Term) {
-    let body = match body {
-        MembershipBody::Change { term, request_id: number, change } => {
-            let (body_type, body, _) =
-                body!(builder, MembershipChange, MembershipChangeArgs { number: *number });
-            return ((body_type, body, Data::One(change.encode())), *term);
+    let body = match *body {
+        MembershipBody::Change { term, request_id, ref change } => {
+            let (body_type, body, _) = body!(builder, MembershipChange, MembershipChangeArgs { request_id });
+            return ((body_type, body, Data::One(change.encode())), term);
         }
-        MembershipBody::Rejected { request_id: number, error } => {
-            let error = Some(builder.create_string(error.text()));
-            body!(builder, MembershipRejected, MembershipRejectedArgs { number: *number, error })
+        MembershipBody::Rejected { request_id, reason } => {
+            let reason = rejection(reason);
+            body!(builder, MembershipRejected, MembershipRejectedArgs { request_id, reason })
         }
         MembershipBody::Probe => body!(builder, MembershipProbe, MembershipProbeArgs {}),
         MembershipBody::Removed => body!(builder, MembershipRemoved, MembershipRemovedArgs {}),
@@ -182,37 +198,60 @@ fn member(builder: &mut Builder, body: &MembershipBody) -> (Body<'static>, Term)
     (body, Term(0))
 }
 
+fn rejection(reason: ChangeRejection) -> fb::ChangeRejection {
+    match reason {
+        ChangeRejection::TooManyRequests => fb::ChangeRejection::TooManyRequests,
+        ChangeRejection::NotCapable => fb::ChangeRejection::NotCapable,
+        ChangeRejection::MemberExists => fb::ChangeRejection::MemberExists,
+        ChangeRejection::MemberNotFound => fb::ChangeRejection::MemberNotFound,
+        ChangeRejection::MemberNotLearner => fb::ChangeRejection::MemberNotLearner,
+        ChangeRejection::LearnerNotReady => fb::ChangeRejection::LearnerNotReady,
+        ChangeRejection::NotEnoughStartedMembers => fb::ChangeRejection::NotEnoughStartedMembers,
+        ChangeRejection::UnhealthyCluster => fb::ChangeRejection::UnhealthyCluster,
+    }
+}
+
 fn transfer(
     builder: &mut Builder,
     from_to: (MemberId, MemberId),
-    number: u64,
+    transfer_id: u64,
     body: &SnapshotBody,
 ) -> (Body<'static>, Term) {
-    match body {
-        SnapshotBody::Chunk { meta, size_bytes, bytes } => {
-            assert_eq!(
-                (meta.from, meta.to),
-                from_to,
-                "snapshot chunk metadata must have the same sender and receiver as its message"
-            );
-            let Payload::Snapshot { meta: state } = &meta.payload else {
-                panic!("snapshot chunk metadata must be a snapshot message, not {:?}", meta.payload)
-            };
-            let (snapshot, size_bytes) = (Some(snapshot(builder, state)), *size_bytes);
+    let body = match *body {
+        SnapshotBody::Chunk { ref meta, size_bytes, ref bytes } => {
+            let snapshot = Some(snapshot(builder, transferred_snapshot(meta, from_to)));
             let (body_type, body, _) =
-                body!(builder, SnapshotChunk, SnapshotChunkArgs { number, snapshot, size_bytes });
-            ((body_type, body, Data::One(bytes.clone())), meta.term)
+                body!(builder, SnapshotChunk, SnapshotChunkArgs { transfer_id, snapshot, size_bytes });
+            return ((body_type, body, Data::One(bytes.clone())), meta.term);
         }
-        SnapshotBody::Request => (body!(builder, SnapshotRequest, SnapshotRequestArgs { number }), Term(0)),
-        SnapshotBody::Ack(next) => {
-            let (next, needed_bytes, free_bytes) = (next.0, 0, 0);
-            (body!(builder, SnapshotAck, SnapshotAckArgs { number, next, needed_bytes, free_bytes }), Term(0))
+        SnapshotBody::Probe { ref meta } => {
+            let snapshot = Some(snapshot(builder, transferred_snapshot(meta, from_to)));
+            return (body!(builder, SnapshotProbe, SnapshotProbeArgs { transfer_id, snapshot }), meta.term);
         }
-        &SnapshotBody::NoSpace(SpaceShortage { needed_bytes, free_bytes }) => (
-            body!(builder, SnapshotAck, SnapshotAckArgs { number, next: 0, needed_bytes, free_bytes }),
-            Term(0),
-        ),
-    }
+        SnapshotBody::Ack(next) => body!(builder, SnapshotAck, SnapshotAckArgs { transfer_id, next: next.0 }),
+        SnapshotBody::Syncing => body!(builder, SnapshotSyncing, SnapshotSyncingArgs { transfer_id }),
+        SnapshotBody::UnknownTransfer => {
+            body!(builder, SnapshotUnknownTransfer, SnapshotUnknownTransferArgs { transfer_id })
+        }
+        SnapshotBody::Obsolete => body!(builder, SnapshotObsolete, SnapshotObsoleteArgs { transfer_id }),
+        SnapshotBody::Refused(SpaceShortage { needed_bytes, free_bytes }) => {
+            body!(builder, SnapshotRefused, SnapshotRefusedArgs { transfer_id, needed_bytes, free_bytes })
+        }
+    };
+    (body, Term(0))
+}
+
+/// Returns the snapshot in the Raft message that accompanies a chunk or probe between the members `from_to`.
+fn transferred_snapshot(message: &raft::Message, from_to: (MemberId, MemberId)) -> &SnapshotMeta {
+    assert_eq!(
+        (message.from, message.to),
+        from_to,
+        "snapshot metadata must have the same sender and receiver as its message"
+    );
+    let Payload::Snapshot { meta } = &message.payload else {
+        panic!("snapshot metadata must be a snapshot message, not {:?}", message.payload)
+    };
+    meta
 }
 
 fn snapshot(builder: &mut Builder, meta: &SnapshotMeta) -> WIPOffset<fb::Snapshot<'static>> {

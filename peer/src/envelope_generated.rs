@@ -88,12 +88,121 @@ impl<'a> ::flatbuffers::Verifiable for Kind {
 
 impl ::flatbuffers::SimpleToVerifyInSlice for Kind {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_BODY: u8 = 0;
+pub const ENUM_MIN_CHANGE_REJECTION: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_BODY: u8 = 28;
+pub const ENUM_MAX_CHANGE_REJECTION: u8 = 7;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_BODY: [Body; 29] = [
+pub const ENUM_VALUES_CHANGE_REJECTION: [ChangeRejection; 8] = [
+  ChangeRejection::TooManyRequests,
+  ChangeRejection::NotCapable,
+  ChangeRejection::MemberExists,
+  ChangeRejection::MemberNotFound,
+  ChangeRejection::MemberNotLearner,
+  ChangeRejection::LearnerNotReady,
+  ChangeRejection::NotEnoughStartedMembers,
+  ChangeRejection::UnhealthyCluster,
+];
+
+/// The reason for a `MembershipRejected`. A message with any other value is malformed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct ChangeRejection(pub u8);
+#[allow(non_upper_case_globals)]
+impl ChangeRejection {
+  pub const TooManyRequests: Self = Self(0);
+  pub const NotCapable: Self = Self(1);
+  pub const MemberExists: Self = Self(2);
+  pub const MemberNotFound: Self = Self(3);
+  pub const MemberNotLearner: Self = Self(4);
+  pub const LearnerNotReady: Self = Self(5);
+  pub const NotEnoughStartedMembers: Self = Self(6);
+  pub const UnhealthyCluster: Self = Self(7);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 7;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::TooManyRequests,
+    Self::NotCapable,
+    Self::MemberExists,
+    Self::MemberNotFound,
+    Self::MemberNotLearner,
+    Self::LearnerNotReady,
+    Self::NotEnoughStartedMembers,
+    Self::UnhealthyCluster,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::TooManyRequests => Some("TooManyRequests"),
+      Self::NotCapable => Some("NotCapable"),
+      Self::MemberExists => Some("MemberExists"),
+      Self::MemberNotFound => Some("MemberNotFound"),
+      Self::MemberNotLearner => Some("MemberNotLearner"),
+      Self::LearnerNotReady => Some("LearnerNotReady"),
+      Self::NotEnoughStartedMembers => Some("NotEnoughStartedMembers"),
+      Self::UnhealthyCluster => Some("UnhealthyCluster"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for ChangeRejection {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for ChangeRejection {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for ChangeRejection {
+    type Output = ChangeRejection;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for ChangeRejection {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for ChangeRejection {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for ChangeRejection {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_BODY: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_BODY: u8 = 40;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_BODY: [Body; 41] = [
   Body::NONE,
   Body::PreVote,
   Body::PreVoteReply,
@@ -105,24 +214,36 @@ pub const ENUM_VALUES_BODY: [Body; 29] = [
   Body::Heartbeat,
   Body::HeartbeatReply,
   Body::Snapshot,
+  Body::DurableIndex,
   Body::TimeoutNow,
   Body::Propose,
   Body::ReadIndex,
   Body::ReadIndexReply,
+  Body::TermRequest,
+  Body::TermReport,
   Body::LeaseRequest,
   Body::LeaseResponse,
+  Body::LeaseNotFound,
   Body::MembershipChange,
   Body::MembershipRejected,
   Body::MembershipProbe,
   Body::MembershipRemoved,
-  Body::SnapshotChunk,
-  Body::SnapshotAck,
-  Body::HashRequest,
+  Body::DiskStatus,
+  Body::TransferDeclined,
+  Body::HashOfCompaction,
+  Body::HashOfRevision,
+  Body::HashAfterIndex,
   Body::HashResponse,
-  Body::TermRequest,
-  Body::TermReport,
+  Body::HashCompacted,
+  Body::HashUnverified,
   Body::SnapshotRequest,
-  Body::DurableIndex,
+  Body::SnapshotChunk,
+  Body::SnapshotProbe,
+  Body::SnapshotAck,
+  Body::SnapshotSyncing,
+  Body::SnapshotUnknownTransfer,
+  Body::SnapshotObsolete,
+  Body::SnapshotRefused,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -141,27 +262,39 @@ impl Body {
   pub const Heartbeat: Self = Self(8);
   pub const HeartbeatReply: Self = Self(9);
   pub const Snapshot: Self = Self(10);
-  pub const TimeoutNow: Self = Self(11);
-  pub const Propose: Self = Self(12);
-  pub const ReadIndex: Self = Self(13);
-  pub const ReadIndexReply: Self = Self(14);
-  pub const LeaseRequest: Self = Self(15);
-  pub const LeaseResponse: Self = Self(16);
-  pub const MembershipChange: Self = Self(17);
-  pub const MembershipRejected: Self = Self(18);
-  pub const MembershipProbe: Self = Self(19);
-  pub const MembershipRemoved: Self = Self(20);
-  pub const SnapshotChunk: Self = Self(21);
-  pub const SnapshotAck: Self = Self(22);
-  pub const HashRequest: Self = Self(23);
-  pub const HashResponse: Self = Self(24);
-  pub const TermRequest: Self = Self(25);
-  pub const TermReport: Self = Self(26);
-  pub const SnapshotRequest: Self = Self(27);
-  pub const DurableIndex: Self = Self(28);
+  pub const DurableIndex: Self = Self(11);
+  pub const TimeoutNow: Self = Self(12);
+  pub const Propose: Self = Self(13);
+  pub const ReadIndex: Self = Self(14);
+  pub const ReadIndexReply: Self = Self(15);
+  pub const TermRequest: Self = Self(16);
+  pub const TermReport: Self = Self(17);
+  pub const LeaseRequest: Self = Self(18);
+  pub const LeaseResponse: Self = Self(19);
+  pub const LeaseNotFound: Self = Self(20);
+  pub const MembershipChange: Self = Self(21);
+  pub const MembershipRejected: Self = Self(22);
+  pub const MembershipProbe: Self = Self(23);
+  pub const MembershipRemoved: Self = Self(24);
+  pub const DiskStatus: Self = Self(25);
+  pub const TransferDeclined: Self = Self(26);
+  pub const HashOfCompaction: Self = Self(27);
+  pub const HashOfRevision: Self = Self(28);
+  pub const HashAfterIndex: Self = Self(29);
+  pub const HashResponse: Self = Self(30);
+  pub const HashCompacted: Self = Self(31);
+  pub const HashUnverified: Self = Self(32);
+  pub const SnapshotRequest: Self = Self(33);
+  pub const SnapshotChunk: Self = Self(34);
+  pub const SnapshotProbe: Self = Self(35);
+  pub const SnapshotAck: Self = Self(36);
+  pub const SnapshotSyncing: Self = Self(37);
+  pub const SnapshotUnknownTransfer: Self = Self(38);
+  pub const SnapshotObsolete: Self = Self(39);
+  pub const SnapshotRefused: Self = Self(40);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 28;
+  pub const ENUM_MAX: u8 = 40;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::NONE,
     Self::PreVote,
@@ -174,24 +307,36 @@ impl Body {
     Self::Heartbeat,
     Self::HeartbeatReply,
     Self::Snapshot,
+    Self::DurableIndex,
     Self::TimeoutNow,
     Self::Propose,
     Self::ReadIndex,
     Self::ReadIndexReply,
+    Self::TermRequest,
+    Self::TermReport,
     Self::LeaseRequest,
     Self::LeaseResponse,
+    Self::LeaseNotFound,
     Self::MembershipChange,
     Self::MembershipRejected,
     Self::MembershipProbe,
     Self::MembershipRemoved,
-    Self::SnapshotChunk,
-    Self::SnapshotAck,
-    Self::HashRequest,
+    Self::DiskStatus,
+    Self::TransferDeclined,
+    Self::HashOfCompaction,
+    Self::HashOfRevision,
+    Self::HashAfterIndex,
     Self::HashResponse,
-    Self::TermRequest,
-    Self::TermReport,
+    Self::HashCompacted,
+    Self::HashUnverified,
     Self::SnapshotRequest,
-    Self::DurableIndex,
+    Self::SnapshotChunk,
+    Self::SnapshotProbe,
+    Self::SnapshotAck,
+    Self::SnapshotSyncing,
+    Self::SnapshotUnknownTransfer,
+    Self::SnapshotObsolete,
+    Self::SnapshotRefused,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -207,24 +352,36 @@ impl Body {
       Self::Heartbeat => Some("Heartbeat"),
       Self::HeartbeatReply => Some("HeartbeatReply"),
       Self::Snapshot => Some("Snapshot"),
+      Self::DurableIndex => Some("DurableIndex"),
       Self::TimeoutNow => Some("TimeoutNow"),
       Self::Propose => Some("Propose"),
       Self::ReadIndex => Some("ReadIndex"),
       Self::ReadIndexReply => Some("ReadIndexReply"),
+      Self::TermRequest => Some("TermRequest"),
+      Self::TermReport => Some("TermReport"),
       Self::LeaseRequest => Some("LeaseRequest"),
       Self::LeaseResponse => Some("LeaseResponse"),
+      Self::LeaseNotFound => Some("LeaseNotFound"),
       Self::MembershipChange => Some("MembershipChange"),
       Self::MembershipRejected => Some("MembershipRejected"),
       Self::MembershipProbe => Some("MembershipProbe"),
       Self::MembershipRemoved => Some("MembershipRemoved"),
-      Self::SnapshotChunk => Some("SnapshotChunk"),
-      Self::SnapshotAck => Some("SnapshotAck"),
-      Self::HashRequest => Some("HashRequest"),
+      Self::DiskStatus => Some("DiskStatus"),
+      Self::TransferDeclined => Some("TransferDeclined"),
+      Self::HashOfCompaction => Some("HashOfCompaction"),
+      Self::HashOfRevision => Some("HashOfRevision"),
+      Self::HashAfterIndex => Some("HashAfterIndex"),
       Self::HashResponse => Some("HashResponse"),
-      Self::TermRequest => Some("TermRequest"),
-      Self::TermReport => Some("TermReport"),
+      Self::HashCompacted => Some("HashCompacted"),
+      Self::HashUnverified => Some("HashUnverified"),
       Self::SnapshotRequest => Some("SnapshotRequest"),
-      Self::DurableIndex => Some("DurableIndex"),
+      Self::SnapshotChunk => Some("SnapshotChunk"),
+      Self::SnapshotProbe => Some("SnapshotProbe"),
+      Self::SnapshotAck => Some("SnapshotAck"),
+      Self::SnapshotSyncing => Some("SnapshotSyncing"),
+      Self::SnapshotUnknownTransfer => Some("SnapshotUnknownTransfer"),
+      Self::SnapshotObsolete => Some("SnapshotObsolete"),
+      Self::SnapshotRefused => Some("SnapshotRefused"),
       _ => None,
     }
   }
@@ -2547,7 +2704,7 @@ impl<'a> ::flatbuffers::Follow<'a> for LeaseRequest<'a> {
 }
 
 impl<'a> LeaseRequest<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
   pub const VT_ID: ::flatbuffers::VOffsetT = 6;
   pub const VT_RENEW: ::flatbuffers::VOffsetT = 8;
 
@@ -2562,18 +2719,18 @@ impl<'a> LeaseRequest<'a> {
   ) -> ::flatbuffers::WIPOffset<LeaseRequest<'bldr>> {
     let mut builder = LeaseRequestBuilder::new(_fbb);
     builder.add_id(args.id);
-    builder.add_number(args.number);
+    builder.add_request_id(args.request_id);
     builder.add_renew(args.renew);
     builder.finish()
   }
 
 
   #[inline]
-  pub fn number(&self) -> u64 {
+  pub fn request_id(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(LeaseRequest::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(LeaseRequest::VT_REQUEST_ID, Some(0)).unwrap()}
   }
   #[inline]
   pub fn id(&self) -> i64 {
@@ -2597,7 +2754,7 @@ impl ::flatbuffers::Verifiable for LeaseRequest<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
      .visit_field::<i64>("id", Self::VT_ID, false)?
      .visit_field::<bool>("renew", Self::VT_RENEW, false)?
      .finish();
@@ -2605,7 +2762,7 @@ impl ::flatbuffers::Verifiable for LeaseRequest<'_> {
   }
 }
 pub struct LeaseRequestArgs {
-    pub number: u64,
+    pub request_id: u64,
     pub id: i64,
     pub renew: bool,
 }
@@ -2613,7 +2770,7 @@ impl<'a> Default for LeaseRequestArgs {
   #[inline]
   fn default() -> Self {
     LeaseRequestArgs {
-      number: 0,
+      request_id: 0,
       id: 0,
       renew: false,
     }
@@ -2626,8 +2783,8 @@ pub struct LeaseRequestBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseRequestBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(LeaseRequest::VT_NUMBER, number, 0);
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(LeaseRequest::VT_REQUEST_ID, request_id, 0);
   }
   #[inline]
   pub fn add_id(&mut self, id: i64) {
@@ -2655,7 +2812,7 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseRequestBuilder<'a, 'b, A
 impl ::core::fmt::Debug for LeaseRequest<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("LeaseRequest");
-      ds.field("number", &self.number());
+      ds.field("request_id", &self.request_id());
       ds.field("id", &self.id());
       ds.field("renew", &self.renew());
       ds.finish()
@@ -2664,7 +2821,7 @@ impl ::core::fmt::Debug for LeaseRequest<'_> {
 pub enum LeaseResponseOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// `granted` and `left` are the granted and remaining TTL in seconds. They are ignored if `exists` is false.
+/// `granted` and `left` are the granted and remaining TTL in seconds.
 pub struct LeaseResponse<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -2678,10 +2835,9 @@ impl<'a> ::flatbuffers::Follow<'a> for LeaseResponse<'a> {
 }
 
 impl<'a> LeaseResponse<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
-  pub const VT_EXISTS: ::flatbuffers::VOffsetT = 6;
-  pub const VT_GRANTED: ::flatbuffers::VOffsetT = 8;
-  pub const VT_LEFT: ::flatbuffers::VOffsetT = 10;
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_GRANTED: ::flatbuffers::VOffsetT = 6;
+  pub const VT_LEFT: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2695,25 +2851,17 @@ impl<'a> LeaseResponse<'a> {
     let mut builder = LeaseResponseBuilder::new(_fbb);
     builder.add_left(args.left);
     builder.add_granted(args.granted);
-    builder.add_number(args.number);
-    builder.add_exists(args.exists);
+    builder.add_request_id(args.request_id);
     builder.finish()
   }
 
 
   #[inline]
-  pub fn number(&self) -> u64 {
+  pub fn request_id(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(LeaseResponse::VT_NUMBER, Some(0)).unwrap()}
-  }
-  #[inline]
-  pub fn exists(&self) -> bool {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<bool>(LeaseResponse::VT_EXISTS, Some(false)).unwrap()}
+    unsafe { self._tab.get::<u64>(LeaseResponse::VT_REQUEST_ID, Some(0)).unwrap()}
   }
   #[inline]
   pub fn granted(&self) -> i64 {
@@ -2737,8 +2885,7 @@ impl ::flatbuffers::Verifiable for LeaseResponse<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
-     .visit_field::<bool>("exists", Self::VT_EXISTS, false)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
      .visit_field::<i64>("granted", Self::VT_GRANTED, false)?
      .visit_field::<i64>("left", Self::VT_LEFT, false)?
      .finish();
@@ -2746,8 +2893,7 @@ impl ::flatbuffers::Verifiable for LeaseResponse<'_> {
   }
 }
 pub struct LeaseResponseArgs {
-    pub number: u64,
-    pub exists: bool,
+    pub request_id: u64,
     pub granted: i64,
     pub left: i64,
 }
@@ -2755,8 +2901,7 @@ impl<'a> Default for LeaseResponseArgs {
   #[inline]
   fn default() -> Self {
     LeaseResponseArgs {
-      number: 0,
-      exists: false,
+      request_id: 0,
       granted: 0,
       left: 0,
     }
@@ -2769,12 +2914,8 @@ pub struct LeaseResponseBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseResponseBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(LeaseResponse::VT_NUMBER, number, 0);
-  }
-  #[inline]
-  pub fn add_exists(&mut self, exists: bool) {
-    self.fbb_.push_slot::<bool>(LeaseResponse::VT_EXISTS, exists, false);
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(LeaseResponse::VT_REQUEST_ID, request_id, 0);
   }
   #[inline]
   pub fn add_granted(&mut self, granted: i64) {
@@ -2802,10 +2943,106 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseResponseBuilder<'a, 'b, 
 impl ::core::fmt::Debug for LeaseResponse<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("LeaseResponse");
-      ds.field("number", &self.number());
-      ds.field("exists", &self.exists());
+      ds.field("request_id", &self.request_id());
       ds.field("granted", &self.granted());
       ds.field("left", &self.left());
+      ds.finish()
+  }
+}
+pub enum LeaseNotFoundOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Responds to a `LeaseRequest` for a lease that does not exist.
+pub struct LeaseNotFound<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for LeaseNotFound<'a> {
+  type Inner = LeaseNotFound<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> LeaseNotFound<'a> {
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    LeaseNotFound { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args LeaseNotFoundArgs
+  ) -> ::flatbuffers::WIPOffset<LeaseNotFound<'bldr>> {
+    let mut builder = LeaseNotFoundBuilder::new(_fbb);
+    builder.add_request_id(args.request_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn request_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(LeaseNotFound::VT_REQUEST_ID, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for LeaseNotFound<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct LeaseNotFoundArgs {
+    pub request_id: u64,
+}
+impl<'a> Default for LeaseNotFoundArgs {
+  #[inline]
+  fn default() -> Self {
+    LeaseNotFoundArgs {
+      request_id: 0,
+    }
+  }
+}
+
+pub struct LeaseNotFoundBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> LeaseNotFoundBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(LeaseNotFound::VT_REQUEST_ID, request_id, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> LeaseNotFoundBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    LeaseNotFoundBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<LeaseNotFound<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for LeaseNotFound<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("LeaseNotFound");
+      ds.field("request_id", &self.request_id());
       ds.finish()
   }
 }
@@ -2826,7 +3063,7 @@ impl<'a> ::flatbuffers::Follow<'a> for MembershipChange<'a> {
 }
 
 impl<'a> MembershipChange<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2838,17 +3075,17 @@ impl<'a> MembershipChange<'a> {
     args: &'args MembershipChangeArgs
   ) -> ::flatbuffers::WIPOffset<MembershipChange<'bldr>> {
     let mut builder = MembershipChangeBuilder::new(_fbb);
-    builder.add_number(args.number);
+    builder.add_request_id(args.request_id);
     builder.finish()
   }
 
 
   #[inline]
-  pub fn number(&self) -> u64 {
+  pub fn request_id(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(MembershipChange::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(MembershipChange::VT_REQUEST_ID, Some(0)).unwrap()}
   }
 }
 
@@ -2858,19 +3095,19 @@ impl ::flatbuffers::Verifiable for MembershipChange<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
      .finish();
     Ok(())
   }
 }
 pub struct MembershipChangeArgs {
-    pub number: u64,
+    pub request_id: u64,
 }
 impl<'a> Default for MembershipChangeArgs {
   #[inline]
   fn default() -> Self {
     MembershipChangeArgs {
-      number: 0,
+      request_id: 0,
     }
   }
 }
@@ -2881,8 +3118,8 @@ pub struct MembershipChangeBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a>
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipChangeBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(MembershipChange::VT_NUMBER, number, 0);
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(MembershipChange::VT_REQUEST_ID, request_id, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MembershipChangeBuilder<'a, 'b, A> {
@@ -2902,14 +3139,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipChangeBuilder<'a, '
 impl ::core::fmt::Debug for MembershipChange<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("MembershipChange");
-      ds.field("number", &self.number());
+      ds.field("request_id", &self.request_id());
       ds.finish()
   }
 }
 pub enum MembershipRejectedOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Rejects a `MembershipChange`. `error` is the error text to return to the client.
+/// Rejects a `MembershipChange`.
 pub struct MembershipRejected<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -2923,8 +3160,8 @@ impl<'a> ::flatbuffers::Follow<'a> for MembershipRejected<'a> {
 }
 
 impl<'a> MembershipRejected<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
-  pub const VT_ERROR: ::flatbuffers::VOffsetT = 6;
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_REASON: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2933,28 +3170,28 @@ impl<'a> MembershipRejected<'a> {
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args MembershipRejectedArgs<'args>
+    args: &'args MembershipRejectedArgs
   ) -> ::flatbuffers::WIPOffset<MembershipRejected<'bldr>> {
     let mut builder = MembershipRejectedBuilder::new(_fbb);
-    builder.add_number(args.number);
-    if let Some(x) = args.error { builder.add_error(x); }
+    builder.add_request_id(args.request_id);
+    builder.add_reason(args.reason);
     builder.finish()
   }
 
 
   #[inline]
-  pub fn number(&self) -> u64 {
+  pub fn request_id(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(MembershipRejected::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(MembershipRejected::VT_REQUEST_ID, Some(0)).unwrap()}
   }
   #[inline]
-  pub fn error(&self) -> Option<&'a str> {
+  pub fn reason(&self) -> ChangeRejection {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(MembershipRejected::VT_ERROR, None)}
+    unsafe { self._tab.get::<ChangeRejection>(MembershipRejected::VT_REASON, Some(ChangeRejection::TooManyRequests)).unwrap()}
   }
 }
 
@@ -2964,22 +3201,22 @@ impl ::flatbuffers::Verifiable for MembershipRejected<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
-     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("error", Self::VT_ERROR, false)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
+     .visit_field::<ChangeRejection>("reason", Self::VT_REASON, false)?
      .finish();
     Ok(())
   }
 }
-pub struct MembershipRejectedArgs<'a> {
-    pub number: u64,
-    pub error: Option<::flatbuffers::WIPOffset<&'a str>>,
+pub struct MembershipRejectedArgs {
+    pub request_id: u64,
+    pub reason: ChangeRejection,
 }
-impl<'a> Default for MembershipRejectedArgs<'a> {
+impl<'a> Default for MembershipRejectedArgs {
   #[inline]
   fn default() -> Self {
     MembershipRejectedArgs {
-      number: 0,
-      error: None,
+      request_id: 0,
+      reason: ChangeRejection::TooManyRequests,
     }
   }
 }
@@ -2990,12 +3227,12 @@ pub struct MembershipRejectedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + '
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipRejectedBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(MembershipRejected::VT_NUMBER, number, 0);
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(MembershipRejected::VT_REQUEST_ID, request_id, 0);
   }
   #[inline]
-  pub fn add_error(&mut self, error: ::flatbuffers::WIPOffset<&'b  str>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(MembershipRejected::VT_ERROR, error);
+  pub fn add_reason(&mut self, reason: ChangeRejection) {
+    self.fbb_.push_slot::<ChangeRejection>(MembershipRejected::VT_REASON, reason, ChangeRejection::TooManyRequests);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MembershipRejectedBuilder<'a, 'b, A> {
@@ -3015,8 +3252,8 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipRejectedBuilder<'a,
 impl ::core::fmt::Debug for MembershipRejected<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("MembershipRejected");
-      ds.field("number", &self.number());
-      ds.field("error", &self.error());
+      ds.field("request_id", &self.request_id());
+      ds.field("reason", &self.reason());
       ds.finish()
   }
 }
@@ -3176,502 +3413,528 @@ impl ::core::fmt::Debug for MembershipRemoved<'_> {
       ds.finish()
   }
 }
-pub enum SnapshotChunkOffset {}
+pub enum DiskStatusOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Carries one chunk of a Raft snapshot in the data section. `size_bytes` is the estimated size of the whole
-/// snapshot, or 0.
-pub struct SnapshotChunk<'a> {
+/// Reports that the sender's disk is full, or that it is no reason to keep the NOSPACE alarm.
+pub struct DiskStatus<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for SnapshotChunk<'a> {
-  type Inner = SnapshotChunk<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for DiskStatus<'a> {
+  type Inner = DiskStatus<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> SnapshotChunk<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
-  pub const VT_SNAPSHOT: ::flatbuffers::VOffsetT = 6;
-  pub const VT_SIZE_BYTES: ::flatbuffers::VOffsetT = 8;
+impl<'a> DiskStatus<'a> {
+  pub const VT_IS_FULL: ::flatbuffers::VOffsetT = 4;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    SnapshotChunk { _tab: table }
+    DiskStatus { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args SnapshotChunkArgs<'args>
-  ) -> ::flatbuffers::WIPOffset<SnapshotChunk<'bldr>> {
-    let mut builder = SnapshotChunkBuilder::new(_fbb);
-    builder.add_size_bytes(args.size_bytes);
-    builder.add_number(args.number);
-    if let Some(x) = args.snapshot { builder.add_snapshot(x); }
+    args: &'args DiskStatusArgs
+  ) -> ::flatbuffers::WIPOffset<DiskStatus<'bldr>> {
+    let mut builder = DiskStatusBuilder::new(_fbb);
+    builder.add_is_full(args.is_full);
     builder.finish()
   }
 
 
   #[inline]
-  pub fn number(&self) -> u64 {
+  pub fn is_full(&self) -> bool {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(SnapshotChunk::VT_NUMBER, Some(0)).unwrap()}
-  }
-  #[inline]
-  pub fn snapshot(&self) -> Snapshot<'a> {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Snapshot>>(SnapshotChunk::VT_SNAPSHOT, None).unwrap()}
-  }
-  #[inline]
-  pub fn size_bytes(&self) -> u64 {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(SnapshotChunk::VT_SIZE_BYTES, Some(0)).unwrap()}
+    unsafe { self._tab.get::<bool>(DiskStatus::VT_IS_FULL, Some(false)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for SnapshotChunk<'_> {
+impl ::flatbuffers::Verifiable for DiskStatus<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
-     .visit_field::<::flatbuffers::ForwardsUOffset<Snapshot>>("snapshot", Self::VT_SNAPSHOT, true)?
-     .visit_field::<u64>("size_bytes", Self::VT_SIZE_BYTES, false)?
+     .visit_field::<bool>("is_full", Self::VT_IS_FULL, false)?
      .finish();
     Ok(())
   }
 }
-pub struct SnapshotChunkArgs<'a> {
-    pub number: u64,
-    pub snapshot: Option<::flatbuffers::WIPOffset<Snapshot<'a>>>,
-    pub size_bytes: u64,
+pub struct DiskStatusArgs {
+    pub is_full: bool,
 }
-impl<'a> Default for SnapshotChunkArgs<'a> {
+impl<'a> Default for DiskStatusArgs {
   #[inline]
   fn default() -> Self {
-    SnapshotChunkArgs {
-      number: 0,
-      snapshot: None, // required field
-      size_bytes: 0,
+    DiskStatusArgs {
+      is_full: false,
     }
   }
 }
 
-pub struct SnapshotChunkBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct DiskStatusBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotChunkBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DiskStatusBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(SnapshotChunk::VT_NUMBER, number, 0);
+  pub fn add_is_full(&mut self, is_full: bool) {
+    self.fbb_.push_slot::<bool>(DiskStatus::VT_IS_FULL, is_full, false);
   }
   #[inline]
-  pub fn add_snapshot(&mut self, snapshot: ::flatbuffers::WIPOffset<Snapshot<'b >>) {
-    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Snapshot>>(SnapshotChunk::VT_SNAPSHOT, snapshot);
-  }
-  #[inline]
-  pub fn add_size_bytes(&mut self, size_bytes: u64) {
-    self.fbb_.push_slot::<u64>(SnapshotChunk::VT_SIZE_BYTES, size_bytes, 0);
-  }
-  #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotChunkBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DiskStatusBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    SnapshotChunkBuilder {
+    DiskStatusBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotChunk<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<DiskStatus<'a>> {
     let o = self.fbb_.end_table(self.start_);
-    self.fbb_.required(o, SnapshotChunk::VT_SNAPSHOT,"snapshot");
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for SnapshotChunk<'_> {
+impl ::core::fmt::Debug for DiskStatus<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("SnapshotChunk");
-      ds.field("number", &self.number());
-      ds.field("snapshot", &self.snapshot());
-      ds.field("size_bytes", &self.size_bytes());
+    let mut ds = f.debug_struct("DiskStatus");
+      ds.field("is_full", &self.is_full());
       ds.finish()
   }
 }
-pub enum SnapshotAckOffset {}
+pub enum TransferDeclinedOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Acknowledges the records before `next`. If `needed_bytes` is not 0, it ends the transfer instead, because the
-/// recipient has only `free_bytes` of disk space.
-pub struct SnapshotAck<'a> {
+/// Responds to a `TimeoutNow` that the sender will not campaign.
+pub struct TransferDeclined<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for SnapshotAck<'a> {
-  type Inner = SnapshotAck<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for TransferDeclined<'a> {
+  type Inner = TransferDeclined<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> SnapshotAck<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
-  pub const VT_NEXT: ::flatbuffers::VOffsetT = 6;
-  pub const VT_NEEDED_BYTES: ::flatbuffers::VOffsetT = 8;
-  pub const VT_FREE_BYTES: ::flatbuffers::VOffsetT = 10;
+impl<'a> TransferDeclined<'a> {
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    SnapshotAck { _tab: table }
+    TransferDeclined { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args SnapshotAckArgs
-  ) -> ::flatbuffers::WIPOffset<SnapshotAck<'bldr>> {
-    let mut builder = SnapshotAckBuilder::new(_fbb);
-    builder.add_free_bytes(args.free_bytes);
-    builder.add_needed_bytes(args.needed_bytes);
-    builder.add_next(args.next);
-    builder.add_number(args.number);
+    _args: &'args TransferDeclinedArgs
+  ) -> ::flatbuffers::WIPOffset<TransferDeclined<'bldr>> {
+    let mut builder = TransferDeclinedBuilder::new(_fbb);
     builder.finish()
   }
 
-
-  #[inline]
-  pub fn number(&self) -> u64 {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(SnapshotAck::VT_NUMBER, Some(0)).unwrap()}
-  }
-  #[inline]
-  pub fn next(&self) -> u64 {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(SnapshotAck::VT_NEXT, Some(0)).unwrap()}
-  }
-  #[inline]
-  pub fn needed_bytes(&self) -> u64 {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(SnapshotAck::VT_NEEDED_BYTES, Some(0)).unwrap()}
-  }
-  #[inline]
-  pub fn free_bytes(&self) -> u64 {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(SnapshotAck::VT_FREE_BYTES, Some(0)).unwrap()}
-  }
 }
 
-impl ::flatbuffers::Verifiable for SnapshotAck<'_> {
+impl ::flatbuffers::Verifiable for TransferDeclined<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
-     .visit_field::<u64>("next", Self::VT_NEXT, false)?
-     .visit_field::<u64>("needed_bytes", Self::VT_NEEDED_BYTES, false)?
-     .visit_field::<u64>("free_bytes", Self::VT_FREE_BYTES, false)?
      .finish();
     Ok(())
   }
 }
-pub struct SnapshotAckArgs {
-    pub number: u64,
-    pub next: u64,
-    pub needed_bytes: u64,
-    pub free_bytes: u64,
+pub struct TransferDeclinedArgs {
 }
-impl<'a> Default for SnapshotAckArgs {
+impl<'a> Default for TransferDeclinedArgs {
   #[inline]
   fn default() -> Self {
-    SnapshotAckArgs {
-      number: 0,
-      next: 0,
-      needed_bytes: 0,
-      free_bytes: 0,
+    TransferDeclinedArgs {
     }
   }
 }
 
-pub struct SnapshotAckBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct TransferDeclinedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotAckBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TransferDeclinedBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(SnapshotAck::VT_NUMBER, number, 0);
-  }
-  #[inline]
-  pub fn add_next(&mut self, next: u64) {
-    self.fbb_.push_slot::<u64>(SnapshotAck::VT_NEXT, next, 0);
-  }
-  #[inline]
-  pub fn add_needed_bytes(&mut self, needed_bytes: u64) {
-    self.fbb_.push_slot::<u64>(SnapshotAck::VT_NEEDED_BYTES, needed_bytes, 0);
-  }
-  #[inline]
-  pub fn add_free_bytes(&mut self, free_bytes: u64) {
-    self.fbb_.push_slot::<u64>(SnapshotAck::VT_FREE_BYTES, free_bytes, 0);
-  }
-  #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotAckBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TransferDeclinedBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    SnapshotAckBuilder {
+    TransferDeclinedBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotAck<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<TransferDeclined<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for SnapshotAck<'_> {
+impl ::core::fmt::Debug for TransferDeclined<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("SnapshotAck");
-      ds.field("number", &self.number());
-      ds.field("next", &self.next());
-      ds.field("needed_bytes", &self.needed_bytes());
-      ds.field("free_bytes", &self.free_bytes());
+    let mut ds = f.debug_struct("TransferDeclined");
       ds.finish()
   }
 }
-pub enum SnapshotRequestOffset {}
+pub enum HashOfCompactionOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Asks the leader for a snapshot that replaces a damaged store.
-pub struct SnapshotRequest<'a> {
+/// Requests the hash of the compaction at `revision`.
+pub struct HashOfCompaction<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for SnapshotRequest<'a> {
-  type Inner = SnapshotRequest<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for HashOfCompaction<'a> {
+  type Inner = HashOfCompaction<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> SnapshotRequest<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
-
-  #[inline]
-  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    SnapshotRequest { _tab: table }
-  }
-  #[allow(unused_mut)]
-  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
-    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args SnapshotRequestArgs
-  ) -> ::flatbuffers::WIPOffset<SnapshotRequest<'bldr>> {
-    let mut builder = SnapshotRequestBuilder::new(_fbb);
-    builder.add_number(args.number);
-    builder.finish()
-  }
-
-
-  #[inline]
-  pub fn number(&self) -> u64 {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(SnapshotRequest::VT_NUMBER, Some(0)).unwrap()}
-  }
-}
-
-impl ::flatbuffers::Verifiable for SnapshotRequest<'_> {
-  #[inline]
-  fn run_verifier(
-    v: &mut ::flatbuffers::Verifier, pos: usize
-  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
-    v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
-     .finish();
-    Ok(())
-  }
-}
-pub struct SnapshotRequestArgs {
-    pub number: u64,
-}
-impl<'a> Default for SnapshotRequestArgs {
-  #[inline]
-  fn default() -> Self {
-    SnapshotRequestArgs {
-      number: 0,
-    }
-  }
-}
-
-pub struct SnapshotRequestBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
-  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
-  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
-}
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotRequestBuilder<'a, 'b, A> {
-  #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(SnapshotRequest::VT_NUMBER, number, 0);
-  }
-  #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotRequestBuilder<'a, 'b, A> {
-    let start = _fbb.start_table();
-    SnapshotRequestBuilder {
-      fbb_: _fbb,
-      start_: start,
-    }
-  }
-  #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotRequest<'a>> {
-    let o = self.fbb_.end_table(self.start_);
-    ::flatbuffers::WIPOffset::new(o.value())
-  }
-}
-
-impl ::core::fmt::Debug for SnapshotRequest<'_> {
-  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("SnapshotRequest");
-      ds.field("number", &self.number());
-      ds.finish()
-  }
-}
-pub enum HashRequestOffset {}
-#[derive(Copy, Clone, PartialEq)]
-
-pub struct HashRequest<'a> {
-  pub _tab: ::flatbuffers::Table<'a>,
-}
-
-impl<'a> ::flatbuffers::Follow<'a> for HashRequest<'a> {
-  type Inner = HashRequest<'a>;
-  #[inline]
-  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
-    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
-  }
-}
-
-impl<'a> HashRequest<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
+impl<'a> HashOfCompaction<'a> {
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
   pub const VT_REVISION: ::flatbuffers::VOffsetT = 6;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    HashRequest { _tab: table }
+    HashOfCompaction { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args HashRequestArgs
-  ) -> ::flatbuffers::WIPOffset<HashRequest<'bldr>> {
-    let mut builder = HashRequestBuilder::new(_fbb);
+    args: &'args HashOfCompactionArgs
+  ) -> ::flatbuffers::WIPOffset<HashOfCompaction<'bldr>> {
+    let mut builder = HashOfCompactionBuilder::new(_fbb);
     builder.add_revision(args.revision);
-    builder.add_number(args.number);
+    builder.add_request_id(args.request_id);
     builder.finish()
   }
 
 
   #[inline]
-  pub fn number(&self) -> u64 {
+  pub fn request_id(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(HashRequest::VT_NUMBER, Some(0)).unwrap()}
+    unsafe { self._tab.get::<u64>(HashOfCompaction::VT_REQUEST_ID, Some(0)).unwrap()}
   }
   #[inline]
   pub fn revision(&self) -> i64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<i64>(HashRequest::VT_REVISION, Some(0)).unwrap()}
+    unsafe { self._tab.get::<i64>(HashOfCompaction::VT_REVISION, Some(0)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for HashRequest<'_> {
+impl ::flatbuffers::Verifiable for HashOfCompaction<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
      .visit_field::<i64>("revision", Self::VT_REVISION, false)?
      .finish();
     Ok(())
   }
 }
-pub struct HashRequestArgs {
-    pub number: u64,
+pub struct HashOfCompactionArgs {
+    pub request_id: u64,
     pub revision: i64,
 }
-impl<'a> Default for HashRequestArgs {
+impl<'a> Default for HashOfCompactionArgs {
   #[inline]
   fn default() -> Self {
-    HashRequestArgs {
-      number: 0,
+    HashOfCompactionArgs {
+      request_id: 0,
       revision: 0,
     }
   }
 }
 
-pub struct HashRequestBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct HashOfCompactionBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashRequestBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashOfCompactionBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(HashRequest::VT_NUMBER, number, 0);
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(HashOfCompaction::VT_REQUEST_ID, request_id, 0);
   }
   #[inline]
   pub fn add_revision(&mut self, revision: i64) {
-    self.fbb_.push_slot::<i64>(HashRequest::VT_REVISION, revision, 0);
+    self.fbb_.push_slot::<i64>(HashOfCompaction::VT_REVISION, revision, 0);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashRequestBuilder<'a, 'b, A> {
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashOfCompactionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    HashRequestBuilder {
+    HashOfCompactionBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashRequest<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashOfCompaction<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for HashRequest<'_> {
+impl ::core::fmt::Debug for HashOfCompaction<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("HashRequest");
-      ds.field("number", &self.number());
+    let mut ds = f.debug_struct("HashOfCompaction");
+      ds.field("request_id", &self.request_id());
       ds.field("revision", &self.revision());
+      ds.finish()
+  }
+}
+pub enum HashOfRevisionOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Requests the hash of `revision`.
+pub struct HashOfRevision<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for HashOfRevision<'a> {
+  type Inner = HashOfRevision<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> HashOfRevision<'a> {
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_REVISION: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    HashOfRevision { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args HashOfRevisionArgs
+  ) -> ::flatbuffers::WIPOffset<HashOfRevision<'bldr>> {
+    let mut builder = HashOfRevisionBuilder::new(_fbb);
+    builder.add_revision(args.revision);
+    builder.add_request_id(args.request_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn request_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(HashOfRevision::VT_REQUEST_ID, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn revision(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(HashOfRevision::VT_REVISION, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for HashOfRevision<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
+     .visit_field::<i64>("revision", Self::VT_REVISION, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct HashOfRevisionArgs {
+    pub request_id: u64,
+    pub revision: i64,
+}
+impl<'a> Default for HashOfRevisionArgs {
+  #[inline]
+  fn default() -> Self {
+    HashOfRevisionArgs {
+      request_id: 0,
+      revision: 0,
+    }
+  }
+}
+
+pub struct HashOfRevisionBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashOfRevisionBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(HashOfRevision::VT_REQUEST_ID, request_id, 0);
+  }
+  #[inline]
+  pub fn add_revision(&mut self, revision: i64) {
+    self.fbb_.push_slot::<i64>(HashOfRevision::VT_REVISION, revision, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashOfRevisionBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    HashOfRevisionBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashOfRevision<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for HashOfRevision<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("HashOfRevision");
+      ds.field("request_id", &self.request_id());
+      ds.field("revision", &self.revision());
+      ds.finish()
+  }
+}
+pub enum HashAfterIndexOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Requests the hash of the receiver's current revision, once it has applied the entry at `index`.
+pub struct HashAfterIndex<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for HashAfterIndex<'a> {
+  type Inner = HashAfterIndex<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> HashAfterIndex<'a> {
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_INDEX: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    HashAfterIndex { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args HashAfterIndexArgs
+  ) -> ::flatbuffers::WIPOffset<HashAfterIndex<'bldr>> {
+    let mut builder = HashAfterIndexBuilder::new(_fbb);
+    builder.add_index(args.index);
+    builder.add_request_id(args.request_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn request_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(HashAfterIndex::VT_REQUEST_ID, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn index(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(HashAfterIndex::VT_INDEX, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for HashAfterIndex<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
+     .visit_field::<u64>("index", Self::VT_INDEX, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct HashAfterIndexArgs {
+    pub request_id: u64,
+    pub index: u64,
+}
+impl<'a> Default for HashAfterIndexArgs {
+  #[inline]
+  fn default() -> Self {
+    HashAfterIndexArgs {
+      request_id: 0,
+      index: 0,
+    }
+  }
+}
+
+pub struct HashAfterIndexBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashAfterIndexBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(HashAfterIndex::VT_REQUEST_ID, request_id, 0);
+  }
+  #[inline]
+  pub fn add_index(&mut self, index: u64) {
+    self.fbb_.push_slot::<u64>(HashAfterIndex::VT_INDEX, index, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashAfterIndexBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    HashAfterIndexBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashAfterIndex<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for HashAfterIndex<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("HashAfterIndex");
+      ds.field("request_id", &self.request_id());
+      ds.field("index", &self.index());
       ds.finish()
   }
 }
 pub enum HashResponseOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// `exists` is false if the revision has been compacted. The fields after it are then ignored.
+/// Carries the hash of `revision`, which is relative to the compaction at `compacted`.
 pub struct HashResponse<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -3685,11 +3948,10 @@ impl<'a> ::flatbuffers::Follow<'a> for HashResponse<'a> {
 }
 
 impl<'a> HashResponse<'a> {
-  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 4;
-  pub const VT_EXISTS: ::flatbuffers::VOffsetT = 6;
-  pub const VT_HASH: ::flatbuffers::VOffsetT = 8;
-  pub const VT_COMPACTED: ::flatbuffers::VOffsetT = 10;
-  pub const VT_REVISION: ::flatbuffers::VOffsetT = 12;
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_HASH: ::flatbuffers::VOffsetT = 6;
+  pub const VT_COMPACTED: ::flatbuffers::VOffsetT = 8;
+  pub const VT_REVISION: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3703,26 +3965,18 @@ impl<'a> HashResponse<'a> {
     let mut builder = HashResponseBuilder::new(_fbb);
     builder.add_revision(args.revision);
     builder.add_compacted(args.compacted);
-    builder.add_number(args.number);
+    builder.add_request_id(args.request_id);
     builder.add_hash(args.hash);
-    builder.add_exists(args.exists);
     builder.finish()
   }
 
 
   #[inline]
-  pub fn number(&self) -> u64 {
+  pub fn request_id(&self) -> u64 {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<u64>(HashResponse::VT_NUMBER, Some(0)).unwrap()}
-  }
-  #[inline]
-  pub fn exists(&self) -> bool {
-    // Safety:
-    // Created from valid Table for this object
-    // which contains a valid value in this slot
-    unsafe { self._tab.get::<bool>(HashResponse::VT_EXISTS, Some(false)).unwrap()}
+    unsafe { self._tab.get::<u64>(HashResponse::VT_REQUEST_ID, Some(0)).unwrap()}
   }
   #[inline]
   pub fn hash(&self) -> u32 {
@@ -3753,8 +4007,7 @@ impl ::flatbuffers::Verifiable for HashResponse<'_> {
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<u64>("number", Self::VT_NUMBER, false)?
-     .visit_field::<bool>("exists", Self::VT_EXISTS, false)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
      .visit_field::<u32>("hash", Self::VT_HASH, false)?
      .visit_field::<i64>("compacted", Self::VT_COMPACTED, false)?
      .visit_field::<i64>("revision", Self::VT_REVISION, false)?
@@ -3763,8 +4016,7 @@ impl ::flatbuffers::Verifiable for HashResponse<'_> {
   }
 }
 pub struct HashResponseArgs {
-    pub number: u64,
-    pub exists: bool,
+    pub request_id: u64,
     pub hash: u32,
     pub compacted: i64,
     pub revision: i64,
@@ -3773,8 +4025,7 @@ impl<'a> Default for HashResponseArgs {
   #[inline]
   fn default() -> Self {
     HashResponseArgs {
-      number: 0,
-      exists: false,
+      request_id: 0,
       hash: 0,
       compacted: 0,
       revision: 0,
@@ -3788,12 +4039,8 @@ pub struct HashResponseBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
 }
 impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashResponseBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_number(&mut self, number: u64) {
-    self.fbb_.push_slot::<u64>(HashResponse::VT_NUMBER, number, 0);
-  }
-  #[inline]
-  pub fn add_exists(&mut self, exists: bool) {
-    self.fbb_.push_slot::<bool>(HashResponse::VT_EXISTS, exists, false);
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(HashResponse::VT_REQUEST_ID, request_id, 0);
   }
   #[inline]
   pub fn add_hash(&mut self, hash: u32) {
@@ -3825,11 +4072,1067 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashResponseBuilder<'a, 'b, A
 impl ::core::fmt::Debug for HashResponse<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
     let mut ds = f.debug_struct("HashResponse");
-      ds.field("number", &self.number());
-      ds.field("exists", &self.exists());
+      ds.field("request_id", &self.request_id());
       ds.field("hash", &self.hash());
       ds.field("compacted", &self.compacted());
       ds.field("revision", &self.revision());
+      ds.finish()
+  }
+}
+pub enum HashCompactedOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Responds that the sender no longer has the revision, or the hash of the compaction.
+pub struct HashCompacted<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for HashCompacted<'a> {
+  type Inner = HashCompacted<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> HashCompacted<'a> {
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    HashCompacted { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args HashCompactedArgs
+  ) -> ::flatbuffers::WIPOffset<HashCompacted<'bldr>> {
+    let mut builder = HashCompactedBuilder::new(_fbb);
+    builder.add_request_id(args.request_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn request_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(HashCompacted::VT_REQUEST_ID, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for HashCompacted<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct HashCompactedArgs {
+    pub request_id: u64,
+}
+impl<'a> Default for HashCompactedArgs {
+  #[inline]
+  fn default() -> Self {
+    HashCompactedArgs {
+      request_id: 0,
+    }
+  }
+}
+
+pub struct HashCompactedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashCompactedBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(HashCompacted::VT_REQUEST_ID, request_id, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashCompactedBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    HashCompactedBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashCompacted<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for HashCompacted<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("HashCompacted");
+      ds.field("request_id", &self.request_id());
+      ds.finish()
+  }
+}
+pub enum HashUnverifiedOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Responds that the sender has not verified its own store.
+pub struct HashUnverified<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for HashUnverified<'a> {
+  type Inner = HashUnverified<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> HashUnverified<'a> {
+  pub const VT_REQUEST_ID: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    HashUnverified { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args HashUnverifiedArgs
+  ) -> ::flatbuffers::WIPOffset<HashUnverified<'bldr>> {
+    let mut builder = HashUnverifiedBuilder::new(_fbb);
+    builder.add_request_id(args.request_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn request_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(HashUnverified::VT_REQUEST_ID, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for HashUnverified<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("request_id", Self::VT_REQUEST_ID, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct HashUnverifiedArgs {
+    pub request_id: u64,
+}
+impl<'a> Default for HashUnverifiedArgs {
+  #[inline]
+  fn default() -> Self {
+    HashUnverifiedArgs {
+      request_id: 0,
+    }
+  }
+}
+
+pub struct HashUnverifiedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HashUnverifiedBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_request_id(&mut self, request_id: u64) {
+    self.fbb_.push_slot::<u64>(HashUnverified::VT_REQUEST_ID, request_id, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HashUnverifiedBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    HashUnverifiedBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HashUnverified<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for HashUnverified<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("HashUnverified");
+      ds.field("request_id", &self.request_id());
+      ds.finish()
+  }
+}
+pub enum SnapshotRequestOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Asks the leader for a snapshot that replaces a damaged store.
+pub struct SnapshotRequest<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotRequest<'a> {
+  type Inner = SnapshotRequest<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotRequest<'a> {
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotRequest { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    _args: &'args SnapshotRequestArgs
+  ) -> ::flatbuffers::WIPOffset<SnapshotRequest<'bldr>> {
+    let mut builder = SnapshotRequestBuilder::new(_fbb);
+    builder.finish()
+  }
+
+}
+
+impl ::flatbuffers::Verifiable for SnapshotRequest<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotRequestArgs {
+}
+impl<'a> Default for SnapshotRequestArgs {
+  #[inline]
+  fn default() -> Self {
+    SnapshotRequestArgs {
+    }
+  }
+}
+
+pub struct SnapshotRequestBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotRequestBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotRequestBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotRequestBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotRequest<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotRequest<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotRequest");
+      ds.finish()
+  }
+}
+pub enum SnapshotChunkOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Carries one chunk of a Raft snapshot in the data section. `size_bytes` is the estimated size of the whole
+/// snapshot.
+pub struct SnapshotChunk<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotChunk<'a> {
+  type Inner = SnapshotChunk<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotChunk<'a> {
+  pub const VT_TRANSFER_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_SNAPSHOT: ::flatbuffers::VOffsetT = 6;
+  pub const VT_SIZE_BYTES: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotChunk { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SnapshotChunkArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<SnapshotChunk<'bldr>> {
+    let mut builder = SnapshotChunkBuilder::new(_fbb);
+    builder.add_size_bytes(args.size_bytes);
+    builder.add_transfer_id(args.transfer_id);
+    if let Some(x) = args.snapshot { builder.add_snapshot(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn transfer_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotChunk::VT_TRANSFER_ID, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn snapshot(&self) -> Snapshot<'a> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Snapshot>>(SnapshotChunk::VT_SNAPSHOT, None).unwrap()}
+  }
+  #[inline]
+  pub fn size_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotChunk::VT_SIZE_BYTES, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for SnapshotChunk<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("transfer_id", Self::VT_TRANSFER_ID, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Snapshot>>("snapshot", Self::VT_SNAPSHOT, true)?
+     .visit_field::<u64>("size_bytes", Self::VT_SIZE_BYTES, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotChunkArgs<'a> {
+    pub transfer_id: u64,
+    pub snapshot: Option<::flatbuffers::WIPOffset<Snapshot<'a>>>,
+    pub size_bytes: u64,
+}
+impl<'a> Default for SnapshotChunkArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    SnapshotChunkArgs {
+      transfer_id: 0,
+      snapshot: None, // required field
+      size_bytes: 0,
+    }
+  }
+}
+
+pub struct SnapshotChunkBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotChunkBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_transfer_id(&mut self, transfer_id: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotChunk::VT_TRANSFER_ID, transfer_id, 0);
+  }
+  #[inline]
+  pub fn add_snapshot(&mut self, snapshot: ::flatbuffers::WIPOffset<Snapshot<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Snapshot>>(SnapshotChunk::VT_SNAPSHOT, snapshot);
+  }
+  #[inline]
+  pub fn add_size_bytes(&mut self, size_bytes: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotChunk::VT_SIZE_BYTES, size_bytes, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotChunkBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotChunkBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotChunk<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, SnapshotChunk::VT_SNAPSHOT,"snapshot");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotChunk<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotChunk");
+      ds.field("transfer_id", &self.transfer_id());
+      ds.field("snapshot", &self.snapshot());
+      ds.field("size_bytes", &self.size_bytes());
+      ds.finish()
+  }
+}
+pub enum SnapshotProbeOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Asks a silent recipient of a snapshot how far it has got.
+pub struct SnapshotProbe<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotProbe<'a> {
+  type Inner = SnapshotProbe<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotProbe<'a> {
+  pub const VT_TRANSFER_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_SNAPSHOT: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotProbe { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SnapshotProbeArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<SnapshotProbe<'bldr>> {
+    let mut builder = SnapshotProbeBuilder::new(_fbb);
+    builder.add_transfer_id(args.transfer_id);
+    if let Some(x) = args.snapshot { builder.add_snapshot(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn transfer_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotProbe::VT_TRANSFER_ID, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn snapshot(&self) -> Snapshot<'a> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<Snapshot>>(SnapshotProbe::VT_SNAPSHOT, None).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for SnapshotProbe<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("transfer_id", Self::VT_TRANSFER_ID, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<Snapshot>>("snapshot", Self::VT_SNAPSHOT, true)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotProbeArgs<'a> {
+    pub transfer_id: u64,
+    pub snapshot: Option<::flatbuffers::WIPOffset<Snapshot<'a>>>,
+}
+impl<'a> Default for SnapshotProbeArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    SnapshotProbeArgs {
+      transfer_id: 0,
+      snapshot: None, // required field
+    }
+  }
+}
+
+pub struct SnapshotProbeBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotProbeBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_transfer_id(&mut self, transfer_id: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotProbe::VT_TRANSFER_ID, transfer_id, 0);
+  }
+  #[inline]
+  pub fn add_snapshot(&mut self, snapshot: ::flatbuffers::WIPOffset<Snapshot<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<Snapshot>>(SnapshotProbe::VT_SNAPSHOT, snapshot);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotProbeBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotProbeBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotProbe<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, SnapshotProbe::VT_SNAPSHOT,"snapshot");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotProbe<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotProbe");
+      ds.field("transfer_id", &self.transfer_id());
+      ds.field("snapshot", &self.snapshot());
+      ds.finish()
+  }
+}
+pub enum SnapshotAckOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Acknowledges the chunks before the position `next`.
+pub struct SnapshotAck<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotAck<'a> {
+  type Inner = SnapshotAck<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotAck<'a> {
+  pub const VT_TRANSFER_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_NEXT: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotAck { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SnapshotAckArgs
+  ) -> ::flatbuffers::WIPOffset<SnapshotAck<'bldr>> {
+    let mut builder = SnapshotAckBuilder::new(_fbb);
+    builder.add_next(args.next);
+    builder.add_transfer_id(args.transfer_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn transfer_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotAck::VT_TRANSFER_ID, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn next(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotAck::VT_NEXT, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for SnapshotAck<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("transfer_id", Self::VT_TRANSFER_ID, false)?
+     .visit_field::<u64>("next", Self::VT_NEXT, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotAckArgs {
+    pub transfer_id: u64,
+    pub next: u64,
+}
+impl<'a> Default for SnapshotAckArgs {
+  #[inline]
+  fn default() -> Self {
+    SnapshotAckArgs {
+      transfer_id: 0,
+      next: 0,
+    }
+  }
+}
+
+pub struct SnapshotAckBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotAckBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_transfer_id(&mut self, transfer_id: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotAck::VT_TRANSFER_ID, transfer_id, 0);
+  }
+  #[inline]
+  pub fn add_next(&mut self, next: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotAck::VT_NEXT, next, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotAckBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotAckBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotAck<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotAck<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotAck");
+      ds.field("transfer_id", &self.transfer_id());
+      ds.field("next", &self.next());
+      ds.finish()
+  }
+}
+pub enum SnapshotSyncingOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Responds to a `SnapshotProbe` that every chunk has arrived, but is not durable yet.
+pub struct SnapshotSyncing<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotSyncing<'a> {
+  type Inner = SnapshotSyncing<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotSyncing<'a> {
+  pub const VT_TRANSFER_ID: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotSyncing { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SnapshotSyncingArgs
+  ) -> ::flatbuffers::WIPOffset<SnapshotSyncing<'bldr>> {
+    let mut builder = SnapshotSyncingBuilder::new(_fbb);
+    builder.add_transfer_id(args.transfer_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn transfer_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotSyncing::VT_TRANSFER_ID, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for SnapshotSyncing<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("transfer_id", Self::VT_TRANSFER_ID, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotSyncingArgs {
+    pub transfer_id: u64,
+}
+impl<'a> Default for SnapshotSyncingArgs {
+  #[inline]
+  fn default() -> Self {
+    SnapshotSyncingArgs {
+      transfer_id: 0,
+    }
+  }
+}
+
+pub struct SnapshotSyncingBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotSyncingBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_transfer_id(&mut self, transfer_id: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotSyncing::VT_TRANSFER_ID, transfer_id, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotSyncingBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotSyncingBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotSyncing<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotSyncing<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotSyncing");
+      ds.field("transfer_id", &self.transfer_id());
+      ds.finish()
+  }
+}
+pub enum SnapshotUnknownTransferOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Reports that the sender has no data of the transfer.
+pub struct SnapshotUnknownTransfer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotUnknownTransfer<'a> {
+  type Inner = SnapshotUnknownTransfer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotUnknownTransfer<'a> {
+  pub const VT_TRANSFER_ID: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotUnknownTransfer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SnapshotUnknownTransferArgs
+  ) -> ::flatbuffers::WIPOffset<SnapshotUnknownTransfer<'bldr>> {
+    let mut builder = SnapshotUnknownTransferBuilder::new(_fbb);
+    builder.add_transfer_id(args.transfer_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn transfer_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotUnknownTransfer::VT_TRANSFER_ID, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for SnapshotUnknownTransfer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("transfer_id", Self::VT_TRANSFER_ID, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotUnknownTransferArgs {
+    pub transfer_id: u64,
+}
+impl<'a> Default for SnapshotUnknownTransferArgs {
+  #[inline]
+  fn default() -> Self {
+    SnapshotUnknownTransferArgs {
+      transfer_id: 0,
+    }
+  }
+}
+
+pub struct SnapshotUnknownTransferBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotUnknownTransferBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_transfer_id(&mut self, transfer_id: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotUnknownTransfer::VT_TRANSFER_ID, transfer_id, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotUnknownTransferBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotUnknownTransferBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotUnknownTransfer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotUnknownTransfer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotUnknownTransfer");
+      ds.field("transfer_id", &self.transfer_id());
+      ds.finish()
+  }
+}
+pub enum SnapshotObsoleteOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Ends the transfer, because the sender already has everything in the snapshot.
+pub struct SnapshotObsolete<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotObsolete<'a> {
+  type Inner = SnapshotObsolete<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotObsolete<'a> {
+  pub const VT_TRANSFER_ID: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotObsolete { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SnapshotObsoleteArgs
+  ) -> ::flatbuffers::WIPOffset<SnapshotObsolete<'bldr>> {
+    let mut builder = SnapshotObsoleteBuilder::new(_fbb);
+    builder.add_transfer_id(args.transfer_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn transfer_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotObsolete::VT_TRANSFER_ID, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for SnapshotObsolete<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("transfer_id", Self::VT_TRANSFER_ID, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotObsoleteArgs {
+    pub transfer_id: u64,
+}
+impl<'a> Default for SnapshotObsoleteArgs {
+  #[inline]
+  fn default() -> Self {
+    SnapshotObsoleteArgs {
+      transfer_id: 0,
+    }
+  }
+}
+
+pub struct SnapshotObsoleteBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotObsoleteBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_transfer_id(&mut self, transfer_id: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotObsolete::VT_TRANSFER_ID, transfer_id, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotObsoleteBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotObsoleteBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotObsolete<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotObsolete<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotObsolete");
+      ds.field("transfer_id", &self.transfer_id());
+      ds.finish()
+  }
+}
+pub enum SnapshotRefusedOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Ends the transfer, because the snapshot does not fit on the sender's disk.
+pub struct SnapshotRefused<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for SnapshotRefused<'a> {
+  type Inner = SnapshotRefused<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> SnapshotRefused<'a> {
+  pub const VT_TRANSFER_ID: ::flatbuffers::VOffsetT = 4;
+  pub const VT_NEEDED_BYTES: ::flatbuffers::VOffsetT = 6;
+  pub const VT_FREE_BYTES: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    SnapshotRefused { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args SnapshotRefusedArgs
+  ) -> ::flatbuffers::WIPOffset<SnapshotRefused<'bldr>> {
+    let mut builder = SnapshotRefusedBuilder::new(_fbb);
+    builder.add_free_bytes(args.free_bytes);
+    builder.add_needed_bytes(args.needed_bytes);
+    builder.add_transfer_id(args.transfer_id);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn transfer_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotRefused::VT_TRANSFER_ID, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn needed_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotRefused::VT_NEEDED_BYTES, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn free_bytes(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(SnapshotRefused::VT_FREE_BYTES, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for SnapshotRefused<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u64>("transfer_id", Self::VT_TRANSFER_ID, false)?
+     .visit_field::<u64>("needed_bytes", Self::VT_NEEDED_BYTES, false)?
+     .visit_field::<u64>("free_bytes", Self::VT_FREE_BYTES, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct SnapshotRefusedArgs {
+    pub transfer_id: u64,
+    pub needed_bytes: u64,
+    pub free_bytes: u64,
+}
+impl<'a> Default for SnapshotRefusedArgs {
+  #[inline]
+  fn default() -> Self {
+    SnapshotRefusedArgs {
+      transfer_id: 0,
+      needed_bytes: 0,
+      free_bytes: 0,
+    }
+  }
+}
+
+pub struct SnapshotRefusedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> SnapshotRefusedBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_transfer_id(&mut self, transfer_id: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotRefused::VT_TRANSFER_ID, transfer_id, 0);
+  }
+  #[inline]
+  pub fn add_needed_bytes(&mut self, needed_bytes: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotRefused::VT_NEEDED_BYTES, needed_bytes, 0);
+  }
+  #[inline]
+  pub fn add_free_bytes(&mut self, free_bytes: u64) {
+    self.fbb_.push_slot::<u64>(SnapshotRefused::VT_FREE_BYTES, free_bytes, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> SnapshotRefusedBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    SnapshotRefusedBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<SnapshotRefused<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for SnapshotRefused<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("SnapshotRefused");
+      ds.field("transfer_id", &self.transfer_id());
+      ds.field("needed_bytes", &self.needed_bytes());
+      ds.field("free_bytes", &self.free_bytes());
       ds.finish()
   }
 }
@@ -4052,6 +5355,20 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
+  pub fn body_as_durable_index(&self) -> Option<DurableIndex<'a>> {
+    if self.body_type() == Body::DurableIndex {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { DurableIndex::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
   pub fn body_as_timeout_now(&self) -> Option<TimeoutNow<'a>> {
     if self.body_type() == Body::TimeoutNow {
       let u = self.body();
@@ -4108,6 +5425,34 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
+  pub fn body_as_term_request(&self) -> Option<TermRequest<'a>> {
+    if self.body_type() == Body::TermRequest {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { TermRequest::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_term_report(&self) -> Option<TermReport<'a>> {
+    if self.body_type() == Body::TermReport {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { TermReport::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
   pub fn body_as_lease_request(&self) -> Option<LeaseRequest<'a>> {
     if self.body_type() == Body::LeaseRequest {
       let u = self.body();
@@ -4129,6 +5474,20 @@ impl<'a> Envelope<'a> {
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
       Some(unsafe { LeaseResponse::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_lease_not_found(&self) -> Option<LeaseNotFound<'a>> {
+    if self.body_type() == Body::LeaseNotFound {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { LeaseNotFound::init_from_table(u) })
     } else {
       None
     }
@@ -4192,13 +5551,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_snapshot_chunk(&self) -> Option<SnapshotChunk<'a>> {
-    if self.body_type() == Body::SnapshotChunk {
+  pub fn body_as_disk_status(&self) -> Option<DiskStatus<'a>> {
+    if self.body_type() == Body::DiskStatus {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { SnapshotChunk::init_from_table(u) })
+      Some(unsafe { DiskStatus::init_from_table(u) })
     } else {
       None
     }
@@ -4206,13 +5565,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_snapshot_ack(&self) -> Option<SnapshotAck<'a>> {
-    if self.body_type() == Body::SnapshotAck {
+  pub fn body_as_transfer_declined(&self) -> Option<TransferDeclined<'a>> {
+    if self.body_type() == Body::TransferDeclined {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { SnapshotAck::init_from_table(u) })
+      Some(unsafe { TransferDeclined::init_from_table(u) })
     } else {
       None
     }
@@ -4220,13 +5579,41 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_hash_request(&self) -> Option<HashRequest<'a>> {
-    if self.body_type() == Body::HashRequest {
+  pub fn body_as_hash_of_compaction(&self) -> Option<HashOfCompaction<'a>> {
+    if self.body_type() == Body::HashOfCompaction {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { HashRequest::init_from_table(u) })
+      Some(unsafe { HashOfCompaction::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_hash_of_revision(&self) -> Option<HashOfRevision<'a>> {
+    if self.body_type() == Body::HashOfRevision {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { HashOfRevision::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_hash_after_index(&self) -> Option<HashAfterIndex<'a>> {
+    if self.body_type() == Body::HashAfterIndex {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { HashAfterIndex::init_from_table(u) })
     } else {
       None
     }
@@ -4248,13 +5635,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_term_request(&self) -> Option<TermRequest<'a>> {
-    if self.body_type() == Body::TermRequest {
+  pub fn body_as_hash_compacted(&self) -> Option<HashCompacted<'a>> {
+    if self.body_type() == Body::HashCompacted {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { TermRequest::init_from_table(u) })
+      Some(unsafe { HashCompacted::init_from_table(u) })
     } else {
       None
     }
@@ -4262,13 +5649,13 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_term_report(&self) -> Option<TermReport<'a>> {
-    if self.body_type() == Body::TermReport {
+  pub fn body_as_hash_unverified(&self) -> Option<HashUnverified<'a>> {
+    if self.body_type() == Body::HashUnverified {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { TermReport::init_from_table(u) })
+      Some(unsafe { HashUnverified::init_from_table(u) })
     } else {
       None
     }
@@ -4290,13 +5677,97 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_durable_index(&self) -> Option<DurableIndex<'a>> {
-    if self.body_type() == Body::DurableIndex {
+  pub fn body_as_snapshot_chunk(&self) -> Option<SnapshotChunk<'a>> {
+    if self.body_type() == Body::SnapshotChunk {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { DurableIndex::init_from_table(u) })
+      Some(unsafe { SnapshotChunk::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_snapshot_probe(&self) -> Option<SnapshotProbe<'a>> {
+    if self.body_type() == Body::SnapshotProbe {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { SnapshotProbe::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_snapshot_ack(&self) -> Option<SnapshotAck<'a>> {
+    if self.body_type() == Body::SnapshotAck {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { SnapshotAck::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_snapshot_syncing(&self) -> Option<SnapshotSyncing<'a>> {
+    if self.body_type() == Body::SnapshotSyncing {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { SnapshotSyncing::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_snapshot_unknown_transfer(&self) -> Option<SnapshotUnknownTransfer<'a>> {
+    if self.body_type() == Body::SnapshotUnknownTransfer {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { SnapshotUnknownTransfer::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_snapshot_obsolete(&self) -> Option<SnapshotObsolete<'a>> {
+    if self.body_type() == Body::SnapshotObsolete {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { SnapshotObsolete::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_snapshot_refused(&self) -> Option<SnapshotRefused<'a>> {
+    if self.body_type() == Body::SnapshotRefused {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { SnapshotRefused::init_from_table(u) })
     } else {
       None
     }
@@ -4325,24 +5796,36 @@ impl ::flatbuffers::Verifiable for Envelope<'_> {
           Body::Heartbeat => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<Heartbeat>>("Body::Heartbeat", pos),
           Body::HeartbeatReply => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HeartbeatReply>>("Body::HeartbeatReply", pos),
           Body::Snapshot => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<Snapshot>>("Body::Snapshot", pos),
+          Body::DurableIndex => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<DurableIndex>>("Body::DurableIndex", pos),
           Body::TimeoutNow => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TimeoutNow>>("Body::TimeoutNow", pos),
           Body::Propose => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<Propose>>("Body::Propose", pos),
           Body::ReadIndex => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<ReadIndex>>("Body::ReadIndex", pos),
           Body::ReadIndexReply => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<ReadIndexReply>>("Body::ReadIndexReply", pos),
+          Body::TermRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermRequest>>("Body::TermRequest", pos),
+          Body::TermReport => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermReport>>("Body::TermReport", pos),
           Body::LeaseRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<LeaseRequest>>("Body::LeaseRequest", pos),
           Body::LeaseResponse => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<LeaseResponse>>("Body::LeaseResponse", pos),
+          Body::LeaseNotFound => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<LeaseNotFound>>("Body::LeaseNotFound", pos),
           Body::MembershipChange => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipChange>>("Body::MembershipChange", pos),
           Body::MembershipRejected => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipRejected>>("Body::MembershipRejected", pos),
           Body::MembershipProbe => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipProbe>>("Body::MembershipProbe", pos),
           Body::MembershipRemoved => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipRemoved>>("Body::MembershipRemoved", pos),
-          Body::SnapshotChunk => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotChunk>>("Body::SnapshotChunk", pos),
-          Body::SnapshotAck => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotAck>>("Body::SnapshotAck", pos),
-          Body::HashRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashRequest>>("Body::HashRequest", pos),
+          Body::DiskStatus => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<DiskStatus>>("Body::DiskStatus", pos),
+          Body::TransferDeclined => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TransferDeclined>>("Body::TransferDeclined", pos),
+          Body::HashOfCompaction => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashOfCompaction>>("Body::HashOfCompaction", pos),
+          Body::HashOfRevision => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashOfRevision>>("Body::HashOfRevision", pos),
+          Body::HashAfterIndex => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashAfterIndex>>("Body::HashAfterIndex", pos),
           Body::HashResponse => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashResponse>>("Body::HashResponse", pos),
-          Body::TermRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermRequest>>("Body::TermRequest", pos),
-          Body::TermReport => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TermReport>>("Body::TermReport", pos),
+          Body::HashCompacted => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashCompacted>>("Body::HashCompacted", pos),
+          Body::HashUnverified => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashUnverified>>("Body::HashUnverified", pos),
           Body::SnapshotRequest => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotRequest>>("Body::SnapshotRequest", pos),
-          Body::DurableIndex => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<DurableIndex>>("Body::DurableIndex", pos),
+          Body::SnapshotChunk => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotChunk>>("Body::SnapshotChunk", pos),
+          Body::SnapshotProbe => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotProbe>>("Body::SnapshotProbe", pos),
+          Body::SnapshotAck => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotAck>>("Body::SnapshotAck", pos),
+          Body::SnapshotSyncing => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotSyncing>>("Body::SnapshotSyncing", pos),
+          Body::SnapshotUnknownTransfer => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotUnknownTransfer>>("Body::SnapshotUnknownTransfer", pos),
+          Body::SnapshotObsolete => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotObsolete>>("Body::SnapshotObsolete", pos),
+          Body::SnapshotRefused => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<SnapshotRefused>>("Body::SnapshotRefused", pos),
           _ => Ok(()),
         }
      })?
@@ -4489,6 +5972,13 @@ impl ::core::fmt::Debug for Envelope<'_> {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
+        Body::DurableIndex => {
+          if let Some(x) = self.body_as_durable_index() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
         Body::TimeoutNow => {
           if let Some(x) = self.body_as_timeout_now() {
             ds.field("body", &x)
@@ -4517,6 +6007,20 @@ impl ::core::fmt::Debug for Envelope<'_> {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
+        Body::TermRequest => {
+          if let Some(x) = self.body_as_term_request() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::TermReport => {
+          if let Some(x) = self.body_as_term_report() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
         Body::LeaseRequest => {
           if let Some(x) = self.body_as_lease_request() {
             ds.field("body", &x)
@@ -4526,6 +6030,13 @@ impl ::core::fmt::Debug for Envelope<'_> {
         },
         Body::LeaseResponse => {
           if let Some(x) = self.body_as_lease_response() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::LeaseNotFound => {
+          if let Some(x) = self.body_as_lease_not_found() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
@@ -4559,22 +6070,36 @@ impl ::core::fmt::Debug for Envelope<'_> {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::SnapshotChunk => {
-          if let Some(x) = self.body_as_snapshot_chunk() {
+        Body::DiskStatus => {
+          if let Some(x) = self.body_as_disk_status() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::SnapshotAck => {
-          if let Some(x) = self.body_as_snapshot_ack() {
+        Body::TransferDeclined => {
+          if let Some(x) = self.body_as_transfer_declined() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::HashRequest => {
-          if let Some(x) = self.body_as_hash_request() {
+        Body::HashOfCompaction => {
+          if let Some(x) = self.body_as_hash_of_compaction() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::HashOfRevision => {
+          if let Some(x) = self.body_as_hash_of_revision() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::HashAfterIndex => {
+          if let Some(x) = self.body_as_hash_after_index() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
@@ -4587,15 +6112,15 @@ impl ::core::fmt::Debug for Envelope<'_> {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::TermRequest => {
-          if let Some(x) = self.body_as_term_request() {
+        Body::HashCompacted => {
+          if let Some(x) = self.body_as_hash_compacted() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::TermReport => {
-          if let Some(x) = self.body_as_term_report() {
+        Body::HashUnverified => {
+          if let Some(x) = self.body_as_hash_unverified() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
@@ -4608,8 +6133,50 @@ impl ::core::fmt::Debug for Envelope<'_> {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::DurableIndex => {
-          if let Some(x) = self.body_as_durable_index() {
+        Body::SnapshotChunk => {
+          if let Some(x) = self.body_as_snapshot_chunk() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::SnapshotProbe => {
+          if let Some(x) = self.body_as_snapshot_probe() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::SnapshotAck => {
+          if let Some(x) = self.body_as_snapshot_ack() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::SnapshotSyncing => {
+          if let Some(x) = self.body_as_snapshot_syncing() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::SnapshotUnknownTransfer => {
+          if let Some(x) = self.body_as_snapshot_unknown_transfer() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::SnapshotObsolete => {
+          if let Some(x) = self.body_as_snapshot_obsolete() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::SnapshotRefused => {
+          if let Some(x) = self.body_as_snapshot_refused() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")

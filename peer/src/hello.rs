@@ -7,7 +7,7 @@
 //! ```text
 //!  offset  size
 //!       0     8  magic "\0kontiki", which cannot be the start of HTTP or TLS
-//!       8     2  format number of the handshake and of all later frames, currently 2
+//!       8     2  format number of the handshake and of all later frames, currently 3
 //!      10     2  length of the body
 //!      12     -  body (field sizes in parentheses)
 //!                  hello:    cluster ID (8), from (8), to (8), supported cluster version (4),
@@ -48,7 +48,7 @@ use engine::types::MemberId;
 use super::{Lane, Malformed};
 
 /// The format number of the peer protocol that this version uses.
-pub const FORMAT: u16 = 2;
+pub const FORMAT: u16 = 3;
 
 /// The first bytes of a handshake, by which a listener tells this protocol from HTTP and TLS.
 pub const MAGIC: [u8; 8] = *b"\0kontiki";
@@ -478,11 +478,11 @@ mod tests {
         }
     }
 
-    /// The fields of format 2 must never change, because members of different versions need them to tell each
+    /// The fields of format 3 must never change, because members of different versions need them to tell each
     /// other why they are incompatible.
     #[test]
-    fn format_2_encoding_is_stable() {
-        let expected = b"\0kontiki\x02\0\x5f\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
+    fn format_3_encoding_is_stable() {
+        let expected = b"\0kontiki\x03\0\x5f\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
                          3.6.16\x01\x0a\0http://a:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x05\x0a\0http://b:1\x09\0\0\0\0\0\0\0\
                          \x1c\0\0\0\0\0\0\0\xf4\x01\0\0";
         let bytes = hello().encode();
@@ -508,7 +508,7 @@ mod tests {
             bytes[at] ^= 1;
             decode_hello(&bytes)
         };
-        assert_eq!(corrupted(8), Err(Malformed::Format { theirs: 3 }));
+        assert_eq!(corrupted(8), Err(Malformed::Format { theirs: 2 }));
         assert_eq!(decode_hello(b"\0kontiki\x01\0\x32\0"), Err(Malformed::Format { theirs: 1 }));
         for at in HEAD_LEN..bytes.len() {
             assert_eq!(corrupted(at), Err(Malformed::Handshake), "{at}");

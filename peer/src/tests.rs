@@ -1,10 +1,11 @@
-//! Tests of the peer message encoding: round trips, corrupt input, and compatibility with format 1.
+//! Tests of the peer message encoding: round trips, corrupt input, and the fixture of the current format.
 
 use bytes::{Bytes, BytesMut};
 use engine::error::ApiError;
+use engine::membership::ChangeRejection;
 use engine::mvcc::hash::KvHash;
 use engine::replica::message::{
-    HashBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
+    HashBody, HashOf, HealthBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
 };
 use engine::types::{LeaseId, Revision, Seq};
 use proptest::collection::vec;
@@ -14,7 +15,19 @@ use raft::{
     ReadRound, SnapshotMeta, Term,
 };
 
-use super::{Malformed, decode, encode};
+use super::{Malformed, decode, encode, envelope_generated as fb, frame};
+
+/// Every reason for rejecting a membership change, with the error that the client must receive.
+const REJECTIONS: [(ChangeRejection, ApiError); 8] = [
+    (ChangeRejection::TooManyRequests, ApiError::TooManyRequests),
+    (ChangeRejection::NotCapable, ApiError::NotCapable),
+    (ChangeRejection::MemberExists, ApiError::MemberExists),
+    (ChangeRejection::MemberNotFound, ApiError::MemberNotFound),
+    (ChangeRejection::MemberNotLearner, ApiError::MemberNotLearner),
+    (ChangeRejection::LearnerNotReady, ApiError::LearnerNotReady),
+    (ChangeRejection::NotEnoughStartedMembers, ApiError::NotEnoughStartedMembers),
+    (ChangeRejection::UnhealthyCluster, ApiError::UnhealthyCluster),
+];
 
 fn bytes_of(message: &Message) -> Vec<u8> {
     let mut chunks = Vec::new();
@@ -136,8 +149,19 @@ fn hash() -> impl Strategy<Value = HashBody> {
     let kv_hash = (any::<u32>(), revision(), revision());
     let kv_hash = kv_hash.prop_map(|(hash, compacted, revision)| KvHash { hash, compacted, revision });
     prop_oneof![
-        revision().prop_map(HashBody::Request),
-        prop::option::of(kv_hash).prop_map(HashBody::Response),
+        revision().prop_map(|revision| HashBody::Request(HashOf::Compaction(revision))),
+        revision().prop_map(|revision| HashBody::Request(HashOf::Revision(revision))),
+        index().prop_map(|index| HashBody::Request(HashOf::AfterIndex(index))),
+        kv_hash.prop_map(HashBody::Response),
+        Just(HashBody::Compacted),
+        Just(HashBody::Unverified),
+    ]
+}
+
+fn health() -> impl Strategy<Value = HealthBody> {
+    prop_oneof![
+        any::<bool>().prop_map(|is_full| HealthBody::DiskStatus { is_full }),
+        Just(HealthBody::TransferDeclined),
     ]
 }
 
@@ -155,41 +179,53 @@ fn membership_body() -> impl Strategy<Value = MembershipBody> {
             request_id: number,
             change
         }),
-        (any::<u64>(), prop::sample::select(ApiError::ALL))
-            .prop_map(|(number, error)| MembershipBody::Rejected { request_id: number, error }),
+        (any::<u64>(), prop::sample::select(&REJECTIONS[..]))
+            .prop_map(|(request_id, (reason, _))| MembershipBody::Rejected { request_id, reason }),
         Just(MembershipBody::Probe),
         Just(MembershipBody::Removed),
     ]
 }
 
-fn any_message() -> impl Strategy<Value = Message> {
-    let transfer = prop_oneof![
-        (term(), snapshot(), data()).prop_map(|(term, state, bytes)| {
-            let payload = Payload::Snapshot { meta: state };
-            let meta = raft::Message { from: MemberId(0), to: MemberId(0), term, payload };
-            SnapshotBody::Chunk { meta, size_bytes: 1000 * bytes.len() as u64, bytes }
+fn transfer(from: MemberId, to: MemberId) -> impl Strategy<Value = SnapshotBody> {
+    let meta = move || {
+        (term(), snapshot()).prop_map(move |(term, meta)| raft::Message {
+            from,
+            to,
+            term,
+            payload: Payload::Snapshot { meta },
+        })
+    };
+    let shortage =
+        any::<(u64, u64)>().prop_map(|(needed_bytes, free_bytes)| SpaceShortage { needed_bytes, free_bytes });
+    prop_oneof![
+        (meta(), any::<u64>(), data()).prop_map(|(meta, size_bytes, bytes)| SnapshotBody::Chunk {
+            meta,
+            size_bytes,
+            bytes
         }),
+        meta().prop_map(|meta| SnapshotBody::Probe { meta }),
         any::<u64>().prop_map(|next| SnapshotBody::Ack(Seq(next))),
-        (1..u64::MAX, any::<u64>()).prop_map(|(needed_bytes, free_bytes)| SnapshotBody::NoSpace(
-            SpaceShortage { needed_bytes, free_bytes }
-        )),
-        Just(SnapshotBody::Request),
-    ];
+        Just(SnapshotBody::Syncing),
+        Just(SnapshotBody::UnknownTransfer),
+        Just(SnapshotBody::Obsolete),
+        shortage.prop_map(SnapshotBody::Refused),
+    ]
+}
+
+fn any_message() -> impl Strategy<Value = Message> {
     let member = || any::<u64>().prop_map(MemberId);
-    (member(), member(), any::<u64>()).prop_flat_map(move |(from, to, number)| {
+    let id = prop_oneof![Just(0), any::<u64>()];
+    (member(), member(), id).prop_flat_map(|(from, to, id)| {
         prop_oneof![
-            4 => (term(), payload()).prop_map(move |(term, payload)| {
+            8 => (term(), payload()).prop_map(move |(term, payload)| {
                 Message::Raft(raft::Message { from, to, term, payload })
             }),
-            1 => lease().prop_map(move |body| Message::Lease { from, to, request_id: number, body }),
-            1 => hash().prop_map(move |body| Message::Hash { from, to, request_id: number, body }),
-            1 => membership_body().prop_map(move |body| Message::Membership { from, to, body }),
-            1 => transfer.clone().prop_map(move |mut body| {
-                if let SnapshotBody::Chunk { meta, .. } = &mut body {
-                    (meta.from, meta.to) = (from, to);
-                }
-                Message::Snapshot { from, to, request_id: number, body }
-            }),
+            2 => lease().prop_map(move |body| Message::Lease { from, to, request_id: id, body }),
+            2 => membership_body().prop_map(move |body| Message::Membership { from, to, body }),
+            1 => health().prop_map(move |body| Message::Health { from, to, body }),
+            3 => hash().prop_map(move |body| Message::Hash { from, to, request_id: id, body }),
+            3 => transfer(from, to).prop_map(move |body| Message::Snapshot { from, to, transfer_id: id, body }),
+            1 => Just(Message::SnapshotRequest { from, to }),
         ]
     })
 }
@@ -280,13 +316,33 @@ fn frames_above_the_maximum_length_are_rejected_or_dropped() {
     assert!(chunks.is_empty());
 }
 
-/// Returns one message of every type.
-fn one_of_each() -> Vec<Message> {
-    let change = ConfChange {
-        op: ConfChangeOp::AddLearner,
-        member: MemberId(4),
-        context: Bytes::from_static(b"d=http://d"),
+#[test]
+fn rejection_keeps_its_client_error_and_an_unknown_reason_is_malformed() {
+    let decode_reason = |code: usize| {
+        let mut builder = flatbuffers::FlatBufferBuilder::new();
+        let fields = fb::MembershipRejectedArgs { request_id: 1, reason: fb::ChangeRejection(code as u8) };
+        let body = Some(fb::MembershipRejected::create(&mut builder, &fields).as_union_value());
+        let fields =
+            fb::EnvelopeArgs { from: 1, to: 2, term: 0, body_type: fb::Body::MembershipRejected, body };
+        let envelope = fb::Envelope::create(&mut builder, &fields);
+        builder.finish_minimal(envelope);
+        let mut chunks = Vec::new();
+        assert!(frame::write(builder.finished_data(), &frame::Data::Many(&[]), &mut chunks));
+        decode_all(&chunks.concat()).map(|messages| match messages[..] {
+            [Message::Membership { body: MembershipBody::Rejected { reason, .. }, .. }] => {
+                ApiError::from(reason)
+            }
+            _ => panic!("expected one rejection, not {messages:?}"),
+        })
     };
+    for (code, (_, error)) in REJECTIONS.into_iter().enumerate() {
+        assert_eq!(decode_reason(code), Ok(error));
+    }
+    assert_eq!(decode_reason(REJECTIONS.len()), Err(Malformed::Message));
+}
+
+/// Returns one Raft message of every type.
+fn raft_messages() -> Vec<raft::Message> {
     let meta = SnapshotMeta {
         index: LogIndex(900),
         term: Term(6),
@@ -324,9 +380,10 @@ fn one_of_each() -> Vec<Message> {
             round,
             counts_for_quorum: false,
         },
-        Payload::Heartbeat { commit: LogIndex(999), match_index: LogIndex(0), match_term: Term(0), round },
+        Payload::Heartbeat { commit: LogIndex(999), match_index: index, match_term: term, round },
         Payload::HeartbeatReply { round },
-        Payload::Snapshot { meta: meta.clone() },
+        Payload::Snapshot { meta },
+        Payload::DurableIndex { index },
         Payload::TimeoutNow,
         Payload::Propose {
             number: 17,
@@ -335,54 +392,81 @@ fn one_of_each() -> Vec<Message> {
         },
         Payload::ReadIndex { round },
         Payload::ReadIndexReply { round, index },
+        Payload::TermRequest { nonce: 41 },
+        Payload::TermReport { nonce: 41, last_index: index, recovering: true },
     ];
-    let (from, to, number) = (MemberId(1), MemberId(2), 0x1234);
-    let times = LeaseTimes { granted_ttl: 60, remaining_ttl: -1 };
-    let kv_hash = KvHash { hash: 9, compacted: Revision(-1), revision: Revision(5) };
-    let chunk = SnapshotBody::Chunk {
-        meta: raft(Payload::Snapshot { meta }),
-        size_bytes: 0,
-        bytes: Bytes::from_static(b"piece"),
+    payloads.map(raft).into()
+}
+
+/// Returns one message of every type.
+fn one_of_each() -> Vec<Message> {
+    let from = MemberId(1);
+    let to = MemberId(2);
+    let id = 0x1234;
+    let change = ConfChange {
+        op: ConfChangeOp::AddLearner,
+        member: MemberId(4),
+        context: Bytes::from_static(b"d=http://d"),
     };
-    let mut all: Vec<Message> = payloads.map(|payload| Message::Raft(raft(payload))).into();
-    all.extend([
-        Message::Lease {
-            from,
-            to,
-            request_id: number,
-            body: LeaseBody::Request { id: LeaseId(-9), renew: true },
-        },
-        Message::Lease { from, to, request_id: number, body: LeaseBody::Response(Some(times)) },
-        Message::Lease { from, to, request_id: number, body: LeaseBody::Response(None) },
-        Message::Membership {
-            from,
-            to,
-            body: MembershipBody::Change { term: Term(7), request_id: number, change },
-        },
-        Message::Membership {
-            from,
-            to,
-            body: MembershipBody::Rejected { request_id: number, error: ApiError::UnhealthyCluster },
-        },
-        Message::Membership { from, to, body: MembershipBody::Probe },
-        Message::Membership { from, to, body: MembershipBody::Removed },
-        Message::Snapshot { from, to, request_id: number, body: chunk },
-        Message::Snapshot { from, to, request_id: number, body: SnapshotBody::Ack(Seq(77)) },
-        Message::Hash { from, to, request_id: number, body: HashBody::Request(Revision(5)) },
-        Message::Hash { from, to, request_id: number, body: HashBody::Response(Some(kv_hash)) },
-        Message::Hash { from, to, request_id: number, body: HashBody::Response(None) },
-    ]);
+    let is_snapshot = |message: &raft::Message| matches!(message.payload, Payload::Snapshot { .. });
+    let meta = raft_messages().into_iter().find(is_snapshot).unwrap();
+    let leases = [
+        LeaseBody::Request { id: LeaseId(-9), renew: true },
+        LeaseBody::Response(Some(LeaseTimes { granted_ttl: 60, remaining_ttl: -1 })),
+        LeaseBody::Response(None),
+    ];
+    let memberships = [
+        MembershipBody::Change { term: Term(7), request_id: id, change },
+        MembershipBody::Rejected { request_id: id, reason: ChangeRejection::UnhealthyCluster },
+        MembershipBody::Probe,
+        MembershipBody::Removed,
+    ];
+    let reports = [HealthBody::DiskStatus { is_full: true }, HealthBody::TransferDeclined];
+    let hashes = [
+        HashBody::Request(HashOf::Compaction(Revision(4))),
+        HashBody::Request(HashOf::Revision(Revision(5))),
+        HashBody::Request(HashOf::AfterIndex(LogIndex(1000))),
+        HashBody::Response(KvHash { hash: 9, compacted: Revision(-1), revision: Revision(5) }),
+        HashBody::Compacted,
+        HashBody::Unverified,
+    ];
+    let transfers = [
+        SnapshotBody::Chunk { meta: meta.clone(), size_bytes: 4096, bytes: Bytes::from_static(b"piece") },
+        SnapshotBody::Probe { meta },
+        SnapshotBody::Ack(Seq(77)),
+        SnapshotBody::Syncing,
+        SnapshotBody::UnknownTransfer,
+        SnapshotBody::Obsolete,
+        SnapshotBody::Refused(SpaceShortage { needed_bytes: 4096, free_bytes: 512 }),
+    ];
+    let mut all: Vec<Message> = raft_messages().into_iter().map(Message::Raft).collect();
+    all.extend(leases.map(|body| Message::Lease { from, to, request_id: id, body }));
+    all.extend(memberships.map(|body| Message::Membership { from, to, body }));
+    all.extend(reports.map(|body| Message::Health { from, to, body }));
+    all.extend(hashes.map(|body| Message::Hash { from, to, request_id: id, body }));
+    all.push(Message::SnapshotRequest { from, to });
+    all.extend(transfers.map(|body| Message::Snapshot { from, to, transfer_id: id, body }));
     all
 }
 
-/// `fixtures/peer-v1` was written by the first version of Kontiki, and later versions must still decode it.
+#[test]
+fn each_message_has_its_own_type_in_the_schema() {
+    let body_type = |message: &Message| {
+        let (table, _) = frame::read(&mut BytesMut::from(&bytes_of(message)[..])).unwrap().unwrap();
+        fb::root_as_envelope(&table).unwrap().body_type()
+    };
+    let types: Vec<fb::Body> = one_of_each().iter().map(body_type).collect();
+    assert_eq!(types, fb::Body::ENUM_VALUES[1..], "the first value is `NONE`");
+}
+
+/// Every version that uses format 3 must decode `fixtures/messages-v3`.
 ///
 /// The file must never change once its format has been released. If this test fails, fix the decoder, or add
 /// a new format with its own fixture. `KONTIKI_WRITE_FIXTURES` overwrites the file, and is only for a format
 /// that has not been released.
 #[test]
-fn format_1_fixture_still_decodes() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/peer-v1");
+fn format_3_fixture_decodes() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/messages-v3");
     if std::env::var_os("KONTIKI_WRITE_FIXTURES").is_some() {
         std::fs::write(path, one_of_each().iter().flat_map(bytes_of).collect::<Vec<u8>>()).unwrap();
     }

@@ -4,8 +4,7 @@
 //! member that received the request runs them, based on its own connections.) Only voters are counted. A
 //! member counts as *started* once it has registered its name.
 
-use super::{ClusterMembers, MemberChange};
-use crate::error::ApiError;
+use super::{ChangeRejection, ClusterMembers, MemberChange};
 use crate::types::{Member, MemberId};
 
 /// The health of another member, as observed by the leader.
@@ -25,14 +24,14 @@ pub enum PeerHealth {
 ///
 /// # Errors
 ///
-/// Returns [`ApiError::NotEnoughStartedMembers`] if the started voters would not form a quorum after the
-/// change, and [`ApiError::UnhealthyCluster`] if the healthy voters would not.
+/// Returns [`ChangeRejection::NotEnoughStartedMembers`] if the started voters would not form a quorum after
+/// the change, and [`ChangeRejection::UnhealthyCluster`] if the healthy voters would not.
 pub fn check(
     membership: &ClusterMembers,
     leader_id: MemberId,
     change: &MemberChange,
     health: impl Fn(MemberId) -> PeerHealth,
-) -> Result<(), ApiError> {
+) -> Result<(), ChangeRejection> {
     let voters: Vec<&Member> = membership.voters().collect();
     let started = |member: &&&Member| !member.name.is_empty();
     let is_up = |member: &&&Member| member.id == leader_id || health(member.id) == PeerHealth::Healthy;
@@ -44,17 +43,17 @@ pub fn check(
             // member.
             let is_second_member = started == 1 && count == 2;
             if !member.is_learner && started < quorum(count) && !is_second_member {
-                return Err(ApiError::NotEnoughStartedMembers);
+                return Err(ChangeRejection::NotEnoughStartedMembers);
             }
             if voters.len() > 1 && up() < quorum(count) {
-                return Err(ApiError::UnhealthyCluster);
+                return Err(ChangeRejection::UnhealthyCluster);
             }
             Ok(())
         }
         MemberChange::Promote(_) => {
             // The promoted learner adds one voter, which is counted as started.
             let (count, started) = (voters.len() + 1, voters.iter().filter(started).count() + 1);
-            if started < quorum(count) { Err(ApiError::NotEnoughStartedMembers) } else { Ok(()) }
+            if started < quorum(count) { Err(ChangeRejection::NotEnoughStartedMembers) } else { Ok(()) }
         }
         MemberChange::Remove(id) => {
             if membership.get(*id).is_some_and(|member| member.is_learner) {
@@ -62,14 +61,14 @@ pub fn check(
             }
             let others = || voters.iter().filter(|member| member.id != *id);
             if others().filter(started).count() < quorum(others().count()) {
-                return Err(ApiError::NotEnoughStartedMembers);
+                return Err(ChangeRejection::NotEnoughStartedMembers);
             }
             // A member that is down does not contribute to the current quorum, so removing it is safe.
             if *id != leader_id && health(*id) == PeerHealth::Down {
                 return Ok(());
             }
             if up().saturating_sub(1) < 1 + (voters.len() - 1) / 2 {
-                return Err(ApiError::UnhealthyCluster);
+                return Err(ChangeRejection::UnhealthyCluster);
             }
             Ok(())
         }
@@ -91,7 +90,7 @@ mod tests {
 
     /// Runs [`check`] with member 1 as the leader. `members` lists the name and health of members 1, 2 and so
     /// on. An empty name means that the member has never started, and a name ending in `?` marks a learner.
-    fn check_change(members: &[(&str, PeerHealth)], change: &MemberChange) -> Result<(), ApiError> {
+    fn check_change(members: &[(&str, PeerHealth)], change: &MemberChange) -> Result<(), ChangeRejection> {
         let row = |(nth, (name, _)): (usize, &(&str, PeerHealth))| {
             let is_learner = name.ends_with('?');
             let id = nth as u64 + 1;
@@ -107,16 +106,17 @@ mod tests {
         MemberChange::Add(Member { id: MemberId(99), is_learner, ..Member::default() })
     }
 
-    const NOT_STARTED: Result<(), ApiError> = Err(ApiError::NotEnoughStartedMembers);
-    const UNHEALTHY: Result<(), ApiError> = Err(ApiError::UnhealthyCluster);
+    const NOT_STARTED: Result<(), ChangeRejection> = Err(ChangeRejection::NotEnoughStartedMembers);
+    const UNHEALTHY: Result<(), ChangeRejection> = Err(ChangeRejection::UnhealthyCluster);
 
     #[test]
     fn adding_a_member_requires_enough_started_and_healthy_voters() {
-        let check =
-            |members: &[(&str, PeerHealth)], voter: Result<(), ApiError>, learner: Result<(), ApiError>| {
-                assert_eq!(check_change(members, &add(false)), voter, "adding a voter to {members:?}");
-                assert_eq!(check_change(members, &add(true)), learner, "adding a learner to {members:?}");
-            };
+        let check = |members: &[(&str, PeerHealth)],
+                     voter: Result<(), ChangeRejection>,
+                     learner: Result<(), ChangeRejection>| {
+            assert_eq!(check_change(members, &add(false)), voter, "adding a voter to {members:?}");
+            assert_eq!(check_change(members, &add(true)), learner, "adding a learner to {members:?}");
+        };
         check(&[("a", Down)], Ok(()), Ok(()));
         check(&[("", Down)], NOT_STARTED, Ok(()));
         check(&[("a", Down), ("b", Healthy)], Ok(()), Ok(()));
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn removing_a_voter_requires_a_quorum_of_the_others() {
-        let check = |members: &[(&str, PeerHealth)], id: MemberId, expected: Result<(), ApiError>| {
+        let check = |members: &[(&str, PeerHealth)], id: MemberId, expected: Result<(), ChangeRejection>| {
             assert_eq!(
                 check_change(members, &MemberChange::Remove(id)),
                 expected,
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn promoting_a_learner_requires_enough_started_voters() {
-        let check = |members: &[(&str, PeerHealth)], expected: Result<(), ApiError>| {
+        let check = |members: &[(&str, PeerHealth)], expected: Result<(), ChangeRejection>| {
             let id = members.len() as u64;
             assert_eq!(check_change(members, &MemberChange::Promote(MemberId(id))), expected, "{members:?}");
         };

@@ -15,7 +15,9 @@ pub mod cluster_members;
 pub mod guards;
 pub mod id;
 pub mod record;
+mod rejection;
 pub mod version;
 
 pub use change::MemberChange;
 pub use cluster_members::ClusterMembers;
+pub use rejection::ChangeRejection;

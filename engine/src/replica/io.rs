@@ -8,12 +8,10 @@ use std::time::Instant;
 use raft::{LogIndex, MemberId, StepError, seeded};
 
 use super::lease::forward::PeerRequest;
-use super::maintenance::corruption_check::index_request_id;
-use super::message::{HashBody, LeaseBody, MembershipBody, Message, SnapshotBody};
+use super::message::{HashBody, HashOf, HealthBody, LeaseBody, MembershipBody, Message, SnapshotBody};
 use super::{Caller, CheckpointJob, Event, Fatal, InternalCall, Maintenance, Replica, Work};
 use crate::command::RequestId;
 use crate::disk::{Outcome, Owner, Token};
-use crate::error::ApiError;
 use crate::mvcc::history::cold::LoadRequest;
 use crate::pager::{self, PagerError};
 
@@ -226,8 +224,8 @@ impl Replica {
             self.outbox.send_membership(from, MembershipBody::Removed);
             return Ok(());
         }
-        // This notice goes to all members, so it is no evidence that its sender still hears or follows this one.
-        if !matches!(&message, Message::Membership { body, .. } if *body == MembershipBody::DISK_HAS_ROOM) {
+        // This report goes to all members, so it is no evidence that its sender still hears or follows this one.
+        if !matches!(message, Message::Health { body: HealthBody::DiskStatus { is_full: false }, .. }) {
             self.cluster.liveness.on_message(now, from);
         }
         self.cluster.local_member.on_message(now, &message);
@@ -241,6 +239,7 @@ impl Replica {
             | Message::Membership { body: MembershipBody::Change { .. }, .. }
                 if self.is_quarantined() => {}
             Message::Membership { body, .. } => return self.step_membership(now, from, body),
+            Message::Health { body, .. } => self.step_health(now, from, body),
             Message::Lease { request_id, body, .. } => {
                 if !self.raft.conf_state().members().any(|member| member == from) {
                     return Err(StepError::Misdelivered);
@@ -253,20 +252,10 @@ impl Replica {
                 }
                 self.step_hash(from, request_id, body);
             }
-            Message::Snapshot {
-                request_id, body: SnapshotBody::Chunk { meta, size_bytes, bytes }, ..
-            } => {
-                let Replica { snapshot_receiver, raft, store, outbox, .. } = self;
-                raft.check_term_increase(meta.term)?;
-                if snapshot_receiver.accepts(from, &meta) {
-                    let transfer = (request_id, meta, size_bytes);
-                    snapshot_receiver.on_chunk(now, transfer, &bytes, raft, store.history(), outbox);
-                }
+            Message::Snapshot { transfer_id, body, .. } => {
+                return self.step_snapshot(now, from, transfer_id, body);
             }
-            Message::Snapshot { request_id, body: SnapshotBody::NoSpace(shortage), .. } => {
-                self.snapshot_sender.on_no_space(now, from, request_id, shortage, &mut self.raft);
-            }
-            Message::Snapshot { body: SnapshotBody::Request, .. } => {
+            Message::SnapshotRequest { .. } => {
                 if self.raft.matched(from).is_some() {
                     self.cluster.liveness.on_damaged(now, from);
                     // The snapshot must include everything that the sender knows to be committed.
@@ -275,9 +264,37 @@ impl Replica {
                     }
                 }
             }
-            Message::Snapshot { request_id, body: SnapshotBody::Ack(next), .. } => {
-                self.snapshot_sender.on_ack(now, from, request_id, next, &mut self.raft);
+        }
+        Ok(())
+    }
+
+    fn step_snapshot(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        transfer_id: u64,
+        body: SnapshotBody,
+    ) -> Result<(), StepError> {
+        let Replica { snapshot_sender: sender, snapshot_receiver: receiver, raft, store, outbox, .. } = self;
+        match body {
+            SnapshotBody::Chunk { meta, size_bytes, bytes } => {
+                raft.check_term_increase(meta.term)?;
+                if receiver.accepts(from, &meta) {
+                    let transfer = (transfer_id, meta, size_bytes);
+                    receiver.on_chunk(now, transfer, &bytes, raft, store.history(), outbox);
+                }
             }
+            SnapshotBody::Probe { meta } => {
+                raft.check_term_increase(meta.term)?;
+                if receiver.accepts(from, &meta) {
+                    receiver.on_probe(transfer_id, &meta, raft, outbox);
+                }
+            }
+            SnapshotBody::Ack(next) => sender.on_ack(now, from, transfer_id, next, raft),
+            SnapshotBody::Syncing => sender.on_syncing(now, from, transfer_id),
+            SnapshotBody::UnknownTransfer => sender.on_unknown_transfer(now, from, transfer_id, raft),
+            SnapshotBody::Obsolete => sender.on_obsolete(now, from, transfer_id, raft),
+            SnapshotBody::Refused(shortage) => sender.on_refused(now, from, transfer_id, shortage, raft),
         }
         Ok(())
     }
@@ -292,7 +309,7 @@ impl Replica {
             }
             // A member that is shutting down, or whose disk is full, declines a leader transfer.
             raft::Payload::TimeoutNow if self.cluster.shutdown.is_some() || self.is_disk_full() => {
-                self.outbox.send_membership(message.from, MembershipBody::TRANSFER_DECLINED);
+                self.outbox.send_health(message.from, HealthBody::TransferDeclined);
                 Ok(())
             }
             _ => self.raft.step(message),
@@ -305,16 +322,43 @@ impl Replica {
             // An unverified store replaces itself if it differs, so its hash must not raise an alarm or stop
             // a peer that is starting.
             HashBody::Request(_) if !verification.is_verified() => {
-                return self.outbox.send_hash(from, request_id, HashBody::Response(None));
+                self.outbox.send_hash(from, request_id, HashBody::Unverified);
             }
-            // The peer repeats its request until this member has applied the index that the ID names.
-            HashBody::CURRENT_REVISION if index_request_id(self.applies.published().index) < request_id => {
-                return;
+            // The peer repeats its request until this member has applied the index.
+            HashBody::Request(HashOf::AfterIndex(index)) if self.applies.published().index < index.0 => {}
+            HashBody::Request(subject) => {
+                corruption_checker.on_request(
+                    from,
+                    request_id,
+                    subject,
+                    &self.store,
+                    hasher,
+                    &mut self.outbox,
+                );
             }
-            HashBody::Response(hash) => verification.on_response(from, request_id, hash),
-            HashBody::Request(_) => {}
+            HashBody::Response(hash) => {
+                verification.on_hash(request_id, hash);
+                corruption_checker.on_response(from, request_id, Some(hash));
+            }
+            HashBody::Compacted => corruption_checker.on_response(from, request_id, None),
+            HashBody::Unverified => {
+                verification.on_peer_unverified(from, request_id);
+                corruption_checker.on_response(from, request_id, None);
+            }
         }
-        corruption_checker.on_message(from, request_id, body, &self.store, hasher, &mut self.outbox);
+    }
+
+    fn step_health(&mut self, now: Instant, from: MemberId, body: HealthBody) {
+        match body {
+            HealthBody::DiskStatus { is_full } => {
+                self.maintenance.disk_space.on_peer_status(now, from, is_full)
+            }
+            HealthBody::TransferDeclined => {
+                if let Some(shutdown) = &mut self.cluster.shutdown {
+                    shutdown.on_declined(from);
+                }
+            }
+        }
     }
 
     fn step_membership(
@@ -328,23 +372,9 @@ impl Replica {
                 let (changes, request) = (&mut self.cluster.conf_changes, (from, RequestId(request_id)));
                 return changes.on_forwarded(now, request, term, &change, &self.raft, &mut self.outbox);
             }
-            // This is a report of a full disk, not a rejection; see `MembershipBody::DISK_FULL`.
-            MembershipBody::Rejected { request_id: 0, error: ApiError::NoSpace } => {
-                self.maintenance.disk_space.on_peer_full(now, from);
-            }
-            // See `MembershipBody::DISK_HAS_ROOM`.
-            MembershipBody::Rejected { request_id: 0, error: ApiError::Compacted } => {
-                self.maintenance.disk_space.on_peer_has_room(now, from);
-            }
-            // See `MembershipBody::TRANSFER_DECLINED`.
-            MembershipBody::Rejected { request_id: 0, error: ApiError::BadLeaderTransferee } => {
-                if let Some(shutdown) = &mut self.cluster.shutdown {
-                    shutdown.on_declined(from);
-                }
-            }
-            MembershipBody::Rejected { request_id, error } => {
+            MembershipBody::Rejected { request_id, reason } => {
                 if self.cluster.conf_changes.was_sent(RequestId(request_id)) {
-                    self.fail_proposal(RequestId(request_id), error);
+                    self.fail_proposal(RequestId(request_id), reason.into());
                 }
             }
             // Only a removed member gets a response to its probe, and `step` has already handled that case.

@@ -2,14 +2,17 @@
 //!
 //! The transport may lose, duplicate, delay and reorder messages, and the replica tolerates all of that. The
 //! transport is responsible for encoding messages and for rejecting members of other clusters.
+//!
+//! Each variant has one meaning. A request ID or a transfer ID only matches a response to its request, so
+//! its value says nothing about the message.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft::{ConfChange, Raft, Term};
+use raft::{ConfChange, LogIndex, Raft, Term};
 
-use crate::error::ApiError;
 pub use crate::lease::lessor::LeaseTimes;
+use crate::membership::ChangeRejection;
 use crate::mvcc::hash::KvHash;
 use crate::types::{LeaseId, MemberId, Revision, Seq};
 
@@ -38,14 +41,23 @@ pub enum Message {
         /// The content of the message.
         body: MembershipBody,
     },
-    /// A request or response of the corruption check.
+    /// A report on whether the sender is able to store entries or to lead.
+    Health {
+        /// The member ID of the sender.
+        from: MemberId,
+        /// The member ID of the recipient.
+        to: MemberId,
+        /// The content of the report.
+        body: HealthBody,
+    },
+    /// A request for a hash of the store, or its response. The corruption check and the verification of an
+    /// imported or repaired store use these.
     Hash {
         /// The member ID of the sender.
         from: MemberId,
         /// The member ID of the recipient.
         to: MemberId,
-        /// The ID that the requesting member chose. An odd ID requests the hash of a compaction, and an even
-        /// ID the hash of a revision. The response repeats it.
+        /// The ID that the requesting member chose. The response repeats it.
         request_id: u64,
         /// The request or response.
         body: HashBody,
@@ -57,38 +69,54 @@ pub enum Message {
         /// The member ID of the recipient.
         to: MemberId,
         /// The ID that the leader chose for the transfer.
-        request_id: u64,
-        /// A chunk or an acknowledgement.
+        transfer_id: u64,
+        /// The leader's chunk or probe, or the recipient's response.
         body: SnapshotBody,
+    },
+    /// Asks the leader for a snapshot, because the sender's index or history is damaged.
+    SnapshotRequest {
+        /// The member ID of the sender.
+        from: MemberId,
+        /// The member ID of the recipient.
+        to: MemberId,
     },
 }
 
-/// The content of a snapshot transfer message.
+/// The content of a snapshot transfer message. The leader sends chunks and probes, and the recipient of the
+/// snapshot sends the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotBody {
-    /// One chunk of the snapshot, from the leader.
+    /// One chunk of the snapshot.
     Chunk {
         /// Raft's snapshot message, which the recipient passes to its Raft once it has every chunk.
         meta: raft::Message,
-        /// The estimated disk space that the whole snapshot needs, in bytes, or 0 if it is not known.
+        /// The estimated disk space that the whole snapshot needs, in bytes.
         size_bytes: u64,
         /// An encoded [`SnapshotChunk`](crate::snapshot::transfer::SnapshotChunk).
         bytes: Bytes,
     },
-    /// Acknowledges the header and all records before this sequence number. Zero means that the recipient
-    /// does not have the header. The position of a probe means that it has every chunk, but has not made them
-    /// durable yet.
+    /// Asks a silent recipient how far it has got. The response shows whether chunks were lost.
+    Probe {
+        /// Raft's snapshot message, by which the recipient recognizes an outdated leader or snapshot.
+        meta: raft::Message,
+    },
+    /// Acknowledges the chunks before this [position](crate::snapshot::transfer::SnapshotChunk::start).
     Ack(Seq),
+    /// Responds to a probe: every chunk has arrived, but not all of them are durable yet.
+    Syncing,
+    /// Reports that the recipient has no data of this transfer. It has missed the header, or has discarded
+    /// what it had received.
+    UnknownTransfer,
+    /// Ends the transfer successfully, because the recipient already has everything in the snapshot.
+    Obsolete,
     /// Ends the transfer, because the snapshot does not fit on the recipient's disk.
-    NoSpace(SpaceShortage),
-    /// Asks the leader for a snapshot, because the sender's index or history is damaged.
-    Request,
+    Refused(SpaceShortage),
 }
 
 /// The disk space that a snapshot needs, and the space that its recipient has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceShortage {
-    /// The estimated size of the snapshot, in bytes. It is not zero.
+    /// The estimated size of the snapshot, in bytes.
     pub needed_bytes: u64,
     /// The free space before the transfer, in bytes. It exceeds `needed_bytes` if the disk has filled up
     /// during a transfer all the same.
@@ -108,15 +136,11 @@ pub enum MembershipBody {
         change: ConfChange,
     },
     /// Reports that the leader will not propose a forwarded change.
-    ///
-    /// With request ID zero, it is instead a notice that older versions ignore. [`ApiError::NoSpace`] then reports
-    /// that the sender's disk is full, and [`ApiError::Compacted`] that it has room.
-    /// [`ApiError::BadLeaderTransferee`] declines a leader transfer.
     Rejected {
         /// The request ID of the change.
         request_id: u64,
-        /// The error to return to the client.
-        error: ApiError,
+        /// The reason, which determines the error that the client receives.
+        reason: ChangeRejection,
     },
     /// Checks whether the sender is still a member. The recipient responds only if it is not.
     Probe,
@@ -125,34 +149,42 @@ pub enum MembershipBody {
     Removed,
 }
 
-impl MembershipBody {
-    /// Reports to the leader that the sender's disk is full. No request has ID zero, so older versions ignore
-    /// it.
-    pub(super) const DISK_FULL: MembershipBody =
-        MembershipBody::Rejected { request_id: 0, error: ApiError::NoSpace };
-
-    /// Reports that the sender's disk is no reason to keep the NOSPACE alarm.
-    pub(super) const DISK_HAS_ROOM: MembershipBody =
-        MembershipBody::Rejected { request_id: 0, error: ApiError::Compacted };
-
+/// The content of a health report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HealthBody {
+    /// Reports the state of the sender's disk. The report expires unless it is repeated.
+    DiskStatus {
+        /// True if a write is waiting for space, which is reported to the leader. False if the disk is no
+        /// reason to keep the NOSPACE alarm, which is reported to all members.
+        is_full: bool,
+    },
     /// Tells the leader that the sender will not take over, so that it can try another voter at once.
-    pub(super) const TRANSFER_DECLINED: MembershipBody =
-        MembershipBody::Rejected { request_id: 0, error: ApiError::BadLeaderTransferee };
+    TransferDeclined,
 }
 
-/// The content of a corruption check message.
+/// The content of a hash message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashBody {
-    /// Requests the recipient's hash at this revision. The recipient responds once it has computed the hash.
-    Request(Revision),
-    /// The requested hash, or `None` if the revision has been compacted or the sender's store is unverified.
-    Response(Option<KvHash>),
+    /// Requests a hash. The recipient sends nothing until it has the hash or knows that it cannot provide it.
+    Request(HashOf),
+    /// The requested hash.
+    Response(KvHash),
+    /// Responds that the sender no longer has the revision, or the hash of the compaction.
+    Compacted,
+    /// Responds that the sender has not verified its own store, so that its hash would prove nothing.
+    Unverified,
 }
 
-impl HashBody {
-    /// Requests the hash of the recipient's current revision, once it has applied the entry whose index is
-    /// half the request ID.
-    pub const CURRENT_REVISION: HashBody = HashBody::Request(Revision(0));
+/// The state of which a hash is requested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HashOf {
+    /// The compaction at this revision. Its hash can differ from that of the revision, even if both are
+    /// relative to the same earlier compaction.
+    Compaction(Revision),
+    /// This revision, as clients see it.
+    Revision(Revision),
+    /// The recipient's current revision, once it has applied the entry at this index.
+    AfterIndex(LogIndex),
 }
 
 /// The content of a lease message.
@@ -177,7 +209,9 @@ impl Message {
             Message::Lease { from, .. }
             | Message::Membership { from, .. }
             | Message::Hash { from, .. }
-            | Message::Snapshot { from, .. } => *from,
+            | Message::Health { from, .. }
+            | Message::Snapshot { from, .. }
+            | Message::SnapshotRequest { from, .. } => *from,
         }
     }
 
@@ -188,7 +222,9 @@ impl Message {
             Message::Lease { to, .. }
             | Message::Membership { to, .. }
             | Message::Hash { to, .. }
-            | Message::Snapshot { to, .. } => *to,
+            | Message::Health { to, .. }
+            | Message::Snapshot { to, .. }
+            | Message::SnapshotRequest { to, .. } => *to,
         }
     }
 
@@ -198,8 +234,14 @@ impl Message {
             Message::Raft(message) => {
                 matches!(message.payload, raft::Payload::Append { .. } | raft::Payload::Heartbeat { .. })
             }
-            Message::Snapshot { body, .. } => matches!(body, SnapshotBody::Chunk { .. }),
-            Message::Lease { .. } | Message::Membership { .. } | Message::Hash { .. } => false,
+            Message::Snapshot { body, .. } => {
+                matches!(body, SnapshotBody::Chunk { .. } | SnapshotBody::Probe { .. })
+            }
+            Message::Lease { .. }
+            | Message::Membership { .. }
+            | Message::Health { .. }
+            | Message::Hash { .. }
+            | Message::SnapshotRequest { .. } => false,
         }
     }
 
@@ -219,18 +261,22 @@ impl Message {
     pub fn is_urgent(&self) -> bool {
         match self {
             Message::Raft(message) => message.payload.is_urgent(),
-            Message::Lease { .. } | Message::Membership { .. } | Message::Hash { .. } => true,
-            Message::Snapshot { .. } => false,
+            Message::Lease { .. }
+            | Message::Membership { .. }
+            | Message::Health { .. }
+            | Message::Hash { .. } => true,
+            Message::Snapshot { .. } | Message::SnapshotRequest { .. } => false,
         }
     }
 }
 
-/// The outgoing messages that do not come from Raft, in one queue per kind.
+/// The outgoing messages that do not come from Raft, in one queue per priority.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     local_id: MemberId,
     lease: VecDeque<Message>,
-    membership: VecDeque<Message>,
+    /// Membership messages and health reports.
+    cluster: VecDeque<Message>,
     hash: VecDeque<Message>,
     snapshot: VecDeque<Message>,
 }
@@ -245,7 +291,11 @@ impl Outbox {
     }
 
     pub fn send_membership(&mut self, to: MemberId, body: MembershipBody) {
-        self.membership.push_back(Message::Membership { from: self.local_id, to, body });
+        self.cluster.push_back(Message::Membership { from: self.local_id, to, body });
+    }
+
+    pub fn send_health(&mut self, to: MemberId, body: HealthBody) {
+        self.cluster.push_back(Message::Health { from: self.local_id, to, body });
     }
 
     pub fn send_hash(&mut self, to: MemberId, request_id: u64, body: HashBody) {
@@ -253,7 +303,11 @@ impl Outbox {
     }
 
     pub fn send_snapshot(&mut self, to: MemberId, transfer_id: u64, body: SnapshotBody) {
-        self.snapshot.push_back(Message::Snapshot { from: self.local_id, to, request_id: transfer_id, body });
+        self.snapshot.push_back(Message::Snapshot { from: self.local_id, to, transfer_id, body });
+    }
+
+    pub fn send_snapshot_request(&mut self, to: MemberId) {
+        self.snapshot.push_back(Message::SnapshotRequest { from: self.local_id, to });
     }
 
     /// Queues a Raft message that the snapshot sender had to take out of Raft to reach the one behind it.
@@ -261,12 +315,12 @@ impl Outbox {
         self.snapshot.push_back(Message::Raft(message));
     }
 
-    /// Returns the next message. Lease and membership messages come first, then Raft's, then hashes, then
-    /// snapshots.
+    /// Returns the next message. Lease messages come first, then membership messages and health reports, then
+    /// Raft's, then hashes, then snapshots.
     pub fn poll(&mut self, raft: &mut Raft) -> Option<Message> {
         self.lease
             .pop_front()
-            .or_else(|| self.membership.pop_front())
+            .or_else(|| self.cluster.pop_front())
             .or_else(|| raft.poll_message().map(Message::Raft))
             .or_else(|| self.hash.pop_front())
             .or_else(|| self.snapshot.pop_front())

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use raft::{MemberId, Raft};
 
 use super::Config;
-use super::message::{Outbox, SnapshotBody};
+use super::message::Outbox;
 
 /// Requests a snapshot for a quarantined member.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl Repair {
         let Some(leader) = raft.leader().filter(|_| !raft.is_leader()) else { return };
         if self.requested.is_none_or(|(asked, at)| asked != leader || now >= at + self.request_interval) {
             self.requested = Some((leader, now));
-            outbox.send_snapshot(leader, 0, SnapshotBody::Request);
+            outbox.send_snapshot_request(leader);
         }
     }
 }

@@ -4,8 +4,8 @@ use bytes::BytesMut;
 use engine::types::MemberId;
 use peer::{self, Lane};
 
-/// One frame of each kind, recorded from version 1 of the protocol.
-const FRAMES: &[u8] = include_bytes!("../../../peer/tests/fixtures/peer-v1");
+/// One frame of each kind, in the current format of the protocol.
+const FRAMES: &[u8] = include_bytes!("../../../peer/tests/fixtures/messages-v3");
 
 /// The size of a frame header. Its first eight bytes hold the lengths of the two sections that follow it.
 const HEAD_LEN: usize = 16;

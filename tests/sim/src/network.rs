@@ -128,10 +128,10 @@ impl LinkState {
             Message::Raft(raft::Message { payload: Payload::Propose { data, .. }, .. }) => {
                 data.iter().map(|proposal| proposal.len() as u64).sum()
             }
-            Message::Snapshot { request_id, body: SnapshotBody::Chunk { bytes, .. }, .. } => {
-                self.transfer.take_if(|(id, _)| id != request_id);
+            Message::Snapshot { transfer_id, body: SnapshotBody::Chunk { bytes, .. }, .. } => {
+                self.transfer.take_if(|(id, _)| id != transfer_id);
                 *transfers += u64::from(self.transfer.is_none());
-                let (_, next) = self.transfer.get_or_insert((*request_id, Seq(0)));
+                let (_, next) = self.transfer.get_or_insert((*transfer_id, Seq(0)));
                 let is_new = |chunk: &SnapshotChunk| chunk.start() <= *next && chunk.end() > *next;
                 if let Some(chunk) = SnapshotChunk::decode(bytes).filter(is_new) {
                     *next = chunk.end();
@@ -139,6 +139,10 @@ impl LinkState {
                 }
                 snapshot.sent_bytes += ENVELOPE_BYTES + bytes.len() as u64;
                 bytes.len() as u64
+            }
+            Message::Snapshot { body: SnapshotBody::Probe { .. }, .. } => {
+                snapshot.sent_bytes += ENVELOPE_BYTES;
+                0
             }
             _ => 0,
         }

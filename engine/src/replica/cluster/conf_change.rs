@@ -21,7 +21,7 @@ use crate::command::RequestId;
 use crate::error::ApiError;
 use crate::membership::change::MemberProposal;
 use crate::membership::version::{EntryType, VersionSupport};
-use crate::membership::{ClusterMembers, MemberChange, guards};
+use crate::membership::{ChangeRejection, ClusterMembers, MemberChange, guards};
 use crate::mvcc::CacheMiss;
 use crate::replica::message::{MembershipBody, Outbox};
 use crate::replica::{Config, WritableStore};
@@ -188,7 +188,7 @@ impl ConfChanges {
         if self.accepted.len() >= ACCEPTED_PER_TERM_MAX || self.queue.len() >= PENDING_MAX {
             outbox.send_membership(
                 from,
-                MembershipBody::Rejected { request_id: request.0, error: ApiError::TooManyRequests },
+                MembershipBody::Rejected { request_id: request.0, reason: ChangeRejection::TooManyRequests },
             );
             return Ok(());
         }
@@ -234,10 +234,10 @@ impl ConfChanges {
                         local.stage = Stage::Sent;
                     }
                 }
-                Err(error) if is_local => outcome.rejected.push((next.request, error)),
-                Err(error) => outbox.send_membership(
+                Err(reason) if is_local => outcome.rejected.push((next.request, reason.into())),
+                Err(reason) => outbox.send_membership(
                     next.from,
-                    MembershipBody::Rejected { request_id: next.request.0, error },
+                    MembershipBody::Rejected { request_id: next.request.0, reason },
                 ),
             }
         }
@@ -282,21 +282,21 @@ impl ConfChanges {
         raft: &mut Raft,
         members: &ClusterMembers,
         liveness: &PeerLiveness,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), ChangeRejection> {
         assert!(raft.is_leader(), "a member that does not lead term {} proposes {proposal:?}", raft.term());
         let change = &proposal.change;
         // The attributes of the cluster change only by the leader's own decision.
         let entry = EntryType::of_change(change);
         if entry == EntryType::SetCluster || !self.versions.allows(entry, members.attributes().version) {
-            return Err(ApiError::NotCapable);
+            return Err(ChangeRejection::NotCapable);
         }
         if let MemberChange::Promote(id) = change {
             if members.get(*id).is_some_and(|member| !member.is_learner) {
-                return Err(ApiError::MemberNotLearner);
+                return Err(ChangeRejection::MemberNotLearner);
             }
             match raft.is_in_sync(*id) {
-                None => return Err(ApiError::MemberNotFound),
-                Some(false) => return Err(ApiError::LearnerNotReady),
+                None => return Err(ChangeRejection::MemberNotFound),
+                Some(false) => return Err(ChangeRejection::LearnerNotReady),
                 Some(true) => {}
             }
         }
@@ -313,17 +313,17 @@ impl ConfChanges {
         let proposal = MemberProposal { learners_max: self.learners_max, ..proposal.clone() };
         match raft.propose_conf_change(&proposal.encode()) {
             Ok(_) => Ok(()),
-            Err(ProposeError::TooManyRequests) => Err(ApiError::TooManyRequests),
+            Err(ProposeError::TooManyRequests) => Err(ChangeRejection::TooManyRequests),
             Err(ProposeError::InvalidConfChange(reason)) => Err(match reason {
-                ConfChangeError::LastVoter => ApiError::NotEnoughStartedMembers,
+                ConfChangeError::LastVoter => ChangeRejection::NotEnoughStartedMembers,
                 // Raft treats adding an existing ID as a promotion. For an `Add`, it means that the member
                 // exists.
-                ConfChangeError::AlreadyVoter => ApiError::MemberExists,
+                ConfChangeError::AlreadyVoter => ChangeRejection::MemberExists,
                 ConfChangeError::LearnerNotReady if matches!(change, MemberChange::Add(_)) => {
-                    ApiError::MemberExists
+                    ChangeRejection::MemberExists
                 }
-                ConfChangeError::LearnerNotReady => ApiError::LearnerNotReady,
-                ConfChangeError::ZeroId => ApiError::MemberNotFound,
+                ConfChangeError::LearnerNotReady => ChangeRejection::LearnerNotReady,
+                ConfChangeError::ZeroId => ChangeRejection::MemberNotFound,
             }),
             Err(error) => {
                 unreachable!("Raft was ready for a configuration change but rejected it with {error:?}")
@@ -422,7 +422,7 @@ mod tests {
         };
         assert_eq!(remove(MemberId(2), &liveness), Ok(()));
         liveness.on_disconnected(MemberId(3));
-        assert_eq!(remove(MemberId(2), &liveness), Err(ApiError::UnhealthyCluster));
+        assert_eq!(remove(MemberId(2), &liveness), Err(ChangeRejection::UnhealthyCluster));
         assert_eq!(remove(MemberId(3), &liveness), Ok(()));
     }
 

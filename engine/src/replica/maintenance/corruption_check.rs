@@ -24,7 +24,7 @@ use crate::mvcc::hash::{HashTask, KvHash};
 use crate::mvcc::range::Progress;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::cluster::liveness::PeerLiveness;
-use crate::replica::message::{HashBody, Outbox};
+use crate::replica::message::{HashBody, HashOf, Outbox};
 use crate::replica::{Caller, Config, Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};
 use crate::types::{MemberId, Revision};
@@ -53,7 +53,7 @@ pub(in crate::replica) struct CorruptionChecker {
     revision_check_at: Option<Instant>,
     compaction_check_at: Option<Instant>,
     in_progress: Option<Check>,
-    /// The request ID of the last check. IDs are never reused.
+    /// The ID of the last hash request of this member. IDs are never reused.
     last_request_id: u64,
     /// The revision of the newest compaction on whose hash all members agreed.
     agreed_compaction: Revision,
@@ -97,6 +97,15 @@ struct Check {
     sent_at: Option<(Instant, Instant)>,
     /// The responses by member ID. `None` means that the member has compacted the revision or is unverified.
     responses: BTreeMap<MemberId, Option<KvHash>>,
+}
+
+impl Check {
+    fn subject(&self) -> HashOf {
+        match self.kind {
+            CheckKind::Compaction(_) => HashOf::Compaction(self.revision),
+            CheckKind::Revision | CheckKind::Initial(_) => HashOf::Revision(self.revision),
+        }
+    }
 }
 
 pub(super) enum HashState {
@@ -174,7 +183,7 @@ impl CorruptionChecker {
                 first.remove();
                 self.computed.insert(member, (request_id, hash));
                 if member != self.local_id {
-                    outbox.send_hash(member, request_id, HashBody::Response(Some(hash)));
+                    outbox.send_hash(member, request_id, HashBody::Response(hash));
                 }
             }
             Err(miss) => self.blocked = loader.request_load(store, &miss)?.is_loading(),
@@ -182,33 +191,31 @@ impl CorruptionChecker {
         Ok(())
     }
 
-    /// Handles a peer's request for a hash, or its response to this member's request.
-    pub fn on_message(
+    /// Handles a peer's request for a hash. For [`HashOf::AfterIndex`], the index must have been published.
+    pub fn on_request(
         &mut self,
         from: MemberId,
         request_id: u64,
-        body: HashBody,
+        subject: HashOf,
         store: &WritableStore,
         hasher: &CompactionHasher,
         outbox: &mut Outbox,
     ) {
-        match body {
-            HashBody::Request(revision) if revision.0 >= 0 => {
-                match self.request_hash(from, request_id, revision, store, hasher) {
-                    HashState::Ready(hash) => {
-                        outbox.send_hash(from, request_id, HashBody::Response(Some(hash)))
-                    }
-                    HashState::Compacted => outbox.send_hash(from, request_id, HashBody::Response(None)),
-                    HashState::Pending => {}
-                }
-            }
-            HashBody::Request(_) => {}
-            HashBody::Response(hash) => {
-                if let Some(check) = self.in_progress.as_mut().filter(|check| check.request_id == request_id)
-                {
-                    check.responses.insert(from, hash);
-                }
-            }
+        // The first revision of a store is 1.
+        if matches!(subject, HashOf::Revision(revision) if revision.0 < 1) {
+            return;
+        }
+        match self.request_hash(from, request_id, subject, store, hasher) {
+            HashState::Ready(hash) => outbox.send_hash(from, request_id, HashBody::Response(hash)),
+            HashState::Compacted => outbox.send_hash(from, request_id, HashBody::Compacted),
+            HashState::Pending => {}
+        }
+    }
+
+    /// Handles a peer's response. `hash` is `None` if the peer cannot provide one.
+    pub fn on_response(&mut self, from: MemberId, request_id: u64, hash: Option<KvHash>) {
+        if let Some(check) = self.in_progress.as_mut().filter(|check| check.request_id == request_id) {
+            check.responses.insert(from, hash);
         }
     }
 
@@ -263,16 +270,14 @@ impl CorruptionChecker {
         }
     }
 
+    /// Returns an unused ID for a hash request of this member.
+    pub(super) fn next_request_id(&mut self) -> u64 {
+        self.last_request_id = self.last_request_id.wrapping_add(1);
+        self.last_request_id
+    }
+
     fn begin(&mut self, kind: CheckKind, revision: Revision) {
-        // Take the next even ID, plus one for a compaction; see `is_compaction_request`.
-        self.last_request_id =
-            (self.last_request_id | 1) + 1 + u64::from(matches!(kind, CheckKind::Compaction(_)));
-        let request_id = self.last_request_id;
-        assert_eq!(
-            is_compaction_request(request_id),
-            matches!(kind, CheckKind::Compaction(_)),
-            "request ID {request_id} is for {kind:?}"
-        );
+        let request_id = self.next_request_id();
         self.in_progress = Some(Check {
             kind,
             request_id,
@@ -288,21 +293,18 @@ impl CorruptionChecker {
         &mut self,
         member: MemberId,
         request_id: u64,
-        revision: Revision,
+        subject: HashOf,
         store: &WritableStore,
         hasher: &CompactionHasher,
     ) -> HashState {
         if let Some((_, hash)) = self.computed.get(&member).filter(|(id, _)| *id == request_id) {
             return HashState::Ready(*hash);
         }
-        if is_compaction_request(request_id) {
-            let is_pending = store.published_state().compacted < revision || hasher.is_pending(revision);
-            return match hasher.hash_at(revision) {
-                Some(hash) => HashState::Ready(hash),
-                None if is_pending => HashState::Pending,
-                None => HashState::Compacted,
-            };
-        }
+        let revision = match subject {
+            HashOf::Compaction(revision) => return compaction_hash(revision, store, hasher),
+            HashOf::Revision(revision) => revision,
+            HashOf::AfterIndex(_) => store.view().revision,
+        };
         if self.tasks.get(&member).is_some_and(|(id, _)| *id == request_id) {
             return HashState::Pending;
         }
@@ -329,11 +331,13 @@ impl CorruptionChecker {
     ) -> Option<Comparison> {
         let local_hash = match check.local_hash {
             Some(hash) => hash,
-            None => match self.request_hash(self.local_id, check.request_id, check.revision, store, hasher) {
-                HashState::Ready(hash) => *check.local_hash.insert(hash),
-                HashState::Pending => return None,
-                HashState::Compacted => return Some(Comparison::Inconclusive),
-            },
+            None => {
+                match self.request_hash(self.local_id, check.request_id, check.subject(), store, hasher) {
+                    HashState::Ready(hash) => *check.local_hash.insert(hash),
+                    HashState::Pending => return None,
+                    HashState::Compacted => return Some(Comparison::Inconclusive),
+                }
+            }
         };
         let peers: Vec<MemberId> =
             store.members().members().map(|member| member.id).filter(|id| *id != self.local_id).collect();
@@ -348,7 +352,7 @@ impl CorruptionChecker {
         if check.sent_at.is_none() || now >= last_sent_at + self.retry_interval {
             check.sent_at = Some((first_sent_at, now));
             for peer in awaited {
-                outbox.send_hash(peer, check.request_id, HashBody::Request(check.revision));
+                outbox.send_hash(peer, check.request_id, HashBody::Request(check.subject()));
             }
         }
         None
@@ -371,16 +375,14 @@ impl CorruptionChecker {
     }
 }
 
-/// Returns whether a request is for the hash of the compaction at a revision (odd IDs), rather than the hash
-/// of the revision as clients see it (even IDs). The two hashes can differ even when they are relative to the
-/// same earlier compaction.
-fn is_compaction_request(request_id: u64) -> bool {
-    request_id & 1 == 1
-}
-
-/// Returns the ID of a [`HashBody::CURRENT_REVISION`] request that names the log index `index`.
-pub(in crate::replica) fn index_request_id(index: u64) -> u64 {
-    2 * index
+/// Returns the hash of the compaction at `revision`, which `hasher` computes whether it is requested or not.
+fn compaction_hash(revision: Revision, store: &WritableStore, hasher: &CompactionHasher) -> HashState {
+    let is_pending = store.published_state().compacted < revision || hasher.is_pending(revision);
+    match hasher.hash_at(revision) {
+        Some(hash) => HashState::Ready(hash),
+        None if is_pending => HashState::Pending,
+        None => HashState::Compacted,
+    }
 }
 
 /// Returns whether a periodic timer has fired, and restarts it if so. The first call only starts the timer.
@@ -461,10 +463,7 @@ mod tests {
         checker.begin_newest_compaction(vec![Revision(5), Revision(9)]);
         for (revision, comparison) in [(9, Comparison::Inconclusive), (5, Comparison::Equal)] {
             let check = checker.in_progress.take().unwrap();
-            assert!(
-                check.revision == Revision(revision) && is_compaction_request(check.request_id),
-                "{check:?}"
-            );
+            assert_eq!(check.subject(), HashOf::Compaction(Revision(revision)));
             assert_eq!(checker.conclude(check, comparison), None);
         }
         assert!(checker.in_progress.is_none());

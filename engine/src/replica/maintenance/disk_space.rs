@@ -26,7 +26,7 @@ use raft::{MemberId, Raft};
 use crate::replica::Config;
 use crate::replica::cluster::disk_stall::transfer_round_time;
 use crate::replica::cluster::liveness::PeerLiveness;
-use crate::replica::message::{MembershipBody, Outbox};
+use crate::replica::message::{HealthBody, Outbox};
 
 /// How long a peer's report about its disk remains valid, unless two election timeouts are longer. The peer
 /// repeats it four times within this period.
@@ -77,14 +77,10 @@ impl DiskSpaceMonitor {
         self.full_since
     }
 
-    /// Records a peer's report that its disk is full.
-    pub fn on_peer_full(&mut self, now: Instant, peer: MemberId) {
-        self.peer_reports.insert(peer, now);
-    }
-
-    /// Records a peer's report that its disk has room.
-    pub fn on_peer_has_room(&mut self, now: Instant, peer: MemberId) {
-        self.room_reports.insert(peer, now);
+    /// Records a peer's report that its disk is full, or that it has room.
+    pub fn on_peer_status(&mut self, now: Instant, peer: MemberId, is_full: bool) {
+        let reports = if is_full { &mut self.peer_reports } else { &mut self.room_reports };
+        reports.insert(peer, now);
     }
 
     /// Tells the peers that the local disk has room, and returns whether the disks of a majority of the voters have.
@@ -93,7 +89,7 @@ impl DiskSpaceMonitor {
         if self.room_reports.get(&self.local_id).is_none_or(|at| now >= *at + REPORT_TTL / 4) {
             self.room_reports.insert(self.local_id, now);
             for peer in raft.conf_state().members().filter(|peer| *peer != self.local_id) {
-                outbox.send_membership(peer, MembershipBody::DISK_HAS_ROOM);
+                outbox.send_health(peer, HealthBody::DiskStatus { is_full: false });
             }
         }
         self.room_reports.retain(|_, at| now < *at + REPORT_TTL.max(2 * self.election_timeout));
@@ -129,7 +125,7 @@ impl DiskSpaceMonitor {
             && self.reported_at.is_none_or(|at| now >= at + REPORT_TTL / 4)
         {
             self.reported_at = Some(now);
-            outbox.send_membership(leader, MembershipBody::DISK_FULL);
+            outbox.send_health(leader, HealthBody::DiskStatus { is_full: true });
         }
         self.blocked_at = Some(now);
         let full_since = *self.full_since.get_or_insert(now);
@@ -176,7 +172,7 @@ mod tests {
         let (clock, raft, mut monitor) = (Clock::new(), leader(), DiskSpaceMonitor::new(&config()));
         (0..60).find(|second| {
             let now = clock.at(second * 1000);
-            full_peers.iter().for_each(|peer| monitor.on_peer_full(now, *peer));
+            full_peers.iter().for_each(|peer| monitor.on_peer_status(now, *peer, true));
             monitor.poll(
                 now,
                 is_blocked,

@@ -22,11 +22,11 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use raft::{MemberId, Term};
+use raft::{LogIndex, MemberId, Term};
 
-use super::corruption_check::{HashState, index_request_id};
+use super::corruption_check::HashState;
 use crate::mvcc::hash::KvHash;
-use crate::replica::message::HashBody;
+use crate::replica::message::{HashBody, HashOf};
 use crate::replica::{Caller, Fatal, InternalCall, ReadStart, Replica};
 use crate::seeded;
 use crate::types::Revision;
@@ -37,8 +37,6 @@ pub(in crate::replica) struct Verification {
     step: Step,
     /// Whether the store was unverified because of an import when the member was opened.
     is_import: bool,
-    /// The number of local hashes that were begun, which distinguishes their requests.
-    local_hash_count: u64,
 }
 
 #[derive(Debug)]
@@ -50,7 +48,10 @@ enum Step {
     CaughtUp(Option<KvHash>),
     Asking(HashRequest),
     /// The local counterpart of the peer's hash is being computed.
-    Hashing(KvHash),
+    Hashing {
+        request_id: u64,
+        theirs: KvHash,
+    },
     Verified,
 }
 
@@ -59,7 +60,9 @@ enum Step {
 struct HashRequest {
     id: u64,
     term: Term,
-    /// This member's revision and compaction revision at the index that the request names.
+    /// The index that the peer must have applied.
+    index: LogIndex,
+    /// This member's revision and compaction revision at `index`.
     revisions: (Revision, Revision),
     started_at: Instant,
     sent_at: Option<Instant>,
@@ -71,7 +74,7 @@ struct HashRequest {
 impl Verification {
     pub fn new(is_unverified: bool) -> Verification {
         let step = if is_unverified { Step::AwaitingLeader } else { Step::Verified };
-        Verification { step, is_import: is_unverified, local_hash_count: 0 }
+        Verification { step, is_import: is_unverified }
     }
 
     /// Starts the verification again, because the member is being repaired.
@@ -101,14 +104,24 @@ impl Verification {
         }
     }
 
-    /// Handles a peer's response to a hash request. An unverified peer responds with `None`.
-    pub fn on_response(&mut self, from: MemberId, request_id: u64, hash: Option<KvHash>) {
-        match (&mut self.step, hash) {
-            (Step::Asking(request), Some(_)) if request.id == request_id => request.response = hash,
-            (Step::Asking(request), None) if request.id == request_id => {
-                request.unverified_peers.insert(from);
-            }
-            _ => {}
+    /// Handles the hash with which a peer has responded.
+    pub fn on_hash(&mut self, request_id: u64, hash: KvHash) {
+        if let Some(request) = self.pending_request(request_id) {
+            request.response = Some(hash);
+        }
+    }
+
+    /// Handles a peer's response that it is unverified too.
+    pub fn on_peer_unverified(&mut self, from: MemberId, request_id: u64) {
+        if let Some(request) = self.pending_request(request_id) {
+            request.unverified_peers.insert(from);
+        }
+    }
+
+    fn pending_request(&mut self, request_id: u64) -> Option<&mut HashRequest> {
+        match &mut self.step {
+            Step::Asking(request) if request.id == request_id => Some(request),
+            _ => None,
         }
     }
 }
@@ -134,8 +147,9 @@ impl Replica {
             Step::CaughtUp(None) if !self.has_other_voters() => Step::Verified,
             Step::CaughtUp(None) => {
                 let request = HashRequest {
-                    id: index_request_id(self.applies.published().index),
+                    id: self.maintenance.corruption_checker.next_request_id(),
                     term: self.raft.term(),
+                    index: LogIndex(self.applies.published().index),
                     revisions,
                     started_at: now,
                     sent_at: None,
@@ -152,10 +166,10 @@ impl Replica {
             Step::Asking(request) => self.ask_for_hash(now, request),
             Step::CaughtUp(Some(theirs)) => {
                 check_order((theirs.revision, theirs.compacted), revisions)?;
-                self.maintenance.verification.local_hash_count += 1;
-                self.compare_with(theirs)?
+                let request_id = self.maintenance.corruption_checker.next_request_id();
+                self.compare_with(request_id, theirs)?
             }
-            Step::Hashing(theirs) => self.compare_with(theirs)?,
+            Step::Hashing { request_id, theirs } => self.compare_with(request_id, theirs)?,
             step @ (Step::AwaitingLeader | Step::Reading(_) | Step::Verified) => step,
         };
         Ok(())
@@ -197,17 +211,17 @@ impl Replica {
         if request.sent_at.is_none_or(|at| now >= at + self.config.heartbeat) {
             request.sent_at = Some(now);
             for peer in peers {
-                self.outbox.send_hash(peer, request.id, HashBody::CURRENT_REVISION);
+                self.outbox.send_hash(peer, request.id, HashBody::Request(HashOf::AfterIndex(request.index)));
             }
         }
         Step::Asking(request)
     }
 
-    fn compare_with(&mut self, theirs: KvHash) -> Result<Step, Fatal> {
-        let super::Maintenance { corruption_checker, hasher, verification, .. } = &mut self.maintenance;
-        let (member, id) = (self.config.member, index_request_id(verification.local_hash_count));
-        match corruption_checker.request_hash(member, id, theirs.revision, &self.store, hasher) {
-            HashState::Pending => Ok(Step::Hashing(theirs)),
+    fn compare_with(&mut self, request_id: u64, theirs: KvHash) -> Result<Step, Fatal> {
+        let super::Maintenance { corruption_checker, hasher, .. } = &mut self.maintenance;
+        let subject = HashOf::Revision(theirs.revision);
+        match corruption_checker.request_hash(self.config.member, request_id, subject, &self.store, hasher) {
+            HashState::Pending => Ok(Step::Hashing { request_id, theirs }),
             HashState::Ready(ours) if ours == theirs => Ok(Step::Verified),
             HashState::Ready(ours) if ours.compacted == theirs.compacted => Err(mismatch(&format!(
                 "revision {} has the hash {} here and {} there",

@@ -18,7 +18,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft::{LogPosition, Raft};
+use raft::{LogPosition, Raft, Term};
 
 use super::transfers::{Direction, EndedTransfer, EndedTransfers, TransferMeter, TransferProgress};
 use super::window::TransferTimes;
@@ -146,7 +146,7 @@ impl SnapshotReceiver {
         self.mark.map_or(durable, |mark| durable.min(LogPosition(mark.0 - 1)))
     }
 
-    /// Returns whether a chunk that `from` sent together with `raft_message` should be processed.
+    /// Returns whether a chunk or probe that `from` sent together with `raft_message` should be processed.
     pub fn accepts(&self, from: MemberId, raft_message: &raft::Message) -> bool {
         raft_message.from == from && raft_message.to == self.local_id && !self.is_installing()
     }
@@ -167,7 +167,7 @@ impl SnapshotReceiver {
     /// Abandons the current transfer, and tells its sender that the snapshot does not fit.
     fn refuse(&mut self, (from, transfer_id): (MemberId, u64), outbox: &mut Outbox) {
         let shortage = self.space.expect("the space was recorded when the transfer began");
-        outbox.send_snapshot(from, transfer_id, SnapshotBody::NoSpace(shortage));
+        outbox.send_snapshot(from, transfer_id, SnapshotBody::Refused(shortage));
         self.end(Err(Some(shortage)));
         self.abandon();
     }
@@ -184,34 +184,24 @@ impl SnapshotReceiver {
         outbox: &mut Outbox,
     ) {
         assert_eq!(self.mark, None, "a chunk of transfer {transfer_id} is handled during an installation");
-        let raft::Payload::Snapshot { meta } = &raft_message.payload else { return };
+        let Some(snapshot_term) = check_relevance(transfer_id, &raft_message, raft, outbox) else { return };
         let from = raft_message.from;
-        let mut ack = |next| outbox.send_snapshot(from, transfer_id, SnapshotBody::Ack(next));
-        if raft_message.term < raft.term() {
-            // The sender is no longer the leader. Raft responds to that itself.
-            let _ = raft.step(raft_message);
-            return;
-        }
-        if raft.is_snapshot_obsolete(meta.index) {
-            // This member already has everything in the snapshot. An earlier acknowledgement may have been
-            // lost.
-            let _ = raft.step(raft_message);
-            return ack(Seq(u64::MAX));
-        }
         let Some(chunk) = SnapshotChunk::decode(bytes) else { return };
-        if matches!(&chunk, SnapshotChunk::Header(header) if header.applied.term != meta.term.0) {
+        if matches!(&chunk, SnapshotChunk::Header(header) if header.applied.term != snapshot_term.0) {
             // Raft validates only the term in its own message, but the header's term is the one installed.
             return;
         }
         let spool = match &mut self.spool {
             Some(spool) if spool.transfer_id == transfer_id && spool.meta.from == from => spool,
-            _ if chunk.start() != Seq(0) => return ack(Seq(0)),
+            _ if chunk.start() != Seq(0) => {
+                return outbox.send_snapshot(from, transfer_id, SnapshotBody::UnknownTransfer);
+            }
             _ => {
                 self.abandon();
                 self.receiving =
                     Some(TransferMeter::new(now, (Direction::Receive, from), size_bytes, self.times));
                 let free_bytes = self.free_bytes.unwrap_or(u64::MAX);
-                self.space = Some(SpaceShortage { needed_bytes: size_bytes.max(1), free_bytes });
+                self.space = Some(SpaceShortage { needed_bytes: size_bytes, free_bytes });
                 if !self.has_space(now, size_bytes) {
                     return self.refuse((from, transfer_id), outbox);
                 }
@@ -220,10 +210,35 @@ impl SnapshotReceiver {
         };
         let expected = spool.next();
         if let Some(next) = spool.receive(&chunk) {
-            ack(next);
+            outbox.send_snapshot(from, transfer_id, SnapshotBody::Ack(next));
         }
         if let Some(meter) = self.receiving.as_mut().filter(|_| spool.next() > expected) {
             meter.on_progress(now, bytes.len());
+        }
+    }
+
+    /// Responds to a probe that [`SnapshotReceiver::accepts`] has allowed.
+    pub fn on_probe(
+        &self,
+        transfer_id: u64,
+        raft_message: &raft::Message,
+        raft: &mut Raft,
+        outbox: &mut Outbox,
+    ) {
+        if check_relevance(transfer_id, raft_message, raft, outbox).is_none() {
+            return;
+        }
+        let from = raft_message.from;
+        let spool =
+            self.spool.as_ref().filter(|spool| spool.transfer_id == transfer_id && spool.meta.from == from);
+        let response = match spool {
+            None => Some(SnapshotBody::UnknownTransfer),
+            // The sender would take a repeated acknowledgement for the loss of the last chunk.
+            Some(spool) if spool.is_complete() => Some(SnapshotBody::Syncing),
+            Some(spool) => spool.repeat_acknowledgement().map(SnapshotBody::Ack),
+        };
+        if let Some(response) = response {
+            outbox.send_snapshot(from, transfer_id, response);
         }
     }
 
@@ -342,6 +357,29 @@ impl SnapshotReceiver {
     }
 }
 
+/// Returns the term of the last entry of the snapshot that `raft_message` announces, if this member can use
+/// that snapshot. Otherwise it responds to the sender, and returns `None`.
+fn check_relevance(
+    transfer_id: u64,
+    raft_message: &raft::Message,
+    raft: &mut Raft,
+    outbox: &mut Outbox,
+) -> Option<Term> {
+    let raft::Payload::Snapshot { meta } = &raft_message.payload else { return None };
+    if raft_message.term < raft.term() {
+        // The sender is no longer the leader. Raft responds to that itself.
+        let _ = raft.step(raft_message.clone());
+        return None;
+    }
+    if raft.is_snapshot_obsolete(meta.index) {
+        // This member already has everything in the snapshot. An earlier acknowledgement may have been lost.
+        let _ = raft.step(raft_message.clone());
+        outbox.send_snapshot(raft_message.from, transfer_id, SnapshotBody::Obsolete);
+        return None;
+    }
+    Some(meta.term)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -378,13 +416,44 @@ mod tests {
         let refusal = Message::Snapshot {
             from: MemberId(1),
             to: MemberId(2),
-            request_id: 7,
-            body: SnapshotBody::NoSpace(shortage),
+            transfer_id: 7,
+            body: SnapshotBody::Refused(shortage),
         };
         assert_eq!(take_messages(&mut outbox), [refusal]);
         assert_eq!(receiver.poll_ended().unwrap().shortage, Some(shortage));
         receiver.set_free_bytes(Some(1000));
         assert!(offer(&mut receiver, now, &mut outbox));
+    }
+
+    #[test]
+    fn response_to_a_probe_tells_the_state_of_the_transfer() {
+        let now = Clock::new().at(0);
+        let mut receiver = SnapshotReceiver::new(&config());
+        let mut outbox = Outbox::new(MemberId(1));
+        let probe = |receiver: &SnapshotReceiver, transfer_id, index| {
+            let mut raft = follower();
+            let mut outbox = Outbox::new(MemberId(1));
+            let message =
+                raft::Message { term: raft.term(), ..snapshot_message(MemberId(2), MemberId(1), index) };
+            receiver.on_probe(transfer_id, &message, &mut raft, &mut outbox);
+            take_messages(&mut outbox).pop().map(|message| match message {
+                Message::Snapshot { body, .. } => body,
+                other => panic!("expected a snapshot message, not {other:?}"),
+            })
+        };
+        assert_eq!(probe(&receiver, 7, 100), Some(SnapshotBody::UnknownTransfer));
+        assert!(offer(&mut receiver, now, &mut outbox));
+        assert_eq!(probe(&receiver, 7, 100), None, "the header is being written");
+        let spool = receiver.spool.as_mut().unwrap();
+        while spool.pending_op().is_some() {
+            spool.on_done();
+        }
+        assert_eq!(probe(&receiver, 7, 100), Some(SnapshotBody::Ack(Seq(1))));
+        assert_eq!(probe(&receiver, 8, 100), Some(SnapshotBody::UnknownTransfer));
+        assert_eq!(probe(&receiver, 7, 0), Some(SnapshotBody::Obsolete));
+        let last = SnapshotChunk::Records { start: Seq(1), end: Seq(9), bytes: Bytes::new() };
+        receiver.spool.as_mut().unwrap().receive(&last);
+        assert_eq!(probe(&receiver, 7, 100), Some(SnapshotBody::Syncing));
     }
 
     #[test]

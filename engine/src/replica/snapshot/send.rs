@@ -22,7 +22,7 @@ use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Config, Fatal, WritableStore};
 use crate::sched::{Scheduler, Task};
 use crate::seeded;
-use crate::snapshot::transfer::chunk::{METADATA_TABLES, PROBE_POSITION};
+use crate::snapshot::transfer::chunk::METADATA_TABLES;
 use crate::snapshot::transfer::{SnapshotChunk, SnapshotHeader};
 use crate::types::{Revision, Seq};
 use crate::wal::EntryId;
@@ -277,7 +277,8 @@ impl SnapshotSender {
                 continue;
             }
             if transfer.window.poll_probe(now) {
-                transfer.send(SnapshotChunk::probe().encode(), store, outbox);
+                let meta = transfer.raft_message.clone();
+                outbox.send_snapshot(to, transfer.id, SnapshotBody::Probe { meta });
                 seeded!(ResendChunksAfterSilence, transfer.on_repeated_ack(now));
             }
             if !has_grant || !transfer.can_send() {
@@ -310,8 +311,42 @@ impl SnapshotSender {
         Ok(())
     }
 
+    /// Returns the transfer to `to`, unless it has ended or another one has replaced it.
+    fn transfer_mut(&mut self, to: MemberId, transfer_id: u64) -> Option<&mut OutgoingTransfer> {
+        self.transfers.get_mut(&to).filter(|transfer| transfer.id == transfer_id)
+    }
+
+    /// Handles a follower's report that it has every chunk, and is making them durable.
+    pub fn on_syncing(&mut self, now: Instant, from: MemberId, transfer_id: u64) {
+        if let Some(transfer) = self.transfer_mut(from, transfer_id) {
+            transfer.window.on_response(now);
+        }
+    }
+
+    /// Handles a follower's report that it has no data of the transfer.
+    pub fn on_unknown_transfer(&mut self, now: Instant, from: MemberId, transfer_id: u64, raft: &mut Raft) {
+        let Some(transfer) = self.transfer_mut(from, transfer_id) else { return };
+        if transfer.acked == Seq(0) {
+            // The header may have been lost.
+            transfer.on_repeated_ack(now);
+        } else {
+            // The follower has lost its data, perhaps because its disk is full. Restarting the same snapshot
+            // would hold back reclaim for as long as that lasts, so abort and let Raft request a newer one.
+            self.abort(from, raft);
+        }
+    }
+
+    /// Handles a follower's report that it already has everything in the snapshot, which completes the
+    /// transfer.
+    pub fn on_obsolete(&mut self, now: Instant, from: MemberId, transfer_id: u64, raft: &mut Raft) {
+        if let Some(transfer) = self.transfer_mut(from, transfer_id) {
+            let end = Seq(transfer.header.last_seq.0 + 1);
+            self.on_ack(now, from, transfer_id, end, raft);
+        }
+    }
+
     /// Handles a follower's report that the snapshot does not fit on its disk.
-    pub fn on_no_space(
+    pub fn on_refused(
         &mut self,
         now: Instant,
         from: MemberId,
@@ -319,7 +354,7 @@ impl SnapshotSender {
         shortage: SpaceShortage,
         raft: &mut Raft,
     ) {
-        if self.transfers.get(&from).is_some_and(|transfer| transfer.id == transfer_id) {
+        if self.transfer_mut(from, transfer_id).is_some() {
             self.end(from, Err(Some(shortage)));
             raft.snapshot_status(from, None);
             seeded!(ResendOversizedSnapshot, return);
@@ -329,19 +364,7 @@ impl SnapshotSender {
 
     /// Handles a follower's acknowledgement of everything before the position `next`.
     pub fn on_ack(&mut self, now: Instant, from: MemberId, transfer_id: u64, next: Seq, raft: &mut Raft) {
-        let Some(transfer) = self.transfers.get_mut(&from).filter(|transfer| transfer.id == transfer_id)
-        else {
-            return;
-        };
-        if next == PROBE_POSITION {
-            // The follower has every chunk, and is making them durable.
-            return transfer.window.on_response(now);
-        }
-        if next == Seq(0) && transfer.acked > next {
-            // The follower has lost its data, perhaps because its disk is full. Restarting the same snapshot
-            // would hold back reclaim for as long as that lasts, so abort and let Raft request a newer one.
-            return self.abort(from, raft);
-        }
+        let Some(transfer) = self.transfer_mut(from, transfer_id) else { return };
         match next.cmp(&transfer.acked) {
             // A delayed acknowledgement may have claimed more than the follower now has. Its later
             // acknowledgements are then lower and do not reset the timer, so the stuck transfer times out.
@@ -526,7 +549,7 @@ mod tests {
 
     #[test]
     fn chunks_are_sent_again_only_if_the_response_to_a_probe_shows_a_loss() {
-        for (response, next) in [(Seq(4), Seq(4)), (Seq(6), Seq(9)), (PROBE_POSITION, Seq(9))] {
+        for (response, next) in [(Some(Seq(4)), Seq(4)), (Some(Seq(6)), Seq(9)), (None, Seq(9))] {
             let clock = Clock::new();
             let mut sender = sender(clock.at(0));
             sender.on_ack(clock.at(0), FOLLOWER, 7, Seq(4), &mut leader());
@@ -534,8 +557,11 @@ mod tests {
             transfer.next = Seq(9);
             [6, 9].into_iter().for_each(|end| transfer.window.on_sent(clock.at(0), Seq(end), 100));
             assert!(transfer.window.poll_probe(clock.at(500)));
-            sender.on_ack(clock.at(600), FOLLOWER, 7, response, &mut leader());
-            assert_eq!(sender.transfers[&FOLLOWER].next, next, "after the response {response}");
+            match response {
+                Some(acked) => sender.on_ack(clock.at(600), FOLLOWER, 7, acked, &mut leader()),
+                None => sender.on_syncing(clock.at(600), FOLLOWER, 7),
+            }
+            assert_eq!(sender.transfers[&FOLLOWER].next, next, "after the response {response:?}");
         }
     }
 
@@ -543,9 +569,21 @@ mod tests {
     fn transfer_is_aborted_when_the_follower_loses_acknowledged_chunks() {
         let now = Clock::new().at(0);
         let mut sender = sender(now);
-        for (next, is_in_progress) in [(0, true), (4, true), (0, false)] {
-            sender.on_ack(now, FOLLOWER, 7, Seq(next), &mut leader());
-            assert_eq!(sender.transfers.values().any(OutgoingTransfer::can_send), is_in_progress);
-        }
+        let can_send = |sender: &SnapshotSender| sender.transfers.values().any(OutgoingTransfer::can_send);
+        sender.on_unknown_transfer(now, FOLLOWER, 7, &mut leader());
+        assert!(can_send(&sender), "the follower has not acknowledged anything yet");
+        sender.on_ack(now, FOLLOWER, 7, Seq(4), &mut leader());
+        assert!(can_send(&sender));
+        sender.on_unknown_transfer(now, FOLLOWER, 7, &mut leader());
+        assert!(!can_send(&sender));
+        assert!(!sender.poll_ended().unwrap().is_success);
+    }
+
+    #[test]
+    fn transfer_succeeds_when_the_follower_does_not_need_it() {
+        let now = Clock::new().at(0);
+        let mut sender = sender(now);
+        sender.on_obsolete(now, FOLLOWER, 7, &mut leader());
+        assert!(sender.poll_ended().unwrap().is_success);
     }
 }

@@ -31,9 +31,6 @@ use crate::wal::EntryId;
 /// The size in bytes of the length and checksum that precede the body of a chunk.
 pub const PREFIX_LEN: usize = 8;
 
-/// The position of a [probe](SnapshotChunk::probe), which no record has.
-pub const PROBE_POSITION: Seq = Seq(u64::MAX - 1);
-
 /// The first chunk of a Raft snapshot, which contains everything except the history records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotHeader {
@@ -78,12 +75,6 @@ pub enum SnapshotChunk {
 }
 
 impl SnapshotChunk {
-    /// Returns a chunk without records that is never the next expected one. A recipient of any release
-    /// responds to it with the position that it does expect.
-    pub fn probe() -> SnapshotChunk {
-        SnapshotChunk::Records { start: PROBE_POSITION, end: Seq(u64::MAX), bytes: Bytes::new() }
-    }
-
     /// Returns the chunk's position in the transfer: 0 for the header, the first sequence number for records,
     /// and `u64::MAX` for chunks that are never sent.
     pub fn start(&self) -> Seq {

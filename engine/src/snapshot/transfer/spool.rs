@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::chunk::{self, PROBE_POSITION, SnapshotChunk, SnapshotHeader};
+use super::chunk::{self, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
 use crate::disk::{Durability, FileName, Op};
 use crate::mvcc::history::import::HistoryImporter;
@@ -107,15 +107,13 @@ impl Spool {
     /// spool does not acknowledge the last chunk; the caller decides when to report completion.
     pub fn receive(&mut self, chunk: &SnapshotChunk) -> Option<Seq> {
         if self.is_complete() {
-            // A response keeps the sender from timing out during the final sync. A sender that probes would
-            // take a repeated acknowledgement for the loss of the last chunk, so it gets its position back.
-            return Some(if chunk.start() == PROBE_POSITION { PROBE_POSITION } else { self.acknowledged });
+            // A response keeps the sender from timing out during the final sync.
+            return Some(self.acknowledged);
         }
         let mut is_expected = chunk.start() == self.next;
         seeded!(ProcessChunkTwice, is_expected = chunk.start() <= self.next);
         if !is_expected {
-            // If writes are pending, the acknowledgement is sent when they complete.
-            return self.actions.is_empty().then_some(self.next);
+            return self.repeat_acknowledgement();
         }
         match chunk {
             SnapshotChunk::Header(header) => {
@@ -141,6 +139,12 @@ impl Spool {
             self.actions.push_back(SpoolAction::Acknowledge(self.next));
         }
         self.advance()
+    }
+
+    /// Returns the position to acknowledge again while chunks are missing. Returns `None` if writes are
+    /// pending, because an acknowledgement is sent when they complete.
+    pub fn repeat_acknowledgement(&self) -> Option<Seq> {
+        self.actions.is_empty().then_some(self.next)
     }
 
     /// Queues the commit chunk. Call it once the WAL is durable up to the snapshot marker. It does nothing
@@ -194,7 +198,8 @@ impl Spool {
         true
     }
 
-    fn is_complete(&self) -> bool {
+    /// Returns whether every chunk has arrived. They may not be durable yet.
+    pub fn is_complete(&self) -> bool {
         self.header.as_ref().is_some_and(|header| self.next > header.last_seq)
     }
 

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use engine::error::ApiError;
 use engine::replica::message::{HashBody, Message, SnapshotBody};
 use engine::snapshot::transfer::SnapshotChunk;
-use engine::snapshot::transfer::chunk::PROBE_POSITION;
 use engine::types::Seq;
 use raft::{LogIndex, MemberId, Payload, Raft, ReadRound, Role, Term};
 
@@ -76,12 +75,9 @@ impl CoverageProbes {
                 );
                 *pending_read = Some((*round, now));
             }
-            Message::Snapshot { request_id: number, to, body: SnapshotBody::Chunk { bytes, .. }, .. } => {
+            Message::Snapshot { transfer_id, to, body: SnapshotBody::Chunk { bytes, .. }, .. } => {
                 let start = SnapshotChunk::decode(bytes).map_or(Seq(0), |chunk| chunk.start());
-                if start == PROBE_POSITION {
-                    return;
-                }
-                let is_repeated = !self.sent_chunks.insert((*number, start));
+                let is_repeated = !self.sent_chunks.insert((*transfer_id, start));
                 sometimes!(self.coverage, SnapshotChunkSent, true);
                 sometimes!(self.coverage, SnapshotChunkResent, is_repeated);
                 if start == Seq(0) {
@@ -89,7 +85,7 @@ impl CoverageProbes {
                     self.receiving.insert(*to);
                 }
             }
-            Message::Hash { body: HashBody::Response(Some(_)), .. } => {
+            Message::Hash { body: HashBody::Response(_), .. } => {
                 sometimes!(self.coverage, HashSent, !is_lost);
             }
             _ => {}

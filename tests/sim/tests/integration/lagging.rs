@@ -43,8 +43,12 @@ fn write_during_a_transfer(budget_bytes: u64) -> (u64, u64) {
     world.kill();
     write(&mut world, leader, 0..5);
     world.wait(Duration::from_secs(2)).unwrap();
-    let chunks =
-        world.hold(|message| matches!(message, Message::Snapshot { body: SnapshotBody::Chunk { .. }, .. }));
+    let chunks = world.hold(|message| {
+        matches!(
+            message,
+            Message::Snapshot { body: SnapshotBody::Chunk { .. } | SnapshotBody::Probe { .. }, .. }
+        )
+    });
     world.select_node(follower);
     world.open().unwrap();
     world.run_until(|world| world.has_held(chunks)).unwrap();
