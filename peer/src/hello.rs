@@ -13,18 +13,17 @@
 //!                  hello:    cluster ID (8), from (8), to (8), supported cluster version (4),
 //!                            lane (1; 0 is urgent, 1 is bulk), version (string),
 //!                            number of peer URLs (1), each peer URL (string),
-//!                            state, dialled URL (string), founding index (8), liveness
-//!                  response: kind (1), number (8), text (string),
-//!                            and for kind 0: state, founding index (8), liveness
-//!                  state:    cluster version (4), founding identifier (8; 0 if unknown),
+//!                            dialled URL (string), state, liveness
+//!                  response: kind (1), number (8), text (string), and for kind 0: state, liveness
+//!                  state:    cluster version (4), founding identifier (8; 0 if unknown), founding index (8),
 //!                            flags (1; 1: the receiver has run, 2: the sender speaks for its cluster,
 //!                            4: the sender was restored or imported)
 //!                  liveness: incarnation (8), keepalive interval in milliseconds (4)
 //!       -     4  CRC-32C of all preceding bytes
 //! ```
 //!
-//! Later versions may append fields to a body, so a decoder ignores trailing bytes in it. Earlier versions
-//! omit the dialled URL, the founding index, the liveness, and the state in the response.
+//! Later versions may append fields to a body, so a decoder ignores trailing bytes in it. Every field
+//! above is required.
 //!
 //! | Kind | Response | Number | Text |
 //! |---|---|---|---|
@@ -36,8 +35,6 @@
 //! | 5 | rejected: different format | listener's format number | |
 //! | 6 | rejected: different founding | listener's founding identifier | |
 //! | other | rejected | | the reason, for a dialer that does not know the kind |
-
-use std::time::Duration;
 
 use bytes::BufMut;
 use engine::membership::attributes::FoundingId;
@@ -70,22 +67,13 @@ const RECEIVER_HAS_RUN: u8 = 1;
 const SPEAKS_FOR_CLUSTER: u8 = 2;
 const IS_RESTORED: u8 = 4;
 
-/// The part of a handshake by which the other end tells whether the sender is still there. Both fields are 0
-/// if the sender's release does not know them.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The part of a handshake by which the other end tells whether the sender is still there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Liveness {
     /// A random number that identifies the sender's process, and so changes when the sender restarts.
     pub incarnation: u64,
-    /// The interval at which the sender wants to receive keepalives. A sender that asks for them also sends
-    /// them to a peer that asks.
+    /// The interval at which the sender wants to receive keepalives.
     pub keepalive_interval_ms: u32,
-}
-
-impl Liveness {
-    /// Returns the interval at which the sender wants keepalives, or `None` if it must not be sent any.
-    pub fn keepalive_interval(self) -> Option<Duration> {
-        (self.keepalive_interval_ms > 0).then(|| Duration::from_millis(self.keepalive_interval_ms.into()))
-    }
 }
 
 /// The first message on a peer connection, sent by the dialer.
@@ -106,8 +94,7 @@ pub struct Hello {
     /// The dialer's peer URLs, of which the first 16 are sent. A joining member needs them to reply to
     /// members that it does not know yet.
     pub peer_urls: Vec<String>,
-    /// The peer URL at which the dialer's membership lists the listener, or an empty string if it is not
-    /// known.
+    /// The peer URL at which the dialer's membership lists the listener.
     pub dialled_url: String,
     /// The dialer's incarnation, and the keepalives that it asks for.
     pub liveness: Liveness,
@@ -206,9 +193,8 @@ impl Hello {
             let urls = &self.peer_urls[..self.peer_urls.len().min(URLS_MAX)];
             body.put_u8(urls.len() as u8);
             urls.iter().for_each(|url| put_text(body, url));
-            put_state(body, &self.state);
             put_text(body, &self.dialled_url);
-            body.put_u64_le(self.state.founding_index);
+            put_state(body, &self.state);
             put_liveness(body, self.liveness);
         })
     }
@@ -237,8 +223,9 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
         if peer_urls.len() > URLS_MAX {
             return None;
         }
-        let (state, dialled_url) = (body.state()?, body.text().unwrap_or_default());
-        let state = PeerState { supported_version, founding_index: body.read_u64().unwrap_or(0), ..state };
+        let dialled_url = body.text()?;
+        let state = body.state(supported_version)?;
+        let liveness = body.liveness()?;
         Some(Hello {
             cluster,
             from: MemberId(from),
@@ -248,7 +235,7 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
             state,
             peer_urls,
             dialled_url,
-            liveness: body.liveness().unwrap_or_default(),
+            liveness,
         })
     })();
     hello.map(|hello| Some((hello, len))).ok_or(Malformed::Handshake)
@@ -277,7 +264,6 @@ impl HelloResponse {
             put_text(body, text);
             if let HelloResponse::Accepted { state, liveness, .. } = self {
                 put_state(body, state);
-                body.put_u64_le(state.founding_index);
                 put_liveness(body, *liveness);
             }
         })
@@ -298,10 +284,8 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
         let reason = match kind {
             0 => {
                 let supported_version = ClusterVersion(u32::try_from(number).ok()?);
-                let state = body.state().unwrap_or_default();
-                let state =
-                    PeerState { supported_version, founding_index: body.read_u64().unwrap_or(0), ..state };
-                let liveness = body.liveness().unwrap_or_default();
+                let state = body.state(supported_version)?;
+                let liveness = body.liveness()?;
                 return Some(HelloResponse::Accepted { version: text, state, liveness });
             }
             1 => HandshakeError::Cluster { theirs: number },
@@ -350,11 +334,11 @@ fn decode_frame(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, Malformed> {
     Ok(Some((&bytes[HEAD_LEN..body_end], body_end + CRC_LEN)))
 }
 
-/// Appends every field of `state` except the supported version and the founding index, which have their own
-/// places in each message.
+/// Appends every field of `state` except the supported version, which has its own place in each message.
 fn put_state(body: &mut Vec<u8>, state: &PeerState) {
     body.put_u32_le(state.cluster_version.0);
     body.put_u64_le(FoundingId::encode(state.founding));
+    body.put_u64_le(state.founding_index);
     let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
     body.put_u8(
         flag(state.receiver_has_run, RECEIVER_HAS_RUN)
@@ -403,14 +387,16 @@ impl BodyReader<'_> {
     }
 
     /// Reads the fields that [`put_state`] writes.
-    fn state(&mut self) -> Option<PeerState> {
+    fn state(&mut self, supported_version: ClusterVersion) -> Option<PeerState> {
         let cluster_version = ClusterVersion(u32::from_le_bytes(self.take()?));
-        let (founding, [flags]) = (FoundingId::decode(self.read_u64()?), self.take()?);
+        let founding = FoundingId::decode(self.read_u64()?);
+        let founding_index = self.read_u64()?;
+        let [flags] = self.take()?;
         Some(PeerState {
-            supported_version: ClusterVersion::default(),
+            supported_version,
             cluster_version,
             founding,
-            founding_index: 0,
+            founding_index,
             is_restored: flags & IS_RESTORED != 0,
             receiver_has_run: flags & RECEIVER_HAS_RUN != 0,
             speaks_for_cluster: flags & SPEAKS_FOR_CLUSTER != 0,
@@ -483,7 +469,7 @@ mod tests {
     #[test]
     fn format_3_encoding_is_stable() {
         let expected = b"\0kontiki\x03\0\x5f\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
-                         3.6.16\x01\x0a\0http://a:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x05\x0a\0http://b:1\x09\0\0\0\0\0\0\0\
+                         3.6.16\x01\x0a\0http://a:1\x0a\0http://b:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x05\
                          \x1c\0\0\0\0\0\0\0\xf4\x01\0\0";
         let bytes = hello().encode();
         let (content, crc) = bytes.split_at(bytes.len() - CRC_LEN);
@@ -527,24 +513,17 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_earlier_versions_omit_have_defaults() {
-        let without_end = |frame: Vec<u8>, len: usize| {
-            encode_frame(|body| body.extend_from_slice(&frame[HEAD_LEN..frame.len() - CRC_LEN - len]))
+    fn every_field_is_required() {
+        let truncations = |frame: Vec<u8>| {
+            let ends = HEAD_LEN..frame.len() - CRC_LEN;
+            ends.map(move |end| encode_frame(|body| body.extend_from_slice(&frame[HEAD_LEN..end])))
         };
-        let liveness = Liveness::default();
-        let (decoded, _) = decode_hello(&without_end(hello().encode(), 12)).unwrap().unwrap();
-        assert_eq!(decoded, Hello { liveness, ..hello() });
-        let (decoded, _) = decode_hello_response(&without_end(responses()[0].encode(), 12)).unwrap().unwrap();
-        assert_eq!(
-            decoded,
-            HelloResponse::Accepted { version: "3.6.16".into(), state: hello().state, liveness }
-        );
-        let (decoded, _) = decode_hello(&without_end(hello().encode(), 32)).unwrap().unwrap();
-        let state = PeerState { founding_index: 0, ..hello().state };
-        assert_eq!(decoded, Hello { dialled_url: String::new(), state, liveness, ..hello() });
-        let (decoded, _) = decode_hello_response(&without_end(responses()[0].encode(), 33)).unwrap().unwrap();
-        let state = PeerState { supported_version: ClusterVersion(5), ..PeerState::default() };
-        assert_eq!(decoded, HelloResponse::Accepted { version: "3.6.16".into(), state, liveness });
+        for frame in truncations(hello().encode()) {
+            assert_eq!(decode_hello(&frame), Err(Malformed::Handshake), "{}", frame.len());
+        }
+        for frame in responses().iter().map(HelloResponse::encode).flat_map(truncations) {
+            assert_eq!(decode_hello_response(&frame), Err(Malformed::Handshake), "{}", frame.len());
+        }
     }
 
     #[test]

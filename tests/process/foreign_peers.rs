@@ -26,6 +26,8 @@ use crate::subject;
 
 const MEMBERS: usize = 3;
 const MAGIC: &[u8] = b"\0kontiki";
+/// The format number of the peer protocol.
+const FORMAT: u16 = 3;
 /// The Kontiki cluster version of this release.
 const CLUSTER_VERSION: u32 = 2;
 /// The length in bytes of the handshake header: magic, format and body length.
@@ -156,11 +158,18 @@ impl Hello {
         body.put_slice(self.version.as_bytes());
         // The list of URLs is empty.
         body.put_u8(0);
+        // The dialled URL is empty too.
+        body.put_u16_le(0);
         // The cluster version is 1.
         body.put_u32_le(1);
         body.put_u64_le(self.founding);
+        // No entry has settled the founding.
+        body.put_u64_le(0);
         // The flags claim that the listener has run before, and that the dialer speaks for its cluster.
         body.put_u8(3);
+        // The incarnation is arbitrary, and keepalives are wanted every 500 ms.
+        body.put_u64_le(1);
+        body.put_u32_le(500);
         body.put_slice(self.unknown_fields);
         let mut bytes =
             [MAGIC, &self.format.to_le_bytes(), &(body.len() as u16).to_le_bytes(), &body].concat();
@@ -179,7 +188,7 @@ fn check_handshakes(
 ) -> Result<()> {
     let (cluster, to, from) = (members[0].cluster_id, members[0].member_id, members[1].member_id);
     let valid = Hello {
-        format: 2,
+        format: FORMAT,
         cluster,
         from,
         to,
@@ -197,7 +206,7 @@ fn check_handshakes(
         ),
         (Hello { supported_version: CLUSTER_VERSION - 1, ..valid }, TOO_OLD, CLUSTER_VERSION.into()),
         (Hello { founding: !founding, ..valid }, OTHER_FOUNDING, founding),
-        (Hello { format: 3, ..valid }, OTHER_FORMAT, 2),
+        (Hello { format: FORMAT + 1, ..valid }, OTHER_FORMAT, FORMAT.into()),
         (Hello { cluster: cluster ^ 1, ..valid }, OTHER_CLUSTER, cluster),
         (Hello { to: members[2].member_id, ..valid }, OTHER_MEMBER, to),
         (Hello { from: to, ..valid }, OTHER_MEMBER, to),

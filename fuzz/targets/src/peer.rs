@@ -89,7 +89,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let liveness = peer::Liveness { incarnation: 4, keepalive_interval_ms: 500 };
     let hello = peer::Hello {
         liveness,
-        dialled_url: String::new(),
+        dialled_url: "http://c:2380".to_owned(),
         cluster: 1,
         from: MemberId(2),
         to: MemberId(3),

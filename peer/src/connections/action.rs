@@ -70,7 +70,7 @@ pub enum CloseReason {
     /// The socket was being opened to a last known address, and a slow lookup has since returned others.
     #[error("the peer's host name has a new address")]
     Moved,
-    /// The peer had promised keepalives, but nothing has arrived.
+    /// Nothing has arrived for too long, not even a keepalive.
     #[error("the peer has stopped sending keepalives; it is stalled, or the link to it delivers nothing")]
     Silent,
     /// A newer handshake of the same peer has made the socket obsolete.

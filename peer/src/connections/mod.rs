@@ -148,13 +148,10 @@ impl Connections {
     /// Reports that this member has accepted a handshake in which `peer` sent `liveness`. Returns the
     /// identifier of the socket, which replaces any earlier one of the same lane.
     pub fn on_accepted(&mut self, now: Instant, peer: MemberId, lane: Lane, liveness: Liveness) -> SocketId {
-        if self.has_inbound(peer, lane) {
-            // The peer has given up on a connection that looked healthy from here. If its release has no
-            // keepalives and no incarnation, this is the only sign that the opposite lane may be dead too.
-            self.close_if(now, CloseReason::Replaced, |old| {
-                (old.peer, old.lane) == (peer, lane) && (old.is_inbound || old.keepalive_due.is_none())
-            });
-        }
+        // The peer may have given up on a connection that looks healthy from here.
+        self.close_if(now, CloseReason::Replaced, |old| {
+            old.is_inbound && old.peer == peer && old.lane == lane
+        });
         self.on_handshake(now, peer, liveness);
         self.peers
             .get_mut(&peer)
@@ -213,7 +210,7 @@ impl Connections {
     /// Returns the time at which [`Connections::handle_timeout`] must be called, if there is one.
     pub fn next_timeout(&self) -> Option<Instant> {
         let attempts = self.peers.values().flat_map(|peer| &peer.dialers).filter_map(Dialer::next_timeout);
-        let keepalives = self.established.values().filter_map(|socket| socket.keepalive_due);
+        let keepalives = self.established.values().map(|socket| socket.keepalive_due);
         attempts.chain(keepalives.map(|due| due.min(self.check_due))).min()
     }
 

@@ -25,8 +25,8 @@ pub(super) struct Established {
     pub is_inbound: bool,
     /// The incarnation and the keepalive interval from the peer's handshake.
     pub liveness: Liveness,
-    /// The time of the next keepalive, or `None` if the peer's release has no keepalives.
-    pub keepalive_due: Option<Instant>,
+    /// The time of the next keepalive.
+    pub keepalive_due: Instant,
     /// The number of bytes received since the last check, or `None` if there was no sign of life.
     received_bytes: Option<usize>,
     /// The length of the silence so far, in units of one keepalive interval over [`CONGESTION_FACTOR`].
@@ -41,8 +41,15 @@ impl Established {
         is_inbound: bool,
         liveness: Liveness,
     ) -> Established {
-        let keepalive_due = liveness.keepalive_interval().map(|_| now);
-        Established { peer, lane, is_inbound, liveness, keepalive_due, received_bytes: Some(0), silence: 0 }
+        Established {
+            peer,
+            lane,
+            is_inbound,
+            liveness,
+            keepalive_due: now,
+            received_bytes: Some(0),
+            silence: 0,
+        }
     }
 
     pub fn on_received(&mut self, len: usize) {
@@ -60,19 +67,18 @@ impl Established {
     /// interval however long it is, and the input that has piled up is read before the next check.
     pub fn check_silence(&mut self, is_congested: bool) -> bool {
         self.silence = match self.received_bytes.take() {
-            None if self.keepalive_due.is_some() => {
-                self.silence + if is_congested { 1 } else { CONGESTION_FACTOR }
-            }
-            _ => 0,
+            Some(_) => 0,
+            None => self.silence + if is_congested { 1 } else { CONGESTION_FACTOR },
         };
         self.silence >= SILENT_INTERVALS_MAX * CONGESTION_FACTOR
     }
 
     /// Returns whether a keepalive is due, and schedules the next one if so.
     pub fn poll_keepalive(&mut self, epoch: Instant, now: Instant) -> bool {
-        let is_due = self.keepalive_due.is_some_and(|due| due <= now);
-        if let Some(interval) = self.liveness.keepalive_interval().filter(|_| is_due) {
-            self.keepalive_due = Some(next_multiple(epoch, now, interval.max(KEEPALIVE_INTERVAL_MIN)));
+        let is_due = self.keepalive_due <= now;
+        if is_due {
+            let interval = Duration::from_millis(self.liveness.keepalive_interval_ms.into());
+            self.keepalive_due = next_multiple(epoch, now, interval.max(KEEPALIVE_INTERVAL_MIN));
         }
         is_due
     }

@@ -8,7 +8,6 @@ const PEER: MemberId = MemberId(7);
 const SECOND: Duration = Duration::from_secs(1);
 const FIRST_PROCESS: Liveness = Liveness { incarnation: 1, keepalive_interval_ms: 500 };
 const SECOND_PROCESS: Liveness = Liveness { incarnation: 2, ..FIRST_PROCESS };
-const OLD_RELEASE: Liveness = Liveness { incarnation: 0, keepalive_interval_ms: 0 };
 
 /// A state machine with one peer, and its clock.
 struct Script {
@@ -113,14 +112,8 @@ fn bulk_transfer_extends_the_silence_of_the_other_sockets_but_not_for_ever() {
 }
 
 #[test]
-fn peer_of_an_older_release_neither_gets_nor_owes_keepalives() {
-    let (mut script, ..) = Script::connected(OLD_RELEASE);
-    assert_eq!(script.run(600 * SECOND), []);
-}
-
-#[test]
 fn keepalives_are_sent_at_the_interval_that_the_peer_asks_for() {
-    for (keepalive_interval_ms, count) in [(1, 41), (100, 21), (u32::MAX, 1)] {
+    for (keepalive_interval_ms, count) in [(0, 41), (1, 41), (100, 21), (u32::MAX, 1)] {
         let (mut script, [urgent, _], _) =
             Script::connected(Liveness { keepalive_interval_ms, incarnation: 1 });
         let actions = script.run(2 * SECOND);
@@ -130,14 +123,12 @@ fn keepalives_are_sent_at_the_interval_that_the_peer_asks_for() {
 
 #[test]
 fn handshake_of_a_new_process_replaces_all_connections_of_the_old_one() {
-    for old in [FIRST_PROCESS, OLD_RELEASE] {
-        let (mut script, outbound, inbound) = Script::connected(old);
-        script.accept(Lane::Urgent, SECOND_PROCESS);
-        let mut closed = script.closed(Duration::ZERO, CloseReason::Replaced);
-        closed.sort();
-        assert_eq!(closed, [outbound, inbound].concat());
-        assert_eq!(dials(script.run(SECOND / 20)).len(), 2);
-    }
+    let (mut script, outbound, inbound) = Script::connected(FIRST_PROCESS);
+    script.accept(Lane::Urgent, SECOND_PROCESS);
+    let mut closed = script.closed(Duration::ZERO, CloseReason::Replaced);
+    closed.sort();
+    assert_eq!(closed, [outbound, inbound].concat());
+    assert_eq!(dials(script.run(SECOND / 20)).len(), 2);
 }
 
 /// Regression test: a leader that had reconnected was considered down when its old connection closed.
@@ -151,13 +142,6 @@ fn closing_a_replaced_connection_does_not_disconnect_the_peer() {
     script.connections.on_closed(script.now, second);
     assert!(!script.connections.has_inbound(PEER, Lane::Urgent));
     assert!(script.connections.has_inbound(PEER, Lane::Bulk));
-}
-
-#[test]
-fn older_release_that_reconnects_also_replaces_the_opposite_lane() {
-    let (mut script, [outbound, _], [inbound, _]) = Script::connected(OLD_RELEASE);
-    script.accept(Lane::Urgent, OLD_RELEASE);
-    assert_eq!(script.closed(Duration::ZERO, CloseReason::Replaced), [outbound, inbound]);
 }
 
 #[test]

@@ -29,14 +29,9 @@ impl Timeouts {
         self.election_timeout / 2
     }
 
-    /// Returns the time for which a connection with keepalives may deliver nothing before it is closed.
+    /// Returns the time for which a connection may deliver nothing before it is closed.
     pub fn silence_max(self) -> Duration {
         self.keepalive_interval() * SILENT_INTERVALS_MAX
-    }
-
-    /// Returns the time for which TCP may leave sent data unacknowledged on a connection without keepalives.
-    pub fn unacknowledged_max(self) -> Duration {
-        2 * self.election_timeout
     }
 
     /// Returns the longest time that a dialer allows for TLS and the handshake. A listener allows that much

@@ -75,18 +75,6 @@ impl Stream {
         };
     }
 
-    /// Makes the connection fail if sent data stays unacknowledged for `time` (`TCP_USER_TIMEOUT`). After a
-    /// network outage, the caller can then reconnect instead of waiting for the kernel's retransmissions.
-    pub fn set_user_timeout(&self, time: Duration) {
-        // Errors are ignored, because the option does not apply to Unix sockets.
-        let _ = match self {
-            Stream::Uring(stream) => stream.inner().set_tcp_user_timeout(Some(time)),
-            Stream::Epoll(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(time)),
-            Stream::EpollUnix(_) => Ok(()),
-            Stream::Tls(tls) => return tls.socket.set_user_timeout(time),
-        };
-    }
-
     /// Returns the remote address, or `None` for a Unix socket. An IPv4 client has an IPv4 address even if
     /// the listener accepts both families.
     pub fn peer_addr(&self) -> Option<SocketAddr> {

@@ -293,11 +293,6 @@ impl<P: PeerSink> PeerConnector<P> {
             true => io::Error::other(format!("at the last known address: {error}")),
             false => error,
         })?;
-        if liveness.keepalive_interval().is_none() {
-            // TCP's acknowledgements are the only sign of life from an older release. With keepalives, this
-            // limit would only do harm: it also expires when a slow link keeps the window closed.
-            stream.set_user_timeout(self.timeouts.unacknowledged_max());
-        }
         Ok((stream, liveness))
     }
 

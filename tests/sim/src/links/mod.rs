@@ -46,10 +46,10 @@ impl Scenario<'_> {
     fn new(seed: u64, trace: &mut Trace) -> Scenario<'_> {
         let mut rng = Pcg::new(seed);
         let election_timeout = Duration::from_secs([1, 1, 5][rng.below(3) as usize]);
-        let (count, is_upgrading) = (if rng.one_in(4) { 5 } else { 3 }, rng.one_in(5));
+        let count = if rng.one_in(4) { 5 } else { 3 };
         let hosts = (0..count).map(|_| {
             let timeouts = Timeouts::new(election_timeout * if rng.one_in(5) { 2 } else { 1 });
-            Host::new(timeouts, is_upgrading && rng.one_in(2))
+            Host::new(timeouts)
         });
         let network = Network::new(hosts.collect(), trace);
         Scenario { rng, network, election_timeout }
@@ -76,10 +76,8 @@ impl Scenario<'_> {
     fn inject_fault(&mut self) -> Result<(), String> {
         let count = self.network.hosts.len();
         let victim = self.rng.below(count as u64) as usize;
-        // An older release cannot notice a silent loss.
-        let may_be_silent = self.network.hosts.iter().all(|host| !host.is_old);
         match self.rng.below(5) {
-            0 if may_be_silent => {
+            0 => {
                 self.note("a proxy stops delivering on some connections");
                 self.network.sockets.values_mut().for_each(|socket| socket.is_dead = self.rng.one_in(3));
                 let silence = self.network.hosts.iter().map(|host| host.timeouts.silence_max()).max();
@@ -90,7 +88,7 @@ impl Scenario<'_> {
             }
             1 => {
                 self.note("a member moves");
-                self.network.stop(victim, may_be_silent);
+                self.network.stop(victim, true);
                 let downtime_ms = [100, 2000, 60_000][self.rng.below(3) as usize];
                 self.network.run_for(Duration::from_millis(downtime_ms))?;
                 self.network.start(victim);

@@ -32,8 +32,6 @@ pub(super) struct Links {
 #[derive(Debug)]
 pub(super) struct Host {
     pub timeouts: Timeouts,
-    /// Whether the host runs a release without keepalives.
-    pub is_old: bool,
     pub name_times_out: bool,
     /// Whether backpressure keeps the host from reading its inbound bulk connections.
     pub is_paused: bool,
@@ -44,9 +42,9 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub fn new(timeouts: Timeouts, is_old: bool) -> Host {
+    pub fn new(timeouts: Timeouts) -> Host {
         let lookups = BTreeSet::new();
-        Host { timeouts, is_old, name_times_out: false, is_paused: false, process: None, starts: 0, lookups }
+        Host { timeouts, name_times_out: false, is_paused: false, process: None, starts: 0, lookups }
     }
 }
 
@@ -210,9 +208,6 @@ impl Network<'_> {
                 Action::Dial(dial) => self.dial(host, &dial),
                 Action::SendKeepalive(id) => {
                     let (number, end) = self.find(host, id)?;
-                    if self.sockets[&number].hosts.iter().any(|host| self.hosts[*host].is_old) {
-                        return Err(format!("m{host} sent a keepalive that an older release rejects"));
-                    }
                     self.send(number, end, Packet::Data(DIALER_KEEPALIVE.len()));
                 }
                 Action::Close(id, _) => {
@@ -290,8 +285,7 @@ impl Network<'_> {
     }
 
     fn liveness(&self, host: usize) -> Liveness {
-        let host = &self.hosts[host];
-        host.process.as_ref().filter(|_| !host.is_old).map(Connections::liveness).unwrap_or_default()
+        self.hosts[host].process.as_ref().expect("a host with an open socket is running").liveness()
     }
 
     fn deliver(&mut self, number: u64, end: usize, packet: Packet) -> Result<(), String> {
@@ -299,8 +293,6 @@ impl Network<'_> {
         let (host, peer, lane) = (socket.hosts[end], socket.hosts[1 - end], socket.lane);
         let is_unread = end == LISTENER && self.is_paused(socket);
         let is_usable = !socket.is_dead && socket.ids[DIALER].is_some();
-        let is_old = self.hosts[host].is_old;
-        let as_understood = |liveness| if is_old { Liveness::default() } else { liveness };
         match (packet, socket.ids[end]) {
             (Packet::Dialled, Some(id)) => {
                 self.send(number, DIALER, Packet::Handshake(self.liveness(host)));
@@ -310,24 +302,18 @@ impl Network<'_> {
                 let (mut id, start) = (None, socket.starts[DIALER]);
                 if self.hosts[host].starts == socket.starts[LISTENER] {
                     self.update(host, |process, now| {
-                        id = Some(process.on_accepted(
-                            now,
-                            MemberId(peer as u64),
-                            lane,
-                            as_understood(theirs),
-                        ));
+                        id = Some(process.on_accepted(now, MemberId(peer as u64), lane, theirs));
                     })?;
                 }
                 self.sockets.entry(number).and_modify(|socket| socket.ids[LISTENER] = id);
                 let reply =
                     if id.is_some() { Packet::Handshake(self.liveness(host)) } else { Packet::Closed };
                 self.send(number, LISTENER, reply);
-                let has_incarnations = id.is_some() && !is_old && !self.hosts[peer].is_old;
-                if has_incarnations { self.check_replaced(host, peer, start) } else { Ok(()) }
+                if id.is_some() { self.check_replaced(host, peer, start) } else { Ok(()) }
             }
             (Packet::Handshake(theirs), Some(id)) if is_usable => {
                 self.sockets.entry(number).and_modify(|socket| socket.is_established = true);
-                self.update(host, |process, now| process.on_established(now, id, as_understood(theirs)))
+                self.update(host, |process, now| process.on_established(now, id, theirs))
             }
             (Packet::Data(len), Some(id)) if !is_unread => {
                 self.update(host, |process, _| process.on_received(id, len))
@@ -343,9 +329,9 @@ impl Network<'_> {
     /// Checks that `host` has no established socket with a process of `peer` from before its start `start`.
     fn check_replaced(&self, host: usize, peer: usize, start: u16) -> Result<(), String> {
         let is_left = |socket: &&Socket| {
-            let is_old = |end: usize| socket.hosts[1 - end] == peer && socket.starts[1 - end] < start;
+            let is_earlier = |end: usize| socket.hosts[1 - end] == peer && socket.starts[1 - end] < start;
             socket.is_established
-                && (0..2).any(|end| socket.hosts[end] == host && socket.ids[end].is_some() && is_old(end))
+                && (0..2).any(|end| socket.hosts[end] == host && socket.ids[end].is_some() && is_earlier(end))
         };
         match self.sockets.values().find(is_left) {
             Some(socket) => Err(format!("m{host} kept a connection with an earlier process: {socket:?}")),
