@@ -25,6 +25,9 @@
 //! Later versions may append fields to a body, so a decoder ignores trailing bytes in it. Every field
 //! above is required.
 //!
+//! The framing and the first three fields of a response are the same in every format. A listener therefore
+//! rejects a dialer of another format under that dialer's format number, so that it can read the reason.
+//!
 //! | Kind | Response | Number | Text |
 //! |---|---|---|---|
 //! | 0 | accepted | listener's supported cluster version | listener's etcd version |
@@ -166,7 +169,8 @@ pub enum HandshakeError {
     },
     /// The listener uses a different protocol format.
     #[error(
-        "the peer uses protocol format {theirs}, but this member uses format {FORMAT}; upgrade the older one"
+        "the peer uses protocol format {theirs}, but this member uses format {FORMAT}, so the two cannot be in \
+         one cluster; upgrade the member with the lower number, and start it again with the same data directory"
     )]
     Format {
         /// The listener's format number.
@@ -180,7 +184,7 @@ pub enum HandshakeError {
 impl Hello {
     /// Encodes the hello, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
-        encode_frame(|body| {
+        encode_frame(FORMAT, |body| {
             body.put_u64_le(self.cluster);
             body.put_u64_le(self.from.0);
             body.put_u64_le(self.to.0);
@@ -244,6 +248,15 @@ pub fn decode_hello(bytes: &[u8]) -> Result<Option<(Hello, usize)>, Malformed> {
 impl HelloResponse {
     /// Encodes the response, including its framing and checksum.
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_as(FORMAT)
+    }
+
+    /// Encodes the rejection of a dialer whose hello has the format number `theirs`, which is not [`FORMAT`].
+    pub fn encode_format_rejection(theirs: u16) -> Vec<u8> {
+        HelloResponse::Rejected { reason: HandshakeError::Format { theirs: FORMAT } }.encode_as(theirs)
+    }
+
+    fn encode_as(&self, format: u16) -> Vec<u8> {
         let (kind, number, text) = match self {
             HelloResponse::Accepted { version, state, .. } => {
                 (0, u64::from(state.supported_version.0), version.as_str())
@@ -258,7 +271,7 @@ impl HelloResponse {
                 HandshakeError::Other(reason_text) => (u8::MAX, 0, reason_text.as_str()),
             },
         };
-        encode_frame(|body| {
+        encode_frame(format, |body| {
             body.put_u8(kind);
             body.put_u64_le(number);
             put_text(body, text);
@@ -302,9 +315,9 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
 }
 
 /// Builds a handshake frame around the body that `fill` appends.
-fn encode_frame(fill: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+fn encode_frame(format: u16, fill: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
-    bytes.put_u16_le(FORMAT);
+    bytes.put_u16_le(format);
     bytes.put_u16_le(0);
     fill(&mut bytes);
     let len = u16::try_from(bytes.len() - HEAD_LEN).expect("strings and URL lists are truncated to fit");
@@ -502,10 +515,31 @@ mod tests {
     }
 
     #[test]
+    fn dialer_of_format_2_is_rejected_in_a_response_that_it_can_read() {
+        let hello = include_bytes!("../tests/fixtures/hello-v2");
+        assert_eq!(decode_hello(hello), Err(Malformed::Format { theirs: 2 }));
+        let expected = b"\0kontiki\x02\0\x0b\0\x05\x03\0\0\0\0\0\0\0\0\0";
+        let expected = [&expected[..], &crc32c::crc32c(expected).to_le_bytes()].concat();
+        assert_eq!(HelloResponse::encode_format_rejection(2), expected);
+    }
+
+    #[test]
+    fn dialer_learns_the_remedy_whichever_format_number_the_rejection_has() {
+        let rejection = HelloResponse::Rejected { reason: HandshakeError::Format { theirs: 2 } };
+        let text = decode_hello_response(&rejection.encode_as(2)).unwrap_err().to_string();
+        assert!(
+            text.contains("format 2, but this member uses format 3") && text.contains("upgrade"),
+            "{text}"
+        );
+        assert_eq!(text, HandshakeError::Format { theirs: 2 }.to_string());
+        assert_eq!(decode_hello_response(&rejection.encode()).unwrap().unwrap().0, rejection);
+    }
+
+    #[test]
     fn unknown_trailing_fields_are_ignored() {
         let mut body = hello().encode();
         body.truncate(body.len() - CRC_LEN);
-        let longer = encode_frame(|bytes| {
+        let longer = encode_frame(FORMAT, |bytes| {
             bytes.extend_from_slice(&body[HEAD_LEN..]);
             bytes.extend_from_slice(b"a future field");
         });
@@ -516,7 +550,7 @@ mod tests {
     fn every_field_is_required() {
         let truncations = |frame: Vec<u8>| {
             let ends = HEAD_LEN..frame.len() - CRC_LEN;
-            ends.map(move |end| encode_frame(|body| body.extend_from_slice(&frame[HEAD_LEN..end])))
+            ends.map(move |end| encode_frame(FORMAT, |body| body.extend_from_slice(&frame[HEAD_LEN..end])))
         };
         for frame in truncations(hello().encode()) {
             assert_eq!(decode_hello(&frame), Err(Malformed::Handshake), "{}", frame.len());

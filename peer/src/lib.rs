@@ -59,7 +59,7 @@ pub enum Malformed {
     #[error("the remote end is not a Kontiki member: it does not use the Kontiki peer protocol")]
     BadMagic,
     /// The other member uses a different protocol format. A listener replies with [`HandshakeError::Format`].
-    #[error("peer uses protocol format {theirs}, but this member uses format {}", hello::FORMAT)]
+    #[error("{}", HandshakeError::Format { theirs: *theirs })]
     Format {
         /// The format number of the other member.
         theirs: u16,

@@ -1,6 +1,6 @@
 //! Checks that unwanted traffic on the peer port cannot stop a member, change the store, or flood the log.
 //!
-//! The test sends handshakes from another cluster, from a removed member and from a later release. It also
+//! The test sends handshakes from another cluster, from a removed member and in other formats. It also
 //! records the traffic between three members and replays it, both intact and corrupted.
 //!
 //! The handshakes are encoded here from `docs/internals/formats/peer-protocol.md`, so the test also verifies
@@ -38,7 +38,7 @@ const PUTS: usize = 20;
 const EMPTY_CONNECTIONS: usize = 200;
 /// The number of log messages about rejected connections that a member may write in a minute: one for each
 /// kind of error.
-const LOG_LINES_MAX: usize = 4;
+const LOG_LINES_MAX: usize = 5;
 
 /// The result codes in the response to a handshake.
 const WELCOME: u8 = 0;
@@ -89,10 +89,9 @@ fn unwanted_peer_traffic_has_no_effect(binary: &Binary) -> Result<()> {
     assert_eq!(after, expected, "the replays changed the revision");
     check_members(&mut cluster, after)?;
     let log = cluster.members()[0].log();
-    assert!(
-        log.iter().any(|line| line.contains("the peer belongs to another cluster")),
-        "the handshake from another cluster was not logged: {log:#?}"
-    );
+    for reason in ["the peer belongs to another cluster", "the peer uses another format"] {
+        assert!(log.iter().any(|line| line.contains(reason)), "{reason:?} was not logged: {log:#?}");
+    }
     Ok(())
 }
 
@@ -206,6 +205,7 @@ fn check_handshakes(
         ),
         (Hello { supported_version: CLUSTER_VERSION - 1, ..valid }, TOO_OLD, CLUSTER_VERSION.into()),
         (Hello { founding: !founding, ..valid }, OTHER_FOUNDING, founding),
+        (Hello { format: FORMAT - 1, ..valid }, OTHER_FORMAT, FORMAT.into()),
         (Hello { format: FORMAT + 1, ..valid }, OTHER_FORMAT, FORMAT.into()),
         (Hello { cluster: cluster ^ 1, ..valid }, OTHER_CLUSTER, cluster),
         (Hello { to: members[2].member_id, ..valid }, OTHER_MEMBER, to),
@@ -214,6 +214,8 @@ fn check_handshakes(
     ];
     for (hello, kind, number) in cases {
         let response = exchange(port, &hello.encode())?;
+        let header = [MAGIC, &hello.format.to_le_bytes()].concat();
+        assert!(response.starts_with(&header), "the dialer cannot read the response to {hello:?}");
         let mut body = response.get(HEADER_LEN..).unwrap_or_default();
         let found = body.try_get_u8().ok().zip(body.try_get_u64_le().ok());
         assert_eq!(

@@ -77,6 +77,9 @@ pub(crate) const UNKNOWN_PROTOCOL: &str = "unknown protocol";
 /// Rejection reason: a message from another member could not be decoded.
 pub(crate) const MALFORMED_PEER_MESSAGE: &str = "malformed peer message";
 
+/// Rejection reason: the handshake of a peer has another format number.
+pub(crate) const OTHER_FORMAT: &str = "the peer uses another format of the peer protocol";
+
 /// Rejection reason: a peer has another cluster ID.
 pub(crate) const OTHER_CLUSTER: &str = "the peer belongs to another cluster";
 
@@ -120,6 +123,10 @@ fn remedy(reason: &str) -> &'static str {
              so many connections"
         }
         UNKNOWN_PROTOCOL => "check that the client is not using TLS on a plaintext port, or another protocol",
+        OTHER_FORMAT => {
+            "compare `kontiki --version` on the two members, upgrade the older one, and start it again with the \
+             same data directory"
+        }
         OTHER_CLUSTER => {
             "find out which of the two members has the data that you want, with `etcdctl endpoint status` or, \
              once it is stopped, `kontiki utl verify`; stop the other one, move its data directory away, and \

@@ -12,14 +12,13 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use futures_io::{AsyncRead, AsyncWrite};
 use peer::connections::{Connections, SocketId};
-use peer::hello::FORMAT;
-use peer::{self, HandshakeError, Hello, HelloResponse, LISTENER_KEEPALIVE, Lane, Malformed, decode_hello};
+use peer::{self, Hello, HelloResponse, LISTENER_KEEPALIVE, Lane, Malformed, decode_hello};
 
 use super::signals::SocketSignals;
 use super::sink::PeerSink;
 use crate::runtime::{Runtime, Stream};
 use crate::telemetry::metrics::PeerMetrics;
-use crate::telemetry::rate_limit::{MALFORMED_PEER_MESSAGE, RejectionLog};
+use crate::telemetry::rate_limit::{MALFORMED_PEER_MESSAGE, OTHER_FORMAT, RejectionLog};
 
 /// Allocation size of a connection's input buffer. Decoded Raft entries point into that memory, and keep it
 /// allocated for as long as they are retained.
@@ -68,9 +67,9 @@ impl<P: PeerSink> InboundConn<'_, P> {
                 Ok(None) => {
                     poll_fn(|context| self.poll_read(context)).await?;
                 }
-                Err(Malformed::Format { .. }) => {
-                    self.reply(HelloResponse::Rejected { reason: HandshakeError::Format { theirs: FORMAT } })
-                        .await?;
+                Err(Malformed::Format { theirs }) => {
+                    self.receiver.rejections.record(OTHER_FORMAT, self.remote);
+                    self.stream.send(&HelloResponse::encode_format_rejection(theirs)).await?;
                     return Ok(None);
                 }
                 Err(error) => return Err(self.reject(error)),
