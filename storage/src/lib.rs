@@ -10,6 +10,7 @@
 //! | [`wal`] | Makes Raft entries and votes durable, and recovers them at startup. |
 //! | [`pager`] | Shares the pages of the index between threads, and writes checkpoints of them. |
 //! | [`deletion`] | Deletes a durable file, given evidence that a better copy exists. |
+//! | [`field`] | Reads the integer fields of on-disk formats. |
 //! | [`sched`] | Divides the time of an event loop among requests and background work. |
 //! | [`seeded`](mod@seeded) | Lists the deliberate bugs that test the simulator. |
 //!
@@ -30,6 +31,7 @@
 
 pub mod deletion;
 pub mod disk;
+pub mod field;
 pub mod pager;
 pub mod sched;
 pub mod seeded;

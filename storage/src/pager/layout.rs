@@ -40,6 +40,7 @@
 use super::PagerError;
 use super::bitmap::Bitmap;
 use super::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo};
+use crate::field::{put_u32, put_u64, u32_at, u64_at};
 
 /// The format version that this code writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
@@ -136,16 +137,16 @@ impl Meta {
         );
         let mut page = Box::new([0; PAGE_SIZE]);
         page[META_MAGIC..META_FORMAT].copy_from_slice(&MAGIC);
-        put_u32(&mut page, META_FORMAT, FORMAT);
-        put_u64(&mut page, META_GENERATION, self.generation);
-        put_u64(&mut page, META_VERSION, self.version);
-        put_u32(&mut page, META_ROOT, self.root.map_or(0, |no| no.0));
-        put_u32(&mut page, META_PAGE_COUNT, self.page_count);
-        put_u32(&mut page, META_BITMAP_COUNT, self.bitmap_pages.len() as u32);
-        put_u32(&mut page, META_PAYLOAD_SIZE, self.payload.len() as u32);
+        put_u32(&mut *page, META_FORMAT, FORMAT);
+        put_u64(&mut *page, META_GENERATION, self.generation);
+        put_u64(&mut *page, META_VERSION, self.version);
+        put_u32(&mut *page, META_ROOT, self.root.map_or(0, |no| no.0));
+        put_u32(&mut *page, META_PAGE_COUNT, self.page_count);
+        put_u32(&mut *page, META_BITMAP_COUNT, self.bitmap_pages.len() as u32);
+        put_u32(&mut *page, META_PAYLOAD_SIZE, self.payload.len() as u32);
         page[META_PAYLOAD..META_PAYLOAD + self.payload.len()].copy_from_slice(&self.payload);
         for (i, no) in self.bitmap_pages.iter().enumerate() {
-            put_u32(&mut page, META_BITMAP + 4 * i, no.0);
+            put_u32(&mut *page, META_BITMAP + 4 * i, no.0);
         }
         put_crc(&mut page);
         page
@@ -285,22 +286,6 @@ fn put_crc(page: &mut Page) {
     put_u32(page, CRC, crc);
 }
 
-fn put_u32(page: &mut Page, at: usize, value: u32) {
-    page[at..at + 4].copy_from_slice(&value.to_le_bytes());
-}
-
-fn put_u64(page: &mut Page, at: usize, value: u64) {
-    page[at..at + 8].copy_from_slice(&value.to_le_bytes());
-}
-
-fn u32_at(page: &Page, at: usize) -> u32 {
-    u32::from_le_bytes(page[at..at + 4].try_into().expect("4 bytes"))
-}
-
-fn u64_at(page: &Page, at: usize) -> u64 {
-    u64::from_le_bytes(page[at..at + 8].try_into().expect("8 bytes"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -357,7 +342,7 @@ mod tests {
     #[test]
     fn unknown_format_is_not_reported_as_corruption() {
         let mut page = meta().encode();
-        put_u32(&mut page, META_FORMAT, 99);
+        put_u32(&mut *page, META_FORMAT, 99);
         put_crc(&mut page);
         assert_eq!(Meta::decode(PageNo(1), &page), Err(PagerError::Format { found: 99 }));
     }

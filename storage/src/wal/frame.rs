@@ -8,6 +8,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::layout::FRAME_HEADER_BYTES;
 use super::{Entry, EntryId};
+use crate::field::{u32_at, u64_at};
 
 /// The payload size of a segment start frame. It holds three `u64` values: [`SegmentStart::cut`], and the
 /// index and term of [`SegmentStart::recovery_target`].
@@ -124,10 +125,8 @@ pub fn decode(body: &Bytes) -> Result<Vec<Frame>, MalformedFrame> {
     while at < body.len() {
         let malformed = |reason| MalformedFrame { offset: at, reason };
         let header = body.get(at..at + FRAME_HEADER_BYTES).ok_or(malformed("has a truncated header"))?;
-        let len = u32::from_le_bytes(header[4..8].try_into().expect("four bytes")) as usize;
-        let u64_at =
-            |from: usize| u64::from_le_bytes(header[from..from + 8].try_into().expect("eight bytes"));
-        let id = EntryId { index: u64_at(8), term: u64_at(16) };
+        let len = u32_at(header, 4) as usize;
+        let id = EntryId { index: u64_at(header, 8), term: u64_at(header, 16) };
         let payload_at = at + FRAME_HEADER_BYTES;
         if len > body.len() - payload_at {
             return Err(malformed("extends past the end of its block"));
@@ -151,11 +150,9 @@ fn frame(kind: u8, entry_kind: u8, id: EntryId, payload: Bytes) -> Option<Frame>
         (kind::TRUNCATE, 0) => Some(Frame::Truncate(id)),
         (kind::SNAPSHOT_MARK, 0) => Some(Frame::SnapshotMark(id)),
         (kind::START, START_PAYLOAD_BYTES) => {
-            let u64_at =
-                |from: usize| u64::from_le_bytes(payload[from..from + 8].try_into().expect("eight bytes"));
-            let recovery_target = EntryId { index: u64_at(8), term: u64_at(16) };
+            let recovery_target = EntryId { index: u64_at(&payload, 8), term: u64_at(&payload, 16) };
             let recovery_target = (recovery_target != EntryId::default()).then_some(recovery_target);
-            Some(Frame::SegmentStart(SegmentStart { cut: u64_at(0), last: id, recovery_target }))
+            Some(Frame::SegmentStart(SegmentStart { cut: u64_at(&payload, 0), last: id, recovery_target }))
         }
         (kind::SEAL, 0) => Some(Frame::Seal),
         _ => None,

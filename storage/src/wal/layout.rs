@@ -37,12 +37,11 @@
 //!
 //! Format 1 is the only format so far. Future formats must keep `magic` and `format` at the same offsets.
 
-use std::ops::Range;
-
 use raft::MemberId;
 
 use super::{HardState, Identity};
 use crate::disk::BLOCK_SIZE;
+use crate::field::{put_u32, put_u64, u32_at, u64_at};
 
 /// The format version that this code writes, and the only one that it reads.
 pub const FORMAT: u32 = 1;
@@ -50,29 +49,29 @@ pub const FORMAT: u32 = 1;
 /// The first eight bytes of every block.
 pub const MAGIC: [u8; 8] = *b"KontiLog";
 
-const MAGIC_AT: Range<usize> = 0..8;
-const FORMAT_AT: Range<usize> = after(&MAGIC_AT, 4);
-const FLAGS_AT: Range<usize> = after(&FORMAT_AT, 4);
-const CLUSTER_AT: Range<usize> = after(&FLAGS_AT, 8);
-const MEMBER_AT: Range<usize> = after(&CLUSTER_AT, 8);
-const INCARNATION_AT: Range<usize> = after(&MEMBER_AT, 8);
-const NONCE_AT: Range<usize> = after(&INCARNATION_AT, 8);
-const NUMBER_AT: Range<usize> = after(&NONCE_AT, 8);
-const LENGTH_AT: Range<usize> = after(&NUMBER_AT, 4);
-const PREVIOUS_AT: Range<usize> = after(&LENGTH_AT, 4);
-const TERM_AT: Range<usize> = after(&PREVIOUS_AT, 8);
-const VOTE_AT: Range<usize> = after(&TERM_AT, 8);
-const COMMIT_AT: Range<usize> = after(&VOTE_AT, 8);
-const FIRST_INDEX_AT: Range<usize> = after(&COMMIT_AT, 8);
-const LAST_INDEX_AT: Range<usize> = after(&FIRST_INDEX_AT, 8);
-const DURABLE_UPTO_AT: Range<usize> = after(&LAST_INDEX_AT, 8);
-const BODY_LENGTH_AT: Range<usize> = after(&DURABLE_UPTO_AT, 4);
-const BODY_CRC_AT: Range<usize> = after(&BODY_LENGTH_AT, 4);
-const RESERVED_AT: Range<usize> = after(&BODY_CRC_AT, 4);
-const HEADER_CRC_AT: Range<usize> = after(&RESERVED_AT, 4);
+// The byte offsets of the header fields that follow the magic.
+const FORMAT_AT: usize = 8;
+const FLAGS_AT: usize = 12;
+const CLUSTER_AT: usize = 16;
+const MEMBER_AT: usize = 24;
+const INCARNATION_AT: usize = 32;
+const NONCE_AT: usize = 40;
+const NUMBER_AT: usize = 48;
+const LENGTH_AT: usize = 56;
+const PREVIOUS_AT: usize = 60;
+const TERM_AT: usize = 64;
+const VOTE_AT: usize = 72;
+const COMMIT_AT: usize = 80;
+const FIRST_INDEX_AT: usize = 88;
+const LAST_INDEX_AT: usize = 96;
+const DURABLE_UPTO_AT: usize = 104;
+const BODY_LENGTH_AT: usize = 112;
+const BODY_CRC_AT: usize = 116;
+const RESERVED_AT: usize = 120;
+const HEADER_CRC_AT: usize = 124;
 
 /// The size of a block header, in bytes.
-pub const HEADER_BYTES: usize = HEADER_CRC_AT.end;
+pub const HEADER_BYTES: usize = HEADER_CRC_AT + 4;
 
 /// The size of a frame header, which precedes the frame's payload, in bytes.
 pub const FRAME_HEADER_BYTES: usize = 24;
@@ -87,16 +86,11 @@ pub const CONF_STATE_BYTES_MAX: usize = 2048;
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
 const _: () = assert!(HEADER_BYTES == 128, "the header size is part of the format");
-const _: () = assert!(HEADER_CRC_AT.start == 124, "the header CRC must be the last field");
 const _: () = assert!(
     HEADER_BYTES + 2 * FRAME_HEADER_BYTES + super::frame::START_PAYLOAD_BYTES + CONF_STATE_BYTES_MAX
         <= HEAD_BLOCK_BYTES,
     "a head block must have space for the segment start frame and the configuration"
 );
-
-const fn after(before: &Range<usize>, len: usize) -> Range<usize> {
-    before.end..before.end + len
-}
 
 /// Rounds `len` up to a multiple of [`BLOCK_SIZE`].
 pub const fn padded(len: usize) -> usize {
@@ -172,7 +166,7 @@ impl Header {
     /// Panics if `block` is too short or the vote is for member 0, which is the encoding of no vote.
     pub fn encode(&self, block: &mut [u8]) -> u32 {
         assert!(self.hard_state.vote != Some(MemberId(0)), "cannot encode a vote for member ID 0");
-        block[MAGIC_AT].copy_from_slice(&MAGIC);
+        block[..MAGIC.len()].copy_from_slice(&MAGIC);
         put_u32(block, FORMAT_AT, FORMAT);
         put_u32(block, FLAGS_AT, self.flags);
         put_u64(block, CLUSTER_AT, self.identity.cluster);
@@ -191,7 +185,7 @@ impl Header {
         put_u32(block, BODY_LENGTH_AT, self.body_length);
         put_u32(block, BODY_CRC_AT, self.body_crc);
         put_u32(block, RESERVED_AT, 0);
-        let crc = crc32fast::hash(&block[..HEADER_CRC_AT.start]);
+        let crc = crc32fast::hash(&block[..HEADER_CRC_AT]);
         put_u32(block, HEADER_CRC_AT, crc);
         crc
     }
@@ -202,11 +196,11 @@ impl Header {
     ///
     /// Returns a [`HeaderError`] if the bytes are not a valid header of the current format.
     pub fn decode(bytes: &[u8]) -> Result<(Header, u32), HeaderError> {
-        if bytes.len() < HEADER_BYTES || bytes[MAGIC_AT] != MAGIC {
+        if bytes.len() < HEADER_BYTES || bytes[..MAGIC.len()] != MAGIC {
             return Err(HeaderError::NoMagic);
         }
         let format = u32_at(bytes, FORMAT_AT);
-        let crc = crc32fast::hash(&bytes[..HEADER_CRC_AT.start]);
+        let crc = crc32fast::hash(&bytes[..HEADER_CRC_AT]);
         if crc != u32_at(bytes, HEADER_CRC_AT) {
             return Err(HeaderError::Checksum(format));
         }
@@ -247,22 +241,6 @@ impl Header {
         }
         Ok((header, crc))
     }
-}
-
-fn put_u32(bytes: &mut [u8], at: Range<usize>, value: u32) {
-    bytes[at].copy_from_slice(&value.to_le_bytes());
-}
-
-fn put_u64(bytes: &mut [u8], at: Range<usize>, value: u64) {
-    bytes[at].copy_from_slice(&value.to_le_bytes());
-}
-
-fn u32_at(bytes: &[u8], at: Range<usize>) -> u32 {
-    u32::from_le_bytes(bytes[at].try_into().expect("the range is four bytes"))
-}
-
-fn u64_at(bytes: &[u8], at: Range<usize>) -> u64 {
-    u64::from_le_bytes(bytes[at].try_into().expect("the range is eight bytes"))
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@
 //! and HashKV copy it unchanged. etcd hashes exactly these bytes (see its `mvcc/hash.go`), so only the
 //! canonical encoding is allowed, although protobuf permits others.
 
+use storage::field::{u32_at, u64_at};
+
 use crate::types::{LeaseId, Revision, Seq};
 use crate::wire;
 
@@ -311,14 +313,6 @@ impl<'a> Record<'a> {
 
 fn pointer(seq: u64) -> Option<Seq> {
     (seq != 0).then_some(Seq(seq))
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@
 //! Integers are little endian. The elements follow the page header, and the keys and values follow the
 //! elements. A key's position is relative to the start of its element.
 
+use storage::field::{u32_at, u64_at};
+
 /// The page size in bytes of the files that Kontiki writes.
 pub const PAGE_SIZE: usize = 4096;
 
@@ -133,33 +135,6 @@ impl Meta {
         let [root, pages, transaction] = [16, 40, 48].map(|at| u64_at(bytes, at));
         Some(Meta { page_bytes: u64::from(page_bytes), root, pages, transaction })
     }
-}
-
-/// Reads a little-endian `u16` at offset `at`.
-///
-/// # Panics
-///
-/// Panics if the value extends beyond `bytes`.
-pub fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
-}
-
-/// Reads a little-endian `u32` at offset `at`.
-///
-/// # Panics
-///
-/// Panics if the value extends beyond `bytes`.
-pub fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
-}
-
-/// Reads a little-endian `u64` at offset `at`.
-///
-/// # Panics
-///
-/// Panics if the value extends beyond `bytes`.
-pub fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {

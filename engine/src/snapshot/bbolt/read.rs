@@ -6,12 +6,11 @@
 use std::io;
 
 use sha2::{Digest, Sha256};
+use storage::field::{u16_at, u32_at, u64_at};
 
 use super::contents::BucketRows;
 use super::image::DIGEST_LEN;
-use super::layout::{
-    BUCKET_LEN, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, Meta, PAGE_SIZES, PageKind, u16_at, u32_at, u64_at,
-};
+use super::layout::{BUCKET_LEN, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, Meta, PAGE_SIZES, PageKind};
 use crate::disk::DiskError;
 use crate::mvcc::index::layout::CHAIN_MAX;
 

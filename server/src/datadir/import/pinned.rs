@@ -16,8 +16,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use engine::snapshot::bbolt::layout::{ELEMENT_LEN, HEADER_LEN, Meta, PageKind, u16_at, u32_at, u64_at};
+use engine::snapshot::bbolt::layout::{ELEMENT_LEN, HEADER_LEN, Meta, PageKind};
 use engine::snapshot::bbolt::read::{self, Database, ReadAt};
+use storage::field::{u16_at, u32_at, u64_at};
 
 /// The number of attempts to copy the pages between two commits, and the pause after each.
 const ATTEMPTS_MAX: usize = 200;
