@@ -3,6 +3,7 @@
 //! glibc loads a shared library for each source of host names in `/etc/nsswitch.conf`, even in a static
 //! program. Those libraries belong to the host's release of glibc, which need not work with ours. The sources
 //! `files` and `dns` have been built in since glibc 2.34, and they are also the ones that etcd's releases use.
+#![expect(unsafe_code, reason = "this module calls a function of glibc")]
 
 use std::ffi::{c_char, c_int};
 

@@ -8,6 +8,7 @@
 //! Each page is a loom cell, so loom reports a data race if a page is written while a reader may still access
 //! it. Without `--cfg loom`, this file is empty.
 #![cfg(loom)]
+#![expect(unsafe_code, reason = "the model shares cells between threads on purpose")]
 
 use loom::cell::UnsafeCell;
 use loom::sync::Arc;

@@ -4,6 +4,7 @@
 //! disk cannot supply a page that the kernel has reclaimed, the next access raises `SIGBUS`, and that access
 //! cannot be made to return an error. The next start finds a short file, or a later read an unreadable one,
 //! and treats that like any other damage.
+#![expect(unsafe_code, reason = "this module installs a signal handler")]
 
 use std::io;
 use std::path::Path;

@@ -4,6 +4,7 @@
 //! before connecting. [`dial`] starts a non-blocking connect and returns
 //! immediately. The first write then waits until the connection is established, or returns the connect error.
 //! One implementation therefore serves both backends, and both TCP and Unix sockets.
+#![expect(unsafe_code, reason = "TCP_INFO has no safe wrapper")]
 
 use std::io;
 use std::net::SocketAddr;

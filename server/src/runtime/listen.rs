@@ -1,6 +1,7 @@
 //! Listening sockets for both I/O backends.
 //!
 //! The sockets are created here, with the options that Go uses, and are then passed to the executor.
+#![expect(unsafe_code, reason = "inherited sockets are known only by their numbers")]
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};

@@ -5,6 +5,7 @@
 //!
 //! An access beyond the end of a file raises `SIGBUS`, and deleted files are truncated to free their space
 //! gradually. Every mapping therefore holds a `TruncationGuard`, which postpones that truncation.
+#![expect(unsafe_code, reason = "this module maps files into memory")]
 
 use std::fs::File;
 use std::io;

@@ -4,6 +4,7 @@
 //! clients see latencies of tens of milliseconds. [`WritebackFile`] therefore starts writeback whenever a
 //! small amount of dirty data has accumulated, after waiting for the previous writeback to finish. This does
 //! not make any data durable; a sync is still required. RocksDB's `bytes_per_sync` option does the same.
+#![expect(unsafe_code, reason = "sync_file_range has no safe wrapper")]
 
 use std::fs::File;
 use std::io;

@@ -57,6 +57,7 @@
 //! - *Incoherent mappings.* On some network and FUSE file systems, writes are not visible through a mapping.
 //!   [`mapping::is_coherent`] detects this. The index is then opened without a mapping, and all pages are
 //!   kept in frames.
+#![expect(unsafe_code, reason = "threads share pages through raw pointers")]
 
 use crate::disk::DiskError;
 use layout::{PageError, offset_of};

@@ -1,5 +1,5 @@
 //! Rules that apply to one file at a time: its length, its module comment, unfinished code, unreliable
-//! constants, machine-specific paths, and the location of unsafe code.
+//! constants, and machine-specific paths.
 
 use super::{File, Finding};
 
@@ -8,31 +8,7 @@ const LINES_MAX: usize = 900;
 /// The suffix of generated files, which are checked in but never edited by hand.
 const GENERATED: &str = "_generated.rs";
 
-/// The directories and files that may contain unsafe code.
-const UNSAFE_ALLOWED: [&str; 12] = [
-    "bin/src/resolver.rs",
-    "storage/src/pager/",
-    "storage/src/disk/mapped.rs",
-    "storage/src/disk/writeback.rs",
-    // The loom model shares cells between threads on purpose.
-    "storage/tests/loom_publish.rs",
-    "server/src/runtime/listen.rs",
-    "server/src/runtime/dial.rs",
-    "server/src/config/flags/yaml/events.rs",
-    "server/src/lifecycle/bus_error.rs",
-    "server/src/runtime/uring/ring.rs",
-    "tuning/src/probe/allocator.rs",
-    "tuning/src/probe/ring_driver.rs",
-];
-
 // These strings are concatenated so that this file does not match its own rules.
-const UNSAFE_FORMS: [&str; 5] = [
-    concat!("unsafe", " {"),
-    concat!("unsafe", " fn "),
-    concat!("unsafe", " impl"),
-    concat!("unsafe", " extern"),
-    concat!("unsafe", " trait"),
-];
 const UNFINISHED: [&str; 4] =
     [concat!("to", "do!("), concat!("unimple", "mented!("), concat!("#[ig", "nore"), concat!("db", "g!(")];
 /// rustix 1.1 gives this constant the value of `O_SYNC`.
@@ -88,14 +64,6 @@ fn check_line(file: &File, line: &str) -> Vec<String> {
         if code.contains(RUSTIX_DSYNC) {
             messages.push(format!("`OFlags{RUSTIX_DSYNC}` has the value of O_SYNC; use `libc::O_DSYNC`"));
         }
-        let allowed = UNSAFE_ALLOWED.iter().any(|allowed| file.path.starts_with(allowed))
-            || file.path.ends_with(GENERATED);
-        if !allowed && UNSAFE_FORMS.iter().any(|form| code.contains(form)) {
-            messages.push(format!(
-                "unsafe code is allowed only in {}; use the safe interfaces of those modules",
-                UNSAFE_ALLOWED.join(", ")
-            ));
-        }
     }
     if let Some(path) = MACHINE_PATHS.iter().find(|path| names_path(line, path)) {
         messages.push(format!("`{path}` is specific to one machine; use a relative path or a variable"));
@@ -134,7 +102,6 @@ mod tests {
         check("raft/src/a.rs", "fn a() {}", "module comment is missing");
         check("raft/src/a.rs", &format!("//! A.\n{}", "\n".repeat(LINES_MAX)), "split it");
         check("raft/src/a.rs", &format!("//! A.\n{}\")", UNFINISHED[0]), "finish it");
-        check("net/src/h2.rs", "//! A.\nlet a = unsafe { b() };", "unsafe code");
         check("tuning/src/a.rs", &format!("//! A.\nopen(OFlags{RUSTIX_DSYNC})"), "libc::O_DSYNC");
         check("docs/a.md", &format!("see {}x", MACHINE_PATHS[0]), "specific to one machine");
         check("docs/a.md", &format!("from https://{}", REGISTRIES[0]), "package registry");
@@ -143,10 +110,7 @@ mod tests {
     #[test]
     fn permitted_code_gives_no_finding() {
         let check = |path: &str, text: &str| assert_eq!(messages(path, text), [""; 0], "{path}");
-        check("raft/src/a.rs", "//! A.\n// unsafe { in a comment }");
-        check("storage/src/pager/page.rs", "//! A.\nlet a = unsafe { b() };");
-        check("server/src/runtime/listen.rs", "//! A.\nlet a = unsafe { b() };");
-        check("server/src/config/flags/mod.rs", "//! A.\nconst A: &str = \"--unsafe-no-fsync\";");
+        check("raft/src/a.rs", &format!("//! A.\n// {}) in a comment", UNFINISHED[0]));
         check("docs/a.md", &format!("a{}b", MACHINE_PATHS[2]));
     }
 }

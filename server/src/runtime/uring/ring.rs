@@ -5,6 +5,7 @@
 //!
 //! The ring defers its task work (Linux 6.1), so completions never interrupt the thread. The kernel processes
 //! them together when the thread calls [`Ring::wait`].
+#![expect(unsafe_code, reason = "the kernel accesses the buffers of submitted operations")]
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};

@@ -2,6 +2,7 @@
 //!
 //! etcd's YAML library is a port of libyaml, so both accept the same syntax. Parsers for YAML 1.2 reject some
 //! files that etcd reads, such as a closing bracket at the indentation of its key.
+#![expect(unsafe_code, reason = "libyaml has a C interface")]
 
 use std::ffi::CStr;
 use std::marker::PhantomData;
