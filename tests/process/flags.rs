@@ -169,28 +169,30 @@ fn check_foreign_data_dir(binary: &Binary, file: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a data directory in an older format is served, and that one in a newer format is rejected
-/// without being modified.
+/// Checks that a data directory in an older or a newer format is rejected without being modified.
 #[test]
-fn older_format_is_served_and_newer_format_is_rejected() -> Result<()> {
+fn older_and_newer_formats_are_rejected() -> Result<()> {
     let binary = &subject::kontiki()?;
     let server = Server::start(binary, &[])?;
     expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
     let (_, site) = server.terminate()?;
     // The layout is documented in `server/src/datadir/identity.rs`. Format 1 ends after the IDs.
     let path = site.member_dir().join("identity");
-    let ids = fs::read(&path)?[..32].to_vec();
+    let intact = fs::read(&path)?;
     let in_format = |format: u8| {
-        let mut bytes = ids.clone();
+        let mut bytes = intact[..32].to_vec();
         bytes[8] = format;
         [&bytes[..], &crc32fast::hash(&bytes).to_le_bytes()].concat()
     };
-    fs::write(&path, in_format(99))?;
-    expect_startup_error(binary, &site.flags(), "format 99, of a newer release")?;
-    assert_eq!(fs::read(&path)?, in_format(99), "the rejected identity file was modified");
-    fs::write(&path, in_format(1))?;
+    for format in [1, 99] {
+        fs::write(&path, in_format(format))?;
+        let message = format!("format {format}, but this release reads only format 2; use the release");
+        expect_startup_error(binary, &site.flags(), &message)?;
+        assert_eq!(fs::read(&path)?, in_format(format), "the rejected identity file was modified");
+    }
+    fs::write(&path, &intact)?;
     let server = Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?;
     let found = expect_ok(Client::open(server.client())?.range(&get("key")))?;
-    assert_eq!(found.kvs.len(), 1, "the key is missing with format 1: {found:?}");
+    assert_eq!(found.kvs.len(), 1, "the key is missing after the rejected starts: {found:?}");
     Ok(())
 }

@@ -105,7 +105,7 @@ pub enum DataDirError {
     )]
     IncompleteRestore(PathBuf),
     /// The identity file at the given path is invalid.
-    #[error("cannot read identity file {0}: {1}; {IDENTITY_ADVICE}")]
+    #[error("cannot read identity file {0}: {1}; {advice}", advice = identity_advice(.1))]
     Identity(PathBuf, IdentityError),
     /// The identity file at the given path cannot be read.
     #[error(
@@ -148,6 +148,16 @@ impl DataDirError {
                 matches!(error, DataDirError::IdentityMissing(..) | DataDirError::IdentityUnreadable(..))
             }
         }
+    }
+}
+
+fn identity_advice(error: &IdentityError) -> &'static str {
+    match error {
+        IdentityError::Format(_) => {
+            "use the release of Kontiki that wrote it, or save a snapshot with that release and restore it \
+             with this one"
+        }
+        _ => IDENTITY_ADVICE,
     }
 }
 

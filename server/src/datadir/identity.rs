@@ -8,17 +8,12 @@
 //! each initial member: ID (8 bytes), length (4 bytes), row (see `engine::membership::record`)
 //! ```
 //!
-//! Integers are little-endian, and the CRC-32 covers every byte before it. The file is written once, before
-//! the member serves its first request.
+//! The format is 2. Integers are little-endian, and the CRC-32 covers every byte before it. The file is
+//! written once, before the member serves its first request.
 //!
 //! The initial members are stored here because the process may stop before they reach the WAL, and the next
 //! start may have different flags. Without the list, one member of three could restart alone and form a
 //! second cluster. The list is empty for a member that joined an existing cluster.
-//!
-//! | format | since | change |
-//! |---|---|---|
-//! | 1 | 0.1 | first format; single-member clusters only, no member list |
-//! | 2 | 0.1 | adds the initial members |
 
 use bytes::{Buf, BufMut};
 use engine::membership::record::Row;
@@ -26,9 +21,6 @@ use engine::types::{Member, MemberId};
 
 const MAGIC: [u8; 8] = *b"KONTIKI\0";
 const FORMAT: u32 = 2;
-
-/// The format used for single-member clusters before the initial members were recorded.
-const FORMAT_SINGLE_MEMBER: u32 = 1;
 
 const MAGIC_AT: usize = 0;
 const FORMAT_AT: usize = MAGIC_AT + size_of_val(&MAGIC);
@@ -61,10 +53,10 @@ pub enum IdentityError {
     /// The file does not begin with the magic bytes.
     #[error("not an identity file")]
     Magic,
-    /// The file has the given format version, which is newer than this release supports.
-    #[error("the file has format {0}, of a newer release; this release reads formats up to {FORMAT}")]
+    /// The file has the given format version, which this release does not support.
+    #[error("the file has format {0}, but this release reads only format {FORMAT}")]
     Format(u32),
-    /// The checksum or the format version is corrupt.
+    /// The checksum does not match.
     #[error("the file is corrupt (checksum mismatch)")]
     Checksum,
     /// The checksum matches, but the initial members cannot be decoded.
@@ -97,36 +89,37 @@ impl Identity {
         bytes
     }
 
-    /// Parses the contents of an identity file in format 1 or 2.
+    /// Parses the contents of an identity file.
     ///
     /// # Errors
     ///
-    /// Fails if `bytes` is not an identity file, is corrupt, or has a newer format.
+    /// Fails if `bytes` is not an identity file, is corrupt, or has another format.
     pub fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         // The format is checked before the length, so that a file from a newer release is reported as such
         // even if its length is unexpected.
         if !bytes.starts_with(&MAGIC) {
             return Err(IdentityError::Magic);
         }
-        let format = match le_u32(bytes, FORMAT_AT) {
-            Some(format @ (FORMAT_SINGLE_MEMBER | FORMAT)) => format,
-            Some(format) if format > FORMAT => return Err(IdentityError::Format(format)),
-            _ => return Err(IdentityError::Checksum),
-        };
+        let format = le_u32(bytes, FORMAT_AT).ok_or(IdentityError::Length(bytes.len()))?;
+        if format > FORMAT {
+            return Err(IdentityError::Format(format));
+        }
         let crc_at = bytes.len().saturating_sub(CRC_LEN);
-        if crc_at < INITIAL_MEMBERS_AT || (format == FORMAT_SINGLE_MEMBER && crc_at > INITIAL_MEMBERS_AT) {
+        if crc_at < INITIAL_MEMBERS_AT {
             return Err(IdentityError::Length(bytes.len()));
         }
         if le_u32(bytes, crc_at) != Some(crc32fast::hash(&bytes[..crc_at])) {
             return Err(IdentityError::Checksum);
         }
+        if format != FORMAT {
+            return Err(IdentityError::Format(format));
+        }
         let mut ids = &bytes[CLUSTER_AT..INITIAL_MEMBERS_AT];
-        let (cluster_id, member_id) = (ids.get_u64_le(), ids.get_u64_le());
-        let initial_members = match format {
-            FORMAT_SINGLE_MEMBER => vec![Member { id: MemberId(member_id), ..Member::default() }],
-            _ => decode_members(&bytes[INITIAL_MEMBERS_AT..crc_at]).ok_or(IdentityError::InitialMembers)?,
-        };
-        Ok(Identity { cluster_id, member_id: MemberId(member_id), initial_members })
+        let cluster_id = ids.get_u64_le();
+        let member_id = MemberId(ids.get_u64_le());
+        let initial_members =
+            decode_members(&bytes[INITIAL_MEMBERS_AT..crc_at]).ok_or(IdentityError::InitialMembers)?;
+        Ok(Identity { cluster_id, member_id, initial_members })
     }
 }
 
@@ -172,16 +165,13 @@ mod tests {
         }
     }
 
-    /// Format 1 must remain readable in all future releases.
     #[test]
-    fn format_1_decodes_as_a_single_member_cluster() {
+    fn format_1_is_rejected_and_a_corrupt_format_number_is_not_taken_for_it() {
         let file = [&FORMAT_1[..], &crc32fast::hash(&FORMAT_1).to_le_bytes()].concat();
-        let only_member = Member { id: identity().member_id, ..Member::default() };
-        assert_eq!(
-            Identity::decode(&file),
-            Ok(Identity { initial_members: vec![only_member], ..identity() })
-        );
-        assert_eq!(Identity::decode(&[&file[..], &[0]].concat()), Err(IdentityError::Length(37)));
+        assert_eq!(Identity::decode(&file), Err(IdentityError::Format(1)));
+        let mut corrupt = identity().encode();
+        corrupt[FORMAT_AT] = 1;
+        assert_eq!(Identity::decode(&corrupt), Err(IdentityError::Checksum));
     }
 
     #[test]
