@@ -148,15 +148,16 @@ pub struct IndexedConfState {
     pub index: u64,
 }
 
-/// A flag in the voter count, set if the index follows. Early versions of format 2 did not store the index.
-const HAS_INDEX: u32 = 1 << 31;
+/// The format number of an encoded [`IndexedConfState`].
+const CONF_FORMAT: u8 = 0x80;
 
 impl IndexedConfState {
-    /// Encodes the voter count (4 bytes), the index (8 bytes), and the IDs of the voters and then the
-    /// learners (8 bytes each), all little endian.
+    /// Encodes the voter count (3 bytes), the format (1 byte, 0x80), the index (8 bytes), and the IDs of the
+    /// voters and then the learners (8 bytes each), all little endian.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u32_le(self.conf_state.voters.len() as u32 | HAS_INDEX);
+        out.put_uint_le(self.conf_state.voters.len() as u64, 3);
+        out.put_u8(CONF_FORMAT);
         out.put_u64_le(self.index);
         for member in self.conf_state.members() {
             out.put_u64_le(member.0);
@@ -164,14 +165,14 @@ impl IndexedConfState {
         out.freeze()
     }
 
-    /// Decodes the output of [`IndexedConfState::encode`]. Returns `None` if the bytes are malformed.
+    /// Decodes the output of [`IndexedConfState::encode`]. Returns `None` if the bytes are malformed or have
+    /// another format.
     pub fn decode(bytes: &[u8]) -> Option<IndexedConfState> {
-        let (count, numbers) = bytes.split_first_chunk::<4>()?;
-        let count = u32::from_le_bytes(*count);
+        let (&[low, middle, high, CONF_FORMAT], numbers) = bytes.split_first_chunk()? else { return None };
+        let voters = u32::from_le_bytes([low, middle, high, 0]) as usize;
         let (numbers, remainder) = numbers.as_chunks::<8>();
         let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
-        let index = if count & HAS_INDEX != 0 { numbers.next()? } else { 0 };
-        let voters = (count & !HAS_INDEX) as usize;
+        let index = numbers.next()?;
         let ids: Vec<MemberId> = numbers.map(MemberId).collect();
         if !remainder.is_empty() || voters > ids.len() {
             return None;
@@ -211,17 +212,17 @@ mod tests {
     }
 
     #[test]
-    fn configuration_round_trips_with_or_without_its_index() {
+    fn configuration_encoding_is_stable_and_other_formats_are_rejected() {
         let conf_state = ConfState::new([MemberId(3), MemberId(1)], [MemberId(2)]);
-        let members = IndexedConfState { conf_state: conf_state.clone(), index: 17 };
+        let members = IndexedConfState { conf_state, index: 17 };
         let bytes = members.encode();
+        let ids = [1, 3, 2].map(u64::to_le_bytes).concat();
+        assert_eq!(bytes, [&[2, 0, 0, 0x80][..], &17u64.to_le_bytes(), &ids].concat());
         assert_eq!(IndexedConfState::decode(&bytes), Some(members));
         assert_eq!(IndexedConfState::decode(&bytes[..bytes.len() - 1]), None);
         assert_eq!(IndexedConfState::decode(&bytes[..4]), None);
-        assert_eq!(IndexedConfState::decode(&[9, 0, 0, 0]), None);
-        // Early WALs of this format have no index.
-        let without_index: Vec<u8> =
-            [&[2, 0, 0, 0][..], &1u64.to_le_bytes(), &3u64.to_le_bytes(), &2u64.to_le_bytes()].concat();
-        assert_eq!(IndexedConfState::decode(&without_index), Some(IndexedConfState { conf_state, index: 0 }));
+        assert_eq!(IndexedConfState::decode(&[&[9], &bytes[1..]].concat()), None);
+        // Format 0 has no index.
+        assert_eq!(IndexedConfState::decode(&[&[2, 0, 0, 0][..], &ids].concat()), None);
     }
 }
