@@ -61,14 +61,6 @@ impl SegmentName {
     }
 }
 
-/// How a snapshot file has been turned into an object. It is always compressed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SnapshotEncoding {
-    pub is_encrypted: bool,
-    /// The CRC-32 of the object. It reveals damage without a private key, and tells damage from a wrong key.
-    pub checksum: u32,
-}
-
 /// The name and the size of a snapshot. Snapshots of a chain sort from the oldest to the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SnapshotName {
@@ -78,35 +70,29 @@ pub(crate) struct SnapshotName {
     pub time: Time,
     /// The state of users and roles just before the snapshot.
     pub auth: AuthState,
-    /// It is `None` for an unchanged snapshot file, as version 1 of the format stores it.
-    pub encoding: Option<SnapshotEncoding>,
+    /// Whether the object is encrypted. It is always compressed.
+    pub is_encrypted: bool,
+    /// The CRC-32 of the object. It reveals damage without a private key, and tells damage from a wrong key.
+    pub checksum: u32,
     /// The size of the object.
     pub size_bytes: u64,
 }
 
 impl SnapshotName {
-    pub fn is_encrypted(&self) -> bool {
-        self.encoding.is_some_and(|encoding| encoding.is_encrypted)
-    }
-
     pub fn path(&self) -> String {
-        let SnapshotName { chain, revision, time, auth, .. } = self;
+        let SnapshotName { chain, revision, time, auth, checksum, .. } = self;
         let time = time.timestamp().strftime(TIME_FORMAT);
         let enabled = if auth.is_enabled { "on" } else { "off" };
-        let suffix = self.encoding.map_or(".db".into(), |SnapshotEncoding { is_encrypted, checksum }| {
-            format!("-{checksum:08x}.db.zst{}", if is_encrypted { ".age" } else { "" })
-        });
+        let suffix = format!("-{checksum:08x}.db.zst{}", if self.is_encrypted { ".age" } else { "" });
         format!("chain-{chain:06}/snapshot-{time}-rev-{revision}-auth-{}-{enabled}{suffix}", auth.revision)
     }
 
     fn parse(chain: u32, file: &str, size_bytes: u64) -> Option<SnapshotName> {
-        let (stem, extensions) = file.split_once(".db")?;
-        let (mut parts, mut encoding) = (stem.split('-').collect::<Vec<_>>(), None);
-        if !extensions.is_empty() {
-            let checksum = u32::from_str_radix(parts.pop()?, 16).ok()?;
-            encoding = Some(SnapshotEncoding { is_encrypted: extensions.ends_with(".age"), checksum });
-        }
-        let ["snapshot", time, "rev", revision, "auth", auth, enabled] = parts[..] else { return None };
+        let (stem, extension) = file.split_once(".db.zst")?;
+        let parts: Vec<&str> = stem.split('-').collect();
+        let ["snapshot", time, "rev", revision, "auth", auth, enabled, checksum] = parts[..] else {
+            return None;
+        };
         let time = Offset::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()?;
         let auth = AuthState { revision: number(auth)?, is_enabled: enabled == "on" };
         Some(SnapshotName {
@@ -114,7 +100,8 @@ impl SnapshotName {
             revision: number(revision)?,
             time: Time(time.as_millisecond()),
             auth,
-            encoding,
+            is_encrypted: extension == ".age",
+            checksum: u32::from_str_radix(checksum, 16).ok()?,
             size_bytes,
         })
     }
@@ -183,7 +170,7 @@ impl Chain {
     /// Returns whether the last writer of the chain has encrypted it, or `None` if nothing shows that.
     pub fn is_encrypted(&self) -> Option<bool> {
         let snapshot = self.snapshots.last().filter(|_| !self.end.is_some_and(|end| end.is_last));
-        self.end.map(|end| end.is_encrypted).max(snapshot.map(SnapshotName::is_encrypted))
+        self.end.map(|end| end.is_encrypted).max(snapshot.map(|name| name.is_encrypted))
     }
 
     /// Describes the chain so that the operator can tell it from the others.
@@ -250,7 +237,8 @@ pub(crate) mod tests {
             revision,
             time: Time(time),
             auth: AuthState::default(),
-            encoding: None,
+            is_encrypted: false,
+            checksum: 0,
             size_bytes: 0,
         };
         let segment = |(sequence, &after_revision)| SegmentName { chain: number, sequence, after_revision };
@@ -271,12 +259,13 @@ pub(crate) mod tests {
     fn names_are_parsed_and_sorted_and_other_objects_are_ignored() {
         let paths = [
             "chain-000002/changes-0000000001-after-9",
+            "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-off-00000000.db.zst",
             "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-off.db",
             "chain-000002/changes-0000000000-after-0",
             "chain-000002/changes-0000000002-after-9#1",
             "chain-000002/changes-3-after-9",
             "chain-000002/changes-18446744073709551615-after-9",
-            "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-maybe.db",
+            "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-maybe-00000000.db.zst",
             "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-off-0000abcd.db.zst#1",
             "chain-000002/snapshot-19700101T000001.500Z-rev-9-auth-0-off-0000abcd.db",
             "chain-4294967295/changes-0000000000-after-0",

@@ -39,6 +39,17 @@ pub enum Error {
         /// A description of the problem.
         reason: String,
     },
+    /// An object is intact, but has a format that this release does not support.
+    #[error(
+        "cannot read {object}: {reason}. Restore this backup with the release of Kontiki that wrote it, and give \
+         this release a new target"
+    )]
+    UnsupportedFormat {
+        /// The URL of the object.
+        object: String,
+        /// A description of the format.
+        reason: String,
+    },
     /// A recipient or an identity cannot be loaded.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -158,7 +169,7 @@ impl Error {
             Error::Cluster(error) => !advice(error).is_empty(),
             Error::Target { error, .. } => self.is_denied() || s3::is_mistake(&with_causes(error)),
             Error::TemporaryFile(error) => error.kind() == io::ErrorKind::NotFound || is_read_only(error),
-            Error::NeedsTls(_) | Error::MissingRecipient(_) => true,
+            Error::NeedsTls(_) | Error::MissingRecipient(_) | Error::UnsupportedFormat { .. } => true,
             _ => false,
         }
     }

@@ -78,7 +78,7 @@ pub async fn list(target: &Target) -> Result<Vec<ChainSummary>, Error> {
             revision: name.revision,
             time: name.time,
             size_bytes: name.size_bytes,
-            is_encrypted: name.is_encrypted(),
+            is_encrypted: name.is_encrypted,
         };
         summaries.push(ChainSummary {
             chain: chain.number,

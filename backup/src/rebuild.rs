@@ -95,7 +95,7 @@ pub async fn rebuild(
             Err(error) => return Err(error),
         }
     };
-    if target.has_identities() && !snapshot.is_encrypted() {
+    if target.has_identities() && !snapshot.is_encrypted {
         warnings.push(format!("The snapshot {} is not encrypted.", target.url_of(&snapshot.path())));
     }
     let reached = replay(target, chain, snapshot, point, &mut merger, progress).await?;

@@ -116,7 +116,7 @@ async fn find_intact(
     for chain in chains.iter().rev().filter(|chain| is_backup(chain)) {
         for name in chain.snapshots.iter().rev() {
             let report = |done| progress("Checking the backup that remains", done, name.size_bytes);
-            let result = match name.is_encrypted() && !target.has_identities() {
+            let result = match name.is_encrypted && !target.has_identities() {
                 true => target.download_stored(name, report).await.map(drop),
                 false => check_snapshot(target, name, report).await,
             };

@@ -8,15 +8,11 @@
 //!   12+h     n  a `Body` in protobuf encoding, compressed and possibly encrypted by `codec`
 //! 12+h+n    32  SHA-256 of all bytes before it
 //! ```
-//!
-//! In version 1, a `Segment` in protobuf encoding, compressed with DEFLATE (RFC 1951), takes the place of both parts.
 
 use std::collections::{BTreeMap, HashSet};
-use std::io::Read;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flate2::read::DeflateDecoder;
 use net::pb::mvccpb::event::EventType;
 use net::pb::mvccpb::{Event, KeyValue};
 use prost::Message;
@@ -39,22 +35,17 @@ const REVISION_MAX: i64 = i64::MAX / 2;
 pub(crate) const WRITER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The contents of a segment.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Segment {
     /// The state of the chain after the changes of this segment.
-    #[prost(message, required, tag = "1")]
     pub end: Position,
     /// The `history_checksum` of the previous segment.
-    #[prost(fixed32, tag = "2")]
     pub previous_checksum: u32,
     /// The revisions that lead up to `end.revision`. A segment of an idle cluster has none.
-    #[prost(message, repeated, tag = "3")]
     pub changes: Vec<Change>,
     /// Whether the process wrote this segment as its last one before it stopped.
-    #[prost(bool, tag = "4")]
     pub is_last_of_run: bool,
     /// The fingerprints of the revisions before this segment, as its writer has received them.
-    #[prost(fixed32, repeated, tag = "5")]
     pub previous_fingerprints: Vec<u32>,
 }
 
@@ -107,7 +98,7 @@ pub(crate) struct Position {
     /// A Raft index that the cluster has applied. A restore sets the index of a cluster back.
     #[prost(uint64, tag = "7")]
     pub raft_index: u64,
-    /// A CRC-32 over the outlines of all revisions of the chain. Version 1 has used their fingerprints.
+    /// A CRC-32 over the outlines of all revisions of the chain.
     #[prost(fixed32, tag = "8")]
     pub history_checksum: u32,
     /// The fingerprints of the most recent revisions, ending with that of `revision`.
@@ -217,7 +208,8 @@ pub(crate) enum SegmentError {
     Magic,
     #[error("its checksum does not match")]
     Checksum,
-    #[error("it has format version {0}, which needs a newer release of Kontiki")]
+    /// The object is intact.
+    #[error("it has format version {0}, but this release reads only version {VERSION}")]
     Version(u32),
     #[error("its contents cannot be decoded")]
     Encoding,
@@ -228,8 +220,8 @@ pub(crate) enum SegmentError {
     NoIdentity,
 }
 
-/// Verifies the checksum of an object, and returns its format version and the bytes between the two.
-fn unwrap_object(bytes: &[u8]) -> Result<(u32, &[u8]), SegmentError> {
+/// Verifies the checksum and the format version of an object, and returns the bytes between the two.
+fn unwrap_object(bytes: &[u8]) -> Result<&[u8], SegmentError> {
     let (covered, digest) = bytes.split_last_chunk::<32>().ok_or(SegmentError::Magic)?;
     let parts = covered.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk);
     let (version, contents) = parts.ok_or(SegmentError::Magic)?;
@@ -237,7 +229,7 @@ fn unwrap_object(bytes: &[u8]) -> Result<(u32, &[u8]), SegmentError> {
         return Err(SegmentError::Checksum);
     }
     match u32::from_le_bytes(*version) {
-        version @ 1..=VERSION => Ok((version, contents)),
+        VERSION => Ok(contents),
         version => Err(SegmentError::Version(version)),
     }
 }
@@ -245,10 +237,7 @@ fn unwrap_object(bytes: &[u8]) -> Result<(u32, &[u8]), SegmentError> {
 impl Header {
     /// Verifies the checksum of the whole object that is stored under `name`, and decodes its header.
     pub fn parse(name: SegmentName, bytes: &[u8]) -> Result<Header, SegmentError> {
-        match unwrap_object(bytes)? {
-            (1, _) => Ok(Segment::parse(name, bytes, &Identities::default())?.header(false)),
-            (_, mut contents) => Header::take(name, &mut contents),
-        }
+        Header::take(name, &mut unwrap_object(bytes)?)
     }
 
     /// Removes the header from the start of `contents`.
@@ -315,30 +304,24 @@ impl Segment {
 
     /// Decodes the object that is stored under `name`.
     pub fn parse(name: SegmentName, bytes: &[u8], identities: &Identities) -> Result<Segment, SegmentError> {
-        let ((version, mut contents), mut message) = (unwrap_object(bytes)?, Vec::new());
-        let segment = if version == 1 {
-            let mut decoder = DeflateDecoder::new(contents).take(DECODED_BYTES_MAX);
-            decoder.read_to_end(&mut message).map_err(|_| SegmentError::Encoding)?;
-            Segment::decode(Bytes::from(message)).map_err(|_| SegmentError::Encoding)?
-        } else {
-            let Header { end, previous_checksum, is_last_of_run, is_encrypted, .. } =
-                Header::take(name, &mut contents)?;
-            match identities.decode(&mut contents, is_encrypted, DECODED_BYTES_MAX, &mut message) {
-                Err(DecodeError::NoIdentity) => return Err(SegmentError::NoIdentity),
-                result => result.map_err(|_| SegmentError::Encoding)?,
-            }
-            let Body { changes, fingerprints, previous_fingerprints } =
-                Body::decode(Bytes::from(message)).map_err(|_| SegmentError::Encoding)?;
-            let end = Position { fingerprints, ..end };
-            Segment { end, previous_checksum, changes, is_last_of_run, previous_fingerprints }
-        };
+        let mut contents = unwrap_object(bytes)?;
+        let Header { end, previous_checksum, is_last_of_run, is_encrypted, .. } =
+            Header::take(name, &mut contents)?;
+        let mut message = Vec::new();
+        match identities.decode(&mut contents, is_encrypted, DECODED_BYTES_MAX, &mut message) {
+            Err(DecodeError::NoIdentity) => return Err(SegmentError::NoIdentity),
+            result => result.map_err(|_| SegmentError::Encoding)?,
+        }
+        let Body { changes, fingerprints, previous_fingerprints } =
+            Body::decode(Bytes::from(message)).map_err(|_| SegmentError::Encoding)?;
+        let end = Position { fingerprints, ..end };
+        let segment = Segment { end, previous_checksum, changes, is_last_of_run, previous_fingerprints };
         let has_revision = |(change, revision): (&Change, i64)| {
             let is_at_revision =
                 |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision == revision);
             !change.events.is_empty() && change.events.iter().all(is_at_revision)
         };
-        let fits = (1..=REVISION_MAX).contains(&segment.end.revision)
-            && segment.name() == name
+        let fits = segment.name() == name
             && segment.changes.iter().zip(segment.after_revision() + 1..).all(has_revision);
         if fits { Ok(segment) } else { Err(SegmentError::Misplaced) }
     }
@@ -396,11 +379,19 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn fixtures_of_all_versions_are_read() {
+    fn fixture_of_version_1_is_rejected() {
+        let name = example().name();
+        let bytes = std::fs::read("fixtures/segment-v1").unwrap();
+        assert_eq!(Header::parse(name, &bytes), Err(SegmentError::Version(1)));
+        assert_eq!(parse(name, &bytes), Err(SegmentError::Version(1)));
+    }
+
+    #[test]
+    fn fixtures_of_version_2_are_read() {
         let plain = Segment { previous_fingerprints: vec![12], ..example() };
         let encrypted =
             Segment { end: Position { outlines: vec![13, 14], ..example().end }, ..plain.clone() };
-        for (version, segment) in [("v1", example()), ("v2", plain), ("v2-encrypted", encrypted)] {
+        for (version, segment) in [("v2", plain), ("v2-encrypted", encrypted)] {
             let bytes = std::fs::read(format!("fixtures/segment-{version}")).unwrap();
             assert_eq!(Header::parse(segment.name(), &bytes), Ok(segment.header(version == "v2-encrypted")));
             assert_eq!(parse(segment.name(), &bytes), Ok(segment));

@@ -18,7 +18,7 @@ use object_store::multipart::MultipartStore;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
-use crate::catalog::{self, Chain, ChainEnd, SegmentName, SnapshotEncoding, SnapshotName};
+use crate::catalog::{self, AuthState, Chain, ChainEnd, SegmentName, SnapshotName};
 use crate::codec::{DecodeError, Identities, Recipients};
 use crate::error::{Error, with_causes};
 use crate::segment::{Header, Position, Segment, SegmentError};
@@ -60,6 +60,15 @@ pub struct Target {
 enum Kind {
     Directory(PathBuf),
     S3(AmazonS3),
+}
+
+/// An etcd snapshot file that has yet to be turned into an object. The other fields become part of its
+/// [`SnapshotName`].
+pub(crate) struct SnapshotFile {
+    pub spool: Spool,
+    pub revision: i64,
+    pub time: Time,
+    pub auth: AuthState,
 }
 
 impl Target {
@@ -174,6 +183,16 @@ impl Target {
         if self.has_identities() { Error::WrongIdentity(object) } else { Error::MissingIdentity(object) }
     }
 
+    fn segment_error(&self, path: &str, error: SegmentError) -> Error {
+        match error {
+            SegmentError::NoIdentity => self.cannot_decrypt(path),
+            SegmentError::Version(_) => {
+                Error::UnsupportedFormat { object: self.url_of(path), reason: error.to_string() }
+            }
+            _ => self.damaged(path, error),
+        }
+    }
+
     /// Returns the size of each object in `folder`, by its path within that folder.
     async fn list(&self, folder: &str) -> Result<BTreeMap<String, u64>, Error> {
         let location = self.locate(folder);
@@ -270,15 +289,13 @@ impl Target {
 
     pub(crate) async fn segment(&self, name: SegmentName) -> Result<Segment, Error> {
         let path = name.path();
-        Segment::parse(name, &self.get(&path).await?, &self.identities).map_err(|reason| match reason {
-            SegmentError::NoIdentity => self.cannot_decrypt(&path),
-            reason => self.damaged(&path, reason),
-        })
+        Segment::parse(name, &self.get(&path).await?, &self.identities)
+            .map_err(|error| self.segment_error(&path, error))
     }
 
     pub(crate) async fn header(&self, name: SegmentName) -> Result<Header, Error> {
         let path = name.path();
-        Header::parse(name, &self.get(&path).await?).map_err(|reason| self.damaged(&path, reason))
+        Header::parse(name, &self.get(&path).await?).map_err(|error| self.segment_error(&path, error))
     }
 
     /// Compresses and encrypts a segment on another thread.
@@ -350,9 +367,7 @@ impl Target {
         name: &SnapshotName,
         mut progress: impl FnMut(u64),
     ) -> Result<Spool, Error> {
-        let Some(SnapshotEncoding { is_encrypted, .. }) = name.encoding else {
-            return self.download_stored(name, progress).await;
-        };
+        let is_encrypted = name.is_encrypted;
         if is_encrypted && !self.has_identities() {
             return Err(self.cannot_decrypt(&name.path()));
         }
@@ -382,28 +397,30 @@ impl Target {
             spool.append(with_attempts(read).await?).await?;
             progress(end);
         }
-        if let Some(encoding) = name.encoding
-            && encoding.checksum != spool.checksum().map_err(Error::TemporaryFile)?
-        {
+        if name.checksum != spool.checksum().map_err(Error::TemporaryFile)? {
             return Err(self.damaged(&path, "its checksum does not match"));
         }
         Ok(spool)
     }
 
-    /// Compresses and encrypts an etcd snapshot file on another thread. Returns the object and its name.
+    /// Compresses and encrypts a snapshot of `chain` on another thread. Returns the object and its name.
     pub(crate) async fn encode_snapshot(
         &self,
-        name: SnapshotName,
-        file: Spool,
+        chain: u32,
+        file: SnapshotFile,
     ) -> Result<(SnapshotName, Spool), Error> {
-        let (recipients, len, mut object) = (self.recipients.clone(), file.len()?, Spool::new()?);
+        let SnapshotFile { spool, revision, time, auth } = file;
+        let recipients = self.recipients.clone();
+        let len = spool.len()?;
+        let mut object = Spool::new()?;
         let encode = move || {
-            recipients.encode(&mut file.reader(drop), len, &mut object)?;
+            recipients.encode(&mut spool.reader(drop), len, &mut object)?;
             Ok((object.checksum()?, object))
         };
         let (checksum, object) = unblock(encode).await.map_err(Error::TemporaryFile)?;
-        let encoding = Some(SnapshotEncoding { is_encrypted: self.has_recipients(), checksum });
-        Ok((SnapshotName { encoding, size_bytes: object.len()?, ..name }, object))
+        let is_encrypted = self.has_recipients();
+        let size_bytes = object.len()?;
+        Ok((SnapshotName { chain, revision, time, auth, is_encrypted, checksum, size_bytes }, object))
     }
 
     /// Writes a snapshot. The parts are sent one at a time, which leaves bandwidth for the segments.

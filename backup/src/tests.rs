@@ -24,6 +24,7 @@ use crate::recorder::{Observation, Recorder};
 use crate::segment::tests::{change, delete, put};
 use crate::segment::{Change, Segment};
 use crate::spool::Spool;
+use crate::target::SnapshotFile;
 use crate::{
     Error, Identities, Rebuilt, Recipients, Removal, RestorePoint, Target, Time, list, rebuild, verify,
 };
@@ -69,6 +70,22 @@ fn contents(file: &File) -> Vec<u8> {
     bytes
 }
 
+/// Stores `bytes` in `chain` as the snapshot file of `revision`.
+async fn save_snapshot(
+    target: &Target,
+    chain: u32,
+    revision: i64,
+    time: Time,
+    bytes: Vec<u8>,
+) -> Result<SnapshotName, Error> {
+    let spool = Spool::new()?;
+    spool.append(bytes.into()).await?;
+    let file = SnapshotFile { spool, revision, time, auth: AuthState::default() };
+    let (name, object) = target.encode_snapshot(chain, file).await?;
+    target.upload(&name, &object).await?;
+    Ok(name)
+}
+
 /// A chain with snapshots of revisions 2 and 6, and these segments:
 ///
 /// | sequence  | 0    | 1    | 2    | 3    | 4    | 5      |
@@ -81,18 +98,18 @@ struct Backup {
 }
 
 impl Backup {
-    /// Returns a backup without encryption, whose snapshots are stored as in version 1 of the format.
+    /// Returns a backup without encryption.
     fn new() -> Backup {
-        Backup::encoded(|_| None)
+        Backup::encoded(|_| Recipients::default())
     }
 
     /// Returns a backup that is encrypted to the first key from revision 6 on. Its target has no identities.
     fn encrypted_later() -> Backup {
-        Backup::encoded(|revision| Some(if revision < 6 { Recipients::default() } else { keys("first").0 }))
+        Backup::encoded(|revision| if revision < 6 { Recipients::default() } else { keys("first").0 })
     }
 
     /// Writes the objects that end at each revision with its `recipients`. Revision 10 is received a minute late.
-    fn encoded(recipients: fn(i64) -> Option<Recipients>) -> Backup {
+    fn encoded(recipients: fn(i64) -> Recipients) -> Backup {
         let dir = tempfile::tempdir().unwrap();
         let target = Target::open(dir.path().to_str().unwrap()).unwrap();
         let mut recorder = Recorder::begin(1, &cluster(1, 1000), None);
@@ -106,20 +123,12 @@ impl Backup {
                     recorder.observe(cluster(revision, revision * 1000 + delay)).unwrap();
                 }
                 let segment = recorder.seal(Time(last * 1000), usize::MAX);
-                let recipients = recipients(last).unwrap_or_default();
+                let recipients = recipients(last);
                 assert!(target.put_new(&segment.name().path(), segment.into_object(&recipients)).await?);
             }
             for revision in [2, 6] {
-                let spool = Spool::new()?;
-                spool.append(snapshot(revision).into()).await?;
-                let (time, auth) = (Time(revision * 1000 + 500), AuthState::default());
-                let name =
-                    SnapshotName { chain: 1, revision, time, auth, encoding: None, size_bytes: spool.len()? };
-                let (name, spool) = match recipients(revision) {
-                    Some(keys) => target.clone().with_recipients(keys).encode_snapshot(name, spool).await?,
-                    None => (name, spool),
-                };
-                target.upload(&name, &spool).await?;
+                let writer = target.clone().with_recipients(recipients(revision));
+                save_snapshot(&writer, 1, revision, Time(revision * 1000 + 500), snapshot(revision)).await?;
             }
             target.chains().await
         });
@@ -145,8 +154,7 @@ impl Backup {
     fn add_chain(&self) -> Recorder {
         let mut recorder = Recorder::begin(2, &cluster(2, 90_000), None);
         self.append(&recorder.seal(Time(90_000), 0));
-        let name = SnapshotName { chain: 2, encoding: None, ..self.chain.snapshots[0] };
-        fs::write(self.dir.path().join(name.path()), snapshot(2)).unwrap();
+        block_on(save_snapshot(&self.target, 2, 2, Time(2500), snapshot(2))).unwrap();
         recorder
     }
 
@@ -167,6 +175,14 @@ impl Backup {
         let mut bytes = fs::read(self.dir.path().join(path)).unwrap();
         edit(&mut bytes);
         fs::write(self.dir.path().join(path), bytes).unwrap();
+    }
+
+    /// Replaces a snapshot with an intact object whose contents have been edited.
+    fn edit_snapshot_file(&self, name: SnapshotName, edit: impl FnOnce(&mut Vec<u8>)) {
+        let mut bytes = snapshot(name.revision);
+        edit(&mut bytes);
+        fs::remove_file(self.dir.path().join(name.path())).unwrap();
+        block_on(save_snapshot(&self.target, name.chain, name.revision, name.time, bytes)).unwrap();
     }
 }
 
@@ -239,15 +255,22 @@ fn restore_to_a_time_has_no_later_write_and_warns_about_a_delay() {
 
 #[test]
 fn damaged_snapshot_is_reported_and_an_older_one_is_used() {
-    let edits: [fn(&mut Vec<u8>); 4] =
+    let object_edits: [fn(&mut Vec<u8>); 4] =
+        [|bytes| bytes[100] ^= 1, |bytes| bytes.truncate(100), Vec::clear, |bytes| *bytes = snapshot(5)];
+    let file_edits: [fn(&mut Vec<u8>); 4] =
         [|bytes| bytes[9000] ^= 1, |bytes| bytes.truncate(5000), Vec::clear, |bytes| *bytes = snapshot(5)];
-    for edit in edits {
+    let cases = object_edits.map(|edit| (edit, true)).into_iter().chain(file_edits.map(|edit| (edit, false)));
+    for (edit, is_object) in cases {
         let backup = Backup::new();
-        backup.edit(&backup.chain.snapshots[1].path(), edit);
+        let damage = |name: SnapshotName| match is_object {
+            true => backup.edit(&name.path(), edit),
+            false => backup.edit_snapshot_file(name, edit),
+        };
+        damage(backup.chain.snapshots[1]);
         assert_eq!(backup.problems().len(), 1);
         let (rebuilt, file) = backup.restore(RestorePoint::Latest).unwrap();
         assert!(file == snapshot(10) && rebuilt.warnings[0].contains("An older snapshot is used"));
-        backup.edit(&backup.chain.snapshots[0].path(), edit);
+        damage(backup.chain.snapshots[0]);
         assert!(matches!(backup.restore(RestorePoint::Latest), Err(Error::Damaged { .. })));
     }
 }
@@ -352,12 +375,40 @@ fn unreadable_old_chain_is_reported_and_kept_but_does_not_count_as_a_backup() {
 }
 
 #[test]
+fn backup_of_version_1_is_rejected_and_never_counts_as_damaged_or_expired() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = Target::open(dir.path().to_str().unwrap()).unwrap();
+    let folder = dir.path().join("chain-000001");
+    fs::create_dir(&folder).unwrap();
+    fs::copy("fixtures/segment-v1", folder.join("changes-0000000002-after-4")).unwrap();
+    fs::write(folder.join("snapshot-19700101T000000.100Z-rev-4-auth-0-off.db"), snapshot(4)).unwrap();
+    let backup = Backup { dir, target, chain: Chain::default() };
+    let errors = [
+        backup.restore(RestorePoint::Latest).unwrap_err(),
+        block_on(list(&backup.target)).unwrap_err(),
+        block_on(verify(&backup.target, &mut |_, _, _| {})).unwrap_err(),
+        backup.removal(1).unwrap_err(),
+    ];
+    let message = "version 1, but this release reads only version 2. Restore this backup with the release";
+    for error in errors {
+        assert!(matches!(error, Error::UnsupportedFormat { .. }) && error.is_mistake(), "{error:?}");
+        assert!(error.to_string().contains(message), "{error}");
+    }
+
+    backup.add_chain();
+    assert!(block_on(list(&backup.target)).unwrap()[0].problems[0].contains(message));
+    assert!(backup.restore(RestorePoint::Latest).unwrap().1 == snapshot(2));
+    let chains = block_on(backup.target.chains()).unwrap();
+    assert_eq!(crate::retention::expired(&chains, Time(1 << 40), Time(1 << 41)), [""; 0]);
+}
+
+#[test]
 fn chain_is_removed_only_if_another_has_an_intact_snapshot() {
-    for backup in [Backup::new(), Backup::encoded(|_| Some(keys("first").0))] {
+    for backup in [Backup::new(), Backup::encoded(|_| keys("first").0)] {
         backup.add_chain();
         for name in backup.chain.snapshots.iter().rev() {
             assert!(backup.removal(2).unwrap().describe().contains("Chain 1 remains"));
-            backup.edit(&name.path(), |bytes| bytes[300] ^= 1);
+            backup.edit(&name.path(), |bytes| bytes[100] ^= 1);
         }
         assert!(matches!(backup.removal(2), Err(Error::OnlyIntactBackup(2, _))));
     }
@@ -502,8 +553,7 @@ fn restore_to_a_time_has_the_compaction_that_an_idle_cluster_had_then() {
         recorder.observe(Observation { unwatched, ..cluster(10, time) }).unwrap();
         backup.append(&recorder.seal(Time(time), usize::MAX));
     }
-    let name = SnapshotName { revision: 10, time: Time(90_000), ..backup.chain.snapshots[1] };
-    fs::write(backup.dir.path().join(name.path()), snapshot(10)).unwrap();
+    block_on(save_snapshot(&backup.target, 1, 10, Time(90_000), snapshot(10))).unwrap();
     for compacted in 1..=10 {
         let point = RestorePoint::Time(Time(compacted * 100_000 + 1));
         let (rebuilt, file) = backup.restore(point).unwrap();

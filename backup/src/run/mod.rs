@@ -188,7 +188,7 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
                     let snapshot = newest.current_snapshot();
                     let needs_snapshot = target.has_recipients()
                         || last.is_encrypted
-                        || snapshot.is_some_and(|name| name.is_encrypted());
+                        || snapshot.is_some_and(|name| name.is_encrypted);
                     return Ok(Start { recorder, session, snapshot, needs_snapshot });
                 }
                 Err(SessionError::Failed(error)) => return Err(error.into()),

@@ -22,6 +22,7 @@ use crate::error::Error;
 use crate::recorder::{Break, Recorder};
 use crate::segment::{Segment, WRITER_TIMEOUT};
 use crate::spool::{Spool, snapshot_revision, unblock};
+use crate::target::SnapshotFile;
 use crate::time::Time;
 use crate::{retention, timeline};
 
@@ -390,8 +391,9 @@ impl Writer<'_> {
                 result = self.download_if_due(member) => result,
             };
             let result = match result {
-                Ok(Some((name, file))) => target.encode_snapshot(name, file).await.map(Some),
-                other => other,
+                Ok(Some(file)) => target.encode_snapshot(self.chain, file).await.map(Some),
+                Ok(None) => Ok(None),
+                Err(error) => Err(error),
             };
             match result {
                 Ok(snapshot) => {
@@ -416,7 +418,7 @@ impl Writer<'_> {
     }
 
     /// Downloads and checks a snapshot if the last one is too old, or has other users or roles.
-    async fn download_if_due(&self, member: Member) -> Result<Option<(SnapshotName, Spool)>, Error> {
+    async fn download_if_due(&self, member: Member) -> Result<Option<SnapshotFile>, Error> {
         let auth = member.auth_state().await?;
         let is_current = |last: SnapshotName| {
             last.auth == auth && Time::now().distance(last.time) < self.context.options.snapshot_interval
@@ -428,8 +430,7 @@ impl Writer<'_> {
         let copy = spool.clone();
         let revision = unblock(move || copy.open(snapshot_revision)).await.map_err(Error::InvalidSnapshot)?;
         self.recorded(revision).await;
-        let (chain, size_bytes) = (self.chain, spool.len()?);
-        Ok(Some((SnapshotName { chain, revision, time, auth, encoding: None, size_bytes }, spool)))
+        Ok(Some(SnapshotFile { spool, revision, time, auth }))
     }
 
     /// Writes a snapshot, however many attempts that takes.
