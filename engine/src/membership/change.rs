@@ -8,8 +8,7 @@
 //!       4     8  request ID of the waiting call, or 0
 //!      12     -  name, peer URLs, client URLs, encoded as in `record`; for kind 4, the cluster attributes
 //! ```
-//! Integers are little endian. An initial member with no known name or URLs has an empty context. Early
-//! versions wrote an empty context for all initial members.
+//! Integers are little endian. An initial member with no known name or URLs has an empty context.
 
 use bytes::{BufMut, Bytes};
 use raft::{ConfChange, ConfChangeOp, MemberId};

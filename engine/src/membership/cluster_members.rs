@@ -4,8 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::ConfState;
-
 use super::MemberChange;
 use super::attributes::ClusterAttributes;
 use super::record::Row;
@@ -18,8 +16,6 @@ pub struct ClusterMembers {
     members: BTreeMap<MemberId, Member>,
     removed: BTreeSet<MemberId>,
     attributes: ClusterAttributes,
-    /// Whether the members have no rows in the index yet. Early versions stored only the IDs.
-    unstored: bool,
 }
 
 impl ClusterMembers {
@@ -34,22 +30,6 @@ impl ClusterMembers {
             }
         }
         membership
-    }
-
-    /// Builds the membership for a data directory from an early version, which stored only member IDs.
-    ///
-    /// Names and URLs are taken from `initial_members` where the ID matches.
-    pub fn from_ids(conf_state: &ConfState, initial_members: &[Member]) -> ClusterMembers {
-        let member = |id: MemberId| {
-            let initial_member = initial_members
-                .iter()
-                .find(|initial_member| initial_member.id == id)
-                .cloned()
-                .unwrap_or_default();
-            (id, Member { id, is_learner: conf_state.is_learner(id), ..initial_member })
-        };
-        let members = conf_state.members().map(member).collect();
-        ClusterMembers { members, unstored: true, ..ClusterMembers::default() }
     }
 
     /// Returns all members in ascending order of ID.
@@ -147,7 +127,6 @@ impl ClusterMembers {
     /// Panics if `change` promotes, updates or registers a member that does not exist.
     pub fn with_change(&self, change: &MemberChange) -> ClusterMembers {
         let mut after = self.clone();
-        after.unstored = false;
         let id = change.id();
         match change {
             MemberChange::Add(member) => drop(after.members.insert(id, member.clone())),
@@ -170,16 +149,13 @@ impl ClusterMembers {
         self.members.get_mut(&id).expect("a validated change refers to an existing member")
     }
 
-    /// Returns the rows to write after `change` has turned `before` into `self`.
-    ///
-    /// This is the affected row, and the rows of all members if `before` had never been stored.
-    pub fn changed_rows(&self, before: &ClusterMembers, change: &MemberChange) -> impl Iterator<Item = Row> {
-        let members = self.members().cloned().map(Row::Member);
-        let rows = members.chain(self.removed.iter().copied().map(Row::Removed));
-        let (all, key) = (before.unstored, change.id().0.to_be_bytes());
-        let cluster =
-            matches!(change, MemberChange::SetCluster { .. }).then_some(Row::Cluster(self.attributes));
-        rows.filter(move |row| all || row.key() == key).chain(cluster)
+    /// Returns the row that `change` has affected. `self` must be the result of that change.
+    pub fn changed_row(&self, change: &MemberChange) -> Row {
+        match (change, self.get(change.id())) {
+            (MemberChange::SetCluster { .. }, _) => Row::Cluster(self.attributes),
+            (_, Some(member)) => Row::Member(member.clone()),
+            (_, None) => Row::Removed(change.id()),
+        }
     }
 }
 
@@ -243,24 +219,14 @@ mod tests {
     }
 
     #[test]
-    fn change_writes_one_row_unless_the_membership_was_never_stored() {
-        let rows = |before: &ClusterMembers, change: MemberChange| {
-            let after = before.with_change(&change);
-            after.changed_rows(before, &change).collect::<Vec<_>>()
-        };
-        let promoted = Row::Member(Member { is_learner: false, ..member(MemberId(3), true) });
-        assert_eq!(rows(&membership(), MemberChange::Promote(MemberId(3))), [promoted]);
-        assert_eq!(rows(&membership(), MemberChange::Remove(MemberId(1))), [Row::Removed(MemberId(1))]);
-        let conf_state = ConfState::new([MemberId(1), MemberId(2)], [MemberId(3)]);
-        let old = ClusterMembers::from_ids(&conf_state, &[member(MemberId(2), false)]);
-        let all = rows(&old, MemberChange::Remove(MemberId(1)));
-        let blank = Member { id: MemberId(3), is_learner: true, ..Member::default() };
+    fn change_affects_one_row() {
+        let row = |change: MemberChange| membership().with_change(&change).changed_row(&change);
+        assert_eq!(row(MemberChange::Promote(MemberId(3))), Row::Member(member(MemberId(3), false)));
+        assert_eq!(row(MemberChange::Remove(MemberId(1))), Row::Removed(MemberId(1)));
+        let attributes = ClusterAttributes::default();
         assert_eq!(
-            all,
-            [Row::Member(member(MemberId(2), false)), Row::Member(blank), Row::Removed(MemberId(1))]
+            row(MemberChange::SetCluster { proposer: MemberId(1), attributes }),
+            Row::Cluster(attributes)
         );
-        let stored = old.with_change(&MemberChange::Remove(MemberId(1)));
-        assert_eq!(rows(&stored, MemberChange::Remove(MemberId(3))), [Row::Removed(MemberId(3))]);
-        assert_eq!(ClusterMembers::from_rows(all), stored);
     }
 }

@@ -364,9 +364,8 @@ impl<W: WritePages> Store<W> {
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
     pub fn change_members(&mut self, change: &MemberChange) -> Result<(), CacheMiss> {
         let after = self.members.with_change(change);
-        for row in after.changed_rows(&self.members, change) {
-            self.index.put_row(Table::Member, &row.key(), &row.encode())?;
-        }
+        let row = after.changed_row(change);
+        self.index.put_row(Table::Member, &row.key(), &row.encode())?;
         self.members = after;
         Ok(())
     }

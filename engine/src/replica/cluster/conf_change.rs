@@ -451,7 +451,8 @@ mod tests {
         changes.submit(RequestId(1), MemberChange::Promote(MemberId(9)));
         changes.submit(RequestId(2), MemberChange::Remove(MemberId(2)));
         changes.submit(RequestId(3), MemberChange::Remove(MemberId(3)));
-        let members = ClusterMembers::from_ids(raft.conf_state(), &[]);
+        let rows = [1, 2, 3].map(|id| Row::Member(Member { id: MemberId(id), ..Member::default() }));
+        let members = ClusterMembers::from_rows(rows.to_vec());
         let outcome = changes.poll(
             now,
             &mut raft,

@@ -36,7 +36,7 @@ use super::view::ViewPublisher;
 use super::{Config, NoOtherVoter, Replica, WritableStore};
 use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
-use crate::checkpoint_meta::{self, CheckpointMeta, IndexedConfState};
+use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::deletion::{self, Evidence};
 use crate::disk::{Disk, DiskError, FileName};
 use crate::lease::record::{self, Lease};
@@ -244,6 +244,14 @@ pub(super) fn open_with_policy(
     let OpenedStore { mut store, loader, leases, members } =
         open_store(&config, disk, opened.writer, checkpoint)?;
     let applied = checkpoint.map_or(EntryId::default(), |meta| meta.applied);
+    // The first entry of a log adds a member, and a snapshot includes the members.
+    if applied.index > 0 && store.members().is_empty() {
+        return Err(Error::Mismatch(
+            "cannot open index.db: it lists no members, so another version of kontiki wrote it. Use that \
+             version, or restore a snapshot"
+                .into(),
+        ));
+    }
     let mut recovered = store.pages_mut().preload_during(|begin_preload| {
         let recovered = recover(&config, disk, applied, members.as_ref(), begin_preload);
         let replayed = recovered.as_ref().map_or(0, |recovered| recovered.entries.len());
@@ -266,11 +274,6 @@ pub(super) fn open_with_policy(
     });
     if accepted_loss == AcceptedLoss::Abandon && recovered.loss_accepted && is_voter {
         (recovered.status, recovered.loss_accepted) = (RecoveryStatus::Intact, false);
-    }
-    if let Some(newest) =
-        newest.as_ref().filter(|_| store.members().is_empty() && !replays_initial_members(&recovered))
-    {
-        store.set_members(ClusterMembers::from_ids(&newest.conf_state, &config.initial_members));
     }
     // The WAL alone must be enough to tell the configuration, in case the index is damaged later.
     recovered.conf_state = newest.as_ref().map(IndexedConfState::encode);
@@ -523,19 +526,15 @@ fn newest_conf(
 ) -> Result<Option<IndexedConfState>, Error> {
     let logged = match &recovered.conf_state {
         Some(bytes) => Some(IndexedConfState::decode(bytes).ok_or_else(|| {
-            Error::Mismatch("the WAL contains a cluster configuration that cannot be decoded".into())
+            Error::Mismatch(
+                "cannot decode the cluster configuration in the WAL: it is corrupt, or another version of \
+                 kontiki wrote it. Use the version that wrote it, or restore a snapshot"
+                    .into(),
+            )
         })?),
         None => None,
     };
-    // Early versions stored the configuration of a single member only in the WAL.
     Ok(logged.into_iter().chain(indexed).max_by_key(|members| members.index))
-}
-
-/// Returns whether replay begins with the entries that add the initial members, and so rebuilds the
-/// membership itself.
-fn replays_initial_members(recovered: &Recovered) -> bool {
-    recovered.boundary.index == 0
-        && recovered.entries.first().is_some_and(|first| first.kind == checkpoint_meta::CONF_CHANGE)
 }
 
 /// Restores or bootstraps Raft. Also returns the index of the newest change that its configuration includes.
@@ -547,8 +546,7 @@ fn open_raft(
 ) -> Result<(Raft, u64), Error> {
     let local_id = config.member;
     // A member that stopped before its bootstrap entries were durable is still new. A member that lost them
-    // to corruption is not, because it may have voted. Early versions wrote no such entries for a single
-    // member.
+    // to corruption is not, because it may have voted.
     let is_intact = recovered.status == RecoveryStatus::Intact;
     let is_new = newest.is_none() && recovered.last().index == 0 && is_intact;
     if is_new && !config.initial_members.is_empty() {
@@ -753,8 +751,8 @@ fn read_table<T>(
 
 fn undecodable_row(table: Table, key: &[u8]) -> Error {
     Error::Mismatch(format!(
-        "cannot decode row {key:?} of table {table:?} in the index: it is corrupt, or a newer version of \
-         kontiki wrote it"
+        "cannot decode row {key:?} of table {table:?} in the index: it is corrupt, or another version of \
+         kontiki wrote it. Use the version that wrote it, or restore a snapshot"
     ))
 }
 

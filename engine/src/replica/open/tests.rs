@@ -123,6 +123,39 @@ fn lost_index_is_rebuilt_only_if_the_wal_is_complete() {
     assert!(opened.replayed > 0 && opened.warnings[0].contains("is rebuilt"), "{:?}", opened.warnings);
 }
 
+/// Writes a checkpoint that lacks the row of member 1.
+fn delete_member_row(disk: &mut MemDisk, limits: pager::Limits) {
+    let opened = pager::open(disk, None, limits).unwrap();
+    let mut payload = CheckpointMeta::decode(&opened.payload).unwrap();
+    let mut index = Index::new(opened.writer, payload.root);
+    let mut loader = pager::Loader::new();
+    loop {
+        match index.remove_row(Table::Member, &1u64.to_be_bytes()) {
+            Ok(_) => break,
+            Err(index::Error::Miss(page)) => drop(loader.load(index.pages_mut(), disk, page).unwrap()),
+            Err(error) => panic!("{error}"),
+        }
+    }
+    payload.root = index.root();
+    index.pages_mut().publish(payload.root.page, pager::Tag::default());
+    let mut checkpoint = index.pages_mut().begin_checkpoint(&payload.encode());
+    while let Some((token, op)) = checkpoint.poll() {
+        let outcome = disk.run(op);
+        checkpoint.on_completed(token, outcome).unwrap();
+    }
+    checkpoint.map_pages().unwrap();
+}
+
+#[test]
+fn index_without_members_is_rejected_and_not_repaired() {
+    let (config, mut disk, now) = started_member();
+    delete_member_row(&mut disk, config.index_limits);
+    let files = disk.list().unwrap();
+    let error = open_or_repair(config, &mut disk, None, 1 << 41, now).err().unwrap();
+    assert!(!error.is_damage() && error.to_string().contains("lists no members"), "{error}");
+    assert_eq!(disk.list().unwrap(), files);
+}
+
 #[test]
 fn short_reserve_is_created_again() {
     let (config, mut disk, now) = started_member();

@@ -5,15 +5,9 @@
 use std::time::Duration;
 
 use engine::apply::ApplyResult;
-use engine::checkpoint_meta::CheckpointMeta;
-use engine::disk::Disk;
-use engine::disk::mem::MemDisk;
 use engine::error::ApiError;
 use engine::lease::lessor::{Renewal, RenewalBlocker};
 use engine::membership::MemberChange;
-use engine::mvcc::index::table::Table;
-use engine::mvcc::index::{self, Index};
-use engine::pager;
 use engine::response::Response;
 use engine::types::{Member, MemberId};
 use sim::cluster;
@@ -311,53 +305,6 @@ fn removed_member_learns_of_its_removal_despite_messages_from_another_removed_me
     world.wait(Duration::from_secs(10)).unwrap();
     world.select_node(removed);
     assert!(world.replica().is_removed());
-}
-
-/// Deletes the member's row from the index, to imitate the early versions that did not write it.
-fn delete_member_rows(disk: &mut MemDisk, limits: pager::Limits) {
-    let opened = pager::open(disk, None, limits).unwrap();
-    let mut payload = CheckpointMeta::decode(&opened.payload).unwrap();
-    let (mut index, mut loader) = (Index::new(opened.writer, payload.root), pager::Loader::new());
-    loop {
-        match index.remove_row(Table::Member, &id(0).to_be_bytes()) {
-            Ok(_) => break,
-            Err(index::Error::Miss(page)) => drop(loader.load(index.pages_mut(), disk, page).unwrap()),
-            Err(error) => panic!("{error}"),
-        }
-    }
-    payload.root = index.root();
-    index.pages_mut().publish(payload.root.page, pager::Tag::default());
-    let mut checkpoint = index.pages_mut().begin_checkpoint(&payload.encode());
-    while let Some((token, op)) = checkpoint.poll() {
-        let outcome = disk.run(op);
-        checkpoint.on_completed(token, outcome).unwrap();
-    }
-    checkpoint.map_pages().unwrap();
-}
-
-#[test]
-fn data_directory_without_member_rows_opens_and_gains_member_attributes() {
-    let mut world = World::new(3);
-    world.open().unwrap();
-    world.allow_calls(20);
-    world.shut_down().unwrap();
-    let limits = world.settings().replica_config().index_limits;
-    delete_member_rows(world.disk_mut(), limits);
-    world.open().unwrap();
-    let blank = Member { id: MemberId(id(0)), ..Member::default() };
-    assert_eq!(world.replica().members().members().collect::<Vec<_>>(), [&blank]);
-    world.shut_down().unwrap();
-    // Restart as a version that registers the member's name.
-    world.membership.enabled = true;
-    world.open().unwrap();
-    let is_named = |world: &World| {
-        world.replica().members().get(MemberId(id(0))).is_some_and(|own| !own.name.is_empty())
-    };
-    world.run_until(is_named).unwrap();
-    let known = world.replica().members().clone();
-    world.shut_down().unwrap();
-    world.open().unwrap();
-    assert_eq!(world.replica().members(), &known);
 }
 
 #[test]
