@@ -4,11 +4,13 @@
 //! `shutdown` uses the same harness to check how a server stops, and `version` checks `--version`.
 //! `clients`, `terminal` and `membership_log` check what programs that start or use etcd rely on.
 //! `cluster` starts three members and kills the leader, and `frontend_threads` serves with several threads.
+//! `formats` opens a recorded data directory and restores recorded backups.
 
 mod browsers;
 mod clients;
 mod cluster;
 mod flags;
+mod formats;
 mod frontend_threads;
 mod hosts;
 mod membership_log;

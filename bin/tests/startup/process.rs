@@ -148,10 +148,15 @@ impl Server {
 
     /// Sends a request to the JSON gateway, and returns the whole HTTP response.
     pub fn post(&self, path: &str, body: &str) -> String {
+        self.post_with_headers(path, "", body)
+    }
+
+    /// Works like [`Server::post`], but adds `headers`, each of which must end with CRLF.
+    pub fn post_with_headers(&self, path: &str, headers: &str, body: &str) -> String {
         let mut connection = TcpStream::connect(&self.address).unwrap();
         connection.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
         let head = format!("POST {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}", body.len());
-        connection.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+        connection.write_all(format!("{head}\r\n{headers}\r\n{body}").as_bytes()).unwrap();
         let mut response = String::new();
         connection.read_to_string(&mut response).unwrap();
         response
