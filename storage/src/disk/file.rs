@@ -316,6 +316,16 @@ impl FileDisk {
         self.sync_parents(&[file])
     }
 
+    /// Syncs the directory if `error` shows that the change of names that `op` asks for may already have been
+    /// made, possibly by an attempt whose sync failed. Returns the error to report.
+    fn sync_if_repeated(&self, op: &Op, error: io::Error) -> io::Error {
+        let changes_names = matches!(op, Op::Create { .. } | Op::Rename { .. } | Op::Remove { .. });
+        if changes_names && matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) {
+            return self.sync_parents(&[op.file()]).err().unwrap_or(error);
+        }
+        error
+    }
+
     fn sync_parents(&self, files: &[FileName]) -> io::Result<()> {
         let mut directories: Vec<PathBuf> =
             files.iter().filter_map(|file| self.path(*file).parent().map(Path::to_path_buf)).collect();
@@ -375,6 +385,7 @@ impl Disk for FileDisk {
 
     fn run(&mut self, op: Op) -> Outcome {
         self.execute(&op).map_err(|error| {
+            let error = self.sync_if_repeated(&op, error);
             let context = format!("{op} in data directory {}", self.root.display());
             match op {
                 Op::Read { .. } | Op::Map { .. } => DiskError::from_read(context, &error),

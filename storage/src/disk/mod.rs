@@ -13,7 +13,9 @@
 //! 2. A [`Durability::Cached`] write is durable once an [`Op::Sync`] of the same file has completed, provided
 //!    that the sync was *submitted after* the write completed. Until then, any part of the write may be lost.
 //! 3. `Create`, `Rename` and `Remove` complete only after the directory has been synced. If power fails
-//!    before then, the operation has either happened entirely or not at all.
+//!    before then, the operation has either happened entirely or not at all. They also sync the directory
+//!    before they fail with `AlreadyExists` or `NotFound`, so that repeating one completes an attempt that
+//!    failed halfway.
 //! 4. A backend reports a failure once and never retries the operation. After a failed sync the kernel marks
 //!    the unwritten pages clean, so the page cache can no longer be trusted. The state machines then stop
 //!    acknowledging writes and the process exits.
@@ -336,7 +338,8 @@ pub enum Output {
 
 /// A failed disk operation.
 ///
-/// Failed operations are not retried, except as described at [`DiskError::is_full`].
+/// Failed operations are not retried, except for those of [`Owner::Marker`], and as described at
+/// [`DiskError::is_full`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{context}: {reason}")]
 pub struct DiskError {
