@@ -46,6 +46,9 @@ impl Evidence {
             | FileName::Quarantine
             | FileName::Repaired(_)
             | FileName::UnverifiedRepair
+            | FileName::UnverifiedImport
+            | FileName::RollbackOpen
+            | FileName::Refounded
             | FileName::Founding { .. } => &[NoUserData],
         };
         self == Operator || accepted.contains(&self)

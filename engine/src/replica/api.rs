@@ -254,6 +254,7 @@ impl Replica {
         (self.cluster.recovery.poll_notice())
             .or_else(|| self.wal_reader.poll_notice())
             .or_else(|| self.wal_retention.poll_notice())
+            .or_else(|| self.markers.poll_notice())
     }
 
     /// Returns how many followers are recovering from data loss. It is zero unless this member is the leader.

@@ -34,10 +34,6 @@ pub struct Config {
     /// Opening records this state in the WAL, so later starts need not set the option. Opening fails if the
     /// member is the only voter.
     pub has_lost_data: bool,
-    /// Whether the store was imported from etcd and has not been compared with another member's. The member
-    /// then uses pre-vote regardless of [`Config::raft`], so that its term does not rise while it waits for a
-    /// quorum. See [`Replica::is_unverified`](super::Replica::is_unverified).
-    pub is_unverified: bool,
     /// The founding, with a random identifier, that this member records if it leads a cluster that has none.
     /// It is `None` if the driver has no peer handshake in which foundings could be compared.
     pub founding: Option<Founding>,
@@ -125,7 +121,6 @@ impl Config {
             initial_members: vec![Member { id: member, ..Member::default() }],
             has_served: false,
             has_lost_data: false,
-            is_unverified: false,
             founding: None,
             versions: VersionSupport::CURRENT,
             name: String::new(),

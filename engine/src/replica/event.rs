@@ -7,7 +7,7 @@ use super::message::LeaseTimes;
 use super::write_timings::WriteTimings;
 use crate::apply::ApplyResult;
 use crate::caller::{CallId, Caller};
-use crate::disk::{Op, Token};
+use crate::disk::{DiskError, Op, Token};
 use crate::error::ApiError;
 use crate::membership::version::TooOld;
 use crate::mvcc::history::HistoryError;
@@ -91,6 +91,9 @@ pub enum Fatal {
     /// The committed entry with this index cannot be decoded. Every member has the same entry.
     #[error("cannot decode committed Raft entry {0}: it is corrupt, or a newer version of kontiki wrote it")]
     UndecodableEntry(u64),
+    /// The marker that allows an imported member's return to etcd could not be removed.
+    #[error("cannot record that rollback to etcd is closed: {0}")]
+    Rollback(DiskError),
 }
 
 impl Fatal {
@@ -101,7 +104,7 @@ impl Fatal {
             Fatal::History(error) => error.is_damage(),
             Fatal::Index(error) => error.is_damage(),
             Fatal::Corrupt(_) => true,
-            Fatal::Wal(_) | Fatal::UndecodableEntry(_) | Fatal::TooOld(_) => false,
+            Fatal::Wal(_) | Fatal::UndecodableEntry(_) | Fatal::TooOld(_) | Fatal::Rollback(_) => false,
         }
     }
 }

@@ -14,7 +14,7 @@ use raft::{AppendOutcome, MemberId, Payload, Term};
 
 use super::message::Message;
 use super::open::{self, AcceptedLoss, OpenedReplica};
-use super::{CallId, Config, Event, Fatal, Replica, Work};
+use super::{CallId, Config, Event, Fatal, Replica, Work, markers};
 use crate::disk::Disk;
 use crate::error::ApiError;
 use crate::membership::MemberChange;
@@ -105,6 +105,7 @@ pub fn force_new_cluster(
     driver.run_until(deadline, Replica::is_stopped)?;
     // No other member is left that could repair quarantined files, and they have proved usable.
     quarantine::cancel(driver.disk).map_err(|error| Error::Open(open::Error::Quarantine(error)))?;
+    markers::clear_refounded(driver.disk).map_err(|error| Error::Open(open::Error::Marker(error)))?;
     Ok(removed)
 }
 

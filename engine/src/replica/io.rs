@@ -19,14 +19,16 @@ impl Replica {
     /// Returns the next item of work for the driver, most urgent first. The driver drains this after every
     /// iteration.
     pub fn poll_work(&mut self) -> Option<Work> {
-        if let Some((token, op)) = self.log.wal_mut().poll(!self.proposals.has_recently_proposed()) {
+        if !self.markers.is_closing_rollback(self.raft.has_participated())
+            && let Some((token, op)) = self.log.wal_mut().poll(!self.proposals.has_recently_proposed())
+        {
             return Some(Work::Disk(token, op));
         }
         self.proposals.set_recently_proposed(false);
         if let Some((token, op)) = self.snapshot_receiver.poll_disk() {
             return Some(Work::Disk(token, op));
         }
-        if let Some((token, op)) = self.markers.poll_disk() {
+        if let Some((token, op)) = self.markers.poll_disk(self.raft.has_participated()) {
             return Some(Work::Disk(token, op));
         }
         if self.snapshot_receiver.is_installing() {
@@ -92,7 +94,7 @@ impl Replica {
             Owner::Checkpoint => unreachable!("checkpoint operations are completed by the checkpoint job"),
             Owner::Reserve => self.maintenance.reserve.on_disk(self.next_tick, outcome)?,
             Owner::Scrub => self.maintenance.scrubber.on_disk(outcome, &self.store)?,
-            Owner::Marker => self.markers.on_disk(),
+            Owner::Marker => self.markers.on_disk(outcome)?,
             Owner::Incoming => self.snapshot_receiver.on_disk(self.next_tick, outcome, &mut self.outbox)?,
         }
         Ok(())
@@ -191,6 +193,9 @@ impl Replica {
 
     /// Returns the next message for a peer, urgent ones first. The driver drains this after every iteration.
     pub fn poll_message(&mut self) -> Option<Message> {
+        if self.markers.is_closing_rollback(self.raft.has_participated()) {
+            return None;
+        }
         self.outbox.poll(&mut self.raft)
     }
 

@@ -45,7 +45,7 @@
 //! | `lease` | lease expiry, and forwarding of lease requests to the leader |
 //! | `snapshot` | sending and receiving of Raft snapshots |
 //! | `repair` | requests for the snapshot that replaces a damaged index or history |
-//! | `markers` | small files that record the founding and the progress of a repair |
+//! | [`markers`] | small files that record the founding, and the progress of an import or a repair |
 //! | [`maintenance`] | checkpoints, reclaim, hashes, disk space and memory trimming |
 //! | [`view`] | read access for frontend threads |
 //! | [`open`], [`force_new_cluster`] | startup and disaster recovery |
@@ -69,7 +69,7 @@ mod io;
 mod lease;
 mod log;
 pub mod maintenance;
-mod markers;
+pub mod markers;
 pub mod message;
 pub mod open;
 mod pending;
@@ -340,6 +340,7 @@ impl Replica {
         self.maintenance.checkpointer.is_finished()
             && self.log.wal().is_idle()
             && self.store.history().is_idle()
+            && self.markers.may_stop()
     }
 
     /// Moves Raft's appends to the WAL, its confirmed read indexes to the reads, and its committed entries to
@@ -375,6 +376,7 @@ impl Replica {
     fn update_markers(&mut self, now: Instant) {
         let state = MarkedState {
             founding: self.founding(),
+            is_import_unverified: self.is_unverified(),
             is_repair_unverified: self.maintenance.verification.is_pending_after_repair(),
             // Accepting a snapshot ends Raft's recovery before the snapshot is installed.
             is_recovering: self.log.wal().recovery_target().is_some(),

@@ -49,7 +49,6 @@ mod identity;
 pub mod import;
 mod inspect;
 mod lock;
-mod refounded;
 mod restoring;
 mod stamp;
 
@@ -66,7 +65,6 @@ use engine::disk::record::Recorder;
 pub use error::DataDirError;
 pub use identity::{Identity, IdentityError};
 pub use inspect::{DirState, Inspection, check_no_member_below, inspect};
-pub use refounded::is_refounded;
 
 const MEMBER: &str = "member";
 const GUARD: &str = "snap";
@@ -80,8 +78,6 @@ const INCOMING: &str = "incoming";
 const WAL_MANIFEST: &str = "wal.manifest";
 const RESTORING: &str = "restoring";
 const IDENTITY_IMPORT: &str = "identity.import";
-const ROLLBACK_OPEN: &str = "rollback-open";
-const UNVERIFIED: &str = "unverified";
 
 /// The name under which an import keeps etcd's directory `snap`.
 const ETCD_SNAP: &str = "snap.etcd";
@@ -103,6 +99,12 @@ pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 /// Returns the directory in `data_dir` that holds the member's state.
 pub fn member_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(MEMBER)
+}
+
+/// Returns whether the member directory `member` has the marker [`FileName::Refounded`]. The engine refuses to
+/// run such a member, and this function tells so without opening it.
+pub fn is_refounded(member: &Path) -> bool {
+    member.join(FileName::Refounded.path()).exists()
 }
 
 /// Returns the WAL directory of the member directory `member`. `wal_dir` is the value of `--wal-dir`.

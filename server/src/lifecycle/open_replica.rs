@@ -131,6 +131,8 @@ impl ReplicaOpener<'_> {
         open::open_or_repair(settings, &mut *disk, mapping, nonce, Instant::now()).map_err(|error| {
             if error.is_full() {
                 AttemptError::DiskFull(error)
+            } else if error == open::Error::Refounded {
+                AttemptError::Fatal(RunError::Refounded(self.dir.path().to_owned()))
             } else if error.is_damage() {
                 AttemptError::Fatal(RunError::Damaged { error, advice: damage::advice(self.data_dir) })
             } else {

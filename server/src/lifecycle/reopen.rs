@@ -122,12 +122,7 @@ impl Reopener {
     /// Opens the data directory on the calling thread, and logs the findings.
     fn open(&self) -> Box<Replica> {
         let Reopener { settings, dir, data_dir, blocking_io, use_mmap, log } = self;
-        let settings = replica::Config {
-            has_served: true,
-            has_lost_data: false,
-            is_unverified: dir.is_unverified(),
-            ..settings.clone()
-        };
+        let settings = replica::Config { has_served: true, has_lost_data: false, ..settings.clone() };
         let opener = ReplicaOpener { settings, dir, data_dir, blocking_io, use_mmap: *use_mmap, log };
         let OpenedReplica { replica, warnings, damage, .. } =
             opener.run(false, None).unwrap_or_else(|error| {

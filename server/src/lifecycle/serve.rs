@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
-use engine::replica::handshake::StopReason;
 use engine::types::MemberId;
 use net::gocompat::url::{Scheme, Url};
 use service::http::endpoints::{Port, Traffic};
@@ -35,7 +34,7 @@ use crate::context::LoopState;
 use crate::damage::DamageHandler;
 use crate::http::StatusSource;
 use crate::runtime::Runtime;
-use crate::tasks::rolling_switch::{RollbackGuard, wait_for_verification};
+use crate::tasks::rolling_switch::wait_for_verification;
 use crate::tasks::{free_space, maintenance};
 use crate::telemetry::logging::{Logger, Value};
 use crate::telemetry::metrics::Metrics;
@@ -119,7 +118,6 @@ pub(super) async fn serve(
         transport: transport_config(config, identity, existing_members),
         peer_tls: peer_connector,
         bcrypt_cost: config.bcrypt_cost,
-        rollback: RollbackGuard::new(&dir),
     };
     let replica = ReplicaThread::start(deps);
     let context = Rc::clone(replica.context());
@@ -127,7 +125,7 @@ pub(super) async fn serve(
     runtime.spawn_local(reopener.run(Rc::clone(&replica)));
     runtime.spawn_local(free_space::report(Rc::clone(replica.context()), Arc::clone(&dir)));
     if is_unverified {
-        runtime.spawn_local(wait_for_verification(Rc::clone(replica.context()), Arc::clone(&dir)));
+        runtime.spawn_local(wait_for_verification(Rc::clone(replica.context())));
     }
     log.info(
         "starting etcd server",
@@ -180,11 +178,6 @@ pub(super) async fn serve(
     runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses, is_reachable, election_timeout));
 
     let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
-    if let ExitReason::Incompatible(StopReason::Refounded { .. }) = reason
-        && let Err(error) = dir.set_refounded(true)
-    {
-        log.warn("cannot record that this member must stay stopped", &[("error", &error.to_string())]);
-    }
     shutdown::shut_down(&replica, reason, ports.guards, config).await;
     if let Some(tracer) = &template.tracer {
         tracer.flush(runtime).await;

@@ -220,11 +220,6 @@ fn open_storage(
     host_limits::limit_quota(&mut settings, log);
     let is_initialized = first_start.is_none();
     settings.has_served = is_initialized;
-    settings.is_unverified = dir.is_unverified();
-    if config.force_new_cluster {
-        // Removing the other members votes and appends before the event loop exists.
-        dir.close_rollback().map_err(RunError::data_dir)?;
-    }
     if first_start == Some(FirstStart::AfterDataLoss) {
         log_data_loss(log, settings.member, None);
         settings.has_lost_data = true;
@@ -233,9 +228,6 @@ fn open_storage(
         ReplicaOpener { settings, dir, data_dir: &config.data_dir, blocking_io: &blocking_io, use_mmap, log };
     let opened = opener.run(config.force_new_cluster && is_initialized, Some(signals))?;
     let settings = opener.settings;
-    if config.force_new_cluster {
-        dir.set_refounded(false).map_err(RunError::data_dir)?;
-    }
     for warning in &opened.warnings {
         log.warn(warning, &[]);
     }

@@ -4,7 +4,7 @@
 //! - `maintenance` runs the automatic compactions that `auto_compaction` schedules.
 //! - `monitor` derives log messages and the status value from the replica's state.
 //! - `readiness` decides when clients may connect after startup.
-//! - `rolling_switch` removes the markers of an import from etcd when their time has come.
+//! - `rolling_switch` reports the progress of a member that was imported from etcd.
 //! - `service_jobs` runs password hashing and the Lock and Election calls for the dispatcher.
 
 mod auto_compaction;

@@ -1,4 +1,4 @@
-//! Logs the replica's notices about lost data and rejected terms.
+//! Logs the replica's notices about lost data, rejected terms and its markers.
 
 use engine::replica::Notice;
 use engine::types::MemberId;
@@ -53,6 +53,14 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
             "cannot read entries from the WAL for a lagging follower; sending it a snapshot instead. Check the \
              disk of the WAL",
             &[("remote-peer-id", &hex(follower)), ("index", index), ("error", reason)],
+        ),
+        Notice::RollbackClosed => {
+            log.info("joining a quorum of Kontiki members; rollback to etcd's files is closed", &[]);
+        }
+        Notice::MarkerFailed { reason } => log.warn(
+            "cannot update a marker file in the data directory; retrying every second. Check the disk, and its \
+             free space and inodes",
+            &[("error", reason)],
         ),
         Notice::WalBudgetExceeded { bytes_max, is_disk_short } => {
             let message = if *is_disk_short {

@@ -28,7 +28,6 @@ use crate::context::{LoopState, ThreadContext};
 use crate::disk_io::{BlockingIo, DiskIo, WalIo};
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
-use crate::tasks::rolling_switch::RollbackGuard;
 use crate::tasks::{Readiness, ReplicaMonitor, ServiceJobs};
 use crate::tls::TlsConnector;
 use crate::transport::{Transport, TransportConfig, TransportDeps};
@@ -50,7 +49,6 @@ pub(crate) struct ReplicaDeps {
     pub peer_tls: TlsConnector,
     /// The bcrypt cost for new password hashes.
     pub bcrypt_cost: u32,
-    pub rollback: RollbackGuard,
 }
 
 /// The components of the replica thread. The public fields are those that startup and shutdown use.
@@ -62,7 +60,6 @@ pub(crate) struct ReplicaThread {
     pub(super) frontend_queues: FrontendQueues,
     event_loop: EventLoop<Replica>,
     peers: PeerSender,
-    rollback: RollbackGuard,
     monitor: Rc<ReplicaMonitor>,
     service_jobs: Rc<ServiceJobs>,
     is_tracing: bool,
@@ -119,7 +116,6 @@ impl ReplicaThread {
             frontends: FrontendHandles::default(),
             frontend_queues: FrontendQueues::default(),
             peers: PeerSender::new(transport),
-            rollback: deps.rollback,
             monitor,
             is_tracing,
             new_views: Cell::default(),
@@ -239,7 +235,6 @@ impl ReplicaThread {
             replica.end_traced_iteration(Instant::now());
         }
         self.context().metrics.on_replica_advanced(now, replica);
-        self.rollback.close_if_due(replica, &self.context().log);
         self.peers.send_messages(now, replica);
         if let applied @ 1.. = replica.published().index - published_before {
             let completed = pending_before.saturating_sub(replica.pending_proposals());

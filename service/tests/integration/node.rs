@@ -158,6 +158,13 @@ impl Node {
         Node::open(MemDisk::new(), 1 << 40, Instant::now(), change)
     }
 
+    /// Starts a member whose directory has the markers of an import from etcd.
+    pub fn imported(change: impl FnOnce(&mut replica::Config)) -> Node {
+        let mut disk = MemDisk::new();
+        replica::markers::mark_imported(&mut disk).unwrap();
+        Node::open(disk, 1 << 40, Instant::now(), change)
+    }
+
     /// Stops the member gracefully and starts it again from its disk, with empty caches.
     pub fn restart(mut self, change: impl FnOnce(&mut replica::Config)) -> Node {
         self.replica.stop();

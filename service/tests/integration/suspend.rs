@@ -96,10 +96,9 @@ fn nobody_is_root_while_the_store_cannot_be_trusted() {
     node.dispatcher.suspend();
     assert_eq!(check(&mut node), Err(ApiError::Reopening));
 
-    let mut unverified = Node::with(|config| {
+    let mut unverified = Node::imported(|config| {
         config.initial_members =
             [config.member, MemberId(99)].map(|id| Member { id, ..Member::default() }).to_vec();
-        config.is_unverified = true;
     });
     assert_eq!(check(&mut unverified), Err(ApiError::Switching));
 }

@@ -98,6 +98,14 @@ pub enum FileName {
         /// Whether the log starts from a restored or imported store.
         is_restored: bool,
     },
+    /// The marker that the member has been imported from etcd, and has not compared its hash with a peer's
+    /// since.
+    UnverifiedImport,
+    /// The marker that an imported member has neither voted nor followed a leader, so that it can be given
+    /// back to etcd.
+    RollbackOpen,
+    /// The marker that the member has founded a second cluster by accident, and must not start.
+    Refounded,
 }
 
 impl FileName {
@@ -121,6 +129,9 @@ impl FileName {
             FileName::UnverifiedRepair => "repair.unverified".into(),
             FileName::Founding { id, is_restored: false } => format!("founding.{id:016x}").into(),
             FileName::Founding { id, is_restored: true } => format!("restored-founding.{id:016x}").into(),
+            FileName::UnverifiedImport => "unverified".into(),
+            FileName::RollbackOpen => "rollback-open".into(),
+            FileName::Refounded => "refounded".into(),
         }
     }
 
@@ -135,6 +146,9 @@ impl FileName {
             "index.new" => return Some(FileName::NewIndex),
             "wal.manifest" => return Some(FileName::WalManifest),
             "repair.unverified" => return Some(FileName::UnverifiedRepair),
+            "unverified" => return Some(FileName::UnverifiedImport),
+            "rollback-open" => return Some(FileName::RollbackOpen),
+            "refounded" => return Some(FileName::Refounded),
             _ => {}
         }
         let number = |digits: &str| {
@@ -465,6 +479,9 @@ mod tests {
             FileName::UnverifiedRepair,
             FileName::Founding { id: 9, is_restored: false },
             FileName::Founding { id: 9, is_restored: true },
+            FileName::UnverifiedImport,
+            FileName::RollbackOpen,
+            FileName::Refounded,
         ] {
             assert_eq!(FileName::parse(&name.path()), Some(name));
         }

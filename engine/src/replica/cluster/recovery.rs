@@ -58,6 +58,14 @@ pub enum Notice {
         /// Whether the free disk space set that limit, and not the configuration.
         is_disk_short: bool,
     },
+    /// This imported member has voted or followed a leader, so it can no longer be given back to etcd.
+    RollbackClosed,
+    /// Several attempts to create or remove a [marker](crate::replica::markers) have failed. They continue
+    /// without further notices.
+    MarkerFailed {
+        /// The error of the last attempt, which names the file.
+        reason: String,
+    },
 }
 
 /// The error returned when the only voter of a cluster has lost data, which no other member can replace.

@@ -180,6 +180,9 @@ impl Replica {
         let outcome = self.peer_check().check(peer, state).and_then(|()| self.check_sole_voter(peer, state));
         if let Err(Refusal::MustStop(reason)) = outcome {
             self.cluster.local_member.request_stop(reason);
+            if matches!(reason, StopReason::Refounded { .. }) {
+                self.markers.mark_refounded();
+            }
         }
         outcome
     }
@@ -200,6 +203,7 @@ impl Replica {
         let must_stop = is_bootstrapped && check.is_refounded(state);
         if must_stop {
             self.cluster.local_member.request_stop(StopReason::Refounded { peer });
+            self.markers.mark_refounded();
         }
         must_stop
     }
@@ -308,7 +312,8 @@ impl Replica {
         }
     }
 
-    /// Returns why the driver must stop this member, if a handshake has revealed a reason.
+    /// Returns why the driver must stop this member, if a handshake has revealed a reason. The driver uses
+    /// [`Replica::stop`], which waits until a reason that must outlast the process is durable.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.cluster.local_member.stop_reason()
     }

@@ -74,7 +74,7 @@ impl Maintenance {
             reclaim: ReclaimTask::new(config.reclaim_bytes_per_second),
             hasher: CompactionHasher::default(),
             corruption_checker: CorruptionChecker::new(config, nonce),
-            verification: Verification::new(config.is_unverified),
+            verification: Verification::default(),
             disk_space: DiskSpaceMonitor::new(config),
             reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, checkpointed.index > 0),
             quota: StorageQuota::new(config.quota_bytes),

@@ -32,14 +32,14 @@ use crate::seeded;
 use crate::types::Revision;
 
 /// The progress of a member's verification.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::replica) struct Verification {
     step: Step,
     /// Whether the store was unverified because of an import when the member was opened.
     is_import: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Step {
     AwaitingLeader,
     /// A read index is pending. The hash is the peer's, if it has been received.
@@ -52,6 +52,7 @@ enum Step {
         request_id: u64,
         theirs: KvHash,
     },
+    #[default]
     Verified,
 }
 
@@ -72,9 +73,10 @@ struct HashRequest {
 }
 
 impl Verification {
-    pub fn new(is_unverified: bool) -> Verification {
-        let step = if is_unverified { Step::AwaitingLeader } else { Step::Verified };
-        Verification { step, is_import: is_unverified }
+    /// Starts the verification of a store that was imported from etcd.
+    pub fn require_after_import(&mut self) {
+        self.is_import = true;
+        self.step = Step::AwaitingLeader;
     }
 
     /// Starts the verification again, because the member is being repaired.

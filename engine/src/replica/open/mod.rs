@@ -25,7 +25,7 @@ use super::lease::expiry::LeaseExpiry;
 use super::lease::forward::LeaseForwarder;
 use super::log::{self, RaftLog};
 use super::maintenance::Maintenance;
-use super::markers::Markers;
+use super::markers::{self, Markers};
 use super::message::Outbox;
 use super::propose::Proposals;
 use super::read_index::Reads;
@@ -90,6 +90,15 @@ pub enum Error {
     /// The files that record a repair cannot be read or written.
     #[error("cannot quarantine the damaged index and history: {0}")]
     Quarantine(DiskError),
+    /// A [marker](markers) cannot be read or removed.
+    #[error("{0}")]
+    Marker(DiskError),
+    /// The member has founded a second cluster by accident, and must stay stopped.
+    #[error(
+        "this member lost its data and founded a new cluster, but its old cluster still exists. Move the data \
+         directory away to rejoin the old cluster, or start with --force-new-cluster to keep the new one"
+    )]
+    Refounded,
     /// The data is damaged again after [`Config::repairs_max`] repairs.
     #[error(
         "{reason}. This member has been repaired {repairs} times without running for an hour in between, so \
@@ -121,7 +130,9 @@ impl Error {
             Error::Corrupt(_) | Error::Wal(RecoverError::Gap { .. } | RecoverError::IndexBehind { .. }) => {
                 true
             }
-            Error::Quarantine(_) | Error::TooManyRepairs { .. } => false,
+            Error::Quarantine(_) | Error::Marker(_) | Error::Refounded | Error::TooManyRepairs { .. } => {
+                false
+            }
             Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
             Error::NoOtherVoter(_) | Error::TooOld(_) => false,
         }
@@ -134,6 +145,7 @@ impl Error {
             Error::Snapshot(install::Error::DiskFull) => true,
             Error::Wal(RecoverError::Disk(error))
             | Error::Quarantine(error)
+            | Error::Marker(error)
             | Error::Index(PagerError::Disk(error))
             | Error::History(history::HistoryError::Disk(error))
             | Error::Snapshot(install::Error::Disk(error)) => error.is_full(),
@@ -277,7 +289,7 @@ pub(super) fn open_with_policy(
     }
     // The WAL alone must be enough to tell the configuration, in case the index is damaged later.
     recovered.conf_state = newest.as_ref().map(IndexedConfState::encode);
-    let (raft, conf_index) = open_raft(&config, &recovered, applied, newest)?;
+    let (raft, conf_index) = open_raft(&config, disk, &recovered, applied, newest)?;
     // The index, the history and the WAL are now known to belong together. No history or WAL file may be
     // deleted or created before this point.
     store.history().remove_unreferenced_segments(disk).map_err(Error::History)?;
@@ -348,7 +360,8 @@ fn start(
     let files = disk.list().map_err(|error| Error::History(history::HistoryError::Disk(error)))?;
     let has_reserve = files.iter().any(|(file, _)| *file == FileName::Reserve);
     let markers = Markers::new(&files, now);
-    let is_repaired = markers.has_unverified_repair() || raft.has_lost_state() || raft.is_recovering();
+    let is_repaired =
+        markers.has(FileName::UnverifiedRepair) || raft.has_lost_state() || raft.is_recovering();
     let wal = wal::open(disk, &recovered, config.wal, nonce).map_err(Error::Wal)?;
     if raft.conf_state().voters == [config.member] {
         // No other member can be the leader, so there is no need to wait for an election timeout.
@@ -385,14 +398,17 @@ fn start(
         stopping: false,
         config,
     };
+    if replica.markers.has(FileName::UnverifiedImport) {
+        replica.maintenance.verification.require_after_import();
+    }
     if is_repaired {
         replica.maintenance.verification.require();
     }
     replica.update_markers(now);
-    while let Some((_, op)) = replica.markers.poll_disk() {
-        // A full disk must not keep the member from starting.
-        let _ = disk.run(op);
-        replica.markers.on_disk();
+    // The rollback stays open until the replica runs, because the start may still fail. The replica also
+    // retries the operations that fail here, so a full disk does not keep the member from starting.
+    while let Some((_, op)) = replica.markers.poll_disk(false) {
+        replica.markers.on_disk(disk.run(op)).expect("only closing the rollback is fatal");
     }
     // Handshakes can begin before the first iteration, and must see that there are entries to replay.
     replica.queue_committed();
@@ -540,6 +556,7 @@ fn newest_conf(
 /// Restores or bootstraps Raft. Also returns the index of the newest change that its configuration includes.
 fn open_raft(
     config: &Config,
+    disk: &mut dyn Disk,
     recovered: &Recovered,
     applied: EntryId,
     newest: Option<IndexedConfState>,
@@ -588,8 +605,9 @@ fn open_raft(
         entries: recovered.entries.iter().map(raft_entry).collect::<Result<_, _>>()?,
         recovering,
     };
-    let settings =
-        raft::Config { pre_vote: config.raft.pre_vote || config.is_unverified, ..config.raft.clone() };
+    // An imported member must not raise its term or vote for itself while it waits for a quorum.
+    let is_unverified = markers::exists(disk, FileName::UnverifiedImport).map_err(Error::Marker)?;
+    let settings = raft::Config { pre_vote: config.raft.pre_vote || is_unverified, ..config.raft.clone() };
     Ok((Raft::new(settings, restored).map_err(Error::Raft)?, index))
 }
 

@@ -21,7 +21,7 @@ use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
 use crate::pager;
 use crate::quarantine::{self, Marker, StagedIndex};
-use crate::replica::Config;
+use crate::replica::{Config, markers};
 use crate::salvage::{self, Salvage};
 use crate::snapshot::transfer::install;
 use crate::wal::recover::Voters;
@@ -36,7 +36,8 @@ use crate::wal::{self, Recovered};
 /// # Errors
 ///
 /// Returns the errors of [`open`]. One for which [`Error::is_damage`] is true means that nothing can repair
-/// the damage. Returns [`Error::TooManyRepairs`] if the damage keeps recurring.
+/// the damage. Returns [`Error::TooManyRepairs`] if the damage keeps recurring, and [`Error::Refounded`] if
+/// the member must stay stopped.
 pub fn open_or_repair(
     config: Config,
     disk: &mut dyn Disk,
@@ -44,6 +45,9 @@ pub fn open_or_repair(
     nonce: u64,
     now: Instant,
 ) -> Result<OpenedReplica, Error> {
+    if markers::exists(disk, FileName::Refounded).map_err(Error::Marker)? {
+        return Err(Error::Refounded);
+    }
     // The error with which this call has found damage.
     let mut found: Option<Error> = None;
     loop {
@@ -185,7 +189,7 @@ fn open_quarantined(
 ) -> Result<OpenedReplica, Error> {
     config.raft.nonce = nonce;
     let newest = newest_conf(&recovered, None)?;
-    let (mut raft, conf_index) = open_raft(&config, &recovered, recovered.boundary, newest)?;
+    let (mut raft, conf_index) = open_raft(&config, disk, &recovered, recovered.boundary, newest)?;
     raft.lose_state(LogIndex(conf_index));
     let mut memory = MemDisk::new();
     let writer = pager::open(&mut memory, None, config.index_limits).map_err(Error::Index)?.writer;

@@ -33,9 +33,10 @@ use std::time::{Duration, Instant};
 use engine::checkpoint_meta::IndexedConfState;
 use engine::deletion::{self, Evidence};
 use engine::disk::file::{FileDisk, free_bytes};
-use engine::disk::{Disk, DiskError};
+use engine::disk::{Disk, DiskError, FileName};
 use engine::membership::attributes::ClusterAttributes;
 use engine::membership::record::Row;
+use engine::replica::markers;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan};
 use engine::wal::recover::Voters;
@@ -48,8 +49,8 @@ pub use self::preview::{DatabaseSummary, ExchangeSupport, ImportPreview, check_e
 use self::source::{EtcdMember, EtcdState};
 use super::{
     DataDir, DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_IMPORT,
-    Identity, ROLLBACK_OPEN, UNVERIFIED, WAL, clear_unfinished, etcd_segments, guard, inspect, list, lock,
-    lock_dir, lock_error, make_dir, member_dir, stamp, sync_dir, wal_path,
+    Identity, WAL, clear_unfinished, etcd_segments, guard, inspect, list, lock, lock_dir, lock_error,
+    make_dir, member_dir, stamp, sync_dir, wal_path,
 };
 use crate::runtime::random;
 use crate::telemetry::logging::Logger;
@@ -254,8 +255,7 @@ fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -
     let rows = [&[Row::Cluster(attributes)], source.member_rows.as_slice()].concat();
     restore::build_store(plan, &rows, source.applied, &members, &mut disk)?;
     write_wal(source, &members, &mut disk)?;
-    create_file(member, ROLLBACK_OPEN, &[])?;
-    create_file(member, UNVERIFIED, &[])?;
+    markers::mark_imported(&mut disk)?;
     Ok(create_file(member, ETCD_SNAP, guard::TEXT.as_bytes())?)
 }
 
@@ -300,9 +300,7 @@ fn remove_own_files(paths: &Paths, evidence: Evidence) -> Result<(), DataDirErro
         // A directory that is a mount point or holds other files stays, and does no harm.
         let _ = fs::remove_dir(dir);
     }
-    [ROLLBACK_OPEN, UNVERIFIED, ETCD_SNAP, IDENTITY_IMPORT]
-        .iter()
-        .try_for_each(|name| remove_file(member, name, Evidence::NoUserData))
+    [ETCD_SNAP, IDENTITY_IMPORT].iter().try_for_each(|name| remove_file(member, name, Evidence::NoUserData))
 }
 
 /// Deletes Kontiki's state and gives `data_dir` back to etcd, as it was before the import. If the call is
@@ -310,8 +308,9 @@ fn remove_own_files(paths: &Paths, evidence: Evidence) -> Result<(), DataDirErro
 ///
 /// # Errors
 ///
-/// Returns [`ImportError::RollbackClosed`] after [`DataDir::close_rollback`], [`ImportError::NotImported`] if
-/// there is no import to undo, and another error if the directory is in use or a file operation fails.
+/// Returns [`ImportError::RollbackClosed`] if the member has voted or followed a leader,
+/// [`ImportError::NotImported`] if there is no import to undo, and another error if the directory is in use or
+/// a file operation fails.
 pub fn roll_back(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Result<(), ImportError> {
     let paths = Paths::new(data_dir, wal_dir);
     let member = &paths.member;
@@ -351,31 +350,7 @@ pub fn roll_back(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Res
 impl DataDir {
     /// Returns whether the member was imported from etcd and can still be given back to it.
     pub fn is_rollback_open(&self) -> bool {
-        self.path.join(ROLLBACK_OPEN).exists()
-    }
-
-    /// Durably records that the directory can no longer be given back to etcd. This must precede the first
-    /// vote or append of an imported member. It has no effect on any other member.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DataDirError::Io`] if a file operation fails.
-    pub fn close_rollback(&self) -> Result<(), DataDirError> {
-        remove_file(&self.path, ROLLBACK_OPEN, Evidence::NoUserData)
-    }
-
-    /// Returns whether the store was imported from etcd and has not been compared with the cluster's.
-    pub fn is_unverified(&self) -> bool {
-        self.path.join(UNVERIFIED).exists()
-    }
-
-    /// Durably records that the imported store agrees with the cluster's.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DataDirError::Io`] if a file operation fails.
-    pub fn mark_verified(&self) -> Result<(), DataDirError> {
-        remove_file(&self.path, UNVERIFIED, Evidence::NoUserData)
+        self.path.join(FileName::RollbackOpen.path()).exists()
     }
 
     /// Deletes the files of etcd that the import has kept.

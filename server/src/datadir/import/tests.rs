@@ -628,7 +628,7 @@ fn rollback_restores_the_directory_exactly_until_it_is_closed() {
     assert!(matches!(dir.roll_back(), Err(ImportError::NotImported(_))));
     dir.import().unwrap();
     assert_eq!(dir.imported_log(), (HardState { term: 2, vote: Some(MemberId(1)), commit: 4 }, 5));
-    assert!(dir.member().join(GUARD).is_file() && dir.member().join(UNVERIFIED).exists());
+    assert!(dir.member().join(GUARD).is_file() && dir.member().join("unverified").exists());
     let in_use = dir.open();
     assert!(matches!(dir.roll_back(), Err(ImportError::DataDir(DataDirError::Locked(..)))));
     drop(in_use);
@@ -636,7 +636,7 @@ fn rollback_restores_the_directory_exactly_until_it_is_closed() {
     assert!(dir.contents() == before);
 
     dir.import().unwrap();
-    dir.open().close_rollback().unwrap();
+    remove_file(&dir.member(), "rollback-open", Evidence::NoUserData).unwrap();
     assert!(matches!(dir.roll_back(), Err(ImportError::RollbackClosed(_))));
 }
 
@@ -645,7 +645,7 @@ fn etcds_files_can_be_deleted_only_after_the_rollback_is_closed() {
     let dir = EtcdDir::typical();
     dir.import().unwrap();
     assert!(matches!(dir.open().delete_etcd_files(), Err(ImportError::RollbackOpen(_))));
-    dir.open().close_rollback().unwrap();
+    remove_file(&dir.member(), "rollback-open", Evidence::NoUserData).unwrap();
     dir.open().delete_etcd_files().unwrap();
     assert!(!dir.member().join(ETCD_SNAP).exists() && !dir.member().join(ETCD_WAL).exists());
     assert!(matches!(dir.roll_back(), Err(ImportError::RollbackClosed(_))));
@@ -669,7 +669,7 @@ fn interrupted_import_or_rollback_can_be_completed_in_either_direction() {
             last_index = 6;
         }
         if undone_steps >= 3 {
-            [ETCD_SNAP, ROLLBACK_OPEN]
+            [ETCD_SNAP, "rollback-open"]
                 .iter()
                 .for_each(|name| remove_file(&member, name, Evidence::NoUserData).unwrap());
             [INDEX, IDENTITY_IMPORT].iter().for_each(|name| dir.write(name, b""));

@@ -36,8 +36,6 @@ pub(super) struct Directory {
     pub disk: MemDisk,
     /// The initial members in the identity file, or `None` before the first start has succeeded.
     pub initial_members: Option<Vec<Member>>,
-    /// Whether the store was imported and has not been verified.
-    pub is_unverified: bool,
     /// Whether a fault or the operator has changed a file, so that the member may report damage.
     pub may_be_damaged: bool,
     /// The file that the operator has moved out of the directory, with its contents.

@@ -131,7 +131,6 @@ impl Site {
             member: MemberId(id_of(host)),
             initial_members: directory.initial_members.clone().unwrap_or_else(flag),
             has_served: directory.initial_members.is_some(),
-            is_unverified: directory.is_unverified,
             founding: Some(Founding { id, origin: Origin::Bootstrap }),
             name: member_of(host).name,
             client_urls: vec![format!("http://client:{host}")],
@@ -251,7 +250,6 @@ impl Site {
             let Host { directory, process: Some(process), .. } = &mut self.hosts[host] else {
                 unreachable!()
             };
-            directory.is_unverified &= process.replica.is_unverified();
             let raft = process.replica.raft();
             directory.is_aside_outdated |=
                 directory.aside.is_some() && raft.is_recovering() && raft.leader().is_some();

@@ -10,6 +10,7 @@ use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
 use engine::membership::record::Row;
 use engine::offline::export::{ExportOptions, export};
 use engine::replica::force_new_cluster::force_new_cluster;
+use engine::replica::markers;
 use engine::seeded;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
@@ -200,8 +201,8 @@ impl Site {
         while let Some((token, op)) = writer.poll(true) {
             writer.on_completed(token, disk.run(op)).expect("the disk works");
         }
-        let directory =
-            Directory { disk, initial_members: Some(Vec::new()), is_unverified: true, ..<_>::default() };
+        markers::mark_imported(&mut disk).expect("the disk works");
+        let directory = Directory { disk, initial_members: Some(Vec::new()), ..<_>::default() };
         self.replace_directory(host, directory, &format!("imports {:?} to {last:?}", log.applied));
         Ok(())
     }

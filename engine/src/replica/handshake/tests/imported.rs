@@ -1,7 +1,9 @@
 //! Tests of members whose stores are unverified, as after an import from etcd.
 
 use super::*;
+use crate::disk::{FileName, Owner};
 use crate::replica::maintenance::corruption_check::CheckSchedule;
+use crate::replica::{Notice, markers};
 use crate::request::{AlarmKind, Compact, Put};
 
 fn put(value: &[u8], ignore_lease: bool) -> Write<'_> {
@@ -30,17 +32,23 @@ fn stopped_after(last: &Write<'_>) -> TestCluster {
 }
 
 fn start_unverified(cluster: &mut TestCluster, id: MemberId) {
-    let mut config = Config { is_unverified: true, ..cluster.config(id, OLD) };
+    let mut config = cluster.config(id, OLD);
     config.raft.pre_vote = false;
     let interval = Some(Duration::from_secs(1));
     config.corruption_checks = CheckSchedule { revision_interval: interval, compaction_interval: interval };
     let disk = cluster.disks.get_mut(&id).unwrap();
+    markers::mark_imported(disk).unwrap();
     let opened = open::open(config, disk, None, cluster.starts << 40, cluster.now).unwrap();
     cluster.running.insert(id, opened.replica);
 }
 
 fn is_verified(cluster: &TestCluster) -> bool {
     cluster.running.values().all(|replica| replica.status().rejection().is_none())
+}
+
+fn has_wal_work(replica: &mut Replica) -> bool {
+    let mut work = std::iter::from_fn(|| replica.poll_work());
+    work.any(|work| matches!(work, Work::Disk(token, _) if token.owner == Owner::Wal))
 }
 
 #[test]
@@ -59,6 +67,26 @@ fn member_promises_nothing_and_serves_nothing_until_it_has_a_quorum() {
         assert!(cluster.running.values().all(|replica| replica.raft.has_participated()));
     }
     assert_eq!(cluster.failures, []);
+}
+
+#[test]
+fn nothing_leaves_a_member_until_its_rollback_is_durably_closed() {
+    let mut cluster = stopped_after(&put(b"a", false));
+    [1, 2].into_iter().for_each(|id| start_unverified(&mut cluster, MemberId(id)));
+    cluster.run_until(is_verified);
+    let id = MemberId(3);
+    start_unverified(&mut cluster, id);
+    cluster.stalled = Some(3);
+    cluster.run_until(|cluster| cluster.running[&id].raft.has_participated());
+    let mut replica = cluster.running.remove(&id).unwrap();
+    replica.advance(cluster.now).unwrap();
+
+    let Some(Work::Disk(token, op)) = replica.poll_work() else { panic!("the member has no disk work") };
+    assert_eq!(op.file(), FileName::RollbackOpen);
+    assert!(!has_wal_work(&mut replica) && replica.poll_message().is_none());
+    replica.on_disk(token, cluster.disks.get_mut(&id).unwrap().run(op)).unwrap();
+    assert_eq!(replica.poll_notice(), Some(Notice::RollbackClosed));
+    assert!(has_wal_work(&mut replica) && replica.poll_message().is_some());
 }
 
 #[test]
