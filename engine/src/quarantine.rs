@@ -147,6 +147,16 @@ pub(crate) fn finish(disk: &mut dyn Disk) -> Result<(), DiskError> {
     disk.run(Op::Rename { from: MARKER, to }).map(drop)
 }
 
+/// Makes sure that the member verifies its store after the quarantine, whose marker requires that only until
+/// [`finish`]. The quarantined replica creates the same file, but it may have failed to.
+pub(crate) fn require_verification(disk: &mut dyn Disk) -> Result<(), DiskError> {
+    let file = FileName::UnverifiedRepair;
+    if file_len(disk, file)?.is_none() {
+        disk.run(Op::Create { file, len: 0 })?;
+    }
+    Ok(())
+}
+
 /// Gives the new index its final name if a crash has interrupted [`finish`] after it deleted the old one.
 /// Without a spool file, the new index is then the only one.
 pub(crate) fn keep_only_index(disk: &mut dyn Disk) -> Result<(), DiskError> {

@@ -11,7 +11,7 @@ use super::lease::forward::PeerRequest;
 use super::message::{HashBody, HashOf, HealthBody, LeaseBody, MembershipBody, Message, SnapshotBody};
 use super::{Caller, CheckpointJob, Event, Fatal, InternalCall, Maintenance, Replica, Work};
 use crate::command::RequestId;
-use crate::disk::{Outcome, Owner, Token};
+use crate::disk::{FileName, Outcome, Owner, Token};
 use crate::mvcc::history::cold::LoadRequest;
 use crate::pager::{self, PagerError};
 
@@ -19,7 +19,7 @@ impl Replica {
     /// Returns the next item of work for the driver, most urgent first. The driver drains this after every
     /// iteration.
     pub fn poll_work(&mut self) -> Option<Work> {
-        if !self.markers.is_closing_rollback(self.raft.has_participated())
+        if !self.is_wal_waiting_for_marker()
             && let Some((token, op)) = self.log.wal_mut().poll(!self.proposals.has_recently_proposed())
         {
             return Some(Work::Disk(token, op));
@@ -62,6 +62,17 @@ impl Replica {
             return Some(Work::Prefault(prefault));
         }
         self.loader.poll_preload(&mut self.store)
+    }
+
+    /// Returns whether the WAL must not be written until a marker is durably created or removed.
+    fn is_wal_waiting_for_marker(&self) -> bool {
+        // A recovery in the WAL or a quarantine also makes the next start verify the store. The WAL must
+        // therefore not record the end of a recovery before the marker has taken over.
+        let could_skip_verification = self.is_verifying_repair()
+            && !self.markers.has(FileName::UnverifiedRepair)
+            && self.log.wal().recovery_target().is_none()
+            && !self.is_quarantined();
+        could_skip_verification || self.markers.is_closing_rollback(self.raft.has_participated())
     }
 
     /// Handles the completion of a [`Work::Disk`] operation.

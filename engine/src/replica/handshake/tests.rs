@@ -1,13 +1,14 @@
 //! Tests of the handshake rules, and of clusters whose members run different releases.
 
 mod imported;
+mod repaired;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::disk::Disk;
 use crate::disk::mem::MemDisk;
+use crate::disk::{Disk, DiskError, FileName};
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::attributes::{ClusterAttributes, Founding};
@@ -117,6 +118,8 @@ struct TestCluster {
     losses: Vec<u64>,
     /// A member whose disk completes no operation.
     stalled: Option<u64>,
+    /// A file on which every operation of a running member fails.
+    failing_file: Option<FileName>,
 }
 
 impl TestCluster {
@@ -132,6 +135,7 @@ impl TestCluster {
             failures: Vec::new(),
             losses: Vec::new(),
             stalled: None,
+            failing_file: None,
         };
         (1..).zip(releases).for_each(|(id, release)| cluster.start(MemberId(id), release).unwrap());
         cluster.replica(MemberId(1)).raft.campaign();
@@ -225,6 +229,10 @@ impl TestCluster {
             && let Some(work) = replica.poll_work()
         {
             match work {
+                Work::Disk(token, op) if self.failing_file == Some(op.file()) => {
+                    let error = DiskError::new(op.to_string(), &std::io::ErrorKind::StorageFull.into());
+                    replica.on_disk(token, Err(error)).unwrap();
+                }
                 Work::Disk(token, op) => replica.on_disk(token, disk.run(op)).unwrap(),
                 Work::Checkpoint(mut job) => {
                     let outcome = job.run(disk, || {});

@@ -70,6 +70,7 @@ pub fn install(disk: &mut dyn Disk, limits: pager::Limits) -> Result<Option<u64>
             let mut staged = StagedIndex::new(disk)?;
             let opened = pager::open_for_rebuild(&mut staged, limits).map_err(Error::Index)?;
             build_store(&mut staged, next_offset..len, &header, opened.writer)?;
+            quarantine::require_verification(disk)?;
             quarantine::finish(disk)?;
             Some(header.applied.index)
         }

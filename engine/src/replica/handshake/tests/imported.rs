@@ -1,7 +1,7 @@
 //! Tests of members whose stores are unverified, as after an import from etcd.
 
 use super::*;
-use crate::disk::{FileName, Owner};
+use crate::disk::Owner;
 use crate::replica::maintenance::corruption_check::CheckSchedule;
 use crate::replica::{Notice, markers};
 use crate::request::{AlarmKind, Compact, Put};
