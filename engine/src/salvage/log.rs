@@ -11,7 +11,7 @@ use crate::disk::overlay::OverlayDisk;
 use crate::disk::{Disk, DiskError};
 use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use crate::types::{LeaseId, Revision};
-use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
+use crate::wal::recover::{RecoverError, Voters};
 use crate::wal::{self, Entry, EntryId, Identity};
 
 /// The number of entries that are compared with the history to confirm one position in the WAL.
@@ -40,11 +40,11 @@ impl LogRemains {
         let disk = &mut OverlayDisk::new(disk)?;
         let boundary = applied.map_or_else(|| wal::oldest_boundary(disk, identity), Ok);
         match boundary.and_then(|boundary| wal::recover(disk, identity, boundary, Voters::Multiple)) {
-            Ok(log) if log.is_index_behind => Ok(None),
+            Ok(log) if log.loss.is_index_behind => Ok(None),
             Ok(log) => Ok(Some(LogRemains {
                 boundary: log.boundary,
                 commit: log.hard_state.commit,
-                is_complete: log.status == RecoveryStatus::Intact && !log.fresh && !log.is_commit_lost,
+                is_complete: log.loss.wal.is_none() && !log.fresh,
                 entries: log.entries,
             })),
             Err(RecoverError::Gap { .. } | RecoverError::IndexBehind { .. }) => Ok(None),

@@ -10,6 +10,7 @@ use super::chain::follow;
 use super::config::Config;
 use super::frame::{self, Frame};
 use super::layout::{HEADER_BYTES, flags};
+use super::loss::WalLoss;
 use super::manifest::LostSegment;
 use super::recover::{LossPolicy, RecoverError, Recovered, Voters, recover_with_policy};
 use super::scan::{CorruptBlock, FullScan, ValidBlock, full_scan, scan_heads};
@@ -341,7 +342,9 @@ fn restart_after_loss(
 ) -> Result<Recovered, RecoverError> {
     let mut recovered = recover_with_policy(disk, identity, applied, policy, &|| ())?;
     // Only a member that has been started before is cut, so a WAL without any block has been lost.
-    recovered.loss_accepted = recovered.found_loss || recovered.fresh;
+    if recovered.fresh || !matches!(recovered.loss.wal, None | Some(WalLoss::Commit)) {
+        recovered.loss.wal = Some(WalLoss::Accepted { was_unknown: recovered.loss.was_unknown() });
+    }
     if recovered.fresh && policy == LossPolicy::Recover {
         recovered.mark_unknown_loss();
     }

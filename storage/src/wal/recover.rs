@@ -25,6 +25,7 @@ use super::extent::{BlockRun, DurableBlock};
 use super::fast_scan::fast_scan;
 use super::frame;
 use super::layout::{Header, flags};
+use super::loss::{Loss, WalLoss};
 use super::manifest::Manifest;
 use super::replay::{Replay, Replayed};
 use super::scan::{Body, FullScan, ValidBlock, read_heads};
@@ -106,22 +107,8 @@ pub struct Recovered {
     pub unused: Vec<Segment>,
     /// The preallocated spare files.
     pub spares: Vec<Spare>,
-    /// Whether an operator has accepted, by cutting the WAL, the loss from which the member is recovering.
-    pub loss_accepted: bool,
-    /// The configuration in the newest head block, if data was lost. It may follow the gap, so it only serves
-    /// to decide whether other voters can supply the data.
-    pub surviving_conf_state: Option<Bytes>,
-    /// Whether a block records a commit index beyond the last entry. For a single voter, that proves a loss.
-    pub is_commit_lost: bool,
-    /// Whether the member was already recovering with [`UNKNOWN_TARGET`] when it stopped.
-    pub had_unknown_loss: bool,
-    /// Whether this recovery has found blocks to be missing, as opposed to an earlier one.
-    pub is_loss_new: bool,
-    /// Whether the index has gone back in time, and the WAL has deleted or lost entries that a later
-    /// checkpoint had. The history may still hold them.
-    pub is_index_behind: bool,
-    /// Whether acknowledged data may be lost, whatever the policy made of that.
-    pub(super) found_loss: bool,
+    /// The evidence of lost data, whatever `status` has made of it.
+    pub loss: Loss,
     /// The manifest, unless it has to be rebuilt.
     pub(super) manifest: Option<Manifest>,
 }
@@ -312,6 +299,14 @@ pub(super) fn recover_with_policy(
     }
     let nothing_discarded = newest.is_some_and(|newest| scan.tail_headers(Some(newest)).count() == 1);
     let (segments, unused) = classify_segments(&scan, &accepted, applied.index);
+    let was_unknown = recovery_target == Some(UNKNOWN_TARGET);
+    let is_accepted = scan.manifest.as_ref().is_some_and(|manifest| manifest.loss_accepted);
+    let wal_loss = match replayed.recovery_target {
+        _ if loss => Some(WalLoss::New { was_unknown, surviving_conf_state: newest_head_conf_state(&scan) }),
+        Some(_) if is_accepted => Some(WalLoss::Accepted { was_unknown }),
+        Some(_) => Some(WalLoss::Earlier { was_unknown }),
+        None => (highest_commit(&scan, newest) > replayed.last.index).then_some(WalLoss::Commit),
+    };
     Ok(Recovered {
         identity,
         hard_state,
@@ -332,15 +327,7 @@ pub(super) fn recover_with_policy(
         blocks,
         segments,
         unused,
-        loss_accepted: !loss
-            && status != RecoveryStatus::Intact
-            && scan.manifest.as_ref().is_some_and(|manifest| manifest.loss_accepted),
-        surviving_conf_state: newest_head_conf_state(&scan).filter(|_| loss),
-        is_commit_lost: highest_commit(&scan, newest) > replayed.last.index,
-        had_unknown_loss: recovery_target == Some(UNKNOWN_TARGET),
-        is_loss_new: loss,
-        is_index_behind,
-        found_loss: loss || replayed.recovery_target.is_some(),
+        loss: Loss { wal: wal_loss, is_index_behind },
         spares: scan.spares,
         manifest: scan.manifest,
     })

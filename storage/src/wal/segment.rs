@@ -156,9 +156,9 @@ impl SegmentAllocator {
             checkpoint: recovered
                 .manifest
                 .as_ref()
-                .filter(|_| recovered.is_index_behind)
+                .filter(|_| recovered.loss.is_index_behind)
                 .map_or(recovered.boundary.index, |manifest| manifest.checkpoint),
-            loss_accepted: recovered.loss_accepted,
+            loss_accepted: recovered.loss.is_accepted(),
             segments: retained.iter().chain([&active]).map(|segment| (segment.number, segment.len)).collect(),
         };
         SegmentAllocator {

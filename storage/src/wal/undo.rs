@@ -29,7 +29,9 @@ use crate::seeded;
 ///
 /// Returns an error if a disk operation fails.
 pub fn save_manifest(disk: &mut dyn Disk, recovered: &Recovered) -> Result<(), DiskError> {
-    let Some(manifest) = recovered.manifest.as_ref().filter(|_| recovered.is_loss_new) else { return Ok(()) };
+    let Some(manifest) = recovered.manifest.as_ref().filter(|_| recovered.loss.is_new()) else {
+        return Ok(());
+    };
     if find_copy(disk)?.is_none() {
         let file = FileName::WalManifestCopy(recovered.next_segment());
         disk.run(Op::Create { file, len: BLOCK_SIZE as u64 })?;
@@ -58,7 +60,7 @@ pub fn undo_cut(disk: &mut dyn Disk, identity: Identity, applied: EntryId) -> Re
     let mut trial = OverlayDisk::new(disk)?;
     restore(&mut trial, first_new, &manifest)?;
     let recovered = recover_with_policy(&mut trial, identity, applied, LossPolicy::Recover, &|| ());
-    if !recovered.is_ok_and(|recovered| !recovered.is_loss_new) {
+    if !recovered.is_ok_and(|recovered| !recovered.loss.is_new()) {
         return Ok(false);
     }
     let scan = full_scan(&mut LenientDisk::new(disk), Some(identity))?;

@@ -284,8 +284,9 @@ pub(super) fn open_with_policy(
     let is_voter = newest.as_ref().map_or(!config.initial_members.is_empty(), |newest| {
         newest.conf_state.voters.contains(&config.member)
     });
-    if accepted_loss == AcceptedLoss::Abandon && recovered.loss_accepted && is_voter {
-        (recovered.status, recovered.loss_accepted) = (RecoveryStatus::Intact, false);
+    if accepted_loss == AcceptedLoss::Abandon && recovered.loss.is_accepted() && is_voter {
+        recovered.status = RecoveryStatus::Intact;
+        recovered.loss.wal = None;
     }
     // The WAL alone must be enough to tell the configuration, in case the index is damaged later.
     recovered.conf_state = newest.as_ref().map(IndexedConfState::encode);
@@ -316,10 +317,7 @@ fn check_wal_replaces_store(config: &Config, disk: &mut dyn Disk) -> Result<(), 
     seeded!(DiscardFilesWithoutIndex, is_last_copy = false);
     match recover(config, disk, EntryId::default(), None, &|| ()) {
         // An earlier start or a cut may already have recorded that the WAL lacks entries.
-        Ok(wal)
-            if !is_last_copy
-                || (wal.status == RecoveryStatus::Intact && !wal.fresh && !wal.loss_accepted) =>
-        {
+        Ok(wal) if !is_last_copy || (wal.status == RecoveryStatus::Intact && !wal.fresh) => {
             return Ok(());
         }
         Ok(_) => {}
@@ -452,7 +450,7 @@ fn recover(
     };
     let is_cut_undone = wal::undo_cut(disk, identity, applied).map_err(Error::Wal)?;
     let mut recovered = read(disk, Voters::Multiple)?;
-    let mut is_index_behind = recovered.is_index_behind;
+    let mut is_index_behind = recovered.loss.is_index_behind;
     seeded!(DiscardFilesWithoutIndex, is_index_behind = false);
     if is_index_behind {
         // The WAL and the history must be kept. It is the index that needs a repair.
@@ -463,10 +461,10 @@ fn recover(
     }
     let is_missing = recovered.fresh && !config.has_lost_data && (applied.index > 0 || config.has_served);
     if newest_voters(config, &recovered, members.cloned())? == Voters::Single {
-        return match recovered.status {
+        return match recovered.loss.wal {
             _ if is_missing => Err(Error::Wal(RecoverError::Missing { applied: applied.index })),
-            RecoveryStatus::Intact if !recovered.is_commit_lost => Ok(recovered),
-            _ => read(disk, Voters::Single),
+            None => Ok(recovered),
+            Some(_) => read(disk, Voters::Single),
         };
     }
     // The part of the log that is left may be from a time when this member was the only voter.
@@ -527,10 +525,10 @@ fn newest_voters(
 ) -> Result<Voters, Error> {
     // A member that is rebuilding its log after an unknown loss passes through old configurations, in which
     // it may have been the only voter.
-    if recovered.had_unknown_loss {
+    if recovered.loss.was_unknown() {
         return Ok(Voters::Multiple);
     }
-    let surviving = recovered.surviving_conf_state.as_deref().and_then(IndexedConfState::decode);
+    let surviving = recovered.loss.surviving_conf_state().and_then(IndexedConfState::decode);
     let known = surviving.into_iter().chain(newest_conf(recovered, indexed)?);
     Ok(voters(config, known.max_by_key(|members| members.index).as_ref()))
 }
