@@ -3,8 +3,8 @@
 
 use std::time::Instant;
 
+use engine::disk::FileName;
 use engine::disk::mem::{Fault, MemDisk};
-use engine::disk::{Disk, FileName};
 use engine::membership::attributes::FoundingId;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::hash::{HashTask, KvHash};
@@ -14,6 +14,7 @@ use engine::replica::{CallId, Fatal, Replica, Work};
 use engine::types::{Member, MemberId};
 
 use super::known_data::{Contents, KEY_COUNT, Version};
+use super::markers::FailedWrites;
 use crate::call::FIRST_MEMBER_ID;
 
 /// The maximum number of cache misses while a store is read.
@@ -36,6 +37,8 @@ pub(super) struct Directory {
     pub disk: MemDisk,
     /// The initial members in the identity file, or `None` before the first start has succeeded.
     pub initial_members: Option<Vec<Member>>,
+    /// Whether `--initial-cluster` names only this member, as it does for the first member under kubeadm.
+    pub is_started_alone: bool,
     /// Whether a fault or the operator has changed a file, so that the member may report damage.
     pub may_be_damaged: bool,
     /// The file that the operator has moved out of the directory, with its contents.
@@ -78,6 +81,7 @@ pub(super) struct Host {
     pub process: Option<Process>,
     /// The number of the disk operation during which the power fails.
     pub power_cut_at: Option<u64>,
+    pub failed_writes: FailedWrites,
 }
 
 impl Host {
@@ -128,7 +132,7 @@ impl Host {
         {
             has_worked = true;
             match work {
-                Work::Disk(token, op) => replica.on_disk(token, disk.run(op))?,
+                Work::Disk(token, op) => replica.on_disk(token, self.failed_writes.run(disk, op))?,
                 Work::Checkpoint(mut job) => {
                     let outcome = job.run(disk, || {});
                     replica.on_checkpoint(job, outcome)?;

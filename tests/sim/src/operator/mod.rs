@@ -9,12 +9,15 @@
 //! 4. If the cluster cannot heal by itself, the operator takes the documented way out. All members must then
 //!    serve.
 //!
+//! Some runs end with a member that is emptied and founds a second cluster.
+//!
 //! Whenever a member serves, it must have the data of its founding, and the same hash as every other member
 //! of that founding at the same applied index. `known_data` makes these checks, and `site` is the event loop.
 
 mod host;
 mod known_data;
 mod links;
+mod markers;
 mod mistakes;
 mod site;
 #[cfg(test)]
@@ -23,11 +26,14 @@ mod tools;
 
 use std::time::Duration;
 
+use engine::disk::FileName;
 use engine::membership::attributes::FoundingId;
 
 use crate::outcome::Outcome;
 use crate::world::RunError;
 use host::{Directory, Host, id_of};
+use known_data::Contents;
+pub use markers::MarkerCoverage;
 use mistakes::{Copies, Expectation, Healthy};
 pub use mistakes::{MISTAKES, Mistake};
 pub use site::Site;
@@ -99,10 +105,44 @@ impl Site {
                 (directory.aside, directory.is_aside_outdated) = (None, false);
             }
             if expectation.is_last {
-                break;
+                return Ok(());
             }
         }
+        if self.members.len() > 1 && self.rng.one_in(4) {
+            self.found_second_cluster()?;
+        }
         Ok(())
+    }
+
+    /// Empties a member whose flags name only itself. It must stop when its old cluster reaches it, and stay
+    /// stopped until the operator forces its new cluster or empties it again.
+    fn found_second_cluster(&mut self) -> Result<(), String> {
+        let healthy = self.serve()?;
+        let host = self.pick_member();
+        self.trace.record(format_args!("--- found a second cluster\n"));
+        let directory = Directory { is_started_alone: true, ..Directory::default() };
+        self.replace_directory(host, directory, "is wiped, and started alone");
+        let steps = self.rng.below(FAULT_STEPS_MAX);
+        self.run_with_faults(steps, vec![host])?;
+        self.heal()?;
+        let until = self.now + CONVERGENCE_TIME_MAX;
+        while self.hosts[host].process.is_some() && self.now < until {
+            self.step()?;
+        }
+        let has_marker = self.hosts[host].directory.disk.content(FileName::Refounded).is_some();
+        self.start(host)?;
+        if !has_marker || self.hosts[host].process.is_some() {
+            return Err(format!("host {host} does not stay stopped: {}", self.describe()));
+        }
+        if self.rng.one_in(2) {
+            self.force(host, &Contents::default())?;
+            self.start(host)?;
+            if self.hosts[host].process.is_none() {
+                return Err(format!("host {host} does not start after it has forced a new cluster"));
+            }
+        }
+        self.replace_directory(host, Directory::default(), "is emptied in order to rejoin");
+        self.require_convergence(Some(healthy.founding)).map(drop)
     }
 
     /// Runs steps 3 and 4 of an episode. Returns whether the cluster healed by itself.

@@ -22,6 +22,7 @@ use raft::{MemberId, Payload};
 use super::host::{Host, Process, id_of, member_of};
 use super::known_data::{Contents, KEY_COUNT, KnownFoundings, Version};
 use super::links::Link;
+use super::markers::{FailedWrites, MarkerCoverage, breaks_rollback};
 use crate::settings::Settings;
 use crate::trace::Trace;
 
@@ -57,6 +58,7 @@ pub struct Site {
     put_count: u64,
     /// The number of puts that have been acknowledged.
     pub(super) acknowledged_count: u64,
+    markers: MarkerCoverage,
 }
 
 impl Site {
@@ -72,10 +74,18 @@ impl Site {
         let count = if rng.one_in(6) { 5 } else { 3 };
         #[allow(clippy::disallowed_methods, reason = "only differences from the origin are used")]
         let origin = Instant::now();
+        let new_host = |host: usize| {
+            let failed_writes = FailedWrites {
+                is_enabled: seed % 2 == 1,
+                is_halfway: host % 2 == 1,
+                ..FailedWrites::default()
+            };
+            Host { failed_writes, ..Host::default() }
+        };
         Site {
             trace: Trace::default(),
             rng,
-            hosts: (0..count).map(|_| Host::default()).collect(),
+            hosts: (0..count).map(new_host).collect(),
             links: (0..count).map(|_| (0..count).map(|_| Link::default()).collect()).collect(),
             members: (0..count).collect(),
             lost_one_in: 0,
@@ -87,7 +97,14 @@ impl Site {
             pending: BTreeMap::new(),
             put_count: 0,
             acknowledged_count: 0,
+            markers: MarkerCoverage::default(),
         }
+    }
+
+    /// Returns how often the run has exercised the markers.
+    pub fn marker_coverage(&self) -> MarkerCoverage {
+        let failed_writes = self.hosts.iter().map(|host| host.failed_writes.files.len()).sum();
+        MarkerCoverage { failed_writes, ..self.markers }
     }
 
     pub(super) fn log(&mut self, host: usize, text: fmt::Arguments<'_>) {
@@ -126,7 +143,8 @@ impl Site {
     pub(super) fn config(&mut self, host: usize) -> Config {
         let (seed, id) = (self.rng.next_u64(), FoundingId::new(self.rng.next_u64()));
         let directory = &self.hosts[host].directory;
-        let flag = || self.members.iter().copied().map(member_of).collect();
+        let listed = if directory.is_started_alone { &[host][..] } else { &self.members };
+        let flag = || listed.iter().copied().map(member_of).collect();
         Config {
             member: MemberId(id_of(host)),
             initial_members: directory.initial_members.clone().unwrap_or_else(flag),
@@ -152,7 +170,8 @@ impl Site {
                 self.hosts[*peer].replica().and_then(|replica| replica.members().get(MemberId(id_of(host))));
             !self.links[host][*peer].is_cut && member.is_some_and(|member| member.has_registered())
         };
-        config.has_lost_data = !config.has_served && self.members.iter().any(lists_as_registered);
+        let asks_peers = !config.has_served && !self.hosts[host].directory.is_started_alone;
+        config.has_lost_data = asks_peers && self.members.iter().any(lists_as_registered);
         let (initial_members, now) = (config.initial_members.clone(), self.now);
         let opened = open::open_or_repair(config, &mut self.hosts[host].directory.disk, None, nonce, now);
         let opened = match opened {
@@ -161,9 +180,15 @@ impl Site {
                 return Ok(());
             }
             Err(error) if error.is_full() => return Ok(()),
+            Err(open::Error::Refounded) if self.hosts[host].directory.is_started_alone => {
+                self.markers.refounded_starts += 1;
+                return Ok(());
+            }
             Err(error) => return self.accept_refusal(host, &error),
             Ok(opened) => opened,
         };
+        let checked = self.markers.on_started(&self.hosts[host].directory.disk, &opened.replica);
+        checked.map_err(|reason| format!("host {host} has started, but {reason}"))?;
         let (damage, warnings, raft) = (&opened.damage, &opened.warnings, opened.replica.raft());
         let state = (raft.term(), raft.first_index(), raft.last_index(), raft.recovery_target());
         self.log(host, format_args!("starts with {state:?} {damage:?} {warnings:?}"));
@@ -195,7 +220,7 @@ impl Site {
 
     /// Kills the process on `host`, if there is one. A power cut that is pending or in effect happens now.
     pub(super) fn stop(&mut self, host: usize) {
-        let Host { directory, process, power_cut_at } = &mut self.hosts[host];
+        let Host { directory, process, power_cut_at, .. } = &mut self.hosts[host];
         let (was_running, is_power_cut) = (process.take().is_some(), power_cut_at.take().is_some());
         if is_power_cut {
             directory.disk.crash(&mut self.rng);
@@ -253,7 +278,10 @@ impl Site {
             let raft = process.replica.raft();
             directory.is_aside_outdated |=
                 directory.aside.is_some() && raft.is_recovering() && raft.leader().is_some();
-            if process.replica.stop_reason().is_some() || process.replica.is_removed() {
+            if process.replica.stop_reason().is_some() {
+                process.replica.stop();
+            }
+            if process.replica.is_stopped() || process.replica.is_removed() {
                 self.stop(host);
                 return Ok(());
             } else if process.replica.needs_reopen() {
@@ -291,6 +319,9 @@ impl Site {
     fn drain_outputs(&mut self, host: usize) -> Result<(), String> {
         self.close_outdated(host);
         while let Some(message) = self.hosts[host].replica_mut().expect("it runs").poll_message() {
+            if breaks_rollback(&self.hosts[host].directory.disk, &message) {
+                return Err(format!("host {host} can still be given back to etcd, but sends {message:?}"));
+            }
             self.send(host, message);
         }
         // A provisional identifier does not say which log the member follows.

@@ -15,6 +15,24 @@ fn operator_runs_pass_and_are_deterministic() {
 }
 
 #[test]
+fn operator_runs_create_and_read_the_markers_and_fail_their_first_writes() {
+    let mut is_covered = [false; 4];
+    for seed in 0..100 {
+        let mut site = Site::new(seed);
+        operator::run_in(&mut site).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let markers = site.marker_coverage();
+        is_covered[0] |= markers.unverified_starts > 0;
+        is_covered[1] |= markers.starts_with_open_rollback > 0;
+        is_covered[2] |= markers.refounded_starts > 0;
+        is_covered[3] |= markers.failed_writes > 0;
+        if is_covered == [true; 4] {
+            return;
+        }
+    }
+    panic!("the runs have not exercised every marker: {is_covered:?}");
+}
+
+#[test]
 fn rebuilt_store_is_checked_after_its_replay() {
     operator::run(10_198).unwrap();
 }
