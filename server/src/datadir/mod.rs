@@ -1,28 +1,7 @@
 //! The data directory: its layout, its lock, and its creation.
 //!
-//! ```text
-//! <data-dir>/          0700
-//!   member/            all state; it may be a symbolic link or a mount point
-//!     snap             a file where etcd needs a directory, so that etcd does not start here (see `guard`)
-//!     identity         the cluster ID and member ID; locked while a process uses the directory
-//!     identity.new     the identity file during the first start, before any request was served
-//!     restoring        exists while a snapshot is being restored into the directory
-//!     refounded        exists if the member founded a second cluster by accident, and must not serve
-//!     NUMBER.stamp     ties the WAL directory, which has the same file, to this one (see `stamp`)
-//!     log/             WAL segments, unless --wal-dir names another directory
-//!     wal.manifest     the list of the WAL segments that are in use
-//!     history/         history segments, which hold the revisions of the keys
-//!     index.db         the key index
-//!     quarantine       exists while the index and the history are damaged (see `engine::quarantine`)
-//!     index.new        the index that replaces a quarantined one, while it is being built
-//!     repaired.NUMBER  the record of a recent repair
-//!     reserve          preallocated space that is released when the disk is full
-//!     founding.*       the founding of the log, and other markers (see `engine::disk::FileName`)
-//!     identity.import  the identity file during an import from etcd or its rollback (see `import`)
-//!     snap.etcd/, wal/ etcd's files, which an import keeps
-//!     rollback-open    exists while an imported member can be given back to etcd
-//!     unverified       exists until the data of an imported member has been compared with the leader's
-//! ```
+//! `docs/reference/data-directory.md` lists the files. This module owns the identity, the guard, the stamps and
+//! `restoring`. The engine owns every file that has a [`FileName`].
 //!
 //! As in etcd, `member` is the unit that operators delete, move and copy, and files beside it only cause a
 //! warning. The engine's file names are relative to it.

@@ -63,7 +63,7 @@ mod zeroes;
 /// The required alignment of offsets, lengths and memory buffers for direct I/O, in bytes.
 pub const BLOCK_SIZE: usize = 4096;
 
-/// Identifies a file in the data directory.
+/// Identifies a file in the data directory. `docs/reference/data-directory.md` says who writes and removes each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileName {
     /// A WAL segment with the given segment number.
@@ -463,7 +463,9 @@ mod tests {
     }
 
     #[test]
-    fn file_names_round_trip_and_foreign_names_are_rejected() {
+    fn file_names_round_trip_and_are_documented_and_foreign_names_are_rejected() {
+        let page = include_str!("../../../docs/reference/data-directory.md");
+        let documented: Vec<&str> = page.lines().filter_map(|row| row.split('|').nth(1)).collect();
         for name in [
             FileName::Wal(0),
             FileName::WalSpare(7),
@@ -484,6 +486,11 @@ mod tests {
             FileName::Refounded,
         ] {
             assert_eq!(FileName::parse(&name.path()), Some(name));
+            let path = name.to_string();
+            let number =
+                path.split(['/', '.']).find(|part| u64::from_str_radix(part, 16).is_ok() && part.len() == 16);
+            let pattern = format!("`{}`", number.map_or(path.clone(), |number| path.replace(number, "N")));
+            assert!(documented.iter().any(|cell| cell.contains(&pattern)), "{pattern} is not documented");
         }
         for foreign in
             ["member/snap/db", "log/1.log", "log/000000000000000A.log", "history/x.seg", "index.db.bak"]
