@@ -109,6 +109,7 @@ impl Cluster {
             key[16..24].copy_from_slice(&n.to_be_bytes());
             let write = Write::Put(Put { key: &key, value: VALUE, ..Put::default() });
             replica
+                .writes_mut()
                 .propose(*now, CallId(self.calls), &write, 300)
                 .expect("the leader has capacity for a batch");
         }

@@ -160,12 +160,12 @@ impl OpenCalls {
     /// Charges the response of a partly applied write to its call. If the call has ended, for example because
     /// of the limit, the replica stops building the response. The write takes full effect in either case.
     pub fn charge_partial_response(&mut self, replica: &mut Replica) {
-        let Some((call, bytes)) = replica.partial_response() else { return };
+        let Some((call, bytes)) = replica.writes_mut().partial_response() else { return };
         let Some(&Wait::Outcome(call_key, _)) = self.calls.find_wait(call) else { return };
         self.with_call(call_key, |_, server| server.charge(call_key.call, bytes, true));
         self.balance_memory();
         if self.with_call(call_key, |_, _| ()).is_none() {
-            replica.drop_partial_response();
+            replica.writes_mut().drop_partial_response();
         }
     }
 

@@ -141,8 +141,9 @@ impl Reads {
     pub fn take_reclaimed(calls: &mut Calls, store: &mut impl ReadStore) -> Vec<(CallKey, Reply)> {
         let newest = calls.awaiting_reclaim().map(|(_, waiter)| waiter.compacted).max();
         let (Some(newest), Some(replica)) = (newest, store.as_replica()) else { return Vec::new() };
-        replica.expedite_reclaim(newest);
-        let finished = calls.awaiting_reclaim().filter(|(_, waiter)| replica.is_reclaimed(waiter.compacted));
+        replica.retention_mut().expedite_reclaim(newest);
+        let finished =
+            calls.awaiting_reclaim().filter(|(_, waiter)| replica.store().is_reclaimed(waiter.compacted));
         let finished: Vec<CallKey> = finished.map(|(call_key, _)| call_key).collect();
         let reply = |call_key| match calls.take(call_key)? {
             CallState::AwaitingReclaim(waiter) => {

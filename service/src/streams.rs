@@ -208,7 +208,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
             Err(Stop::Miss(miss)) => calls.wait(Wait::Resume(call_key), |id| replica.fetch(&miss, id))?,
             Ok(Renewed::Blocked(lease, blocker)) => {
                 calls.wait_if(call_key, |id| {
-                    replica.lease_wait(now, lease, blocker, id);
+                    replica.leases_mut().wait(now, lease, blocker, id);
                     true
                 });
             }

@@ -38,7 +38,7 @@ pub struct WriteQueue {
 
 impl WriteQueue {
     /// Returns whether a new write may be proposed at once. `capacity` is the result of
-    /// [`Replica::write_capacity`](engine::replica::Replica::write_capacity).
+    /// [`Config::write_capacity`](engine::replica::Config::write_capacity).
     #[inline]
     pub fn admits(&self, capacity: (usize, usize)) -> bool {
         self.waiting.is_empty() && self.has_room(capacity)

@@ -525,6 +525,17 @@ impl<W: WritePages> Store<W> {
         self.put_bytes
     }
 
+    /// Returns whether compacted data is waiting to be reclaimed.
+    pub fn awaits_reclaim(&self) -> bool {
+        !self.reclaim_state().is_done(self.published_state().compacted)
+    }
+
+    /// Returns whether all pages, records and files that the compactions up to `revision` made obsolete have
+    /// been freed.
+    pub fn is_reclaimed(&self, revision: Revision) -> bool {
+        self.reclaim_state().is_done(revision) && !self.history().is_releasing()
+    }
+
     /// Returns whether the version being built has no unpublished changes.
     pub fn is_published(&self) -> bool {
         self.published == (self.index.root(), self.building)
@@ -592,6 +603,20 @@ pub fn parse_alarm_row(row: &[u8]) -> Option<(MemberId, AlarmKind)> {
 }
 
 // The tests in `apply` check the store's contents against a model.
+
+impl Store<crate::pager::Writer> {
+    /// Returns etcd's `dbSize`: the bytes of live index pages and of history that has not been reclaimed. The
+    /// WAL and preallocated files are not included.
+    pub fn db_size(&self) -> u64 {
+        self.pages().live_bytes() + self.history().size()
+    }
+
+    /// Returns etcd's `dbSizeInUse`: [`Store::db_size`] minus the bytes of records known to be obsolete.
+    pub fn db_size_in_use(&self) -> u64 {
+        self.db_size() - self.history().obsolete_bytes()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

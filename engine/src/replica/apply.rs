@@ -1,4 +1,4 @@
-//! Applies committed entries to the store, publishes the result, and releases the responses.
+//! The queue of committed entries, which are applied to the store, and of their unpublished results.
 //!
 //! Entries are applied in log order, one at a time. A large command can span several iterations, and a cache
 //! miss pauses the queue until the data is loaded. Responses are held back until the version that contains
@@ -7,13 +7,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use raft::{ConfChange, Entry, EntryKind, LogIndex, Raft};
+use raft::{ConfChange, Entry, EntryKind, Raft};
 
 use super::cache_miss::CacheLoader;
-use super::cluster::conf_change::ActiveConf;
-use super::propose::Proposals;
-use super::view::ReadView;
-use super::{CallId, Config, Fatal, Replica, WritableStore, tokens};
+use super::{Config, Fatal, WritableStore};
 use crate::apply::{ApplyResult, ApplyTask};
 use crate::auth::AuthResponse;
 use crate::command::{self, RequestId};
@@ -24,10 +21,9 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::index::layout::KEY_INLINE_MAX;
 use crate::mvcc::range::Progress;
 use crate::pager::{CACHE_LINE, prefetch};
-use crate::request::AlarmKind;
 use crate::request_type::RequestType;
 use crate::response::Response;
-use crate::sched::{Budget, Task};
+use crate::sched::Budget;
 use crate::seeded;
 use crate::wal::EntryId;
 
@@ -85,7 +81,7 @@ pub struct ApplyQueue {
 }
 
 /// The result of working on the first entry of the queue.
-enum EntryProgress {
+pub(super) enum EntryProgress {
     /// A configuration change or an empty entry was applied.
     Applied,
     /// A command was applied, and its result was queued.
@@ -93,6 +89,15 @@ enum EntryProgress {
     /// The budget ran out in the middle of the command.
     OutOfBudget,
     Missed(CacheMiss),
+}
+
+/// What [`ApplyQueue::on_published`] hands over.
+pub(super) struct PublishedBatch {
+    /// The results of the published commands, in log order. The caller gives the emptied list back through
+    /// [`ApplyQueue::reuse`].
+    pub results: Vec<(RequestId, ApplyResult)>,
+    /// Whether a command has added data without being checked against this member's quota.
+    pub has_unchecked_growth: bool,
 }
 
 impl ApplyQueue {
@@ -126,7 +131,7 @@ impl ApplyQueue {
     }
 
     /// Checks the order of the queue's positions, and that they agree with Raft's.
-    pub fn debug_check(&self, raft: &Raft) {
+    pub fn check_invariants(&self, raft: &Raft) {
         let (published, applied, queued) = (self.published.index, self.applied.index, self.last_index());
         let committed = raft.commit_index().0;
         debug_assert!(published <= applied, "entry {published} is published, but only {applied} is applied");
@@ -157,6 +162,24 @@ impl ApplyQueue {
         self.current.is_none() && self.applied == self.published
     }
 
+    /// Returns whether a command has begun and will continue in a later slice.
+    pub fn is_partly_applied(&self) -> bool {
+        self.current.is_some()
+    }
+
+    /// Returns the request that is partly applied, and the memory that its response holds so far, in bytes.
+    #[inline]
+    pub fn partial_response(&self) -> Option<(RequestId, usize)> {
+        self.current.as_ref().map(|task| (task.id(), task.held_bytes()))
+    }
+
+    /// Stops building the response of the command that is partly applied.
+    pub fn drop_partial_response(&mut self) {
+        if let Some(task) = &mut self.current {
+            task.limit_response(0);
+        }
+    }
+
     /// Returns whether every entry that is known to be committed has been applied.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
@@ -173,21 +196,43 @@ impl ApplyQueue {
     }
 
     /// Returns whether the next entry is part of WAL replay and fits in the current replay batch.
-    fn is_within_replay_batch(&self) -> bool {
+    pub fn is_within_replay_batch(&self) -> bool {
         self.applied.index < self.replay_end
             && !self.entries.is_empty()
             && self.applied.index - self.published.index < REPLAY_BATCH_ENTRIES
     }
 
-    /// Starts or continues applying the first entry.
-    fn apply_first(
+    /// Begins the batch of an iteration.
+    pub fn begin_batch(&mut self) {
+        self.completed.clear();
+    }
+
+    /// Ends the batch of the iteration at `now`.
+    pub fn end_batch(&mut self, now: Instant) {
+        if self.current.is_some() {
+            self.current_started_at.get_or_insert(now);
+        }
+    }
+
+    /// Removes and returns the commands that the latest batch has completed.
+    pub fn drain_completed(&mut self) -> std::vec::Drain<'_, AppliedCommand> {
+        self.completed.drain(..)
+    }
+
+    /// Starts or continues applying the first entry. `is_awaited` tells whether a caller on this member waits for
+    /// a request, and `apply_change` applies the membership change in the entry with the given index.
+    pub fn apply_first(
         &mut self,
         budget: &mut Budget,
         store: &mut WritableStore,
-        active_conf: &mut ActiveConf,
-        raft: &mut Raft,
         config: &Config,
-        proposals: &Proposals,
+        is_awaited: impl FnOnce(RequestId) -> bool,
+        apply_change: impl FnOnce(
+            u64,
+            &ConfChange,
+            &MemberProposal,
+            &mut WritableStore,
+        ) -> Result<ApplyResult, CacheMiss>,
     ) -> Result<EntryProgress, Fatal> {
         let entry = self.entries.front_mut().expect("the apply queue is not empty");
         let id = EntryId { index: entry.index.0, term: entry.term.0 };
@@ -200,7 +245,7 @@ impl ApplyQueue {
                 if let MemberChange::SetCluster { attributes, .. } = &proposed.change {
                     config.versions.check(attributes.version).map_err(Fatal::TooOld)?;
                 }
-                match active_conf.apply(id.index, &change, &proposed, store, raft) {
+                match apply_change(id.index, &change, &proposed, store) {
                     Ok(result) => self.results.extend(proposed.request.map(|request| (request, result))),
                     Err(miss) => return Ok(EntryProgress::Missed(miss)),
                 }
@@ -213,7 +258,7 @@ impl ApplyQueue {
                 }
                 let current = self.current.as_mut().expect("the command was just decoded");
                 // No client waits for a request that came from another member, is replayed, or has timed out.
-                let is_awaited = proposals.is_pending(current.id());
+                let is_awaited = is_awaited(current.id());
                 current.limit_response(if is_awaited { config.response_bytes_max } else { 0 });
                 match current.advance(store, budget) {
                     Ok(Progress::Done(mut result)) => {
@@ -257,7 +302,7 @@ impl ApplyQueue {
     }
 
     /// Records the command that `apply_first` has just completed in the iteration at `now`.
-    fn record_completed(&mut self, now: Instant, request_type: RequestType) {
+    pub fn record_completed(&mut self, now: Instant, request_type: RequestType) {
         debug_assert!(self.current.is_none(), "the command of {:?} is not complete", self.applied);
         let (_, result) = self.results.last().expect("an applied command has a result");
         // A dropped response is no failure: members drop every response that no client is waiting for.
@@ -267,7 +312,7 @@ impl ApplyQueue {
     }
 
     /// Requests the data behind `miss`, and pauses applying until it is loaded.
-    fn wait_for(
+    pub fn wait_for(
         &mut self,
         miss: &CacheMiss,
         store: &mut WritableStore,
@@ -277,8 +322,18 @@ impl ApplyQueue {
         Ok(())
     }
 
-    /// Records that all applied entries are published.
-    fn on_published(&mut self, now: Instant) {
+    /// Returns the responses that wait to be published.
+    pub fn responses(&self) -> impl Iterator<Item = &Response> {
+        self.results.iter().filter_map(|(_, result)| result.as_ref().ok())
+    }
+
+    /// Removes the result of the last command before it is published. Only a seeded bug does that.
+    pub fn take_last_result(&mut self) -> (RequestId, ApplyResult) {
+        self.results.pop().expect("an applied command has a result")
+    }
+
+    /// Records that all applied entries are published, and returns their results.
+    pub fn on_published(&mut self, now: Instant) -> PublishedBatch {
         debug_assert!(self.current.is_none(), "a command after {:?} is partly applied", self.applied);
         debug_assert!(
             self.published.index < self.applied.index,
@@ -288,197 +343,16 @@ impl ApplyQueue {
         );
         self.published = self.applied;
         self.published_at = Some(now);
-    }
-}
-
-impl Replica {
-    /// Returns the call whose write is partly applied, and the memory that its response holds so far, in bytes.
-    pub fn partial_response(&self) -> Option<(CallId, usize)> {
-        let task = self.applies.current.as_ref()?;
-        Some((self.proposals.call_of(task.id())?, task.held_bytes()))
+        // Writes that are replayed at startup were checked when they were first applied.
+        let has_unchecked_growth =
+            std::mem::take(&mut self.has_unchecked_growth) && self.published.index > self.replay_end;
+        PublishedBatch { results: std::mem::take(&mut self.results), has_unchecked_growth }
     }
 
-    /// Stops building the response that [`Replica::partial_response`] reports. The write still takes full
-    /// effect. Its memory is freed in the next slice, and a transaction or delete then has the result
-    /// [`ApiError::ResponseDropped`].
-    pub fn drop_partial_response(&mut self) {
-        if let Some(task) = &mut self.applies.current {
-            task.limit_response(0);
-        }
-    }
-
-    /// Removes and returns the commands that the latest [`Replica::advance`] has finished applying, in log
-    /// order. A driver that does not need them may leave them, and the next batch replaces them.
-    pub fn drain_applied(&mut self) -> std::vec::Drain<'_, AppliedCommand> {
-        self.applies.completed.drain(..)
-    }
-
-    /// Applies committed entries until the iteration's budget is used up, and publishes the result. The
-    /// batch is at most one slice, because its first response waits for its last entry.
-    pub(super) fn apply(&mut self, now: Instant) -> Result<(), Fatal> {
-        let granted = Budget(self.scheduler.grant(Task::Apply).0.min(Budget::SLICE.0));
-        let mut budget = granted;
-        self.applies.completed.clear();
-        while self.can_apply() && budget.0 > 0 {
-            self.store.pages().check_capacity().map_err(Fatal::Index)?;
-            let was_partly_applied = self.applies.current.is_some();
-            let Replica { applies, store, cluster, raft, loader, config, proposals, .. } = self;
-            match applies.apply_first(
-                &mut budget,
-                store,
-                &mut cluster.active_conf,
-                raft,
-                config,
-                proposals,
-            )? {
-                EntryProgress::Applied => {}
-                EntryProgress::AppliedCommand(request_type) => {
-                    applies.record_completed(now, request_type);
-                    seeded!(RespondBeforePublish, {
-                        let (id, result) = applies.results.pop().expect("an applied command has a result");
-                        self.deliver(now, id, result);
-                    });
-                }
-                EntryProgress::OutOfBudget => break,
-                EntryProgress::Missed(miss) => applies.wait_for(&miss, store, loader)?,
-            }
-            if was_partly_applied && self.applies.current.is_none() && !self.defers_publishing() {
-                // A command from an earlier iteration has finished. Publish now: if every iteration ended in
-                // the middle of the next command, no response would ever be released.
-                self.publish_applied(now)?;
-            }
-        }
-        if self.applies.current.is_some() {
-            self.applies.current_started_at.get_or_insert(now);
-        }
-        self.scheduler.charge(Task::Apply, granted.0 - budget.0);
-        if self.applies.current.is_none() && !self.applies.is_fully_published() && !self.defers_publishing() {
-            self.publish_applied(now)?;
-        }
-        Ok(())
-    }
-
-    /// Returns whether to postpone publishing because WAL replay continues. There are no readers yet, and
-    /// each publication would cause the same pages to be copied again.
-    fn defers_publishing(&self) -> bool {
-        self.applies.is_within_replay_batch() && !self.is_history_behind()
-    }
-
-    /// Returns whether an entry is ready and the history can take what it writes. A small entry can write
-    /// much history, for example a put that keeps the existing value. A command that has begun always
-    /// continues.
-    pub(super) fn can_apply(&self) -> bool {
-        self.applies.has_work() && (self.applies.current.is_some() || !self.is_history_behind())
-    }
-
-    /// Publishes the version of the store that is being built. Returns false if that hit a cache miss.
-    pub(super) fn publish_version(&mut self) -> Result<bool, Fatal> {
-        self.publish_version_after(|_| ())
-    }
-
-    /// Works like [`Replica::publish_version`], and calls `prepare` when publishing can no longer fail but other
-    /// threads cannot see the version yet.
-    fn publish_version_after(&mut self, prepare: impl FnOnce(&Replica)) -> Result<bool, Fatal> {
-        debug_assert!(
-            self.applies.current.is_none(),
-            "publishing in the middle of the command after {:?}",
-            self.applies.applied
-        );
-        let previous = self.store.published_state();
-        let (root, state) = match self.store.publish() {
-            Ok(published) => published,
-            Err(miss) => {
-                self.applies.wait_for(&miss, &mut self.store, &mut self.loader)?;
-                return Ok(false);
-            }
-        };
-        debug_assert!(state.revision >= previous.revision, "{state:?} is published after {previous:?}");
-        prepare(self);
-        if root.height > 0 {
-            self.views.publish(&mut self.store, root, state);
-        }
-        Ok(true)
-    }
-
-    /// Publishes the applied entries and releases their responses.
-    fn publish_applied(&mut self, now: Instant) -> Result<(), Fatal> {
-        let update_tokens = |replica: &Replica| {
-            for response in replica.applies.results.iter().filter_map(|(_, result)| result.as_ref().ok()) {
-                tokens::on_applied(&replica.tokens, now, response, replica.auth().revision);
-            }
-        };
-        if !self.publish_version_after(update_tokens)? {
-            return Ok(());
-        }
-        for (previous, revision) in self.store.take_compactions() {
-            self.maintenance.hasher.on_compaction(previous, revision);
-        }
-        self.applies.on_published(now);
-        debug_assert_eq!(self.store.published_revision(), self.store.applied_revision());
-        let published = self.applies.published();
-        self.raft.applied(LogIndex(published.index));
-        if self.raft.conf_state().members().count() == 1 {
-            // No peer needs these entries, and after a crash they are read from the WAL.
-            self.raft.compact(LogIndex(published.index));
-        } else {
-            self.raft.evict(LogIndex(self.log.wal().freed_index()));
-        }
-        // This member has checked its own requests against its quota, but not those of other members. Writes
-        // that are replayed at startup were checked when they were first applied.
-        let is_over_quota = std::mem::take(&mut self.applies.has_unchecked_growth)
-            && published.index > self.applies.replay_end
-            && self.maintenance.quota.is_reached(self.db_size());
-        let mut results = std::mem::take(&mut self.applies.results);
-        for (id, result) in results.drain(..) {
-            self.deliver(now, id, result);
-        }
+    /// Takes back the emptied list of [`PublishedBatch::results`], so that the next batch need not allocate one.
+    pub fn reuse(&mut self, mut results: Vec<(RequestId, ApplyResult)>) {
         results.shrink_to(RESULTS_CAPACITY_RETAINED);
-        self.applies.results = results;
-        if is_over_quota {
-            self.raise_no_space_alarm(now);
-        }
-        self.handle_lost_proposals(published.term);
-        if self.store.members().is_removed(self.config.member) {
-            self.cluster.local_member.mark_removed();
-        }
-        Ok(())
-    }
-
-    /// Updates the in-memory state that depends on a published command, and responds to the command's caller.
-    fn deliver(&mut self, now: Instant, id: RequestId, result: ApplyResult) {
-        if let Ok(response) = &result {
-            self.leases.on_applied(now, response, &mut self.events);
-            if matches!(response, Response::Alarm { .. }) {
-                match self.store.has_alarm(AlarmKind::NoSpace) {
-                    // A compaction may free the space before the next tick.
-                    true => self.maintenance.quota.on_alarm_active(self.db_size()),
-                    false => self.maintenance.quota.on_alarm_disarmed(),
-                }
-            }
-        }
-        if self.complete_proposal(id, result) {
-            self.proposals.discard_timings_before(id);
-        }
-    }
-
-    /// Creates a read view for a frontend thread. The view can be read at once.
-    ///
-    /// Returns `None` while applied entries are unpublished or publishing waits for a load. The driver should
-    /// then try again after the next iteration.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Fatal::Corrupt`] if publishing finds corrupt data.
-    pub fn add_read_view(&mut self) -> Result<Option<ReadView>, Fatal> {
-        if !self.applies.is_fully_published() || !self.publish_version()? {
-            return Ok(None);
-        }
-        let view = self.views.add(self.store.pages().reader(), self.tokens.clone(), self.config.scheduling);
-        // The view must know the status of the member before it serves any client.
-        self.views.set_status(self.status());
-        let published = self.publish_version()?;
-        assert!(published, "publishing the same version again cannot miss the cache");
-        Ok(Some(view))
+        self.results = results;
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft::MemberId;
 
-use super::maintenance::corruption_check::CheckSchedule;
+use super::CheckSchedule;
 use crate::membership::attributes::Founding;
 use crate::membership::version::VersionSupport;
 use crate::mvcc::history;
@@ -165,6 +165,15 @@ impl Config {
     /// election timeout, which the operator has chosen to be several round trips.
     pub fn retry_interval(&self) -> Duration {
         self.election_timeout() / 2
+    }
+
+    /// Returns how many writes of its own clients a member should have pending, and their total size in bytes.
+    ///
+    /// Both are an eighth of the limits beyond which the leader rejects proposals, so that the members of a
+    /// cluster do not reach those limits together. Further writes should wait before they are admitted.
+    #[inline]
+    pub fn write_capacity(&self) -> (usize, usize) {
+        (self.raft.apply_gap_max.div_ceil(8) as usize, self.raft.uncommitted_bytes_max.div_ceil(8) as usize)
     }
 
     /// Returns whether this member is the only initial member of its cluster.

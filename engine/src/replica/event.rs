@@ -1,10 +1,11 @@
-//! The types that the replica exchanges with its driver: events, work and fatal errors.
+//! The types that the replica exchanges with its driver: events, work, notices and fatal errors.
 
 use std::collections::VecDeque;
 
-use super::CheckpointJob;
+use raft::MemberId;
+
 use super::message::LeaseTimes;
-use super::write_timings::WriteTimings;
+use super::{CheckpointJob, WriteTimings};
 use crate::apply::ApplyResult;
 use crate::caller::{CallId, Caller};
 use crate::disk::{DiskError, Op, Token};
@@ -68,6 +69,60 @@ pub enum Work {
     /// Mapped index pages to fault in on a background thread. The result goes to
     /// [`Replica::on_populated`](super::Replica::on_populated).
     Populate(pager::Populate),
+}
+
+/// An event that the driver should log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// This member has lost an unknown amount of data, and has started to recover.
+    DataLost,
+    /// This member is still recovering. The notice is repeated every ten seconds.
+    StillRecovering {
+        /// The voters that have to report their term. If there are none, the member is waiting for a leader
+        /// or is catching up with it.
+        awaited_voters: Vec<MemberId>,
+        /// Whether there is a leader, and the voters that are not awaited can form a quorum without this
+        /// member. Only then can a membership change remove an awaited voter.
+        has_quorum: bool,
+    },
+    /// This member has finished recovering.
+    Recovered,
+    /// The follower with this ID has reported to this leader that it lost data.
+    FollowerLostData(MemberId),
+    /// The follower with this ID counts toward the quorum again.
+    FollowerRecovered(MemberId),
+    /// A message was rejected because its term is too far ahead. At most one notice is produced in ten
+    /// seconds.
+    TermRejected {
+        /// The member ID of the sender.
+        from: MemberId,
+        /// The term of the message.
+        term: u64,
+    },
+    /// Entries for a follower could not be read from the WAL, so the follower gets a snapshot.
+    WalReadFailed {
+        /// The member ID of the follower.
+        follower: MemberId,
+        /// The index of the first entry that was to be read.
+        index: u64,
+        /// The error of the read.
+        reason: String,
+    },
+    /// WAL segments that a follower needs have been freed, so the follower will need a new snapshot.
+    WalBudgetExceeded {
+        /// The size of the WAL that could be kept for followers, in bytes.
+        bytes_max: u64,
+        /// Whether the free disk space set that limit, and not the configuration.
+        is_disk_short: bool,
+    },
+    /// This imported member has voted or followed a leader, so it can no longer be given back to etcd.
+    RollbackClosed,
+    /// Several attempts to create or remove a [marker](crate::replica::markers) have failed. They continue
+    /// without further notices.
+    MarkerFailed {
+        /// The error of the last attempt, which names the file.
+        reason: String,
+    },
 }
 
 /// An error after which the replica must not be used again. The process must exit.

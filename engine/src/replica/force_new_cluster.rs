@@ -91,7 +91,8 @@ pub fn force_new_cluster(
         let call = CallId(removed.len() as u64);
         driver
             .replica
-            .change_member(driver.now, call, MemberChange::Remove(other))
+            .membership_mut()
+            .submit(driver.now, call, MemberChange::Remove(other))
             .map_err(|error| Error::RemoveFailed(other, error))?;
         driver.run_until(deadline, |_| false)?;
         driver
@@ -226,7 +227,7 @@ mod tests {
         let deadline = now + SIMULATED_TIMEOUT;
         driver.run_until(deadline, |replica| replica.raft().is_leader()).unwrap();
         let write = Write::Put(Put { key: b"a", value: b"b", ..Put::default() });
-        driver.replica.propose(driver.now, CallId(1), &write, 2).unwrap();
+        driver.replica.writes_mut().propose(driver.now, CallId(1), &write, 2).unwrap();
         driver.run_until(deadline, |_| false).unwrap();
         assert_eq!(driver.outcome, Some(Ok(())));
         drop(driver);

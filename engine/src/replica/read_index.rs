@@ -11,10 +11,8 @@ use std::time::{Duration, Instant};
 use raft::{Raft, ReadError, ReadRound, ReadState};
 
 use super::event::EventQueue;
-use super::lease::forward::LeadershipCheck;
-use super::{CallId, Caller, Event, Fatal, Replica};
+use super::{Caller, Event};
 use crate::error::ApiError;
-use crate::mvcc::CacheMiss;
 use crate::seeded;
 
 /// A read that waits longer than this for its read index is counted as slow, as in etcd.
@@ -55,7 +53,7 @@ impl Reads {
     }
 
     /// Checks that the reads wait in the order of their rounds.
-    pub fn debug_check(&self) {
+    pub fn check_invariants(&self) {
         let rounds = || self.awaiting_round.iter().map(|(round, ..)| *round);
         debug_assert!(rounds().is_sorted(), "reads wait for the rounds {:?}", rounds().collect::<Vec<_>>());
         debug_assert!(
@@ -66,7 +64,13 @@ impl Reads {
     }
 
     /// Begins a read on a member that has published the entries up to `published_index`.
-    fn begin(&mut self, now: Instant, caller: Caller, raft: &mut Raft, published_index: u64) -> ReadStart {
+    pub fn begin(
+        &mut self,
+        now: Instant,
+        caller: Caller,
+        raft: &mut Raft,
+        published_index: u64,
+    ) -> ReadStart {
         seeded!(ReadAtFollower && !raft.is_leader(), return ReadStart::Ready);
         let deadline = now + self.timeout;
         let round = match raft.read_index() {
@@ -209,60 +213,6 @@ impl Reads {
     fn take_unconfirmed(&mut self) -> impl Iterator<Item = (Caller, Instant)> {
         let in_rounds = self.awaiting_round.drain(..).map(|(_, caller, deadline)| (caller, deadline));
         in_rounds.chain(self.awaiting_leader.drain(..))
-    }
-}
-
-impl Replica {
-    /// Begins a linearizable read. If there is no leader, the read waits for one until the request timeout.
-    pub fn read_index(&mut self, now: Instant, call: CallId) -> ReadStart {
-        self.begin_read(now, call.into())
-    }
-
-    pub(super) fn begin_read(&mut self, now: Instant, call: Caller) -> ReadStart {
-        if self.is_removed() {
-            self.events.push_back(Event::Failed { call, error: ApiError::Stopped });
-            return ReadStart::Waiting;
-        }
-        if self.is_quarantined() {
-            self.events.push_back(Event::Failed { call, error: ApiError::Repairing });
-            return ReadStart::Waiting;
-        }
-        self.reads.begin(now, call, &mut self.raft, self.applies.published().index)
-    }
-
-    /// Starts loading the page or record that a read missed. Emits [`Event::Resume`] for `call` when the read
-    /// should be retried.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Fatal::Corrupt`] if the data is corrupt.
-    pub fn fetch(&mut self, miss: &CacheMiss, call: CallId) -> Result<(), Fatal> {
-        let load = self.loader.request_load(&mut self.store, miss)?;
-        self.loader.resume_after(load, call.into(), &mut self.events);
-        Ok(())
-    }
-
-    /// Starts the read index requests and loads that the read views have queued.
-    pub(super) fn serve_view_requests(&mut self, now: Instant) -> Result<(), Fatal> {
-        for (call, miss) in self.views.take_requests() {
-            if let Some(miss) = miss {
-                let load = self.loader.request_view_load(&mut self.store, &miss)?;
-                self.loader.resume_after(load, call, &mut self.events);
-            } else if self.begin_read(now, call) == ReadStart::Ready {
-                self.events.push_back(Event::Resume { call });
-            }
-        }
-        Ok(())
-    }
-
-    /// Starts the read with which the lease forwarder checks that this member is still the leader, if it has
-    /// requested one.
-    pub(super) fn confirm_leadership(&mut self, now: Instant, check: Option<LeadershipCheck>) {
-        if let Some(LeadershipCheck(caller)) = check
-            && self.begin_read(now, caller) == ReadStart::Ready
-        {
-            self.lease_forwarder.wake(caller);
-        }
     }
 }
 

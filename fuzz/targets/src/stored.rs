@@ -85,7 +85,10 @@ fn put(replica: &mut Replica, disk: &mut MemDisk, n: u64) {
     let key = format!("/registry/pods/default/web-{n:03}");
     let value = vec![b'a' + (n % 26) as u8; 40 * n as usize];
     let write = Write::Put(Put { key: key.as_bytes(), value: &value, ..Put::default() });
-    replica.propose(Instant::now(), CallId(n), &write, value.len()).expect("a small put must be accepted");
+    replica
+        .writes_mut()
+        .propose(Instant::now(), CallId(n), &write, value.len())
+        .expect("a small put must be accepted");
     loop {
         run(replica, disk);
         match replica.poll_event() {

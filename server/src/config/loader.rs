@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use engine::replica::maintenance::corruption_check::CheckSchedule;
+use engine::replica::CheckSchedule;
 use tuning::profile::{IoBackendKind, WalSync};
 
 use super::error::ConfigError;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use client::{Credentials, Endpoint};
-use engine::replica::maintenance::corruption_check::CheckSchedule;
+use engine::replica::CheckSchedule;
 use net::gocompat::url::Url;
 use net::tls::protocol::Protocol;
 use service::http::status::FlagReport;

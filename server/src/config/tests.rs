@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use client::Credentials;
-use engine::replica::maintenance::corruption_check::CheckSchedule;
+use engine::replica::CheckSchedule;
 use tuning::profile::IoBackendKind;
 
 use super::flags::{DeferredLog, Invocation, StartupError};

@@ -60,7 +60,7 @@ impl Reopener {
         while !context.is_draining.get() {
             let (needs_reopen, index, is_quarantined) = {
                 let replica = &context.state.borrow().store;
-                (replica.needs_reopen(), replica.published().index, replica.is_quarantined())
+                (replica.needs_reopen(), replica.published().index, replica.mode().is_quarantined())
             };
             if needs_reopen {
                 served_index = served_index.max(index);

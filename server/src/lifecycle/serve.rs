@@ -60,7 +60,7 @@ pub(super) async fn serve(
     let dir = Arc::new(dir);
     let (runtime, identity) = (backend.runtime, dir.identity());
     let is_repairing = storage.opened.replica.status().is_repairing;
-    let is_unverified = storage.opened.replica.is_unverified();
+    let is_unverified = storage.opened.replica.integrity().is_verifying_import();
     let thread_count = backend.profile.threads.value;
     let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
     let gates =
@@ -137,7 +137,7 @@ pub(super) async fn serve(
     );
 
     log.print_on_terminal(&greeting(config, &listeners, backend.profile.io_backend.value));
-    if replica.context().state.borrow().store.has_other_voters() {
+    if replica.context().state.borrow().store.peers().has_other_voters() {
         log.print_on_terminal("Waiting for a majority of the members.");
     }
 

@@ -47,7 +47,7 @@ pub(super) fn cluster_exit_reason(thread: &ReplicaThread) -> Option<ExitReason> 
     if thread.context().is_store_closed.get() {
         // The peers repeat the reason in their handshakes with the new replica.
         None
-    } else if let Some(reason) = replica.stop_reason() {
+    } else if let Some(reason) = replica.peers().stop_reason() {
         Some(ExitReason::Incompatible(reason))
     } else {
         replica.is_removed().then_some(ExitReason::Removed)
@@ -92,7 +92,7 @@ pub(super) async fn shut_down(
         }
     }
     let started_at = Instant::now();
-    thread.context().state.borrow_mut().store.decline_leadership();
+    thread.context().state.borrow_mut().store.membership_mut().decline_leadership();
     listeners::close(listeners, thread.context().runtime).await;
     systemd::report(log, systemd::ServiceState::Stopping);
     log.info(
@@ -147,7 +147,7 @@ async fn transfer_leadership(thread: &ReplicaThread) {
     let new_leader = loop {
         let (transferee, leader) = {
             let replica = &mut context.state.borrow_mut().store;
-            (replica.transfer_before_shutdown(Instant::now()), replica.raft().leader())
+            (replica.membership_mut().transfer_before_shutdown(Instant::now()), replica.raft().leader())
         };
         match (transferee, leader) {
             (None, _) if last_transferee.is_none() => return,

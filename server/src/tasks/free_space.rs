@@ -24,8 +24,7 @@ pub(crate) async fn report(context: Rc<ThreadContext<Replica>>, dir: Arc<DataDir
             let measure = move || (dir.free_bytes(), dir.free_wal_bytes());
             let (free_bytes, free_wal_bytes) = context.runtime.spawn_blocking(measure).await;
             let replica = &mut context.state.borrow_mut().store;
-            replica.report_free_space(free_bytes);
-            replica.report_free_wal_space(free_wal_bytes);
+            replica.report_free_space(free_bytes, free_wal_bytes);
         }
         context.next_tick().await;
     }

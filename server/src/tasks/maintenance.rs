@@ -58,7 +58,7 @@ impl CompactionProgress {
             None if compacted > self.last_finished => *self.in_progress.insert((compacted, Instant::now())),
             None => return,
         };
-        if !replica.is_reclaimed(revision) {
+        if !replica.store().is_reclaimed(revision) {
             return;
         }
         (self.last_finished, self.in_progress) = (revision, None);
@@ -72,8 +72,8 @@ impl CompactionProgress {
             &[
                 ("compact-revision", &revision.0),
                 ("took", &took),
-                ("current-db-size-bytes", &replica.db_size()),
-                ("current-db-size-in-use-bytes", &replica.db_size_in_use()),
+                ("current-db-size-bytes", &replica.store().db_size()),
+                ("current-db-size-in-use-bytes", &replica.store().db_size_in_use()),
             ],
         );
     }

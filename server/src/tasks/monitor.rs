@@ -50,7 +50,11 @@ impl ReplicaMonitor {
     /// iteration.
     pub fn observe(&self, now: Instant, replica: &mut Replica) {
         let metrics = &self.context.metrics;
-        replica.lessor_mut().take_ttls().into_iter().for_each(|ttl| metrics.lease_ttl.observe(ttl as f64));
+        replica
+            .leases_mut()
+            .take_granted_ttls()
+            .into_iter()
+            .for_each(|ttl| metrics.lease_ttl.observe(ttl as f64));
         while let Some(transfer) = replica.poll_ended_transfer() {
             metrics.peers.on_transfer_ended(now, &transfer);
             self.report_shortage(now, &transfer);

@@ -47,13 +47,13 @@ impl Readiness {
         // can reveal the need for that during the read.
         let is_unusable = || {
             let replica = &self.context.state.borrow().store;
-            replica.status().rejection().is_some() || replica.stop_reason().is_some()
+            replica.status().rejection().is_some() || replica.peers().stop_reason().is_some()
         };
         while is_unusable() || self.context.linearizable_read().await.is_err() || is_unusable() {
             self.context.next_tick().await;
         }
         // The member knows that it is alone only once it has applied its log.
-        if is_reachable && self.context.state.borrow().store.may_be_refounded() {
+        if is_reachable && self.context.state.borrow().store.peers().may_be_refounded() {
             self.context
                 .log
                 .info("listening for the members of an earlier cluster before serving an empty store", &[]);
@@ -63,7 +63,7 @@ impl Readiness {
             }
         }
         let deadline = Instant::now() + REGISTRATION_TIMEOUTS * election_timeout;
-        while !self.context.state.borrow().store.is_registered() && Instant::now() < deadline {
+        while !self.context.state.borrow().store.peers().is_registered() && Instant::now() < deadline {
             runtime.sleep(POLL_INTERVAL).await;
         }
         self.has_caught_up.set(true);
@@ -76,7 +76,7 @@ impl Readiness {
         let replica = &self.context.state.borrow().store;
         self.has_caught_up.get()
             || replica.is_removed()
-            || replica.is_quarantined()
-            || replica.is_unverified()
+            || replica.mode().is_quarantined()
+            || replica.integrity().is_verifying_import()
     }
 }

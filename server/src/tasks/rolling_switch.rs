@@ -13,8 +13,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Logs the progress of an unverified member until it is verified.
 pub(crate) async fn wait_for_verification(context: Rc<ThreadContext<Replica>>) {
     let mut reported: Option<(usize, Instant)> = None;
-    while context.state.borrow().store.is_unverified() {
-        let missing = context.state.borrow().store.voters_missing_for_quorum();
+    while context.state.borrow().store.integrity().is_verifying_import() {
+        let missing = context.state.borrow().store.peers().voters_missing_for_quorum();
         if reported.is_none_or(|(before, at)| before != missing || at.elapsed() >= REPORT_INTERVAL) {
             reported = Some((missing, Instant::now()));
             match missing {

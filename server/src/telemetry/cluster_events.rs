@@ -68,7 +68,12 @@ impl ClusterEventLog {
     /// Starts observing `replica`. Its current members are not logged as added, but alarms that are already
     /// active are logged by the first call of [`ClusterEventLog::observe`].
     pub fn new(log: Logger, replica: &Replica) -> ClusterEventLog {
-        ClusterEventLog::with_members(log, replica.cluster(), replica.member(), replica.members().clone())
+        ClusterEventLog::with_members(
+            log,
+            replica.config().cluster,
+            replica.member(),
+            replica.members().clone(),
+        )
     }
 
     fn with_members(log: Logger, cluster: u64, member: MemberId, members: ClusterMembers) -> ClusterEventLog {
@@ -88,11 +93,11 @@ impl ClusterEventLog {
     pub fn observe(&mut self, now: Instant, replica: &Replica) -> bool {
         // This does not allocate unless an alarm is active.
         self.observe_alarms(replica.store().alarms().collect());
-        if self.membership_changes != replica.membership_change_count() {
-            self.membership_changes = replica.membership_change_count();
+        if self.membership_changes != replica.membership().change_count() {
+            self.membership_changes = replica.membership().change_count();
             self.observe_members(replica.members());
         }
-        self.observe_disk(now, replica.is_disk_full());
+        self.observe_disk(now, replica.space().is_disk_full());
         let raft = replica.raft();
         self.observe_leader(raft.leader(), raft.term().0)
     }

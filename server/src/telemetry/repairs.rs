@@ -108,11 +108,11 @@ impl RepairLog {
     pub fn observe(&mut self, now: Instant, replica: &Replica) {
         self.observe_scrub(replica);
         // A repair lasts until its result is verified. After a restart, its kind is no longer known.
-        let is_verifying = replica.is_verifying_repair();
+        let is_verifying = replica.integrity().is_verifying_repair();
         let is_open = |kind: RepairKind| self.in_progress[kind as usize].is_some();
         let wal = replica.raft().is_recovering() || (is_verifying && is_open(RepairKind::Wal));
-        let store = replica.is_quarantined() || (is_verifying && (is_open(RepairKind::Store) || !wal));
-        let has_data = !replica.raft().is_recovering() && !replica.is_quarantined();
+        let store = replica.mode().is_quarantined() || (is_verifying && (is_open(RepairKind::Store) || !wal));
+        let has_data = !replica.raft().is_recovering() && !replica.mode().is_quarantined();
         self.update(now, RepairKind::Wal, wal, has_data);
         self.update(now, RepairKind::Store, store, has_data);
     }
@@ -147,7 +147,7 @@ impl RepairLog {
 
     /// Reports a pass of the scrub that has completed since the previous call.
     fn observe_scrub(&mut self, replica: &Replica) {
-        let passes = replica.scrub_passes();
+        let passes = replica.integrity().scrub_passes();
         if std::mem::replace(&mut self.scrub_passes, passes) != passes {
             let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
             self.metrics.scrub_last_completed.set(now.as_secs() as f64);

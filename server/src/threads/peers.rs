@@ -25,29 +25,29 @@ impl PeerSink for ThreadContext<Replica> {
     }
 
     fn handshake_state(&self, member: MemberId) -> Option<PeerState> {
-        self.state.borrow().store.handshake_state(member).filter(|_| !self.is_store_closed.get())
+        self.state.borrow().store.peers().handshake_state(member).filter(|_| !self.is_store_closed.get())
     }
 
     fn check_peer(&self, member: MemberId, state: &PeerState) -> Result<(), Refusal> {
-        self.state.borrow_mut().store.check_peer(member, state)
+        self.state.borrow_mut().store.peers_mut().check(member, state)
     }
 
     fn is_of_other_founding(&self, state: &PeerState) -> bool {
-        self.state.borrow().store.is_of_other_founding(state)
+        self.state.borrow().store.peers().is_of_other_founding(state)
     }
 
     fn on_other_cluster(&self, member: MemberId, state: &PeerState) -> bool {
-        self.state.borrow_mut().store.check_other_cluster(member, state)
+        self.state.borrow_mut().store.peers_mut().check_other_cluster(member, state)
     }
 
     fn on_handshake(&self, member: MemberId, state: &PeerState) {
         let replica = &mut self.state.borrow_mut().store;
-        if replica.reveals_data_loss(state) {
+        if replica.peers().reveals_data_loss(state) {
             match state.receiver_has_run {
                 true => log_data_loss(&self.log, replica.member(), Some(member)),
                 false => log_missing_restore(&self.log, replica.member(), member),
             }
-            if let Err(error) = replica.report_data_loss() {
+            if let Err(error) = replica.peers_mut().report_data_loss() {
                 self.log
                     .exit("cannot recover the lost data of this member", &[("error", &error.to_string())]);
             }
@@ -57,25 +57,25 @@ impl PeerSink for ThreadContext<Replica> {
 
     fn on_connected(&self, member: MemberId, supported: ClusterVersion) {
         let replica = &mut self.state.borrow_mut().store;
-        replica.on_connected(Instant::now(), member);
-        replica.on_peer_version(member, supported);
+        replica.peers_mut().on_connected(Instant::now(), member);
+        replica.peers_mut().on_peer_version(member, supported);
     }
 
     fn on_disconnected(&self, member: MemberId) {
-        self.state.borrow_mut().store.on_disconnected(member);
+        self.state.borrow_mut().store.peers_mut().on_disconnected(member);
     }
 
     fn on_unreachable(&self, member: MemberId) {
-        self.state.borrow_mut().store.on_unreachable(member);
+        self.state.borrow_mut().store.peers_mut().on_unreachable(member);
     }
 
     fn on_local_member_removed(&self) {
-        self.state.borrow_mut().store.mark_removed();
+        self.state.borrow_mut().store.peers_mut().mark_removed();
         self.wake();
     }
 
     fn on_local_member_too_old(&self, cluster: ClusterVersion) {
-        self.state.borrow_mut().store.on_rejected_as_too_old(cluster);
+        self.state.borrow_mut().store.peers_mut().on_rejected_as_too_old(cluster);
     }
 
     fn is_member(&self, member: MemberId) -> bool {
@@ -103,8 +103,8 @@ impl PeerSender {
 
     /// Sends the messages that `replica` has produced, except for those that can be deferred.
     pub fn send_messages(&self, now: Instant, replica: &mut Replica) {
-        self.transport.update_peers(replica.members(), replica.membership_change_count(), |state| {
-            replica.is_of_other_founding(state)
+        self.transport.update_peers(replica.members(), replica.membership().change_count(), |state| {
+            replica.peers().is_of_other_founding(state)
         });
         let mut has_queued = false;
         while let Some(message) = replica.poll_message() {
@@ -153,7 +153,7 @@ impl PeerSender {
 
     fn queue(&self, message: &Message, replica: &mut Replica) {
         if !self.transport.send(message) && !message.is_urgent() {
-            replica.on_unreachable(message.to());
+            replica.peers_mut().on_unreachable(message.to());
         }
     }
 }

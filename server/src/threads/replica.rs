@@ -226,18 +226,19 @@ impl ReplicaThread {
 
         // Messages are sent before the local WAL write starts, so that the followers write in parallel with
         // this member.
-        let (published_before, pending_before) = (replica.published().index, replica.pending_proposals());
+        let (published_before, pending_before) =
+            (replica.published().index, replica.writes().pending_count());
         if self.is_tracing {
-            replica.begin_traced_iteration(now);
+            replica.writes_mut().begin_traced_iteration(now);
         }
         dispatcher.advance_replica(now, replica)?;
         if self.is_tracing {
-            replica.end_traced_iteration(Instant::now());
+            replica.writes_mut().end_traced_iteration(Instant::now());
         }
         self.context().metrics.on_replica_advanced(now, replica);
         self.peers.send_messages(now, replica);
         if let applied @ 1.. = replica.published().index - published_before {
-            let completed = pending_before.saturating_sub(replica.pending_proposals());
+            let completed = pending_before.saturating_sub(replica.writes().pending_count());
             self.peers.on_applied(now, completed as u64 == applied);
         }
 

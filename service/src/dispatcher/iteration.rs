@@ -55,10 +55,10 @@ impl Dispatcher {
         self.handle_local_input(now, replica)?;
         self.decode_units = 0;
         while self.decode_units < QUEUED_WRITES_UNITS_MAX
-            && let Some((call_key, stalled_since)) = self.writes.pop(replica.write_capacity())
+            && let Some((call_key, stalled_since)) = self.writes.pop(replica.config().write_capacity())
         {
             self.decode_units += QUEUED_WRITE_UNITS;
-            let has_expired = now >= stalled_since + replica.request_timeout();
+            let has_expired = now >= stalled_since + replica.config().request_timeout;
             self.resume_call(
                 now,
                 call_key,
@@ -66,8 +66,8 @@ impl Dispatcher {
                 replica,
             )?;
         }
-        if replica.needs_oldest_pin() {
-            replica.set_oldest_pin(self.oldest_pin(now));
+        if replica.store().awaits_reclaim() {
+            replica.retention_mut().set_oldest_pin(self.oldest_pin(now));
         }
         replica.advance(now)
     }
@@ -93,7 +93,7 @@ impl Dispatcher {
     /// cache misses and so give the replica new work.
     pub fn finish_replica_iteration(&mut self, replica: &mut Replica) -> Wakeup {
         let wakeup = self.finish_iteration(replica.scheduler()).min(replica.next_wakeup());
-        wakeup.or_now(self.writes.is_ready(replica.write_capacity()))
+        wakeup.or_now(self.writes.is_ready(replica.config().write_capacity()))
     }
 
     /// Begins an iteration on the replica thread while `replica` is closed and must not be advanced.

@@ -253,7 +253,7 @@ impl Dispatcher {
             self.open.calls.wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| match self.is_suspended {
                 true => Err(ApiError::Reopening),
                 false => {
-                    replica.begin_initial_corruption_check(id);
+                    replica.integrity_mut().begin_initial_check(id);
                     Ok(())
                 }
             });

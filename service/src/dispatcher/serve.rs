@@ -10,9 +10,9 @@ use bytes::Bytes;
 use engine::error::ApiError;
 use engine::lease::lessor::RenewalBlocker;
 use engine::membership::MemberChange;
+use engine::replica::WriteTimings;
 use engine::replica::message::LeaseTimes;
 use engine::replica::view::ReadStore;
-use engine::replica::write_timings::WriteTimings;
 use engine::replica::{Event, Fatal, ReadStart, Replica};
 use engine::request::{Compact, Write};
 use engine::response::Response;
@@ -538,12 +538,14 @@ impl Dispatcher {
                 let is_waiting = calls.wait_if(call_key, |id| match (condition, store.as_replica()) {
                     (Condition::ReadIndex, _) => store.read_index(now, id) == ReadStart::Waiting,
                     (Condition::CompactionHash(revision), Some(replica)) => {
-                        replica.wait_for_hash(revision, id)
+                        replica.integrity_mut().wait_for_hash(revision, id)
                     }
                     (Condition::Lease(lease, blocker), Some(replica)) => {
                         match blocker {
-                            RenewalBlocker::ForwardToLeader => replica.lease_query_leader(now, lease, id),
-                            blocker => replica.lease_wait(now, lease, blocker, id),
+                            RenewalBlocker::ForwardToLeader => {
+                                replica.leases_mut().query_leader(now, lease, id)
+                            }
+                            blocker => replica.leases_mut().wait(now, lease, blocker, id),
                         }
                         true
                     }
@@ -599,8 +601,9 @@ impl Dispatcher {
                 Write::Auth(request.request())
             }
             Submission::MoveLeader(to) => {
-                let moved = calls
-                    .wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| replica.move_leader(now, id, to));
+                let moved = calls.wait(Wait::Outcome(call_key, ReplyKind::Plain), |id| {
+                    replica.membership_mut().move_leader(now, id, to)
+                });
                 return Some(moved.map_or_else(Outcome::from, |()| Outcome::Waiting(None)));
             }
             Submission::MemberChange(change) => {
@@ -609,15 +612,17 @@ impl Dispatcher {
                     MemberChange::Promote(_) => (ReplyKind::MemberPromote, true),
                     _ => (ReplyKind::Plain, false),
                 };
-                let changed =
-                    calls.wait(Wait::Outcome(call_key, kind), |id| replica.change_member(now, id, change));
+                let changed = calls.wait(Wait::Outcome(call_key, kind), |id| {
+                    replica.membership_mut().submit(now, id, change)
+                });
                 if let (Err(error), true) = (&changed, is_promotion) {
                     self.counters.promotions.count(Some(error));
                 }
                 return Some(changed.map_or_else(Outcome::from, |()| Outcome::Waiting(None)));
             }
         };
-        if let Err(error) = replica.check_credentials(caller.principal(), &write, message.len()) {
+        if let Err(error) = replica.writes_mut().check_credentials(caller.principal(), &write, message.len())
+        {
             if stage != Stage::New {
                 return Some(error.into());
             }
@@ -629,7 +634,7 @@ impl Dispatcher {
                 },
             );
         }
-        if !self.writes.admits(replica.write_capacity())
+        if !self.writes.admits(replica.config().write_capacity())
             && stage != Stage::Proposing
             && *caller != Caller::Member
         {
@@ -644,7 +649,7 @@ impl Dispatcher {
             _ => ReplyKind::Write(message.len()),
         };
         let proposed = calls.wait(Wait::Outcome(call_key, kind), |id| {
-            replica.propose_as(now, id, caller.principal(), &write, message.len())
+            replica.writes_mut().propose_as(now, id, caller.principal(), &write, message.len())
         });
         if let Err(error) = proposed {
             return Some(error.into());

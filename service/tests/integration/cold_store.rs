@@ -139,12 +139,16 @@ fn hash_parts_do_not_take_the_last_eighth_of_the_quota() {
     let mut node = Node::with(|config| config.history.chunk_bytes = CHUNK_BYTES);
     let client = node.connect(WINDOW);
     fill(&mut node, client, 5000, 1);
-    let size = node.replica.db_size();
+    let size = node.replica.store().db_size();
     let mut node = node.restart(|config| {
         (config.history.chunk_bytes, config.quota_bytes) = (CHUNK_BYTES, Some(size * 17 / 16));
     });
     finish_maintenance(&mut node);
-    assert!(node.replica.db_size() < size * 33 / 32, "{size} bytes became {}", node.replica.db_size());
+    assert!(
+        node.replica.store().db_size() < size * 33 / 32,
+        "{size} bytes became {}",
+        node.replica.store().db_size()
+    );
 }
 
 /// Regression test: the hash read a record for each key that had changed since the compaction revision, one at a

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use engine::replica::CheckSchedule;
 use engine::replica::Config;
-use engine::replica::maintenance::corruption_check::CheckSchedule;
 use engine::types::{Member, MemberId};
 use net::pb::etcdserverpb as pb;
 

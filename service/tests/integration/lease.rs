@@ -94,7 +94,7 @@ pub fn lease_deletes_its_keys_when_it_expires_or_is_revoked() {
     assert_eq!(node.leases(client), [chosen]);
     assert_eq!(node.revoke(client, chosen), Ok(6));
     assert_eq!(node.revoke(client, chosen), Err(failure(5, NOT_FOUND)));
-    let stats = node.replica.lessor().stats();
+    let stats = node.replica.leases().lessor().stats();
     assert_eq!((stats.granted, stats.revoked, stats.expired), (2, 2, 1));
 }
 

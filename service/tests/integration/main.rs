@@ -446,12 +446,15 @@ fn streamed_response_pins_its_records_across_a_compaction() {
     run_until_idle(&mut node);
     let revision = Revision(4001);
     assert_eq!(node.replica.store().published_state().compacted, revision);
-    assert!(node.replica.reclaim_watermark().0 <= 2001 && !node.replica.is_reclaimed(revision));
+    assert!(
+        node.replica.store().reclaim_state().watermark().0 <= 2001
+            && !node.replica.store().is_reclaimed(revision)
+    );
     let history = node.replica.store().history();
     assert!((1..=2000).all(|seq| !matches!(history.records().record(Seq(seq)), Ok(None))));
     node.close(reader.unwrap());
     run_until_idle(&mut node);
-    assert!(node.replica.is_reclaimed(revision));
+    assert!(node.replica.store().is_reclaimed(revision));
     assert!(node.replica.store().reclaim_state().stats().rewritten_bytes > 0);
 }
 
@@ -463,7 +466,7 @@ fn resumed_reads_do_not_block_reclaim() {
     while node.replica.store().published_state().compacted < compacted {
         assert!(node.run_once());
     }
-    assert!(!node.replica.is_reclaimed(compacted));
+    assert!(!node.replica.store().is_reclaimed(compacted));
     for _ in 0..5000 {
         node.advance_time(Duration::from_millis(5));
         // Request a page that is already in memory, for a call that no longer exists.
@@ -471,15 +474,15 @@ fn resumed_reads_do_not_block_reclaim() {
         node.replica.fetch(&CacheMiss::Page(page), CallId(u64::from(u32::MAX))).unwrap();
         node.run_once();
     }
-    assert!(node.replica.is_reclaimed(compacted));
+    assert!(node.replica.store().is_reclaimed(compacted));
 }
 
 #[test]
 fn reclaim_is_rate_limited_but_finishes_while_a_write_is_stuck() {
     let (mut node, client) = written_twice(|_| ());
     let compacted = Revision(4001);
-    while node.replica.hashed_up_to() < compacted {
-        assert!(node.run_once() || node.replica.hashed_up_to() == compacted);
+    while node.replica.integrity().hashed_up_to(node.replica.store()) < compacted {
+        assert!(node.run_once() || node.replica.integrity().hashed_up_to(node.replica.store()) == compacted);
     }
     node.block_wal(true);
     let put = node.send(client, PUT, &put("slow", ""));

@@ -130,7 +130,7 @@ fn restarted_member_reports_membership_changes_since_its_checkpoint() {
     node.call::<pb::MemberAddResponse>(client, ADD, &add(&["http://127.0.0.1:81"], true)).unwrap();
     node.reopen();
     assert_eq!(node.replica.members().members().count(), 2);
-    assert!(node.replica.membership_change_count() > 0, "the checkpoint had only one member");
+    assert!(node.replica.membership().change_count() > 0, "the checkpoint had only one member");
 }
 
 /// A single member sends no heartbeats, so none can be late until a second member is added.
@@ -140,12 +140,12 @@ fn leader_counts_late_heartbeats() {
     let client = node.connect(WINDOW);
     let interval = Duration::from_millis(100);
     node.advance_time(5 * interval);
-    assert_eq!(node.replica.late_heartbeats(), 0);
+    assert_eq!(node.replica.stats().late_heartbeats, 0);
     node.call::<pb::MemberAddResponse>(client, ADD, &add(&["http://127.0.0.1:81"], true)).unwrap();
     node.advance_time(interval);
-    assert_eq!(node.replica.late_heartbeats(), 0);
+    assert_eq!(node.replica.stats().late_heartbeats, 0);
     node.advance_time(2 * interval);
-    assert_eq!(node.replica.late_heartbeats(), 1);
+    assert_eq!(node.replica.stats().late_heartbeats, 1);
 }
 
 #[test]
@@ -199,17 +199,17 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
 
     // A leader that shuts down transfers leadership to a member that it is in contact with.
     let now = cluster.nodes[1].now;
-    assert_eq!(cluster.nodes[1].replica.transfer_before_shutdown(now), Some(MemberId(8)));
+    assert_eq!(cluster.nodes[1].replica.membership_mut().transfer_before_shutdown(now), Some(MemberId(8)));
     cluster.run_until_idle();
     assert!(cluster.nodes[0].replica.raft().is_leader());
-    assert_eq!(cluster.nodes[1].replica.transfer_before_shutdown(now), None);
+    assert_eq!(cluster.nodes[1].replica.membership_mut().transfer_before_shutdown(now), None);
 
     // The member that is shutting down declines to take leadership back, and is not asked twice.
     let now = cluster.nodes[0].now;
-    assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), Some(MemberId(id)));
+    assert_eq!(cluster.nodes[0].replica.membership_mut().transfer_before_shutdown(now), Some(MemberId(id)));
     cluster.run_until_idle();
     assert!(cluster.nodes[0].replica.raft().is_leader());
-    assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), None);
+    assert_eq!(cluster.nodes[0].replica.membership_mut().transfer_before_shutdown(now), None);
 
     // The other member no longer responds, so leadership cannot be transferred.
     let moving = cluster.nodes[0].send(leader, MOVE_LEADER, &to(id));
@@ -220,7 +220,7 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
     let late = cluster.nodes[0].take_response::<pb::MoveLeaderResponse>(leader, moving);
     assert_eq!(late, Err(failure(2, "etcdserver: request timed out, leader transfer took too long")));
     let now = cluster.nodes[0].now;
-    assert_eq!(cluster.nodes[0].replica.transfer_before_shutdown(now), None);
+    assert_eq!(cluster.nodes[0].replica.membership_mut().transfer_before_shutdown(now), None);
 }
 
 /// Regression test: writes that were waiting for a leader filled the proposal queue. The `NOSPACE` alarm
@@ -257,7 +257,7 @@ fn member_raises_nospace_when_writes_through_another_member_exceed_its_quota() {
     cluster.run_for(Duration::from_secs(5));
     let client = cluster.connect(0);
     let alarms = |cluster: &TestCluster| cluster.nodes[0].replica.store().alarms().collect::<Vec<_>>();
-    while cluster.nodes[1].replica.db_size() < 200_000 {
+    while cluster.nodes[1].replica.store().db_size() < 200_000 {
         assert_eq!(alarms(&cluster), []);
         cluster.call::<pb::PutResponse>(0, client, PUT, &put("a", &"x".repeat(10_000))).unwrap();
     }

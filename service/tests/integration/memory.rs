@@ -177,7 +177,7 @@ fn response_that_is_built_during_apply_is_dropped_but_its_write_takes_effect() {
     success.push(put_op("last", "1"));
     let stream = node.send(offender, TXN, &pb::TxnRequest { success, ..Default::default() });
     while node.run_once() {
-        let held = node.replica.partial_response().map_or(0, |(_, bytes)| bytes);
+        let held = node.replica.writes_mut().partial_response().map_or(0, |(_, bytes)| bytes);
         assert!(
             held < LIMIT_BYTES + (8 << 10) && memory.used_bytes() <= LIMIT_BYTES,
             "{held} bytes are held"

@@ -76,7 +76,7 @@ impl Scenario {
     }
 
     fn is_reclaimed(&self) -> bool {
-        self.node.replica.is_reclaimed(Revision(COMPACTED))
+        self.node.replica.store().is_reclaimed(Revision(COMPACTED))
     }
 }
 
@@ -151,7 +151,7 @@ fn reclaim_postpones_copying_until_the_member_is_idle_or_the_space_is_wanted() {
             }
         };
         run_for(&mut node, 1);
-        assert!(node.replica.is_reclaimed(Revision(501)));
+        assert!(node.replica.store().is_reclaimed(Revision(501)));
         assert_eq!(node.replica.store().reclaim_state().stats().rewritten_bytes, 0);
         match reason {
             "idle" => run_for(&mut node, 6),

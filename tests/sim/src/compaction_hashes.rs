@@ -36,7 +36,7 @@ impl CompactionHashChecker {
         if newest.1 {
             return Ok(());
         }
-        let Some(hash) = replica.compaction_hash(compacted) else { return Ok(()) };
+        let Some(hash) = replica.integrity().compaction_hash(compacted) else { return Ok(()) };
         newest.1 = true;
         let (first, first_hash) = *self.first_reported.entry(compacted).or_insert((node, hash));
         if first_hash != hash {

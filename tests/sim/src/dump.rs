@@ -143,10 +143,10 @@ impl<'a> DumpReader<'a> {
         // The metadata tables have four fixed rows (the format, the Raft configuration, the reclaim state and
         // the end of the hash parts). They also have rows for members, alarms, users, roles, leases and the keys
         // attached to leases, and one row for each finished history chunk.
-        let leases = replica.lessor().ids_by_expiry().len() as u64 + attached;
+        let leases = replica.leases().lessor().ids_by_expiry().len() as u64 + attached;
         let others = self.dump.alarms.len() + replica.auth().rows().len() + view.history.chunks().count();
         let expected = 4 + members + leases + part_rows + others as u64;
-        let is_idle = replica.store().is_published() && replica.is_reclaimed(view.compacted);
+        let is_idle = replica.store().is_published() && replica.store().is_reclaimed(view.compacted);
         if rows > expected && is_idle {
             return Err(DumpError::Violation(format!(
                 "the metadata tables have {rows} rows; expected at most {expected}"
@@ -179,7 +179,7 @@ impl<'a> DumpReader<'a> {
     fn check_leases(&self, replica: &Replica) -> Result<u64, DumpError> {
         let view = replica.view();
         let mut listed = BTreeMap::new();
-        for id in replica.lessor().ids_by_expiry() {
+        for id in replica.leases().lessor().ids_by_expiry() {
             if view.lease(id)?.is_none() {
                 return Err(DumpError::Violation(format!(
                     "lease {} exists in memory but is not stored",

@@ -94,7 +94,7 @@ impl Member {
     }
 
     fn write(&mut self, write: &Write<'_>) {
-        self.replica.propose(self.now, CallId(1), write, 1).unwrap();
+        self.replica.writes_mut().propose(self.now, CallId(1), write, 1).unwrap();
         self.run_until(|replica| {
             std::iter::from_fn(|| replica.poll_event())
                 .any(|event| matches!(event, Event::Applied { call: CallId(1), result: Ok(_), .. }))
@@ -142,7 +142,7 @@ fn killed_member() -> (MemDisk, (Revision, u32)) {
     member.write(&Write::LeaseGrant(LeaseGrant { id: LeaseId(7), ttl: 600 }));
     member.write_keys(1..60);
     member.write(&Write::Compact(Compact { revision: 30, physical: false }));
-    member.run_until(|replica| replica.is_reclaimed(Revision(30)));
+    member.run_until(|replica| replica.store().is_reclaimed(Revision(30)));
     let mut member = Member::start(member.stop(), 2);
     member.write_keys(60..75);
     let hash = member.hash();

@@ -79,7 +79,7 @@ impl Member {
     /// Proposes `write` on behalf of `user`, and waits until it has failed.
     fn write_denied(&mut self, user: &str, write: &Write<'_>) {
         let principal = Principal::User(user, self.replica.auth().revision);
-        self.replica.propose_as(self.now, CallId(1), principal, write, 1).unwrap();
+        self.replica.writes_mut().propose_as(self.now, CallId(1), principal, write, 1).unwrap();
         self.run_until(|replica| {
             std::iter::from_fn(|| replica.poll_event())
                 .any(|event| matches!(event, Event::Applied { call: CallId(1), result: Err(_), .. }))
@@ -148,7 +148,7 @@ fn busy_member(is_compacted: bool) -> MemDisk {
     if is_compacted {
         let revision = member.revision();
         member.compact();
-        member.run_until(|replica| replica.is_reclaimed(revision));
+        member.run_until(|replica| replica.store().is_reclaimed(revision));
     }
     member.write_mix(120..150, 61);
     let mut member = member.checkpoint_twice(5);

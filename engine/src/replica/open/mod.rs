@@ -16,24 +16,16 @@ use raft::{
     ConfState, Entry, HardState, LogIndex, MemberId, Raft, RecoveryTarget, RestoreError, Restored, Term,
 };
 
-use super::apply::ApplyQueue;
 use super::cache_miss::CacheLoader;
-use super::catch_up::{WalReader, WalRetention};
-use super::cluster::Cluster;
-use super::event::EventQueue;
-use super::lease::expiry::LeaseExpiry;
-use super::lease::forward::LeaseForwarder;
+use super::catch_up::WalReader;
 use super::log::{self, RaftLog};
-use super::maintenance::Maintenance;
 use super::markers::{self, Markers};
-use super::message::Outbox;
-use super::propose::Proposals;
-use super::read_index::Reads;
-use super::repair::Repair;
-use super::snapshot::receive::SnapshotReceiver;
+use super::peers::Peers;
+use super::retention::Retention;
+use super::shared::SharedState;
+use super::snapshot::repair::Repair;
 use super::snapshot::send::SnapshotSender;
-use super::view::ViewPublisher;
-use super::{Config, NoOtherVoter, Replica, WritableStore};
+use super::{Config, Integrity, Leases, Membership, NoOtherVoter, Replica, Space, WritableStore, Writes};
 use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
@@ -52,7 +44,6 @@ use crate::mvcc::store::{self, Store, StoreState};
 use crate::pager::{self, PagerError};
 use crate::quarantine;
 use crate::request::AlarmKind;
-use crate::sched::Scheduler;
 use crate::seeded;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
@@ -176,7 +167,7 @@ pub struct OpenedReplica {
 impl OpenedReplica {
     /// Returns the store at the checkpoint, for a tool that does not run the replica.
     pub(crate) fn into_store(self) -> WritableStore {
-        self.replica.store
+        self.replica.shared.store
     }
 }
 
@@ -369,44 +360,40 @@ fn start(
     // request.
     let mut first_request_id = nonce;
     seeded!(ReuseRequestIds, first_request_id = 0);
+    let log = RaftLog::new(wal, &recovered.hard_state);
+    let last_index = recovered.last().index;
     let mut replica = Replica {
-        log: RaftLog::new(wal, &recovered.hard_state),
+        writes: Writes::new(first_request_id),
+        peers: Peers::new(&config, &recovered.entries),
+        membership: Membership::new(&config, conf_index),
+        leases: Leases::new(&config, leases, nonce, now),
+        space: Space::new(&config, has_reserve, applied.index > 0),
+        integrity: Integrity::new(&config, nonce, now),
+        retention: Retention::new(&config, applied, now),
         wal_reader: WalReader::default(),
-        wal_retention: WalRetention::new(&config, LogIndex(applied.index)),
-        raft,
-        store,
-        loader: CacheLoader::new(loader),
-        proposals: Proposals::new(first_request_id),
-        applies: ApplyQueue::new(applied, recovered.last().index, config.checkpoint_idle),
-        reads: Reads::new(config.request_timeout),
-        cluster: Cluster::new(&config, conf_index, &recovered.entries),
-        leases: LeaseExpiry::new(&config, leases, nonce, now),
-        lease_forwarder: LeaseForwarder::new(&config, nonce),
         snapshot_sender: SnapshotSender::new(&config, nonce),
-        snapshot_receiver: SnapshotReceiver::new(&config),
         repair: Repair::new(&config),
-        markers,
-        maintenance: Maintenance::new(&config, applied, has_reserve, nonce, now),
-        scheduler: Scheduler::new(config.scheduling),
-        views: ViewPublisher::default(),
-        tokens: Tokens::new(config.token_ttl, recovered.last().index),
-        events: EventQueue::new(),
-        outbox: Outbox::new(config.member),
-        next_tick: now + config.heartbeat,
-        stopping: false,
-        config,
+        tokens: Tokens::new(config.token_ttl, last_index),
+        shared: SharedState::new(
+            config,
+            (raft, log),
+            (store, CacheLoader::new(loader)),
+            markers,
+            (applied, last_index),
+            now,
+        ),
     };
-    if replica.markers.has(FileName::UnverifiedImport) {
-        replica.maintenance.verification.require_after_import();
+    if replica.shared.markers.has(FileName::UnverifiedImport) {
+        replica.integrity.verify_import();
     }
     if is_repaired {
-        replica.maintenance.verification.require();
+        replica.integrity.verify_repair();
     }
     replica.update_markers(now);
     // The rollback stays open until the replica runs, because the start may still fail. The replica also
     // retries the operations that fail here, so a full disk does not keep the member from starting.
-    while let Some((_, op)) = replica.markers.poll_disk(false) {
-        replica.markers.on_disk(disk.run(op)).expect("only closing the rollback is fatal");
+    while let Some((_, op)) = replica.shared.markers.poll_disk(false) {
+        replica.shared.markers.on_disk(disk.run(op)).expect("only closing the rollback is fatal");
     }
     // Handshakes can begin before the first iteration, and must see that there are entries to replay.
     replica.queue_committed();

@@ -100,7 +100,7 @@ impl SnapshotReceiver {
     }
 
     /// Checks that every state which needs a spool has one.
-    pub fn debug_check(&self) {
+    pub fn check_invariants(&self) {
         let SnapshotReceiver { mark, receiving, in_flight, .. } = self;
         let has_spool = self.spool.is_some();
         debug_assert!(has_spool || mark.is_none(), "the snapshot with the mark {mark:?} has no spool");

@@ -100,7 +100,7 @@ impl SnapshotSender {
     }
 
     /// Checks the limits and the window of each transfer.
-    pub fn debug_check(&self) {
+    pub fn check_invariants(&self) {
         debug_assert!(self.transfers.len() <= TRANSFERS_MAX, "{} transfers run", self.transfers.len());
         for OutgoingTransfer { id, acked, next, window, .. } in self.transfers.values() {
             debug_assert!(*id <= self.last_transfer_id, "transfer ID {id} would be used twice");
@@ -108,7 +108,7 @@ impl SnapshotSender {
                 acked <= next,
                 "transfer {id} continues at {next}, before the acknowledged {acked}"
             );
-            window.debug_check(*acked, *next);
+            window.check_invariants(*acked, *next);
         }
     }
 

@@ -1,24 +1,34 @@
-//! Fixtures for testing the replica's components without a replica. The local member is member 1 of the
+//! Fixtures for testing the replica's parts without a replica. The local member is member 1 of the
 //! voters 1, 2 and 3.
 
 use std::time::{Duration, Instant};
 
 use raft::{ConfState, HardState, LogIndex, MemberId, Raft, Restored, Term};
 
+use crate::auth::Principal;
 use crate::checkpoint_meta::IndexedConfState;
 use crate::disk::mem::MemDisk;
 use crate::disk::{DiskError, Outcome};
 use crate::error::ApiError;
+use crate::membership::ClusterMembers;
+use crate::membership::record::Row;
 use crate::mvcc::store::StoreState;
-use crate::pager;
-use crate::replica::cluster::liveness::PeerLiveness;
+use crate::replica::cache_miss::CacheLoader;
 use crate::replica::event::EventQueue;
 use crate::replica::force_new_cluster::simulate_agreement;
-use crate::replica::message::{Message, Outbox};
-use crate::replica::{CallId, Caller, Config, Event, WritableStore, open};
+use crate::replica::log::RaftLog;
+use crate::replica::markers::Markers;
+use crate::replica::message::{MembershipBody, Message, Outbox};
+use crate::replica::peers::Peers;
+use crate::replica::peers::liveness::PeerLiveness;
+use crate::replica::shared::SharedState;
+use crate::replica::{CallId, Caller, Config, Event, WritableStore, Writes, open};
+use crate::request::{Alarm, AlarmAction, AlarmKind, Put, Write};
 use crate::snapshot::transfer::SnapshotHeader;
-use crate::types::{Revision, Seq};
-use crate::wal::EntryId;
+use crate::types::{Member, Revision, Seq};
+use crate::wal::recover::Voters;
+use crate::wal::{self, EntryId};
+use crate::{command, pager};
 
 /// Converts milliseconds since an arbitrary origin to instants.
 pub struct Clock(Instant);
@@ -131,4 +141,70 @@ pub fn empty_store() -> WritableStore {
     let (config, mut disk) = (config(), MemDisk::new());
     let pages = pager::open(&mut disk, None, config.index_limits).unwrap().writer;
     open::create_store(&config, &mut disk, pages).unwrap()
+}
+
+/// Returns the shared state of a member that has published what `raft` has applied. Its store has no keys, and
+/// lists the members 1, 2 and 3.
+pub fn shared_state(config: Config, raft: Raft, now: Instant) -> SharedState {
+    let mut disk = MemDisk::new();
+    let identity = wal::Identity { cluster: config.cluster, member: config.member };
+    let recovered = wal::recover(&mut disk, identity, EntryId::default(), Voters::Multiple).unwrap();
+    let log = RaftLog::new(wal::open(&mut disk, &recovered, config.wal, 1).unwrap(), &recovered.hard_state);
+    let mut store = empty_store();
+    let rows = [1, 2, 3].map(|id| Row::Member(Member { id: MemberId(id), ..Member::default() }));
+    store.set_members(ClusterMembers::from_rows(rows.to_vec()));
+    let loader = CacheLoader::new(pager::Loader::new());
+    let applied =
+        EntryId { index: raft.applied_index().0, term: raft.term_at(raft.applied_index()).unwrap().0 };
+    SharedState::new(
+        config,
+        (raft, log),
+        (store, loader),
+        Markers::new(&[], now),
+        (applied, applied.index),
+        now,
+    )
+}
+
+/// Returns the peers of a member that has received a message from each of `active` at `now`.
+pub fn peers(now: Instant, active: &[u64]) -> Peers {
+    let mut peers = Peers::new(&config(), &[]);
+    for &from in active {
+        let body = MembershipBody::Probe;
+        peers.on_message(now, &Message::Membership { from: MemberId(from), to: MemberId(1), body });
+    }
+    peers
+}
+
+/// Flushes the batch of a leader, and checks that Raft appends exactly the member's own writes `expected`.
+#[track_caller]
+pub fn assert_proposes(writes: &mut Writes, shared: &mut SharedState, expected: &[Write<'_>]) {
+    assert_eq!(writes.flush(shared.next_tick, false, shared).rejected, []);
+    let entries: Vec<_> =
+        std::iter::from_fn(|| shared.raft.poll_append()).flat_map(|append| append.entries).collect();
+    assert_eq!(entries.len(), expected.len(), "expected {expected:?}");
+    for (entry, write) in entries.iter().zip(expected) {
+        let mut data = Vec::new();
+        command::encode(&mut data, command::request_id(&entry.data).unwrap(), Principal::Member, write);
+        assert_eq!(entry.data, data, "expected {write:?}");
+    }
+}
+
+/// Returns a put of `value` under a fixed key.
+pub fn put(value: &[u8]) -> Write<'_> {
+    Write::Put(Put { key: b"key", value, ..Put::default() })
+}
+
+/// Returns the write that raises or disarms the alarm `kind` of `member`.
+pub fn alarm(action: AlarmAction, member: u64, kind: AlarmKind) -> Write<'static> {
+    Write::Alarm(Alarm { action, member: MemberId(member), kind })
+}
+
+/// Writes and publishes `count` revisions of one key.
+pub fn write_revisions(store: &mut WritableStore, count: usize) {
+    for _ in 0..count {
+        store.put(&Put { key: b"key", value: b"value", ..Put::default() }).unwrap();
+        store.end_transaction();
+    }
+    store.publish().unwrap();
 }

@@ -115,7 +115,7 @@ pub fn write<'a>(
     is_validated: bool,
     replica: &mut Replica,
 ) -> Result<Action<'a>, Stop> {
-    replica.check_quota(context.now, &write)?;
+    replica.space_mut().check_quota(context.now, &write)?;
     if !is_validated {
         check_write(&write, context.config.txn_ops_max)?;
     }

@@ -97,7 +97,7 @@ impl KeepAlive {
         if replica.auth().enabled {
             caller.authorize_lease(Access::Write, id, replica)??;
         }
-        let ttl = match replica.lease_renew(now, id) {
+        let ttl = match replica.leases_mut().renew(now, id) {
             Renewal::Renewed(ttl) => ttl,
             Renewal::NotFound => 0,
             Renewal::Blocked(blocker) => return Ok(Renewed::Blocked(id, blocker)),

@@ -33,7 +33,7 @@ pub(super) fn grant(
     replica: &mut Replica,
 ) -> Result<Action<'static>, Stop> {
     let (id, ttl) = decode_grant(message)?;
-    kv::write(context, Write::LeaseGrant(replica.prepare_lease_grant(id, ttl)), true, replica)
+    kv::write(context, Write::LeaseGrant(replica.leases_mut().prepare_grant(id, ttl)), true, replica)
 }
 
 /// Handles `LeaseRevoke`.
@@ -72,7 +72,7 @@ pub(super) fn time_to_live(
         // The attached keys are read from this member's store, so it must be up to date first.
         Stage::New if replica.raft().leader().is_some() => return Ok(Action::Await(Condition::ReadIndex)),
         Stage::LeaseTimes(times) => Some(times),
-        _ if let Some(blocker) = replica.lease_ttl_blocker() => {
+        _ if let Some(blocker) = replica.leases().ttl_blocker(replica.raft()) => {
             return Ok(Action::Await(Condition::Lease(id, blocker)));
         }
         _ => None,

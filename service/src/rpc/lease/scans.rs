@@ -70,7 +70,7 @@ impl LeaseKeyScan {
 
     /// Encodes the `LeaseTimeToLive` response.
     pub(super) fn encode_response(&self, now: Instant, replica: &Replica) -> Vec<u8> {
-        let times = self.leader_times.unwrap_or_else(|| replica.lessor().times(now, self.id));
+        let times = self.leader_times.unwrap_or_else(|| replica.leases().lessor().times(now, self.id));
         let header = Header::current(replica);
         encode_time_to_live(
             header,
@@ -119,7 +119,7 @@ impl LeaseListScan {
                 break;
             };
             self.caller.authorize_lease(Access::Read, id, replica)??;
-            self.by_expiry.push(Reverse((replica.lessor().expires_at(id), id)));
+            self.by_expiry.push(Reverse((replica.leases().lessor().expires_at(id), id)));
             self.last = Some(id);
         }
         while budget.spend() {

@@ -47,14 +47,14 @@ pub(super) fn status(
     let raft = replica.raft();
     let info = StatusInfo {
         version: context.config.etcd_version,
-        db_size: replica.db_size() as i64,
-        db_size_in_use: replica.db_size_in_use() as i64,
+        db_size: replica.store().db_size() as i64,
+        db_size_in_use: replica.store().db_size_in_use() as i64,
         db_size_quota: context.config.quota_bytes,
         leader: raft.leader().map_or(0, |leader| leader.0),
         raft_index: raft.commit_index().0,
         raft_term: raft.term().0,
         raft_applied_index: raft.applied_index().0,
-        is_learner: replica.is_learner(),
+        is_learner: replica.status().is_learner,
         alarms: replica.store().alarms().collect(),
     };
     let mut response = encode_status(Header::current(replica), &info);
@@ -92,7 +92,7 @@ pub(super) fn hash_kv(
 ) -> Result<Action<'static>, Stop> {
     replica.auth().check_admin(context.caller.principal())?;
     let (revision, view) = (decode_hash_kv(message)?, replica.view());
-    Ok(match replica.compaction_hash(revision) {
+    Ok(match replica.integrity().compaction_hash(revision) {
         Some(hash) => Action::message(encode_hash_kv(HeaderIds::of(replica).at(view.revision), hash)),
         None if context.stage == Stage::New => Action::Await(Condition::CompactionHash(revision)),
         None => Action::Scan(ScanKind::Hash(Box::new(HashTask::new(&view, revision)?))),

@@ -28,12 +28,14 @@ fn expiry_during_transfer(script: &mut Script<'_>) -> Step {
     let handover = script.hold(|message| message.payload == Payload::TimeoutNow);
     script.move_leader(old, new)?;
     script.until_on(old, "the revocation waits for the transfer", |replica| {
-        replica.pending_proposals() > 0 && replica.raft().status().transferring_to.is_some()
+        replica.writes().pending_count() > 0 && replica.raft().status().transferring_to.is_some()
     })?;
 
     let forwarded = script.hold(|message| matches!(message.payload, Payload::Propose { .. }));
     script.world.release(handover);
-    script.until_on(new, "the new leader takes over the leases", |replica| replica.lessor().is_primary())?;
+    script.until_on(new, "the new leader takes over the leases", |replica| {
+        replica.leases().lessor().is_primary()
+    })?;
     script.call(new, Request::Renew(LEASE))?;
     script.world.release(forwarded);
     script.settle()
@@ -49,7 +51,9 @@ fn deadline_of_old_leader(script: &mut Script<'_>) -> Step {
     script.call(old, Request::Grant { id: LEASE, ttl: 8 })?;
     script.call(old, put_with_lease(1, LEASE))?;
     script.move_leader(old, new)?;
-    script.until_on(new, "the new leader takes over the leases", |replica| replica.lessor().is_primary())?;
+    script.until_on(new, "the new leader takes over the leases", |replica| {
+        replica.leases().lessor().is_primary()
+    })?;
     script.world.wait(Duration::from_secs(5))?;
     script.call(new, Request::Renew(LEASE))?;
     Ok(script.world.wait(Duration::from_secs(6))?)
@@ -83,6 +87,8 @@ fn renewal_after_checkpoint(script: &mut Script<'_>) -> Step {
     script.world.wait(Duration::from_millis(5_500))?;
     script.call(old, Request::Renew(LEASE))?;
     script.move_leader(old, new)?;
-    script.until_on(new, "the new leader takes over the leases", |replica| replica.lessor().is_primary())?;
+    script.until_on(new, "the new leader takes over the leases", |replica| {
+        replica.leases().lessor().is_primary()
+    })?;
     Ok(script.world.wait(Duration::from_secs(7))?)
 }

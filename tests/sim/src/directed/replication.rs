@@ -1,6 +1,5 @@
 //! Directed scenarios for the replication of entries and snapshots.
 
-use engine::replica::Replica;
 use raft::{AppendOutcome, Payload};
 
 use super::Scenario;
@@ -99,7 +98,7 @@ fn power_cut_before_mark(script: &mut Script<'_>) -> Step {
 
     script.on(follower).block_wal();
     script.world.network.heal();
-    script.until_on(follower, "Raft accepts the snapshot", Replica::is_installing_snapshot)?;
+    script.until_on(follower, "Raft accepts the snapshot", |replica| replica.mode().is_installing())?;
     script.settle()?;
     script.power_cycle(follower)
 }

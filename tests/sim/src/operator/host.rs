@@ -98,13 +98,13 @@ impl Host {
 
     /// Returns the founding of the member, if it is running and knows one.
     pub fn founding(&self) -> Option<FoundingId> {
-        Some(self.replica()?.founding()?.id)
+        Some(self.replica()?.peers().founding()?.id)
     }
 
     /// Returns the founding of the member if it serves linearizable requests whenever it has a leader.
     pub fn served_founding(&self) -> Option<FoundingId> {
         let replica = self.replica()?;
-        let is_replaced = replica.raft().is_recovering() || replica.is_installing_snapshot();
+        let is_replaced = replica.raft().is_recovering() || replica.mode().is_installing();
         let is_serving = !is_replaced && replica.status().rejection().is_none();
         replica.members().attributes().founding_id().filter(|_| is_serving)
     }

@@ -64,7 +64,7 @@ impl Site {
         if let Stage::Answered { .. } | Stage::Open { .. } = std::mem::take(&mut link.stage)
             && let Some(listener) = self.hosts[to].replica_mut()
         {
-            listener.on_disconnected(MemberId(id_of(from)));
+            listener.peers_mut().on_disconnected(MemberId(id_of(from)));
         }
     }
 
@@ -73,7 +73,7 @@ impl Site {
     pub(super) fn close_outdated(&mut self, from: usize) {
         for to in 0..self.hosts.len() {
             if let Stage::Open { listener, .. } = &self.links[from][to].stage
-                && self.hosts[from].replica().expect("it runs").is_of_other_founding(listener)
+                && self.hosts[from].replica().expect("it runs").peers().is_of_other_founding(listener)
             {
                 self.close(from, to);
             }
@@ -86,7 +86,13 @@ impl Site {
         let Some(to) = (0..self.hosts.len()).find(|to| id_of(*to) == message.to().0) else { return };
         if !matches!(self.links[from][to].stage, Stage::Open { .. }) {
             if !message.is_urgent() {
-                self.hosts[from].process.as_mut().expect("it runs").replica.on_unreachable(message.to());
+                self.hosts[from]
+                    .process
+                    .as_mut()
+                    .expect("it runs")
+                    .replica
+                    .peers_mut()
+                    .on_unreachable(message.to());
             }
         } else if self.lost_one_in == 0 || !self.rng.one_in(self.lost_one_in) {
             self.links[from][to].messages.push_back(message);
@@ -105,8 +111,9 @@ impl Site {
         // Between its first election and the entry that settles its founding, a cluster that was restored a
         // second time cannot be told from a part of the first one that lags behind.
         let is_ambiguous = |old: &Replica, new: &Replica| {
-            self.restored_again.is_some_and(|id| old.founding().is_some_and(|founding| founding.id == id))
-                && new.founding().is_some_and(|founding| founding.id.is_provisional())
+            self.restored_again
+                .is_some_and(|id| old.peers().founding().is_some_and(|founding| founding.id == id))
+                && new.peers().founding().is_some_and(|founding| founding.id.is_provisional())
                 && new.raft().is_from_leader(new.raft().last_index())
                 && !new.raft().is_recovering()
         };
@@ -120,20 +127,22 @@ impl Site {
                 let is_known = dialer.members().get(MemberId(id_of(to))).is_some()
                     || dialer.raft().conf_state().members().any(|member| member.0 == id_of(to))
                     || matches!(self.links[to][from].stage, Stage::Open { .. });
-                if is_known && let Some(state) = dialer.handshake_state(MemberId(id_of(to))) {
+                if is_known && let Some(state) = dialer.peers().handshake_state(MemberId(id_of(to))) {
                     self.links[from][to].stage = Stage::Dialled(state);
                 }
             }
             Stage::Dialled(dialer) => {
-                let Some(listener) = listener.handshake_state(MemberId(id_of(from))) else { return Ok(()) };
+                let Some(listener) = listener.peers().handshake_state(MemberId(id_of(from))) else {
+                    return Ok(());
+                };
                 if self.is_accepted(from, to, &dialer) && self.on_handshake(to, from, &dialer)? {
                     let replica = self.hosts[to].replica_mut().expect("it runs");
-                    replica.on_connected(now, MemberId(id_of(from)));
-                    replica.on_peer_version(MemberId(id_of(from)), dialer.supported_version);
+                    replica.peers_mut().on_connected(now, MemberId(id_of(from)));
+                    replica.peers_mut().on_peer_version(MemberId(id_of(from)), dialer.supported_version);
                     self.links[from][to].stage = Stage::Answered { dialer, listener };
                 }
             }
-            Stage::Answered { listener, .. } if dialer.is_of_other_founding(&listener) => {
+            Stage::Answered { listener, .. } if dialer.peers().is_of_other_founding(&listener) => {
                 self.reject(from, to)
             }
             Stage::Answered { dialer, listener } => {
@@ -157,13 +166,13 @@ impl Site {
     /// Lets the listener check the dialer's `state`, and closes the connection if it refuses.
     fn is_accepted(&mut self, from: usize, to: usize, state: &PeerState) -> bool {
         let Err(refusal) =
-            self.hosts[to].replica_mut().expect("it runs").check_peer(MemberId(id_of(from)), state)
+            self.hosts[to].replica_mut().expect("it runs").peers_mut().check(MemberId(id_of(from)), state)
         else {
             return true;
         };
         self.log(to, format_args!("refuses host {from}: {refusal:?}"));
         if refusal == Refusal::Removed {
-            self.hosts[from].replica_mut().expect("it runs").mark_removed();
+            self.hosts[from].replica_mut().expect("it runs").peers_mut().mark_removed();
         }
         self.reject(from, to);
         false
@@ -177,8 +186,8 @@ impl Site {
     /// Lets `host` learn of a loss of its data from the `state` of `peer`. Returns whether it keeps running.
     fn on_handshake(&mut self, host: usize, peer: usize, state: &PeerState) -> Result<bool, String> {
         let replica = self.hosts[host].replica_mut().expect("it runs");
-        if replica.reveals_data_loss(state) {
-            let outcome = replica.report_data_loss();
+        if replica.peers().reveals_data_loss(state) {
+            let outcome = replica.peers_mut().report_data_loss();
             self.log(host, format_args!("learns from host {peer} that it lacks data"));
             if let Err(error) = outcome {
                 self.stop(host);

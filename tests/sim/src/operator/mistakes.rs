@@ -236,8 +236,10 @@ fn import_again(site: &mut Site, _: Healthy) -> Result<Expectation, String> {
     site.require_convergence(Some(first.founding))?;
     let healthy = site.serve()?;
     let (mut victims, others) = site.pick_victims();
-    let origin =
-        site.hosts[victims[0]].replica().and_then(|replica| replica.founding()).map(|found| found.origin);
+    let origin = site.hosts[victims[0]]
+        .replica()
+        .and_then(|replica| replica.peers().founding())
+        .map(|found| found.origin);
     // A log that ends before the entry that has settled the founding looks like one that is behind.
     if matches!(origin, Some(Origin::Restore { settled_index }) if newer.last_entry.index < settled_index) {
         victims.clear();
@@ -283,7 +285,7 @@ fn copy_other_store(site: &mut Site, _: Healthy) -> Result<Expectation, String> 
     let members = site.shuffled_members();
     let replica = site.hosts[members[0]].replica().expect("every member of a healthy cluster runs");
     let rows = replica.members().members().cloned().collect();
-    let (disk, _) = site.build_store(&backup, replica.founding(), rows, replica.published())?;
+    let (disk, _) = site.build_store(&backup, replica.peers().founding(), rows, replica.published())?;
     let initial_members = site.hosts[members[0]].directory.initial_members.clone();
     let directory = Directory { disk, initial_members, may_be_damaged: true, ..Directory::default() };
     site.replace_directory(members[0], directory, "gets the store of another directory");

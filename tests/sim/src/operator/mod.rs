@@ -304,7 +304,7 @@ impl Site {
         let agrees = |host: &Host| {
             let is_current = host.replica().is_some_and(|replica| {
                 (replica.published().index, replica.published().term) == (raft.last_index().0, raft.term().0)
-                    && replica.is_registered()
+                    && replica.peers().is_registered()
                     && (replica.raft().is_leader()
                         || raft.matched(replica.member()) == Some(raft.last_index()))
                     && replica.members().members().map(|m| m.id.0).eq(self.members.iter().map(|m| id_of(*m)))

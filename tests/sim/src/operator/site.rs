@@ -259,7 +259,7 @@ impl Site {
         let (now, Host { directory, process, .. }) = (self.now, &mut self.hosts[host]);
         let Some(process) = process else { return Ok(()) };
         if now >= process.timer {
-            process.replica.report_free_space(directory.disk.free_bytes());
+            process.replica.report_free_space(directory.disk.free_bytes(), None);
             process.timer = process.replica.handle_timeout(now);
         } else if !process.has_input {
             return Ok(());
@@ -278,7 +278,7 @@ impl Site {
             let raft = process.replica.raft();
             directory.is_aside_outdated |=
                 directory.aside.is_some() && raft.is_recovering() && raft.leader().is_some();
-            if process.replica.stop_reason().is_some() {
+            if process.replica.peers().stop_reason().is_some() {
                 process.replica.stop();
             }
             if process.replica.is_stopped() || process.replica.is_removed() {
@@ -362,7 +362,7 @@ impl Site {
         if self.rng.one_in(12) {
             let revision = replica.view().revision.0 - 1 - self.rng.below(4) as i64;
             let compact = Write::Compact(Compact { revision: revision.max(1), physical: false });
-            let _ = replica.propose(self.now, CallId::DETACHED, &compact, 1);
+            let _ = replica.writes_mut().propose(self.now, CallId::DETACHED, &compact, 1);
         } else {
             self.put(host);
         }
@@ -374,7 +374,7 @@ impl Site {
         self.put_count += 1;
         let version = Version { key: b'a' + self.rng.below(KEY_COUNT.into()) as u8, number: self.put_count };
         let put = Put { key: &[version.key], value: &version.value(), ..Put::default() };
-        let _ = replica.propose(self.now, CallId(version.number), &Write::Put(put), 1);
+        let _ = replica.writes_mut().propose(self.now, CallId(version.number), &Write::Put(put), 1);
         self.pending.insert(version.number, version);
     }
 
@@ -383,7 +383,7 @@ impl Site {
         let replica = self.hosts[host].replica_mut().expect("it runs");
         let Some((member, kind)) = replica.store().alarms().next() else { return false };
         let alarm = Write::Alarm(Alarm { action: AlarmAction::Deactivate, member, kind });
-        let _ = replica.propose(self.now, CallId::DETACHED, &alarm, 1);
+        let _ = replica.writes_mut().propose(self.now, CallId::DETACHED, &alarm, 1);
         true
     }
 
@@ -483,7 +483,8 @@ impl Site {
             let Some(replica) = host.replica() else { return "stopped".to_owned() };
             let raft = replica.raft();
             let log = (raft.role(), raft.term(), replica.published().index, raft.last_index());
-            let state = (raft.recovery_target(), replica.is_quarantined(), replica.status().rejection());
+            let state =
+                (raft.recovery_target(), replica.mode().is_quarantined(), replica.status().rejection());
             format!("{:?} {log:?} {state:?}", host.founding())
         };
         self.hosts.iter().map(describe).collect::<Vec<_>>().join("; ")

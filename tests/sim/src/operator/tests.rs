@@ -54,7 +54,7 @@ fn no_space_alarm_clears_itself_only_when_most_disks_have_room() {
 
         let replica = site.hosts[0].replica_mut().unwrap();
         let compact = Compact { revision: replica.view().revision.0, physical: false };
-        replica.propose(site.now, CallId::DETACHED, &Write::Compact(compact), 1).unwrap();
+        replica.writes_mut().propose(site.now, CallId::DETACHED, &Write::Compact(compact), 1).unwrap();
         site.wait(60);
         assert!(site.has_no_space_alarm(), "seed {seed}: there is no alarm although most disks are full");
 

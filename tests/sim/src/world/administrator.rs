@@ -65,7 +65,7 @@ impl World {
         self.trace.record(format_args!("{} auth {number} {request:?}\n", self.now.as_micros()));
         let now = self.now();
         let call = CallId(FIRST_CALL + number as u64);
-        match self.process().replica.propose(now, call, &Write::Auth(request), 0) {
+        match self.process().replica.writes_mut().propose(now, call, &Write::Auth(request), 0) {
             Ok(()) => Ok(()),
             Err(error) => self.on_auth_response(call, &Err(error)).map(drop),
         }

@@ -56,7 +56,7 @@ impl World {
         let raft = nodes[*selected].process.as_ref().expect("the process runs").replica.raft();
         stickiness.on_receive(*selected, local_time, &message, raft);
         // In a server, a handshake with the sender's version precedes its messages.
-        self.process().replica.on_peer_version(message.from(), VersionSupport::CURRENT.latest);
+        self.process().replica.peers_mut().on_peer_version(message.from(), VersionSupport::CURRENT.latest);
         // The replica may reject a message that the network has delayed or duplicated. That is not a failure.
         let _ = self.process().replica.step(now, message);
         true
@@ -118,7 +118,7 @@ impl World {
     /// Panics if no process is running on the node.
     pub fn renew(&mut self, id: LeaseId) -> Renewal {
         let now = self.now();
-        self.process().replica.lease_renew(now, id)
+        self.process().replica.leases_mut().renew(now, id)
     }
 
     /// Asks the selected node to transfer its leadership to the node `to`, and returns its response.
@@ -132,7 +132,8 @@ impl World {
     /// Panics if no process is running on the selected node.
     pub fn move_leader(&mut self, to: usize) -> Result<Result<(), ApiError>, RunError> {
         let (now, to) = (self.now(), self.nodes[to].id);
-        let response = self.process().replica.move_leader(now, CallId::DETACHED, MemberId(to));
+        let response =
+            self.process().replica.membership_mut().move_leader(now, CallId::DETACHED, MemberId(to));
         self.run_once().map(|()| response)
     }
 
@@ -229,8 +230,8 @@ impl World {
                     && raft.last_index() == leader.last_index()
                     && process.replica.published().index == leader.last_index().0
                     && !raft.is_recovering()
-                    && !process.replica.is_quarantined()
-                    && !process.replica.is_verifying_repair()
+                    && !process.replica.mode().is_quarantined()
+                    && !process.replica.integrity().is_verifying_repair()
                     && node.disk.content(FileName::UnverifiedRepair).is_none()
                     && process.threads.iter().all(|thread| !thread.dispatcher.is_suspended())
                     && !process.replica.has_more_work()

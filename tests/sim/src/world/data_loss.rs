@@ -111,7 +111,7 @@ impl World {
         if self.data_loss.victim.is_some_and(|(_, at)| self.now < at + HEARTBEAT_WAIT) {
             return false;
         }
-        self.process().replica.report_data_loss().expect("the cluster has other voters");
+        self.process().replica.peers_mut().report_data_loss().expect("the cluster has other voters");
         self.record_coverage(CoveragePoint::RollbackFoundByHandshake);
         true
     }

@@ -249,7 +249,8 @@ impl World {
             let now = self.now();
             let alarm = Alarm { action: AlarmAction::Deactivate, member, kind };
             // If the proposal is rejected or lost, the next iteration repeats it.
-            let _ = self.process().replica.propose(now, CallId::DETACHED, &Write::Alarm(alarm), 0);
+            let _ =
+                self.process().replica.writes_mut().propose(now, CallId::DETACHED, &Write::Alarm(alarm), 0);
             self.run_once().or_else(|error| self.accept_if_injected(error))?;
             // A leader delays proposals while it is transferring leadership.
             self.wait(LEADER_TRANSFER_TIME_MAX)?;

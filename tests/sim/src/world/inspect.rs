@@ -267,7 +267,7 @@ impl World {
     fn check_hashes(&mut self, dump: &Dump) -> Result<(), RunError> {
         let oldest = dump.compacted.max(1);
         let between = oldest + self.rng.below((dump.revision - oldest + 1) as u64) as i64;
-        let compaction_hash = self.replica().compaction_hash(dump.compacted);
+        let compaction_hash = self.replica().integrity().compaction_hash(dump.compacted);
         let mut found: Vec<_> = compaction_hash.into_iter().map(|hash| (hash, true)).collect();
         for revision in [oldest, between, dump.revision] {
             found.push((self.hash(revision)?, false));
@@ -312,7 +312,9 @@ impl World {
         self.nodes[self.selected].watch_clients.is_draining = true;
         loop {
             let compacted = self.replica().store().published_state().compacted;
-            if compacted.0 <= self.checker.model().revision() && self.replica().is_reclaimed(compacted) {
+            if compacted.0 <= self.checker.model().revision()
+                && self.replica().store().is_reclaimed(compacted)
+            {
                 return self.disconnect_clients();
             }
             if self.now > until || !self.step_and_reselect()? {

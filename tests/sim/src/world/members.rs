@@ -128,7 +128,7 @@ impl World {
         ));
         let now = self.now();
         let call = CallId(FIRST_CALL + number as u64);
-        let error = self.process().replica.change_member(now, call, change.clone()).err();
+        let error = self.process().replica.membership_mut().submit(now, call, change.clone()).err();
         self.membership.requests.push(ChangeRequest { change, response: error.map(Err) });
         self.run_once().or_else(|error| self.accept_if_injected(error))?;
         Ok(number)
@@ -167,7 +167,7 @@ impl World {
         self.nodes[node].process.as_ref().is_some_and(|member| {
             let replica = &member.replica;
             !replica.is_removed()
-                && !replica.is_quarantined()
+                && !replica.mode().is_quarantined()
                 && (!self.membership.enabled || replica.members().get(replica.member()).is_some())
         })
     }

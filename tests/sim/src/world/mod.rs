@@ -446,7 +446,7 @@ impl World {
         }
         self.trace.record(format_args!("open: {} replayed, {:?}\n", opened.replayed, opened.warnings));
         self.data_loss.on_opened(self.selected);
-        self.data_loss.has_unverified_repair |= opened.replica.is_verifying_repair();
+        self.data_loss.has_unverified_repair |= opened.replica.integrity().is_verifying_repair();
         Ok(opened.replica)
     }
 
@@ -454,7 +454,9 @@ impl World {
     fn on_replica_opened(&mut self) -> Result<(), RunError> {
         let World { consensus, nodes, selected, .. } = self;
         let replica = &nodes[*selected].process.as_ref().expect("the process was just started").replica;
-        consensus.on_start(*selected, replica.conf_index(), replica.raft()).map_err(RunError::Violation)?;
+        consensus
+            .on_start(*selected, replica.membership().conf_index(), replica.raft())
+            .map_err(RunError::Violation)?;
         self.stickiness.on_start(self.selected);
         self.probe_start();
         Ok(())

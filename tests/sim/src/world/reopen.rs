@@ -95,7 +95,7 @@ impl World {
         let now = self.now();
         let Process { replica, threads, frontends, new_views, served_index, stage, calls, .. } =
             self.process();
-        if replica.published().index < *served_index && !replica.is_quarantined() {
+        if replica.published().index < *served_index && !replica.mode().is_quarantined() {
             return Ok(());
         }
         while new_views.len() < frontends.len()

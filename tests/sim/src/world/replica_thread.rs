@@ -34,8 +34,7 @@ impl World {
         let next = if process.is_closed() {
             now + CLOSED_TICK_INTERVAL
         } else {
-            process.replica.report_free_space(free_bytes);
-            process.replica.report_free_wal_space(free_bytes);
+            process.replica.report_free_space(free_bytes, free_bytes);
             process.replica.handle_timeout(now)
         };
         self.tick_frontends();
@@ -133,7 +132,7 @@ impl World {
         let replica = &nodes[*selected].process.as_ref().expect("the process runs").replica;
         let committed = consensus.check(*selected, replica.raft()).map_err(RunError::Violation)?;
         consensus
-            .check_configuration(*selected, replica.conf_index(), replica.raft())
+            .check_configuration(*selected, replica.membership().conf_index(), replica.raft())
             .map_err(RunError::Violation)?;
         hashes.check(*selected, replica).map_err(RunError::Violation)?;
         if let Some(before) = committed {

@@ -51,7 +51,7 @@ impl World {
 
     /// Returns whether a process is running on `node` with its data in quarantine.
     pub fn is_quarantined(&self, node: usize) -> bool {
-        self.nodes[node].process.as_ref().is_some_and(|process| process.replica.is_quarantined())
+        self.nodes[node].process.as_ref().is_some_and(|process| process.replica.mode().is_quarantined())
     }
 
     /// Returns whether flipped bits on the selected node explain `error`.

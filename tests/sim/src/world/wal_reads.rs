@@ -44,7 +44,7 @@ impl World {
     /// Checks that an injected fault explains every read of the WAL that has failed on the selected node.
     pub(super) fn check_wal_reads(&mut self) -> Result<(), RunError> {
         let process = self.process();
-        if process.replica.catch_up_stats().failed_reads <= process.damaged_wal_reads {
+        if process.replica.stats().catch_up.failed_reads <= process.damaged_wal_reads {
             return Ok(());
         }
         Err(RunError::Violation(format!("node {} cannot read entries from its intact WAL", self.selected)))

@@ -70,7 +70,7 @@ fn wiped_member_waits_for_every_voter_across_restarts_and_is_not_healthy() {
     }
     world.wait(SETTLE_TIME).unwrap();
     world.select_node(leader);
-    assert_eq!(world.replica().recovering_followers(), 1);
+    assert_eq!(world.replica().stats().recovering_followers, 1);
     let removal = world.request_change(MemberChange::Remove(other_id)).unwrap();
     world.wait(SETTLE_TIME).unwrap();
     assert_eq!(world.change_response(removal), Some(&Err(ApiError::UnhealthyCluster)));

@@ -68,7 +68,7 @@ fn leader_with_a_full_disk_transfers_leadership_without_raising_an_alarm() {
             }
             // The node may remain the leader only while its preallocated space is sufficient.
             assert!(
-                !world.leader_replica().is_disk_full(),
+                !world.leader_replica().space().is_disk_full(),
                 "seed {seed}: the node is still leader while out of space"
             );
         }

@@ -32,7 +32,7 @@ fn write(world: &mut World, leader: usize, numbers: std::ops::Range<u32>) {
 }
 
 fn kept_bytes(world: &World, node: usize) -> u64 {
-    world.replica_of(node).unwrap().catch_up_stats().kept_bytes
+    world.replica_of(node).unwrap().stats().catch_up.kept_bytes
 }
 
 /// Makes `follower` need a snapshot, and writes while its transfer cannot proceed. Returns the WAL that the

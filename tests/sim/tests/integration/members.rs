@@ -318,7 +318,7 @@ fn paused_leader_confirms_its_leadership_before_renewing_a_lease() {
         let leader = world.leader().unwrap();
         world.select_node(leader);
         // Take the lease that expires last, so that it outlives the test.
-        world.replica().lessor().ids_by_expiry().into_iter().last()
+        world.replica().leases().lessor().ids_by_expiry().into_iter().last()
     });
     let lease = lease.expect("the workload grants a lease");
     assert!(matches!(world.renew(lease), Renewal::Renewed(_)));

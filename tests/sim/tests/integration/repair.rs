@@ -56,10 +56,10 @@ fn scrub_finds_damage_that_no_client_reads_and_the_leader_steps_down() {
     for (seed, region) in (0..3).flat_map(|seed| [(seed, Region::Index), (seed, Region::History)]) {
         let mut world = populated_cluster(seed, Some(Duration::from_millis(500)));
         // An expiring lease would rewrite the damaged page before the scrub reaches it.
-        world.run_until(|world| world.leader_replica().lessor().ids_by_expiry().is_empty()).unwrap();
+        world.run_until(|world| world.leader_replica().leases().lessor().ids_by_expiry().is_empty()).unwrap();
         world.wait(Duration::from_secs(3)).unwrap();
         let leader = world.leader().unwrap();
-        assert!(world.leader_replica().scrub_passes() > 0);
+        assert!(world.leader_replica().integrity().scrub_passes() > 0);
         world.select_node(leader);
         (0..40).for_each(|flip| world.corrupt_store(region, flip));
         world.wait(Duration::from_secs(10)).unwrap();

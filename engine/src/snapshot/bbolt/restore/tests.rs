@@ -121,7 +121,7 @@ impl RestoredMember {
             }
             if self.replica.raft().is_leader() && !std::mem::replace(&mut proposed, true) {
                 let put = Write::Put(Put { key, ..Put::default() });
-                self.replica.propose(self.now, CallId(2), &put, key.len()).unwrap();
+                self.replica.writes_mut().propose(self.now, CallId(2), &put, key.len()).unwrap();
             }
             self.now = self.replica.handle_timeout(self.now).max(self.now + Duration::from_millis(1));
         }
@@ -365,7 +365,7 @@ fn check_restart_after_final_tombstone(file: &[u8], bump: i64) {
     let (disk, state) = restore_bumped(file, &target, bump).unwrap();
     assert_eq!(state, StoreState { revision: Revision(1003), compacted: Revision(1003) });
     let mut member = RestoredMember::open(disk, &target);
-    member.run_until(|replica| replica.is_reclaimed(Revision(1003)));
+    member.run_until(|replica| replica.store().is_reclaimed(Revision(1003)));
     member.replica.stop();
     member.run_until(Replica::is_stopped);
     let mut restarted = RestoredMember::open(member.disk, &target);
@@ -575,9 +575,9 @@ fn mutated_snapshot_is_either_rejected_or_served() {
         let revision = member.put(b"a");
         let writes = [Write::LeaseRevoke(LeaseId(7)), Write::Compact(Compact { revision, physical: false })];
         for write in &writes {
-            member.replica.propose(member.now, CallId(3), write, 1).unwrap();
+            member.replica.writes_mut().propose(member.now, CallId(3), write, 1).unwrap();
         }
-        member.run_until(|replica| replica.is_reclaimed(Revision(revision)));
+        member.run_until(|replica| replica.store().is_reclaimed(Revision(revision)));
         member.replica.stop();
         member.run_until(Replica::is_stopped);
         let mut restarted = RestoredMember::open(member.disk, &target);

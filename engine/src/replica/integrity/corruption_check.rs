@@ -1,0 +1,472 @@
+//! Detects members whose data differs, by comparing their hashes of one revision (compare etcd's
+//! `etcdserver/corrupt.go`).
+//!
+//! | checking member | when | revision |
+//! |---|---|---|
+//! | the leader | every `--corrupt-check-time` | its current revision |
+//! | the leader | every `--compact-hash-check-time` | the newest compaction that all members can compare |
+//! | any member | before it serves, if the driver requests it | its current revision |
+//!
+//! Two hashes are comparable only if they were computed relative to the same compaction. If comparable hashes
+//! differ, the leader raises the CORRUPT alarm for every member that disagrees with the majority. If there is
+//! no majority, it raises the alarm for member ID 0, which stands for the whole cluster. (For the current
+//! revision, etcd blames the first follower that differs from the leader, even if the leader is the only one
+//! with its hash.)
+//!
+//! A request is repeated until it has a response. A member that does not have the hash yet sends nothing.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::compaction_hash::CompactionHasher;
+use crate::error::ApiError;
+use crate::mvcc::hash::{HashTask, KvHash};
+use crate::mvcc::range::Progress;
+use crate::replica::cache_miss::CacheLoader;
+use crate::replica::message::{HashBody, HashOf, Outbox};
+use crate::replica::peers::liveness::PeerLiveness;
+use crate::replica::{Caller, Config, Fatal, WritableStore};
+use crate::sched::{Scheduler, Task};
+use crate::types::{MemberId, Revision};
+
+/// The member ID that stands for the whole cluster in an alarm.
+const ALL_MEMBERS: MemberId = MemberId(0);
+
+/// The intervals of the leader's periodic corruption checks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CheckSchedule {
+    /// How often to compare the hash of the current revision. `None` disables this check.
+    pub revision_interval: Option<Duration>,
+    /// How often to compare the hashes of recent compactions. `None` disables this check.
+    pub compaction_interval: Option<Duration>,
+}
+
+/// Runs this member's corruption checks, one at a time, and computes the hashes that peers request for
+/// theirs.
+#[derive(Debug, Default)]
+pub(in crate::replica) struct CorruptionChecker {
+    local_id: MemberId,
+    schedule: CheckSchedule,
+    election_timeout: Duration,
+    request_timeout: Duration,
+    retry_interval: Duration,
+    revision_check_at: Option<Instant>,
+    compaction_check_at: Option<Instant>,
+    in_progress: Option<Check>,
+    /// The ID of the last hash request of this member. IDs are never reused.
+    last_request_id: u64,
+    /// The revision of the newest compaction on whose hash all members agreed.
+    agreed_compaction: Revision,
+    /// The hashes being computed, with their request IDs, by requesting member.
+    tasks: BTreeMap<MemberId, (u64, HashTask)>,
+    /// The last hash computed for each member, with its request ID, in case the response is lost.
+    computed: BTreeMap<MemberId, (u64, KvHash)>,
+    /// Whether hashing waits for a load after a cache miss.
+    blocked: bool,
+}
+
+/// The result of a check that the replica has to act on.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::replica) enum CheckOutcome {
+    /// The check at startup found no difference.
+    InitialCheckPassed(Caller),
+    /// The check at startup found a difference, so this member must not serve.
+    InitialCheckFailed(Caller),
+    /// A periodic check found a difference. The CORRUPT alarm must be raised for these member IDs.
+    Corrupt(Vec<MemberId>),
+}
+
+#[derive(Debug)]
+enum CheckKind {
+    /// The leader's periodic check of its current revision.
+    Revision,
+    /// The leader's periodic check of a compaction. It holds the older compactions to fall back on, in
+    /// ascending order.
+    Compaction(Vec<Revision>),
+    /// The check at startup, and the call that waits for it.
+    Initial(Caller),
+}
+
+#[derive(Debug)]
+struct Check {
+    kind: CheckKind,
+    request_id: u64,
+    revision: Revision,
+    local_hash: Option<KvHash>,
+    /// When the requests were first sent, and when they were last sent.
+    sent_at: Option<(Instant, Instant)>,
+    /// The responses by member ID. `None` means that the member has compacted the revision or is unverified.
+    responses: BTreeMap<MemberId, Option<KvHash>>,
+}
+
+impl Check {
+    fn subject(&self) -> HashOf {
+        match self.kind {
+            CheckKind::Compaction(_) => HashOf::Compaction(self.revision),
+            CheckKind::Revision | CheckKind::Initial(_) => HashOf::Revision(self.revision),
+        }
+    }
+}
+
+pub(super) enum HashState {
+    Ready(KvHash),
+    /// The hash is being computed, or this member has not reached the revision yet.
+    Pending,
+    Compacted,
+}
+
+/// The result of comparing the members' hashes of one revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Comparison {
+    /// Every member has the same hash.
+    Equal,
+    /// The comparable hashes are equal, but some member has not provided one.
+    Inconclusive,
+    /// The listed members disagree with the majority. Without a majority, the only ID is [`ALL_MEMBERS`].
+    Mismatch(Vec<MemberId>),
+}
+
+impl CorruptionChecker {
+    /// Creates an idle checker. Request IDs count up from `nonce`, the random number of this process run.
+    pub fn new(config: &Config, nonce: u64) -> CorruptionChecker {
+        CorruptionChecker {
+            local_id: config.member,
+            schedule: config.corruption_checks,
+            election_timeout: config.election_timeout(),
+            request_timeout: config.request_timeout,
+            retry_interval: config.retry_interval(),
+            last_request_id: nonce,
+            ..CorruptionChecker::default()
+        }
+    }
+
+    pub fn on_loaded(&mut self) {
+        self.blocked = false;
+    }
+
+    /// Returns whether this member is comparing hashes.
+    pub fn is_checking(&self) -> bool {
+        self.in_progress.is_some()
+    }
+
+    /// Returns whether a slice of hashing can run now.
+    pub fn has_work(&self) -> bool {
+        !self.tasks.is_empty() && !self.blocked
+    }
+
+    /// Returns the oldest revision that a hash in progress needs. Reclaim must not pass it.
+    pub fn oldest_revision(&self) -> Option<Revision> {
+        self.tasks.values().map(|(_, task)| task.pin()).min()
+    }
+
+    /// Begins the check at startup, replacing any check in progress.
+    pub fn begin_initial_check(&mut self, caller: Caller, revision: Revision) {
+        self.begin(CheckKind::Initial(caller), revision);
+    }
+
+    /// Runs one slice of a requested hash, and sends the response if that completes it.
+    pub fn advance_hash(
+        &mut self,
+        scheduler: &mut Scheduler,
+        store: &mut WritableStore,
+        loader: &mut CacheLoader,
+        outbox: &mut Outbox,
+    ) -> Result<(), Fatal> {
+        if !self.has_work() || scheduler.grant(Task::CorruptionCheck).0 == 0 {
+            return Ok(());
+        }
+        let mut first = self.tasks.first_entry().expect("there is a hash to compute");
+        let (member, &mut (request_id, ref mut task)) = (*first.key(), first.get_mut());
+        match scheduler.run(Task::CorruptionCheck, |budget| task.advance(&store.view(), budget)) {
+            Ok(Progress::More) => {}
+            Ok(Progress::Done(hash)) => {
+                first.remove();
+                self.computed.insert(member, (request_id, hash));
+                if member != self.local_id {
+                    outbox.send_hash(member, request_id, HashBody::Response(hash));
+                }
+            }
+            Err(miss) => self.blocked = loader.request_load(store, &miss)?.is_loading(),
+        }
+        Ok(())
+    }
+
+    /// Handles a peer's request for a hash. For [`HashOf::AfterIndex`], the index must have been published.
+    pub fn on_request(
+        &mut self,
+        from: MemberId,
+        request_id: u64,
+        subject: HashOf,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+        outbox: &mut Outbox,
+    ) {
+        // The first revision of a store is 1.
+        if matches!(subject, HashOf::Revision(revision) if revision.0 < 1) {
+            return;
+        }
+        match self.request_hash(from, request_id, subject, store, hasher) {
+            HashState::Ready(hash) => outbox.send_hash(from, request_id, HashBody::Response(hash)),
+            HashState::Compacted => outbox.send_hash(from, request_id, HashBody::Compacted),
+            HashState::Pending => {}
+        }
+    }
+
+    /// Handles a peer's response. `hash` is `None` if the peer cannot provide one.
+    pub fn on_response(&mut self, from: MemberId, request_id: u64, hash: Option<KvHash>) {
+        if let Some(check) = self.in_progress.as_mut().filter(|check| check.request_id == request_id) {
+            check.responses.insert(from, hash);
+        }
+    }
+
+    /// Begins a periodic check if one is due, and continues the check in progress.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        is_leader: bool,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+        liveness: &PeerLiveness,
+        outbox: &mut Outbox,
+    ) -> Option<CheckOutcome> {
+        if self.in_progress.is_none() {
+            self.begin_if_due(now, is_leader, store, hasher);
+        }
+        let mut check = self.in_progress.take()?;
+        if !is_leader && !matches!(check.kind, CheckKind::Initial(_)) {
+            return None;
+        }
+        match self.collect_hashes(now, &mut check, store, hasher, liveness, outbox) {
+            Some(comparison) => self.conclude(check, comparison),
+            None => {
+                self.in_progress = Some(check);
+                None
+            }
+        }
+    }
+
+    /// Advances the timers on every member, but begins a check only on the leader.
+    fn begin_if_due(
+        &mut self,
+        now: Instant,
+        is_leader: bool,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+    ) {
+        if poll_timer(now, &mut self.revision_check_at, self.schedule.revision_interval) && is_leader {
+            return self.begin(CheckKind::Revision, store.published_revision());
+        }
+        if poll_timer(now, &mut self.compaction_check_at, self.schedule.compaction_interval) && is_leader {
+            let unchecked =
+                hasher.revisions().filter(|revision| *revision > self.agreed_compaction).collect();
+            self.begin_newest_compaction(unchecked);
+        }
+    }
+
+    fn begin_newest_compaction(&mut self, mut revisions: Vec<Revision>) {
+        debug_assert!(self.in_progress.is_none(), "{:?} is still in progress", self.in_progress);
+        if let Some(newest) = revisions.pop() {
+            self.begin(CheckKind::Compaction(revisions), newest);
+        }
+    }
+
+    /// Returns an unused ID for a hash request of this member.
+    pub(super) fn next_request_id(&mut self) -> u64 {
+        self.last_request_id = self.last_request_id.wrapping_add(1);
+        self.last_request_id
+    }
+
+    fn begin(&mut self, kind: CheckKind, revision: Revision) {
+        let request_id = self.next_request_id();
+        self.in_progress = Some(Check {
+            kind,
+            request_id,
+            revision,
+            local_hash: None,
+            sent_at: None,
+            responses: BTreeMap::new(),
+        });
+    }
+
+    /// Returns the hash that `member` has requested, and starts computing it if necessary.
+    pub(super) fn request_hash(
+        &mut self,
+        member: MemberId,
+        request_id: u64,
+        subject: HashOf,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+    ) -> HashState {
+        if let Some((_, hash)) = self.computed.get(&member).filter(|(id, _)| *id == request_id) {
+            return HashState::Ready(*hash);
+        }
+        let revision = match subject {
+            HashOf::Compaction(revision) => return compaction_hash(revision, store, hasher),
+            HashOf::Revision(revision) => revision,
+            HashOf::AfterIndex(_) => store.view().revision,
+        };
+        if self.tasks.get(&member).is_some_and(|(id, _)| *id == request_id) {
+            return HashState::Pending;
+        }
+        match HashTask::new(&store.view(), revision.0) {
+            Ok(task) => {
+                self.tasks.insert(member, (request_id, task));
+                HashState::Pending
+            }
+            Err(ApiError::FutureRevision) => HashState::Pending,
+            Err(_) => HashState::Compacted,
+        }
+    }
+
+    /// Obtains the local hash and then the peers' hashes. Returns the comparison once every peer has
+    /// responded or is down, or the request timeout has passed.
+    fn collect_hashes(
+        &mut self,
+        now: Instant,
+        check: &mut Check,
+        store: &WritableStore,
+        hasher: &CompactionHasher,
+        liveness: &PeerLiveness,
+        outbox: &mut Outbox,
+    ) -> Option<Comparison> {
+        let local_hash = match check.local_hash {
+            Some(hash) => hash,
+            None => {
+                match self.request_hash(self.local_id, check.request_id, check.subject(), store, hasher) {
+                    HashState::Ready(hash) => *check.local_hash.insert(hash),
+                    HashState::Pending => return None,
+                    HashState::Compacted => return Some(Comparison::Inconclusive),
+                }
+            }
+        };
+        let peers: Vec<MemberId> =
+            store.members().members().map(|member| member.id).filter(|id| *id != self.local_id).collect();
+        let (first_sent_at, last_sent_at) = check.sent_at.unwrap_or((now, now));
+        let is_unreachable =
+            |peer: MemberId| liveness.is_down(now, peer) && now >= first_sent_at + self.election_timeout;
+        let is_awaited = |peer: &MemberId| !check.responses.contains_key(peer) && !is_unreachable(*peer);
+        let awaited: Vec<MemberId> = peers.iter().copied().filter(is_awaited).collect();
+        if awaited.is_empty() || now >= first_sent_at + self.request_timeout {
+            return Some(compare_hashes(self.local_id, local_hash, &peers, &check.responses));
+        }
+        if check.sent_at.is_none() || now >= last_sent_at + self.retry_interval {
+            check.sent_at = Some((first_sent_at, now));
+            for peer in awaited {
+                outbox.send_hash(peer, check.request_id, HashBody::Request(check.subject()));
+            }
+        }
+        None
+    }
+
+    fn conclude(&mut self, check: Check, comparison: Comparison) -> Option<CheckOutcome> {
+        match (check.kind, comparison) {
+            (CheckKind::Initial(caller), Comparison::Mismatch(_)) => {
+                return Some(CheckOutcome::InitialCheckFailed(caller));
+            }
+            (CheckKind::Initial(caller), _) => return Some(CheckOutcome::InitialCheckPassed(caller)),
+            (_, Comparison::Mismatch(members)) => return Some(CheckOutcome::Corrupt(members)),
+            (CheckKind::Compaction(_), Comparison::Equal) => self.agreed_compaction = check.revision,
+            // Some member had no comparable hash for this compaction, but it may have one for an older
+            // compaction.
+            (CheckKind::Compaction(older), Comparison::Inconclusive) => self.begin_newest_compaction(older),
+            (CheckKind::Revision, _) => {}
+        }
+        None
+    }
+}
+
+/// Returns the hash of the compaction at `revision`, which `hasher` computes whether it is requested or not.
+fn compaction_hash(revision: Revision, store: &WritableStore, hasher: &CompactionHasher) -> HashState {
+    let is_pending = store.published_state().compacted < revision || hasher.is_pending(revision);
+    match hasher.hash_at(revision) {
+        Some(hash) => HashState::Ready(hash),
+        None if is_pending => HashState::Pending,
+        None => HashState::Compacted,
+    }
+}
+
+/// Returns whether a periodic timer has fired, and restarts it if so. The first call only starts the timer.
+fn poll_timer(now: Instant, due_at: &mut Option<Instant>, interval: Option<Duration>) -> bool {
+    let Some(interval) = interval else { return false };
+    let has_fired = due_at.is_some_and(|at| at <= now);
+    if has_fired || due_at.is_none() {
+        *due_at = Some(now + interval);
+    }
+    has_fired
+}
+
+/// Compares the local hash with the `responses` of the `peers`. A majority is counted among all members,
+/// including those that provided no comparable hash.
+fn compare_hashes(
+    local_id: MemberId,
+    local: KvHash,
+    peers: &[MemberId],
+    responses: &BTreeMap<MemberId, Option<KvHash>>,
+) -> Comparison {
+    debug_assert!(!peers.contains(&local_id), "member {local_id:x} is among its own peers, {peers:?}");
+    let comparable = |id: &MemberId| {
+        let hash = (*responses.get(id)?)?;
+        (hash.compacted == local.compacted).then_some((*id, hash.hash))
+    };
+    let hashes: Vec<(MemberId, u32)> =
+        peers.iter().filter_map(comparable).chain([(local_id, local.hash)]).collect();
+    let member_count = peers.len() + 1;
+    if hashes.iter().all(|(_, hash)| *hash == local.hash) {
+        return if hashes.len() == member_count { Comparison::Equal } else { Comparison::Inconclusive };
+    }
+    let count = |hash: u32| hashes.iter().filter(|(_, other)| *other == hash).count();
+    let majority = hashes.iter().map(|(_, hash)| *hash).find(|hash| count(*hash) > member_count / 2);
+    Comparison::Mismatch(match majority {
+        Some(majority) => {
+            hashes.into_iter().filter(|(_, hash)| *hash != majority).map(|(id, _)| id).collect()
+        }
+        None => vec![ALL_MEMBERS],
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mismatch_blames_the_minority_or_else_the_whole_cluster() {
+        // Each character is the hash of one member, starting with the local one. `?` means no hash, and `~` a
+        // hash relative to another compaction.
+        let check = |hashes: &str, expected: Comparison| {
+            let to_hash = |symbol: char| {
+                let compacted = Revision(if symbol == '~' { 9 } else { 5 });
+                let hash = KvHash { hash: u32::from(symbol), compacted, revision: Revision(10) };
+                (symbol != '?').then_some(hash)
+            };
+            let mut all = (1..).map(MemberId).zip(hashes.chars().map(to_hash));
+            let local = all.next().and_then(|(_, local)| local).unwrap();
+            let responses: BTreeMap<MemberId, _> = all.collect();
+            let peers: Vec<MemberId> = responses.keys().copied().collect();
+            assert_eq!(compare_hashes(MemberId(1), local, &peers, &responses), expected, "{hashes}");
+        };
+        check("a", Comparison::Equal);
+        check("aaa", Comparison::Equal);
+        check("aa?", Comparison::Inconclusive);
+        check("a~a", Comparison::Inconclusive);
+        check("aab", Comparison::Mismatch(vec![MemberId(3)]));
+        check("baa", Comparison::Mismatch(vec![MemberId(1)]));
+        check("ab", Comparison::Mismatch(vec![ALL_MEMBERS]));
+        check("ab?", Comparison::Mismatch(vec![ALL_MEMBERS]));
+        check("abc", Comparison::Mismatch(vec![ALL_MEMBERS]));
+        check("aaabc", Comparison::Mismatch(vec![MemberId(4), MemberId(5)]));
+        check("aa?b~", Comparison::Mismatch(vec![ALL_MEMBERS]));
+    }
+
+    #[test]
+    fn inconclusive_compaction_check_falls_back_to_an_older_compaction() {
+        let mut checker = CorruptionChecker::default();
+        checker.begin_newest_compaction(vec![Revision(5), Revision(9)]);
+        for (revision, comparison) in [(9, Comparison::Inconclusive), (5, Comparison::Equal)] {
+            let check = checker.in_progress.take().unwrap();
+            assert_eq!(check.subject(), HashOf::Compaction(Revision(revision)));
+            assert_eq!(checker.conclude(check, comparison), None);
+        }
+        assert!(checker.in_progress.is_none());
+        assert_eq!(checker.agreed_compaction, Revision(5));
+    }
+}

@@ -1,0 +1,263 @@
+//! Finds out whether this member's data is intact and equal to that of its peers.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `compaction_hash` | compute the hash of each compaction |
+//! | `corruption_check` | compare hashes between members, and compute those that peers request |
+//! | `verification` | verify a store that was imported from etcd or repaired |
+//! | `scrub` | read the history and the index from the disk to find damage |
+//!
+//! A difference between members raises the CORRUPT alarm. Damage to this member's own files, and a failed
+//! verification, are [`Fatal`] errors, after which the member is [repaired](crate::quarantine).
+
+mod compaction_hash;
+pub(super) mod corruption_check;
+pub(super) mod scrub;
+mod verification;
+
+use std::time::Instant;
+
+use raft::MemberId;
+
+use super::message::{HashBody, HashOf};
+use super::peers::Peers;
+use super::shared::SharedState;
+use super::snapshot::send::SnapshotSender;
+use super::writes::Writes;
+use super::{CallId, Config, Event, Fatal, InternalCall, WritableStore};
+use crate::disk::{Op, Outcome, Token};
+use crate::error::ApiError;
+use crate::mvcc::hash::KvHash;
+use crate::mvcc::store::Store;
+use crate::pager;
+use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
+use crate::sched::{Scheduler, Task};
+use crate::types::Revision;
+use compaction_hash::CompactionHasher;
+use corruption_check::{CheckOutcome, CorruptionChecker};
+use scrub::{ScrubStatus, Scrubber};
+use verification::{Verification, Verifier};
+
+/// The part of a replica that owns the hashes, the scrub, and the CORRUPT alarm.
+#[derive(Debug)]
+pub struct Integrity {
+    hasher: CompactionHasher,
+    checker: CorruptionChecker,
+    verification: Verification,
+    scrubber: Scrubber,
+}
+
+impl Integrity {
+    /// Creates the part for a verified store. `nonce` is the random number of this process run.
+    pub(super) fn new(config: &Config, nonce: u64, now: Instant) -> Integrity {
+        Integrity {
+            hasher: CompactionHasher::default(),
+            checker: CorruptionChecker::new(config, nonce),
+            verification: Verification::default(),
+            scrubber: Scrubber::new(config, now),
+        }
+    }
+
+    /// Returns whether this member was imported from etcd and has not verified its store yet. The driver must
+    /// not serve clients from it.
+    #[inline]
+    pub fn is_verifying_import(&self) -> bool {
+        self.verification.is_pending_after_import()
+    }
+
+    /// Returns whether this member is being repaired, or has not compared its store with a peer's since a repair.
+    #[inline]
+    pub fn is_verifying_repair(&self) -> bool {
+        self.verification.is_pending_after_repair()
+    }
+
+    /// Returns the hash of the compaction at `revision`, if it has been computed and is still retained.
+    pub fn compaction_hash(&self, revision: i64) -> Option<KvHash> {
+        self.hasher.hash_at(Revision(revision))
+    }
+
+    /// Returns the revision up to which all compactions of `store` have been hashed. Records that later
+    /// compactions made obsolete must be kept until those are hashed too.
+    pub fn hashed_up_to(&self, store: &Store<pager::Writer>) -> Revision {
+        self.hasher.hashed_revision(store)
+    }
+
+    /// Returns how many passes of the scrub have completed since the process started.
+    #[inline]
+    pub fn scrub_passes(&self) -> u64 {
+        self.scrubber.passes()
+    }
+
+    pub(super) fn scrub_status(&self, store: &WritableStore) -> ScrubStatus {
+        self.scrubber.status(store)
+    }
+
+    /// Makes the member verify its store before it serves clients, because it was imported from etcd.
+    pub(super) fn verify_import(&mut self) {
+        self.verification.require_after_import();
+    }
+
+    /// Makes the member verify its store before it serves clients, because it is being repaired.
+    pub(super) fn verify_repair(&mut self) {
+        self.verification.require();
+    }
+
+    /// Returns the oldest revision that a hash needs. Reclaim must not pass it.
+    pub(super) fn oldest_revision(&self, store: &WritableStore) -> Revision {
+        let hashed = self.hashed_up_to(store);
+        self.checker.oldest_revision().map_or(hashed, |oldest| oldest.min(hashed))
+    }
+
+    /// Continues the hashes, the scrub, the corruption check and the verification.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Corrupt`] if stored data is corrupt, or if an unverified store differs from a verified
+    /// member's.
+    pub(super) fn advance(
+        &mut self,
+        now: Instant,
+        is_checkpointing: bool,
+        shared: &mut SharedState,
+        peers: &Peers,
+        snapshots: &SnapshotSender,
+        writes: &mut Writes,
+    ) -> Result<(), Fatal> {
+        let Integrity { hasher, checker, verification, scrubber } = self;
+        let SharedState { raft, scheduler, store, loader, events, outbox, .. } = shared;
+        hasher.advance(scheduler, store, loader, events)?;
+        scrubber.poll(now, scheduler, store, is_checkpointing);
+        checker.advance_hash(scheduler, store, loader, outbox)?;
+        // Only one local hash can be computed at a time, so a periodic check waits for the verification, and the
+        // verification for a check in progress.
+        let may_check = raft.is_leader() && verification.is_verified();
+        match checker.poll(now, may_check, store, hasher, peers.liveness(), outbox) {
+            None => {}
+            Some(CheckOutcome::InitialCheckPassed(call)) => events.push_back(Event::Resume { call }),
+            Some(CheckOutcome::InitialCheckFailed(call)) => {
+                events.push_back(Event::Failed { call, error: ApiError::Corrupt });
+            }
+            Some(CheckOutcome::Corrupt(members)) => {
+                members.into_iter().for_each(|member| raise_alarm(now, member, shared, writes));
+            }
+        }
+        if verification.is_verified() || shared.raft.is_recovering() || checker.is_checking() {
+            return Ok(());
+        }
+        verification.advance(now, Verifier { shared, checker, hasher, liveness: peers.liveness(), snapshots })
+    }
+
+    /// Handles a peer's request for a hash, or its response to this member's request.
+    pub(super) fn on_message(
+        &mut self,
+        (from, request_id): (MemberId, u64),
+        body: HashBody,
+        shared: &mut SharedState,
+    ) {
+        let Integrity { hasher, checker, verification, .. } = self;
+        match body {
+            // An unverified store replaces itself if it differs, so its hash must not raise an alarm or stop
+            // a peer that is starting.
+            HashBody::Request(_) if !verification.is_verified() => {
+                shared.outbox.send_hash(from, request_id, HashBody::Unverified);
+            }
+            // The peer repeats its request until this member has applied the index.
+            HashBody::Request(HashOf::AfterIndex(index)) if shared.applies.published().index < index.0 => {}
+            HashBody::Request(subject) => {
+                checker.on_request(from, request_id, subject, &shared.store, hasher, &mut shared.outbox);
+            }
+            HashBody::Response(hash) => {
+                verification.on_hash(request_id, hash);
+                checker.on_response(from, request_id, Some(hash));
+            }
+            HashBody::Compacted => checker.on_response(from, request_id, None),
+            HashBody::Unverified => {
+                verification.on_peer_unverified(from, request_id);
+                checker.on_response(from, request_id, None);
+            }
+        }
+    }
+
+    /// Handles the outcome of the verification's read index request.
+    pub(super) fn on_read(&mut self, has_succeeded: bool) {
+        self.verification.on_read(has_succeeded);
+    }
+
+    /// Queues the hashes of the compactions that `store` has just published.
+    pub(super) fn on_published(&mut self, store: &mut WritableStore) {
+        for (previous, revision) in store.take_compactions() {
+            self.hasher.on_compaction(previous, revision);
+        }
+    }
+
+    /// Lets the hashes continue after a load has completed.
+    pub(super) fn on_loaded(&mut self) {
+        self.hasher.on_loaded();
+        self.checker.on_loaded();
+    }
+
+    /// Returns the next read of the scrub, if one is queued.
+    pub(super) fn poll_disk(&mut self) -> Option<(Token, Op)> {
+        self.scrubber.poll_disk()
+    }
+
+    /// Verifies the result of the read from [`Integrity::poll_disk`].
+    pub(super) fn on_disk(&mut self, outcome: Outcome, store: &WritableStore) -> Result<(), Fatal> {
+        self.scrubber.on_disk(outcome, store)
+    }
+
+    /// Reports to `scheduler` which of the hashes could continue.
+    pub(super) fn report_backlog(&self, scheduler: &mut Scheduler) {
+        scheduler.set_backlog(Task::CompactionHash, self.hasher.has_work());
+        scheduler.set_backlog(Task::CorruptionCheck, self.checker.has_work());
+    }
+
+    /// Returns whether another iteration has something to do that needs neither input nor a grant.
+    pub(super) fn has_work(&self) -> bool {
+        self.verification.has_work()
+    }
+
+    /// Returns when the next read of a running scrub is due.
+    pub(super) fn next_timeout(&self, now: Instant) -> Option<Instant> {
+        self.scrubber.next_timeout(now)
+    }
+}
+
+/// Proposes the CORRUPT alarm for `member`, unless it is already active.
+fn raise_alarm(now: Instant, member: MemberId, shared: &SharedState, writes: &mut Writes) {
+    let is_active = shared.store.alarms().any(|alarm| alarm == (member, AlarmKind::Corrupt));
+    if !is_active && !shared.is_stopping {
+        let alarm = Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::Corrupt };
+        // If the alarm is not admitted, the next check finds the corruption again.
+        writes.admit_internal(now, InternalCall::Detached, &Write::Alarm(alarm), shared);
+    }
+}
+
+/// The driver's access to [`Integrity`], from [`Replica::integrity_mut`](super::Replica::integrity_mut).
+pub struct IntegrityHandle<'a> {
+    pub(super) integrity: &'a mut Integrity,
+    pub(super) shared: &'a mut SharedState,
+}
+
+impl IntegrityHandle<'_> {
+    /// Returns whether the hash of the compaction at `revision` is still being computed. If so, `call`
+    /// receives [`Event::Resume`] when it is ready.
+    pub fn wait_for_hash(&mut self, revision: i64, call: CallId) -> bool {
+        self.integrity.hasher.wait_for(Revision(revision), call.into())
+    }
+
+    /// Compares this member's hash of its current revision with the hashes of its peers.
+    ///
+    /// `call` receives [`Event::Failed`] with [`ApiError::Corrupt`] if they differ. Otherwise it receives
+    /// [`Event::Resume`], even if no peer could provide a comparable hash.
+    pub fn begin_initial_check(&mut self, call: CallId) {
+        let SharedState { store, config, events, .. } = self.shared;
+        if store.members().members().all(|member| member.id == config.member) {
+            return events.push_back(Event::Resume { call: call.into() });
+        }
+        self.integrity.checker.begin_initial_check(call.into(), store.published_revision());
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,242 @@
+//! Tracks which peers are active, from the messages and connections that this member receives.
+//!
+//! A peer is down once it has been silent for an election timeout. On the leader, it is also down while it is
+//! recovering from data loss, because it cannot complete a quorum. Membership changes, leader transfers,
+//! lease renewals, the corruption check and the NOSPACE alarm all use this information.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use raft::{MemberId, Raft};
+
+use crate::membership::guards::PeerHealth;
+use crate::replica::Config;
+
+/// How long a peer must have been active before membership changes rely on it (etcd's `HealthInterval`).
+const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The recent activity of each peer.
+#[derive(Debug)]
+pub struct PeerLiveness {
+    local_id: MemberId,
+    election_timeout: Duration,
+    activity: BTreeMap<MemberId, Activity>,
+    /// When each peer that is recovering from data loss sent its last message.
+    recovering_at: BTreeMap<MemberId, Instant>,
+    /// The peers that have an open connection to this member, and when they opened it.
+    connected_since: BTreeMap<MemberId, Instant>,
+    /// When each peer last asked for a snapshot to replace its damaged store.
+    damaged_at: BTreeMap<MemberId, Instant>,
+}
+
+/// A period in which no gap between a peer's messages exceeded the election timeout.
+#[derive(Clone, Copy, Debug)]
+struct Activity {
+    since: Instant,
+    last: Instant,
+    /// Whether the peer has closed its connection since its last message.
+    is_closed: bool,
+}
+
+impl PeerLiveness {
+    pub fn new(config: &Config) -> PeerLiveness {
+        PeerLiveness {
+            local_id: config.member,
+            election_timeout: config.election_timeout(),
+            activity: BTreeMap::new(),
+            recovering_at: BTreeMap::new(),
+            connected_since: BTreeMap::new(),
+            damaged_at: BTreeMap::new(),
+        }
+    }
+
+    pub fn on_message(&mut self, now: Instant, from: MemberId) {
+        let activity =
+            self.activity.entry(from).or_insert(Activity { since: now, last: now, is_closed: false });
+        if now > activity.last + self.election_timeout {
+            activity.since = now;
+        }
+        activity.last = now;
+        activity.is_closed = false;
+    }
+
+    /// Makes `peer` count as down until its next message.
+    pub fn mark_down(&mut self, peer: MemberId) {
+        self.recovering_at.extend(self.activity.remove(&peer).map(|activity| (peer, activity.last)));
+    }
+
+    /// Records that `peer` has no usable store. It repeats that once per election timeout, and counts as down
+    /// until it stops, because it can neither lead nor preserve the data if other members are removed.
+    pub fn on_damaged(&mut self, now: Instant, peer: MemberId) {
+        self.damaged_at.insert(peer, now);
+    }
+
+    pub fn on_connected(&mut self, now: Instant, peer: MemberId) {
+        self.connected_since.insert(peer, now);
+    }
+
+    pub fn on_disconnected(&mut self, peer: MemberId) {
+        self.connected_since.remove(&peer);
+        self.recovering_at.remove(&peer);
+        if let Some(activity) = self.activity.get_mut(&peer) {
+            activity.is_closed = true;
+        }
+    }
+
+    /// Returns whether `peer` is down, recently active, or active for at least the health interval.
+    ///
+    /// Followers do not send messages to each other, so a new leader has no message history for most peers.
+    /// As in etcd, the age of a peer's connection therefore also counts.
+    pub fn health(&self, now: Instant, peer: MemberId) -> PeerHealth {
+        let Some(activity) = self.activity.get(&peer) else { return PeerHealth::Down };
+        let since =
+            self.connected_since.get(&peer).map_or(activity.since, |since| activity.since.min(*since));
+        let is_damaged = self.damaged_at.get(&peer).is_some_and(|at| now < *at + 2 * self.election_timeout);
+        if is_damaged || now > activity.last + self.election_timeout {
+            PeerHealth::Down
+        } else if now >= since + HEALTH_INTERVAL {
+            PeerHealth::Healthy
+        } else {
+            PeerHealth::RecentlyUp
+        }
+    }
+
+    pub fn is_connected(&self, peer: MemberId) -> bool {
+        self.connected_since.contains_key(&peer)
+    }
+
+    pub fn is_down(&self, now: Instant, peer: MemberId) -> bool {
+        self.health(now, peer) == PeerHealth::Down
+    }
+
+    /// Returns whether `peer` has sent a message within an election timeout, and has not closed its connection
+    /// since. Unlike for [`PeerLiveness::is_down`], it does not matter whether the peer's data is intact.
+    pub fn is_responsive(&self, now: Instant, peer: MemberId) -> bool {
+        let last = match self.activity.get(&peer) {
+            Some(activity) => (!activity.is_closed).then_some(activity.last),
+            None => self.recovering_at.get(&peer).copied(),
+        };
+        last.is_some_and(|last| now <= last + self.election_timeout)
+    }
+
+    /// Returns since when `peer` has been continuously active, or `None` if it is down or has closed its
+    /// connection. A peer that has just exited is not yet down, because it has not been silent for long.
+    pub fn reachable_since(&self, now: Instant, peer: MemberId) -> Option<Instant> {
+        let activity = self.activity.get(&peer)?;
+        (!activity.is_closed && !self.is_down(now, peer)).then_some(activity.since)
+    }
+
+    /// Returns the best voter to take over from this leader, apart from those in `excluded`.
+    ///
+    /// The voter must be connected and active, and neither recovering nor waiting for a snapshot. Of those, the
+    /// one that lacks the fewest committed entries is chosen, and then, as in etcd, the one that has been active
+    /// for longest.
+    pub fn choose_transferee(&self, now: Instant, raft: &Raft, excluded: &[MemberId]) -> Option<MemberId> {
+        raft.transfer_candidates()
+            .filter(|(id, _)| !excluded.contains(id))
+            .filter_map(|(id, lag)| Some((lag, self.reachable_since(now, id)?, id)))
+            .min()
+            .map(|(_, _, id)| id)
+    }
+
+    /// Returns whether a majority of `voters`, counting the local member, has been active within half an
+    /// election timeout. If so, no other leader can have been elected yet, unless those messages were
+    /// delayed.
+    pub fn has_recent_quorum(&self, now: Instant, voters: &[MemberId]) -> bool {
+        let since = now.checked_sub(self.election_timeout / 2);
+        let is_recent = |voter: &&MemberId| {
+            **voter == self.local_id
+                || self.activity.get(voter).is_some_and(|activity| Some(activity.last) >= since)
+        };
+        voters.iter().filter(is_recent).count() > voters.len() / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::force_new_cluster::simulate_agreement;
+    use crate::replica::message::Message;
+    use crate::replica::tests::fixtures::{Clock, active_peers, leader};
+
+    /// Regression test: for five seconds after every election, membership changes failed with "unhealthy
+    /// cluster".
+    #[test]
+    fn peer_with_an_old_connection_is_healthy_from_its_first_message() {
+        let clock = Clock::new();
+        let at = |seconds: u64| clock.at(seconds * 1000);
+        let mut liveness = active_peers(at(0), &[]);
+        liveness.on_connected(at(0), MemberId(2));
+        assert_eq!(
+            liveness.health(at(10), MemberId(2)),
+            PeerHealth::Down,
+            "the peer has not sent any message"
+        );
+        for peer in [2, 3] {
+            liveness.on_message(at(10), MemberId(peer));
+        }
+        let health = |liveness: &PeerLiveness, now| [2, 3].map(|peer| liveness.health(now, MemberId(peer)));
+        assert_eq!(health(&liveness, at(10)), [PeerHealth::Healthy, PeerHealth::RecentlyUp]);
+        assert_eq!(health(&liveness, at(12)), [PeerHealth::Down, PeerHealth::Down]);
+        liveness.on_message(at(13), MemberId(2));
+        assert_eq!(liveness.health(at(13), MemberId(2)), PeerHealth::Healthy);
+        liveness.on_disconnected(MemberId(2));
+        assert_eq!(liveness.health(at(13), MemberId(2)), PeerHealth::RecentlyUp);
+    }
+
+    #[test]
+    fn damaged_peer_counts_as_down_while_it_asks_for_a_snapshot() {
+        let clock = Clock::new();
+        let mut liveness = active_peers(clock.at(1500), &[MemberId(2)]);
+        liveness.on_damaged(clock.at(0), MemberId(2));
+        assert_eq!([1999, 2000].map(|millis| liveness.is_down(clock.at(millis), MemberId(2))), [true, false]);
+    }
+
+    #[test]
+    fn quorum_is_recent_for_half_an_election_timeout() {
+        let (clock, voters) = (Clock::new(), [1, 2, 3].map(MemberId));
+        let liveness = active_peers(clock.at(1000), &[MemberId(3)]);
+        assert!(liveness.has_recent_quorum(clock.at(1500), &voters));
+        assert!(!liveness.has_recent_quorum(clock.at(1501), &voters));
+    }
+
+    #[test]
+    fn transferee_is_the_longest_active_voter_that_is_not_excluded() {
+        let (clock, raft) = (Clock::new(), leader());
+        let mut liveness = active_peers(clock.at(0), &[MemberId(3)]);
+        liveness.on_message(clock.at(500), MemberId(2));
+        assert_eq!(liveness.choose_transferee(clock.at(600), &raft, &[]), Some(MemberId(3)));
+        assert_eq!(liveness.choose_transferee(clock.at(600), &raft, &[MemberId(3)]), Some(MemberId(2)));
+        assert_eq!(liveness.choose_transferee(clock.at(2000), &raft, &[]), None);
+    }
+
+    #[test]
+    fn voter_that_closed_its_connection_is_not_chosen_until_it_is_heard_again() {
+        let (now, raft) = (Clock::new().at(0), leader());
+        let mut liveness = active_peers(now, &[MemberId(2), MemberId(3)]);
+        liveness.on_disconnected(MemberId(2));
+        assert_eq!(liveness.choose_transferee(now, &raft, &[]), Some(MemberId(3)));
+        liveness.on_message(now, MemberId(2));
+        assert_eq!(liveness.choose_transferee(now, &raft, &[]), Some(MemberId(2)));
+    }
+
+    #[test]
+    fn voter_that_has_every_committed_entry_is_preferred() {
+        let (clock, mut raft) = (Clock::new(), leader());
+        raft.propose(vec![bytes::Bytes::from_static(b"entry")]).unwrap();
+        for _ in 0..3 {
+            while let Some(append) = raft.poll_append() {
+                raft.persisted(append.position);
+            }
+            while let Some(message) = raft.poll_message() {
+                let response = simulate_agreement(Message::Raft(message));
+                if let Some(response) = response.filter(|response| response.from == MemberId(3)) {
+                    raft.step(response).unwrap();
+                }
+            }
+        }
+        let mut liveness = active_peers(clock.at(0), &[MemberId(2)]);
+        liveness.on_message(clock.at(500), MemberId(3));
+        assert_eq!(liveness.choose_transferee(clock.at(600), &raft, &[]), Some(MemberId(3)));
+    }
+}

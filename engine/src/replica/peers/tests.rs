@@ -1,0 +1,73 @@
+//! Tests of [`Peers`] without a replica.
+
+use super::handshake::{PeerState, Refusal};
+use super::*;
+use crate::membership::version::TooOld;
+use crate::replica::tests::fixtures::{Clock, config, follower, leader, peers, shared_state, take_messages};
+
+#[test]
+fn report_of_room_does_not_make_a_follower_active() {
+    let now = Clock::new().at(0);
+    let shared = shared_state(config(), leader(), now);
+    let mut peers = peers(now, &[]);
+    for (from, is_full) in [(2, true), (3, false)] {
+        let body = HealthBody::DiskStatus { is_full };
+        peers.on_message(now, &Message::Health { from: MemberId(from), to: MemberId(1), body });
+    }
+    assert_eq!(PeersView { peers: &peers, shared: &shared }.inactive_followers(now), [MemberId(3)]);
+}
+
+#[test]
+fn quorum_is_missing_until_another_voter_connects() {
+    let now = Clock::new().at(0);
+    let mut handle =
+        PeersHandle { peers: &mut peers(now, &[]), shared: &mut shared_state(config(), follower(), now) };
+    handle.on_connected(now, MemberId(9));
+    assert_eq!(handle.view().voters_missing_for_quorum(), 1);
+    handle.on_connected(now, MemberId(2));
+    assert_eq!(handle.view().voters_missing_for_quorum(), 0);
+    handle.on_disconnected(MemberId(2));
+    assert_eq!(handle.view().voters_missing_for_quorum(), 1);
+}
+
+#[test]
+fn handshake_of_a_newer_cluster_stops_the_member_for_the_first_reason() {
+    let now = Clock::new().at(0);
+    let mut handle =
+        PeersHandle { peers: &mut peers(now, &[]), shared: &mut shared_state(config(), follower(), now) };
+    let state = handle.view().handshake_state(MemberId(2)).unwrap();
+    assert_eq!(handle.check(MemberId(2), &state), Ok(()));
+    assert_eq!(handle.view().stop_reason(), None);
+
+    let supported = state.supported_version;
+    let cluster = ClusterVersion(supported.0 + 1);
+    let reason = StopReason::TooOld(TooOld { supported, cluster });
+    let newer = PeerState { supported_version: cluster, cluster_version: cluster, ..state };
+    assert_eq!(handle.check(MemberId(2), &newer), Err(Refusal::MustStop(reason)));
+    handle.on_rejected_as_too_old(ClusterVersion(cluster.0 + 1));
+    assert_eq!(handle.view().stop_reason(), Some(reason));
+}
+
+#[test]
+fn recovering_member_probes_its_peers_unless_it_is_removed() {
+    let clock = Clock::new();
+    for (is_removed, probe_count) in [(false, 2), (true, 0)] {
+        let mut peers = peers(clock.at(0), &[]);
+        let mut shared = SharedState { is_removed, ..shared_state(config(), follower(), clock.at(0)) };
+        PeersHandle { peers: &mut peers, shared: &mut shared }.report_data_loss().unwrap();
+        peers.tick(clock.at(0), &mut shared);
+        peers.tick(clock.at(2000), &mut shared);
+        assert_eq!(peers.poll_notice(), Some(Notice::DataLost));
+        assert_eq!(take_messages(&mut shared.outbox).len(), probe_count);
+    }
+}
+
+#[test]
+fn member_registers_only_when_there_is_a_leader() {
+    let now = Clock::new().at(0);
+    let config = Config { name: "renamed".into(), ..config() };
+    for (raft, is_due) in [(follower(), false), (leader(), true)] {
+        let shared = shared_state(config.clone(), raft, now);
+        assert_eq!(Peers::new(&config, &[]).poll_register(now, &shared).is_some(), is_due);
+    }
+}

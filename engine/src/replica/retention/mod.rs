@@ -1,0 +1,291 @@
+//! Decides how long data is kept, and frees it afterwards.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `checkpoint` | make the index durable, so that old WAL segments can be released |
+//! | `reclaim` | free the data that compactions have made obsolete |
+//! | `wal` | compact the Raft log, and keep the WAL that lagging followers need |
+//! | `trim_memory` | return unused memory to the operating system |
+//!
+//! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in the slices that
+//! [`crate::sched`] grants to the maintenance class.
+
+pub(super) mod checkpoint;
+mod reclaim;
+mod trim_memory;
+mod wal;
+
+use std::time::Instant;
+
+use raft::LogIndex;
+
+use super::peers::Peers;
+use super::shared::SharedState;
+use super::snapshot::send::SnapshotSender;
+use super::space::Space;
+use super::{Config, Event, Fatal, Notice, WritableStore};
+use crate::request::AlarmKind;
+use crate::sched::{Task, Wakeup};
+use crate::seeded;
+use crate::types::Revision;
+use crate::wal::EntryId;
+use checkpoint::{CheckpointJob, CheckpointStatus, Checkpointer, Urgency, WriteTotals};
+use reclaim::{ReclaimInput, ReclaimTask};
+use trim_memory::MemoryTrimmer;
+use wal::WalRetention;
+
+/// The part of a replica that owns the checkpoints, reclaim, and the length of the Raft log.
+#[derive(Debug)]
+pub(super) struct Retention {
+    checkpointer: Checkpointer,
+    reclaim: ReclaimTask,
+    wal: WalRetention,
+    trimmer: MemoryTrimmer,
+}
+
+impl Retention {
+    /// Creates the part for a member whose newest checkpoint includes the entries up to `checkpointed`.
+    pub(super) fn new(config: &Config, checkpointed: EntryId, now: Instant) -> Retention {
+        Retention {
+            checkpointer: Checkpointer::new(config, checkpointed),
+            reclaim: ReclaimTask::new(config.reclaim_bytes_per_second),
+            wal: WalRetention::new(config, LogIndex(checkpointed.index)),
+            trimmer: MemoryTrimmer::new(now, config.trim_interval),
+        }
+    }
+
+    /// Runs one slice of reclaim and one step of memory trimming, if they are due. `needed` is the oldest revision
+    /// that the replica's own hashes and snapshots need.
+    pub(super) fn advance_reclaim(
+        &mut self,
+        now: Instant,
+        needed: Revision,
+        shared: &mut SharedState,
+        space: &Space,
+    ) -> Result<(), Fatal> {
+        if shared.store.awaits_reclaim() && shared.store.has_alarm(AlarmKind::NoSpace) {
+            self.reclaim.expedite(shared.store.published_state().compacted, &mut shared.store);
+        }
+        // The driver cannot pin the revisions of a response that it has not taken yet. A read that is about
+        // to resume needs no such care, because it either holds a pin or starts again. Waiting for those too
+        // would starve reclaim, since nearly every iteration has one while cold data is being read.
+        let has_responses = shared.events.iter().any(|event| matches!(event, Event::Applied { .. }));
+        let is_quiescent = !has_responses && shared.applies.is_fully_published();
+        let input = ReclaimInput {
+            stopping: shared.is_stopping,
+            limit: is_quiescent.then(|| self.reclaim_limit(needed, shared)),
+            is_history_behind: shared.is_history_behind(),
+            is_idle: shared.applies.is_idle(now),
+            is_half_full: space.is_half_full(&shared.store),
+            is_nearly_full: space.is_nearly_full(&shared.store),
+            is_space_scarce: space.is_scarce(),
+            space_needs_checkpoint: space.needs_checkpoint(),
+        };
+        let SharedState { scheduler, store, loader, views, .. } = shared;
+        if self.reclaim.poll(now, input, scheduler, store, loader, views)? && shared.publish()? {
+            self.reclaim.on_published(&shared.store);
+        }
+        if shared.applies.is_fully_published()
+            && self.trimmer.is_due(now)
+            && shared.scheduler.try_run(Task::Trim)
+        {
+            self.trimmer.run(now, input.is_idle, &mut shared.store, &mut shared.views);
+        }
+        Ok(())
+    }
+
+    /// Returns the highest revision to which reclaim may raise its watermark without affecting a reader.
+    fn reclaim_limit(&self, needed: Revision, shared: &SharedState) -> Revision {
+        let compacted = shared.store.published_state().compacted;
+        let mut oldest_pin = self.reclaim.oldest_pin();
+        seeded!(IgnorePins, oldest_pin = None);
+        let mut oldest_view = shared.views.watermark();
+        seeded!(IgnoreReadViews, oldest_view = None);
+        [oldest_pin, oldest_view].into_iter().flatten().fold(compacted.min(needed), Revision::min)
+    }
+
+    /// Begins a checkpoint if one is due, and lets a begun one run once the WAL and the history are durable.
+    /// `needed` is as for [`Retention::advance_reclaim`], and `has_pending_writes` delays the last checkpoint of a
+    /// shutdown.
+    pub(super) fn advance_checkpoint(
+        &mut self,
+        now: Instant,
+        needed: Revision,
+        has_pending_writes: bool,
+        shared: &mut SharedState,
+        space: &Space,
+    ) -> Result<(), Fatal> {
+        let store = &shared.store;
+        if self.checkpointer.is_idle() && store.history().is_stable() && shared.applies.is_fully_published() {
+            let reclaim = store.reclaim_state();
+            let is_reclaim_done = !shared.is_stopping && reclaim.is_done(self.reclaim_limit(needed, shared));
+            let status = CheckpointStatus {
+                published: shared.applies.published(),
+                totals: write_totals(shared),
+                wal_file_bytes: shared.log.wal().retained_bytes(),
+                is_idle: shared.applies.is_idle(now),
+                is_drained: shared.is_stopping && !has_pending_writes && !shared.applies.has_work(),
+                frees_space: space.needs_checkpoint()
+                    || reclaim::needs_checkpoint(is_reclaim_done, space.is_scarce(), store),
+                has_new_hash_parts: is_reclaim_done && reclaim.has_parts_to_save(store.history()),
+            };
+            if self.checkpointer.is_due(&status) {
+                let SharedState { log, store, views, loader, .. } = shared;
+                if let Err(miss) = self.checkpointer.begin(&status, log.position(), store, views) {
+                    // The next iteration tries again.
+                    loader.request_load(store, &miss)?;
+                }
+            } else if status.is_drained {
+                self.finish(shared);
+            }
+        }
+        self.checkpointer.check_durability(shared.log.durable(), &shared.store);
+        Ok(())
+    }
+
+    /// Ends a graceful shutdown with the WAL's last record. No checkpoint is written afterwards.
+    pub(super) fn finish(&mut self, shared: &mut SharedState) {
+        if !self.checkpointer.is_finished() {
+            shared.log.append_stop();
+            self.checkpointer.finish();
+        }
+    }
+
+    /// Returns whether a graceful shutdown needs no further checkpoint.
+    pub(super) fn is_finished(&self) -> bool {
+        self.checkpointer.is_finished()
+    }
+
+    pub(super) fn is_checkpointing(&self) -> bool {
+        !self.checkpointer.is_idle()
+    }
+
+    /// Returns the checkpoint for the driver to write, if one is ready.
+    pub(super) fn poll_job(&mut self) -> Option<CheckpointJob> {
+        self.checkpointer.poll_job()
+    }
+
+    /// Takes a checkpoint back from the driver. If it is durable, this releases the WAL segments before it, and
+    /// returns whether the Raft log can be trimmed.
+    #[must_use]
+    pub(super) fn on_checkpoint(
+        &mut self,
+        job: CheckpointJob,
+        shared: &mut SharedState,
+        space: &mut Space,
+    ) -> bool {
+        let Some(applied) = self.checkpointer.on_job_returned(job, &mut shared.store) else { return false };
+        space.on_checkpoint_durable();
+        if shared.mode().is_installing() {
+            // The Raft log already starts after the received snapshot.
+            return false;
+        }
+        shared.log.wal_mut().release(applied.index, space.is_scarce());
+        self.wal.on_checkpoint(LogIndex(applied.index));
+        true
+    }
+
+    /// Returns whether a checkpoint is waiting for disk space.
+    pub(super) fn needs_space(&self) -> bool {
+        self.checkpointer.needs_space()
+    }
+
+    /// Retries the checkpoint that is waiting for disk space, if there is one.
+    pub(super) fn retry_space(&mut self) {
+        self.checkpointer.retry_space();
+    }
+
+    /// Compacts the Raft log and frees WAL segments, except for what followers and snapshot transfers need.
+    pub(super) fn trim_log(
+        &mut self,
+        now: Instant,
+        shared: &mut SharedState,
+        snapshots: &mut SnapshotSender,
+        space: &Space,
+        peers: &Peers,
+    ) {
+        let SharedState { raft, log, .. } = shared;
+        let needed = [
+            snapshots.retain_log_after(now, |member| raft.matched(member)),
+            self.wal.needed_by_followers(now, raft, peers.liveness()),
+        ];
+        self.wal.apply(needed, space.is_scarce() || space.is_disk_full(), raft, log.wal_mut());
+    }
+
+    /// Records the free space on the disk of the WAL, in bytes. `None` means that it is unknown or unlimited.
+    pub(super) fn set_free_wal_bytes(&mut self, free_bytes: Option<u64>) {
+        self.wal.set_free_bytes(free_bytes);
+    }
+
+    /// Returns whether the writes outrun reclaim or the checkpoints, so that they should be delayed.
+    pub(super) fn is_outrun(&self, store: &WritableStore) -> bool {
+        self.reclaim.is_outrun() || self.checkpointer.is_outrun(store)
+    }
+
+    /// Returns the newest compaction for which slow clients get no grace period.
+    #[inline]
+    pub(super) fn urgent_compaction(&self) -> Option<Revision> {
+        self.reclaim.urgent_compaction()
+    }
+
+    /// Returns how urgently the running checkpoint should be written.
+    pub(super) fn checkpoint_urgency(&self, shared: &SharedState) -> Urgency {
+        self.checkpointer.urgency(shared.is_stopping, write_totals(shared))
+    }
+
+    /// Lets reclaim continue after a load has completed.
+    pub(super) fn on_loaded(&mut self) {
+        self.reclaim.on_loaded();
+    }
+
+    /// Reports to the scheduler whether reclaim could continue.
+    pub(super) fn report_backlog(&self, shared: &mut SharedState) {
+        let can_continue = shared.applies.is_fully_published() && self.reclaim.can_continue();
+        shared.scheduler.set_backlog(Task::Reclaim, can_continue);
+    }
+
+    /// Returns when reclaim can continue, if it waits for its rate limit.
+    pub(super) fn next_wakeup(&self) -> Wakeup {
+        self.reclaim.next_wakeup()
+    }
+
+    pub(super) fn poll_notice(&mut self) -> Option<Notice> {
+        self.wal.poll_notice()
+    }
+}
+
+fn write_totals(shared: &SharedState) -> WriteTotals {
+    WriteTotals {
+        entries: shared.applies.published().index,
+        wal_bytes: shared.log.appended_bytes(),
+        put_bytes: shared.store.put_bytes(),
+        dirty_bytes: shared.store.pages().dirty_bytes(),
+    }
+}
+
+/// The driver's access to reclaim, from [`Replica::retention_mut`](super::Replica::retention_mut).
+pub struct RetentionHandle<'a> {
+    pub(super) retention: &'a mut Retention,
+    pub(super) shared: &'a mut SharedState,
+}
+
+impl RetentionHandle<'_> {
+    /// Sets the oldest revision that an unfinished response or a watcher still needs, or `None` if there is
+    /// none. Even after a compaction, the data needed to read that revision or a later one is not freed.
+    ///
+    /// The driver calls this before each iteration in which
+    /// [`Store::awaits_reclaim`](crate::mvcc::store::Store::awaits_reclaim) is true.
+    pub fn set_oldest_pin(&mut self, oldest: Option<Revision>) {
+        self.retention.reclaim.set_pin(oldest);
+    }
+
+    /// Declares that a client is waiting for the reclaim of the compaction at `revision`. Every thread learns
+    /// this from [`MemberStatus::urgent_compaction`](super::view::MemberStatus::urgent_compaction). While a
+    /// NOSPACE alarm is active, all compactions are urgent without this call.
+    pub fn expedite_reclaim(&mut self, revision: Revision) {
+        self.retention.reclaim.expedite(revision, &mut self.shared.store);
+    }
+}
+
+#[cfg(test)]
+mod tests;

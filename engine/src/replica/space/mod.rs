@@ -1,0 +1,247 @@
+//! The rules for a full disk and an exceeded quota, and with them every rule of the NOSPACE alarm.
+//!
+//! | The alarm is | when |
+//! |---|---|
+//! | raised | a write of this member's client does not fit within the quota, |
+//! | raised | writes of other members have taken this member's database to its quota, or |
+//! | raised | full disks leave the cluster without a quorum that can write; see `monitor`. |
+//! | disarmed | by an operator, or, if that is configured, when the database and most disks have room again. |
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `quota` | compare the size of the database with the quota |
+//! | `monitor` | track which members' disks are full |
+//! | `reserve` | keep the reserve file, whose space lets a full member recover |
+//! | `stall` | decide when a leader's disk is a reason to transfer leadership |
+
+mod monitor;
+mod quota;
+mod reserve;
+mod stall;
+
+use std::time::Instant;
+
+use raft::MemberId;
+
+use super::peers::Peers;
+use super::shared::SharedState;
+use super::writes::Writes;
+use super::{Config, Fatal, InternalCall, WritableStore};
+use crate::disk::{Op, Outcome, Token};
+use crate::error::ApiError;
+use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
+use monitor::DiskSpaceMonitor;
+use quota::StorageQuota;
+use reserve::DiskReserve;
+use stall::{DiskStallMonitor, LocalDisk};
+
+/// The part of a replica that owns the quota, the state of the disks, and the NOSPACE alarm.
+#[derive(Debug)]
+pub struct Space {
+    quota: StorageQuota,
+    monitor: DiskSpaceMonitor,
+    reserve: DiskReserve,
+    stall: DiskStallMonitor,
+    /// Whether a proposal that activates this member's NOSPACE alarm is pending.
+    is_alarm_proposed: bool,
+}
+
+impl Space {
+    /// Creates the part. If the reserve file is missing although the member has a checkpoint, the disk was full
+    /// before the restart.
+    pub(super) fn new(config: &Config, has_reserve_file: bool, has_checkpoint: bool) -> Space {
+        Space {
+            quota: StorageQuota::new(config.quota_bytes),
+            monitor: DiskSpaceMonitor::new(config),
+            reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, has_checkpoint),
+            stall: DiskStallMonitor::new(config),
+            is_alarm_proposed: false,
+        }
+    }
+
+    /// Returns whether the WAL, the history or a checkpoint is waiting for disk space, or was within the last
+    /// second.
+    #[inline]
+    pub fn is_disk_full(&self) -> bool {
+        self.monitor.full_since().is_some()
+    }
+
+    /// Returns whether the space that the reserve file occupied may be all that is free.
+    pub(super) fn is_scarce(&self) -> bool {
+        self.reserve.is_space_scarce()
+    }
+
+    /// Returns whether a checkpoint is due in order to free WAL segments.
+    pub(super) fn needs_checkpoint(&self) -> bool {
+        self.reserve.needs_checkpoint()
+    }
+
+    /// Returns whether the database has reached half of its quota, or a NOSPACE alarm is active.
+    pub(super) fn is_half_full(&self, store: &WritableStore) -> bool {
+        self.quota.is_reached(2 * store.db_size()) || store.has_alarm(AlarmKind::NoSpace)
+    }
+
+    /// Returns whether the database has reached seven eighths of its quota.
+    pub(super) fn is_nearly_full(&self, store: &WritableStore) -> bool {
+        self.quota.is_reached(store.db_size() / 7 * 8)
+    }
+
+    /// Runs the rules for the disks on a timer tick. Returns whether a checkpoint that has found the disk full
+    /// should be retried now; `is_checkpoint_blocked` says that there is one.
+    #[must_use]
+    pub(super) fn tick(
+        &mut self,
+        now: Instant,
+        is_checkpoint_blocked: bool,
+        shared: &mut SharedState,
+        peers: &Peers,
+        writes: &mut Writes,
+    ) -> bool {
+        self.transfer_if_stalled(now, shared, peers);
+        let is_blocked =
+            shared.log.wal().needs_space() || shared.store.history().is_full() || is_checkpoint_blocked;
+        let leader_since = self.stall.leader_since();
+        if self.monitor.poll(
+            now,
+            is_blocked,
+            &shared.raft,
+            leader_since,
+            peers.liveness(),
+            &mut shared.outbox,
+        ) {
+            self.raise_alarm(now, shared, writes);
+        }
+        let should_retry = is_blocked && self.reserve.release(now);
+        if should_retry {
+            shared.log.wal_mut().retry_space();
+            shared.store.history_mut().retry_writes();
+        }
+        if !shared.store.has_alarm(AlarmKind::NoSpace) {
+            if !self.is_disk_full() && !shared.is_stopping {
+                self.reserve.restore(now);
+            }
+        } else if shared.config.auto_clear_no_space {
+            self.disarm_if_room(now, shared, writes);
+        }
+        should_retry
+    }
+
+    /// Transfers leadership if this member's disk is holding up the cluster.
+    fn transfer_if_stalled(&mut self, now: Instant, shared: &mut SharedState, peers: &Peers) {
+        let disk = LocalDisk {
+            full_since: self.monitor.full_since(),
+            has_no_space_alarm: has_own_alarm(shared),
+            unwritten_history_bytes: shared.store.history().unwritten_bytes(),
+        };
+        if let Some(transferee) = self.stall.poll(now, &shared.raft, &disk, peers.liveness()) {
+            // This cannot fail: the monitor names only voters, and only while this member is the leader.
+            let _ = shared.raft.transfer(transferee);
+        }
+    }
+
+    /// Proposes this member's NOSPACE alarm, unless it is already active or proposed.
+    fn raise_alarm(&mut self, now: Instant, shared: &SharedState, writes: &mut Writes) {
+        if has_own_alarm(shared) || self.is_alarm_proposed || shared.is_stopping {
+            return;
+        }
+        let member = shared.config.member;
+        let alarm = Write::Alarm(Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::NoSpace });
+        // If the alarm is not admitted, the next write that finds no space tries again.
+        self.is_alarm_proposed = writes.admit_internal(now, InternalCall::NoSpaceAlarm, &alarm, shared);
+    }
+
+    /// Proposes to disarm all NOSPACE alarms if the database and most disks have room again.
+    ///
+    /// This includes the alarms of other members, which may be down or removed. A member that is still above its
+    /// quota raises its alarm again with the next write.
+    fn disarm_if_room(&mut self, now: Instant, shared: &mut SharedState, writes: &mut Writes) {
+        let has_shrunk = self.quota.poll_disarm(now, shared.store.db_size());
+        if self.is_disk_full() || shared.is_stopping {
+            return;
+        }
+        if self.is_scarce() {
+            // The reserve is missing after a full disk, a restore or an import. New data must not take its place.
+            self.reserve.restore(now);
+        } else if self.monitor.report_room(now, &shared.raft, &mut shared.outbox) && has_shrunk {
+            for (member, kind) in shared.store.alarms().filter(|(_, kind)| *kind == AlarmKind::NoSpace) {
+                let alarm = Write::Alarm(Alarm { action: AlarmAction::Deactivate, member, kind });
+                writes.admit_internal(now, InternalCall::Detached, &alarm, shared);
+            }
+        }
+    }
+
+    /// Raises the alarm if the database has reached its quota, after writes were published that this member has
+    /// not checked against it.
+    pub(super) fn on_unchecked_growth(&mut self, now: Instant, shared: &SharedState, writes: &mut Writes) {
+        if self.quota.is_reached(shared.store.db_size()) {
+            self.raise_alarm(now, shared, writes);
+        }
+    }
+
+    /// Records that the proposal of this member's alarm has its result, whatever that is.
+    pub(super) fn on_alarm_completed(&mut self) {
+        self.is_alarm_proposed = false;
+    }
+
+    /// Follows the alarms after a request of any member about them has been published.
+    pub(super) fn on_alarms_published(&mut self, store: &WritableStore) {
+        if store.has_alarm(AlarmKind::NoSpace) {
+            // A compaction may free the space before the next tick.
+            self.quota.on_alarm_active(store.db_size());
+        } else {
+            self.quota.on_alarm_disarmed();
+        }
+    }
+
+    /// Records a peer's report about its disk.
+    pub(super) fn on_peer_status(&mut self, now: Instant, peer: MemberId, is_full: bool) {
+        self.monitor.on_peer_status(now, peer, is_full);
+    }
+
+    pub(super) fn on_checkpoint_durable(&mut self) {
+        self.reserve.on_checkpoint_durable();
+    }
+
+    /// Returns the scheduled creation or deletion of the reserve file, if there is one.
+    pub(super) fn poll_disk(&mut self) -> Option<(Token, Op)> {
+        self.reserve.poll_disk()
+    }
+
+    /// Handles the completion of the operation from [`Space::poll_disk`].
+    pub(super) fn on_disk(&mut self, now: Instant, outcome: Outcome) -> Result<(), Fatal> {
+        self.reserve.on_disk(now, outcome)
+    }
+}
+
+fn has_own_alarm(shared: &SharedState) -> bool {
+    shared.store.alarms().any(|alarm| alarm == (shared.config.member, AlarmKind::NoSpace))
+}
+
+/// The driver's access to [`Space`], from [`Replica::space_mut`](super::Replica::space_mut).
+pub struct SpaceHandle<'a> {
+    pub(super) space: &'a mut Space,
+    pub(super) writes: &'a mut Writes,
+    pub(super) shared: &'a SharedState,
+}
+
+impl SpaceHandle<'_> {
+    /// Checks that a write fits within the storage quota, and raises the NOSPACE alarm if it does not.
+    ///
+    /// The alarm stays active until it is disarmed. A full store still accepts deletes and compactions. This
+    /// check is separate from the admission of the write because it must precede the validation of the request.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::NoSpace`] if the write does not fit.
+    pub fn check_quota(&mut self, now: Instant, write: &Write<'_>) -> Result<(), ApiError> {
+        let cost = crate::apply::quota::cost(write);
+        if cost == 0 || self.space.quota.admits(self.shared.store.db_size(), cost) {
+            return Ok(());
+        }
+        self.space.raise_alarm(now, self.shared, self.writes);
+        Err(ApiError::NoSpace)
+    }
+}
+
+#[cfg(test)]
+mod tests;

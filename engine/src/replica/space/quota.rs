@@ -1,0 +1,117 @@
+//! Compares the size of the database with the storage quota (etcd's `--quota-backend-bytes`).
+
+use std::time::{Duration, Instant};
+
+/// A database has room again below this percentage of the quota, and of its largest size during the alarm.
+const ROOM_PERCENT: u64 = 90;
+
+/// The time for which the database must have had room before the alarms are disarmed, and the time between two
+/// attempts. It lets the other members reclaim their space too.
+const DISARM_DELAY: Duration = Duration::from_secs(3);
+
+/// Decides whether writes that add data are admitted.
+#[derive(Debug)]
+pub struct StorageQuota {
+    limit_bytes: Option<u64>,
+    /// The database size when the quota last rejected a write. Disarming the alarm clears it.
+    exceeded_at_bytes: Option<u64>,
+    /// The largest size that the database has had while the current alarms were active.
+    alarm_peak_bytes: u64,
+    /// When to disarm the alarms. It is `None` unless the database has room again.
+    disarm_at: Option<Instant>,
+}
+
+impl StorageQuota {
+    /// Creates a quota of `limit_bytes`. `None` means no limit.
+    pub fn new(limit_bytes: Option<u64>) -> StorageQuota {
+        StorageQuota { limit_bytes, exceeded_at_bytes: None, alarm_peak_bytes: 0, disarm_at: None }
+    }
+
+    /// Returns whether a write of `cost` bytes may be added to a database of `size` bytes.
+    ///
+    /// After one rejection, even writes that would fit are rejected until the database shrinks or the alarm
+    /// is disarmed.
+    pub fn admits(&mut self, size: u64, cost: u64) -> bool {
+        let Some(limit) = self.limit_bytes else { return true };
+        let fits = size + cost < limit && self.exceeded_at_bytes.is_none_or(|exceeded_at| size < exceeded_at);
+        if !fits {
+            self.exceeded_at_bytes = Some(size);
+        }
+        fits
+    }
+
+    /// Returns whether a database of `size` bytes has reached the quota.
+    pub fn is_reached(&self, size: u64) -> bool {
+        self.limit_bytes.is_some_and(|limit| size >= limit)
+    }
+
+    /// Admits writes that fit again, even if nothing has been freed.
+    pub fn on_alarm_disarmed(&mut self) {
+        *self = StorageQuota::new(self.limit_bytes);
+    }
+
+    /// Returns whether to disarm the NOSPACE alarms now, with a database of `size` bytes. Call it regularly
+    /// while one is active.
+    ///
+    /// An alarm does not record its cause. The evidence is therefore that the database has shrunk, and that it had
+    /// reached half of the quota. A restored database can be that much smaller than the one that raised the alarm.
+    pub fn poll_disarm(&mut self, now: Instant, size: u64) -> bool {
+        self.on_alarm_active(size);
+        let peak = self.alarm_peak_bytes;
+        let has_room =
+            |limit: u64| peak >= limit / 2 && size < limit.min(peak).saturating_mul(ROOM_PERCENT) / 100;
+        if !self.limit_bytes.is_some_and(has_room) {
+            self.disarm_at = None;
+            return false;
+        }
+        let is_due = self.disarm_at.take_if(|at| now >= *at).is_some();
+        self.disarm_at.get_or_insert(now + DISARM_DELAY);
+        is_due
+    }
+
+    /// Records that the database has `size` bytes while a NOSPACE alarm is active.
+    pub fn on_alarm_active(&mut self, size: u64) {
+        self.alarm_peak_bytes = self.alarm_peak_bytes.max(size);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::Clock;
+
+    /// Polls once per second with each of `sizes`, and returns the seconds at which the alarms are disarmed.
+    fn disarm_seconds(quota: &mut StorageQuota, sizes: &[u64]) -> Vec<u64> {
+        let clock = Clock::new();
+        let disarms = |second: &u64| quota.poll_disarm(clock.at(second * 1000), sizes[*second as usize]);
+        (0..sizes.len() as u64).filter(disarms).collect()
+    }
+
+    #[test]
+    fn alarms_are_disarmed_repeatedly_once_a_full_database_has_kept_its_room() {
+        let sizes = [180, 89, 90, 89, 89, 89, 89, 89, 89, 89];
+        assert_eq!(disarm_seconds(&mut StorageQuota::new(Some(100)), &sizes), [6, 9]);
+    }
+
+    #[test]
+    fn alarms_stay_unless_a_database_near_its_quota_has_shrunk() {
+        assert!(disarm_seconds(&mut StorageQuota::new(None), &[u64::MAX, 0, 0, 0, 0]).is_empty());
+        let mut quota = StorageQuota::new(Some(100));
+        for (peak, size, is_disarmed) in [(80, 71, true), (80, 72, false), (60, 60, false), (49, 1, false)] {
+            let seconds = disarm_seconds(&mut quota, &[peak, size, size, size, size]);
+            assert_eq!(seconds.len(), usize::from(is_disarmed), "from {peak} to {size}");
+            quota.on_alarm_disarmed();
+        }
+    }
+
+    #[test]
+    fn exceeded_quota_rejects_small_writes_until_space_is_freed_or_the_alarm_is_disarmed() {
+        let mut quota = StorageQuota::new(Some(100));
+        assert!(quota.admits(80, 19));
+        assert!(!quota.admits(80, 20));
+        assert!(!quota.admits(80, 1));
+        assert!(quota.admits(79, 1));
+        quota.on_alarm_disarmed();
+        assert!(quota.admits(80, 1));
+    }
+}
