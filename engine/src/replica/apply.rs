@@ -134,13 +134,13 @@ impl ApplyQueue {
     pub fn check_invariants(&self, raft: &Raft) {
         let (published, applied, queued) = (self.published.index, self.applied.index, self.last_index());
         let committed = raft.commit_index().0;
-        debug_assert!(published <= applied, "entry {published} is published, but only {applied} is applied");
-        debug_assert!(queued <= committed, "entry {queued} is queued, but only {committed} is committed");
-        debug_assert!(
+        assert!(published <= applied, "entry {published} is published, but only {applied} is applied");
+        assert!(queued <= committed, "entry {queued} is queued, but only {committed} is committed");
+        assert!(
             self.current.is_none() || queued > applied,
             "a command is partly applied after entry {applied}, but the queue is empty"
         );
-        debug_assert!(
+        assert!(
             self.results.len() as u64 <= applied - published,
             "{} results wait for the entries after {published} and up to {applied}",
             self.results.len()
@@ -303,7 +303,7 @@ impl ApplyQueue {
 
     /// Records the command that `apply_first` has just completed in the iteration at `now`.
     pub fn record_completed(&mut self, now: Instant, request_type: RequestType) {
-        debug_assert!(self.current.is_none(), "the command of {:?} is not complete", self.applied);
+        assert!(self.current.is_none(), "the command of {:?} is not complete", self.applied);
         let (_, result) = self.results.last().expect("an applied command has a result");
         // A dropped response is no failure: members drop every response that no client is waiting for.
         let is_success = matches!(result, Ok(_) | Err(ApiError::ResponseDropped | ApiError::Compacted));
@@ -334,8 +334,8 @@ impl ApplyQueue {
 
     /// Records that all applied entries are published, and returns their results.
     pub fn on_published(&mut self, now: Instant) -> PublishedBatch {
-        debug_assert!(self.current.is_none(), "a command after {:?} is partly applied", self.applied);
-        debug_assert!(
+        assert!(self.current.is_none(), "a command after {:?} is partly applied", self.applied);
+        assert!(
             self.published.index < self.applied.index,
             "{:?} is published after {:?}",
             self.applied,

@@ -70,7 +70,7 @@ impl RaftLog {
         seeded!(VoteNotWritten, hard_state.vote = None);
         let term_and_vote = (hard_state.term, hard_state.vote);
         if self.term_and_vote != term_and_vote {
-            debug_assert!(
+            assert!(
                 self.position == LogPosition(0) || hard_state.term >= self.term_and_vote.0,
                 "{hard_state:?} is written after {:?}",
                 self.term_and_vote

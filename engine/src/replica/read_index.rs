@@ -56,7 +56,7 @@ impl Reads {
     pub fn check_invariants(&self) {
         let rounds = || self.awaiting_round.iter().map(|(round, ..)| *round);
         debug_assert!(rounds().is_sorted(), "reads wait for the rounds {:?}", rounds().collect::<Vec<_>>());
-        debug_assert!(
+        assert!(
             self.awaiting_round.is_empty() || self.requested_at.is_some(),
             "no retry timer runs for round {:?}",
             rounds().next()
@@ -203,7 +203,7 @@ impl Reads {
 
     /// Makes `reads` the only members of `round`, and restarts the retry timer.
     fn assign_round(&mut self, now: Instant, round: ReadRound, reads: Vec<(Caller, Instant)>) {
-        debug_assert!(self.awaiting_round.is_empty(), "{} reads would be lost", self.awaiting_round.len());
+        assert!(self.awaiting_round.is_empty(), "{} reads would be lost", self.awaiting_round.len());
         self.requested_at = Some(now);
         self.awaiting_round = reads.into_iter().map(|(caller, deadline)| (round, caller, deadline)).collect();
     }

@@ -264,7 +264,7 @@ impl CorruptionChecker {
     }
 
     fn begin_newest_compaction(&mut self, mut revisions: Vec<Revision>) {
-        debug_assert!(self.in_progress.is_none(), "{:?} is still in progress", self.in_progress);
+        assert!(self.in_progress.is_none(), "{:?} is still in progress", self.in_progress);
         if let Some(newest) = revisions.pop() {
             self.begin(CheckKind::Compaction(revisions), newest);
         }

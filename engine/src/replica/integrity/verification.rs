@@ -203,8 +203,8 @@ impl Verifier<'_> {
 
     /// Sends `request` to the peers that may be verified, if that is due.
     fn ask_for_hash(&mut self, now: Instant, mut request: HashRequest) -> Step {
-        debug_assert_eq!(request.term, self.shared.raft.term(), "{request:?} is from another term");
-        debug_assert!(request.response.is_none(), "{request:?} already has its response");
+        assert_eq!(request.term, self.shared.raft.term(), "{request:?} is from another term");
+        assert!(request.response.is_none(), "{request:?} already has its response");
         let mut peers: Vec<MemberId> = self.shared.raft.leader().into_iter().collect();
         if self.shared.raft.is_leader() {
             // A new leader may not have had a message from a peer that is running.

@@ -91,8 +91,8 @@ impl LeaseForwarder {
 
     /// Checks that the tables of waiting requests agree.
     pub fn check_invariants(&self) {
-        debug_assert_eq!(self.waiting.len(), self.waiting_ids.len(), "each waiting request has one ID");
-        debug_assert!(self.waiting.len() <= WAITING_MAX, "{} peer requests are waiting", self.waiting.len());
+        assert_eq!(self.waiting.len(), self.waiting_ids.len(), "each waiting request has one ID");
+        assert!(self.waiting.len() <= WAITING_MAX, "{} peer requests are waiting", self.waiting.len());
         debug_assert!(
             self.forwarded.keys().next_back().is_none_or(|id| *id < self.next_request_id),
             "request ID {} would be used twice",
@@ -312,7 +312,7 @@ impl LeaseForwarder {
     fn remove_waiting(&mut self, call: Caller) -> Option<PeerRequest> {
         let request = self.waiting.remove(&call)?;
         let was_listed = self.waiting_ids.remove(&(request.from, request.request_id));
-        debug_assert!(was_listed, "{request:?} waited without its ID");
+        assert!(was_listed, "{request:?} waited without its ID");
         Some(request)
     }
 

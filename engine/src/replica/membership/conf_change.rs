@@ -104,8 +104,8 @@ impl ConfChanges {
 
     /// Checks the limits on the changes.
     pub fn check_invariants(&self) {
-        debug_assert!(self.local.len() <= PENDING_MAX, "{} local changes are pending", self.local.len());
-        debug_assert!(
+        assert!(self.local.len() <= PENDING_MAX, "{} local changes are pending", self.local.len());
+        assert!(
             self.accepted.len() <= ACCEPTED_PER_TERM_MAX,
             "{} changes were accepted in term {}",
             self.accepted.len(),
@@ -178,7 +178,7 @@ impl ConfChanges {
             return Ok(());
         }
         if self.accepted_term != term {
-            debug_assert!(term > self.accepted_term, "term {term} follows term {}", self.accepted_term);
+            assert!(term > self.accepted_term, "term {term} follows term {}", self.accepted_term);
             self.accepted_term = term;
             self.accepted.clear();
         }
@@ -263,7 +263,7 @@ impl ConfChanges {
     }
 
     fn forward_local(&mut self, raft: &Raft, outbox: &mut Outbox) {
-        debug_assert!(self.queue.is_empty(), "a follower has queued {:?}", self.queue);
+        assert!(self.queue.is_empty(), "a follower has queued {:?}", self.queue);
         let Some(leader) = raft.leader().filter(|_| raft.accepts_proposals()) else { return };
         for (request, local) in self.local.iter_mut().filter(|(_, local)| local.stage == Stage::Unsent) {
             local.stage = Stage::Sent;

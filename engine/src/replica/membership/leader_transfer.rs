@@ -52,7 +52,7 @@ impl LeaderTransfers {
     /// Resumes the calls whose transferee is now the leader, and fails those whose transfer has ended
     /// otherwise or timed out.
     pub fn poll(&mut self, now: Instant, raft: &Raft, events: &mut EventQueue) {
-        debug_assert!(self.pending.len() <= PENDING_MAX, "{} transfers are pending", self.pending.len());
+        assert!(self.pending.len() <= PENDING_MAX, "{} transfers are pending", self.pending.len());
         // Raft accepts no proposals during a transfer or an election.
         let has_ended = raft.accepts_proposals();
         self.pending.retain(|&PendingTransfer { call, to, deadline }| {

@@ -182,7 +182,7 @@ impl Checkpointer {
     /// `divisor`.
     fn has_grown(&self, totals: WriteTotals, divisor: u64) -> bool {
         let before = self.totals_at_begin;
-        debug_assert!(
+        assert!(
             totals.entries >= before.entries && totals.wal_bytes >= before.wal_bytes,
             "the totals went back from {before:?} to {totals:?}"
         );

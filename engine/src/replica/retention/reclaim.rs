@@ -226,8 +226,8 @@ impl ReclaimTask {
 
         scheduler
             .assist(share.saturating_mul(self.speedup as u32 - 1).saturating_add(self.assist_steps(store)));
-        debug_assert!((1..=SPEEDUP_MAX).contains(&self.speedup), "the speedup is {}", self.speedup);
-        debug_assert!(
+        assert!((1..=SPEEDUP_MAX).contains(&self.speedup), "the speedup is {}", self.speedup);
+        assert!(
             limit <= store.published_state().compacted,
             "the limit {limit} of reclaim is beyond the compaction of {:?}",
             store.published_state()
@@ -236,18 +236,8 @@ impl ReclaimTask {
         let granted = ReclaimBudget { steps: scheduler.grant(Task::Reclaim).0, bytes: self.bytes.balance() };
         let mut remaining = granted;
         let outcome = store.reclaim(limit, &mut remaining);
-        debug_assert!(
-            remaining.steps <= granted.steps,
-            "{} of {} steps remain",
-            remaining.steps,
-            granted.steps
-        );
-        debug_assert!(
-            remaining.bytes <= granted.bytes,
-            "{} of {} bytes remain",
-            remaining.bytes,
-            granted.bytes
-        );
+        assert!(remaining.steps <= granted.steps, "{} of {} steps remain", remaining.steps, granted.steps);
+        assert!(remaining.bytes <= granted.bytes, "{} of {} bytes remain", remaining.bytes, granted.bytes);
         self.bytes.spend((granted.bytes - remaining.bytes) as u64);
         self.spent_steps += u64::from(granted.steps - remaining.steps);
         scheduler.charge(Task::Reclaim, (granted.steps - remaining.steps).max(1));

@@ -25,7 +25,7 @@ impl MemoryTrimmer {
     /// Runs the next step. The store must be fully published. `is_idle` means that nothing has
     /// been applied recently.
     pub fn run(&mut self, now: Instant, is_idle: bool, store: &mut WritableStore, views: &mut ViewPublisher) {
-        debug_assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
+        assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
         self.next_at = (self.next_at + self.interval).max(now);
         store.pages_mut().trim_memory();
         store.history_mut().sweep(is_idle);

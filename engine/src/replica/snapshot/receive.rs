@@ -103,9 +103,9 @@ impl SnapshotReceiver {
     pub fn check_invariants(&self) {
         let SnapshotReceiver { mark, receiving, in_flight, .. } = self;
         let has_spool = self.spool.is_some();
-        debug_assert!(has_spool || mark.is_none(), "the snapshot with the mark {mark:?} has no spool");
-        debug_assert!(has_spool || receiving.is_none(), "the transfer {receiving:?} has no spool");
-        debug_assert!(
+        assert!(has_spool || mark.is_none(), "the snapshot with the mark {mark:?} has no spool");
+        assert!(has_spool || receiving.is_none(), "the transfer {receiving:?} has no spool");
+        assert!(
             has_spool || *in_flight != Some(Operation::Spool),
             "{in_flight:?} is in flight without a spool"
         );

@@ -101,13 +101,10 @@ impl SnapshotSender {
 
     /// Checks the limits and the window of each transfer.
     pub fn check_invariants(&self) {
-        debug_assert!(self.transfers.len() <= TRANSFERS_MAX, "{} transfers run", self.transfers.len());
+        assert!(self.transfers.len() <= TRANSFERS_MAX, "{} transfers run", self.transfers.len());
         for OutgoingTransfer { id, acked, next, window, .. } in self.transfers.values() {
-            debug_assert!(*id <= self.last_transfer_id, "transfer ID {id} would be used twice");
-            debug_assert!(
-                acked <= next,
-                "transfer {id} continues at {next}, before the acknowledged {acked}"
-            );
+            assert!(*id <= self.last_transfer_id, "transfer ID {id} would be used twice");
+            assert!(acked <= next, "transfer {id} continues at {next}, before the acknowledged {acked}");
             window.check_invariants(*acked, *next);
         }
     }
@@ -186,11 +183,11 @@ impl SnapshotSender {
         loader: &mut CacheLoader,
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
-        debug_assert!(
+        assert!(
             conf_index <= published.index,
             "the configuration at {conf_index} is newer than {published:?}"
         );
-        debug_assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
+        assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
         self.postponed.retain(|_, until| now < *until);
         for to in std::mem::take(&mut self.requested) {
             let is_busy = self.transfers.len() >= TRANSFERS_MAX && !self.transfers.contains_key(&to);
@@ -286,7 +283,7 @@ impl SnapshotSender {
             }
             match transfer.read_chunk(store) {
                 Ok(chunk) => {
-                    debug_assert_eq!(chunk.start(), transfer.next, "transfer {} skips records", transfer.id);
+                    assert_eq!(chunk.start(), transfer.next, "transfer {} skips records", transfer.id);
                     let bytes = chunk.encode();
                     transfer.next = chunk.end();
                     transfer.window.on_sent(now, chunk.end(), bytes.len());
@@ -441,7 +438,7 @@ impl OutgoingTransfer {
             None => *self.last_seq_at_watermark.insert(history.last_seq_at(watermark)?),
         };
         let (start, last) = (self.next, self.header.last_seq);
-        debug_assert!(start <= last, "a chunk starts at {start}, after the last record, {last}");
+        assert!(start <= last, "a chunk starts at {start}, after the last record, {last}");
         let full_bytes = self.window.chunk_bytes();
         let (mut bytes, mut end, mut examined) = (Vec::with_capacity(full_bytes + full_bytes / 8), start, 0);
         // Copies one run of adjacent records, and returns whether to continue with the next run.

@@ -128,7 +128,7 @@ impl SendWindow {
     /// Checks that the chunks in flight lie between the positions `acked` and `next`.
     pub fn check_invariants(&self, acked: Seq, next: Seq) {
         let chunks = &self.in_flight;
-        debug_assert!(chunks.len() <= WINDOW_CHUNKS_MAX, "{} chunks are in flight", chunks.len());
+        assert!(chunks.len() <= WINDOW_CHUNKS_MAX, "{} chunks are in flight", chunks.len());
         debug_assert_eq!(self.in_flight_bytes, chunks.iter().map(|chunk| chunk.bytes).sum::<usize>());
         debug_assert!(
             chunks.iter().all(|chunk| acked < chunk.end && chunk.end <= next),

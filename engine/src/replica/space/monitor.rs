@@ -108,7 +108,7 @@ impl DiskSpaceMonitor {
         liveness: &PeerLiveness,
         outbox: &mut Outbox,
     ) -> bool {
-        debug_assert!(
+        assert!(
             self.full_since.is_none() || self.blocked_at.is_some(),
             "the disk is full since {:?}, but no write was blocked",
             self.full_since

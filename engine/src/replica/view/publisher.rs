@@ -74,7 +74,7 @@ impl ViewPublisher {
     /// Makes the version with this `root` and `state` visible to other threads. The history deltas are sent
     /// first, so that no view sees an index entry whose record it does not know. So are the users and roles.
     pub fn publish(&mut self, store: &mut WritableStore, root: Root, state: StoreState) {
-        debug_assert_eq!((root, state), (store.published_root(), store.published_state()));
+        assert_eq!((root, state), (store.published_root(), store.published_state()));
         self.send_deltas(store.history_mut());
         if self.auth.update(store.published_auth()) {
             for view in &self.views {
@@ -136,12 +136,9 @@ impl ViewPublisher {
                     ViewRequest::ReadIndex(call) => (call, None),
                     ViewRequest::Load(miss, call) => (call, Some(miss)),
                 };
-                debug_assert!(
-                    !self.pending.contains_key(&self.next_request_id),
-                    "request ID {} is used twice",
-                    self.next_request_id
-                );
-                self.pending.insert(self.next_request_id, PendingRequest { view, call, miss: miss.clone() });
+                let request = PendingRequest { view, call, miss: miss.clone() };
+                let replaced = self.pending.insert(self.next_request_id, request);
+                assert!(replaced.is_none(), "request ID {} is used twice", self.next_request_id);
                 requests.push((Caller::View(self.next_request_id), miss));
                 self.next_request_id += 1;
             }

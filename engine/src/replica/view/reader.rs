@@ -93,7 +93,7 @@ impl ReadView {
             }
         };
         let auth = auth.get(published.auth_generation).expect("the generation was just found");
-        debug_assert!(
+        assert!(
             published.state.compacted >= compacted,
             "version {published:?} is pinned after one that is compacted at {compacted}"
         );
@@ -191,7 +191,7 @@ impl ReadGuard<'_> {
     /// Returns the next event for one of this thread's calls.
     pub fn poll_event(&mut self) -> Option<Event> {
         loop {
-            debug_assert!(
+            assert!(
                 self.ready_replies <= self.replies.len(),
                 "{} of {} replies are ready",
                 self.ready_replies,

@@ -40,12 +40,7 @@ impl PendingRequests {
         let id = self.next_id();
         self.requests.push_back(Some((caller, deadline)));
         self.count += 1;
-        debug_assert!(
-            self.count <= self.requests.len(),
-            "{} of {} are pending",
-            self.count,
-            self.requests.len()
-        );
+        assert!(self.count <= self.requests.len(), "{} of {} are pending", self.count, self.requests.len());
         id
     }
 
@@ -66,7 +61,7 @@ impl PendingRequests {
         while self.requests.pop_front_if(|request| request.is_none()).is_some() {
             self.first_id += 1;
         }
-        debug_assert_eq!(self.count == 0, self.requests.is_empty(), "{} requests are pending", self.count);
+        assert_eq!(self.count == 0, self.requests.is_empty(), "{} requests are pending", self.count);
         Some(caller)
     }
 

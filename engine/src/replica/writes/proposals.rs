@@ -126,7 +126,7 @@ impl Proposals {
             }
             &mut self.buffer
         };
-        debug_assert!(buffer.is_empty(), "{} bytes of an earlier request are in the buffer", buffer.len());
+        assert!(buffer.is_empty(), "{} bytes of an earlier request are in the buffer", buffer.len());
         encode(buffer, self.pending.next_id());
         let mut request = buffer.split().freeze();
         if len_estimate > SHARING_REQUEST_BYTES_MAX && request.len() < len_estimate / 2 {

@@ -62,8 +62,8 @@ pub(super) struct BatchTimings {
 impl BatchTimings {
     /// Records that the requests from `first` to `last` were submitted to the WAL, ending at `position`.
     pub fn record_submitted(&mut self, now: Instant, first: RequestId, last: RequestId, position: u64) {
-        debug_assert!(first <= last, "the batch runs from {first:?} to {last:?}");
-        debug_assert!(
+        assert!(first <= last, "the batch runs from {first:?} to {last:?}");
+        assert!(
             self.batches.back().is_none_or(|batch| batch.last < first && batch.position <= position),
             "{first:?} at position {position} is submitted after {:?}",
             self.batches.back()
@@ -74,7 +74,7 @@ impl BatchTimings {
 
     /// Records that the WAL is durable up to `position`.
     pub fn record_durable(&mut self, now: Instant, position: u64) {
-        debug_assert!(
+        assert!(
             self.durable_count <= self.batches.len(),
             "{} of {} batches are durable",
             self.durable_count,
