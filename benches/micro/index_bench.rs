@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use engine::mvcc::index::entry::KeyEntry;
 use engine::mvcc::index::{Error, Index, Root};
-use engine::pager::page::{Miss, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use engine::request::KeyRange;
 use engine::types::{LeaseId, Revision, Seq};
+use storage::pager::page::{Miss, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
 /// A page that is aligned as in the index file. A page that straddles two memory pages causes twice as many
 /// TLB misses.

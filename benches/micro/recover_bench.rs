@@ -9,11 +9,11 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use engine::disk::file::FileDisk;
-use engine::disk::{Disk, Durability, Op};
 use engine::types::MemberId;
-use engine::wal::recover::Voters;
-use engine::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
+use storage::disk::file::FileDisk;
+use storage::disk::{Disk, Durability, Op};
+use storage::wal::recover::Voters;
+use storage::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
 
 const IDENTITY: Identity = Identity { cluster: 1, member: MemberId(2) };
 const ENTRY_BYTES: usize = 300;

@@ -8,14 +8,14 @@
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use engine::disk::mem::MemDisk;
-use engine::disk::{Disk, FileName, Op, Outcome, Output};
-use engine::pager::Limits;
 use engine::replica::open::open;
 use engine::replica::{CallId, Config, Event, Replica, Work};
 use engine::request::{Put, Write};
 use engine::types;
 use engine::types::MemberId;
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, FileName, Op, Outcome, Output};
+use storage::pager::Limits;
 
 const KEYS: u64 = 100_000;
 const VALUE: &[u8] = &[b'v'; 256];

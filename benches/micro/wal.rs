@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
-use engine::disk::Output;
-use engine::disk::mem::MemDisk;
 use engine::types::MemberId;
-use engine::wal::recover::Voters;
-use engine::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
+use storage::disk::Output;
+use storage::disk::mem::MemDisk;
+use storage::wal::recover::Voters;
+use storage::wal::{Config, Entry, EntryId, Identity, Writer, open, recover};
 
 const IDENTITY: Identity = Identity { cluster: 1, member: MemberId(2) };
 

@@ -24,13 +24,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raft::{ConfState, MemberId};
+use storage::pager;
+use storage::wal::EntryId;
 
 use crate::mvcc::history::HistoryMark;
 use crate::mvcc::index::Root;
 use crate::mvcc::store::StoreState;
-use crate::pager;
 use crate::types::Revision;
-use crate::wal::EntryId;
 
 /// The length in bytes of an encoded [`CheckpointMeta`].
 pub const LEN: usize = 100;
@@ -184,8 +184,9 @@ impl IndexedConfState {
 
 #[cfg(test)]
 mod tests {
+    use storage::pager::page::PageNo;
+
     use super::*;
-    use crate::pager::page::PageNo;
 
     #[test]
     fn checkpoint_meta_round_trips_and_invalid_encodings_are_rejected() {

@@ -31,10 +31,10 @@
 //! use std::error::Error;
 //! use std::time::Instant;
 //!
-//! use engine::disk::{Disk, mem::MemDisk};
 //! use engine::replica::{CallId, Config, Event, Replica, Work, open::open};
 //! use engine::request::{Put, Write};
 //! use engine::types::MemberId;
+//! use storage::disk::{Disk, mem::MemDisk};
 //!
 //! /// Advances the replica once, and performs the work that it requests.
 //! fn run_once(replica: &mut Replica, disk: &mut MemDisk) -> Result<(), Box<dyn Error>> {
@@ -113,5 +113,3 @@ pub mod types;
 pub mod validate;
 pub mod watch;
 pub mod wire;
-
-pub use storage::{deletion, disk, pager, sched, seeded, wal};

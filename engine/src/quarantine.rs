@@ -19,9 +19,9 @@
 //! All functions block on the disk.
 
 use bytes::Bytes;
+use storage::deletion::{self, Evidence};
+use storage::disk::{self, Disk, DiskError, Durability, FileName, Op, Outcome};
 
-use crate::deletion::{self, Evidence};
-use crate::disk::{self, Disk, DiskError, Durability, FileName, Op, Outcome};
 use crate::mvcc::history::REPLACEMENT_SEGMENT_GAP;
 
 const MARKER: FileName = FileName::Quarantine;
@@ -253,8 +253,9 @@ impl Disk for StagedIndex<'_> {
 
 #[cfg(test)]
 mod tests {
+    use storage::disk::mem::MemDisk;
+
     use super::*;
-    use crate::disk::mem::MemDisk;
 
     fn has_segment(disk: &MemDisk, segment: u64) -> bool {
         disk.content(FileName::History(segment)).is_some()

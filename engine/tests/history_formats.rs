@@ -6,11 +6,11 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::disk::Disk;
-use engine::disk::file::FileDisk;
 use engine::mvcc::history::record::{Change, NewRecord};
 use engine::mvcc::history::{Config, History, HistoryMark};
 use engine::types::{LeaseId, Revision, Seq};
+use storage::disk::Disk;
+use storage::disk::file::FileDisk;
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(name)

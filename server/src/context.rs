@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use engine::pager::PagerError;
 use engine::replica::Fatal;
 use net::grpc::{LocalCall, Status};
 use service::{Dispatcher, LocalCaller, MemberCall};
+use storage::pager::PagerError;
 use tokio::sync::Notify;
 
 use crate::damage::DamageHandler;

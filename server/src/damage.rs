@@ -12,10 +12,10 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
-use engine::deletion::{self, Evidence};
-use engine::disk::{Disk, DiskError, FileName};
 use engine::quarantine;
 use engine::replica::Fatal;
+use storage::deletion::{self, Evidence};
+use storage::disk::{Disk, DiskError, FileName};
 
 use crate::telemetry::logging::Logger;
 

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use engine::mvcc::scan::Budget;
 use engine::replica::Fatal;
 use engine::replica::view::ReadStore;
-use engine::sched::{BYTES_PER_UNIT, QUANTUM, Task};
 use engine::types::Revision;
 use net::grpc::{Code, Status};
+use storage::sched::{BYTES_PER_UNIT, QUANTUM, Task};
 
 use crate::calls::{CallState, Calls, Wait};
 use crate::fair_queue::FairQueue;

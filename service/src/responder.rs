@@ -11,9 +11,9 @@ use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::response::Response;
-use engine::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
 use engine::types::Revision;
 use net::grpc::Status;
+use storage::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
 
 use crate::calls::{CallState, Calls, Wait};
 use crate::connections::Transport;

@@ -10,9 +10,9 @@ use engine::mvcc::CacheMiss;
 use engine::mvcc::view::View;
 use engine::replica::view::{MemberStatus, ReadStore};
 use engine::replica::{CallId, Fatal, ReadStart, Replica, TokenLookup};
-use engine::sched::{Policy, Scheduler};
 use net::grpc::local::LOCAL_CALL_ID;
 use net::grpc::{self, LocalCall, Metadata, Status};
+use storage::sched::{Policy, Scheduler};
 
 use crate::ids::CallKey;
 use crate::open_calls::OpenCalls;
@@ -65,7 +65,7 @@ impl NoStore {
 }
 
 impl ReadStore for NoStore {
-    type Pages = engine::pager::Writer;
+    type Pages = storage::pager::Writer;
 
     fn view(&self) -> View<'_, Self::Pages> {
         panic!("the store has no data")

@@ -1,6 +1,6 @@
 //! The limits within which a streamed response or a watch stream produces output.
 //!
-//! A call produces output in *turns* of at most one [`QUANTUM`](engine::sched::QUANTUM). The `Responder`
+//! A call produces output in *turns* of at most one [`QUANTUM`](storage::sched::QUANTUM). The `Responder`
 //! decides whose turn it is.
 
 use engine::mvcc::CacheMiss;

@@ -8,7 +8,7 @@
 
 use std::time::Instant;
 
-use engine::seeded;
+use storage::seeded;
 
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
-use engine::deletion::{self, Evidence};
-use engine::disk::DiskError;
-use engine::disk::file::FileDisk;
 use engine::offline::export::{ExportError, ExportOptions, Exported, export};
 use engine::salvage::LossReport;
-use engine::wal::with_data_dir;
 use server::datadir::DataDirError;
+use storage::deletion::{self, Evidence};
+use storage::disk::DiskError;
+use storage::disk::file::FileDisk;
+use storage::wal::with_data_dir;
 
 use super::member::{DirArgs, StoppedMember, progress_printer};
 use crate::output::note;

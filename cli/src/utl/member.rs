@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use engine::disk::file::FileDisk;
 use engine::progress::StageProgress;
 use engine::replica;
 use server::datadir::{DataDir, DataDirError, LOCK_WAIT};
+use storage::disk::file::FileDisk;
 
 use crate::output::note;
 

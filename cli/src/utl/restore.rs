@@ -9,16 +9,16 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args, value_parser};
-use engine::deletion::{self, Evidence};
-use engine::disk::DiskError;
-use engine::disk::file::FileDisk;
 use engine::snapshot::bbolt::read::{self, Database};
 use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
-use engine::wal;
 use server::bootstrap;
 use server::config::flags::{Invocation, StartupError};
 use server::config::{self, Config, HostInfo, Loaded};
 use server::datadir::{DataDir, DataDirError, Identity, member_dir};
+use storage::deletion::{self, Evidence};
+use storage::disk::DiskError;
+use storage::disk::file::FileDisk;
+use storage::wal;
 
 use crate::output::note;
 

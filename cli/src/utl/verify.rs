@@ -5,11 +5,11 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use engine::disk::DiskError;
 use engine::offline::verify::{Severity, VerifyReport, verify};
 use engine::types::MemberId;
-use engine::wal::recover::Voters;
 use server::datadir::DataDirError;
+use storage::disk::DiskError;
+use storage::wal::recover::Voters;
 
 use super::ToolReport;
 use super::member::{DirArgs, StoppedMember, progress_printer};

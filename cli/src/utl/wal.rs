@@ -1,18 +1,19 @@
 //! `kontiki utl wal`: checks the write-ahead log (WAL) of a stopped member, and truncates a corrupt one.
 //!
-//! The checking and truncating are done by `engine::wal::inspect`.
+//! The checking and truncating are done by `storage::wal::inspect`.
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use engine::checkpoint_meta::{CheckpointMeta, MetaError};
-use engine::disk::DiskError;
-use engine::disk::file::FileDisk;
+use engine::replica;
 use engine::replica::open::{self, find_voters};
-use engine::wal::recover::RecoverError;
-use engine::wal::{EntryId, Identity, inspect};
-use engine::{pager, replica};
 use server::datadir::{self, DataDir, DataDirError, LOCK_WAIT};
+use storage::disk::DiskError;
+use storage::disk::file::FileDisk;
+use storage::pager;
+use storage::wal::recover::RecoverError;
+use storage::wal::{EntryId, Identity, inspect};
 
 use super::ToolReport;
 use super::member::DirArgs;

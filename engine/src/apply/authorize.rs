@@ -5,6 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use crate::auth::permission::Access;
 use crate::auth::{Auth, AuthRequest, Principal};
 use crate::error::ApiError;
@@ -13,9 +16,7 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::range::Progress;
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
 use crate::request::{AlarmAction, KeyRange, Op, Put, RangeEnd, Txn, Write};
-use crate::sched::Budget;
 use crate::steps;
 use crate::types::LeaseId;
 

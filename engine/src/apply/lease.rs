@@ -2,6 +2,10 @@
 
 use std::collections::VecDeque;
 
+use storage::pager::page::WritePages;
+use storage::sched::Budget;
+use storage::seeded;
+
 use super::ApplyResult;
 use crate::error::ApiError;
 use crate::lease::record::{Lease, TTL_MAX};
@@ -9,11 +13,8 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::range::Progress;
 use crate::mvcc::store::Store;
-use crate::pager::page::WritePages;
 use crate::request::{LeaseCheckpoint, LeaseGrant};
 use crate::response::Response;
-use crate::sched::Budget;
-use crate::seeded;
 use crate::types::LeaseId;
 
 /// Maximum number of keys that a revocation collects before deleting them. It works in batches because the

@@ -26,6 +26,8 @@ pub mod read_txn;
 pub mod txn;
 
 use bytes::Bytes;
+use storage::pager::page::WritePages;
+use storage::sched::Budget;
 
 use crate::auth::{AuthRequest, Principal};
 use crate::command::{self, Command, RequestId, Undecodable};
@@ -33,11 +35,9 @@ use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::store::Store;
-use crate::pager::page::WritePages;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Compact, Op, Txn, Write};
 use crate::request_type::RequestType;
 use crate::response::{OpResponse, Response};
-use crate::sched::Budget;
 use crate::types::{LeaseId, Revision};
 use authorize::AuthorizeTask;
 use decoded::{Decoded, OwnedCommand};

@@ -2,14 +2,15 @@
 
 use std::collections::VecDeque;
 
+use storage::pager::page::WritePages;
+use storage::sched::Budget;
+
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::range::{self, Progress, RangeTask};
 use crate::mvcc::store::Store;
-use crate::pager::page::WritePages;
 use crate::request::{DeleteRange, Op, RangeEnd};
 use crate::response::{DeleteResponse, KvList, OpResponse, PutResponse};
-use crate::sched::Budget;
 
 /// Maximum number of keys that a range delete collects before deleting them. It works in batches because the
 /// index cannot be modified during a scan.

@@ -6,6 +6,9 @@
 
 use std::collections::VecDeque;
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use super::decoded::{Decoded, OwnedCommand};
 use super::txn::{self, CheckTask, CompareTask};
 use crate::auth::Principal;
@@ -15,10 +18,8 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{self, Progress, RangeTask};
 use crate::mvcc::store::StoreState;
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
 use crate::request::{Op, Txn, Write};
 use crate::response::{OpResponse, TxnResponse};
-use crate::sched::Budget;
 use crate::types::Revision;
 
 /// Returns whether `txn` can bypass the log, which requires all operations of both branches to be ranges.

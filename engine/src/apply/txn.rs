@@ -5,15 +5,16 @@
 //! therefore known before anything is written. [`CheckTask`] then verifies every operation on the path. If
 //! it passes, execution cannot fail, so a transaction never has to be rolled back.
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::scan::KeyScan;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
-use crate::pager::page::ReadPages;
 use crate::request::{Compare, CompareResult, CompareTarget, Filter, Op, Put, RangeEnd, Txn};
 use crate::response::{OpResponse, TxnResponse};
-use crate::sched::Budget;
 use crate::steps;
 use crate::types::{LeaseId, Revision};
 use crate::validate::overlap::DeleteSet;

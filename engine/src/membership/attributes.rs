@@ -19,9 +19,9 @@ use std::fmt;
 use std::num::NonZeroU64;
 
 use bytes::{Buf, BufMut};
+use storage::disk::FileName;
 
 use super::version::ClusterVersion;
-use crate::disk::FileName;
 
 const NO_FOUNDING: u8 = 0;
 const BOOTSTRAP: u8 = 1;

@@ -6,11 +6,12 @@
 
 use std::ops::RangeInclusive;
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use crate::mvcc::CacheMiss;
 use crate::mvcc::view::{ReadPoint, View};
-use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
-use crate::sched::Budget;
 use crate::types::Seq;
 
 /// Maximum number of later changes to examine. If there are more, the range is counted by scanning it.

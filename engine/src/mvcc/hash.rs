@@ -10,13 +10,14 @@
 
 use std::collections::VecDeque;
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::{BucketScan, RowPurpose};
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
-use crate::sched::Budget;
 use crate::types::Revision;
 
 /// Number of compaction hashes that are kept.

@@ -20,12 +20,13 @@
 //! `seq` and `main` are differences from those of the previous entry, or from 0 in the first one. `prev` is the
 //! distance back to the key's [previous record](Predecessor), or 0 if it has none.
 
+use storage::pager::page::ReadPages;
+
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::index::layout::VALUE_INLINE_MAX;
 use crate::mvcc::index::table::Table;
-use crate::pager::page::ReadPages;
 use crate::types::{Revision, Seq};
 use crate::wire;
 

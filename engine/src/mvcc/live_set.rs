@@ -14,12 +14,13 @@
 
 use std::collections::BTreeMap;
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash_parts::{self, Predecessor};
 use crate::mvcc::view::{ReadPoint, View};
-use crate::pager::page::ReadPages;
 use crate::request::KeyRange;
-use crate::sched::Budget;
 use crate::types::Seq;
 
 /// The set of each key's newest record at one revision, built incrementally from a scan of the index.

@@ -42,7 +42,7 @@ mod sorted;
 pub mod store;
 pub mod view;
 
-use crate::pager::page::PageNo;
+use storage::pager::page::PageNo;
 
 /// The reason why a read cannot continue: data must be loaded from disk first, or the stored data is corrupt.
 ///

@@ -4,9 +4,10 @@
 //! defines what the store puts in those words, which is everything that a frontend thread needs in order to
 //! read the version.
 
+use storage::pager::{Tag, Version};
+
 use crate::mvcc::index::Root;
 use crate::mvcc::store::StoreState;
-use crate::pager::{Tag, Version};
 use crate::types::{Revision, Seq};
 
 /// One published version of the store.

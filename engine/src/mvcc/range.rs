@@ -8,6 +8,9 @@
 //! As in etcd, the response's `count` ignores the limit and the filters. If the count cannot be computed
 //! cheaply, the whole range is scanned even when the limit has been reached.
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::count::Count;
@@ -16,9 +19,7 @@ use crate::mvcc::scan::KeyScan;
 use crate::mvcc::sorted::{SortKey, SortedRecord, Sorter};
 use crate::mvcc::store::StoreState;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
-use crate::pager::page::ReadPages;
 use crate::request::{Range, RangeEnd, SortOrder, SortTarget};
-use crate::sched::Budget;
 use crate::types::{Revision, Seq};
 
 /// Maximum number of keys for which an unsorted response keeps a list of records.

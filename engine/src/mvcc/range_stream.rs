@@ -6,15 +6,16 @@
 //! until the messages are close to a target size. Each message is called a chunk here; these chunks are
 //! unrelated to the chunks of the history.
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{LIST_MAX, Progress, RangeTask};
 use crate::mvcc::results::KvList;
 use crate::mvcc::scan::KeyScan;
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
 use crate::request::{Filter, Range};
-use crate::sched::Budget;
 use crate::types::Revision;
 
 /// Number of keys in the first chunk.

@@ -14,14 +14,15 @@
 //! The scan is incremental, and is unaffected by concurrent writes, compactions and evictions. It requires
 //! only that the reclaim watermark stays at or below [`BucketScan::pin`].
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash_parts::{self, HashPart, RecordPart};
 use crate::mvcc::history::record::Record;
 use crate::mvcc::live_set::LiveSet;
 use crate::mvcc::range::Progress;
 use crate::mvcc::view::{ReadPoint, View};
-use crate::pager::page::ReadPages;
-use crate::sched::Budget;
 use crate::types::{Revision, Seq};
 use crate::wire;
 

@@ -3,12 +3,13 @@
 //! A scan stops when its [`Budget`] is used up or when it has a cache miss. It remembers only the last key
 //! that it visited, so it can resume on any later version of the store and still see the same revision.
 
+use storage::pager::page::ReadPages;
+
 use crate::mvcc::CacheMiss;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
-use crate::pager::page::ReadPages;
 use crate::request::{Filter, KeyRange};
-pub use crate::sched::Budget;
 use crate::types::Revision;
+pub use storage::sched::Budget;
 
 /// An owned copy of a key range, because a scan outlives the buffer of its request.
 #[derive(Clone, Debug, PartialEq, Eq)]

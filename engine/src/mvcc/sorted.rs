@@ -8,8 +8,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use storage::sched::Budget;
+
 use crate::mvcc::view::KeyVersion;
-use crate::sched::Budget;
 
 /// The budget charged for inserting one record, in keys scanned.
 const INSERT_COST: u32 = 8;

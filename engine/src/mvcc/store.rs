@@ -10,6 +10,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use storage::pager::page::WritePages;
+use storage::seeded;
+
 use crate::auth::{Auth, AuthRequest};
 use crate::lease::changes::{ChangedLeases, LeaseChanges};
 use crate::lease::record::{self, Lease};
@@ -23,9 +26,7 @@ use crate::mvcc::index::{Index, IndexView, KeyPosition, Root};
 use crate::mvcc::reclaim::{self, Reclaim, ReclaimBudget, ReclaimMode};
 use crate::mvcc::results::PrevKv;
 use crate::mvcc::view::View;
-use crate::pager::page::WritePages;
 use crate::request::{AlarmKind, Put};
-use crate::seeded;
 use crate::types::{LeaseId, MemberId, Revision, Seq};
 
 /// The current revision and the compaction revision of one version of the store.
@@ -604,7 +605,7 @@ pub fn parse_alarm_row(row: &[u8]) -> Option<(MemberId, AlarmKind)> {
 
 // The tests in `apply` check the store's contents against a model.
 
-impl Store<crate::pager::Writer> {
+impl Store<storage::pager::Writer> {
     /// Returns etcd's `dbSize`: the bytes of live index pages and of history that has not been reclaimed. The
     /// WAL and preallocated files are not included.
     pub fn db_size(&self) -> u64 {

@@ -1,6 +1,8 @@
 //! Read access to one version of the store: finds the version that a key has at a revision, and the record
 //! that holds it.
 
+use storage::pager::page::ReadPages;
+
 use crate::lease::record::{self, Lease};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
@@ -8,7 +10,6 @@ use crate::mvcc::index::IndexView;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
-use crate::pager::page::ReadPages;
 use crate::types::{LeaseId, Revision, Seq};
 use crate::wire;
 

@@ -13,29 +13,29 @@ use std::io;
 use std::time::Instant;
 
 use raft::ConfState;
+use storage::deletion::{self, Evidence};
+use storage::disk::overlay::OverlayDisk;
+use storage::disk::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
+use storage::pager::page::PAGE_SIZE;
+use storage::pager::{self, layout};
+use storage::seeded;
+use storage::wal::recover::{RecoverError, Voters};
+use storage::wal::{self, EntryId, inspect};
 
 use super::salvaged;
 use super::store::OfflineStore;
 use crate::auth::Auth;
 use crate::checkpoint_meta::CheckpointMeta;
-use crate::deletion::{self, Evidence};
-use crate::disk::overlay::OverlayDisk;
-use crate::disk::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
-use crate::pager::page::PAGE_SIZE;
-use crate::pager::{self, layout};
 use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{Config, Fatal};
 use crate::salvage::{self, LossReport, Salvage};
-use crate::seeded;
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::leases;
 use crate::snapshot::transfer::install;
 use crate::types::Revision;
-use crate::wal::recover::{RecoverError, Voters};
-use crate::wal::{self, EntryId, inspect};
 
 /// The memory budget for chunks of the history, in bytes.
 const HISTORY_CACHE_BYTES: usize = 16 << 20;

@@ -3,8 +3,8 @@
 //! - [`verify`] checks all files for damage.
 //! - [`export`] writes the member's data as an etcd snapshot file.
 //!
-//! Both block on a [`Disk`](crate::disk::Disk), which they only list and read. They run the server's startup
-//! code on an [`OverlayDisk`](crate::disk::overlay::OverlayDisk), and therefore see the state that the server
+//! Both block on a [`Disk`](storage::disk::Disk), which they only list and read. They run the server's startup
+//! code on an [`OverlayDisk`](storage::disk::overlay::OverlayDisk), and therefore see the state that the server
 //! would start with. `docs/internals/offline-tools.md` describes the design.
 
 pub mod export;

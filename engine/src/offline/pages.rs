@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::disk::Disk;
-use crate::pager::page::{Miss, Page, PageNo, ReadPages};
-use crate::pager::{self, PagerError};
+use storage::disk::Disk;
+use storage::pager::page::{Miss, Page, PageNo, ReadPages};
+use storage::pager::{self, PagerError};
 
 /// The number of pages above which [`PageCache::trim`] empties the cache. They take 16 MiB.
 const PAGES_MAX: usize = 4096;

@@ -2,23 +2,24 @@
 
 use std::io;
 
+use storage::disk::Disk;
+use storage::disk::overlay::OverlayDisk;
+use storage::pager::page::{Miss, Page, PageNo, ReadPages};
+use storage::pager::{self, LoadStatus};
+use storage::sched::Budget;
+use storage::wal::Entry;
+
 use super::export::ExportError;
 use super::pages::PageCache;
 use crate::apply::ApplyTask;
 use crate::checkpoint_meta;
-use crate::disk::Disk;
-use crate::disk::overlay::OverlayDisk;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::range::Progress;
 use crate::mvcc::view::View;
-use crate::pager::page::{Miss, Page, PageNo, ReadPages};
-use crate::pager::{self, LoadStatus};
 use crate::progress::{OnProgress, StageProgress};
 use crate::replica::{Fatal, WritableStore};
-use crate::sched::Budget;
 use crate::snapshot::bbolt::image::Image;
-use crate::wal::Entry;
 
 /// The number of bytes that are collected for one write to the output.
 const WRITE_BYTES: usize = 1 << 20;

@@ -14,13 +14,18 @@ use std::fmt::Display;
 use std::time::Instant;
 
 use raft::ConfChange;
+use storage::disk::overlay::OverlayDisk;
+use storage::disk::{self, Disk, DiskError, FileName};
+use storage::pager::page::PageNo;
+use storage::pager::{self, StoredCheckpoint};
+use storage::wal::inspect::{self, CheckResult};
+use storage::wal::recover::Voters;
+use storage::wal::{self, Entry};
 
 use super::pages::PageCache;
 use super::versions::{Contradiction, VersionChecker};
 use crate::checkpoint_meta::{self, CheckpointMeta};
 use crate::command;
-use crate::disk::overlay::OverlayDisk;
-use crate::disk::{self, Disk, DiskError, FileName};
 use crate::lease::record as lease;
 use crate::membership::change::MemberProposal;
 use crate::mvcc::history::chunk::ActiveChunk;
@@ -31,16 +36,11 @@ use crate::mvcc::index::check::TreeCheck;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{self, IndexView, Root};
-use crate::pager::page::PageNo;
-use crate::pager::{self, StoredCheckpoint};
 use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
 use crate::replica::{Config, open};
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Revision};
-use crate::wal::inspect::{self, CheckResult};
-use crate::wal::recover::Voters;
-use crate::wal::{self, Entry};
 
 /// Maximum number of problems that are listed for one file. Further ones are only counted.
 const PROBLEMS_PER_FILE_MAX: usize = 20;

@@ -8,6 +8,10 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use raft::{ConfChange, Entry, EntryKind, Raft};
+use storage::pager::{CACHE_LINE, prefetch};
+use storage::sched::Budget;
+use storage::seeded;
+use storage::wal::EntryId;
 
 use super::cache_miss::CacheLoader;
 use super::{Config, Fatal, WritableStore};
@@ -20,12 +24,8 @@ use crate::membership::change::MemberProposal;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::layout::KEY_INLINE_MAX;
 use crate::mvcc::range::Progress;
-use crate::pager::{CACHE_LINE, prefetch};
 use crate::request_type::RequestType;
 use crate::response::Response;
-use crate::sched::Budget;
-use crate::seeded;
-use crate::wal::EntryId;
 
 /// Maximum number of entries that WAL replay applies between two publications. Their results stay in memory
 /// until then. The number exceeds the default distance between checkpoints, because every batch copies the

@@ -9,12 +9,13 @@
 
 use std::collections::BTreeMap;
 
+use storage::disk::{Outcome, Token};
+use storage::pager;
+
 use super::event::EventQueue;
 use super::{Caller, Event, Fatal, Work, WritableStore};
-use crate::disk::{Outcome, Token};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::cold::LoadRequest;
-use crate::pager;
 
 /// The state of the data behind a cache miss after its load has been requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raft::{EntryRead, Raft};
+use storage::disk::{DiskError, Op, Outcome, Output, Owner, Token};
+use storage::wal::{self, DamagedBlock, ExtentRead};
 
 use super::Notice;
 use super::log::raft_entry;
-use crate::disk::{DiskError, Op, Outcome, Output, Owner, Token};
-use crate::wal::{self, DamagedBlock, ExtentRead};
 
 /// Maximum number of notices that wait for the driver. Further ones are dropped.
 const NOTICES_MAX: usize = 16;

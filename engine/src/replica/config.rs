@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use raft::MemberId;
+use storage::sched::Policy;
+use storage::{pager, wal};
 
 use super::CheckSchedule;
 use crate::membership::attributes::Founding;
 use crate::membership::version::VersionSupport;
 use crate::mvcc::history;
-use crate::sched::Policy;
 use crate::types::Member;
-use crate::{pager, wal};
 
 /// The identity, limits and timeouts of a replica. The code that builds it is responsible for validating it.
 #[derive(Clone, Debug)]

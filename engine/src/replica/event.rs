@@ -3,17 +3,17 @@
 use std::collections::VecDeque;
 
 use raft::MemberId;
+use storage::disk::{DiskError, Op, Token};
+use storage::pager;
+use storage::wal::WalFailure;
 
 use super::message::LeaseTimes;
 use super::{CheckpointJob, WriteTimings};
 use crate::apply::ApplyResult;
 use crate::caller::{CallId, Caller};
-use crate::disk::{DiskError, Op, Token};
 use crate::error::ApiError;
 use crate::membership::version::TooOld;
 use crate::mvcc::history::HistoryError;
-use crate::pager;
-use crate::wal::WalFailure;
 
 /// The outcome of a call.
 ///

@@ -11,16 +11,17 @@
 use std::time::{Duration, Instant};
 
 use raft::{AppendOutcome, MemberId, Payload, Term};
+use storage::disk::Disk;
+use storage::pager;
+use storage::wal::CUT_ADVICE;
 
 use super::message::Message;
 use super::open::{self, AcceptedLoss, OpenedReplica};
 use super::{CallId, Config, Event, Fatal, Replica, Work, markers};
-use crate::disk::Disk;
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::attributes::{Founding, Origin};
-use crate::wal::CUT_ADVICE;
-use crate::{pager, quarantine};
+use crate::quarantine;
 
 /// The limit on simulated time. The replica's clock is advanced artificially, so this time is never waited
 /// for.
@@ -199,15 +200,16 @@ pub(super) fn simulate_agreement(message: Message) -> Option<raft::Message> {
 
 #[cfg(test)]
 mod tests {
+    use storage::disk::mem::MemDisk;
+    use storage::disk::{FileName, Op};
+    use storage::wal::recover::Voters;
+    use storage::wal::{self, inspect};
+
     use super::*;
-    use crate::disk::mem::MemDisk;
-    use crate::disk::{FileName, Op};
     use crate::replica::open::{find_voters, open};
     use crate::replica::tests::fixtures::Clock;
     use crate::request::{Put, Write};
     use crate::types::Member;
-    use crate::wal::recover::Voters;
-    use crate::wal::{self, inspect};
 
     fn config(member_ids: &[MemberId]) -> Config {
         let mut config = Config::new(0xc1, MemberId(1), 7);

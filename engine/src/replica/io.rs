@@ -5,6 +5,8 @@
 use std::time::Instant;
 
 use raft::{MemberId, StepError, seeded};
+use storage::disk::{FileName, Outcome, Owner, Token};
+use storage::pager::{self, PagerError};
 
 use super::message::{HealthBody, MembershipBody, Message, SnapshotBody};
 use super::shared::SharedState;
@@ -13,9 +15,7 @@ use super::{
     Work,
 };
 use crate::command::RequestId;
-use crate::disk::{FileName, Outcome, Owner, Token};
 use crate::mvcc::history::cold::LoadRequest;
-use crate::pager::{self, PagerError};
 
 /// A follower stops receiving while its Raft log holds more than this many bytes in memory and it has entries
 /// to apply. It acknowledges entries once they are in its WAL, so while it catches up, the leader's window does

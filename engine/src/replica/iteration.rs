@@ -4,6 +4,8 @@
 use std::time::Instant;
 
 use raft::LogIndex;
+use storage::sched::{Budget, Task, Wakeup};
+use storage::seeded;
 
 use super::apply::EntryProgress;
 use super::markers::MarkedState;
@@ -13,8 +15,6 @@ use crate::apply::ApplyResult;
 use crate::command::RequestId;
 use crate::error::ApiError;
 use crate::response::Response;
-use crate::sched::{Budget, Task, Wakeup};
-use crate::seeded;
 use crate::types::Revision;
 
 /// Maximum bytes of committed entries to take from Raft in one batch.
@@ -24,7 +24,7 @@ const APPLY_BYTES_MAX: u64 = 16 << 20;
 impl Replica {
     /// Runs one iteration, in which each part does a bounded amount of the work that it has ready.
     ///
-    /// This begins an iteration of the [`Scheduler`](crate::sched::Scheduler). The driver calls it after any input,
+    /// This begins an iteration of the [`Scheduler`](storage::sched::Scheduler). The driver calls it after any input,
     /// and again at [`Replica::next_wakeup`].
     ///
     /// # Errors

@@ -4,10 +4,10 @@
 //! process. The WAL reports the position up to which it is durable, and the replica passes that back to Raft.
 
 use raft::{LogIndex, LogPosition, MemberId, Raft, Term};
+use storage::seeded;
+use storage::wal::{self, EntryId};
 
 use crate::checkpoint_meta::{self, IndexedConfState};
-use crate::seeded;
-use crate::wal::{self, EntryId};
 
 /// The WAL writer, and a summary of what has been submitted to it.
 pub struct RaftLog {

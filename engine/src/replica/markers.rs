@@ -12,9 +12,10 @@ use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use storage::deletion::{self, Evidence};
+use storage::disk::{Disk, DiskError, FileName, Op, Outcome, Owner, Token};
+
 use super::{Fatal, Notice};
-use crate::deletion::{self, Evidence};
-use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Owner, Token};
 use crate::membership::attributes::{Founding, FoundingId, Origin};
 
 /// How long a member must run without damage until its earlier repairs are forgotten.
@@ -302,8 +303,9 @@ impl Markers {
 
 #[cfg(test)]
 mod tests {
+    use storage::disk::mem::MemDisk;
+
     use super::*;
-    use crate::disk::mem::MemDisk;
     use crate::replica::tests::fixtures::Clock;
 
     const REPAIR: FileName = FileName::UnverifiedRepair;

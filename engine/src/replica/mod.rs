@@ -92,6 +92,9 @@ mod writes;
 use std::time::Instant;
 
 use raft::{MemberId, Raft};
+use storage::pager;
+use storage::sched::Scheduler;
+use storage::wal::EntryId;
 
 use crate::auth::Auth;
 use crate::auth::tokens::Tokens;
@@ -100,9 +103,6 @@ use crate::membership::ClusterMembers;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::store::Store;
 use crate::mvcc::view::View;
-use crate::pager;
-use crate::sched::Scheduler;
-use crate::wal::EntryId;
 use catch_up::WalReader;
 use peers::Peers;
 use retention::Retention;

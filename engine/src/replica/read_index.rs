@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use raft::{Raft, ReadError, ReadRound, ReadState};
+use storage::seeded;
 
 use super::event::EventQueue;
 use super::{Caller, Event};
 use crate::error::ApiError;
-use crate::seeded;
 
 /// A read that waits longer than this for its read index is counted as slow, as in etcd.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);

@@ -6,6 +6,9 @@
 use std::time::Instant;
 
 use raft::Raft;
+use storage::sched::Scheduler;
+use storage::seeded;
+use storage::wal::EntryId;
 
 use super::apply::ApplyQueue;
 use super::cache_miss::CacheLoader;
@@ -18,9 +21,6 @@ use super::snapshot::receive::SnapshotReceiver;
 use super::view::{MemberStatus, ViewPublisher};
 use super::{Caller, Config, Event, Fatal, WritableStore};
 use crate::error::ApiError;
-use crate::sched::Scheduler;
-use crate::seeded;
-use crate::wal::EntryId;
 
 /// What a replica can do with its store.
 ///

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
 
+use storage::disk::lenient::LenientDisk;
+use storage::disk::{self, Disk, DiskError, FileName};
+
 use super::index::IndexRemains;
 use crate::checkpoint_meta::CheckpointMeta;
-use crate::disk::lenient::LenientDisk;
-use crate::disk::{self, Disk, DiskError, FileName};
 use crate::mvcc::history::REPLACEMENT_SEGMENT_GAP;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::{self, Record};

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use storage::disk::lenient::LenientDisk;
+use storage::disk::{self, Disk, DiskError, FileName};
+use storage::pager::layout::{self, FIRST_PAGE, Meta, SLOT_COUNT_MAX};
+use storage::pager::page::{PAGE_SIZE, Page, PageNo};
+use storage::pager::{self, PagerError};
+
 use crate::checkpoint_meta::CheckpointMeta;
-use crate::disk::lenient::LenientDisk;
-use crate::disk::{self, Disk, DiskError, FileName};
 use crate::mvcc::index::lenient::{Gap, ReadableRows};
 use crate::mvcc::index::table::Table;
-use crate::pager::layout::{self, FIRST_PAGE, Meta, SLOT_COUNT_MAX};
-use crate::pager::page::{PAGE_SIZE, Page, PageNo};
-use crate::pager::{self, PagerError};
 
 /// The readable part of the newest checkpoint.
 pub(super) struct IndexRemains {

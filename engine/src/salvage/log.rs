@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use storage::disk::overlay::OverlayDisk;
+use storage::disk::{Disk, DiskError};
+use storage::wal::recover::{RecoverError, Voters};
+use storage::wal::{self, Entry, EntryId, Identity};
+
 use super::history::{Version, content_checksum};
 use crate::auth::{Auth, AuthRequest, Principal};
 use crate::checkpoint_meta;
 use crate::command::{self, Command};
-use crate::disk::overlay::OverlayDisk;
-use crate::disk::{Disk, DiskError};
 use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use crate::types::{LeaseId, Revision};
-use crate::wal::recover::{RecoverError, Voters};
-use crate::wal::{self, Entry, EntryId, Identity};
 
 /// The number of entries that are compared with the history to confirm one position in the WAL.
 const ALIGNMENT_ENTRIES_MAX: usize = 1024;

@@ -18,10 +18,11 @@ mod write;
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::ConfState;
+use storage::disk::{Disk, DiskError};
+use storage::wal::Identity;
 
 use crate::auth::{self, Auth};
 use crate::checkpoint_meta::IndexedConfState;
-use crate::disk::{Disk, DiskError};
 use crate::lease::record::{self as lease, Lease};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
@@ -29,7 +30,6 @@ use crate::mvcc::store::{self, StoreState};
 use crate::progress::OnProgress;
 use crate::request::{CompareTarget, KeyRange};
 use crate::types::{LeaseId, Revision};
-use crate::wal::Identity;
 use history::{HistoryRemains, Version};
 use index::IndexRemains;
 pub(crate) use index::newest_checkpoint;

@@ -1,16 +1,16 @@
 //! Writes the history and the index of a salvaged store.
 
 use bytes::Bytes;
+use storage::disk::lenient::LenientDisk;
+use storage::disk::{self, Disk, Durability, FileName};
+use storage::pager;
 
 use super::history::Version;
 use super::{PLACEHOLDER, Salvage};
-use crate::disk::lenient::LenientDisk;
-use crate::disk::{self, Disk, Durability, FileName};
 use crate::mvcc::history;
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::index::entry::KeyEntry;
-use crate::pager;
 use crate::progress::{OnProgress, StageProgress};
 use crate::snapshot::transfer::build::StoreBuilder;
 use crate::snapshot::transfer::hint::Hint;

@@ -44,14 +44,15 @@ mod watcher;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+use storage::seeded;
+
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
 use crate::request::{KeyRange, RangeEnd};
-use crate::sched::Budget;
-use crate::seeded;
 use crate::types::{Revision, Seq};
 use keys::{KeyIndex, Keys};
 use lag::{HistoryPosition, LagTracker};

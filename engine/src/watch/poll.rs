@@ -6,6 +6,9 @@
 
 use std::ops::Range;
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use super::keys::Keys;
 use super::search::{self, Events, GapPolicy, SearchResult};
 use super::stream::QueueItem;
@@ -14,8 +17,6 @@ use super::{ALL_WATCHERS_ID, CreateError, Filter, StreamId, Watchers};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::prefetch::Prefetch;
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
-use crate::sched::Budget;
 use crate::types::{Revision, Seq};
 
 /// The budget of the search for the events whose previous versions are prefetched together.

@@ -6,8 +6,9 @@
 
 use std::time::Instant;
 
+use storage::seeded;
+
 use super::{StreamId, Watchers};
-use crate::seeded;
 use crate::types::Revision;
 
 /// The watch ID in the response to a progress request, which applies to all watchers of the stream.

@@ -3,6 +3,8 @@
 //! Revisions mean the same in both stores, but record numbers do not. Every watcher therefore goes back to
 //! the first revision that it has not been sent, and catches up from there like a new watcher.
 
+use storage::pager::page::ReadPages;
+
 use super::Watchers;
 use super::lag::{HistoryPosition, LagTracker};
 use super::round_robin::RoundRobin;
@@ -10,7 +12,6 @@ use super::stream::QueueItem;
 use super::watcher::{UnsyncedWatcher, WatcherState};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
 use crate::types::Revision;
 
 impl Watchers {

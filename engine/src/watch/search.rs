@@ -8,15 +8,16 @@
 //! A search runs twice for an unsynced watcher: once to decide what a response contains, and again
 //! through [`Events`] when the response is encoded.
 
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+use storage::seeded;
+
 use super::Filter;
 use super::keys::Keys;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
-use crate::sched::Budget;
-use crate::seeded;
 use crate::types::{Revision, Seq};
 
 /// The result of searching for a record.

@@ -1,14 +1,14 @@
 //! Fuzzes the decoders for the records, record tables and chunks of the MVCC history, and the lookups that
 //! follow the links in them.
 
-use engine::disk::FileName;
-use engine::disk::mem::MemDisk;
 use engine::mvcc::history::chunk::{ActiveChunk, RecordTable};
 use engine::mvcc::history::directory::ChunkInfo;
 use engine::mvcc::history::record::{Change, NewRecord, Record};
 use engine::mvcc::history::{Config, History, HistoryMark};
 use engine::types::{LeaseId, Revision, Seq};
 use engine::wire::KeyValue;
+use storage::disk::FileName;
+use storage::disk::mem::MemDisk;
 
 use crate::input::{Edit, Input};
 use crate::stored;

@@ -4,9 +4,9 @@
 use engine::mvcc::index::entry::KeyEntry;
 use engine::mvcc::index::table::Table;
 use engine::mvcc::index::{Error, Index, IndexView, Root};
-use engine::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 use engine::request::{KeyRange, RangeEnd};
 use engine::types::{LeaseId, Revision, Seq};
+use storage::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
 use crate::input::{Edit, Input};
 

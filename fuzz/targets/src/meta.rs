@@ -5,15 +5,15 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::checkpoint_meta::{CheckpointMeta, IndexedConfState};
-use engine::disk::FileName;
 use engine::membership::change::MemberProposal;
 use engine::membership::record::Row;
 use engine::mvcc::index::Root;
 use engine::mvcc::index::entry::KeyEntry;
-use engine::pager::layout::Meta;
-use engine::pager::page::{PAGE_SIZE, PageNo};
 use engine::replica::open::open;
 use raft::ConfChange;
+use storage::disk::FileName;
+use storage::pager::layout::Meta;
+use storage::pager::page::{PAGE_SIZE, PageNo};
 
 use crate::input::{Edit, Input};
 use crate::stored;

@@ -3,17 +3,17 @@
 
 use std::time::Instant;
 
-use engine::disk::mem::MemDisk;
-use engine::disk::{BLOCK_SIZE, Disk, FileName};
 use engine::mvcc::history;
-use engine::pager::Limits;
-use engine::pager::page::PAGE_SIZE;
 use engine::replica::open::{OpenedReplica, open};
 use engine::replica::{CallId, Config, Event, Replica, Work};
 use engine::request::{Put, Write};
 use engine::types::MemberId;
-use engine::wal;
-use engine::wal::layout::{HEADER_BYTES, MAGIC};
+use storage::disk::mem::MemDisk;
+use storage::disk::{BLOCK_SIZE, Disk, FileName};
+use storage::pager::Limits;
+use storage::pager::page::PAGE_SIZE;
+use storage::wal;
+use storage::wal::layout::{HEADER_BYTES, MAGIC};
 
 /// The cluster ID and member ID of the data directory.
 pub const IDENTITY: wal::Identity = wal::Identity { cluster: 0xc1, member: MemberId(0x3e) };

@@ -1,10 +1,10 @@
 //! Fuzzes WAL recovery with corrupt segment files. Recovery may keep the entries, truncate the log or fail,
 //! but its result must be consistent and repeatable.
 
-use engine::disk::FileName;
-use engine::disk::mem::MemDisk;
-use engine::wal::recover::Voters;
-use engine::wal::{EntryId, inspect, open, recover};
+use storage::disk::FileName;
+use storage::disk::mem::MemDisk;
+use storage::wal::recover::Voters;
+use storage::wal::{EntryId, inspect, open, recover};
 
 use crate::input::{Edit, Input};
 use crate::stored;

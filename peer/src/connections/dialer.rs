@@ -9,8 +9,8 @@ use core::net::SocketAddr;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use engine::seeded;
 use engine::types::MemberId;
+use storage::seeded;
 
 use super::action::{Action, CloseReason, Dial, PeerUrl, SocketId};
 use super::names::Names;

@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Instant;
 
-use engine::seeded;
 use engine::types::MemberId;
+use storage::seeded;
 
 use crate::{Lane, Liveness};
 pub use action::{Action, CloseReason, Dial, PeerUrl, SocketId};

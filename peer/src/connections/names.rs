@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use engine::seeded;
+use storage::seeded;
 
 /// Time after the start of a lookup at which attempts stop waiting for it. This does not limit how slow a
 /// name server may be, because a later result is kept for the next attempt.

@@ -14,8 +14,8 @@ use std::task::{Context, Poll, Waker};
 
 use engine::replica::Fatal;
 use engine::replica::view::{ReadStore, StoreHandle};
-use engine::sched::Task;
 use net::h2::abuse;
+use storage::sched::Task;
 
 use super::socket::{Http2Socket, SendOutcome};
 use super::table::ConnTable;

@@ -1,7 +1,7 @@
 //! Exclusive `flock` locks that keep two processes out of the same directory.
 //!
 //! Writes submitted to io_uring can outlive the process and its locks. They are harmless, because each run of
-//! the server writes to a new WAL segment (see `engine::wal::open`).
+//! the server writes to a new WAL segment (see `storage::wal::open`).
 
 use std::fs::{self, File};
 use std::io;

@@ -37,10 +37,11 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::deletion::{self, Evidence};
-use engine::disk::FileName;
-use engine::disk::file::{FileDisk, free_bytes};
-use engine::disk::record::Recorder;
+use storage::deletion::{self, Evidence};
+use storage::disk::FileName;
+use storage::disk::file::{FileDisk, free_bytes};
+use storage::disk::record::Recorder;
+
 pub use error::DataDirError;
 pub use identity::{Identity, IdentityError};
 pub use inspect::{DirState, Inspection, check_no_member_below, inspect};
@@ -229,7 +230,7 @@ impl DataDir {
         };
         let path = member_dir(data_dir);
         let wal = wal_path(&path, wal_dir);
-        let Some(ids) = engine::wal::inspect::identity(&mut FileDisk::read_only(&path, &wal)) else {
+        let Some(ids) = storage::wal::inspect::identity(&mut FileDisk::read_only(&path, &wal)) else {
             return Err(problem);
         };
         let wal_lock = lock_dir(&wal, wait)?;

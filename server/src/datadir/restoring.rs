@@ -8,7 +8,7 @@
 use std::fs;
 use std::path::Path;
 
-use engine::deletion::{self, Evidence};
+use storage::deletion::{self, Evidence};
 
 use super::{DataDir, DataDirError, Identity, RESTORING, guard, make_dir, member_dir, sync_dir};
 

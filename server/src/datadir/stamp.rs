@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use engine::deletion::{self, Evidence};
+use storage::deletion::{self, Evidence};
 
 use super::{DataDirError, list, sync_dir};
 

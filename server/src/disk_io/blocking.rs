@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::disk::file::FileDisk;
-use engine::disk::record::{Recorder, RecordingDisk};
-use engine::disk::{Disk, DiskError, FileName, IoLimiter, Outcome};
+use storage::disk::file::FileDisk;
+use storage::disk::record::{Recorder, RecordingDisk};
+use storage::disk::{Disk, DiskError, FileName, IoLimiter, Outcome};
 
 /// A source of blocking [`Disk`] handles for one data directory. It can be cloned and sent to other threads.
 #[derive(Clone)]

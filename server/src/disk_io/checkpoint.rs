@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
+use storage::disk::{Disk, DiskError, FileName, Op, Outcome};
 
 /// A [`Disk`] wrapper that measures the time spent in sync operations, and counts the bytes written.
 pub(super) struct SyncTimer<'a> {
@@ -43,7 +43,7 @@ impl Disk for SyncTimer<'_> {
 mod tests {
     use std::thread;
 
-    use engine::disk::Output;
+    use storage::disk::Output;
 
     use super::*;
 

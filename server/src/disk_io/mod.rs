@@ -19,12 +19,12 @@ use std::thread;
 use std::time::Instant;
 
 use bytes::Bytes;
-use engine::disk::nowait::{self, NowaitRead, NowaitReader};
-use engine::disk::{Caching, Durability, FileName, IoPriority, Op, Outcome, Output, Owner, Token};
-use engine::pager::PagerError;
 use engine::replica::{CheckpointJob, Fatal, Replica, Urgency, Work};
-use engine::sched::Task;
 use service::SYSTEM_CALL_BYTES;
+use storage::disk::nowait::{self, NowaitRead, NowaitReader};
+use storage::disk::{Caching, Durability, FileName, IoPriority, Op, Outcome, Output, Owner, Token};
+use storage::pager::PagerError;
+use storage::sched::Task;
 
 use crate::context::ThreadContext;
 use crate::runtime::{BlockingPool, JobKind};

@@ -3,7 +3,7 @@
 //! Files are opened for direct I/O, and several writes may be in flight at once. With `O_DSYNC`, each write
 //! is durable when it completes. Only the WAL is written this way: its writes are whole aligned blocks in
 //! preallocated, zero-filled files that never grow. All other files are accessed through
-//! [`engine::disk::file`] on background threads.
+//! [`storage::disk::file`] on background threads.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,9 +15,9 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use engine::disk::record::Recorder;
-use engine::disk::{BLOCK_SIZE, DiskError, Durability, FileName, Op, Outcome, Output};
 use rustix::fs::OFlags;
+use storage::disk::record::Recorder;
+use storage::disk::{BLOCK_SIZE, DiskError, Durability, FileName, Op, Outcome, Output};
 
 use crate::runtime::{Ring, current_ring};
 

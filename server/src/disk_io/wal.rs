@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use engine::disk::thread::WalThread;
-use engine::disk::{FileName, Op, Outcome};
+use storage::disk::thread::WalThread;
+use storage::disk::{FileName, Op, Outcome};
 use tokio::sync::oneshot;
 
 use super::RingWal;

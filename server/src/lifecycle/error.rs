@@ -4,11 +4,11 @@ use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 
-use engine::disk::DiskError;
 use engine::membership::version::TooOld;
-use engine::pager::CannotLock;
 use engine::replica::open;
 use engine::types::MemberId;
+use storage::disk::DiskError;
+use storage::pager::CannotLock;
 use tuning::ProbeError;
 
 use crate::config::Config;
@@ -97,7 +97,7 @@ impl RunError {
             RunError::Bootstrap(failure) => failure,
             RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()),
             // The data may be the last copy, and deleting it is never the remedy.
-            _ => StartupError::own(engine::wal::with_data_dir(
+            _ => StartupError::own(storage::wal::with_data_dir(
                 &self.to_string(),
                 &config.data_dir,
                 config.wal_dir.as_deref(),

@@ -5,9 +5,9 @@
 
 use std::rc::Rc;
 
-use engine::disk::record::Recorder;
-use engine::disk::thread::{self, WalThread};
-use engine::wal;
+use storage::disk::record::Recorder;
+use storage::disk::thread::{self, WalThread};
+use storage::wal;
 use tuning::profile::{self, IoBackendKind, Profile, WalSync};
 use tuning::wal_sizes::WalSizes;
 

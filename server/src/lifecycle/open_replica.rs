@@ -10,12 +10,12 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::disk::DiskError;
-use engine::pager::mapping;
 use engine::replica;
 use engine::replica::force_new_cluster::force_new_cluster;
 use engine::replica::open::{self, OpenedReplica};
 use engine::snapshot::transfer::install;
+use storage::disk::DiskError;
+use storage::pager::mapping;
 
 use super::error::RunError;
 use super::reexec::was_reexeced;

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use engine::lease::lessor::LEASE_CHECKPOINT_INTERVAL;
 use engine::membership::attributes::{Founding, FoundingId, Origin};
+use engine::replica;
 use engine::types::{Member, MemberId};
-use engine::{replica, wal};
 use net::gocompat::url::Url;
 use net::grpc;
 use peer::connections::Timeouts;
 use service::http::access::AccessPolicy;
 use service::jwt::Jwt;
+use storage::wal;
 
 use crate::config::{AllowList, Config};
 use crate::datadir::Identity;

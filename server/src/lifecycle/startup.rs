@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use engine::disk::record::Recorder;
-use engine::pager::check_smallest_index_lockable;
 use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
 use service::jwt::{Jwt, SignError};
+use storage::disk::record::Recorder;
+use storage::pager::check_smallest_index_lockable;
 
 use super::error::RunError;
 use super::host_limits;

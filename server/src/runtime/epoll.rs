@@ -1,6 +1,6 @@
 //! The epoll backend, built on tokio's single-threaded runtime.
 //!
-//! Blocking work runs on tokio's thread pool. WAL writes have a dedicated thread (`engine::disk::thread`).
+//! Blocking work runs on tokio's thread pool. WAL writes have a dedicated thread (`storage::disk::thread`).
 
 use std::future::Future;
 use std::io;

@@ -4,11 +4,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::sched::Wakeup;
 use futures_lite::future::yield_now;
 use service::Dispatcher;
 use service::audit::AuditedPrefixes;
 use service::rpc::request_key;
+use storage::sched::Wakeup;
 
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use engine::replica::view::ReadView;
 use engine::replica::{Fatal, Replica};
-use engine::sched::Wakeup;
+use storage::sched::Wakeup;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
 use super::forward::FrontendQueues;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use engine::seeded;
+use storage::seeded;
 
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};

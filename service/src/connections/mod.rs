@@ -14,11 +14,11 @@ use core::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use engine::seeded;
 use net::grpc::local::{LocalCall, LocalServer};
 use net::grpc::{self, Status, metadata};
 use net::tls::names::CertNames;
 use net::usage::ClientInfo;
+use storage::seeded;
 
 use crate::config::Config;
 use crate::forward::{FrontendServer, ResponseBatch};

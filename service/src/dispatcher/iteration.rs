@@ -26,9 +26,9 @@ use std::time::Instant;
 use engine::error::ApiError;
 use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{CallId, Fatal, Replica};
-use engine::sched::{Scheduler, Task, Wakeup};
 use engine::types::Revision;
 use net::h2::abuse;
+use storage::sched::{Scheduler, Task, Wakeup};
 
 use super::Dispatcher;
 use crate::calls::CallState;

@@ -16,7 +16,6 @@ use engine::replica::view::ReadStore;
 use engine::replica::{Event, Fatal, ReadStart, Replica};
 use engine::request::{Compact, Write};
 use engine::response::Response;
-use engine::sched::BYTES_PER_UNIT;
 use engine::types::Revision;
 use engine::validate;
 use net::grpc::local::LOCAL_CALL_ID;
@@ -24,6 +23,7 @@ use net::grpc::stats::{CallProgress, Resource};
 use net::grpc::{self, Metadata, MethodId};
 use net::h2::ConnectionError;
 use net::pb::wire::Malformed;
+use storage::sched::BYTES_PER_UNIT;
 
 use super::{ConcurrencyCall, Dispatcher};
 use crate::authn::passwords::PasswordResult;

@@ -134,7 +134,7 @@ impl WorkMeter {
 
     /// Works like [`WorkMeter::add`] for receiving a chunk or a frame of `len` bytes.
     pub fn add_received(&mut self, call: &LocalCall, len: usize) {
-        self.add(call, FRAME_UNITS + len / engine::sched::BYTES_PER_UNIT);
+        self.add(call, FRAME_UNITS + len / storage::sched::BYTES_PER_UNIT);
     }
 }
 

@@ -11,11 +11,11 @@ use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
 use engine::mvcc::view::View;
-use engine::pager::page::ReadPages;
 use engine::request::KeyRange;
 use engine::types::Revision;
 use engine::watch::{Batch, CreateError, CreateRequest, Event, Events, Filter, Message, Next, Options};
 use net::pb::wire::{Fields, Malformed, len_field_len, put_len_prefix, put_varint_field, varint_len};
+use storage::pager::page::ReadPages;
 
 use crate::rpc::header::HeaderIds;
 

@@ -17,14 +17,14 @@ use engine::mvcc::CacheMiss;
 use engine::mvcc::history::prefetch::Prefetch;
 use engine::mvcc::scan::Budget;
 use engine::mvcc::view::View;
-use engine::pager::page::ReadPages;
 use engine::replica::view::ReadStore;
 use engine::replica::{CallId, Fatal};
 use engine::request::KeyRange;
-use engine::sched::Task;
 use engine::types::{Revision, Seq};
 use engine::watch::{StreamId, WatchCounts, Watchers};
 use net::grpc::{Code, Status};
+use storage::pager::page::ReadPages;
+use storage::sched::Task;
 
 use crate::audit::AuditedCall;
 use crate::authn::{Caller, Credentials};

@@ -67,7 +67,7 @@ fn size_of_a_snapshot_is_computed_as_bulk_work() {
     fill(&mut node, client);
     let _: pb::PutResponse = node.call(client, PUT, &put("recent", "")).unwrap();
     // Put maintenance into debt. The clock stands still, so it gets no further grant.
-    node.replica.scheduler().charge_bytes(engine::sched::Task::ClientSnapshot, 1 << 30);
+    node.replica.scheduler().charge_bytes(storage::sched::Task::ClientSnapshot, 1 << 30);
     node.send(client, "/etcdserverpb.Maintenance/Snapshot", &pb::SnapshotRequest {});
     for _ in 0..5 {
         node.dispatcher.advance_replica(node.now, &mut node.replica).unwrap();

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use engine::disk::Owner;
 use net::pb::etcdserverpb as pb;
+use storage::disk::Owner;
 
 use crate::node::Node;
 use crate::{COMPACT, PUT, RANGE, WINDOW, fill, no_cache, put, range, revision};

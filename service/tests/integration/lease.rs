@@ -233,7 +233,7 @@ fn nospace_alarm_rejects_grants_but_allows_revocations() {
 
 #[test]
 fn leases_are_listed_in_slices_and_in_order_of_expiry() {
-    let one_unit = engine::sched::Share { min: 1, max: 1, units_per_ms: 0, is_limited: false };
+    let one_unit = storage::sched::Share { min: 1, max: 1, units_per_ms: 0, is_limited: false };
     let mut node = Node::with(|config| config.scheduling.shares[Class::Bulk as usize] = [one_unit; 3]);
     let client = node.connect(WINDOW);
     for id in -10..10 {

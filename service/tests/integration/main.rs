@@ -34,14 +34,14 @@ mod watch;
 
 use std::time::Duration;
 
-use engine::disk::Owner;
 use engine::mvcc::CacheMiss;
 use engine::replica::CallId;
-use engine::sched::{BYTES_PER_UNIT, Class, WriteLoad};
 use engine::types::{Revision, Seq};
 use net::pb::etcdserverpb::{self as pb, request_op, response_op};
 use net::pb::health;
 use node::{CallError, Node};
+use storage::disk::Owner;
+use storage::sched::{BYTES_PER_UNIT, Class, WriteLoad};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -589,7 +589,7 @@ fn responses_blocked_by_flow_control_are_not_buffered() {
 
 #[test]
 fn streamed_response_stays_within_its_byte_budget_per_iteration() {
-    const QUANTUM_BYTES: usize = engine::sched::QUANTUM as usize * BYTES_PER_UNIT;
+    const QUANTUM_BYTES: usize = storage::sched::QUANTUM as usize * BYTES_PER_UNIT;
     let mut node = Node::new();
     let client = node.connect(1 << 20);
     node.open_connection_window(client);

@@ -166,8 +166,8 @@ fn connection_that_reads_no_responses_is_evicted_once() {
 fn response_that_is_built_during_apply_is_dropped_but_its_write_takes_effect() {
     let memory = share_small_limit();
     let mut node = Node::with(|config| {
-        let share = engine::sched::Share { min: 100, max: 100, units_per_ms: 0, is_limited: false };
-        config.scheduling.shares[engine::sched::Class::Foreground as usize] = [share; 3];
+        let share = storage::sched::Share { min: 100, max: 100, units_per_ms: 0, is_limited: false };
+        config.scheduling.shares[storage::sched::Class::Foreground as usize] = [share; 3];
     });
     let (offender, other) = (node.connect(WINDOW), node.connect(WINDOW));
     for n in 0..256 {

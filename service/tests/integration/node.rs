@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use engine::disk::mem::MemDisk;
-use engine::disk::{Disk, Op, Owner, Token};
 use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{self, Replica, Work, open};
-use engine::sched::{Class, Scheduler, Wakeup};
 use engine::types::MemberId;
 use net::grpc;
 use net::h2;
 use prost::Message;
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, Op, Owner, Token};
+use storage::sched::{Class, Scheduler, Wakeup};
 use test_client::frame::{self, FRAME_SIZE_MAX, FrameKind, setting};
 use test_client::grpc::frame_message;
 use test_client::{Stream, StreamEnd};

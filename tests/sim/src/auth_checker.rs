@@ -11,8 +11,8 @@
 use engine::apply::ApplyResult;
 use engine::auth::permission::{Access, Permission};
 use engine::auth::{Auth, AuthRequest, Principal};
-use engine::disk::pcg::Pcg;
 use engine::response::Response;
+use storage::disk::pcg::Pcg;
 
 use crate::checker::{is_outcome_unknown, is_rejected_before_execution};
 

@@ -3,8 +3,8 @@
 //! A seeded bug is a deliberate fault in Raft, the engine or the service layer that exists only with the
 //! `seeded-bugs` feature. [`find_bug`] enables one and tries seeds until a run fails.
 
-use engine::seeded::Bug;
 use raft::seeded::Bug as RaftBug;
+use storage::seeded::Bug;
 
 use crate::catch_up;
 use crate::cluster;
@@ -163,7 +163,7 @@ impl SeededBug {
             Some(SeededBug::Raft(bug)) => raft = Some(bug),
             None => {}
         }
-        engine::seeded::choose(engine);
+        storage::seeded::choose(engine);
         raft::seeded::choose(raft);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::disk::pcg::Pcg;
+use storage::disk::pcg::Pcg;
 
 /// Maximum drift in parts per thousand. Ten percent is far more than NTP tolerates.
 const DRIFT_MAX_PER_MILLE: u64 = 100;

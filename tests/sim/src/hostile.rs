@@ -6,11 +6,11 @@
 //! is sent. The hostile clients of [`crate::fairness`] call every method instead.
 
 use bytes::Bytes;
-use engine::disk::pcg::Pcg;
 use engine::request::{CompareResult, SortOrder, SortTarget};
 use net::pb::etcdserverpb::watch_request::RequestUnion;
 use net::pb::etcdserverpb::{self as pb};
 use prost::Message;
+use storage::disk::pcg::Pcg;
 
 use crate::call::{Compare, CompareTarget, Keys, Op, Range, Request, Txn};
 use crate::connection::{Connection, Reading};

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine::disk::pcg::Pcg;
 use engine::replica::message::{Message, SnapshotBody};
 use engine::snapshot::transfer::SnapshotChunk;
 use engine::types::Seq;
 use raft::{LogIndex, Payload};
+use storage::disk::pcg::Pcg;
 
 /// The approximate size of a message without its entries or its snapshot chunk.
 const ENVELOPE_BYTES: u64 = 100;

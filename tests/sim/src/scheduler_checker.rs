@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use engine::sched::{BYTES_PER_UNIT, Class, Scheduler, Wakeup};
+use storage::sched::{BYTES_PER_UNIT, Class, Scheduler, Wakeup};
 
 /// The units by which indivisible pieces of work, such as a history chunk or a message, may take a class beyond
 /// its budget in one iteration. They cover 1 MiB.

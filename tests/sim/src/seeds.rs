@@ -2,7 +2,7 @@
 //!
 //! One seed determines the whole run. [`crate::cluster`] has the corresponding scenario for several members.
 
-use engine::disk::mem::Fault;
+use storage::disk::mem::Fault;
 
 use crate::checker::CheckStats;
 use crate::coverage::Coverage;

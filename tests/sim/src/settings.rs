@@ -6,17 +6,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::disk::Op;
-use engine::disk::pcg::Pcg;
 use engine::mvcc::history;
 use engine::replica::CheckSchedule;
 use engine::replica::Config;
-use engine::sched::{Class, Policy};
 use engine::types::MemberId;
-use engine::{pager, wal, watch};
+use engine::watch;
 use net::{grpc, h2};
 use service::version::EtcdVersion;
 use service::{ClientMemory, WallClock};
+use storage::disk::Op;
+use storage::disk::pcg::Pcg;
+use storage::sched::{Class, Policy};
+use storage::{pager, wal};
 
 use crate::call::FIRST_MEMBER_ID;
 use crate::workload::OPS_MAX;

@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use engine::disk::pcg::Pcg;
 use engine::error::ApiError;
 use engine::replica::Replica;
 use engine::watch;
@@ -16,6 +15,7 @@ use net::pb::etcdserverpb::watch_request::RequestUnion;
 use net::pb::etcdserverpb::{self as pb};
 use net::pb::mvccpb::{self, event::EventType};
 use prost::Message;
+use storage::disk::pcg::Pcg;
 
 use crate::connection::{CallFailure, Connection, Reading};
 use crate::model::{Change, Model};

@@ -15,7 +15,7 @@
 //! received.
 
 use bytes::Bytes;
-use engine::disk::pcg::Pcg;
+use storage::disk::pcg::Pcg;
 
 use crate::call::{Keys, Kv};
 use crate::model::{Change, Model};

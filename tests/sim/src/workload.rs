@@ -4,9 +4,9 @@
 //! tell from a stored value which call wrote it.
 
 use bytes::Bytes;
-use engine::disk::pcg::Pcg;
 use engine::request::{AlarmAction, AlarmKind, CompareResult, SortOrder, SortTarget};
 use engine::validate;
+use storage::disk::pcg::Pcg;
 
 use crate::call::{Compare, CompareTarget, Keys, Op, Range, Request, Txn};
 

@@ -1,5 +1,7 @@
 //! Tests of the bounds on the work and the memory of a command. Work is counted in budget units.
 
+use storage::sched::Budget;
+
 use super::world::{PendingRead, World};
 use crate::apply::authorize::AuthorizeTask;
 use crate::apply::txn::CheckTask;
@@ -13,7 +15,6 @@ use crate::request::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put,
     Range, SortOrder, SortTarget, Txn, Write,
 };
-use crate::sched::Budget;
 use crate::steps;
 use crate::types::LeaseId;
 

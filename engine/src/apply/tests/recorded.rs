@@ -15,6 +15,7 @@
 //! - `txn@4 then [..] [..]` names the branch that ran (`then` or `else`) and lists its responses.
 
 use bytes::Bytes;
+use storage::sched::Budget;
 
 use super::resolved::ResolvedResponse;
 use super::world::World;
@@ -25,7 +26,6 @@ use crate::request::{
     Alarm, AlarmAction, AlarmKind, Compact, Compare, CompareResult, CompareTarget, DeleteRange, Filter,
     KeyRange, Op, Put, Range, SortOrder, SortTarget, Txn, Write,
 };
-use crate::sched::Budget;
 use crate::types::{LeaseId, MemberId};
 
 fn put<'a>(key: &'a str, value: &'a str) -> Put<'a> {

@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use storage::disk::Disk;
+use storage::disk::mem::MemDisk;
+use storage::sched::Budget;
 
 use super::resolved::{Kv, ResolvedResponse};
 use crate::apply::ApplyTask;
 use crate::apply::read_txn::ReadTxn;
 use crate::auth::Principal;
 use crate::command::{self, RequestId};
-use crate::disk::Disk;
-use crate::disk::mem::MemDisk;
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::{Config, History};
@@ -24,7 +25,6 @@ use crate::request::{Range, Txn, Write};
 use crate::response::{
     DeleteResponse, KvList, Kvs, OpResponse, Pairs, PutResponse, RangeResponse, Response, TxnResponse,
 };
-use crate::sched::Budget;
 use crate::types::{LeaseId, Seq};
 
 /// A store on an in-memory disk, with counters for interruptions and cache misses.

@@ -26,12 +26,13 @@ mod promotion;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use storage::seeded;
+
 pub use checkpoint::LEASE_CHECKPOINT_INTERVAL;
 
 use super::record::Lease;
 use crate::caller::Caller;
 use crate::request::LeaseCheckpoint;
-use crate::seeded;
 use crate::types::LeaseId;
 use checkpoint::LeaseCheckpoints;
 use promotion::Promotion;

@@ -8,9 +8,10 @@
 use std::ops::Bound;
 use std::time::{Duration, Instant};
 
+use storage::sched::Budget;
+
 use super::{LeaseTimer, Lessor, ttl_duration};
 use crate::caller::Caller;
-use crate::sched::Budget;
 use crate::types::LeaseId;
 
 /// The target number of expirations per second when a new leader spreads out expiry times.

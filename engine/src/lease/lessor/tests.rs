@@ -1,8 +1,9 @@
 //! Tests of the lessor with a simulated clock.
 
+use storage::sched::Budget;
+
 use super::*;
 use crate::caller::CallId;
-use crate::sched::Budget;
 
 const RETRY: Duration = Duration::from_secs(7);
 const EXTEND: Duration = Duration::from_secs(1);

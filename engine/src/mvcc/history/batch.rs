@@ -6,11 +6,12 @@
 //! misses overlap with each other and with the caller's work. This is software-pipelined prefetching (Chen et
 //! al., "Improving hash join performance through prefetching", 2004).
 
+use storage::pager;
+
 use super::directory::FinishedChunk;
 use super::record::Record;
 use super::records::Records;
 use crate::mvcc::CacheMiss;
-use crate::pager;
 use crate::types::Seq;
 
 /// The number of steps after the start of a lookup at which its row is prefetched.

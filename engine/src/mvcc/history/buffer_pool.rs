@@ -4,8 +4,7 @@
 //! virtual machine. To avoid that cost, new chunks reuse the buffers of chunks that have left the cache.
 
 use bytes::Bytes;
-
-use crate::pager;
+use storage::pager;
 
 /// Number of pooled buffers at which recycled ones are released instead.
 const BUFFERS_MAX: usize = 16;

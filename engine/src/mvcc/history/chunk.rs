@@ -31,10 +31,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use storage::disk::BLOCK_SIZE;
+use storage::pager;
 
-use crate::disk::BLOCK_SIZE;
 use crate::mvcc::history::record::{self, CorruptRecord, NewRecord, Record};
-use crate::pager;
 use crate::types::{Revision, Seq};
 
 /// Default size of a chunk, in bytes. A record that does not fit starts a larger chunk.

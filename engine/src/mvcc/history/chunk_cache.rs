@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use bytes::Bytes;
+use storage::disk::mapped;
+use storage::pager;
 
 use super::History;
 use super::cold::LoadRequest;
 use super::delta::HistoryDelta;
 use super::directory::{ChunkInfo, FinishedChunk};
-use crate::disk::mapped;
-use crate::pager;
 use crate::types::Seq;
 
 /// Counts the reads of one chunk, on all threads, since the clock hand last passed it.

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::HashMap;
+use storage::disk::Caching;
 
-use crate::disk::Caching;
 use crate::mvcc::history::chunk::RecordTable;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::types::Seq;

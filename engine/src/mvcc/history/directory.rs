@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use storage::disk::FileName;
 
-use crate::disk::FileName;
 use crate::mvcc::history::chunk::RecordTable;
 use crate::mvcc::history::chunk_cache::ReadCounter;
 use crate::types::{Revision, Seq};

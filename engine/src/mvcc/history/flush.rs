@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use storage::deletion::{self, Evidence};
+use storage::disk::{DiskError, Durability, FileName, Op, Outcome, Owner, Token};
 
-use crate::deletion::{self, Evidence};
-use crate::disk::{DiskError, Durability, FileName, Op, Outcome, Owner, Token};
 use crate::types::Seq;
 
 /// Queued and in-flight operations on segment files. This is a state machine that performs no I/O itself.
@@ -246,8 +246,9 @@ impl WriteQueue {
 
 #[cfg(test)]
 mod tests {
+    use storage::disk::Output;
+
     use super::*;
-    use crate::disk::Output;
 
     fn done(flush: &mut WriteQueue, token: Token) -> FlushProgress {
         flush.on_completed(token.id, Ok(Output::Done)).unwrap()

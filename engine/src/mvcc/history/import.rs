@@ -7,12 +7,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use storage::disk::{Durability, FileName, Op};
 
 use super::Config;
 use super::chunk::PackedChunk;
 use super::directory::ChunkInfo;
 use super::record::Record;
-use crate::disk::{Durability, FileName, Op};
 use crate::types::{Revision, Seq};
 
 /// Number of chunks combined into one write, because each write costs a round trip to a background thread.

@@ -12,9 +12,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use foldhash::HashMap;
+use storage::sched::Budget;
 
 use super::Records;
-use crate::sched::Budget;
 use crate::types::Seq;
 
 /// The number of passes over a chunk at which its keys are cached. Sorting them costs several passes, and a

@@ -60,11 +60,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::deletion::{self, Evidence};
-use crate::disk::{
+use storage::deletion::{self, Evidence};
+use storage::disk::{
     self, BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token,
 };
+
 use crate::mvcc::CacheMiss;
 use crate::types::{Revision, Seq};
 use buffer_pool::BufferPool;

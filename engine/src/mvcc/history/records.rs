@@ -3,6 +3,8 @@
 //! The replica thread reads through the [`Records`] inside its `History`. Each frontend thread has its own
 //! copy, which the `delta` module keeps up to date.
 
+use storage::seeded;
+
 use super::bookmarks::{Bookmarks, SearchId, Target};
 use super::chunk::ActiveChunk;
 use super::cold::ColdRecords;
@@ -10,7 +12,6 @@ use super::directory::{ChunkDirectory, ChunkInfo, FinishedChunk};
 use super::key_cache::KeyCache;
 use super::record::{HEADER_LEN, Record};
 use crate::mvcc::CacheMiss;
-use crate::seeded;
 use crate::types::{Revision, Seq};
 
 /// The number of steps after which a search uses a bookmark even without a cache miss. A search that can

@@ -1,8 +1,9 @@
 //! Chooses and verifies the parts of the history files that the scrub reads.
 
+use storage::disk::{Caching, FileName, Op};
+
 use super::directory::ChunkInfo;
 use super::{History, HistoryError, run};
-use crate::disk::{Caching, FileName, Op};
 use crate::types::Seq;
 
 /// A part of a history file that has been written completely.

@@ -15,8 +15,9 @@
 
 use std::collections::BTreeMap;
 
+use storage::seeded;
+
 use crate::mvcc::history::directory::ChunkInfo;
-use crate::seeded;
 
 /// The space used in one segment file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

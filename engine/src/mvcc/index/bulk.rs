@@ -4,12 +4,13 @@
 //! here can therefore have a cache miss, and the caller may publish the batch at any time to bound the number
 //! of private pages.
 
+use storage::pager::page::WritePages;
+
 use super::Root;
 use super::items::Items;
 use super::layout::{CAPACITY, Chain, Child, INNER, LEAF, VALUE_INLINE_MAX, common_prefix_len, stem, tail};
 use super::node::{NewKey, Payload};
 use super::overflow;
-use crate::pager::page::WritePages;
 
 /// Free space left in each page for later insertions, in bytes.
 const FREE_BYTES: usize = CAPACITY / 10;

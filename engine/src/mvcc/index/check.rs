@@ -7,12 +7,13 @@
 
 use std::collections::BTreeSet;
 
+use storage::pager::page::{PageNo, ReadPages};
+
 use super::layout::{CAPACITY, CHILD, GARBAGE, HEAD, HEIGHT_MAX, SLOT, slot_at, u16_at};
 use super::node::Node;
 use super::overflow::ChainPages;
 use super::read::{DUPLICATE_REFERENCE, open};
 use super::{Error, Root};
-use crate::pager::page::{PageNo, ReadPages};
 
 /// Statistics of a tree that passed the check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
+use storage::pager::page::{PageNo, ReadPages};
+
 use super::node::Node;
 use super::read::{Path, PathStep, found, open};
 use super::{Error, Root, overflow};
-use crate::pager::page::{PageNo, ReadPages};
 
 /// The position at which a [`Cursor`] starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,10 +5,11 @@
 
 use std::ops::Range;
 
+use storage::pager::page::Page;
+
 use super::Error;
 use super::layout::{CAPACITY, Chain, Child, INNER, PREFIX_MAX, common_prefix_len};
 use super::node::{self, NewKey, Node, Payload};
-use crate::pager::page::Page;
 
 /// Entries in key order, independent of any page.
 ///

@@ -45,7 +45,7 @@
 //!
 //! Version 1 is the only version so far.
 
-use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
+use storage::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 
 /// The value of the format byte in every page.
 pub(super) const FORMAT_VERSION: u8 = 1;

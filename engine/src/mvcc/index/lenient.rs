@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use storage::pager::page::{Miss, Page, PageNo, ReadPages};
+
 use super::node::Node;
 use super::{Error, Root, read};
-use crate::pager::page::{Miss, Page, PageNo, ReadPages};
 
 /// A range of tree keys in which rows may have been lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,13 +6,14 @@
 //! Merging happens after the removal is complete and is not needed for correctness. It is therefore skipped
 //! if the sibling is not in memory, and the next removal from the page tries again.
 
+use storage::pager::page::{PageNo, ReadPages, WritePages};
+
 use super::items::Items;
 use super::layout::{CAPACITY, Child, INNER, LEAF};
 use super::node::{self, NewKey, Node, Payload};
 use super::read::{DUPLICATE_REFERENCE, Path, open};
 use super::write::{make_private, resident};
 use super::{Error, Root, overflow};
-use crate::pager::page::{PageNo, ReadPages, WritePages};
 
 /// Merges the underfull pages on `path`, from the leaf upwards. All pages on the path must be private.
 pub(super) fn rebalance<W: WritePages>(pages: &mut W, root: &mut Root, mut path: Path) -> Result<(), Error> {

@@ -32,9 +32,10 @@
 
 use std::borrow::Cow;
 
-use crate::pager::page::{Miss, PageNo, ReadPages, WritePages};
+use storage::pager::page::{Miss, PageNo, ReadPages, WritePages};
+use storage::seeded;
+
 use crate::request::{KeyRange, RangeEnd};
-use crate::seeded;
 
 pub mod bulk;
 pub mod check;

@@ -7,6 +7,9 @@
 use std::cmp::Ordering;
 use std::hint::black_box;
 
+use storage::pager::CACHE_LINE;
+use storage::pager::page::{PAGE_SIZE, Page, PageNo, ReadPages};
+
 use super::Error;
 use super::layout::{
     CAPACITY, CHAIN, CHAINED, CHILD, COUNT, Chain, Child, ENTRY_HEADER, FORMAT, FORMAT_VERSION, GARBAGE,
@@ -14,8 +17,6 @@ use super::layout::{
     STEM_LONG, head, set_u16, slot_at, stem, tail, u16_at,
 };
 use super::overflow;
-use crate::pager::CACHE_LINE;
-use crate::pager::page::{PAGE_SIZE, Page, PageNo, ReadPages};
 
 /// A read-only view of a leaf or inner page whose header has been validated.
 #[derive(Clone, Copy)]

@@ -6,12 +6,13 @@
 
 use std::cmp::Ordering;
 
+use storage::pager::page::{PageNo, ReadPages, WritePages};
+
 use super::Error;
 use super::layout::{
     CHAIN_MAX, CHUNK, CHUNK_DATA, CHUNK_LEN, CHUNK_NEXT, Chain, FORMAT, FORMAT_VERSION, KIND, OVERFLOW,
     set_u16, u16_at,
 };
-use crate::pager::page::{PageNo, ReadPages, WritePages};
 
 /// Iterates over the pages of a chain, yielding each page's number and data.
 pub(super) struct ChainPages<'a, R> {

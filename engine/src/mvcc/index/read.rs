@@ -6,11 +6,12 @@
 
 use std::borrow::Cow;
 
+use storage::pager::page::{PageNo, ReadPages};
+use storage::pager::prefetch;
+
 use super::layout::HEIGHT_MAX;
 use super::node::{Node, Payload};
 use super::{Error, Root, overflow};
-use crate::pager::page::{PageNo, ReadPages};
-use crate::pager::prefetch;
 
 /// The result of looking up a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

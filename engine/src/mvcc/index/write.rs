@@ -8,13 +8,14 @@
 //!
 //! A removal finishes by merging pages that have become underfull; see `merge`.
 
+use storage::pager::page::{Page, PageNo, ReadPages, WritePages};
+
 use super::layout::{
     CHAIN, Chain, Child, INNER, LEAF, SLOT, VALUE_INLINE_MAX, common_prefix_len, stem, tail,
 };
 use super::node::{self, NewKey, Node, Payload};
 use super::read::{Path, PathStep, descend, open};
 use super::{Error, Root, items::Items, merge, overflow};
-use crate::pager::page::{Page, PageNo, ReadPages, WritePages};
 
 /// The kind of entry that a key had before it was written or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

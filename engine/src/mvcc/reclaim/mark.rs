@@ -1,11 +1,12 @@
 //! Counts obsolete records by scanning the records between the previous watermark and the new one.
 
+use storage::pager::page::WritePages;
+use storage::seeded;
+
 use super::{Reclaim, ReclaimBudget};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::{History, RecordSummary};
 use crate::mvcc::index::Index;
-use crate::pager::page::WritePages;
-use crate::seeded;
 use crate::types::{Revision, Seq};
 
 /// Maximum number of records read from the history at a time.

@@ -56,12 +56,13 @@ mod tests;
 
 use std::collections::BTreeSet;
 
+use storage::pager::page::WritePages;
+
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::History;
 use crate::mvcc::history::run::READ_AHEAD_CHUNKS;
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
-use crate::pager::page::WritePages;
 use crate::types::{Revision, Seq};
 use mark::ObsoleteScan;
 use parts::PartWriter;

@@ -3,6 +3,8 @@
 
 use std::ops::RangeInclusive;
 
+use storage::pager::page::WritePages;
+
 use super::{ReclaimBudget, ReclaimMode};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash_parts::{self, PartsEncoder, Predecessor, RecordPart};
@@ -10,7 +12,6 @@ use crate::mvcc::history::{ChunkAge, History};
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::BucketRow;
-use crate::pager::page::WritePages;
 use crate::types::{Revision, Seq};
 
 /// The key under which [`Table::Misc`] stores the last record that the hash parts cover, as a little-endian

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use storage::pager::page::WritePages;
+use storage::seeded;
+
 use super::{ReclaimBudget, mark, parts};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::chunk::PackedChunk;
@@ -9,8 +12,6 @@ use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::Record;
 use crate::mvcc::history::{ChunkReader, History};
 use crate::mvcc::index::Index;
-use crate::pager::page::WritePages;
-use crate::seeded;
 use crate::types::{Revision, Seq};
 
 /// A rewrite in progress.

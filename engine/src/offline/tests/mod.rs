@@ -8,21 +8,22 @@ use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, FileName, Op};
+use storage::pager::Limits;
+use storage::sched::Budget;
+use storage::wal::{self, Identity};
+
 use super::export::{ExportError, ExportOptions, Exported, export};
 use super::verify::{Severity, VerifyReport, verify};
-use crate::disk::mem::MemDisk;
-use crate::disk::{Disk, FileName, Op};
 use crate::mvcc::hash::HashTask;
 use crate::mvcc::range::Progress;
-use crate::pager::Limits;
 use crate::replica::{CallId, Config, Event, Replica, Work, open};
 use crate::request::{Compact, DeleteRange, KeyRange, LeaseGrant, Put, Write};
-use crate::sched::Budget;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::restore::{RestorePlan, RestoreTarget, restore};
 use crate::snapshot::bbolt::status::status;
 use crate::types::{LeaseId, MemberId, Revision};
-use crate::wal::{self, Identity};
 
 #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
 fn start_time() -> Instant {

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use storage::disk::BLOCK_SIZE;
+
 use super::*;
 use crate::auth::{AuthRequest, Principal, ROOT};
-use crate::disk::BLOCK_SIZE;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::RowKey;
 use crate::request::{Compare, CompareResult, CompareTarget, Op as TxnOp, Txn};
@@ -359,7 +360,7 @@ fn repair_survives_a_crash_at_every_operation() {
             return assert!(changes > 10);
         }
         let mut disk = failing.0;
-        disk.crash(&mut crate::disk::pcg::Pcg::new(changes));
+        disk.crash(&mut storage::disk::pcg::Pcg::new(changes));
         open(&mut disk, 9).unwrap_or_else(|error| panic!("after {changes} changes: {error}"));
         assert_eq!(Member::start(disk, 10).hash(), hash, "after {changes} changes");
     }
@@ -369,12 +370,12 @@ fn repair_survives_a_crash_at_every_operation() {
 struct FailingDisk(MemDisk, u64);
 
 impl Disk for FailingDisk {
-    fn list(&mut self) -> Result<Vec<(FileName, u64)>, crate::disk::DiskError> {
+    fn list(&mut self) -> Result<Vec<(FileName, u64)>, storage::disk::DiskError> {
         self.0.list()
     }
 
-    fn run(&mut self, op: Op) -> crate::disk::Outcome {
-        let failure = || crate::disk::DiskError::new(op.to_string(), &io::Error::other("power failure"));
+    fn run(&mut self, op: Op) -> storage::disk::Outcome {
+        let failure = || storage::disk::DiskError::new(op.to_string(), &io::Error::other("power failure"));
         self.1 = self.1.checked_sub(u64::from(!matches!(op, Op::Read { .. }))).ok_or_else(failure)?;
         self.0.run(op)
     }

@@ -3,11 +3,12 @@
 //! As in etcd, a compaction has a hash of the records up to its revision. `HashKV` and the corruption check
 //! use it. Reclaim does not free the records of a compaction until its hash is complete.
 
+use storage::sched::{Scheduler, Task};
+
 use crate::mvcc::hash::{CompactionHashes, KvHash};
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::event::EventQueue;
 use crate::replica::{Caller, Event, Fatal, WritableStore};
-use crate::sched::{Scheduler, Task};
 use crate::types::Revision;
 
 /// The hashes of recent compactions, and the calls that wait for one.

@@ -18,6 +18,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use storage::sched::{Scheduler, Task};
+
 use super::compaction_hash::CompactionHasher;
 use crate::error::ApiError;
 use crate::mvcc::hash::{HashTask, KvHash};
@@ -26,7 +28,6 @@ use crate::replica::cache_miss::CacheLoader;
 use crate::replica::message::{HashBody, HashOf, Outbox};
 use crate::replica::peers::liveness::PeerLiveness;
 use crate::replica::{Caller, Config, Fatal, WritableStore};
-use crate::sched::{Scheduler, Task};
 use crate::types::{MemberId, Revision};
 
 /// The member ID that stands for the whole cluster in an alarm.

@@ -18,6 +18,9 @@ mod verification;
 use std::time::Instant;
 
 use raft::MemberId;
+use storage::disk::{Op, Outcome, Token};
+use storage::pager;
+use storage::sched::{Scheduler, Task};
 
 use super::message::{HashBody, HashOf};
 use super::peers::Peers;
@@ -25,13 +28,10 @@ use super::shared::SharedState;
 use super::snapshot::send::SnapshotSender;
 use super::writes::Writes;
 use super::{CallId, Config, Event, Fatal, InternalCall, WritableStore};
-use crate::disk::{Op, Outcome, Token};
 use crate::error::ApiError;
 use crate::mvcc::hash::KvHash;
 use crate::mvcc::store::Store;
-use crate::pager;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
-use crate::sched::{Scheduler, Task};
 use crate::types::Revision;
 use compaction_hash::CompactionHasher;
 use corruption_check::{CheckOutcome, CorruptionChecker};

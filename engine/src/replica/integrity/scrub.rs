@@ -7,13 +7,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::disk::{Op, Outcome, Output, Owner, Token};
+use storage::disk::{Op, Outcome, Output, Owner, Token};
+use storage::pager::page::PAGE_SIZE;
+use storage::pager::{PagerError, ScrubWindow};
+use storage::sched::{Scheduler, Task};
+
 use crate::mvcc::history::HistoryError;
 use crate::mvcc::history::scrub::ScrubExtent;
-use crate::pager::page::PAGE_SIZE;
-use crate::pager::{PagerError, ScrubWindow};
 use crate::replica::{Config, Fatal, WritableStore};
-use crate::sched::{Scheduler, Task};
 use crate::types::Seq;
 
 /// The first pass begins this long after the start, unless the interval is shorter. A member that restarts

@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use raft::{LogIndex, MemberId, Term};
+use storage::seeded;
 
 use super::compaction_hash::CompactionHasher;
 use super::corruption_check::{CorruptionChecker, HashState};
@@ -32,7 +33,6 @@ use crate::replica::peers::liveness::PeerLiveness;
 use crate::replica::shared::SharedState;
 use crate::replica::snapshot::send::SnapshotSender;
 use crate::replica::{Caller, Fatal, InternalCall, ReadStart};
-use crate::seeded;
 use crate::types::Revision;
 
 /// The progress of a member's verification.

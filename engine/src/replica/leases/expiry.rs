@@ -8,6 +8,8 @@
 use std::time::{Duration, Instant};
 
 use raft::Entry;
+use storage::sched::Budget;
+use storage::seeded;
 
 use super::authority::Authority;
 use super::revocations::Revocations;
@@ -20,8 +22,6 @@ use crate::replica::writes::Writes;
 use crate::replica::{Caller, Config, Event, InternalCall};
 use crate::request::{LeaseGrant, Write};
 use crate::response::Response;
-use crate::sched::Budget;
-use crate::seeded;
 use crate::types::LeaseId;
 
 /// The lessor, and the rules for granting and renewing leases in a cluster.

@@ -20,6 +20,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use raft::{Entry, MemberId, Raft};
+use storage::seeded;
 
 use super::event::EventQueue;
 use super::message::{LeaseBody, LeaseTimes, Outbox};
@@ -32,7 +33,6 @@ use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
 use crate::request::{LeaseGrant, Write};
 use crate::response::Response;
-use crate::seeded;
 use crate::types::LeaseId;
 use authority::Authority;
 use expiry::LeaseExpiry;

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use raft::{ConfChange, ConfChangeError, MemberId, ProposeError, Raft, StepError, Term};
+use storage::seeded;
 
 use crate::apply::ApplyResult;
 use crate::checkpoint_meta::IndexedConfState;
@@ -26,7 +27,6 @@ use crate::replica::message::{MembershipBody, Outbox};
 use crate::replica::peers::liveness::PeerLiveness;
 use crate::replica::{Config, WritableStore};
 use crate::response::Response;
-use crate::seeded;
 
 /// Maximum number of changes that may be pending at one member, and that may be queued at the leader.
 const PENDING_MAX: usize = 64;

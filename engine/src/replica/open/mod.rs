@@ -15,6 +15,12 @@ use std::time::Instant;
 use raft::{
     ConfState, Entry, HardState, LogIndex, MemberId, Raft, RecoveryTarget, RestoreError, Restored, Term,
 };
+use storage::deletion::{self, Evidence};
+use storage::disk::{Disk, DiskError, FileName};
+use storage::pager::{self, PagerError};
+use storage::seeded;
+use storage::wal::recover::{RecoverError, RecoveryStatus, Voters};
+use storage::wal::{self, EntryId, Recovered};
 
 use super::cache_miss::CacheLoader;
 use super::catch_up::WalReader;
@@ -29,8 +35,6 @@ use super::{Config, Integrity, Leases, Membership, NoOtherVoter, Replica, Space,
 use crate::auth::tokens::Tokens;
 use crate::auth::{self, Auth};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
-use crate::deletion::{self, Evidence};
-use crate::disk::{Disk, DiskError, FileName};
 use crate::lease::record::{self, Lease};
 use crate::membership::record::{CLUSTER_KEY, Row};
 use crate::membership::version::TooOld;
@@ -41,14 +45,10 @@ use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{self, Index, Root};
 use crate::mvcc::reclaim::{self, Reclaim, ReclaimCheckpoint};
 use crate::mvcc::store::{self, Store, StoreState};
-use crate::pager::{self, PagerError};
 use crate::quarantine;
 use crate::request::AlarmKind;
-use crate::seeded;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
-use crate::wal::recover::{RecoverError, RecoveryStatus, Voters};
-use crate::wal::{self, EntryId, Recovered};
 
 pub(crate) use repair::find_voters_without_index;
 pub use repair::open_or_repair;

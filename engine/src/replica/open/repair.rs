@@ -8,24 +8,24 @@ use std::fs::File;
 use std::time::Instant;
 
 use raft::LogIndex;
+use storage::disk::mem::MemDisk;
+use storage::disk::overlay::OverlayDisk;
+use storage::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
+use storage::pager;
+use storage::wal::recover::Voters;
+use storage::wal::{self, Recovered};
 
 use super::{Error, OpenedReplica, RestoredState, newest_conf, open, open_raft, start};
 use crate::checkpoint_meta::CheckpointMeta;
-use crate::disk::mem::MemDisk;
-use crate::disk::overlay::OverlayDisk;
-use crate::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
 use crate::membership::ClusterMembers;
 use crate::membership::record::Row;
 use crate::mvcc::history;
 use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
-use crate::pager;
 use crate::quarantine::{self, Marker, StagedIndex};
 use crate::replica::{Config, markers};
 use crate::salvage::{self, Salvage};
 use crate::snapshot::transfer::install;
-use crate::wal::recover::Voters;
-use crate::wal::{self, Recovered};
 
 /// Works like [`open`], but repairs a damaged index or history.
 ///

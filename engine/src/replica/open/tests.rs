@@ -1,8 +1,9 @@
 //! Tests of opening data directories that are incomplete, corrupt or on a full disk.
 
+use storage::disk::Op;
+use storage::disk::mem::MemDisk;
+
 use super::*;
-use crate::disk::Op;
-use crate::disk::mem::MemDisk;
 use crate::replica::force_new_cluster::force_new_cluster;
 use crate::replica::tests::fixtures::{Clock, snapshot_header};
 use crate::snapshot::transfer::SnapshotChunk;

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use raft::{LogIndex, MemberId, Raft};
+use storage::seeded;
 
 use crate::membership::attributes::{ClusterAttributes, Founding, Origin};
 use crate::membership::change::MemberProposal;
 use crate::membership::version::ClusterVersion;
 use crate::membership::{ClusterMembers, MemberChange};
 use crate::replica::Config;
-use crate::seeded;
 
 /// Proposes the changes of the [`ClusterAttributes`] that are due.
 #[derive(Debug)]

@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use raft::{ConfChange, MemberId, Raft};
+use storage::wal;
 
 use super::message::{HealthBody, Message};
 use super::shared::SharedState;
@@ -31,7 +32,6 @@ use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::change::MemberProposal;
 use crate::membership::version::ClusterVersion;
-use crate::wal;
 use attributes::AttributeProposer;
 use handshake::StopReason;
 use leader::LeaderTracker;

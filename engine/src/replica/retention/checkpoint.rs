@@ -11,16 +11,16 @@
 //! 5. Only then are WAL segments released. They are reused once the following checkpoint is durable too.
 
 use raft::LogPosition;
+use storage::disk::Disk;
+use storage::pager::{self, PagerError};
+use storage::seeded;
+use storage::wal::EntryId;
 
 use crate::checkpoint_meta::CheckpointMeta;
-use crate::disk::Disk;
 use crate::mvcc::CacheMiss;
-use crate::pager::{self, PagerError};
 use crate::replica::view::ViewPublisher;
 use crate::replica::{Config, WritableStore};
-use crate::seeded;
 use crate::types::Revision;
-use crate::wal::EntryId;
 
 /// A checkpoint is due when the WAL files take this multiple of `checkpoint_log_bytes`. A block may hold only
 /// one small entry, and each process run starts a new segment. A member that is repeatedly killed before its

@@ -8,7 +8,7 @@
 //! | `trim_memory` | return unused memory to the operating system |
 //!
 //! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in the slices that
-//! [`crate::sched`] grants to the maintenance class.
+//! [`storage::sched`] grants to the maintenance class.
 
 pub(super) mod checkpoint;
 mod reclaim;
@@ -18,6 +18,9 @@ mod wal;
 use std::time::Instant;
 
 use raft::LogIndex;
+use storage::sched::{Task, Wakeup};
+use storage::seeded;
+use storage::wal::EntryId;
 
 use super::peers::Peers;
 use super::shared::SharedState;
@@ -25,10 +28,7 @@ use super::snapshot::send::SnapshotSender;
 use super::space::Space;
 use super::{Config, Event, Fatal, Notice, WritableStore};
 use crate::request::AlarmKind;
-use crate::sched::{Task, Wakeup};
-use crate::seeded;
 use crate::types::Revision;
-use crate::wal::EntryId;
 use checkpoint::{CheckpointJob, CheckpointStatus, Checkpointer, Urgency, WriteTotals};
 use reclaim::{ReclaimInput, ReclaimTask};
 use trim_memory::MemoryTrimmer;

@@ -14,11 +14,12 @@
 
 use std::time::{Duration, Instant};
 
+use storage::sched::{Scheduler, Task, TokenBucket, Wakeup};
+
 use crate::mvcc::reclaim::{ReclaimBudget, ReclaimMode};
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::view::ViewPublisher;
 use crate::replica::{Fatal, WritableStore};
-use crate::sched::{Scheduler, Task, TokenBucket, Wakeup};
 use crate::types::Revision;
 
 /// Maximum bytes of rewriting that the rate limiter lets accumulate.

@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use raft::{LogIndex, MemberId, Raft};
+use storage::wal;
 
 use crate::replica::peers::liveness::PeerLiveness;
 use crate::replica::{Config, Notice};
-use crate::wal;
 
 /// The number of election timeouts for which an unreachable follower keeps its entries after it last made
 /// progress in catching up.

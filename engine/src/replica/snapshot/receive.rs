@@ -19,16 +19,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft::{LogPosition, Raft, Term};
+use storage::deletion::{self, Evidence};
+use storage::disk::{FileName, Op, Outcome, Owner, Token};
+use storage::pager::PagerError;
+use storage::seeded;
 
 use super::transfers::{Direction, EndedTransfer, EndedTransfers, TransferMeter, TransferProgress};
 use super::window::TransferTimes;
-use crate::deletion::{self, Evidence};
-use crate::disk::{FileName, Op, Outcome, Owner, Token};
 use crate::mvcc::history::History;
-use crate::pager::PagerError;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Config, Fatal};
-use crate::seeded;
 use crate::snapshot::transfer::SnapshotChunk;
 use crate::snapshot::transfer::spool::{Spool, Stage};
 use crate::types::{MemberId, Seq};

@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
+use storage::sched::{Scheduler, Task};
+use storage::seeded;
+use storage::wal::EntryId;
 
 use super::transfers::{Direction, EndedTransfer, EndedTransfers, TransferMeter, TransferProgress};
 use super::window::{SendWindow, TransferTimes};
@@ -20,12 +23,9 @@ use crate::mvcc::index::table::Table;
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::message::{Outbox, SnapshotBody, SpaceShortage};
 use crate::replica::{Config, Fatal, WritableStore};
-use crate::sched::{Scheduler, Task};
-use crate::seeded;
 use crate::snapshot::transfer::chunk::METADATA_TABLES;
 use crate::snapshot::transfer::{SnapshotChunk, SnapshotHeader};
 use crate::types::{Revision, Seq};
-use crate::wal::EntryId;
 
 /// Maximum number of records to examine for one chunk. After a compaction most may be obsolete, and those add
 /// no bytes.

@@ -22,12 +22,12 @@ mod stall;
 use std::time::Instant;
 
 use raft::MemberId;
+use storage::disk::{Op, Outcome, Token};
 
 use super::peers::Peers;
 use super::shared::SharedState;
 use super::writes::Writes;
 use super::{Config, Fatal, InternalCall, WritableStore};
-use crate::disk::{Op, Outcome, Token};
 use crate::error::ApiError;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
 use monitor::DiskSpaceMonitor;

@@ -9,8 +9,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::deletion::{self, Evidence};
-use crate::disk::{DiskError, FileName, Op, Outcome, Owner, Token};
+use storage::deletion::{self, Evidence};
+use storage::disk::{DiskError, FileName, Op, Outcome, Owner, Token};
+
 use crate::mvcc::history::HistoryError;
 use crate::replica::Fatal;
 
@@ -135,8 +136,9 @@ impl DiskReserve {
 
 #[cfg(test)]
 mod tests {
+    use storage::disk::Output;
+
     use super::*;
-    use crate::disk::Output;
     use crate::replica::tests::fixtures::Clock;
 
     #[test]

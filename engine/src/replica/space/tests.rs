@@ -1,7 +1,8 @@
 //! Tests of [`Space`] without a replica.
 
+use storage::disk::Output;
+
 use super::*;
-use crate::disk::Output;
 use crate::replica::tests::fixtures::{
     Clock, alarm, assert_proposes, config, leader, peers, put, shared_state, take_messages, write_revisions,
 };

@@ -4,11 +4,15 @@
 use std::time::{Duration, Instant};
 
 use raft::{ConfState, HardState, LogIndex, MemberId, Raft, Restored, Term};
+use storage::disk::mem::MemDisk;
+use storage::disk::{DiskError, Outcome};
+use storage::pager;
+use storage::wal::recover::Voters;
+use storage::wal::{self, EntryId};
 
 use crate::auth::Principal;
 use crate::checkpoint_meta::IndexedConfState;
-use crate::disk::mem::MemDisk;
-use crate::disk::{DiskError, Outcome};
+use crate::command;
 use crate::error::ApiError;
 use crate::membership::ClusterMembers;
 use crate::membership::record::Row;
@@ -26,9 +30,6 @@ use crate::replica::{CallId, Caller, Config, Event, WritableStore, Writes, open}
 use crate::request::{Alarm, AlarmAction, AlarmKind, Put, Write};
 use crate::snapshot::transfer::SnapshotHeader;
 use crate::types::{Member, Revision, Seq};
-use crate::wal::recover::Voters;
-use crate::wal::{self, EntryId};
-use crate::{command, pager};
 
 /// Converts milliseconds since an arbitrary origin to instants.
 pub struct Clock(Instant);

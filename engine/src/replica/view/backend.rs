@@ -3,15 +3,16 @@
 
 use std::time::Instant;
 
+use storage::pager;
+use storage::pager::page::ReadPages;
+use storage::sched::Scheduler;
+
 use crate::auth::Auth;
 use crate::auth::tokens::TokenLookup;
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::view::View;
-use crate::pager;
-use crate::pager::page::ReadPages;
 use crate::replica::{CallId, Fatal, ReadStart, Replica};
-use crate::sched::Scheduler;
 use crate::types::{MemberId, Revision};
 
 use super::{ReadGuard, ReadView};

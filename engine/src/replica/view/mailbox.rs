@@ -7,13 +7,14 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use storage::pager::ReadWatermark;
+
 use super::MemberStatus;
 use super::recent_auth::RecentAuth;
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::Records;
 use crate::mvcc::history::delta::{HistoryDelta, LoadedData};
-use crate::pager::ReadWatermark;
 use crate::replica::CallId;
 
 /// A request from a read view to the replica thread.

@@ -3,6 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use storage::pager::Reader;
+use storage::sched::Policy;
+
 use super::mailbox::{Mailbox, ViewReply, ViewRequest};
 use super::recent_auth::RecentAuth;
 use super::{MemberStatus, ReadView};
@@ -14,9 +17,7 @@ use crate::mvcc::history::delta::LoadedData;
 use crate::mvcc::index::Root;
 use crate::mvcc::published::Published;
 use crate::mvcc::store::StoreState;
-use crate::pager::Reader;
 use crate::replica::{CallId, Caller, WritableStore};
-use crate::sched::Policy;
 use crate::types::Revision;
 
 /// If more than this many history deltas queue up for a view, they are dropped and replaced by a copy of the

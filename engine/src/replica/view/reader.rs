@@ -4,6 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use storage::pager::{Reader, VersionGuard};
+use storage::sched::{Policy, Scheduler};
+
 use super::mailbox::{Inbox, Mailbox, ViewReply, ViewRequest};
 use super::recent_auth::RecentAuth;
 use super::{MemberStatus, ReadStore};
@@ -15,9 +18,7 @@ use crate::mvcc::history::Records;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::published::Published;
 use crate::mvcc::view::View;
-use crate::pager::{Reader, VersionGuard};
 use crate::replica::{CallId, Event, Fatal, ReadStart, Replica};
-use crate::sched::{Policy, Scheduler};
 use crate::types::Revision;
 
 /// A frontend thread's read-only access to the published state of the member.

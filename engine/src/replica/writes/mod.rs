@@ -30,6 +30,7 @@ mod tracer;
 use std::time::Instant;
 
 use raft::{Entry, EntryKind, LogPosition, ProposeError, Raft};
+use storage::sched::Wakeup;
 
 use super::shared::SharedState;
 use super::{CallId, Caller, Event, InternalCall};
@@ -39,7 +40,6 @@ use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::membership::version::EntryType;
 use crate::request::Write;
-use crate::sched::Wakeup;
 use proposals::{EncodedRequest, Proposals};
 use throttle::WriteThrottle;
 use timings::{BatchTimings, WriteTimings};

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::sched::Wakeup;
+use storage::sched::Wakeup;
 
 /// The longest time for which one batch of proposals waits.
 const DELAY_MAX: Duration = Duration::from_millis(20);

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use raft::ConfState;
+use storage::wal::EntryId;
 
 use super::leases::Leases;
 use crate::auth::Auth;
@@ -15,7 +16,6 @@ use crate::lease::record::Lease;
 use crate::mvcc::rows::RowKey;
 use crate::request::AlarmKind;
 use crate::types::{Member, MemberId, Revision};
-use crate::wal::EntryId;
 use crate::wire;
 
 /// The names of all buckets of etcd 3.6 except `key` and `lease`, in sorted order.

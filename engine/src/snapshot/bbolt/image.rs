@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use sha2::{Digest, Sha256};
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
 
 use super::contents::{self, SnapshotMetadata};
 use super::layout::{PAGE_SIZE, put_meta};
@@ -18,8 +20,6 @@ use crate::mvcc::CacheMiss;
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::{BucketScan, RowPurpose};
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
-use crate::sched::Budget;
 use crate::types::Revision;
 
 /// The size in bytes of the SHA-256 digest that follows the image.

@@ -5,6 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use storage::pager::page::{ReadPages, WritePages};
+use storage::sched::Budget;
+
 use crate::lease::changes::ChangedLeases;
 use crate::lease::record::{self, Lease};
 use crate::mvcc::CacheMiss;
@@ -12,8 +15,6 @@ use crate::mvcc::index::table::Table;
 use crate::mvcc::range::Progress;
 use crate::mvcc::store::Store;
 use crate::mvcc::view::View;
-use crate::pager::page::{ReadPages, WritePages};
-use crate::sched::Budget;
 
 /// Leases by their row key, which is the big-endian lease ID both in the index and in etcd's database.
 pub type Leases = BTreeMap<[u8; 8], Lease>;

@@ -6,12 +6,12 @@
 use std::io;
 
 use sha2::{Digest, Sha256};
+use storage::disk::DiskError;
 use storage::field::{u16_at, u32_at, u64_at};
 
 use super::contents::BucketRows;
 use super::image::DIGEST_LEN;
 use super::layout::{BUCKET_LEN, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, Meta, PAGE_SIZES, PageKind};
-use crate::disk::DiskError;
 use crate::mvcc::index::layout::CHAIN_MAX;
 
 /// A function that fills a buffer with the bytes of the file at the given offset.

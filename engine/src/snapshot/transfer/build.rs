@@ -5,10 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use storage::disk::{Disk, FileName};
+use storage::pager;
+use storage::wal::EntryId;
+
 use super::hint::Hint;
 use super::install::Error;
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
-use crate::disk::{Disk, FileName};
 use crate::lease::record as lease;
 use crate::mvcc::history::HistoryMark;
 use crate::mvcc::history::directory::ChunkInfo;
@@ -17,9 +20,7 @@ use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Index, Root};
 use crate::mvcc::reclaim::{self, ReclaimCheckpoint};
 use crate::mvcc::store::{self, StoreState};
-use crate::pager;
 use crate::types::{LeaseId, Revision, Seq};
-use crate::wal::EntryId;
 
 /// Builds a new index in memory.
 pub struct StoreBuilder {
@@ -169,10 +170,11 @@ impl StoreBuilder {
 
 #[cfg(test)]
 mod tests {
+    use storage::disk::mem::MemDisk;
+    use storage::pager::Limits;
+
     use super::*;
     use crate::apply::tests::world::World;
-    use crate::disk::mem::MemDisk;
-    use crate::pager::Limits;
     use crate::request::{DeleteRange, KeyRange, Op as TxnOp, Put, Txn, Write};
 
     #[test]

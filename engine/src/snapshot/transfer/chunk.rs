@@ -19,6 +19,7 @@
 //! spool file contains the header, the hints, the history chunk list and the commit.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use storage::wal::EntryId;
 
 use crate::checkpoint_meta::IndexedConfState;
 use crate::mvcc::history::directory::ChunkInfo;
@@ -26,7 +27,6 @@ use crate::mvcc::history::record::Record;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
 use crate::types::{Revision, Seq};
-use crate::wal::EntryId;
 
 /// The size in bytes of the length and checksum that precede the body of a chunk.
 pub const PREFIX_LEN: usize = 8;

@@ -10,13 +10,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use storage::deletion::{self, Evidence};
+use storage::disk::{self, Disk, DiskError, FileName};
+use storage::pager::{self, PagerError};
+
 use super::build::StoreBuilder;
 use super::chunk::{PREFIX_LEN, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
 use crate::checkpoint_meta::CheckpointMeta;
-use crate::deletion::{self, Evidence};
-use crate::disk::{self, Disk, DiskError, FileName};
-use crate::pager::{self, PagerError};
 use crate::quarantine::{self, StagedIndex};
 
 /// An error installing a Raft snapshot.
@@ -196,13 +197,13 @@ fn add_hints(builder: &mut StoreBuilder, mut hints: &[u8]) -> Result<(), Error> 
 #[cfg(test)]
 mod tests {
     use raft::{ConfState, MemberId};
+    use storage::disk::mem::MemDisk;
+    use storage::wal::EntryId;
 
     use super::*;
     use crate::checkpoint_meta::IndexedConfState;
-    use crate::disk::mem::MemDisk;
     use crate::mvcc::store::StoreState;
     use crate::types::{Revision, Seq};
-    use crate::wal::EntryId;
 
     fn sample_header() -> SnapshotChunk {
         let members =

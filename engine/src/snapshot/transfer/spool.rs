@@ -5,12 +5,13 @@
 
 use std::collections::VecDeque;
 
+use storage::disk::{Durability, FileName, Op};
+use storage::seeded;
+
 use super::chunk::{self, SnapshotChunk, SnapshotHeader};
 use super::hint::Hint;
-use crate::disk::{Durability, FileName, Op};
 use crate::mvcc::history::import::HistoryImporter;
 use crate::mvcc::history::record::Record;
-use crate::seeded;
 use crate::types::Seq;
 
 const FILE: FileName = FileName::Incoming;

@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft::{LogIndex, MemberId, SnapshotMeta, Term};
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, FileName, Op};
+use storage::pager::{self, Limits};
+use storage::wal::EntryId;
 
 use super::chunk::PREFIX_LEN;
 use super::install::{Error, install};
 use super::spool::{HINT_BUFFER_BYTES, Spool, Stage};
 use super::{SnapshotChunk, SnapshotHeader};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
-use crate::disk::mem::MemDisk;
-use crate::disk::{Disk, FileName, Op};
 use crate::mvcc::history::record::{self, Change, NewRecord};
 use crate::mvcc::history::{Config, History, HistoryError};
 use crate::mvcc::store::StoreState;
-use crate::pager::{self, Limits};
 use crate::types::{LeaseId, Revision, Seq};
-use crate::wal::EntryId;
 
 const RECORDS: u64 = 1000;
 const VALUE: [u8; 16_000] = [b'v'; 16_000];

@@ -16,11 +16,11 @@ use engine::membership::MemberChange;
 use engine::membership::change::MemberProposal;
 use engine::request::{AlarmAction, LeaseCheckpoint, LeaseGrant, Write};
 use engine::types::{LeaseId, Member, MemberId};
-use engine::wal::Entry;
 use net::pb::wire::{Fields, Malformed};
 use serde::Deserialize;
 use service::rpc::kv::hot;
 use service::rpc::{lease, maintenance};
+use storage::wal::Entry;
 
 use super::fields::{bytes, bytes_list, integer};
 use super::wal::EtcdEntry;

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use engine::disk::DiskError;
 use engine::snapshot::bbolt::restore;
+use storage::disk::DiskError;
 
 use crate::datadir::DataDirError;
 

@@ -31,17 +31,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use engine::checkpoint_meta::IndexedConfState;
-use engine::deletion::{self, Evidence};
-use engine::disk::file::{FileDisk, free_bytes};
-use engine::disk::{Disk, DiskError, FileName};
 use engine::membership::attributes::ClusterAttributes;
 use engine::membership::record::Row;
 use engine::replica::markers;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan};
-use engine::wal::recover::Voters;
-use engine::wal::{self as kontiki_wal, HardState};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use storage::deletion::{self, Evidence};
+use storage::disk::file::{FileDisk, free_bytes};
+use storage::disk::{Disk, DiskError, FileName};
+use storage::wal::recover::Voters;
+use storage::wal::{self as kontiki_wal, HardState};
 
 pub use self::entry::ApplyLimits;
 pub use self::error::ImportError;

@@ -8,12 +8,12 @@ use engine::membership::MemberChange;
 use engine::membership::record::Row;
 use engine::snapshot::bbolt::read::{self, Database};
 use engine::types::Member;
-use engine::wal::{Entry, EntryId, HardState, Identity};
 use raft::{ConfState, MemberId};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use serde::Deserialize;
 use serde_json::Value;
+use storage::wal::{Entry, EntryId, HardState, Identity};
 
 use super::entry::{ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, membership_change, v2_request};
 use super::error::ImportError;

@@ -10,10 +10,10 @@ use engine::request::{LeaseGrant, Write};
 use engine::snapshot::bbolt::layout::put_meta;
 use engine::snapshot::bbolt::tree::{PageOutput, TreeWriter};
 use engine::types::{LeaseId, Member};
-use engine::wal::EntryId;
 use net::pb::wire::{put_len_prefix, put_varint_field};
 use proptest::prelude::*;
 use raft::MemberId;
+use storage::wal::EntryId;
 
 use super::entry::Effect;
 use super::wal::{CHECKSUM, ENTRY, EtcdEntry, EtcdLog, METADATA, SNAPSHOT, STATE, WalDamage};

@@ -12,8 +12,7 @@
 
 use net::pb::wire::{Fields, Malformed};
 use raft::{ConfState, MemberId};
-
-use engine::wal::{EntryId, HardState, Identity};
+use storage::wal::{EntryId, HardState, Identity};
 
 use super::fields::{bytes, integer, integer_list};
 

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
 use engine::request::AlarmKind;
-use engine::sched::{Class, Scheduler};
 use engine::types::MemberId;
 use net::grpc::Code;
 use net::grpc::stats::{CompletedCall, Resource};
@@ -16,6 +15,7 @@ use prometheus::local::{LocalHistogram, LocalIntCounter};
 use service::Dispatcher;
 use service::route::{Method, ROUTES};
 use service::stats::Stats;
+use storage::sched::{Class, Scheduler};
 
 use super::grpc::GrpcMetrics;
 use super::peer::PeerMetrics;

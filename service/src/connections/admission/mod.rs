@@ -23,9 +23,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
-use engine::seeded;
 use net::grpc::{Code, Status};
 use net::h2::abuse;
+use storage::seeded;
 
 use super::connection::{Connection, Table};
 use super::transport::Transport;

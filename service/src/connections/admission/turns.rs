@@ -13,7 +13,7 @@
 //! A connection that renews leases has an allowance beyond these limits for small amounts of input, so that a
 //! saturated server does not let leases expire.
 
-use engine::seeded;
+use storage::seeded;
 
 use super::clients::{Client, Clients};
 use crate::connections::connection::{Connection, Table};

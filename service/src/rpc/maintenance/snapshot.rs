@@ -8,7 +8,6 @@ use engine::mvcc::CacheMiss;
 use engine::mvcc::range::Progress;
 use engine::mvcc::scan::Budget;
 use engine::mvcc::view::View;
-use engine::pager::page::ReadPages;
 use engine::snapshot::bbolt::contents::SnapshotMetadata;
 use engine::snapshot::bbolt::image::Image;
 use engine::types::Revision;
@@ -16,6 +15,7 @@ use net::pb;
 use net::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use net::pb::wire::Malformed;
 use prost::Message;
+use storage::pager::page::ReadPages;
 
 use crate::version::EtcdVersion;
 

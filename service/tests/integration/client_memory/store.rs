@@ -1,9 +1,9 @@
 //! Fills the store before a scenario starts. The last argument of each function is the scenario's scale.
 
 use bytes::Bytes;
-use engine::sched::Class;
 use net::pb::etcdserverpb::{self as pb, request_op::Request};
 use prost::Message;
+use storage::sched::Class;
 
 use crate::node::Node;
 

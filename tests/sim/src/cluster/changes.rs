@@ -10,9 +10,9 @@
 
 use std::time::Duration;
 
-use engine::disk::pcg::Pcg;
 use engine::membership::MemberChange;
 use engine::types::{Member, MemberId};
+use storage::disk::pcg::Pcg;
 
 use crate::world::members::member_of;
 use crate::world::{RunError, World};

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use engine::disk::mem::MemDisk;
-use engine::disk::pcg::Pcg;
+use storage::disk::mem::MemDisk;
+use storage::disk::pcg::Pcg;
 
 use crate::checker::Checker;
 use crate::clock::Clock;

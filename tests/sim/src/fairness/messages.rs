@@ -6,9 +6,9 @@
 
 use std::sync::LazyLock;
 
-use engine::disk::pcg::Pcg;
 use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, Value};
 use service::route::Route;
+use storage::disk::pcg::Pcg;
 
 /// The prefix of the keys of hostile clients.
 pub const PREFIX: &str = "h/";

@@ -19,8 +19,8 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use engine::disk::pcg::Pcg;
 use service::route::ROUTES;
+use storage::disk::pcg::Pcg;
 
 use crate::cluster;
 use crate::network::NetworkProfile;

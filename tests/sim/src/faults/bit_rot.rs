@@ -3,12 +3,12 @@
 //! Each flip must be harmless, or be detected when the member starts or reads the data. A flip in one of the
 //! index's two meta pages must be survived by using the other one.
 
-use engine::disk::mem::MemDisk;
-use engine::disk::{Disk, FileName};
-use engine::pager::layout::Meta;
-use engine::pager::page::{PAGE_SIZE, PageNo};
-use engine::wal::inspect;
-use engine::wal::layout::{HEADER_BYTES, Header};
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, FileName};
+use storage::pager::layout::Meta;
+use storage::pager::page::{PAGE_SIZE, PageNo};
+use storage::wal::inspect;
+use storage::wal::layout::{HEADER_BYTES, Header};
 
 use super::{is_tail_loss, populate_and_kill};
 use crate::outcome::{Outcome, Summary};

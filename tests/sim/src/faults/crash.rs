@@ -4,7 +4,7 @@
 //! crash point, the campaign copies the disk at every event of one run, and continues from the copy in a
 //! forked [`World`].
 
-use engine::disk::mem::{Fault, MemDisk};
+use storage::disk::mem::{Fault, MemDisk};
 
 use super::CALLS;
 use crate::outcome::{Outcome, Summary};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::disk::Disk;
+use storage::disk::Disk;
 
 use crate::outcome::{Outcome, Summary};
 use crate::world::World;

@@ -2,8 +2,8 @@
 
 use std::io::ErrorKind;
 
-use engine::disk::mem::Fault;
-use engine::disk::{FileName, Op};
+use storage::disk::mem::Fault;
+use storage::disk::{FileName, Op};
 
 use super::CALLS;
 use crate::outcome::{Outcome, Summary};

@@ -2,9 +2,9 @@
 //!
 //! The member must either lose nothing or refuse to start. A file that holds no data must be rebuilt.
 
-use engine::disk::mem::MemDisk;
-use engine::disk::pcg::Pcg;
-use engine::disk::{BLOCK_SIZE, Disk, FileName, Op};
+use storage::disk::mem::MemDisk;
+use storage::disk::pcg::Pcg;
+use storage::disk::{BLOCK_SIZE, Disk, FileName, Op};
 
 use super::{is_tail_loss, populate_and_kill};
 use crate::outcome::{Outcome, Summary};

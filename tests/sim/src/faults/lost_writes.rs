@@ -1,11 +1,11 @@
 //! Makes the disk lose or misdirect an operation while reporting success.
 
-use engine::disk::mem::{Fault, MemDisk};
-use engine::disk::pcg::Pcg;
-use engine::disk::{FileName, Op};
-use engine::pager::page::PAGE_SIZE;
-use engine::wal::inspect;
-use engine::wal::layout::Header;
+use storage::disk::mem::{Fault, MemDisk};
+use storage::disk::pcg::Pcg;
+use storage::disk::{FileName, Op};
+use storage::pager::page::PAGE_SIZE;
+use storage::wal::inspect;
+use storage::wal::layout::Header;
 
 use super::{is_tail_loss, populate_and_kill};
 use crate::outcome::{Outcome, Summary};

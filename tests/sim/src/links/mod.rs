@@ -8,8 +8,8 @@ mod network;
 
 use std::time::Duration;
 
-use engine::disk::pcg::Pcg;
 use peer::connections::Timeouts;
+use storage::disk::pcg::Pcg;
 
 use crate::outcome::Outcome;
 use crate::trace::Trace;

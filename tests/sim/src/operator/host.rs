@@ -3,8 +3,6 @@
 
 use std::time::Instant;
 
-use engine::disk::FileName;
-use engine::disk::mem::{Fault, MemDisk};
 use engine::membership::attributes::FoundingId;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::hash::{HashTask, KvHash};
@@ -12,6 +10,8 @@ use engine::mvcc::range::Progress;
 use engine::mvcc::scan::Budget;
 use engine::replica::{CallId, Fatal, Replica, Work};
 use engine::types::{Member, MemberId};
+use storage::disk::FileName;
+use storage::disk::mem::{Fault, MemDisk};
 
 use super::known_data::{Contents, KEY_COUNT, Version};
 use super::markers::FailedWrites;

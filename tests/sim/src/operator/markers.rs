@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
-use engine::disk::mem::MemDisk;
-use engine::disk::{Disk, DiskError, FileName, Op, Outcome};
 use engine::replica::Replica;
 use engine::replica::message::Message;
 use raft::Payload;
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, DiskError, FileName, Op, Outcome};
 
 /// The markers whose first write fails if [`FailedWrites::is_enabled`] is set.
 const FAILING_MARKERS: [FileName; 3] =

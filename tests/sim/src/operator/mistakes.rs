@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use engine::disk::{Disk, FileName};
 use engine::membership::attributes::{FoundingId, Origin};
-use engine::wal::Entry;
+use storage::disk::{Disk, FileName};
+use storage::wal::Entry;
 
 use super::host::Directory;
 use super::known_data::Contents;

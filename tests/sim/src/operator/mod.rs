@@ -26,8 +26,8 @@ mod tools;
 
 use std::time::Duration;
 
-use engine::disk::FileName;
 use engine::membership::attributes::FoundingId;
+use storage::disk::FileName;
 
 use crate::outcome::Outcome;
 use crate::world::RunError;

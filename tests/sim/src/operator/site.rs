@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use engine::disk::mem::MemDisk;
-use engine::disk::pcg::Pcg;
 use engine::membership::attributes::{Founding, FoundingId, Origin};
 use engine::quarantine;
 use engine::replica::message::Message;
 use engine::replica::{CallId, Config, Direction, Event, Fatal, open};
 use engine::request::{Alarm, AlarmAction, AlarmKind, Compact, Put, Write};
 use engine::response::Response;
-use engine::sched::Policy;
 use raft::{MemberId, Payload};
+use storage::disk::mem::MemDisk;
+use storage::disk::pcg::Pcg;
+use storage::sched::Policy;
 
 use super::host::{Host, Process, id_of, member_of};
 use super::known_data::{Contents, KEY_COUNT, KnownFoundings, Version};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use engine::disk::FileName;
 use engine::replica::CallId;
 use engine::request::{AlarmKind, Compact, Write};
+use storage::disk::FileName;
 
 use super::Site;
 use crate::faults::lost_files::FileLoss;

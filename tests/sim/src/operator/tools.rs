@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::io;
 
 use engine::checkpoint_meta::IndexedConfState;
-use engine::disk::Disk;
-use engine::disk::mem::MemDisk;
 use engine::membership::attributes::{ClusterAttributes, Founding, FoundingId};
 use engine::membership::record::Row;
 use engine::offline::export::{ExportOptions, export};
 use engine::replica::force_new_cluster::force_new_cluster;
 use engine::replica::markers;
-use engine::seeded;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan, RestoreTarget};
 use engine::types::Member;
-use engine::wal::recover::Voters;
-use engine::wal::{self, Entry, EntryId, HardState, Identity};
 use engine::wire::KeyValue;
 use raft::{ConfState, MemberId};
+use storage::disk::Disk;
+use storage::disk::mem::MemDisk;
+use storage::seeded;
+use storage::wal::recover::Voters;
+use storage::wal::{self, Entry, EntryId, HardState, Identity};
 
 use super::host::{Directory, id_of, member_of};
 use super::known_data::{Contents, KnownData, Version};

@@ -5,9 +5,9 @@
 
 use engine::apply::ApplyResult;
 use engine::auth::AuthRequest;
-use engine::disk::pcg::Pcg;
 use engine::replica::CallId;
 use engine::request::Write;
+use storage::disk::pcg::Pcg;
 
 use super::{RunError, World};
 use crate::auth_checker;

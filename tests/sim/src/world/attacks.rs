@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::disk::pcg::Pcg;
+use storage::disk::pcg::Pcg;
 
 use super::{Event, World};
 use crate::hostile::Attack;

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use engine::disk::FileName;
 use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
 use engine::membership::version::VersionSupport;
 use engine::replica::CallId;
 use engine::types::LeaseId;
 use raft::{ConfState, MemberId};
+use storage::disk::FileName;
 
 use super::{Event, RunError, World};
 use crate::consensus::has_committed_entry;

@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::disk::mem::MemDisk;
 use engine::replica::message::Message;
 use raft::{Payload, Term};
+use storage::disk::mem::MemDisk;
 
 use super::World;
 use crate::coverage::CoveragePoint;

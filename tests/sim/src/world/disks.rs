@@ -6,11 +6,11 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
-use engine::disk::mem::Fault;
-use engine::disk::{Disk, FileName, Op};
 use engine::replica::CallId;
 use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
 use engine::types::MemberId;
+use storage::disk::mem::Fault;
+use storage::disk::{Disk, FileName, Op};
 
 use super::store_damage::StoreDamage;
 use super::{RunError, World};

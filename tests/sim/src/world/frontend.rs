@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use engine::replica::view::ReadView;
-use engine::sched::Wakeup;
 use service::ConnId;
 use service::forward::{Batch, RequestBatch, ResponseBatch};
+use storage::sched::Wakeup;
 
 use super::{Process, ProcessEvent, RunError, World};
 use crate::coverage::CoveragePoint;

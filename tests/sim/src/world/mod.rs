@@ -51,17 +51,17 @@ use std::time::{Duration, Instant};
 
 use administrator::Administrator;
 use attacks::HostileClients;
-use engine::disk::mem::{Fault, MemDisk};
-use engine::disk::pcg::Pcg;
-use engine::disk::{Disk, FileName, Op, Owner, Token};
 use engine::replica::view::ReadView;
 use engine::replica::{self, CheckpointJob, Fatal, Replica, Work};
-use engine::seeded;
 use frontend::Frontend;
 use inspect::Inspection;
 use raft::MemberId;
 use reopen::ReopenStage;
 use service::PasswordJob;
+use storage::disk::mem::{Fault, MemDisk};
+use storage::disk::pcg::Pcg;
+use storage::disk::{Disk, FileName, Op, Owner, Token};
+use storage::seeded;
 
 use crate::call::{FIRST_MEMBER_ID, Request};
 use crate::checker::Checker;

@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use engine::replica;
-use engine::sched::Wakeup;
 use engine::types::Revision;
+use storage::sched::Wakeup;
 
 use super::{Node, Process, ProcessEvent, RunError, World};
 use crate::service_thread::ServiceThread;

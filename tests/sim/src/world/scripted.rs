@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use engine::sched::Wakeup;
+use storage::sched::Wakeup;
 
 use super::{Event, World};
 use crate::service_thread::ServiceThread;

@@ -5,8 +5,8 @@
 
 use std::io::ErrorKind;
 
-use engine::disk::{DiskError, Outcome, Output};
-use engine::wal::layout::{HEADER_BYTES, Header};
+use storage::disk::{DiskError, Outcome, Output};
+use storage::wal::layout::{HEADER_BYTES, Header};
 
 use super::{RunError, World};
 use crate::coverage::CoveragePoint;

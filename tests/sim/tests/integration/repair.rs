@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use engine::disk::mem::Fault;
-use engine::disk::{Disk, FileName};
 use engine::replica::open;
 use sim::cluster;
 use sim::coverage::CoveragePoint;
 use sim::faults::bit_rot::Region;
 use sim::world::{RunError, World};
+use storage::disk::mem::Fault;
+use storage::disk::{Disk, FileName};
 
 /// Returns a converged three-member cluster that has served some calls and written its checkpoints.
 fn populated_cluster(seed: u64, scrub_interval: Option<Duration>) -> World {

@@ -11,12 +11,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use engine::disk::pcg::Pcg;
 use engine::request::CompareResult;
 use sim::call::{Compare, CompareTarget, Keys, Kv, Op, Range, Reply, Request, Txn};
 use sim::checker::Checker;
 use sim::dump::Dump;
 use sim::model::Change;
+use storage::disk::pcg::Pcg;
 
 const HISTORIES: u64 = 20_000;
 const CALLS_MAX: u64 = 8;

@@ -1,11 +1,11 @@
 //! Tests that corrupt pages cause errors, and never a panic or an infinite loop.
 
 use proptest::prelude::*;
+use storage::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 
 use super::pages::TestPages;
 use super::{Cursor, Error, Root, StartBound, check, count, get, key_of, put, remove, value_of};
 use crate::mvcc::index::layout::{FORMAT, FORMAT_VERSION, INNER, KIND, LEAF};
-use crate::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
 
 /// Builds and publishes a tree of at least three levels.
 fn tree() -> (TestPages, Root) {

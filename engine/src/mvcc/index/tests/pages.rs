@@ -3,7 +3,7 @@
 
 use std::cell::Cell;
 
-use crate::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
+use storage::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
 /// A SplitMix64 random number generator, which gives the same sequence on every platform.
 pub struct Random(pub u64);

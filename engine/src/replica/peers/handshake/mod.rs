@@ -5,12 +5,13 @@
 //! [`PeersView::is_of_other_founding`] before it sends any. The checks compare the foundings and the versions
 //! of the two members. `docs/internals/cluster-identity.md` gives the reasons for each rule.
 
+use storage::seeded;
+
 use super::{PeersHandle, PeersView};
 use crate::membership::ClusterMembers;
 use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::membership::version::{ClusterVersion, TooOld, VersionSupport};
 use crate::mvcc::store::StoreState;
-use crate::seeded;
 use crate::types::MemberId;
 
 /// The state that a member sends to a peer in a handshake.

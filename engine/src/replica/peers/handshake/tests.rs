@@ -6,9 +6,10 @@ mod repaired;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, DiskError, FileName};
+
 use super::*;
-use crate::disk::mem::MemDisk;
-use crate::disk::{Disk, DiskError, FileName};
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::attributes::{ClusterAttributes, Founding};

@@ -4,12 +4,12 @@
 //! hash instead, which differs if they are given different snapshots or different flags.
 
 use sha1::{Digest, Sha1};
+use storage::wal::EntryId;
 
 use super::{BOOTSTRAP_TERM, RestorePlan};
 use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::mvcc::store::StoreState;
 use crate::snapshot::bbolt::read::{Database, Error};
-use crate::wal::EntryId;
 
 /// The buckets whose rows a restore keeps.
 const BUCKETS: [&str; 6] = ["key", "lease", "alarm", "auth", "authUsers", "authRoles"];

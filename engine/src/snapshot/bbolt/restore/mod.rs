@@ -13,10 +13,13 @@ mod founding;
 mod plan;
 
 use raft::ConfState;
+use storage::disk::{Disk, Durability, Op};
+use storage::pager;
+use storage::wal::recover::{RecoverError, Voters};
+use storage::wal::{self, EntryId, Identity};
 
 use super::read;
 use crate::checkpoint_meta::IndexedConfState;
-use crate::disk::{Disk, Durability, Op};
 use crate::membership::attributes::ClusterAttributes;
 use crate::membership::record::Row;
 use crate::mvcc::history::import::HistoryImporter;
@@ -24,13 +27,10 @@ use crate::mvcc::history::record::{self, Change, NewRecord, Record};
 use crate::mvcc::history::{self, jump::JumpTable};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::store::StoreState;
-use crate::pager;
 use crate::snapshot::transfer::build::StoreBuilder;
 use crate::snapshot::transfer::hint::Hint;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Member, Revision, Seq};
-use crate::wal::recover::{RecoverError, Voters};
-use crate::wal::{self, EntryId, Identity};
 pub use founding::of_import as import_founding;
 use plan::KeyRow;
 pub use plan::{RestorePlan, read_leases};

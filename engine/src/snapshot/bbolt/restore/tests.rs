@@ -3,21 +3,22 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use storage::disk::mem::MemDisk;
+use storage::disk::pcg::Pcg;
+use storage::pager::page::ReadPages;
+use storage::sched::Budget;
+
 use super::*;
 use crate::apply::tests::world::World;
 use crate::auth::{Auth, User};
-use crate::disk::mem::MemDisk;
-use crate::disk::pcg::Pcg;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::hash::{HashTask, KvHash};
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::RowKey;
 use crate::mvcc::view::View;
-use crate::pager::page::ReadPages;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{CallId, Config, Event, Replica, Work};
 use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
-use crate::sched::Budget;
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::layout::put_meta;

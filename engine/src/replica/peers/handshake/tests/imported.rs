@@ -1,7 +1,8 @@
 //! Tests of members whose stores are unverified, as after an import from etcd.
 
+use storage::disk::Owner;
+
 use super::*;
-use crate::disk::Owner;
 use crate::replica::CheckSchedule;
 use crate::replica::{Notice, markers};
 use crate::request::{AlarmKind, Compact, Put};

@@ -1,7 +1,8 @@
 //! Tests that a repaired member verifies its store, even if it cannot write the marker that says so.
 
+use storage::deletion::{self, Evidence};
+
 use super::*;
-use crate::deletion::{self, Evidence};
 use crate::quarantine;
 
 const REPAIRED: MemberId = MemberId(3);
