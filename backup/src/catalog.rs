@@ -45,7 +45,7 @@ pub(crate) struct SegmentName {
 }
 
 impl SegmentName {
-    pub fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         let SegmentName { chain, sequence, after_revision } = self;
         format!("chain-{chain:06}/changes-{sequence:010}-after-{after_revision}")
     }
@@ -56,7 +56,7 @@ impl SegmentName {
     }
 
     /// Returns whether this segment is the direct successor of `previous`.
-    pub fn follows(&self, previous: &SegmentName) -> bool {
+    pub(crate) fn follows(&self, previous: &SegmentName) -> bool {
         self.sequence == previous.sequence + 1
     }
 }
@@ -79,7 +79,7 @@ pub(crate) struct SnapshotName {
 }
 
 impl SnapshotName {
-    pub fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         let SnapshotName { chain, revision, time, auth, checksum, .. } = self;
         let time = time.timestamp().strftime(TIME_FORMAT);
         let enabled = if auth.is_enabled { "on" } else { "off" };
@@ -152,12 +152,12 @@ pub(crate) struct Chain {
 
 impl Chain {
     /// Returns whether the chain has neither snapshots nor segments.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.snapshots.is_empty() && self.segments.is_empty()
     }
 
     /// Returns the highest revision that the chain is known to have reached.
-    pub fn highest_revision(&self) -> i64 {
+    pub(crate) fn highest_revision(&self) -> i64 {
         let known = [
             self.end.map(|end| end.revision),
             self.removed_revision,
@@ -168,13 +168,13 @@ impl Chain {
     }
 
     /// Returns whether the last writer of the chain has encrypted it, or `None` if nothing shows that.
-    pub fn is_encrypted(&self) -> Option<bool> {
+    pub(crate) fn is_encrypted(&self) -> Option<bool> {
         let snapshot = self.snapshots.last().filter(|_| !self.end.is_some_and(|end| end.is_last));
         self.end.map(|end| end.is_encrypted).max(snapshot.map(|name| name.is_encrypted))
     }
 
     /// Describes the chain so that the operator can tell it from the others.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let Some(snapshot) = self.snapshots.last() else { return "it has no snapshot".into() };
         let cluster = self.end.map_or("unknown".to_owned(), |end| format!("{:x}", end.cluster_id));
         let until = self.end.map_or(snapshot.time, |end| end.complete.max(snapshot.time));
@@ -182,18 +182,18 @@ impl Chain {
     }
 
     /// Returns the segments that are needed to continue from `revision`.
-    pub fn segments_after(&self, revision: i64) -> &[SegmentName] {
+    pub(crate) fn segments_after(&self, revision: i64) -> &[SegmentName] {
         let first = self.segments.iter().rposition(|segment| segment.after_revision <= revision);
         &self.segments[first.unwrap_or(0)..]
     }
 
     /// Divides the segments at the places where one is missing.
-    pub fn unbroken_runs(&self) -> impl DoubleEndedIterator<Item = &[SegmentName]> {
+    pub(crate) fn unbroken_runs(&self) -> impl DoubleEndedIterator<Item = &[SegmentName]> {
         self.segments.chunk_by(|previous, next| next.follows(previous))
     }
 
     /// Returns the newest snapshot, unless a segment between it and the end of the chain is missing.
-    pub fn current_snapshot(&self) -> Option<SnapshotName> {
+    pub(crate) fn current_snapshot(&self) -> Option<SnapshotName> {
         let first = self.unbroken_runs().next_back()?.first()?;
         self.snapshots.last().copied().filter(|snapshot| snapshot.revision >= first.after_revision)
     }

@@ -80,7 +80,7 @@ impl<'a> Merger<'a> {
     /// Alarms are left out. They name members of the old cluster, and may have been cleared since. A restored member
     /// raises its own if it has a reason. Lease checkpoints are left out too, because a backup does not see the
     /// renewals that make them obsolete.
-    pub fn new(
+    pub(crate) fn new(
         mut file: &'a File,
         base: &Database<'_>,
         mut progress: impl FnMut(u64),
@@ -111,14 +111,14 @@ impl<'a> Merger<'a> {
     }
 
     /// Replaces the users and roles with those of `source`.
-    pub fn copy_auth(&mut self, source: &Database<'_>) -> Result<(), read::Error> {
+    pub(crate) fn copy_auth(&mut self, source: &Database<'_>) -> Result<(), read::Error> {
         let [state, roles, users] = AUTH_BUCKETS.map(|name| source.rows(name));
         self.buckets.extend(AUTH_BUCKETS.map(String::from).into_iter().zip([state?, roles?, users?]));
         Ok(())
     }
 
     /// Schedules a compaction at `revision`, unless the file has a later one. The restore of the file completes it.
-    pub fn compact(&mut self, revision: i64) {
+    pub(crate) fn compact(&mut self, revision: i64) {
         let meta = self.buckets.entry("meta".into()).or_default();
         let row = RowKey::new(Revision(revision), 0, false).to_vec();
         let [finished, scheduled] = ["finishedCompactRev", "scheduledCompactRev"].map(str::as_bytes);
@@ -129,7 +129,7 @@ impl<'a> Merger<'a> {
     }
 
     /// Adds the next revision.
-    pub fn add(&mut self, change: &Change) -> io::Result<()> {
+    pub(crate) fn add(&mut self, change: &Change) -> io::Result<()> {
         for (sub, (kv, is_delete)) in (0..).zip(change.key_values()) {
             let value = match is_delete {
                 true => KeyValue { key: kv.key.clone(), ..KeyValue::default() }.encode_to_vec(),
@@ -152,7 +152,7 @@ impl<'a> Merger<'a> {
     }
 
     /// Completes the file.
-    pub fn finish(self) -> io::Result<Contents> {
+    pub(crate) fn finish(self) -> io::Result<Contents> {
         let Merger { mut file, mut pages, keys, mut buckets, contents, attached } = self;
         let leases = buckets.entry("lease".into()).or_default();
         leases.extend(attached.values().filter_map(|&(id, ttl)| Some(lease_row(id, ttl?))));

@@ -55,7 +55,7 @@ pub(crate) enum Break {
 
 impl Break {
     /// Returns whether revisions are missing, but nothing shows that the cluster has another history.
-    pub fn is_gap(&self) -> bool {
+    pub(crate) fn is_gap(&self) -> bool {
         matches!(self, Break::Compacted { .. } | Break::Overtaken { .. } | Break::Skipped { .. })
     }
 }
@@ -82,7 +82,7 @@ impl Recorder {
     ///
     /// `before_gap` is the end of the previous chain, if that has ended with a gap. The new chain continues its
     /// timeline if the cluster is known to have the same store.
-    pub fn begin(chain: u32, cluster: &Observation, before_gap: Option<&Position>) -> Recorder {
+    pub(crate) fn begin(chain: u32, cluster: &Observation, before_gap: Option<&Position>) -> Recorder {
         let is_same_store = |end: &&Position| {
             cluster.founding_id != 0
                 && cluster.founding_id == end.founding_id
@@ -103,7 +103,7 @@ impl Recorder {
     }
 
     /// Continues the chain whose last segment ends at `position`.
-    pub fn resume(position: Position) -> Recorder {
+    pub(crate) fn resume(position: Position) -> Recorder {
         Recorder {
             next_sequence: position.sequence + 1,
             queue: VecDeque::new(),
@@ -115,42 +115,42 @@ impl Recorder {
         }
     }
 
-    pub fn chain(&self) -> u32 {
+    pub(crate) fn chain(&self) -> u32 {
         self.sealed.chain
     }
 
     /// Returns the sequence number of the next segment.
-    pub fn next_sequence(&self) -> u64 {
+    pub(crate) fn next_sequence(&self) -> u64 {
         self.next_sequence
     }
 
     /// Returns the last revision that has been recorded.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.sealed.revision + self.queue.len() as i64
     }
 
     /// Returns the time before which every acknowledged write has been recorded.
-    pub fn complete(&self) -> Time {
+    pub(crate) fn complete(&self) -> Time {
         self.complete
     }
 
     /// Returns whether the cluster has been observed at a revision that has not been recorded yet.
-    pub fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         !self.ahead.is_empty()
     }
 
     /// Returns whether a compaction or a change of users is not in a segment yet.
-    pub fn has_unwatched_change(&self) -> bool {
+    pub(crate) fn has_unwatched_change(&self) -> bool {
         !self.unwatched.is_empty()
     }
 
     /// Returns the approximate memory of the revisions that are not in a segment yet.
-    pub fn queued_bytes(&self) -> usize {
+    pub(crate) fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
 
     /// Begins to check that a newly connected member has the history of this chain.
-    pub fn compare(&mut self, cluster: &Observation) -> Result<Comparison, Break> {
+    pub(crate) fn compare(&mut self, cluster: &Observation) -> Result<Comparison, Break> {
         check_not_replaced(&self.sealed, self.revision(), cluster)?;
         self.ahead.clear();
         // A process that has resumed an encrypted chain knows only the outlines, until it has accepted a member.
@@ -173,7 +173,7 @@ impl Recorder {
     }
 
     /// Accepts a member for which `comparison` has passed.
-    pub fn accept(&mut self, comparison: Comparison) {
+    pub(crate) fn accept(&mut self, comparison: Comparison) {
         let (end, (fingerprints, outlines)) = (&mut self.sealed, comparison.found.into_iter().unzip());
         for (known, found) in [(&mut end.fingerprints, fingerprints), (&mut end.outlines, outlines)] {
             if known.is_empty() && self.queue.is_empty() {
@@ -183,7 +183,7 @@ impl Recorder {
     }
 
     /// Notes the state of the member that was last accepted.
-    pub fn observe(&mut self, cluster: Observation) -> Result<(), Break> {
+    pub(crate) fn observe(&mut self, cluster: Observation) -> Result<(), Break> {
         check_founding(&self.sealed, &cluster)?;
         self.sealed.founding_id = self.sealed.founding_id.max(cluster.founding_id);
         self.sealed.raft_index = self.sealed.raft_index.max(cluster.applied_index);
@@ -195,7 +195,7 @@ impl Recorder {
     }
 
     /// Records the next revision.
-    pub fn push(&mut self, mut change: Change) -> Result<(), Break> {
+    pub(crate) fn push(&mut self, mut change: Change) -> Result<(), Break> {
         if change.revision() != self.revision() + 1 {
             return Err(Break::Skipped { recorded: self.revision(), found: change.revision() });
         }
@@ -221,7 +221,7 @@ impl Recorder {
     }
 
     /// Returns the next segment, with the oldest revisions up to and including the one that reaches `bytes_max`.
-    pub fn seal(&mut self, now: Time, bytes_max: usize) -> Segment {
+    pub(crate) fn seal(&mut self, now: Time, bytes_max: usize) -> Segment {
         let (end, mut changes, mut bytes) = (&mut self.sealed, Vec::new(), 0);
         let (previous_checksum, previous_fingerprints) = (end.history_checksum, end.fingerprints.clone());
         while let Some(change) = self.queue.pop_front_if(|_| self.next_sequence > 0 && bytes < bytes_max) {
@@ -288,13 +288,13 @@ pub(crate) struct Comparison {
 
 impl Comparison {
     /// Returns the revision at which the watch must start.
-    pub fn start_revision(&self) -> i64 {
+    pub(crate) fn start_revision(&self) -> i64 {
         self.next
     }
 
     /// Leaves out the revisions before `compacted`. The last revision of the chain must remain: a compaction at
     /// the revision after it may already have removed some events of that one.
-    pub fn skip_to(&mut self, compacted: i64) -> Result<(), Break> {
+    pub(crate) fn skip_to(&mut self, compacted: i64) -> Result<(), Break> {
         if compacted > self.last {
             return Err(Break::Compacted { recorded: self.last, compacted });
         }
@@ -304,7 +304,7 @@ impl Comparison {
     }
 
     /// Compares a revision that the watch has delivered. Revisions after the end of the chain are ignored.
-    pub fn check(&mut self, change: &Change) -> Result<(), Break> {
+    pub(crate) fn check(&mut self, change: &Change) -> Result<(), Break> {
         let revision = change.revision();
         if !(self.next..=self.last).contains(&revision) {
             return Ok(());
@@ -319,7 +319,7 @@ impl Comparison {
     }
 
     /// Returns whether the comparison has passed, given that the watch has delivered everything up to `revision`.
-    pub fn has_passed(&self, revision: i64) -> Result<bool, Break> {
+    pub(crate) fn has_passed(&self, revision: i64) -> Result<bool, Break> {
         match revision >= self.last {
             true if self.next <= self.last && !self.expected.is_empty() => Err(Break::OtherHistory),
             has_reached_end => Ok(has_reached_end),

@@ -126,16 +126,16 @@ pub(crate) struct Position {
 
 impl Position {
     /// Returns the number of the first chain of the timeline.
-    pub fn timeline(&self) -> u32 {
+    pub(crate) fn timeline(&self) -> u32 {
         if self.first_chain == 0 { self.chain } else { self.first_chain }
     }
 
-    pub fn unwatched(&self) -> Unwatched {
+    pub(crate) fn unwatched(&self) -> Unwatched {
         let auth = AuthState { revision: self.auth_revision, is_enabled: self.is_auth_enabled };
         Unwatched { compacted: self.compacted, auth }
     }
 
-    pub fn set_unwatched(&mut self, Unwatched { compacted, auth }: Unwatched) {
+    pub(crate) fn set_unwatched(&mut self, Unwatched { compacted, auth }: Unwatched) {
         (self.compacted, self.auth_revision, self.is_auth_enabled) =
             (compacted, auth.revision, auth.is_enabled);
     }
@@ -164,24 +164,24 @@ pub(crate) struct Change {
 
 impl Change {
     /// Returns the revision of the first event, or 0 if there is none.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.key_values().next().map_or(0, |(kv, _)| kv.mod_revision)
     }
 
     /// Returns the key-value pair of each event, and whether the event is a deletion.
-    pub fn key_values(&self) -> impl DoubleEndedIterator<Item = (&KeyValue, bool)> {
+    pub(crate) fn key_values(&self) -> impl DoubleEndedIterator<Item = (&KeyValue, bool)> {
         let is_delete = |event: &Event| event.r#type == EventType::Delete as i32;
         self.events.iter().filter_map(move |event| Some((event.kv.as_ref()?, is_delete(event))))
     }
 
     /// Returns a CRC-32 of the keys, values and revisions of the events.
-    pub fn fingerprint(&self) -> u32 {
+    pub(crate) fn fingerprint(&self) -> u32 {
         self.checksum(KeyValue::encode_to_vec)
     }
 
     /// Returns a CRC-32 like [`Change::fingerprint`], but with only the lengths of keys and values. It may be stored in
     /// plain text, whereas a fingerprint would let anyone test guesses of a value.
-    pub fn outline(&self) -> u32 {
+    pub(crate) fn outline(&self) -> u32 {
         self.checksum(|kv| {
             let (key_len, value_len) = (kv.key.len() as i64, kv.value.len() as i64);
             [kv.create_revision, kv.mod_revision, kv.version, kv.lease, key_len, value_len]
@@ -236,7 +236,7 @@ fn unwrap_object(bytes: &[u8]) -> Result<&[u8], SegmentError> {
 
 impl Header {
     /// Verifies the checksum of the whole object that is stored under `name`, and decodes its header.
-    pub fn parse(name: SegmentName, bytes: &[u8]) -> Result<Header, SegmentError> {
+    pub(crate) fn parse(name: SegmentName, bytes: &[u8]) -> Result<Header, SegmentError> {
         Header::take(name, &mut unwrap_object(bytes)?)
     }
 
@@ -251,24 +251,24 @@ impl Header {
 
     /// Returns whether a process may still be writing the chain that ends with this segment. A wrong answer cannot
     /// mix two histories. It only delays a backup, or lets two processes alternate.
-    pub fn may_have_writer(&self, now: Time) -> bool {
+    pub(crate) fn may_have_writer(&self, now: Time) -> bool {
         !self.is_last_of_run && now.distance(Time(self.end.written_ms)) < WRITER_TIMEOUT
     }
 }
 
 impl Segment {
     /// Returns the revision before the first change.
-    pub fn after_revision(&self) -> i64 {
+    pub(crate) fn after_revision(&self) -> i64 {
         self.end.revision.saturating_sub(self.changes.len() as i64)
     }
 
-    pub fn name(&self) -> SegmentName {
+    pub(crate) fn name(&self) -> SegmentName {
         let Position { chain, sequence, .. } = self.end;
         SegmentName { chain, sequence, after_revision: if sequence == 0 { 0 } else { self.after_revision() } }
     }
 
     /// Returns whether the changes of this segment directly continue the history that leads to `previous`.
-    pub fn continues(&self, previous: &Position) -> bool {
+    pub(crate) fn continues(&self, previous: &Position) -> bool {
         let mut pairs = self.previous_fingerprints.iter().rev().zip(previous.fingerprints.iter().rev());
         (self.after_revision(), self.previous_checksum) == (previous.revision, previous.history_checksum)
             && pairs.all(|(ours, theirs)| ours == theirs)
@@ -290,7 +290,7 @@ impl Segment {
     }
 
     /// Returns the object that stores this segment, encrypted to `recipients` if there are any.
-    pub fn into_object(self, recipients: &Recipients) -> Bytes {
+    pub(crate) fn into_object(self, recipients: &Recipients) -> Bytes {
         let header = self.header(!recipients.is_empty()).encode_length_delimited_to_vec();
         let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes(), &header].concat();
         let Segment { end: Position { fingerprints, .. }, changes, previous_fingerprints, .. } = self;
@@ -303,7 +303,11 @@ impl Segment {
     }
 
     /// Decodes the object that is stored under `name`.
-    pub fn parse(name: SegmentName, bytes: &[u8], identities: &Identities) -> Result<Segment, SegmentError> {
+    pub(crate) fn parse(
+        name: SegmentName,
+        bytes: &[u8],
+        identities: &Identities,
+    ) -> Result<Segment, SegmentError> {
         let mut contents = unwrap_object(bytes)?;
         let Header { end, previous_checksum, is_last_of_run, is_encrypted, .. } =
             Header::take(name, &mut contents)?;

@@ -25,13 +25,13 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    pub fn new() -> Result<Spool, Error> {
+    pub(crate) fn new() -> Result<Spool, Error> {
         Ok(Spool { file: Arc::new(tempfile::tempfile().map_err(Error::TemporaryFile)?), key: None })
     }
 
     /// Creates a spool that is encrypted with a key which exists only in memory. The blocks of a deleted file stay
     /// on the disk, where they would reveal what the backup encrypts.
-    pub fn encrypted() -> Result<Spool, Error> {
+    pub(crate) fn encrypted() -> Result<Spool, Error> {
         let key: [u8; 32] =
             rand::generate(&SystemRandom::new()).expect("the kernel has random bytes").expose();
         let key = UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the key has the right length");
@@ -59,16 +59,16 @@ impl Spool {
         }
     }
 
-    pub fn len(&self) -> Result<u64, Error> {
+    pub(crate) fn len(&self) -> Result<u64, Error> {
         Ok(self.file.metadata().map_err(Error::TemporaryFile)?.len())
     }
 
-    pub async fn append(&self, bytes: Bytes) -> Result<(), Error> {
+    pub(crate) async fn append(&self, bytes: Bytes) -> Result<(), Error> {
         let mut spool = self.clone();
         unblock(move || spool.write_all(&bytes)).await.map_err(Error::TemporaryFile)
     }
 
-    pub async fn read(&self, offset: u64, len: u64) -> Result<Bytes, Error> {
+    pub(crate) async fn read(&self, offset: u64, len: u64) -> Result<Bytes, Error> {
         let (spool, mut bytes) = (self.clone(), vec![0; len as usize]);
         unblock(move || spool.read_at(&mut bytes, offset).map(|()| bytes.into()))
             .await
@@ -82,12 +82,12 @@ impl Spool {
     }
 
     /// Returns a blocking reader of the whole contents, which passes its offset to `progress` after each read.
-    pub fn reader(&self, progress: impl FnMut(u64)) -> impl BufRead {
+    pub(crate) fn reader(&self, progress: impl FnMut(u64)) -> impl BufRead {
         BufReader::with_capacity(BUFFER_BYTES, SpoolReader { spool: self, offset: 0, progress })
     }
 
     /// Returns the CRC-32 of the contents. This function blocks.
-    pub fn checksum(&self) -> io::Result<u32> {
+    pub(crate) fn checksum(&self) -> io::Result<u32> {
         let (mut reader, mut hasher) = (self.reader(drop), crc32fast::Hasher::new());
         let mut buffer = vec![0; BUFFER_BYTES];
         while let len @ 1.. = reader.read(&mut buffer)? {
@@ -97,7 +97,7 @@ impl Spool {
     }
 
     /// Verifies the SHA-256 digest of the snapshot, and calls `work` with its database. This function blocks.
-    pub fn open<T, E: From<read::Error>>(
+    pub(crate) fn open<T, E: From<read::Error>>(
         &self,
         work: impl FnOnce(&Database<'_>) -> Result<T, E>,
     ) -> Result<T, E> {

@@ -51,7 +51,7 @@ fn connected(client: &mut Client, now: Instant) -> Server {
 }
 
 /// Measures a batch of calls. The reported throughput is in calls.
-pub fn unary(c: &mut Criterion) {
+pub(crate) fn unary(c: &mut Criterion) {
     let now = Instant::now();
     let mut group = c.benchmark_group("grpc");
     group.throughput(Throughput::Elements(CALLS.into()));

@@ -10,7 +10,7 @@ const FIELDS_BYTES_MAX: usize = 16 << 10;
 
 /// Measures decoding the headers of a Go client's second request: indexed fields, and the timeout `998754u`
 /// as a Huffman-coded literal without indexing.
-pub fn decode(c: &mut Criterion) {
+pub(crate) fn decode(c: &mut Criterion) {
     let first: [&[u8]; 7] = [
         b"\x83\x86\x44\x14/etcdserverpb.KV/Put",
         b"\x41\x0e127.0.0.1:2379",
@@ -35,7 +35,7 @@ pub fn decode(c: &mut Criterion) {
 
 /// Measures encoding the headers and trailers of a successful response. After the first iteration, all fields
 /// are indexed.
-pub fn encode(c: &mut Criterion) {
+pub(crate) fn encode(c: &mut Criterion) {
     let mut encoder = Encoder::new();
     let mut out = Vec::with_capacity(64);
     c.bench_function("hpack/encode response headers and trailers", |b| {

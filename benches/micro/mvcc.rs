@@ -89,7 +89,7 @@ fn filled() -> Store<Writer> {
 
 /// Measures decoding, applying and publishing 100 puts of 256 bytes to existing keys. The reported throughput
 /// is in puts.
-pub fn apply_puts(c: &mut Criterion) {
+pub(crate) fn apply_puts(c: &mut Criterion) {
     let mut store = filled();
     let batches: Vec<Vec<Bytes>> = (0..KEYS / BATCH).map(|n| puts(n * BATCH)).collect();
     let mut next = batches.iter().cycle();
@@ -102,7 +102,7 @@ pub fn apply_puts(c: &mut Criterion) {
 }
 
 /// Measures the B+tree index: a lookup of one key, a scan of 1,000 keys, and updates in batches of 100.
-pub fn index(c: &mut Criterion) {
+pub(crate) fn index(c: &mut Criterion) {
     let store = filled();
     let keys: Vec<_> = (0..KEYS).map(key).collect();
     let mut at = (0..KEYS as usize).cycle();
@@ -144,7 +144,7 @@ pub fn index(c: &mut Criterion) {
 
 /// Measures the history: appending a record as its own transaction, and looking up a record that is in
 /// memory.
-pub fn history(c: &mut Criterion) {
+pub(crate) fn history(c: &mut Criterion) {
     let mut history = empty_history();
     let key = key(7);
     let mut append = || {

@@ -24,7 +24,7 @@ fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Measures decoding a put of 256 bytes and a read of one key.
-pub fn decode(c: &mut Criterion) {
+pub(crate) fn decode(c: &mut Criterion) {
     let put = [field(1, KEY), field(2, &[b'v'; 256])].concat();
     c.bench_function("pb/decode PutRequest", |b| b.iter(|| hot::decode_put(black_box(&put))));
     let range = field(1, KEY);
@@ -42,7 +42,7 @@ impl Records for Record {
 
 /// Measures encoding a put response, which has only a header, and a range response with one value of 256
 /// bytes.
-pub fn encode(c: &mut Criterion) {
+pub(crate) fn encode(c: &mut Criterion) {
     let wire = [&field(1, KEY)[..], b"\x10\x02\x18\x85\x10\x20\x07", &field(5, &[b'v'; 256])].concat();
     let encoded_len = field(2, &wire).len() as u64;
     let records = Record(wire);

@@ -72,7 +72,7 @@ impl Cluster {
 
 /// Measures batches of 1 and 100 entries of 300 bytes. Throughput is reported both in entries and in steps,
 /// summed over the three members.
-pub fn three_members(c: &mut Criterion) {
+pub(crate) fn three_members(c: &mut Criterion) {
     let data = Bytes::from(vec![b'e'; 300]);
     let mut group = c.benchmark_group("raft_cluster");
     group.measurement_time(Duration::from_secs(3));
@@ -93,7 +93,7 @@ pub fn three_members(c: &mut Criterion) {
 
 /// Commits `batches` batches of `batch_len` entries and prints the number of steps. This fixed amount of work
 /// lets a tool such as `valgrind` count allocations (see `docs/internals/raft.md`).
-pub fn commit_batches(batches: usize, batch_len: usize) {
+pub(crate) fn commit_batches(batches: usize, batch_len: usize) {
     let data = Bytes::from(vec![b'e'; 300]);
     let mut members = Cluster::with_leader();
     for _ in 0..batches {

@@ -36,7 +36,7 @@ fn run_until_idle(raft: &mut Raft) -> usize {
 }
 
 /// Measures batches of 1 and 100 entries of 300 bytes. The reported throughput is in entries.
-pub fn batches(c: &mut Criterion) {
+pub(crate) fn batches(c: &mut Criterion) {
     let mut group = c.benchmark_group("raft_single");
     let data = Bytes::from(vec![b'e'; 300]);
     for count in [1_usize, 100] {

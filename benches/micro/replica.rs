@@ -150,7 +150,7 @@ impl Cluster {
 
 /// Measures batches of 1, 10 and 100 puts over 100,000 keys, including checkpoints. The reported throughput
 /// is in puts.
-pub fn puts(c: &mut Criterion) {
+pub(crate) fn puts(c: &mut Criterion) {
     let mut group = c.benchmark_group("replica");
     for (suffix, size, member) in [("", 1, 0), (", leader of three", 3, 0), (", follower of three", 3, 1)] {
         // Filling a cluster is slow, so it happens only if criterion's filter selects one of its benchmarks.

@@ -35,7 +35,7 @@ fn push(writer: &mut Writer, position: u64, entries: &[Entry]) {
 }
 
 /// Measures batches of 1 and 100 entries. The time is per batch, and the reported throughput is in entries.
-pub fn group_commit(c: &mut Criterion) {
+pub(crate) fn group_commit(c: &mut Criterion) {
     let mut group = c.benchmark_group("wal");
     for count in [1_u64, 100] {
         let data = Bytes::from(vec![b'e'; 300]);

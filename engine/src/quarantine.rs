@@ -218,7 +218,7 @@ pub(crate) struct StagedIndex<'a>(&'a mut dyn Disk);
 
 impl<'a> StagedIndex<'a> {
     /// Deletes the new index of any earlier attempt.
-    pub fn new(disk: &'a mut dyn Disk) -> Result<StagedIndex<'a>, DiskError> {
+    pub(crate) fn new(disk: &'a mut dyn Disk) -> Result<StagedIndex<'a>, DiskError> {
         remove_if_present(disk, FileName::NewIndex, Evidence::UnfinishedCopy)?;
         Ok(StagedIndex(disk))
     }

@@ -6,14 +6,14 @@ thread_local!(static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::ne
 
 /// Counts one step, such as decoding or visiting one item of a request.
 #[inline(always)]
-pub fn count() {
+pub(crate) fn count() {
     #[cfg(test)]
     STEPS.set(STEPS.get() + 1);
 }
 
 /// Runs `work` and returns the number of steps that it took.
 #[cfg(test)]
-pub fn measure(work: impl FnOnce()) -> usize {
+pub(crate) fn measure(work: impl FnOnce()) -> usize {
     let before = STEPS.get();
     work();
     STEPS.get() - before

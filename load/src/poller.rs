@@ -30,7 +30,7 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    pub fn new() -> io::Result<Poller> {
+    pub(crate) fn new() -> io::Result<Poller> {
         // The default timer slack allows the kernel to wake this thread 50 us late.
         set_current_timer_slack(NonZeroU64::new(1))?;
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
@@ -39,7 +39,7 @@ impl Poller {
 
     /// Flushes all sockets and registers them with epoll. Every call must pass the same sockets in the same
     /// order.
-    pub fn flush<'a>(&mut self, sockets: impl Iterator<Item = &'a mut Socket>) -> io::Result<()> {
+    pub(crate) fn flush<'a>(&mut self, sockets: impl Iterator<Item = &'a mut Socket>) -> io::Result<()> {
         for (index, socket) in sockets.enumerate() {
             socket.flush()?;
             let is_blocked = socket.has_pending_output();
@@ -61,7 +61,7 @@ impl Poller {
     }
 
     /// Waits for at most `limit` and returns the positions of the sockets that are readable or closed.
-    pub fn wait(&mut self, limit: Duration) -> io::Result<impl Iterator<Item = usize>> {
+    pub(crate) fn wait(&mut self, limit: Duration) -> io::Result<impl Iterator<Item = usize>> {
         let mut timeout = Timespec::try_from(limit).map_err(io::Error::other)?;
         if !limit.is_zero() && limit < EPOLL_TIMEOUT_MIN {
             ignore_interruption(poll(&mut [PollFd::new(&self.epoll, PollFlags::IN)], Some(&timeout)))?;

@@ -151,7 +151,7 @@ pub(super) struct Template {
 impl Template {
     /// Builds the template for the first request on a connection if `first` is set, and otherwise for later
     /// requests.
-    pub fn new(workload: &Workload, first: bool, token: Option<&str>) -> Template {
+    pub(crate) fn new(workload: &Workload, first: bool, token: Option<&str>) -> Template {
         let mut block = match first {
             true => [&first_header_block(workload.path()), USER_AGENT_HEADER].concat(),
             false => INDEXED_HEADER_BLOCK.to_vec(),
@@ -185,12 +185,12 @@ impl Template {
     }
 
     /// Returns the number of bytes that a request takes from the server's flow-control window.
-    pub fn data_len(&self) -> usize {
+    pub(crate) fn data_len(&self) -> usize {
         self.data_len
     }
 
     /// Appends the request for `key` on `stream` to `out`.
-    pub fn write(&self, out: &mut Vec<u8>, stream: u32, key: &[u8; KEY_LEN]) {
+    pub(crate) fn write(&self, out: &mut Vec<u8>, stream: u32, key: &[u8; KEY_LEN]) {
         let start = out.len();
         out.extend_from_slice(&self.bytes);
         let bytes = &mut out[start..];
@@ -261,7 +261,7 @@ pub(super) enum KeyGenerator {
 }
 
 impl KeyGenerator {
-    pub fn next(&mut self) -> u64 {
+    pub(crate) fn next(&mut self) -> u64 {
         match self {
             KeyGenerator::Uniform { counter, keys } => {
                 *counter += 1;

@@ -46,7 +46,7 @@ const COPIED_LEN_MAX: usize = 1 << 10;
 const RESERVED_LEN_MAX: usize = 4 << 20;
 
 /// The payloads that form the data section of a frame.
-pub enum Data<'a> {
+pub(crate) enum Data<'a> {
     /// The data of each log entry.
     Entries(&'a [Entry]),
     /// The data of each proposal. An empty slice stands for a message without a data section.
@@ -73,7 +73,7 @@ impl Data<'_> {
 
 /// Appends one frame to `out` as a sequence of buffers. Returns `false` and appends nothing if the frame
 /// would exceed [`FRAME_LEN_MAX`].
-pub fn write(table: &[u8], data: &Data<'_>, out: &mut Vec<Bytes>) -> bool {
+pub(crate) fn write(table: &[u8], data: &Data<'_>, out: &mut Vec<Bytes>) -> bool {
     let data_len = data.len();
     if HEAD_LEN + table.len() + data_len > FRAME_LEN_MAX {
         return false;
@@ -111,7 +111,7 @@ pub fn write(table: &[u8], data: &Data<'_>, out: &mut Vec<Bytes>) -> bool {
 ///
 /// Returns [`Malformed::Checksum`] if either checksum is wrong, and [`Malformed::TooLong`] if the frame
 /// exceeds [`FRAME_LEN_MAX`].
-pub fn read(input: &mut BytesMut) -> Result<Option<(Bytes, Bytes)>, Malformed> {
+pub(crate) fn read(input: &mut BytesMut) -> Result<Option<(Bytes, Bytes)>, Malformed> {
     while input.starts_with(&DIALER_KEEPALIVE) {
         input.advance(HEAD_LEN);
     }

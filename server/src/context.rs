@@ -65,7 +65,7 @@ pub(crate) struct ThreadContext<S> {
 
 impl<S> ThreadContext<S> {
     /// Creates the context of the current thread.
-    pub fn new(
+    pub(crate) fn new(
         runtime: Runtime,
         state: LoopState<S>,
         log: Logger,
@@ -96,7 +96,7 @@ impl<S> ThreadContext<S> {
     }
 
     /// Requests another iteration of the event loop.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         self.work.notify();
     }
 
@@ -105,17 +105,17 @@ impl<S> ThreadContext<S> {
     /// # Errors
     ///
     /// Returns `Unimplemented` if `path` names no method.
-    pub fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
+    pub(crate) fn call_local(&self, path: &str, caller: LocalCaller) -> Result<LocalCall, Status> {
         self.state.borrow_mut().dispatcher.connections_mut().call_local(Instant::now(), path, caller)
     }
 
     /// Starts a call that completes when this member could serve a linearizable read.
-    pub fn linearizable_read(&self) -> MemberCall {
+    pub(crate) fn linearizable_read(&self) -> MemberCall {
         MemberCall::linearizable_read(self.state.borrow_mut().dispatcher.connections_mut(), Instant::now())
     }
 
     /// Waits for [`ThreadContext::wake`]. Only the event loop may call this.
-    pub async fn woken(&self) {
+    pub(crate) async fn woken(&self) {
         self.work.wait().await;
     }
 
@@ -123,12 +123,12 @@ impl<S> ThreadContext<S> {
     ///
     /// Tasks that poll a condition use this instead of their own timer, because every timer is another
     /// wake-up for an idle server.
-    pub async fn next_tick(&self) {
+    pub(crate) async fn next_tick(&self) {
         self.ticks.notified().await;
     }
 
     /// Wakes all tasks that are waiting in [`ThreadContext::next_tick`].
-    pub fn signal_tick(&self) {
+    pub(crate) fn signal_tick(&self) {
         self.ticks.notify_waiters();
     }
 
@@ -138,7 +138,7 @@ impl<S> ThreadContext<S> {
     /// The kernel completes a durable write on worker threads that are bound to one CPU, which may be this
     /// thread's. While this thread is busy, they would wait for the next scheduler tick, up to 4 ms, and so
     /// would the client that is waiting for the write.
-    pub async fn yield_to_disk(&self) {
+    pub(crate) async fn yield_to_disk(&self) {
         self.runtime.yield_to_io().await;
         if self.wal_writes_in_flight.get() > 0 {
             thread::yield_now();
@@ -147,7 +147,7 @@ impl<S> ThreadContext<S> {
 
     /// Logs an unrecoverable storage error and exits the process, so that nothing more is acknowledged.
     /// If the error shows damage, the member restarts instead to repair it.
-    pub fn exit_fatal(&self, fatal: &Fatal) -> ! {
+    pub(crate) fn exit_fatal(&self, fatal: &Fatal) -> ! {
         if fatal.is_damage() {
             self.damage.handle(&self.log, fatal, self.is_draining.get());
         }

@@ -43,13 +43,13 @@ pub(crate) struct DamageHandler {
 }
 
 impl DamageHandler {
-    pub fn new(disk: OpenDisk, restart: fn() -> io::Error) -> DamageHandler {
+    pub(crate) fn new(disk: OpenDisk, restart: fn() -> io::Error) -> DamageHandler {
         DamageHandler { disk: Mutex::new(disk), restart }
     }
 
     /// Starts the repair of `damage`, or exits. A member that `is_stopping` leaves the repair to its next
     /// start.
-    pub fn handle(&self, log: &Logger, damage: &Fatal, is_stopping: bool) -> ! {
+    pub(crate) fn handle(&self, log: &Logger, damage: &Fatal, is_stopping: bool) -> ! {
         let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
         let error = damage.to_string();
         if let Err(cause) = begin_quarantine(&mut *disk(), &error) {

@@ -30,7 +30,7 @@ use crate::watch::WatchCall;
 
 /// The stage that an open call has reached, with the resources that it holds there.
 #[derive(Debug)]
-pub enum CallState {
+pub(crate) enum CallState {
     /// The request waits for a read index, a cache miss, the leader or its turn to be proposed. Its handler
     /// then runs again.
     Held(HeldRequest),
@@ -80,7 +80,7 @@ impl CallState {
 
 /// A copy of a request whose handler must run later.
 #[derive(Debug)]
-pub struct HeldRequest {
+pub(crate) struct HeldRequest {
     pub method: Method,
     pub message: Bytes,
     /// The stage at which the handler runs.
@@ -89,7 +89,7 @@ pub struct HeldRequest {
 
 /// A `Defragment` call or a physical compaction that completes when reclaim has finished.
 #[derive(Debug)]
-pub struct ReclaimWaiter {
+pub(crate) struct ReclaimWaiter {
     /// The compaction revision up to which space must have been reclaimed.
     pub compacted: Revision,
     /// The response of a compaction, or `None` for `Defragment`.
@@ -98,7 +98,7 @@ pub struct ReclaimWaiter {
 
 /// A streaming call whose token cannot be resolved until a read index is reached, with its buffered messages.
 #[derive(Debug)]
-pub struct StreamAwaitingAuth {
+pub(crate) struct StreamAwaitingAuth {
     pub method: Method,
     pub credentials: Credentials,
     pub messages: Vec<Vec<u8>>,
@@ -109,7 +109,7 @@ pub struct StreamAwaitingAuth {
 
 /// How a call continues when the replica reports the event that it waits for.
 #[derive(Debug)]
-pub enum Wait {
+pub(crate) enum Wait {
     /// The replica's outcome is the response. The call has no entry in the call table.
     Outcome(CallKey, ReplyKind),
     /// The call continues from its [`CallState`].
@@ -118,7 +118,7 @@ pub enum Wait {
 
 impl Wait {
     /// Returns the call that is waiting.
-    pub fn call_key(&self) -> CallKey {
+    pub(crate) fn call_key(&self) -> CallKey {
         let (Wait::Outcome(call_key, _) | Wait::Resume(call_key)) = self;
         *call_key
     }
@@ -126,7 +126,7 @@ impl Wait {
 
 /// How the outcome of a request to the replica becomes a response.
 #[derive(Debug)]
-pub enum ReplyKind {
+pub(crate) enum ReplyKind {
     /// The outcome is sent as it is. If it has no content, the response is an empty message.
     Plain,
     /// A write whose message has this many bytes also leaves the budget for proposals.
@@ -141,7 +141,7 @@ pub enum ReplyKind {
 
 /// The states and the waits of the open calls of one dispatcher.
 #[derive(Debug, Default)]
-pub struct Calls {
+pub(crate) struct Calls {
     states: BTreeMap<(u64, u64), CallState>,
     /// The key of a wait identifies its call to the replica.
     waits: SlotMap<Key, Wait>,
@@ -159,7 +159,7 @@ impl Calls {
     /// # Panics
     ///
     /// Panics if the call already has a state.
-    pub fn insert(&mut self, call_key: CallKey, state: CallState) {
+    pub(crate) fn insert(&mut self, call_key: CallKey, state: CallState) {
         match state {
             CallState::Responding(_) => self.responding += 1,
             CallState::AwaitingReclaim(_) => drop(self.awaiting_reclaim.insert(call_key.map_key())),
@@ -170,7 +170,7 @@ impl Calls {
     }
 
     /// Takes the state of a call in order to advance it. To end a call, use `OpenCalls::release`.
-    pub fn take(&mut self, call_key: CallKey) -> Option<CallState> {
+    pub(crate) fn take(&mut self, call_key: CallKey) -> Option<CallState> {
         let state = self.states.remove(&call_key.map_key())?;
         match state {
             CallState::Responding(_) => self.responding -= 1,
@@ -184,40 +184,40 @@ impl Calls {
         Some(state)
     }
 
-    pub fn get(&self, call_key: CallKey) -> Option<&CallState> {
+    pub(crate) fn get(&self, call_key: CallKey) -> Option<&CallState> {
         self.states.get(&call_key.map_key())
     }
 
     /// Returns the state of a call for an update that keeps its variant.
-    pub fn get_mut(&mut self, call_key: CallKey) -> Option<&mut CallState> {
+    pub(crate) fn get_mut(&mut self, call_key: CallKey) -> Option<&mut CallState> {
         self.states.get_mut(&call_key.map_key())
     }
 
     /// Returns the calls whose state satisfies `select`, which must keep the variant. It visits every call.
-    pub fn select(&mut self, mut select: impl FnMut(&mut CallState) -> bool) -> Vec<CallKey> {
+    pub(crate) fn select(&mut self, mut select: impl FnMut(&mut CallState) -> bool) -> Vec<CallKey> {
         let states = self.states.iter_mut();
         states.filter_map(|(&key, state)| select(state).then(|| CallKey::from_map_key(key))).collect()
     }
 
     /// Returns the number of calls that have a state.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.states.len()
     }
 
     /// Returns the number of calls by the name of their state.
-    pub fn count_by_state(&self) -> BTreeMap<&'static str, usize> {
+    pub(crate) fn count_by_state(&self) -> BTreeMap<&'static str, usize> {
         let mut counts = BTreeMap::new();
         self.states.values().for_each(|state| *counts.entry(state.name()).or_default() += 1);
         counts
     }
 
     /// Returns the number of streamed responses that are being sent.
-    pub fn responding(&self) -> usize {
+    pub(crate) fn responding(&self) -> usize {
         self.responding
     }
 
     /// Returns the calls that wait for reclaim.
-    pub fn awaiting_reclaim(&self) -> impl Iterator<Item = (CallKey, &ReclaimWaiter)> {
+    pub(crate) fn awaiting_reclaim(&self) -> impl Iterator<Item = (CallKey, &ReclaimWaiter)> {
         self.awaiting_reclaim.iter().filter_map(|&key| match &self.states[&key] {
             CallState::AwaitingReclaim(waiter) => Some((CallKey::from_map_key(key), &**waiter)),
             _ => None,
@@ -225,7 +225,7 @@ impl Calls {
     }
 
     /// Returns the calls of one connection that have a state.
-    pub fn calls_of(&self, conn: ConnId) -> Vec<CallKey> {
+    pub(crate) fn calls_of(&self, conn: ConnId) -> Vec<CallKey> {
         let conn_key = conn.0.to_u64();
         let states = self.states.range((conn_key, 0)..=(conn_key, u64::MAX));
         states.map(|(&key, _)| CallKey::from_map_key(key)).collect()
@@ -237,7 +237,11 @@ impl Calls {
     ///
     /// Returns the error of `start`.
     #[inline]
-    pub fn wait<E>(&mut self, wait: Wait, start: impl FnOnce(CallId) -> Result<(), E>) -> Result<(), E> {
+    pub(crate) fn wait<E>(
+        &mut self,
+        wait: Wait,
+        start: impl FnOnce(CallId) -> Result<(), E>,
+    ) -> Result<(), E> {
         if let Wait::Resume(call_key) = wait {
             // Otherwise a late event could continue a later stage of the call.
             debug_assert!(
@@ -252,17 +256,17 @@ impl Calls {
     /// Lets a call wait to be resumed if `start` returns `true` for the ID of that wait, and returns that
     /// result.
     #[inline]
-    pub fn wait_if(&mut self, call_key: CallKey, start: impl FnOnce(CallId) -> bool) -> bool {
+    pub(crate) fn wait_if(&mut self, call_key: CallKey, start: impl FnOnce(CallId) -> bool) -> bool {
         self.wait(Wait::Resume(call_key), |id| if start(id) { Ok(()) } else { Err(()) }).is_ok()
     }
 
     /// Returns the wait with this ID, or `None` if it has ended.
-    pub fn find_wait(&self, id: CallId) -> Option<&Wait> {
+    pub(crate) fn find_wait(&self, id: CallId) -> Option<&Wait> {
         self.waits.get(Key::from_u64(id.0))
     }
 
     /// Ends and returns the wait with this ID. Returns `None` if it has already ended.
-    pub fn end_wait(&mut self, id: CallId) -> Option<Wait> {
+    pub(crate) fn end_wait(&mut self, id: CallId) -> Option<Wait> {
         let wait = self.waits.remove(Key::from_u64(id.0))?;
         if let Wait::Resume(call_key) = wait {
             debug_assert!(
@@ -274,13 +278,13 @@ impl Calls {
     }
 
     /// Ends all waits, because their events will not come. Returns the calls that were waiting.
-    pub fn end_all_waits(&mut self) -> Vec<CallKey> {
+    pub(crate) fn end_all_waits(&mut self) -> Vec<CallKey> {
         self.resuming.clear();
         self.waits.drain().map(|(_, wait)| wait.call_key()).collect()
     }
 
     /// Returns the number of waits.
-    pub fn wait_count(&self) -> usize {
+    pub(crate) fn wait_count(&self) -> usize {
         self.waits.len()
     }
 }

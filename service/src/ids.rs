@@ -19,12 +19,12 @@ impl Key {
     ///
     /// The slot index goes in the upper half, so that ordered maps visit connections in slot order. The
     /// result is never `u64::MAX`, which the replica reserves for detached calls.
-    pub fn to_u64(self) -> u64 {
+    pub(crate) fn to_u64(self) -> u64 {
         self.data().as_ffi().rotate_left(32)
     }
 
     /// Converts the result of [`Key::to_u64`] back to the key.
-    pub fn from_u64(number: u64) -> Key {
+    pub(crate) fn from_u64(number: u64) -> Key {
         KeyData::from_ffi(number.rotate_right(32)).into()
     }
 }
@@ -35,7 +35,7 @@ pub struct ConnId(pub(crate) Key);
 
 /// Identifies a gRPC call among all connections of a dispatcher. It is never reused for another call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CallKey {
+pub(crate) struct CallKey {
     pub conn: ConnId,
     pub call: grpc::CallId,
 }
@@ -43,12 +43,12 @@ pub struct CallKey {
 impl CallKey {
     /// Returns the key of this call in an ordered map. The connection comes first, so that the calls of one
     /// connection form a contiguous range.
-    pub fn map_key(self) -> (u64, u64) {
+    pub(crate) fn map_key(self) -> (u64, u64) {
         (self.conn.0.to_u64(), self.call.to_u64())
     }
 
     /// Reverses [`CallKey::map_key`].
-    pub fn from_map_key((conn, call): (u64, u64)) -> CallKey {
+    pub(crate) fn from_map_key((conn, call): (u64, u64)) -> CallKey {
         CallKey { conn: ConnId(Key::from_u64(conn)), call: grpc::CallId::from_u64(call) }
     }
 }
@@ -89,7 +89,7 @@ impl ClientId {
 
 /// Where a call comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Source {
+pub(crate) struct Source {
     /// The client to which the call is charged.
     pub client: ClientId,
     /// The address of the connection, for the log.

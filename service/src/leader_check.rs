@@ -17,7 +17,7 @@ const PASS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks how long the member has been without a leader.
 #[derive(Debug, Default)]
-pub struct LeaderCheck {
+pub(crate) struct LeaderCheck {
     leaderless_since: Option<Instant>,
     /// Time of the last pass over the call table. It is set only while the leader counts as lost.
     passed_at: Option<Instant>,
@@ -25,7 +25,7 @@ pub struct LeaderCheck {
 
 impl LeaderCheck {
     /// Returns whether a pass over the call table is due, because there has been no leader for `timeout`.
-    pub fn poll(&mut self, now: Instant, has_leader: bool, timeout: Duration) -> bool {
+    pub(crate) fn poll(&mut self, now: Instant, has_leader: bool, timeout: Duration) -> bool {
         if has_leader {
             *self = LeaderCheck::default();
             return false;
@@ -41,7 +41,7 @@ impl LeaderCheck {
 
     /// Returns whether a call must end with `etcdserver: no leader` now. A call first completes the message
     /// that it is sending, because the client would otherwise see a reset instead of the status.
-    pub fn must_end(&self, call: grpc::CallId, server: &mut Transport) -> bool {
+    pub(crate) fn must_end(&self, call: grpc::CallId, server: &mut Transport) -> bool {
         self.passed_at.is_some()
             && server.metadata(call).is_some_and(grpc::Metadata::requires_leader)
             && server.method(call).is_some_and(|method| ROUTES[usize::from(method.0)].kind != RpcKind::Unary)

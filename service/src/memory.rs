@@ -55,21 +55,21 @@ impl ClientMemory {
 
 /// The memory that one thread holds for one client.
 #[derive(Debug, Default)]
-pub struct ClientBytes {
+pub(crate) struct ClientBytes {
     held: usize,
     reported: usize,
 }
 
 impl ClientBytes {
     /// Returns the exact number of bytes.
-    pub fn held(&self) -> usize {
+    pub(crate) fn held(&self) -> usize {
         self.held
     }
 }
 
 /// The memory held for the clients of one thread.
 #[derive(Debug)]
-pub struct MemoryAccount {
+pub(crate) struct MemoryAccount {
     shared: Arc<ClientMemory>,
     /// The number of this thread in [`ClientMemory::by_client`].
     thread: usize,
@@ -80,7 +80,7 @@ pub struct MemoryAccount {
 }
 
 impl MemoryAccount {
-    pub fn new(shared: Arc<ClientMemory>) -> MemoryAccount {
+    pub(crate) fn new(shared: Arc<ClientMemory>) -> MemoryAccount {
         MemoryAccount {
             step_bytes: (shared.limit_bytes / 256).clamp(1, STEP_BYTES_MAX),
             thread: shared.threads.fetch_add(1, Relaxed),
@@ -91,29 +91,29 @@ impl MemoryAccount {
     }
 
     /// Returns the exact number of bytes that are charged to the clients of this thread.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Returns the limit for all threads together, in bytes.
-    pub fn limit_bytes(&self) -> usize {
+    pub(crate) fn limit_bytes(&self) -> usize {
         self.shared.limit_bytes
     }
 
     /// Returns the number of threads that share the limit.
-    pub fn threads(&self) -> usize {
+    pub(crate) fn threads(&self) -> usize {
         self.shared.threads.load(Relaxed)
     }
 
     /// Returns the bytes in use on all threads, as far as this thread knows.
     #[inline]
-    pub fn used_bytes(&self) -> usize {
+    pub(crate) fn used_bytes(&self) -> usize {
         self.shared.used_bytes() - self.reported_bytes + self.bytes
     }
 
     /// Records that a connection of the client `id` now holds `new` bytes instead of `old`.
     #[inline]
-    pub fn record(&mut self, id: ClientId, client: &mut ClientBytes, old: usize, new: usize) {
+    pub(crate) fn record(&mut self, id: ClientId, client: &mut ClientBytes, old: usize, new: usize) {
         debug_assert!(
             old <= client.held && client.held <= self.bytes,
             "{old} of {client:?} released in {self:?}"
@@ -148,7 +148,7 @@ impl MemoryAccount {
     /// Returns the client whose memory this thread must free while the limit is exceeded, or `None` if that
     /// is up to other threads. `clients` are the clients of this thread.
     #[cold]
-    pub fn choose_client<'a>(
+    pub(crate) fn choose_client<'a>(
         &mut self,
         clients: impl Iterator<Item = (ClientId, &'a ClientBytes)>,
     ) -> Option<ClientId> {

@@ -32,13 +32,13 @@ use crate::watch::Watches;
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
 /// The message of a call whose client sends requests much faster than they can be answered.
-pub const QUEUE_FULL_MESSAGE: &str =
+pub(crate) const QUEUE_FULL_MESSAGE: &str =
     "too many messages are queued on this stream; the client must read its responses";
 
 /// The components that hold something for open calls. Each of them has private state, and none of them calls
 /// another.
 #[derive(Debug)]
-pub struct OpenCalls {
+pub(crate) struct OpenCalls {
     pub connections: Connections,
     pub calls: Calls,
     pub watches: Watches,
@@ -50,7 +50,7 @@ pub struct OpenCalls {
 }
 
 impl OpenCalls {
-    pub fn new(config: &Config) -> OpenCalls {
+    pub(crate) fn new(config: &Config) -> OpenCalls {
         OpenCalls {
             connections: Connections::new(config),
             calls: Calls::default(),
@@ -64,7 +64,7 @@ impl OpenCalls {
     /// Returns the result of running `work` with the transport of a call, or `None` if the call or its
     /// connection has ended.
     #[inline]
-    pub fn with_call<T>(
+    pub(crate) fn with_call<T>(
         &mut self,
         call_key: CallKey,
         work: impl FnOnce(&mut OpenCalls, &mut Transport) -> T,
@@ -78,7 +78,7 @@ impl OpenCalls {
     /// Returns a connection to its table, releases its aborted calls, accounts its memory, and marks it
     /// dirty.
     #[inline]
-    pub fn restore(&mut self, conn: ConnId, mut connection: Box<Connection>) {
+    pub(crate) fn restore(&mut self, conn: ConnId, mut connection: Box<Connection>) {
         while let Some(call) = connection.server.poll_cancelled() {
             self.release(CallKey { conn, call });
         }
@@ -88,19 +88,19 @@ impl OpenCalls {
 
     /// Returns the audit record of a call, if it has one.
     #[inline]
-    pub fn audited(&mut self, call_key: CallKey) -> Option<&mut AuditedCall> {
+    pub(crate) fn audited(&mut self, call_key: CallKey) -> Option<&mut AuditedCall> {
         self.auditor.as_mut()?.get(call_key)
     }
 
     /// Ends the audit record of a call with `status`, if it has one.
-    pub fn audit_status(&mut self, call_key: CallKey, status: &Status) {
+    pub(crate) fn audit_status(&mut self, call_key: CallKey, status: &Status) {
         if let Some(auditor) = &mut self.auditor {
             auditor.on_status(call_key, status);
         }
     }
 
     /// Releases everything that is held for a call that has ended or is about to end.
-    pub fn release(&mut self, call_key: CallKey) {
+    pub(crate) fn release(&mut self, call_key: CallKey) {
         if let Some(auditor) = &mut self.auditor {
             drop(auditor.take(call_key));
         }
@@ -113,20 +113,20 @@ impl OpenCalls {
     }
 
     /// Releases a call and sends `status` to its client. The call's connection must not be in use.
-    pub fn end(&mut self, call_key: CallKey, status: &Status) {
+    pub(crate) fn end(&mut self, call_key: CallKey, status: &Status) {
         self.audit_status(call_key, status);
         self.release(call_key);
         self.with_call(call_key, |_, server| server.finish(call_key.call, status));
     }
 
     /// Ends the calls whose state satisfies `select` with `error`.
-    pub fn end_where(&mut self, error: ApiError, select: impl FnMut(&mut CallState) -> bool) {
+    pub(crate) fn end_where(&mut self, error: ApiError, select: impl FnMut(&mut CallState) -> bool) {
         let status = RpcError::from(error).into();
         self.calls.select(select).into_iter().for_each(|call_key| self.end(call_key, &status));
     }
 
     /// Removes a closed connection and releases all of its calls.
-    pub fn close(&mut self, conn: ConnId) {
+    pub(crate) fn close(&mut self, conn: ConnId) {
         self.connections.remove(conn);
         if let Some(auditor) = &mut self.auditor {
             auditor.on_closed(conn);
@@ -135,7 +135,7 @@ impl OpenCalls {
     }
 
     /// Charges the memory that the state of a call holds to its connection.
-    pub fn charge(&self, call_key: CallKey, server: &mut Transport) {
+    pub(crate) fn charge(&self, call_key: CallKey, server: &mut Transport) {
         let (bytes, is_working_memory) = match self.calls.get(call_key) {
             Some(CallState::Held(request) | CallState::Suspended(request)) => (request.message.len(), false),
             Some(CallState::Password(request)) => (request.memory_bytes(), false),
@@ -159,7 +159,7 @@ impl OpenCalls {
 
     /// Charges the response of a partly applied write to its call. If the call has ended, for example because
     /// of the limit, the replica stops building the response. The write takes full effect in either case.
-    pub fn charge_partial_response(&mut self, replica: &mut Replica) {
+    pub(crate) fn charge_partial_response(&mut self, replica: &mut Replica) {
         let Some((call, bytes)) = replica.writes_mut().partial_response() else { return };
         let Some(&Wait::Outcome(call_key, _)) = self.calls.find_wait(call) else { return };
         self.with_call(call_key, |_, server| server.charge(call_key.call, bytes, true));
@@ -172,14 +172,14 @@ impl OpenCalls {
     /// Frees memory until the total is within the limit or another thread must act, and grants the credit
     /// that has become free. No connection may be in use.
     #[inline]
-    pub fn balance_memory(&mut self) {
+    pub(crate) fn balance_memory(&mut self) {
         while let Some((conn, connection)) = self.connections.balance_memory() {
             self.restore(conn, connection);
         }
     }
 
     /// Carries out a [`StreamAction`] on a call, and releases the call if that ends it.
-    pub fn apply(&mut self, call_key: CallKey, action: StreamAction, server: &mut Transport) {
+    pub(crate) fn apply(&mut self, call_key: CallKey, action: StreamAction, server: &mut Transport) {
         match action {
             StreamAction::Nothing => {}
             StreamAction::Message(_) if server.queued(call_key.call) > QUEUED_BYTES_MAX => {
@@ -199,7 +199,7 @@ impl OpenCalls {
     }
 
     /// Ends the streams that require a leader if there has been none for `timeout`.
-    pub fn check_leader(&mut self, now: Instant, timeout: Duration, store: &impl ReadStore) {
+    pub(crate) fn check_leader(&mut self, now: Instant, timeout: Duration, store: &impl ReadStore) {
         if !self.leader_check.poll(now, store.status().leader.is_some(), timeout) {
             return;
         }
@@ -213,7 +213,7 @@ impl OpenCalls {
     }
 
     /// Schedules output for the watch streams that have new responses to send.
-    pub fn wake_watches(&mut self) {
+    pub(crate) fn wake_watches(&mut self) {
         while let Some(call_key) = self.watches.poll_ready() {
             // A stream that cannot send is never filled, but its queue grows. If the socket is full, the
             // connection is not flushed either, so nothing else would update its charge.
@@ -226,7 +226,7 @@ impl OpenCalls {
 
     /// Fails every call that waits for the replica or refers to the records of the store, which is being
     /// replaced. `was_suspended` is set if the previous replacement has not been completed.
-    pub fn interrupt(&mut self, was_suspended: bool) {
+    pub(crate) fn interrupt(&mut self, was_suspended: bool) {
         let mut failed = self.calls.select(|state| match state {
             CallState::Suspended(_)
             | CallState::HealthWatch
@@ -253,7 +253,7 @@ impl OpenCalls {
 
     /// Forwards a new call to the replica thread. `request` is its only message and whether that has been
     /// validated, or `None` if the call has a request stream.
-    pub fn forward(
+    pub(crate) fn forward(
         &mut self,
         call_key: CallKey,
         mut head: CallHead,
@@ -273,13 +273,13 @@ impl OpenCalls {
     }
 
     /// Returns whether this is a frontend thread whose requests the replica thread does not take fast enough.
-    pub fn is_congested(&self) -> bool {
+    pub(crate) fn is_congested(&self) -> bool {
         self.forwarder.as_ref().is_some_and(Forwarder::is_congested)
     }
 
     /// Fails a call because its client has exceeded `limit`, which is logged. The call's connection must not
     /// be in use.
-    pub fn reject(&mut self, call_key: CallKey, limit: &'static str) {
+    pub(crate) fn reject(&mut self, call_key: CallKey, limit: &'static str) {
         let Some(connection) = self.connections.take(call_key.conn) else { return };
         if connection.server.is_live(call_key.call) {
             self.connections.admission_mut().record_rejection(limit, connection.source(call_key.call).remote);
@@ -290,7 +290,7 @@ impl OpenCalls {
 
     /// Returns the forwarder and the forwarded call of a client's call, or `None` if it is not forwarded.
     #[inline]
-    pub fn forwarded(&mut self, call_key: CallKey) -> Option<(&mut Forwarder, ForwardedCall)> {
+    pub(crate) fn forwarded(&mut self, call_key: CallKey) -> Option<(&mut Forwarder, ForwardedCall)> {
         let forwarder = self.forwarder.as_mut()?;
         match self.calls.get(call_key)? {
             CallState::Forwarded(call) => Some((forwarder, *call)),
@@ -299,7 +299,7 @@ impl OpenCalls {
     }
 
     /// Copies the responses in a batch from the replica thread to their clients, and leaves the batch empty.
-    pub fn relay_responses(&mut self, now: Instant, batch: &mut ResponseBatch) {
+    pub(crate) fn relay_responses(&mut self, now: Instant, batch: &mut ResponseBatch) {
         while let Some((id, response, data)) = batch.pop() {
             let Some((call, call_key)) = self.forwarder().find(id) else { continue };
             self.with_call(call_key, |open, server| {

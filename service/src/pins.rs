@@ -17,22 +17,22 @@ use engine::types::Revision;
 
 /// The pinned revisions, each with its number of pins. Clones share the same table.
 #[derive(Clone, Debug, Default)]
-pub struct Pins(Rc<RefCell<BTreeMap<Revision, u64>>>);
+pub(crate) struct Pins(Rc<RefCell<BTreeMap<Revision, u64>>>);
 
 impl Pins {
     /// Pins `revision` until the returned value is dropped.
-    pub fn pin(&self, revision: Revision) -> Pin {
+    pub(crate) fn pin(&self, revision: Revision) -> Pin {
         *self.0.borrow_mut().entry(revision).or_default() += 1;
         Pin { pins: self.clone(), revision }
     }
 
     /// Returns the number of pins.
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.0.borrow().values().sum()
     }
 
     /// Returns the oldest pinned revision.
-    pub fn oldest(&self) -> Option<Revision> {
+    pub(crate) fn oldest(&self) -> Option<Revision> {
         self.0.borrow().keys().next().copied()
     }
 }
@@ -64,7 +64,7 @@ impl Drop for Pin {
 
 /// Returns the revision to pin so that all records in a response stay readable. For a range, this is the
 /// revision that it read. For the previous values of a write, it is the revision before the write.
-pub fn revision_to_pin(response: &Response) -> Revision {
+pub(crate) fn revision_to_pin(response: &Response) -> Revision {
     match response {
         Response::Range(range) => range.read_at,
         Response::Put(put) => before(put.revision),

@@ -35,7 +35,7 @@ const URGENT_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The scans and the pinned revisions of one thread.
 #[derive(Debug, Default)]
-pub struct Reads {
+pub(crate) struct Reads {
     /// Scans that are ready for their next slice. It may contain calls that have ended.
     scans: FairQueue<CallKey>,
     pins: Pins,
@@ -47,29 +47,29 @@ pub struct Reads {
 
 impl Reads {
     /// Returns the revisions that scans and streamed responses still need.
-    pub fn pins(&self) -> &Pins {
+    pub(crate) fn pins(&self) -> &Pins {
         &self.pins
     }
 
     /// Returns the number of scans that wait for a slice.
-    pub fn ready_count(&self) -> usize {
+    pub(crate) fn ready_count(&self) -> usize {
         self.scans.len()
     }
 
     /// Makes `scan` the state of a call that has none, pins the revision that it reads, and queues it.
-    pub fn start(&mut self, call_key: CallKey, client: ClientId, scan: ScanKind, calls: &mut Calls) {
+    pub(crate) fn start(&mut self, call_key: CallKey, client: ClientId, scan: ScanKind, calls: &mut Calls) {
         let pin = scan.pinned_revision().map(|revision| self.pins.pin(revision));
         calls.insert(call_key, CallState::Scanning { scan, client, _pin: pin });
         self.resume(call_key, client);
     }
 
     /// Queues a scan for its next slice.
-    pub fn resume(&mut self, call_key: CallKey, client: ClientId) {
+    pub(crate) fn resume(&mut self, call_key: CallKey, client: ClientId) {
         self.scans.push(client, call_key);
     }
 
     /// Forgets all scans. Their calls must have ended.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.scans = FairQueue::default();
     }
 
@@ -79,7 +79,7 @@ impl Reads {
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that a scan needs is corrupt.
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         now: Instant,
         open: &mut OpenCalls,
@@ -138,7 +138,7 @@ impl Reads {
 
     /// Returns the calls for which reclaim has finished, with their responses, and makes it urgent for the
     /// others.
-    pub fn take_reclaimed(calls: &mut Calls, store: &mut impl ReadStore) -> Vec<(CallKey, Reply)> {
+    pub(crate) fn take_reclaimed(calls: &mut Calls, store: &mut impl ReadStore) -> Vec<(CallKey, Reply)> {
         let newest = calls.awaiting_reclaim().map(|(_, waiter)| waiter.compacted).max();
         let (Some(newest), Some(replica)) = (newest, store.as_replica()) else { return Vec::new() };
         replica.retention_mut().expedite_reclaim(newest);
@@ -156,14 +156,14 @@ impl Reads {
 
     /// Shortens the grace period of the watchers and responses that hold up the reclaim of the compaction at
     /// `revision`.
-    pub fn set_urgent_compaction(&mut self, now: Instant, revision: Revision, open: &mut OpenCalls) {
+    pub(crate) fn set_urgent_compaction(&mut self, now: Instant, revision: Revision, open: &mut OpenCalls) {
         self.urgent_compaction = Some(revision);
         open.watches.expedite_reclaim(now, revision);
     }
 
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts
     /// the responses that their clients have stopped reading.
-    pub fn oldest_pin(&mut self, now: Instant, open: &mut OpenCalls) -> Option<Revision> {
+    pub(crate) fn oldest_pin(&mut self, now: Instant, open: &mut OpenCalls) -> Option<Revision> {
         if self.stall_checked_at.is_none_or(|at| now.saturating_duration_since(at) >= STALL_CHECK_INTERVAL) {
             self.stall_checked_at = Some(now);
             self.abort_stalled_responses(now, open);

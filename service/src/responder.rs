@@ -32,7 +32,7 @@ const TASKS: [Task; 3] = [Task::Send, Task::Stream, Task::ClientSnapshot];
 
 /// The output side of the calls of one thread.
 #[derive(Debug)]
-pub struct Responder {
+pub(crate) struct Responder {
     /// The calls that wait for a turn, in one queue for each of [`TASKS`]. Some of them may have ended.
     queues: [FairQueue<CallKey>; TASKS.len()],
     /// The call that has just been taken from its queue.
@@ -44,13 +44,13 @@ pub struct Responder {
 
 impl Responder {
     /// Creates a responder whose streamed responses pin their revisions in `pins`.
-    pub fn new(pins: Pins) -> Responder {
+    pub(crate) fn new(pins: Pins) -> Responder {
         Responder { queues: Default::default(), current: None, pins, scratch: Vec::new() }
     }
 
     /// Sends `reply` to a call that has no state, or starts a streamed response for it.
     #[inline]
-    pub fn reply(
+    pub(crate) fn reply(
         &mut self,
         call_key: CallKey,
         reply: Reply,
@@ -130,7 +130,7 @@ impl Responder {
     }
 
     /// Continues a streamed response or a watch stream whose data has been loaded.
-    pub fn on_loaded(call_key: CallKey, open: &mut OpenCalls) {
+    pub(crate) fn on_loaded(call_key: CallKey, open: &mut OpenCalls) {
         open.with_call(call_key, |open, server| {
             if let Some((state, _)) = send_state(&mut open.calls, call_key) {
                 state.is_loading = false;
@@ -140,14 +140,14 @@ impl Responder {
     }
 
     /// Tells the scheduler how many calls wait for a turn.
-    pub fn report_backlog(&self, scheduler: &mut Scheduler) {
+    pub(crate) fn report_backlog(&self, scheduler: &mut Scheduler) {
         for (task, queue) in TASKS.into_iter().zip(&self.queues) {
             scheduler.set_waiting_calls(task, queue.len());
         }
     }
 
     /// Returns whether [`Responder::run`] would give a turn to any call.
-    pub fn can_run(&self, scheduler: &Scheduler) -> bool {
+    pub(crate) fn can_run(&self, scheduler: &Scheduler) -> bool {
         TASKS
             .into_iter()
             .zip(&self.queues)
@@ -156,7 +156,7 @@ impl Responder {
 
     /// Produces the output of local and forwarded calls, and gives turns to the waiting calls until the
     /// scheduler's grants are used up.
-    pub fn run(&mut self, open: &mut OpenCalls, store: &mut impl ReadStore) -> Result<(), Fatal> {
+    pub(crate) fn run(&mut self, open: &mut OpenCalls, store: &mut impl ReadStore) -> Result<(), Fatal> {
         while let Some(conn) = open.connections.poll_dirty_local() {
             self.fill_connection(conn, open, store)?;
         }
@@ -185,7 +185,7 @@ impl Responder {
 
     /// Gives a turn to each writable call of a connection that may have one now, and queues the others.
     #[inline]
-    pub fn fill_connection(
+    pub(crate) fn fill_connection(
         &mut self,
         conn: ConnId,
         open: &mut OpenCalls,
@@ -290,7 +290,7 @@ impl Responder {
     }
 
     /// Returns the size of the buffer for encoding, in bytes.
-    pub fn scratch_capacity(&self) -> usize {
+    pub(crate) fn scratch_capacity(&self) -> usize {
         self.scratch.capacity()
     }
 }

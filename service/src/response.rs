@@ -30,7 +30,7 @@ const SCAN_BATCH_BYTES: usize = 4 << 10;
 
 /// A response that is encoded and sent incrementally.
 #[derive(Debug)]
-pub struct StreamedResponse {
+pub(crate) struct StreamedResponse {
     /// The part of the response that has not been sent.
     body: ResponseBody,
     pub send: SendState,
@@ -46,7 +46,7 @@ pub struct StreamedResponse {
 
 /// The content of a streamed response.
 #[derive(Debug)]
-pub enum ResponseBody {
+pub(crate) enum ResponseBody {
     /// A single message.
     Message(Encoder),
     /// A snapshot, which is sent as a sequence of messages.
@@ -57,7 +57,7 @@ pub enum ResponseBody {
 
 impl StreamedResponse {
     /// Returns a response of which nothing has been sent yet.
-    pub fn new(body: ResponseBody, pin: Pin) -> StreamedResponse {
+    pub(crate) fn new(body: ResponseBody, pin: Pin) -> StreamedResponse {
         StreamedResponse {
             body,
             send: SendState::default(),
@@ -69,17 +69,17 @@ impl StreamedResponse {
     }
 
     /// Returns whether the response is a snapshot, whose work counts as maintenance.
-    pub fn is_snapshot(&self) -> bool {
+    pub(crate) fn is_snapshot(&self) -> bool {
         matches!(self.body, ResponseBody::Snapshot(_))
     }
 
     /// Returns the revision that the response keeps from being reclaimed.
-    pub fn pinned_revision(&self) -> Revision {
+    pub(crate) fn pinned_revision(&self) -> Revision {
         self.pin.revision()
     }
 
     /// Returns the memory that the unsent part of the response holds, in bytes.
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         match &self.body {
             ResponseBody::Message(encoder) => encoder.memory_bytes(),
             ResponseBody::Snapshot(snapshot) => snapshot.held_bytes(),
@@ -91,12 +91,12 @@ impl StreamedResponse {
 
     /// Returns whether [`StreamedResponse::held_bytes`] can grow. That of most single messages cannot, and
     /// finding it takes time.
-    pub fn can_grow(&self) -> bool {
+    pub(crate) fn can_grow(&self) -> bool {
         !matches!(&self.body, ResponseBody::Message(encoder) if !encoder.is_scanning())
     }
 
     /// Returns whether nothing has been sent for `timeout`, as far as the calls of this method have seen.
-    pub fn is_stalled(&mut self, now: Instant, timeout: Duration) -> bool {
+    pub(crate) fn is_stalled(&mut self, now: Instant, timeout: Duration) -> bool {
         if std::mem::take(&mut self.made_progress) {
             self.progress_seen_at = Some(now);
         }
@@ -105,7 +105,7 @@ impl StreamedResponse {
 
     /// Adds the records that follow to `prefetch`, if the last turn has ended because a record was not in
     /// memory.
-    pub fn prefetch(&mut self, prefetch: &mut Prefetch<'_>) {
+    pub(crate) fn prefetch(&mut self, prefetch: &mut Prefetch<'_>) {
         if let ResponseBody::Message(encoder) | ResponseBody::RangeStream(_, Some(encoder)) = &mut self.body
             && self.has_missed_record
         {
@@ -114,7 +114,7 @@ impl StreamedResponse {
     }
 
     /// Produces the output of one turn.
-    pub fn fill(
+    pub(crate) fn fill(
         &mut self,
         out: &mut Output<'_>,
         leader_check: &LeaderCheck,
@@ -214,7 +214,7 @@ fn fill_snapshot(
 }
 
 /// Gives response encoders access to the records in a [`ReadStore`].
-pub struct StoreRecords<'a, B>(pub &'a B);
+pub(crate) struct StoreRecords<'a, B>(pub &'a B);
 
 impl<B: ReadStore> Records for StoreRecords<'_, B> {
     fn record(&self, seq: Seq) -> Result<RecordRef<'_>, records::RecordMiss> {

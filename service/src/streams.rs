@@ -29,7 +29,7 @@ const AWAITING_AUTH_BYTES_MAX: usize = 1 << 20;
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
 /// One step of a call with a request stream, and the components that it needs.
-pub struct StreamStep<'a, S> {
+pub(crate) struct StreamStep<'a, S> {
     pub now: Instant,
     pub call_key: CallKey,
     pub open: &'a mut OpenCalls,
@@ -41,7 +41,7 @@ pub struct StreamStep<'a, S> {
 impl<S: ReadStore> StreamStep<'_, S> {
     /// Opens an admitted call. Invalid credentials do not fail it here, because its individual messages are
     /// authenticated. `is_suspended` is set if the call must wait for a new store.
-    pub fn open(&mut self, method: Method, credentials: Credentials, is_suspended: bool) {
+    pub(crate) fn open(&mut self, method: Method, credentials: Credentials, is_suspended: bool) {
         let StreamStep { now, call_key, config, .. } = *self;
         let must_wait = is_suspended
             || self.authn.authenticate(now, method, &credentials, config, self.store)
@@ -71,7 +71,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
 
     /// Passes the next request message to its handler or to the replica thread, or buffers it if the stream
     /// awaits authentication.
-    pub fn on_message(&mut self, message: &[u8]) -> Result<StreamAction, Fatal> {
+    pub(crate) fn on_message(&mut self, message: &[u8]) -> Result<StreamAction, Fatal> {
         let StreamStep { now, call_key, config, .. } = *self;
         Ok(match self.open.calls.get_mut(call_key) {
             Some(CallState::Watch(call)) => {
@@ -104,7 +104,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
 
     /// Handles the end of the request stream. A `LeaseKeepAlive` call ends once all requests have been
     /// answered. As in etcd, a `Watch` call continues until the client resets it.
-    pub fn on_half_close(&mut self) -> StreamAction {
+    pub(crate) fn on_half_close(&mut self) -> StreamAction {
         match self.open.calls.get_mut(self.call_key) {
             Some(CallState::AwaitingAuth(stream)) => stream.half_closed = true,
             Some(CallState::KeepAlive(call)) => {
@@ -124,7 +124,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
 
     /// Continues a stream whose wait has ended with `outcome`. A successful outcome has a value if it is the
     /// leader's reply to a renewal.
-    pub fn resume(
+    pub(crate) fn resume(
         &mut self,
         outcome: Result<Option<Option<LeaseTimes>>, ApiError>,
         server: &mut Transport,

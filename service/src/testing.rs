@@ -18,7 +18,7 @@ use crate::ids::CallKey;
 use crate::open_calls::OpenCalls;
 use crate::{ClientMemory, Config, LocalCaller, WallClock};
 
-pub fn config(now: Instant) -> Config {
+pub(crate) fn config(now: Instant) -> Config {
     Config {
         grpc: grpc::Config {
             http: Default::default(),
@@ -40,14 +40,14 @@ pub fn config(now: Instant) -> Config {
 }
 
 /// Opens a local call from the address that ends in `host`.
-pub fn open_call(open: &mut OpenCalls, now: Instant, host: u8) -> (CallKey, LocalCall) {
+pub(crate) fn open_call(open: &mut OpenCalls, now: Instant, host: u8) -> (CallKey, LocalCall) {
     let caller = LocalCaller::Client(Metadata::default(), Some(([192, 0, 2, host], 5000).into()));
     let (conn, call) = open.connections.open_local(now, "/etcdserverpb.KV/Range", caller).unwrap();
     (CallKey { conn, call: LOCAL_CALL_ID }, call)
 }
 
 /// Returns the response of a unary call, if it has one.
-pub fn response(call: &mut LocalCall) -> Option<Result<Vec<u8>, Status>> {
+pub(crate) fn response(call: &mut LocalCall) -> Option<Result<Vec<u8>, Status>> {
     match call.poll_unary(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(response) => Some(response),
         Poll::Pending => None,
@@ -55,11 +55,11 @@ pub fn response(call: &mut LocalCall) -> Option<Result<Vec<u8>, Status>> {
 }
 
 /// A store that has a scheduler and no data.
-pub struct NoStore(Scheduler);
+pub(crate) struct NoStore(Scheduler);
 
 impl NoStore {
     /// Returns a store whose scheduler has not begun an iteration, and so grants nothing.
-    pub fn new() -> NoStore {
+    pub(crate) fn new() -> NoStore {
         NoStore(Scheduler::new(Policy::DEFAULT))
     }
 }

@@ -10,14 +10,14 @@ use net::grpc::{CallId, Status};
 use crate::connections::Transport;
 
 /// The fixed cost of a turn, in units.
-pub const TURN_UNITS: u32 = 16;
+pub(crate) const TURN_UNITS: u32 = 16;
 
 /// The cost of a system call that sends or loads data, as the number of bytes that take as long to copy.
 pub const SYSTEM_CALL_BYTES: usize = 4 << 10;
 
 /// The scheduling state of a streamed response or a watch stream.
 #[derive(Debug, Default)]
-pub struct SendState {
+pub(crate) struct SendState {
     /// The units that the call has used since it began or last had nothing to send.
     pub used: u32,
     /// Whether the call waits in a queue of the `Responder`.
@@ -28,7 +28,7 @@ pub struct SendState {
 
 /// The remaining budget of a call's turn.
 #[derive(Debug)]
-pub struct Turn {
+pub(crate) struct Turn {
     /// The keys or records that the call may still visit.
     pub budget: Budget,
     /// The bytes that the call may produce, which it may exceed by one small message.
@@ -37,7 +37,7 @@ pub struct Turn {
 
 /// The destination of one call's output during its turn.
 #[derive(Debug)]
-pub struct Output<'a> {
+pub(crate) struct Output<'a> {
     pub server: &'a mut Transport,
     pub call: CallId,
     pub turn: &'a mut Turn,
@@ -47,13 +47,13 @@ pub struct Output<'a> {
 
 impl Output<'_> {
     /// Sends the concatenation of `parts` as one message.
-    pub fn send_message(&mut self, parts: &[&[u8]]) {
+    pub(crate) fn send_message(&mut self, parts: &[&[u8]]) {
         self.server.send_message(self.call, |out| parts.iter().for_each(|part| out.extend_from_slice(part)));
         self.turn.capacity = self.turn.capacity.saturating_sub(parts.iter().map(|part| part.len()).sum());
     }
 
     /// Asks for another turn once the call is writable.
-    pub fn pause(&mut self) -> TurnEnd {
+    pub(crate) fn pause(&mut self) -> TurnEnd {
         self.server.want_writable(self.call);
         TurnEnd::Paused
     }
@@ -61,7 +61,7 @@ impl Output<'_> {
 
 /// The reason why a turn has ended.
 #[derive(Debug)]
-pub enum TurnEnd {
+pub(crate) enum TurnEnd {
     /// The call has more to send, and has asked to be reported when it is writable.
     Paused,
     /// A watch stream has nothing left to send.

@@ -22,7 +22,7 @@ const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// The writes that are in flight, and those that wait to be proposed.
 #[derive(Debug, Default)]
-pub struct WriteQueue {
+pub(crate) struct WriteQueue {
     /// The number of writes that have been proposed and have no outcome yet.
     in_flight: usize,
     /// The total length of their messages.
@@ -40,12 +40,12 @@ impl WriteQueue {
     /// Returns whether a new write may be proposed at once. `capacity` is the result of
     /// [`Config::write_capacity`](engine::replica::Config::write_capacity).
     #[inline]
-    pub fn admits(&self, capacity: (usize, usize)) -> bool {
+    pub(crate) fn admits(&self, capacity: (usize, usize)) -> bool {
         self.waiting.is_empty() && self.has_room(capacity)
     }
 
     /// Returns whether [`WriteQueue::pop`] would return a call.
-    pub fn is_ready(&self, capacity: (usize, usize)) -> bool {
+    pub(crate) fn is_ready(&self, capacity: (usize, usize)) -> bool {
         !self.waiting.is_empty() && self.has_room(capacity)
     }
 
@@ -54,14 +54,14 @@ impl WriteQueue {
     }
 
     /// Makes a write whose message has `len` bytes wait for the turn of its client.
-    pub fn push(&mut self, now: Instant, mut client: ClientId, call_key: CallKey, len: usize) {
+    pub(crate) fn push(&mut self, now: Instant, mut client: ClientId, call_key: CallKey, len: usize) {
         seeded!(FifoQueues, client = ClientId::Unknown);
         self.waiting.push(client, (call_key, len, now));
     }
 
     /// Returns the next call that may propose its write, and the time since which it has waited without any
     /// write succeeding.
-    pub fn pop(&mut self, capacity: (usize, usize)) -> Option<(CallKey, Instant)> {
+    pub(crate) fn pop(&mut self, capacity: (usize, usize)) -> Option<(CallKey, Instant)> {
         let client = self.waiting.current().filter(|_| self.has_room(capacity))?;
         let (call_key, len, queued_at) = self.waiting.take()?;
         self.turn_bytes += len + WRITE_OVERHEAD_BYTES;
@@ -74,19 +74,19 @@ impl WriteQueue {
 
     /// Records that a write has succeeded, which is progress for all that wait.
     #[inline]
-    pub fn on_succeeded(&mut self, now: Instant) {
+    pub(crate) fn on_succeeded(&mut self, now: Instant) {
         self.succeeded_at = Some(now);
     }
 
     /// Records that a write whose message has `len` bytes has been proposed.
     #[inline]
-    pub fn on_proposed(&mut self, len: usize) {
+    pub(crate) fn on_proposed(&mut self, len: usize) {
         (self.in_flight, self.in_flight_bytes) = (self.in_flight + 1, self.in_flight_bytes + len);
     }
 
     /// Records the outcome of a write that was passed to [`WriteQueue::on_proposed`].
     #[inline]
-    pub fn on_completed(&mut self, len: usize) {
+    pub(crate) fn on_completed(&mut self, len: usize) {
         debug_assert!(self.in_flight > 0 && self.in_flight_bytes >= len, "{len} bytes completed in {self:?}");
         (self.in_flight, self.in_flight_bytes) = (self.in_flight - 1, self.in_flight_bytes - len);
         debug_assert!(

@@ -25,7 +25,7 @@ const QUICK_ETCD_COMMON_TESTS: &str = "^Test(KVPut|EndpointHealth|LeaseGrantTime
 ///
 /// The steps include the builds that the check needs, so that any check can run alone. Those steps do nothing
 /// if their results are up to date.
-pub struct Check {
+pub(crate) struct Check {
     /// A name such as `simulator/cluster`. The part before the slash names a group of checks.
     pub name: String,
     /// The commands, which run in order until one fails.
@@ -34,12 +34,12 @@ pub struct Check {
 
 impl Check {
     /// Returns the part of the name before the slash, or the whole name if it has none.
-    pub fn group(&self) -> &str {
+    pub(crate) fn group(&self) -> &str {
         self.name.split('/').next().unwrap_or_default()
     }
 
     /// Returns the queue in which the release check runs this check.
-    pub fn queue(&self) -> Queue {
+    pub(crate) fn queue(&self) -> Queue {
         match self.group() {
             "lint" | "simulator" | "model" | "loom" | "miri" | "tour" => Queue::Background,
             "packages" | "kubeadm" => Queue::Packages,
@@ -54,7 +54,7 @@ impl Check {
 /// A sequence of checks that run one at a time. The release check runs all queues at once, because most checks
 /// that start servers spend their time waiting.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Queue {
+pub(crate) enum Queue {
     /// The project's own checks that start servers. Many of them depend on real timers.
     Servers,
     /// The test suites of etcd and Kubernetes.
@@ -71,7 +71,7 @@ pub enum Queue {
 
 impl Queue {
     /// Every queue.
-    pub const ALL: [Queue; 6] = [
+    pub(crate) const ALL: [Queue; 6] = [
         Queue::Servers,
         Queue::BorrowedSuites,
         Queue::Clients,
@@ -82,7 +82,7 @@ impl Queue {
 
     /// Returns the amount by which the queue's nice value is raised. Long builds get only the CPU time that the
     /// servers under test leave unused.
-    pub fn niceness(self) -> i32 {
+    pub(crate) fn niceness(self) -> i32 {
         match self {
             Queue::Servers | Queue::BorrowedSuites | Queue::Clients | Queue::Faults => 0,
             Queue::Packages | Queue::Background => 15,
@@ -92,7 +92,7 @@ impl Queue {
 
 /// The build of the server that the checks start as a process. Both builds have the test-only flags.
 #[derive(Clone, Copy)]
-pub enum Server {
+pub(crate) enum Server {
     /// The build of `cargo test`, which has debug assertions.
     Debug,
     /// The build with the profile of the README's `cargo run --release`.
@@ -101,7 +101,7 @@ pub enum Server {
 
 impl Server {
     /// Returns the absolute path of the program.
-    pub fn path(self) -> String {
+    pub(crate) fn path(self) -> String {
         let profile = match self {
             Server::Debug => "debug",
             Server::Optimized => "release",
@@ -110,7 +110,7 @@ impl Server {
     }
 
     /// Returns the step that builds the program.
-    pub fn build(self) -> Step {
+    pub(crate) fn build(self) -> Step {
         match self {
             Server::Debug => build_program("kontiki"),
             Server::Optimized => Step::cargo(["build", "--release", "--features", "test-flags"]),
@@ -125,7 +125,7 @@ impl Server {
 }
 
 /// Returns the checks that need only Rust and a C compiler.
-pub fn quick(server: Server) -> Vec<Check> {
+pub(crate) fn quick(server: Server) -> Vec<Check> {
     let clippy = |targets: &str| {
         Step::cargo(["clippy", "--quiet", "--workspace", "--all-features", targets, "--", "-D", "warnings"])
     };
@@ -150,7 +150,7 @@ pub fn quick(server: Server) -> Vec<Check> {
 }
 
 /// Returns the checks of CI. Beyond [`quick`], they need Go, cargo-nextest, valgrind and strace.
-pub fn ci(server: Server) -> Vec<Check> {
+pub(crate) fn ci(server: Server) -> Vec<Check> {
     let watch_cases = ["--threads", "3", "--auth", "--only", "watch/4/", "--cases", "1000"];
     let etcd_common = script("borrowed/etcd-common/run.sh", &[]).env("ONLY", QUICK_ETCD_COMMON_TESTS);
     let mut checks = quick(server);
@@ -166,7 +166,7 @@ pub fn ci(server: Server) -> Vec<Check> {
 }
 
 /// Returns every check. In each queue, those that are most likely to fail after an ordinary change come first.
-pub fn release() -> Vec<Check> {
+pub(crate) fn release() -> Vec<Check> {
     let server = Server::Optimized;
     let mut checks = ci(server);
     checks.extend(slow_process_checks(server));
@@ -283,12 +283,12 @@ const KUBEADM_SCENARIOS: [&str; 5] =
     ["helm", "new-cluster", "single-node", "switch-upgrade-restore", "systemd"];
 
 /// Returns the step that runs the process tests under cargo-nextest, to which filters can be appended.
-pub fn process_tests() -> Step {
+pub(crate) fn process_tests() -> Step {
     Step::cargo(["nextest", "run", "--workspace", "--test", "process"])
 }
 
 /// Returns the steps that build the program `name` of the workspace and run it with `args`.
-pub fn program(name: &str, args: &[&str]) -> [Step; 2] {
+pub(crate) fn program(name: &str, args: &[&str]) -> [Step; 2] {
     [build_program(name), Step::new(&format!("target/debug/{name}"), args.iter().copied())]
 }
 

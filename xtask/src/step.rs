@@ -7,7 +7,7 @@ use std::time::Instant;
 use crate::root;
 
 /// An external command that runs in the root directory of the repository.
-pub struct Step {
+pub(crate) struct Step {
     program: String,
     args: Vec<String>,
     env: Vec<(String, String)>,
@@ -15,29 +15,29 @@ pub struct Step {
 
 impl Step {
     /// Creates a step that runs `program`, which is a name on `PATH` or a path relative to the root.
-    pub fn new<'a>(program: &str, args: impl IntoIterator<Item = &'a str>) -> Step {
+    pub(crate) fn new<'a>(program: &str, args: impl IntoIterator<Item = &'a str>) -> Step {
         Step { program: program.to_owned(), args: Vec::new(), env: Vec::new() }.args(args)
     }
 
     /// Creates a step that runs cargo.
-    pub fn cargo<'a>(args: impl IntoIterator<Item = &'a str>) -> Step {
+    pub(crate) fn cargo<'a>(args: impl IntoIterator<Item = &'a str>) -> Step {
         Step::new("cargo", args)
     }
 
     /// Appends arguments to the command line.
-    pub fn args<'a>(mut self, args: impl IntoIterator<Item = &'a str>) -> Step {
+    pub(crate) fn args<'a>(mut self, args: impl IntoIterator<Item = &'a str>) -> Step {
         self.args.extend(args.into_iter().map(str::to_owned));
         self
     }
 
     /// Sets an environment variable for the command.
-    pub fn env(mut self, name: &str, value: &str) -> Step {
+    pub(crate) fn env(mut self, name: &str, value: &str) -> Step {
         self.env.push((name.to_owned(), value.to_owned()));
         self
     }
 
     /// Returns the command, which does not inherit the variables `hidden` from this process.
-    pub fn command(&self, hidden: &[&str]) -> Command {
+    pub(crate) fn command(&self, hidden: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         // `cargo run` describes the xtask package in these variables. Some build scripts, such as that of
         // `ring`, watch them, so passing them on would rebuild crates that a plain cargo command has built.
@@ -53,7 +53,7 @@ impl Step {
     }
 
     /// Runs the command, prints one line with its duration and result, and returns whether it succeeded.
-    pub fn run(&self) -> bool {
+    pub(crate) fn run(&self) -> bool {
         let start = Instant::now();
         let failure = match self.command(&[]).status() {
             Ok(status) if status.success() => None,

@@ -18,7 +18,7 @@ const TIMEOUT_SECONDS: &str = "1200";
 
 /// The options of `cargo xtask tour`.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// Use this program instead of building one in the clone
     #[arg(long, value_name = "FILE")]
     server: Option<PathBuf>,
@@ -33,7 +33,7 @@ struct Command {
 }
 
 /// Runs both pages at the last commit, and returns whether they work as written.
-pub fn run(options: &Options) -> bool {
+pub(crate) fn run(options: &Options) -> bool {
     follow_pages(options).unwrap_or_else(|error| {
         eprintln!("xtask: the tour could not run: {error}");
         false

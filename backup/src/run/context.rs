@@ -47,7 +47,7 @@ pub(super) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    pub fn new(
+    pub(super) fn new(
         client: Client,
         read_tls: ReadTls<'a>,
         target: &'a Target,
@@ -71,7 +71,7 @@ impl<'a> Context<'a> {
     ///
     /// A mistake in the settings ends the process only before it has started, while the operator is still watching.
     /// Later, the same error means that the cluster or the target has changed, and may change back.
-    pub fn tolerate(&self, activity: &'static str, error: Error) -> Result<(), Error> {
+    pub(super) fn tolerate(&self, activity: &'static str, error: Error) -> Result<(), Error> {
         if error.is_mistake() && !self.has_started.get() {
             return Err(error);
         }
@@ -81,7 +81,7 @@ impl<'a> Context<'a> {
 
     /// Returns a client for new connections, with the certificates that are in the files now. The previous ones stay
     /// in use while the files are invalid, for example between the renewal of a certificate and that of its key.
-    pub fn current_client(&self) -> Client {
+    pub(super) fn current_client(&self) -> Client {
         let mut client = self.client.borrow_mut();
         if client.endpoints.iter().any(|endpoint| endpoint.is_secure) {
             match (self.read_tls)() {
@@ -97,7 +97,7 @@ impl<'a> Context<'a> {
 
     /// Connects to the first member that serves a linearizable read, other than the one at `except`. If all fail,
     /// the error is a mistake in the settings if there is one.
-    pub async fn connect(&self, except: Option<&Endpoint>) -> Result<Connected, Error> {
+    pub(super) async fn connect(&self, except: Option<&Endpoint>) -> Result<Connected, Error> {
         let client = self.current_client();
         let first = self.attempts.replace(self.attempts.get() + 1) % client.endpoints.len();
         let (later, earlier) = client.endpoints.split_at(first);
@@ -142,7 +142,7 @@ impl<'a> Context<'a> {
         Err(error.into())
     }
 
-    pub async fn stopped(&self) {
+    pub(super) async fn stopped(&self) {
         let _ = self.stopping.subscribe().wait_for(|&is_stopping| is_stopping).await;
     }
 }

@@ -48,7 +48,7 @@ struct Seen {
 }
 
 impl Member {
-    pub async fn connect(client: &Client, endpoint: &Endpoint) -> Result<Member, client::Error> {
+    pub(super) async fn connect(client: &Client, endpoint: &Endpoint) -> Result<Member, client::Error> {
         let timeout = client.request_timeout;
         let client = Client { request_timeout: SNAPSHOT_TIMEOUT, ..client.clone() };
         let connection =
@@ -63,11 +63,11 @@ impl Member {
     }
 
     /// Returns the time since the last response or part of a snapshot.
-    pub fn silence(&self) -> Duration {
+    pub(super) fn silence(&self) -> Duration {
         self.connection.borrow().activity().silence()
     }
 
-    pub fn token(&self) -> Option<String> {
+    pub(super) fn token(&self) -> Option<String> {
         self.connection.borrow().token().map(str::to_owned)
     }
 
@@ -99,7 +99,7 @@ impl Member {
     }
 
     /// Returns whether the member has compacted its history at a later revision than `revision`.
-    pub async fn is_compacted(&self, revision: i64) -> Result<bool, client::Error> {
+    pub(super) async fn is_compacted(&self, revision: i64) -> Result<bool, client::Error> {
         match self.read_at(revision).await {
             Err(error) if error.server_message() == Some(COMPACTED) => Ok(true),
             result => result.map(|_| false),
@@ -108,7 +108,11 @@ impl Member {
 
     /// Returns the compaction revision if it is after `low` and not after `high`. No cheap call reports it, so it is
     /// found by a binary search.
-    pub async fn find_compaction(&self, mut low: i64, mut high: i64) -> Result<Option<i64>, client::Error> {
+    pub(super) async fn find_compaction(
+        &self,
+        mut low: i64,
+        mut high: i64,
+    ) -> Result<Option<i64>, client::Error> {
         if low >= high || !self.is_compacted(low).await? {
             return Ok(None);
         }
@@ -120,12 +124,15 @@ impl Member {
     }
 
     /// Reads the revision of the cluster linearizably. The member has applied that revision afterwards.
-    pub async fn observe(&self) -> Result<Observation, client::Error> {
+    pub(super) async fn observe(&self) -> Result<Observation, client::Error> {
         self.observe_with_auth_within(AUTH_INTERVAL).await
     }
 
     /// Observes the cluster. Users and roles are checked if keys have been written, or after `interval`.
-    pub async fn observe_with_auth_within(&self, interval: Duration) -> Result<Observation, client::Error> {
+    pub(super) async fn observe_with_auth_within(
+        &self,
+        interval: Duration,
+    ) -> Result<Observation, client::Error> {
         let time = Time::now().minus(Duration::from_millis(1));
         let (known, mut header) = (self.seen.unwatched.get(), self.read_at(0).await?);
         let mut unwatched = known;
@@ -150,7 +157,7 @@ impl Member {
     }
 
     /// Returns the state of users and roles. etcd writes this request to its log, so it must not be frequent.
-    pub async fn auth_state(&self) -> Result<AuthState, client::Error> {
+    pub(super) async fn auth_state(&self) -> Result<AuthState, client::Error> {
         let status: pb::AuthStatusResponse =
             self.call("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {}).await?;
         Ok(AuthState { revision: status.auth_revision, is_enabled: status.enabled })
@@ -158,13 +165,13 @@ impl Member {
 
     /// Fails unless the user has the root role or authentication is off. A snapshot needs the same permission, but
     /// is much more work.
-    pub async fn check_root_role(&self) -> Result<(), client::Error> {
+    pub(super) async fn check_root_role(&self) -> Result<(), client::Error> {
         let roles = self.call("/etcdserverpb.Auth/RoleList", pb::AuthRoleListRequest {}).await;
         roles.map(|_: pb::AuthRoleListResponse| ())
     }
 
     /// Returns the granted TTL of a lease in seconds, or `None` if the lease no longer exists.
-    pub async fn lease_ttl(&self, id: i64) -> Result<Option<i64>, client::Error> {
+    pub(super) async fn lease_ttl(&self, id: i64) -> Result<Option<i64>, client::Error> {
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
         let lease: pb::LeaseTimeToLiveResponse =
             self.call("/etcdserverpb.Lease/LeaseTimeToLive", request).await?;
@@ -172,7 +179,7 @@ impl Member {
     }
 
     /// Copies a snapshot to a temporary file. Also returns when its first bytes arrived.
-    pub async fn snapshot(&self) -> Result<(Spool, Time), Error> {
+    pub(super) async fn snapshot(&self) -> Result<(Spool, Time), Error> {
         let (spool, mut connection) = (Spool::encrypted()?, self.connection.borrow().clone());
         let request = stream::iter([pb::SnapshotRequest {}]);
         let responses = connection.stream("/etcdserverpb.Maintenance/Snapshot", request).await;

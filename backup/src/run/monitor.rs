@@ -58,7 +58,7 @@ pub(super) struct Monitor<'a> {
 }
 
 impl<'a> Monitor<'a> {
-    pub fn new(log: &'a dyn Fn(Level, &str)) -> Monitor<'a> {
+    pub(super) fn new(log: &'a dyn Fn(Level, &str)) -> Monitor<'a> {
         fn add<M: Collector + Clone + 'static>(registry: &Registry, metric: prometheus::Result<M>) -> M {
             let metric = metric.expect("the name of the metric is valid");
             registry.register(Box::new(metric.clone())).expect("the name of the metric is unique");
@@ -93,19 +93,19 @@ impl<'a> Monitor<'a> {
         }
     }
 
-    pub fn log(&self, level: Level, message: impl Display) {
+    pub(super) fn log(&self, level: Level, message: impl Display) {
         (self.log)(level, &message.to_string());
     }
 
     /// Records the time of the newest snapshot, the time up to which the backup is complete, and its revision.
-    pub fn set_backup(&self, snapshot: Time, complete: Time, revision: i64) {
+    pub(super) fn set_backup(&self, snapshot: Time, complete: Time, revision: i64) {
         self.last_snapshot.set(snapshot.seconds());
         self.last_success.set(complete.seconds());
         self.revision.set(revision);
     }
 
     /// Counts a failure of `activity`, such as `writing changes`, and logs it unless it was logged recently.
-    pub fn failed(&self, activity: &'static str, error: impl Display) {
+    pub(super) fn failed(&self, activity: &'static str, error: impl Display) {
         self.errors.inc();
         let mut failing = self.failing.borrow_mut();
         if failing.get(activity).is_none_or(|logged| logged.elapsed() >= REPEAT_INTERVAL) {
@@ -115,19 +115,19 @@ impl<'a> Monitor<'a> {
     }
 
     /// Returns whether the last attempt at `activity` has failed.
-    pub fn is_failing(&self, activity: &'static str) -> bool {
+    pub(super) fn is_failing(&self, activity: &'static str) -> bool {
         self.failing.borrow().contains_key(activity)
     }
 
     /// Logs the recovery of `activity`, if it was failing.
-    pub fn succeeded(&self, activity: &'static str) {
+    pub(super) fn succeeded(&self, activity: &'static str) {
         if self.failing.borrow_mut().remove(activity).is_some() {
             self.log(Level::Info, format_args!("{activity} works again"));
         }
     }
 
     /// Serves `/metrics` until the future is dropped.
-    pub async fn serve(&self, listener: TcpListener) {
+    pub(super) async fn serve(&self, listener: TcpListener) {
         let respond = |request: hyper::Request<_>| {
             let (status, text) = match request.uri().path() {
                 "/metrics" => (StatusCode::OK, TextEncoder::new().encode_to_string(&self.registry.gather())),

@@ -61,7 +61,7 @@ pub(super) struct Session {
 
 impl Session {
     /// Starts a watch that overlaps the end of the chain, and compares the revisions that both have.
-    pub async fn open(
+    pub(super) async fn open(
         client: &Client,
         member: Member,
         cluster: Observation,
@@ -107,7 +107,7 @@ impl Session {
     }
 
     /// Records revisions until the session fails.
-    pub async fn follow(mut self, recorder: &RefCell<Recorder>) -> SessionError {
+    pub(super) async fn follow(mut self, recorder: &RefCell<Recorder>) -> SessionError {
         let member = self.member.clone();
         let observe = async {
             loop {

@@ -64,7 +64,7 @@ struct Curve<'a> {
 }
 
 /// Returns the chart as SVG text, or `None` if `results` contain nothing to draw.
-pub fn draw(results: &Results) -> DrawResult<Option<String>> {
+pub(super) fn draw(results: &Results) -> DrawResult<Option<String>> {
     let (groups, curves) = (bar_groups(results), latency_curves(results));
     let groups_height: i32 = groups.iter().map(|group| group.bars.len() as i32 * BAR_PITCH + GROUP_GAP).sum();
     let bars_height = if groups.is_empty() { 0 } else { (TITLE_HEIGHT + groups_height) as u32 };

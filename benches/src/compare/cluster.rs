@@ -80,7 +80,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Starts and fills a cluster, and runs one round of the selected scenarios. If one of them stops a follower,
 /// the catch-up of that follower is measured as well.
-pub fn run_cluster(
+pub(super) fn run_cluster(
     contender: &Contender,
     options: &Options,
     round: usize,

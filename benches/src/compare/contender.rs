@@ -30,13 +30,13 @@ pub const ETCD: &str = "etcd 3.7";
 /// The name of etcd 3.7 with `--unsafe-no-fsync`, which acknowledges writes before they are durable.
 pub const NO_FSYNC: &str = "etcd 3.7, no fsync";
 /// The name of Redis in reports.
-pub const REDIS: &str = "Redis";
+pub(super) const REDIS: &str = "Redis";
 /// The name of ZooKeeper in reports.
-pub const ZOOKEEPER: &str = "ZooKeeper";
+pub(super) const ZOOKEEPER: &str = "ZooKeeper";
 /// The name of etcd 3.6 in reports.
-pub const ETCD_36: &str = "etcd 3.6";
+pub(super) const ETCD_36: &str = "etcd 3.6";
 /// The name of Kontiki with `--kontiki-threads=2` in reports.
-pub const TWO_EXECUTORS: &str = "Kontiki, 2 executors";
+pub(super) const TWO_EXECUTORS: &str = "Kontiki, 2 executors";
 
 /// The flags for every server that implements the etcd API. The quota of 32 GiB is large enough for
 /// everything that a round writes without a compaction.
@@ -263,7 +263,7 @@ impl RunningServer {
 }
 
 /// A run whose connections are already open, so that connecting is not part of the measurement.
-pub type PreparedRun<'a> = Box<dyn FnOnce() -> io::Result<Summary> + 'a>;
+pub(super) type PreparedRun<'a> = Box<dyn FnOnce() -> io::Result<Summary> + 'a>;
 
 /// Returns whether `plan` fills an empty store, so that each put creates its key.
 fn is_initial_load(plan: &Plan) -> bool {

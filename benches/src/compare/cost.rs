@@ -17,7 +17,7 @@ pub(super) const THROUGHPUT_KEYS_MAX: u64 = 100_000;
 pub(super) const UPDATE_DURATION_MIN: Duration = Duration::from_secs(4);
 
 /// Runs all rounds. Only Kontiki and the baseline are restarted.
-pub fn run_cost(
+pub(super) fn run_cost(
     contenders: &[Contender],
     options: &Options,
     results: &mut Results,

@@ -8,7 +8,7 @@ use super::results::{Cost, Sample};
 
 /// The values of the counters at one point in time.
 #[derive(Clone, Copy, Debug)]
-pub struct Counters {
+pub(super) struct Counters {
     /// User and system CPU time of the server processes, in clock ticks.
     cpu_ticks: u64,
     written: u64,
@@ -19,7 +19,7 @@ pub struct Counters {
 
 /// The resources used between two readings of the counters.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Usage {
+pub(super) struct Usage {
     /// CPU time of the server processes, in microseconds.
     pub cpu_us: f64,
     /// Bytes written to all disks. The kernel's per-process counter is not used, because it counts every
@@ -43,7 +43,7 @@ const SECTOR_BYTES: u64 = 512;
 
 impl Counters {
     /// Reads the counters. CPU time is summed over the given process IDs.
-    pub fn read(processes: &[u32]) -> io::Result<Counters> {
+    pub(super) fn read(processes: &[u32]) -> io::Result<Counters> {
         let (steal_ticks, all_ticks) = steal(&fs::read_to_string("/proc/stat")?);
         let process_ticks = |id| fs::read_to_string(format!("/proc/{id}/stat")).map(|stat| cpu_ticks(&stat));
         let cpu_ticks = processes.iter().map(process_ticks).sum::<io::Result<u64>>()?;
@@ -52,7 +52,7 @@ impl Counters {
     }
 
     /// Returns the resources used since `earlier`.
-    pub fn since(&self, earlier: &Counters) -> Usage {
+    pub(super) fn since(&self, earlier: &Counters) -> Usage {
         let all = self.all_ticks.saturating_sub(earlier.all_ticks).max(1);
         Usage {
             cpu_us: (self.cpu_ticks - earlier.cpu_ticks) as f64 / TICKS_PER_SECOND * 1e6,
@@ -65,7 +65,7 @@ impl Counters {
 
 impl Usage {
     /// Returns a sample with the cost per operation. The caller fills in the rate and the latencies.
-    pub fn per_operation(&self, operations: u64) -> Sample {
+    pub(super) fn per_operation(&self, operations: u64) -> Sample {
         let count = operations.max(1) as f64;
         let cost = Cost {
             cpu_us: self.cpu_us / count,

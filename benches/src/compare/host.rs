@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Returns the labels and values that describe this host and the disk that holds the directory `data`.
-pub fn describe(data: &Path) -> Vec<(&'static str, String)> {
+pub(super) fn describe(data: &Path) -> Vec<(&'static str, String)> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     let (device, kind) = mount_of(&read("/proc/mounts"), data);
     vec![
@@ -23,13 +23,13 @@ pub fn describe(data: &Path) -> Vec<(&'static str, String)> {
 }
 
 /// Returns the host name.
-pub fn name() -> String {
+pub(super) fn name() -> String {
     fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
 /// Returns the first line that `program --version` prints. Kontiki also prints an etcd version for
 /// compatibility, so its own version line is preferred.
-pub fn version(program: &Path) -> String {
+pub(super) fn version(program: &Path) -> String {
     let output = Command::new(program).arg("--version").output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
     let own = text.lines().find(|line| line.starts_with("Kontiki Version"));
@@ -37,7 +37,7 @@ pub fn version(program: &Path) -> String {
 }
 
 /// Returns today's date in the form 2026-01-31.
-pub fn date() -> String {
+pub(super) fn date() -> String {
     let output = Command::new("date").arg("+%F").output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }

@@ -30,7 +30,7 @@ pub(super) const LOADED_MEMORY: &str = "idle memory, 60 s after loading small ke
 
 /// Starts a server and runs one round. Both measurements of the empty store are always taken, whereas the
 /// slow measurement of the filled store is taken only if it is selected.
-pub fn run_idle(
+pub(super) fn run_idle(
     contender: &Contender,
     options: &Options,
     results: &mut Results,

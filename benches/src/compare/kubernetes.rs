@@ -26,7 +26,7 @@ const CONNECTIONS: usize = 70;
 const CLIENTS_PER_CONNECTION: usize = 4;
 
 /// Runs all rounds of both phases and prints their table. The second phase needs etcd among `contenders`.
-pub fn run_kubernetes(
+pub(super) fn run_kubernetes(
     contenders: &[&Contender],
     options: &Options,
     results: &mut Results,

@@ -43,7 +43,7 @@ pub(super) const SNAPSHOT: &str = "put at 2000/s, during a snapshot";
 pub(super) const RECLAIM: &str = "put at 2000/s, during compaction and defragmentation";
 
 /// Starts and fills a server, and runs one round of the selected phases.
-pub fn run_maintenance(
+pub(super) fn run_maintenance(
     contender: &Contender,
     options: &Options,
     round: usize,

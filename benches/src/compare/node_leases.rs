@@ -40,7 +40,7 @@ const BACKOFF: f64 = 0.8;
 const FULL_RUNS_MAX: usize = 5;
 
 /// Runs the selected scenarios, one contender after the other.
-pub fn run_node_leases(
+pub(super) fn run_node_leases(
     contenders: &[&Contender],
     options: &Options,
     results: &mut Results,

@@ -37,7 +37,7 @@ pub(super) struct Pipeline<C> {
 
 impl<C: Codec> Pipeline<C> {
     /// Connects and completes the handshake, if there is one. ZooKeeper accepts no request before that.
-    pub fn open(target: &Target, codec: C) -> io::Result<Pipeline<C>> {
+    pub(super) fn open(target: &Target, codec: C) -> io::Result<Pipeline<C>> {
         let mut socket = Socket::open(target)?;
         let mut due = VecDeque::new();
         if let Some(handshake) = codec.handshake() {

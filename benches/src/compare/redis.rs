@@ -38,7 +38,7 @@ pub(super) struct Resp {
 }
 
 impl Resp {
-    pub fn new(workload: &Workload) -> Resp {
+    pub(super) fn new(workload: &Workload) -> Resp {
         let Workload { method, value_len, .. } = *workload;
         let (words, name) = if method == Method::Put { (3, "SET") } else { (2, "GET") };
         let before_key = format!("*{words}\r\n$3\r\n{name}\r\n${KEY_LEN}\r\n").into_bytes();

@@ -34,7 +34,7 @@ pub(super) const AFTER_KILL: &str = "restart to first read, after kill -9";
 
 /// Fills one store for each contender, and then runs all rounds on these stores. Only one server runs at a
 /// time.
-pub fn run_restarts(
+pub(super) fn run_restarts(
     contenders: &[&Contender],
     options: &Options,
     results: &mut Results,

@@ -209,7 +209,7 @@ pub(super) const HEALTH_CHECK: &str = "health check 1x1";
 pub(super) const RAW_DISK_WRITE: &str = "raw disk write with O_DSYNC, p50";
 
 /// Starts and fills a server, and runs one round of the selected scenarios that apply to it.
-pub fn run_scenarios(
+pub(super) fn run_scenarios(
     contender: &Contender,
     options: &Options,
     round: usize,

@@ -29,7 +29,7 @@ pub(super) const SLOW_PUTS: &str = "3 members: put at 9000/s, slow leader disk";
 pub(super) const SLOW_GETS: &str = "3 members: get at 500/s with 100 puts/s, slow leader disk";
 
 /// Starts a cluster and runs one round. Throttling the disk requires root.
-pub fn run_slow_disk(
+pub(super) fn run_slow_disk(
     contender: &Contender,
     options: &Options,
     results: &mut Results,

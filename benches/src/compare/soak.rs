@@ -57,7 +57,7 @@ pub(super) const THIRDS: [Period; 3] = [
 
 /// Fills one store, measures its maximum rate, and then runs at half of that rate. Each minute is recorded as
 /// a round.
-pub fn run_soak(
+pub(super) fn run_soak(
     contender: &Contender,
     options: &Options,
     results: &mut Results,

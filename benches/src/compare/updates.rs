@@ -39,7 +39,7 @@ const MEMORY_PACE: Pace = Pace::Fixed { rate: 4_000.0, p99_max: Duration::from_s
 const MEMORY_COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Runs one round of the selected scenarios. Memory varies little, so it is measured only in the first round.
-pub fn run_updates(
+pub(super) fn run_updates(
     contender: &Contender,
     options: &Options,
     round: usize,

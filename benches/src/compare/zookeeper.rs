@@ -35,11 +35,11 @@ pub(super) struct Jute {
 
 impl Jute {
     /// Returns a codec that is used only for the session handshake.
-    pub fn handshake_only() -> Jute {
+    pub(super) fn handshake_only() -> Jute {
         Jute { operation: GET_DATA, value_len: 0, request_id: 0 }
     }
 
-    pub fn new(workload: &Workload, creates_keys: bool) -> Jute {
+    pub(super) fn new(workload: &Workload, creates_keys: bool) -> Jute {
         let operation = match workload.method {
             Method::Put if creates_keys => CREATE,
             Method::Put => SET_DATA,

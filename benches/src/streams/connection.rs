@@ -43,7 +43,7 @@ struct Call {
 
 impl GrpcConnection {
     /// Connects to `target`. The first call must use the method at `path`.
-    pub fn open(target: &Target, path: &'static str) -> io::Result<GrpcConnection> {
+    pub(super) fn open(target: &Target, path: &'static str) -> io::Result<GrpcConnection> {
         Ok(GrpcConnection {
             http2: Http2Connection::open(target)?,
             path,
@@ -56,17 +56,17 @@ impl GrpcConnection {
     }
 
     /// Returns the number of calls in flight.
-    pub fn in_flight(&self) -> usize {
+    pub(super) fn in_flight(&self) -> usize {
         self.open.len()
     }
 
     /// Returns whether flow control allows a new call with a message of `len` bytes.
-    pub fn can_send(&self, len: usize) -> bool {
+    pub(super) fn can_send(&self, len: usize) -> bool {
         self.http2.window.min(self.initial_window) >= (PREFIX_LEN + len) as i64
     }
 
     /// Starts a streaming call of the connection's method and returns its stream ID.
-    pub fn start_stream(&mut self) -> u32 {
+    pub(super) fn start_stream(&mut self) -> u32 {
         self.start_call(self.path)
     }
 
@@ -88,7 +88,7 @@ impl GrpcConnection {
 
     /// Queues `message` on an open stream. Fails if the stream has ended or a flow-control window is too
     /// small for the message.
-    pub fn send_message(&mut self, stream: u32, message: &[u8]) -> io::Result<()> {
+    pub(super) fn send_message(&mut self, stream: u32, message: &[u8]) -> io::Result<()> {
         self.send(stream, message, 0)
     }
 
@@ -97,7 +97,7 @@ impl GrpcConnection {
     /// # Panics
     ///
     /// Panics if this is the first call and `path` is not the method for which the connection was opened.
-    pub fn start_unary(&mut self, path: &'static str, message: &[u8]) -> io::Result<u32> {
+    pub(super) fn start_unary(&mut self, path: &'static str, message: &[u8]) -> io::Result<u32> {
         assert!(
             self.next_stream > 1 || path == self.path,
             "the first call is {path}, but the connection was opened for {}",
@@ -131,7 +131,7 @@ impl GrpcConnection {
     }
 
     /// Reads the available input and calls `on_message` with each complete message and its stream ID.
-    pub fn receive(
+    pub(super) fn receive(
         &mut self,
         on_message: &mut impl FnMut(&mut GrpcConnection, u32, &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {

@@ -45,7 +45,7 @@ struct Return {
 }
 
 /// Returns a member to a store of 1 GB over a link of 60 MB/s, under 24 MB/s of writes.
-pub fn under_writes(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
+pub(crate) fn under_writes(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
     let [keys, link_rate, puts_per_second] =
         [50_000, 60_000_000, 1_200].map(|full| full * size_percent / 100);
     let flags = ["--election-timeout=5000", "--quota-backend-bytes=8589934592"];
@@ -57,7 +57,7 @@ pub fn under_writes(binary: &Binary, size_percent: u64, report: &mut Report) -> 
 }
 
 /// Returns a member to an idle store of 24 MiB over a link of 16 Mbit/s.
-pub fn slow_link(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
+pub(crate) fn slow_link(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
     let [keys, link_rate] = [(24 << 20) / VALUE_BYTES, 2_000_000].map(|full| full * size_percent / 100);
     let flags = ["--snapshot-count=10", "--snapshot-catchup-entries=5"];
     let figures = measure_both(binary, &flags, |binary| return_member(binary, keys, link_rate, 0))?;
@@ -66,7 +66,7 @@ pub fn slow_link(binary: &Binary, size_percent: u64, report: &mut Report) -> Res
 }
 
 /// Compares the memory of the members of a cluster with that of a single member, after 350,000 small puts.
-pub fn log_memory(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
+pub(crate) fn log_memory(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
     let largest_member = |binary: &Binary, members: usize| -> Result<f64> {
         let scratch = Scratch::new("log-memory")?;
         let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), members)?;

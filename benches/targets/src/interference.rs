@@ -40,7 +40,7 @@ const STALL_DURATION: Duration = Duration::from_secs(12);
 const COLD_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client whose requests are timed on a thread with real-time priority.
-pub struct TimedClient<R> {
+pub(crate) struct TimedClient<R> {
     /// Makes one request.
     pub request: R,
     /// The delay between two requests.
@@ -49,14 +49,14 @@ pub struct TimedClient<R> {
 
 impl<R: FnMut() -> Result<()> + Send> TimedClient<R> {
     /// Returns the latencies of the requests that are made while `work` runs.
-    pub fn during(&mut self, work: impl FnOnce() -> Result<()>) -> Result<LatencySummary> {
+    pub(crate) fn during(&mut self, work: impl FnOnce() -> Result<()>) -> Result<LatencySummary> {
         let measure =
             |done: &AtomicBool| with_realtime_priority(|| repeat_until(done, self.pause, &mut self.request));
         Ok(run_during(measure, work)?.0)
     }
 
     /// Returns the latencies of the requests that are made within `duration`.
-    pub fn measure_for(&mut self, duration: Duration) -> Result<LatencySummary> {
+    pub(crate) fn measure_for(&mut self, duration: Duration) -> Result<LatencySummary> {
         self.during(|| {
             thread::sleep(duration);
             Ok(())
@@ -65,7 +65,7 @@ impl<R: FnMut() -> Result<()> + Send> TimedClient<R> {
 }
 
 /// Measures puts while 100 clients each list the whole store in one response.
-pub fn lists(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+pub(crate) fn lists(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     // The baseline should include a checkpoint, because those delay puts too.
     let (objects, baseline_seconds) = if full { (300_000, 40) } else { (20_000, 5) };
     let server = Server::start(binary, &[LARGE_QUOTA])?;
@@ -94,7 +94,7 @@ pub fn lists(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
 }
 
 /// Sends the concurrent lists of [`lists`] to `address`. It lowers the priority of the calling thread.
-pub fn run_listing_clients(address: SocketAddr) -> Result<()> {
+pub(crate) fn run_listing_clients(address: SocketAddr) -> Result<()> {
     use_idle_priority();
     let (begin, quota) = (Barrier::new(LISTS as usize), CpuQuota::new(LISTING_CPU_PERCENT));
     let list = |_| {
@@ -108,7 +108,7 @@ pub fn run_listing_clients(address: SocketAddr) -> Result<()> {
 }
 
 /// Measures a well-behaved client during each flood.
-pub fn floods(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+pub(crate) fn floods(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     let duration = Duration::from_secs(if full { 30 } else { 2 });
     let flooded = FloodedServer::start(binary)?;
     let _affinity = AffinityGuard::avoid_process(flooded.server.id())?;
@@ -128,7 +128,7 @@ pub fn floods(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
 }
 
 /// Measures gets and puts of cached keys while other clients keep reading keys whose disk reads are stalled.
-pub fn stalled_reads(binary: &Binary, report: &mut Report) -> Result<()> {
+pub(crate) fn stalled_reads(binary: &Binary, report: &mut Report) -> Result<()> {
     let server = stall::start(binary)?;
     let address = server.client();
     let baseline = use_resident_keys(address)?;

@@ -32,7 +32,7 @@ const COLD_EVENTS: usize = 200;
 const COLD_VALUE_LEN: usize = 20 << 10;
 
 /// Measures first starts on each I/O backend, unless the server is etcd or has been given flags.
-pub fn first_start(binary: &Binary, report: &mut Report) -> Result<()> {
+pub(crate) fn first_start(binary: &Binary, report: &mut Report) -> Result<()> {
     let variants: &[&[&str]] = if binary.flags.is_empty() && binary.is_kontiki()? {
         &[&["--kontiki-io-backend=io_uring"], &["--kontiki-io-backend=epoll"]]
     } else {
@@ -56,7 +56,7 @@ pub fn first_start(binary: &Binary, report: &mut Report) -> Result<()> {
 }
 
 /// Measures the probes on the metrics port and the time from SIGTERM to the exit, before and after a restart.
-pub fn probes_and_shutdown(binary: &Binary, report: &mut Report) -> Result<()> {
+pub(crate) fn probes_and_shutdown(binary: &Binary, report: &mut Report) -> Result<()> {
     let [port] = free_ports()?;
     let metrics = SocketAddr::from(([127, 0, 0, 1], port));
     let flag = format!("--listen-metrics-urls=http://{metrics}");
@@ -81,7 +81,7 @@ pub fn probes_and_shutdown(binary: &Binary, report: &mut Report) -> Result<()> {
 }
 
 /// Measures how long a watcher takes to receive events that were written before a restart.
-pub fn watch_after_restart(binary: &Binary, report: &mut Report) -> Result<()> {
+pub(crate) fn watch_after_restart(binary: &Binary, report: &mut Report) -> Result<()> {
     let mut server = Server::start(binary, &[])?;
     let mut client = Client::open(server.client())?;
     for number in 0..COLD_EVENTS {

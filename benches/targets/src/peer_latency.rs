@@ -41,7 +41,7 @@ const FAILOVER_TARGETS: [Duration; 2] = [Duration::from_millis(1200), Duration::
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Takes the measurements. Only a `full` run has enough leader changes for meaningful percentiles.
-pub fn run(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+pub(crate) fn run(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     let (writes, leader_changes) = if full { (3000, 20) } else { (300, 2) };
     let scratch = Scratch::new("peer-latency")?;
     let block = Block::create(&scratch.path().join("alone"))?;

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 /// The outcome of the measurements so far.
 #[derive(Debug, Default)]
-pub struct Report {
+pub(crate) struct Report {
     /// The name of the current measurement.
     measurement: String,
     /// One line for each missed target and each failed measurement.
@@ -13,13 +13,13 @@ pub struct Report {
 
 impl Report {
     /// Announces the measurement to which the following figures belong.
-    pub fn begin(&mut self, measurement: &str) {
+    pub(crate) fn begin(&mut self, measurement: &str) {
         println!("{measurement}");
         self.measurement = measurement.to_owned();
     }
 
     /// Prints the figure called `name` next to its target, and records a miss if it is above the target.
-    pub fn at_most<T: PartialOrd + Debug>(&mut self, name: &str, measured: T, target: T) {
+    pub(crate) fn at_most<T: PartialOrd + Debug>(&mut self, name: &str, measured: T, target: T) {
         let figure = format!("{name}: {measured:.2?} (target: at most {target:.2?})");
         if measured <= target {
             println!("  met     {figure}");
@@ -30,13 +30,13 @@ impl Report {
     }
 
     /// Records that the current measurement could not be completed.
-    pub fn fail(&mut self, error: &anyhow::Error) {
+    pub(crate) fn fail(&mut self, error: &anyhow::Error) {
         println!("  FAILED  {error:#}");
         self.problems.push(format!("{}: {error}", self.measurement));
     }
 
     /// Prints a summary, and returns whether every measurement was completed and met its targets.
-    pub fn finish(&self) -> bool {
+    pub(crate) fn finish(&self) -> bool {
         if self.problems.is_empty() {
             println!("\nAll targets were met.");
         } else {

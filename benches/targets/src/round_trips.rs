@@ -41,7 +41,7 @@ const ROWS: [(&str, Method, LoadMode, Via, f64); 5] = [
 ];
 
 /// Takes the measurements. Each row runs for `size_percent` of its full duration.
-pub fn run(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
+pub(crate) fn run(binary: &Binary, size_percent: u64, report: &mut Report) -> Result<()> {
     let duration = ROW_TIME.mul_f64(size_percent as f64 / 100.0);
     let figures = measure_both(binary, &["--election-timeout=3000"], |binary| measure(binary, duration))?;
     for ((name, .., target), round_trips) in ROWS.into_iter().zip(figures) {

@@ -16,7 +16,7 @@ const EXPIRY_SLACK: Duration = Duration::from_secs(20);
 const GRANT_ALLOWANCE: Duration = Duration::from_secs(30);
 
 /// Measures how long each half of the leases takes to expire, and the puts of another client.
-pub fn leases(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+pub(crate) fn leases(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     let count = if full { 100_000 } else { 10_000 };
     let times = leases::run(binary, count)?;
     println!("  delay of expiry: {}; puts: {}", times.delays, times.puts);
@@ -34,7 +34,7 @@ pub fn leases(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
 }
 
 /// Measures how long reclaim takes. `cargo xtask bench --part maintenance` measures its effect on puts.
-pub fn reclaim(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+pub(crate) fn reclaim(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     let times = reclaim::run(binary, if full { 2_000_000 } else { 200_000 })?;
     report.at_most("time until the database has shrunk", times.shrunk, Duration::from_secs(60));
     report.at_most("time until Defragment returns", times.defragmented, Duration::from_secs(120));
@@ -42,7 +42,7 @@ pub fn reclaim(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
 }
 
 /// Counts the slow requests of a long run that the host does not explain.
-pub fn soak(binary: &Binary, options: &soak::Options, report: &mut Report) -> Result<()> {
+pub(crate) fn soak(binary: &Binary, options: &soak::Options, report: &mut Report) -> Result<()> {
     let stalls = soak::run(binary, options)?;
     report.at_most("stalls on an idle host", stalls, 0);
     Ok(())

@@ -9,7 +9,7 @@ use load::{LoadMode, Plan, Summary, Workload};
 
 /// Calls `measure` for etcd and then for `subject`, each with `flags` added. Returns the subject's figures,
 /// to which the targets apply. A failure of etcd is printed, and does not end the measurement.
-pub fn measure_both<T>(
+pub(crate) fn measure_both<T>(
     subject: &Binary,
     flags: &[&str],
     measure: impl Fn(&Binary) -> Result<T>,
@@ -24,12 +24,12 @@ pub fn measure_both<T>(
 }
 
 /// Returns a plan for one connection that runs for `duration`.
-pub fn plan(workload: Workload, mode: LoadMode, duration: Duration) -> Plan {
+pub(crate) fn plan(workload: Workload, mode: LoadMode, duration: Duration) -> Plan {
     Plan { workload, connections: 1, mode, duration, requests: None, seed: 1 }
 }
 
 /// Runs `plan` against the member at `address`, and fails if a request does.
-pub fn run_load(address: SocketAddr, plan: &Plan) -> Result<Summary> {
+pub(crate) fn run_load(address: SocketAddr, plan: &Plan) -> Result<Summary> {
     let summary = load::run(&address.into(), plan)?;
     ensure!(summary.failures == 0, "{} requests failed: {:?}", summary.failures, summary.first_failure);
     Ok(summary)

@@ -39,7 +39,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Switches one cluster with each procedure, after filling etcd's database to at least `size_mib` MiB.
-pub fn run(binary: &Binary, size_mib: u64) -> Result<()> {
+pub(crate) fn run(binary: &Binary, size_mib: u64) -> Result<()> {
     // The snapshot count is kubeadm's. It limits the part of the WAL that a restart and an import read.
     let flags =
         [format!("--quota-backend-bytes={}", (2048 + 2 * size_mib) << 20), "--snapshot-count=10000".into()];

@@ -19,7 +19,7 @@ use crate::report::Report;
 const CLOSE_TARGET: Duration = Duration::from_secs(14);
 
 /// Takes all three measurements.
-pub fn run(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+pub(crate) fn run(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     let rotation = time_rotation(binary, if full { 1000 } else { 100 })?;
     report.at_most("time until new certificates are in use", rotation, Duration::from_secs(1));
 

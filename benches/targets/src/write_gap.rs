@@ -33,7 +33,7 @@ const FAILOVER_TARGET: Duration = Duration::from_millis(1_500);
 type Fault = fn(&mut Cluster, [usize; MEMBERS]) -> Result<()>;
 
 /// Measures the faults that affect the members' processes.
-pub fn member_faults(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+pub(crate) fn member_faults(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     let scratch = Scratch::new("write-gap")?;
     let mut cluster = start(binary, Network::Loopback, &scratch)?;
     let kills = (0..if full { 21 } else { 5 })
@@ -69,7 +69,7 @@ pub fn member_faults(binary: &Binary, full: bool, report: &mut Report) -> Result
 }
 
 /// Measures the faults that affect the network. The calling thread stays in new namespaces.
-pub fn partitions(binary: &Binary, report: &mut Report) -> Result<()> {
+pub(crate) fn partitions(binary: &Binary, report: &mut Report) -> Result<()> {
     let scratch = Scratch::new("write-gap")?;
     let mut cluster = start(binary, Network::bridge()?, &scratch)?;
     let faults: [(&str, Fault); 4] = [
@@ -84,7 +84,7 @@ pub fn partitions(binary: &Binary, report: &mut Report) -> Result<()> {
 }
 
 /// Writes to all members while `action` runs, and returns the longest time without an acknowledgement.
-pub fn longest_gap(
+pub(crate) fn longest_gap(
     cluster: &mut Cluster,
     action: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<Duration> {

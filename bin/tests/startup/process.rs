@@ -14,15 +14,15 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 
 /// Returns the path of the server under test: `KONTIKI_BIN` if set, and otherwise the program that Cargo has
 /// built for these tests.
-pub fn kontiki() -> String {
+pub(crate) fn kontiki() -> String {
     std::env::var("KONTIKI_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_kontiki").to_owned())
 }
 
 /// The time after which a server counts as hung. It only keeps a failing test from hanging.
-pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A server process, which is killed when this value is dropped.
-pub struct Server {
+pub(crate) struct Server {
     process: Child,
     /// The address of the first client listener.
     pub address: String,
@@ -45,13 +45,13 @@ impl Drop for Server {
 impl Server {
     /// Runs `command` with `flags` and a new data directory, and does not wait for it. A flag in `flags`
     /// replaces the default for the data directory or for a URL.
-    pub fn launch(command: Command, flags: &[&str]) -> Server {
+    pub(crate) fn launch(command: Command, flags: &[&str]) -> Server {
         let (output, input) = std::io::pipe().unwrap();
         Server::launch_with_output(command, flags, input.into(), output)
     }
 
     /// Works like [`Server::launch`], but gives the server a terminal as its standard error.
-    pub fn launch_on_terminal(command: Command, flags: &[&str]) -> Server {
+    pub(crate) fn launch_on_terminal(command: Command, flags: &[&str]) -> Server {
         let options = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let output = openpt(options).unwrap();
         unlockpt(&output).unwrap();
@@ -85,7 +85,7 @@ impl Server {
 
     /// Works like [`Server::launch`], but returns the server once it is ready, or its output if it refuses to
     /// start.
-    pub fn start(command: Command, flags: &[&str]) -> Result<Server, String> {
+    pub(crate) fn start(command: Command, flags: &[&str]) -> Result<Server, String> {
         let mut server = Server::launch(command, flags);
         let deadline = Instant::now() + HANG_TIMEOUT;
         loop {
@@ -109,18 +109,18 @@ impl Server {
     }
 
     /// Sends SIGTERM to the server.
-    pub fn terminate(&self) {
+    pub(crate) fn terminate(&self) {
         kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
     }
 
     /// Waits for a log line that contains `text`, and returns the lines before it.
-    pub fn read_log_until(&self, text: &str) -> Vec<String> {
+    pub(crate) fn read_log_until(&self, text: &str) -> Vec<String> {
         let next = || self.lines.recv_timeout(HANG_TIMEOUT).expect("the server logs the expected line");
         std::iter::repeat_with(next).take_while(|line| !line.contains(text)).collect()
     }
 
     /// Waits until the server has logged `text`, and returns everything that it has logged so far.
-    pub fn wait_for(&mut self, text: &str) -> &str {
+    pub(crate) fn wait_for(&mut self, text: &str) -> &str {
         let deadline = Instant::now() + HANG_TIMEOUT;
         while !self.log.contains(text) {
             let line = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -131,7 +131,7 @@ impl Server {
     }
 
     /// Stops the server with SIGTERM if it is still running, and returns its whole log.
-    pub fn stop(mut self) -> String {
+    pub(crate) fn stop(mut self) -> String {
         self.terminate();
         while let Ok(line) = self.lines.recv_timeout(HANG_TIMEOUT) {
             self.log += &format!("{line}\n");
@@ -140,19 +140,19 @@ impl Server {
     }
 
     /// Writes a key over gRPC.
-    pub fn put(&self) -> Result<(), String> {
+    pub(crate) fn put(&self) -> Result<(), String> {
         let client = Client::new(vec![Endpoint::parse(&self.address, false)]);
         let request = PutRequest { key: "key".into(), value: "value".into(), ..PutRequest::default() };
         block_on(client.put(&request)).map(drop).map_err(|error| error.to_string())
     }
 
     /// Sends a request to the JSON gateway, and returns the whole HTTP response.
-    pub fn post(&self, path: &str, body: &str) -> String {
+    pub(crate) fn post(&self, path: &str, body: &str) -> String {
         self.post_with_headers(path, "", body)
     }
 
     /// Works like [`Server::post`], but adds `headers`, each of which must end with CRLF.
-    pub fn post_with_headers(&self, path: &str, headers: &str, body: &str) -> String {
+    pub(crate) fn post_with_headers(&self, path: &str, headers: &str, body: &str) -> String {
         let mut connection = TcpStream::connect(&self.address).unwrap();
         connection.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
         let head = format!("POST {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}", body.len());

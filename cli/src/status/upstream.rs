@@ -102,13 +102,13 @@ pub(super) fn parse_id(text: &str) -> Option<u64> {
 }
 
 impl Upstream {
-    pub fn new(client: Client) -> Upstream {
+    pub(super) fn new(client: Client) -> Upstream {
         let token = RefCell::new(client.token.clone().map(|token| token.0));
         Upstream { client, token, given: HashMap::new(), advertised: RefCell::default() }
     }
 
     /// Asks all given endpoints for a report, and returns the ID of the first member that provides one.
-    pub async fn discover(&mut self) -> Result<u64, CommandError> {
+    pub(super) async fn discover(&mut self) -> Result<u64, CommandError> {
         let identify = async |endpoint: &Endpoint| {
             let response = self.get_from(endpoint, DATA_PATH).await?;
             let id = self.read_directory(&response);
@@ -126,7 +126,7 @@ impl Upstream {
     }
 
     /// Sends `GET path` to the member `id`, at the first of its endpoints that works.
-    pub async fn get(&self, id: u64, path: &str) -> Result<HttpResponse, UpstreamError> {
+    pub(super) async fn get(&self, id: u64, path: &str) -> Result<HttpResponse, UpstreamError> {
         let endpoints = match self.given.get(&id) {
             Some(endpoint) => vec![endpoint.clone()],
             None => self.advertised.borrow().get(&id).cloned().unwrap_or_default(),

@@ -51,7 +51,7 @@ pub(super) struct StoppedMember {
 impl StoppedMember {
     /// Opens the member even if its WAL directory is empty. The tools then report the WAL as lost, and can
     /// still check and export the checkpoint.
-    pub fn open(dirs: &DirArgs) -> Result<StoppedMember, DataDirError> {
+    pub(super) fn open(dirs: &DirArgs) -> Result<StoppedMember, DataDirError> {
         let (dir, lost_identity) =
             DataDir::open_for_reading(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?;
         let nonce = u64::from_le_bytes(server::lifecycle::random());

@@ -10,14 +10,14 @@ use crate::request::Op;
 
 /// A decoded command, and what has been derived from it.
 #[derive(Debug)]
-pub struct Decoded<'a> {
+pub(super) struct Decoded<'a> {
     pub command: Command<'a>,
     /// The [`chosen_ops`](super::txn::chosen_ops) of a transaction, once its compares have been evaluated.
     pub chosen_ops: Option<Vec<Op<'a>>>,
 }
 
 impl Decoded<'_> {
-    pub fn new(entry: &[u8]) -> Result<Decoded<'_>, Undecodable> {
+    pub(super) fn new(entry: &[u8]) -> Result<Decoded<'_>, Undecodable> {
         Ok(Decoded { command: command::decode(entry)?, chosen_ops: None })
     }
 }
@@ -33,7 +33,7 @@ self_cell::self_cell!(
 );
 
 impl OwnedCommand {
-    pub fn decode(entry: Bytes) -> Result<OwnedCommand, Undecodable> {
+    pub(super) fn decode(entry: Bytes) -> Result<OwnedCommand, Undecodable> {
         OwnedCommand::try_new(entry, |entry| Decoded::new(entry))
     }
 }

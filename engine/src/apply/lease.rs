@@ -22,7 +22,10 @@ use crate::types::LeaseId;
 const REVOKE_BATCH: usize = 256;
 
 /// Creates a lease, unless its ID is zero or in use or its TTL is too large.
-pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<ApplyResult, CacheMiss> {
+pub(super) fn grant<W: WritePages>(
+    store: &mut Store<W>,
+    grant: LeaseGrant,
+) -> Result<ApplyResult, CacheMiss> {
     let LeaseGrant { id, ttl } = grant;
     if id == LeaseId::NONE {
         return Ok(Err(ApiError::LeaseNotFound));
@@ -38,7 +41,7 @@ pub fn grant<W: WritePages>(store: &mut Store<W>, grant: LeaseGrant) -> Result<A
 }
 
 /// Continues storing the remaining TTLs of leases. `completed` counts those that have been stored.
-pub fn checkpoint<W: WritePages>(
+pub(super) fn checkpoint<W: WritePages>(
     store: &mut Store<W>,
     budget: &mut Budget,
     checkpoints: &[LeaseCheckpoint],
@@ -60,7 +63,7 @@ pub fn checkpoint<W: WritePages>(
 /// The resumable state of a lease revocation. It deletes the lease's keys in ascending order, in one
 /// revision.
 #[derive(Debug, Default)]
-pub struct RevokeTask {
+pub(super) struct RevokeTask {
     /// Keys that have been collected but not yet deleted.
     batch: VecDeque<Vec<u8>>,
     /// Whether the scan has reached the end of the lease's key list.
@@ -69,7 +72,7 @@ pub struct RevokeTask {
 
 impl RevokeTask {
     /// Continues the revocation. Returns true once all keys and the lease itself have been deleted.
-    pub fn advance<W: WritePages>(
+    pub(super) fn advance<W: WritePages>(
         &mut self,
         store: &mut Store<W>,
         budget: &mut Budget,

@@ -19,7 +19,7 @@ const CHANGES_MAX: u64 = 16 * 1024;
 
 /// The progress of counting the keys in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Count {
+pub(super) enum Count {
     /// The final count.
     Known(i64),
     /// A provisional count, and the sequence numbers of the changes that have yet to be undone in it.
@@ -34,7 +34,7 @@ impl Count {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page or a record table is not in memory.
-    pub fn new<R: ReadPages>(
+    pub(super) fn new<R: ReadPages>(
         view: &View<'_, R>,
         keys: KeyRange<'_>,
         at: ReadPoint,
@@ -54,7 +54,7 @@ impl Count {
 
     /// Continues the correction. `keys` must be the range passed to [`Count::new`]. Returns `false` if the
     /// budget ran out first.
-    pub fn advance<R: ReadPages>(
+    pub(super) fn advance<R: ReadPages>(
         &mut self,
         view: &View<'_, R>,
         keys: KeyRange<'_>,
@@ -86,7 +86,7 @@ impl Count {
     }
 
     /// Returns the final count, or `None` if it is not known.
-    pub fn known(&self) -> Option<i64> {
+    pub(super) fn known(&self) -> Option<i64> {
         match self {
             Count::Known(count) => Some(*count),
             _ => None,

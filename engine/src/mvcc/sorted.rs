@@ -21,7 +21,7 @@ const RECORD_BYTES: usize = 2 * size_of::<(Rank, SortedRecord)>();
 
 /// The value that a record is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SortKey {
+pub(super) enum SortKey {
     /// The key's `version` field, create revision or mod revision, or the position of the key in key order.
     Number(i64),
     /// The value stored under the key.
@@ -40,7 +40,7 @@ enum Rank {
 
 /// A record that waits to be listed.
 #[derive(Debug)]
-pub struct SortedRecord {
+pub(super) struct SortedRecord {
     /// The key. It is empty unless the range is keys-only, because other responses copy it from the history.
     pub key: Box<[u8]>,
     /// The version of the key.
@@ -60,7 +60,7 @@ fn entry_bytes(rank: &Rank, record: &SortedRecord) -> usize {
 
 /// The records found so far, in sorted order.
 #[derive(Debug)]
-pub struct Sorter {
+pub(super) struct Sorter {
     descending: bool,
     /// Maximum number of records to keep.
     limit: u64,
@@ -71,19 +71,19 @@ pub struct Sorter {
 
 impl Sorter {
     /// Creates an empty sorter that keeps the first `limit` records of the sort order, or all of them.
-    pub fn new(descending: bool, limit: Option<u64>) -> Sorter {
+    pub(super) fn new(descending: bool, limit: Option<u64>) -> Sorter {
         let limit = limit.unwrap_or(u64::MAX);
         Sorter { descending, limit, records: BTreeMap::new(), found: 0, held_bytes: 0 }
     }
 
     /// Returns an estimate of the heap memory that the records take, in bytes.
-    pub fn held_bytes(&self) -> usize {
+    pub(super) fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
     /// Inserts the next record, and drops the last one in the order if the limit is exceeded. Records must
     /// be added in key order.
-    pub fn add(&mut self, key: SortKey, record: SortedRecord, budget: &mut Budget) {
+    pub(super) fn add(&mut self, key: SortKey, record: SortedRecord, budget: &mut Budget) {
         budget.pay(INSERT_COST);
         let rank = match self.descending {
             false => Rank::Ascending(key, self.found),
@@ -102,7 +102,7 @@ impl Sorter {
     /// Removes the records in order and passes them to `each`.
     ///
     /// Returns `false` if the budget ran out first. The next call continues with the remaining records.
-    pub fn drain(&mut self, budget: &mut Budget, mut each: impl FnMut(&SortedRecord)) -> bool {
+    pub(super) fn drain(&mut self, budget: &mut Budget, mut each: impl FnMut(&SortedRecord)) -> bool {
         while let Some(first) = self.records.first_entry() {
             if !budget.spend() {
                 return false;

@@ -20,14 +20,14 @@ pub(super) struct PageCache {
 
 impl PageCache {
     /// Reads and verifies page `no`.
-    pub fn load(&mut self, disk: &mut dyn Disk, no: PageNo) -> Result<(), PagerError> {
+    pub(super) fn load(&mut self, disk: &mut dyn Disk, no: PageNo) -> Result<(), PagerError> {
         self.pages.insert(no, pager::read_verified_page(disk, no)?);
         Ok(())
     }
 
     /// Empties the cache if it is full. Call this only after making progress, because a single step may need
     /// more pages than the limit.
-    pub fn trim(&mut self) {
+    pub(super) fn trim(&mut self) {
         if self.pages.len() > PAGES_MAX {
             self.pages.clear();
         }

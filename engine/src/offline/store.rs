@@ -42,12 +42,16 @@ impl ReadPages for LayeredPages<'_> {
 
 impl<'a> OfflineStore<'a> {
     /// Wraps `store`, whose files are on `disk`.
-    pub fn new(store: WritableStore, disk: OverlayDisk<'a>) -> OfflineStore<'a> {
+    pub(super) fn new(store: WritableStore, disk: OverlayDisk<'a>) -> OfflineStore<'a> {
         OfflineStore { store, disk, loader: pager::Loader::new() }
     }
 
     /// Applies `entries`, except for changes of the membership, and publishes the result.
-    pub fn apply_all(&mut self, entries: Vec<Entry>, on_progress: OnProgress<'_>) -> Result<(), Fatal> {
+    pub(super) fn apply_all(
+        &mut self,
+        entries: Vec<Entry>,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), Fatal> {
         let total = entries.len() as u64;
         for (done, entry) in (0..).zip(entries) {
             on_progress(StageProgress { stage: "applying the WAL", done, total });
@@ -67,7 +71,7 @@ impl<'a> OfflineStore<'a> {
     }
 
     /// Calls `step` until it has no cache miss.
-    pub fn retry<T>(
+    pub(super) fn retry<T>(
         &mut self,
         mut step: impl FnMut(&mut WritableStore) -> Result<T, CacheMiss>,
     ) -> Result<T, Fatal> {
@@ -133,7 +137,7 @@ impl<'a> OfflineStore<'a> {
 
     /// Writes `image` and its digest to `out`, and returns the number of bytes written. Everything that the
     /// image needs is read once before the first write, so damage leaves `out` untouched.
-    pub fn write_image(
+    pub(super) fn write_image(
         &mut self,
         mut image: Image,
         out: &mut dyn io::Write,

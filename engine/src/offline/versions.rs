@@ -70,16 +70,16 @@ pub(super) struct VersionChecker {
 }
 
 impl VersionChecker {
-    pub fn new(state: StoreState) -> VersionChecker {
+    pub(super) fn new(state: StoreState) -> VersionChecker {
         VersionChecker { state, versions: Vec::new(), last: (Revision::INITIAL, 0), is_complete: true }
     }
 
-    pub fn record_count(&self) -> u64 {
+    pub(super) fn record_count(&self) -> u64 {
         self.versions.len() as u64
     }
 
     /// Notes that some records could not be read.
-    pub fn skip_records(&mut self) {
+    pub(super) fn skip_records(&mut self) {
         self.is_complete = false;
     }
 
@@ -89,7 +89,7 @@ impl VersionChecker {
     }
 
     /// Checks the next record of the history against the earlier ones.
-    pub fn add_record(&mut self, record: &Record<'_>) -> Result<(), Contradiction> {
+    pub(super) fn add_record(&mut self, record: &Record<'_>) -> Result<(), Contradiction> {
         let Hint { key, entry } = Hint::from_record(record).ok_or(Contradiction::ImpossibleRevisions)?;
         let (at, previous) = ((record.main(), record.sub()), self.last);
         let is_ordered = self.versions.last().is_none_or(|last| last.seq < entry.seq) && previous < at;
@@ -139,7 +139,7 @@ impl VersionChecker {
     }
 
     /// Checks an entry of the index against the history, which must have been added in full.
-    pub fn check_entry(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), Contradiction> {
+    pub(super) fn check_entry(&mut self, key: &[u8], entry: &KeyEntry) -> Result<(), Contradiction> {
         let may_be_missing = !self.is_complete || (entry.tombstone && entry.modified < self.state.compacted);
         let Some(version) = self.find(entry.seq) else {
             return if may_be_missing { Ok(()) } else { Err(Contradiction::NoRecord) };
@@ -156,7 +156,7 @@ impl VersionChecker {
 
     /// Returns the first record after the compaction revision that no read can reach. All entries of the
     /// index must have been checked.
-    pub fn first_unreachable(&self) -> Option<Seq> {
+    pub(super) fn first_unreachable(&self) -> Option<Seq> {
         let unreachable =
             self.versions.iter().find(|version| !version.is_compacted && !version.is_referenced);
         unreachable.filter(|_| self.is_complete).map(|version| version.seq)

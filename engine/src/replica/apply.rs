@@ -56,7 +56,7 @@ pub struct AppliedCommand {
 
 /// The committed entries that wait to be applied, and the results that wait to be published.
 #[derive(Debug)]
-pub struct ApplyQueue {
+pub(super) struct ApplyQueue {
     entries: VecDeque<Entry>,
     /// The partly applied command of the first entry, which has taken over that entry's data.
     current: Option<ApplyTask>,
@@ -103,7 +103,7 @@ pub(super) struct PublishedBatch {
 impl ApplyQueue {
     /// Creates an empty queue for a store that contains the entries up to `applied` and a WAL that ends at
     /// `replay_end`.
-    pub fn new(applied: EntryId, replay_end: u64, idle_timeout: Duration) -> ApplyQueue {
+    pub(super) fn new(applied: EntryId, replay_end: u64, idle_timeout: Duration) -> ApplyQueue {
         ApplyQueue {
             entries: VecDeque::new(),
             current: None,
@@ -121,7 +121,7 @@ impl ApplyQueue {
     }
 
     /// Appends newly committed entries.
-    pub fn extend(&mut self, entries: Vec<Entry>) {
+    pub(super) fn extend(&mut self, entries: Vec<Entry>) {
         self.entries.extend(entries);
     }
 
@@ -131,7 +131,7 @@ impl ApplyQueue {
     }
 
     /// Checks the order of the queue's positions, and that they agree with Raft's.
-    pub fn check_invariants(&self, raft: &Raft) {
+    pub(super) fn check_invariants(&self, raft: &Raft) {
         let (published, applied, queued) = (self.published.index, self.applied.index, self.last_index());
         let committed = raft.commit_index().0;
         assert!(published <= applied, "entry {published} is published, but only {applied} is applied");
@@ -148,80 +148,80 @@ impl ApplyQueue {
     }
 
     /// Lets applying continue after a load has completed.
-    pub fn on_loaded(&mut self) {
+    pub(super) fn on_loaded(&mut self) {
         self.blocked = false;
     }
 
     /// Returns the last entry whose effect is visible to readers.
-    pub fn published(&self) -> EntryId {
+    pub(super) fn published(&self) -> EntryId {
         self.published
     }
 
     /// Returns whether no command is partly applied and every applied entry is published.
-    pub fn is_fully_published(&self) -> bool {
+    pub(super) fn is_fully_published(&self) -> bool {
         self.current.is_none() && self.applied == self.published
     }
 
     /// Returns whether a command has begun and will continue in a later slice.
-    pub fn is_partly_applied(&self) -> bool {
+    pub(super) fn is_partly_applied(&self) -> bool {
         self.current.is_some()
     }
 
     /// Returns the request that is partly applied, and the memory that its response holds so far, in bytes.
     #[inline]
-    pub fn partial_response(&self) -> Option<(RequestId, usize)> {
+    pub(super) fn partial_response(&self) -> Option<(RequestId, usize)> {
         self.current.as_ref().map(|task| (task.id(), task.held_bytes()))
     }
 
     /// Stops building the response of the command that is partly applied.
-    pub fn drop_partial_response(&mut self) {
+    pub(super) fn drop_partial_response(&mut self) {
         if let Some(task) = &mut self.current {
             task.limit_response(0);
         }
     }
 
     /// Returns whether every entry that is known to be committed has been applied.
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
     /// Returns whether an entry is ready to be applied.
-    pub fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         !self.entries.is_empty() && !self.blocked
     }
 
     /// Returns whether entries have been applied since startup, but none within the idle timeout.
-    pub fn is_idle(&self, now: Instant) -> bool {
+    pub(super) fn is_idle(&self, now: Instant) -> bool {
         self.published_at.is_some_and(|at| now.duration_since(at) >= self.idle_timeout)
     }
 
     /// Returns whether the next entry is part of WAL replay and fits in the current replay batch.
-    pub fn is_within_replay_batch(&self) -> bool {
+    pub(super) fn is_within_replay_batch(&self) -> bool {
         self.applied.index < self.replay_end
             && !self.entries.is_empty()
             && self.applied.index - self.published.index < REPLAY_BATCH_ENTRIES
     }
 
     /// Begins the batch of an iteration.
-    pub fn begin_batch(&mut self) {
+    pub(super) fn begin_batch(&mut self) {
         self.completed.clear();
     }
 
     /// Ends the batch of the iteration at `now`.
-    pub fn end_batch(&mut self, now: Instant) {
+    pub(super) fn end_batch(&mut self, now: Instant) {
         if self.current.is_some() {
             self.current_started_at.get_or_insert(now);
         }
     }
 
     /// Removes and returns the commands that the latest batch has completed.
-    pub fn drain_completed(&mut self) -> std::vec::Drain<'_, AppliedCommand> {
+    pub(super) fn drain_completed(&mut self) -> std::vec::Drain<'_, AppliedCommand> {
         self.completed.drain(..)
     }
 
     /// Starts or continues applying the first entry. `is_awaited` tells whether a caller on this member waits for
     /// a request, and `apply_change` applies the membership change in the entry with the given index.
-    pub fn apply_first(
+    pub(super) fn apply_first(
         &mut self,
         budget: &mut Budget,
         store: &mut WritableStore,
@@ -302,7 +302,7 @@ impl ApplyQueue {
     }
 
     /// Records the command that `apply_first` has just completed in the iteration at `now`.
-    pub fn record_completed(&mut self, now: Instant, request_type: RequestType) {
+    pub(super) fn record_completed(&mut self, now: Instant, request_type: RequestType) {
         assert!(self.current.is_none(), "the command of {:?} is not complete", self.applied);
         let (_, result) = self.results.last().expect("an applied command has a result");
         // A dropped response is no failure: members drop every response that no client is waiting for.
@@ -312,7 +312,7 @@ impl ApplyQueue {
     }
 
     /// Requests the data behind `miss`, and pauses applying until it is loaded.
-    pub fn wait_for(
+    pub(super) fn wait_for(
         &mut self,
         miss: &CacheMiss,
         store: &mut WritableStore,
@@ -323,17 +323,17 @@ impl ApplyQueue {
     }
 
     /// Returns the responses that wait to be published.
-    pub fn responses(&self) -> impl Iterator<Item = &Response> {
+    pub(super) fn responses(&self) -> impl Iterator<Item = &Response> {
         self.results.iter().filter_map(|(_, result)| result.as_ref().ok())
     }
 
     /// Removes the result of the last command before it is published. Only a seeded bug does that.
-    pub fn take_last_result(&mut self) -> (RequestId, ApplyResult) {
+    pub(super) fn take_last_result(&mut self) -> (RequestId, ApplyResult) {
         self.results.pop().expect("an applied command has a result")
     }
 
     /// Records that all applied entries are published, and returns their results.
-    pub fn on_published(&mut self, now: Instant) -> PublishedBatch {
+    pub(super) fn on_published(&mut self, now: Instant) -> PublishedBatch {
         assert!(self.current.is_none(), "a command after {:?} is partly applied", self.applied);
         assert!(
             self.published.index < self.applied.index,
@@ -350,7 +350,7 @@ impl ApplyQueue {
     }
 
     /// Takes back the emptied list of [`PublishedBatch::results`], so that the next batch need not allocate one.
-    pub fn reuse(&mut self, mut results: Vec<(RequestId, ApplyResult)>) {
+    pub(super) fn reuse(&mut self, mut results: Vec<(RequestId, ApplyResult)>) {
         results.shrink_to(RESULTS_CAPACITY_RETAINED);
         self.results = results;
     }

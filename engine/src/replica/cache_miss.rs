@@ -19,7 +19,7 @@ use crate::mvcc::history::cold::LoadRequest;
 
 /// The state of the data behind a cache miss after its load has been requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LoadState {
+pub(super) enum LoadState {
     /// The data is already in memory, so the operation can be retried at once.
     Ready,
     /// Index pages are being loaded.
@@ -29,14 +29,14 @@ pub enum LoadState {
 }
 
 impl LoadState {
-    pub fn is_loading(self) -> bool {
+    pub(super) fn is_loading(self) -> bool {
         self != LoadState::Ready
     }
 }
 
 /// Starts loads for cache misses and tracks the calls that wait for them.
 #[derive(Debug)]
-pub struct CacheLoader {
+pub(super) struct CacheLoader {
     pages: pager::Loader,
     /// Calls that wait for an index page. They all retry whenever any page load completes.
     page_waiters: Vec<Caller>,
@@ -46,7 +46,7 @@ pub struct CacheLoader {
 }
 
 impl CacheLoader {
-    pub fn new(pages: pager::Loader) -> CacheLoader {
+    pub(super) fn new(pages: pager::Loader) -> CacheLoader {
         CacheLoader { pages, page_waiters: Vec::new(), history_waiters: BTreeMap::new() }
     }
 
@@ -55,7 +55,11 @@ impl CacheLoader {
     /// # Errors
     ///
     /// Returns [`Fatal::Corrupt`] if `miss` reports corruption or names an index page that does not exist.
-    pub fn request_load(&mut self, store: &mut WritableStore, miss: &CacheMiss) -> Result<LoadState, Fatal> {
+    pub(super) fn request_load(
+        &mut self,
+        store: &mut WritableStore,
+        miss: &CacheMiss,
+    ) -> Result<LoadState, Fatal> {
         match miss {
             CacheMiss::Corrupt(description) => Err(Fatal::Corrupt(description.clone())),
             CacheMiss::Page(page) => match self.pages.request(store.pages(), *page) {
@@ -76,7 +80,7 @@ impl CacheLoader {
 
     /// Requests data like [`CacheLoader::request_load`], but for a read view. The view may have read an older
     /// version, so a page that has been freed since is not a sign of corruption. The view simply retries.
-    pub fn request_view_load(
+    pub(super) fn request_view_load(
         &mut self,
         store: &mut WritableStore,
         miss: &CacheMiss,
@@ -90,7 +94,7 @@ impl CacheLoader {
     }
 
     /// Arranges for `call` to be resumed when `load` has completed, which may be at once.
-    pub fn resume_after(&mut self, load: LoadState, call: Caller, events: &mut EventQueue) {
+    pub(super) fn resume_after(&mut self, load: LoadState, call: Caller, events: &mut EventQueue) {
         match load {
             LoadState::Ready => events.push_back(Event::Resume { call }),
             LoadState::LoadingPage => self.page_waiters.push(call),
@@ -99,33 +103,33 @@ impl CacheLoader {
     }
 
     /// Resumes every call that waits for an index page.
-    pub fn resume_page_waiters(&mut self, events: &mut EventQueue) {
+    pub(super) fn resume_page_waiters(&mut self, events: &mut EventQueue) {
         events.extend(self.page_waiters.drain(..).map(|call| Event::Resume { call }));
     }
 
     /// Resumes the calls that wait for `part` of the history.
-    pub fn resume_history_waiters(&mut self, part: LoadRequest, events: &mut EventQueue) {
+    pub(super) fn resume_history_waiters(&mut self, part: LoadRequest, events: &mut EventQueue) {
         let calls = self.history_waiters.remove(&part).unwrap_or_default();
         events.extend(calls.into_iter().map(|call| Event::Resume { call }));
     }
 
     /// Returns whether a requested load of pages or history has not been handed to the driver yet.
-    pub fn has_work(&self, store: &WritableStore) -> bool {
+    pub(super) fn has_work(&self, store: &WritableStore) -> bool {
         store.history().has_reads() || self.pages.has_loads(store.pages())
     }
 
     /// Returns the next load of index pages that a cache miss has requested.
-    pub fn poll_load(&mut self, store: &mut WritableStore) -> Option<Work> {
+    pub(super) fn poll_load(&mut self, store: &mut WritableStore) -> Option<Work> {
         self.pages.poll(store.pages_mut()).map(load_work)
     }
 
     /// Returns the next load of index pages that no operation is waiting for yet.
-    pub fn poll_preload(&mut self, store: &mut WritableStore) -> Option<Work> {
+    pub(super) fn poll_preload(&mut self, store: &mut WritableStore) -> Option<Work> {
         self.pages.poll_preload(store.pages_mut()).map(load_work)
     }
 
     /// Handles the completion of a read of index pages.
-    pub fn on_pages_read(
+    pub(super) fn on_pages_read(
         &mut self,
         store: &mut WritableStore,
         token: Token,
@@ -136,7 +140,7 @@ impl CacheLoader {
     }
 
     /// Handles the completion of a job that faulted in mapped index pages.
-    pub fn on_pages_populated(
+    pub(super) fn on_pages_populated(
         &mut self,
         store: &mut WritableStore,
         done: pager::Populated,

@@ -40,7 +40,7 @@ enum ReadError {
 
 /// Reads entries from the WAL for Raft, with at most one read per follower in flight.
 #[derive(Debug, Default)]
-pub struct WalReader {
+pub(super) struct WalReader {
     /// The reads in flight, by the ID of their token.
     in_flight: BTreeMap<u64, (EntryRead, ExtentRead)>,
     last_token_id: u64,
@@ -51,7 +51,7 @@ pub struct WalReader {
 
 impl WalReader {
     /// Returns the disk operation for Raft's next request, if there is one.
-    pub fn poll_disk(&mut self, raft: &mut Raft, wal: &wal::Writer) -> Option<(Token, Op)> {
+    pub(super) fn poll_disk(&mut self, raft: &mut Raft, wal: &wal::Writer) -> Option<(Token, Op)> {
         loop {
             let request = raft.poll_entry_read()?;
             let Some(read) = wal.read_entries(request.first.0..=request.last.0) else {
@@ -66,7 +66,7 @@ impl WalReader {
     }
 
     /// Handles the completion of a read, and passes its entries to Raft.
-    pub fn on_disk(&mut self, token: Token, outcome: Outcome, raft: &mut Raft) {
+    pub(super) fn on_disk(&mut self, token: Token, outcome: Outcome, raft: &mut Raft) {
         let (request, read) = self.in_flight.remove(&token.id).expect("the token is of a read in flight");
         let entries = outcome.map_err(ReadError::from).and_then(|output| {
             let Output::Data(data) = output else { unreachable!("a read of the WAL returned no data") };
@@ -94,7 +94,7 @@ impl WalReader {
         }
     }
 
-    pub fn stats(&self, raft: &Raft, wal: &wal::Writer) -> CatchUpStats {
+    pub(super) fn stats(&self, raft: &Raft, wal: &wal::Writer) -> CatchUpStats {
         let WalReader { read_bytes, failed_reads, .. } = *self;
         CatchUpStats {
             memory_bytes: raft.memory_bytes(),
@@ -104,7 +104,7 @@ impl WalReader {
         }
     }
 
-    pub fn poll_notice(&mut self) -> Option<Notice> {
+    pub(super) fn poll_notice(&mut self) -> Option<Notice> {
         self.notices.pop_front()
     }
 }

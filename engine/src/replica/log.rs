@@ -10,7 +10,7 @@ use storage::wal::{self, EntryId};
 use crate::checkpoint_meta::{self, IndexedConfState};
 
 /// The WAL writer, and a summary of what has been submitted to it.
-pub struct RaftLog {
+pub(super) struct RaftLog {
     wal: wal::Writer,
     /// The position of the newest append submitted to the WAL.
     position: LogPosition,
@@ -22,39 +22,39 @@ pub struct RaftLog {
 
 impl RaftLog {
     /// Wraps a newly opened WAL whose newest hard state is `hard_state`.
-    pub fn new(mut wal: wal::Writer, hard_state: &wal::HardState) -> RaftLog {
+    pub(super) fn new(mut wal: wal::Writer, hard_state: &wal::HardState) -> RaftLog {
         // No segment may be freed before Raft has been told.
         wal.keep_after(0, u64::MAX);
         let term_and_vote = (hard_state.term, hard_state.vote);
         RaftLog { wal, position: LogPosition(0), term_and_vote, appended_bytes: 0 }
     }
 
-    pub fn wal(&self) -> &wal::Writer {
+    pub(super) fn wal(&self) -> &wal::Writer {
         &self.wal
     }
 
-    pub fn wal_mut(&mut self) -> &mut wal::Writer {
+    pub(super) fn wal_mut(&mut self) -> &mut wal::Writer {
         &mut self.wal
     }
 
     /// Returns the position of the newest append submitted to the WAL.
-    pub fn position(&self) -> LogPosition {
+    pub(super) fn position(&self) -> LogPosition {
         self.position
     }
 
     /// Returns the position up to which the WAL is durable.
-    pub fn durable(&self) -> LogPosition {
+    pub(super) fn durable(&self) -> LogPosition {
         LogPosition(self.wal.durable())
     }
 
     /// Returns the bytes of entry data submitted since the process started.
-    pub fn appended_bytes(&self) -> u64 {
+    pub(super) fn appended_bytes(&self) -> u64 {
         self.appended_bytes
     }
 
     /// Submits one Raft append to the WAL. If the append carries a configuration, `conf_index` is stored with
     /// it as the index of the change that produced it.
-    pub fn append(&mut self, append: raft::Append, conf_index: u64, raft: &mut Raft) {
+    pub(super) fn append(&mut self, append: raft::Append, conf_index: u64, raft: &mut Raft) {
         let position = append.position.0;
         assert!(
             append.position >= self.position,
@@ -110,7 +110,7 @@ impl RaftLog {
     }
 
     /// Records that the member has lost an unknown amount of data, unless the WAL already says so.
-    pub fn record_unknown_loss(&mut self) {
+    pub(super) fn record_unknown_loss(&mut self) {
         if self.wal.recovery_target() != Some(wal::recover::UNKNOWN_TARGET) {
             self.wal.push_unknown_loss(self.position.0);
         }
@@ -118,20 +118,20 @@ impl RaftLog {
 
     /// Records that the member has regained everything it had lost. Does nothing unless the WAL records a
     /// loss.
-    pub fn finish_recovery(&mut self) {
+    pub(super) fn finish_recovery(&mut self) {
         if self.wal.recovery_target().is_some() {
             self.wal.push_recovered(self.position.0);
         }
     }
 
     /// Appends the record that marks a graceful shutdown.
-    pub fn append_stop(&mut self) {
+    pub(super) fn append_stop(&mut self) {
         self.wal.push_shutdown(self.position.0);
     }
 }
 
 /// Converts an entry of the WAL to one of Raft. Returns `None` if its kind is unknown.
-pub fn raft_entry(entry: wal::Entry) -> Option<raft::Entry> {
+pub(super) fn raft_entry(entry: wal::Entry) -> Option<raft::Entry> {
     let kind = match entry.kind {
         checkpoint_meta::NORMAL => raft::EntryKind::Normal,
         checkpoint_meta::CONF_CHANGE => raft::EntryKind::ConfChange,

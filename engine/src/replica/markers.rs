@@ -105,7 +105,7 @@ pub(super) struct Markers {
 
 impl Markers {
     /// Creates the component from the listing of the data directory.
-    pub fn new(files: &[(FileName, u64)], now: Instant) -> Markers {
+    pub(super) fn new(files: &[(FileName, u64)], now: Instant) -> Markers {
         let is_marker = |file: &FileName| {
             matches!(
                 file,
@@ -131,7 +131,7 @@ impl Markers {
 
     /// Returns the recorded founding. The file does not tell a bootstrap from `--force-new-cluster`, so the
     /// origin of both is given as a forced one, which never stops a member.
-    pub fn founding(&self) -> Option<Founding> {
+    pub(super) fn founding(&self) -> Option<Founding> {
         let marker = self.markers.iter().find(|marker| marker.is_wanted && marker.is_founding())?;
         let FileName::Founding { id, is_restored } = marker.file else { return None };
         let origin = if is_restored {
@@ -143,7 +143,7 @@ impl Markers {
     }
 
     /// Returns whether `file` exists durably and is not about to be removed.
-    pub fn has(&self, file: FileName) -> bool {
+    pub(super) fn has(&self, file: FileName) -> bool {
         self.find(file).is_some_and(|marker| marker.is_wanted && marker.is_durable)
     }
 
@@ -151,24 +151,24 @@ impl Markers {
     /// [has participated](raft::Raft::has_participated) in the cluster. No message and no WAL write may then
     /// leave the replica. etcd's files know nothing of them, so a return to those files would break Raft's
     /// promises.
-    pub fn is_closing_rollback(&self, has_participated: bool) -> bool {
+    pub(super) fn is_closing_rollback(&self, has_participated: bool) -> bool {
         has_participated && self.find(FileName::RollbackOpen).is_some()
     }
 
     /// Returns whether the process may exit: no operation is in flight, and a member that must stay stopped
     /// has recorded that. The next start brings the other markers up to date.
-    pub fn may_stop(&self) -> bool {
+    pub(super) fn may_stop(&self) -> bool {
         self.in_flight.is_none() && !self.find(FileName::Refounded).is_some_and(Marker::is_missing)
     }
 
     /// Records that the member has founded a second cluster by accident. It learns that only when a member of
     /// its old cluster connects, so without the marker it would serve its unrelated data after every restart.
-    pub fn mark_refounded(&mut self) {
+    pub(super) fn mark_refounded(&mut self) {
         self.want(FileName::Refounded);
     }
 
     /// Decides from `state` which markers should exist, and allows the retries that are due.
-    pub fn update(&mut self, now: Instant, state: MarkedState) {
+    pub(super) fn update(&mut self, now: Instant, state: MarkedState) {
         let founding = state.founding.map(Founding::file_name);
         let have_repairs_expired = now >= self.repairs_expire_at && !state.is_quarantined;
         for marker in &mut self.markers {
@@ -195,7 +195,7 @@ impl Markers {
 
     /// Returns the next operation, unless one is in flight. The rollback is closed as soon as the member
     /// `has_participated` in the cluster.
-    pub fn poll_disk(&mut self, has_participated: bool) -> Option<(Token, Op)> {
+    pub(super) fn poll_disk(&mut self, has_participated: bool) -> Option<(Token, Op)> {
         if self.in_flight.is_some() {
             return None;
         }
@@ -235,7 +235,7 @@ impl Markers {
     /// # Errors
     ///
     /// Returns [`Fatal::Rollback`] if the rollback could not be closed.
-    pub fn on_disk(&mut self, outcome: Outcome) -> Result<(), Fatal> {
+    pub(super) fn on_disk(&mut self, outcome: Outcome) -> Result<(), Fatal> {
         let op = self.in_flight.take().expect("an operation on a marker is in flight");
         let error = outcome.err();
         // These two errors show that an earlier attempt has taken effect, which is now durable.
@@ -281,7 +281,7 @@ impl Markers {
         }
     }
 
-    pub fn poll_notice(&mut self) -> Option<Notice> {
+    pub(super) fn poll_notice(&mut self) -> Option<Notice> {
         self.notices.pop_front()
     }
 

@@ -282,42 +282,42 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub fn new(local_id: MemberId) -> Outbox {
+    pub(super) fn new(local_id: MemberId) -> Outbox {
         Outbox { local_id, ..Outbox::default() }
     }
 
-    pub fn send_lease(&mut self, to: MemberId, request_id: u64, body: LeaseBody) {
+    pub(super) fn send_lease(&mut self, to: MemberId, request_id: u64, body: LeaseBody) {
         self.lease.push_back(Message::Lease { from: self.local_id, to, request_id, body });
     }
 
-    pub fn send_membership(&mut self, to: MemberId, body: MembershipBody) {
+    pub(super) fn send_membership(&mut self, to: MemberId, body: MembershipBody) {
         self.cluster.push_back(Message::Membership { from: self.local_id, to, body });
     }
 
-    pub fn send_health(&mut self, to: MemberId, body: HealthBody) {
+    pub(super) fn send_health(&mut self, to: MemberId, body: HealthBody) {
         self.cluster.push_back(Message::Health { from: self.local_id, to, body });
     }
 
-    pub fn send_hash(&mut self, to: MemberId, request_id: u64, body: HashBody) {
+    pub(super) fn send_hash(&mut self, to: MemberId, request_id: u64, body: HashBody) {
         self.hash.push_back(Message::Hash { from: self.local_id, to, request_id, body });
     }
 
-    pub fn send_snapshot(&mut self, to: MemberId, transfer_id: u64, body: SnapshotBody) {
+    pub(super) fn send_snapshot(&mut self, to: MemberId, transfer_id: u64, body: SnapshotBody) {
         self.snapshot.push_back(Message::Snapshot { from: self.local_id, to, transfer_id, body });
     }
 
-    pub fn send_snapshot_request(&mut self, to: MemberId) {
+    pub(super) fn send_snapshot_request(&mut self, to: MemberId) {
         self.snapshot.push_back(Message::SnapshotRequest { from: self.local_id, to });
     }
 
     /// Queues a Raft message that the snapshot sender had to take out of Raft to reach the one behind it.
-    pub fn send_displaced(&mut self, message: raft::Message) {
+    pub(super) fn send_displaced(&mut self, message: raft::Message) {
         self.snapshot.push_back(Message::Raft(message));
     }
 
     /// Returns the next message. Lease messages come first, then membership messages and health reports, then
     /// Raft's, then hashes, then snapshots.
-    pub fn poll(&mut self, raft: &mut Raft) -> Option<Message> {
+    pub(super) fn poll(&mut self, raft: &mut Raft) -> Option<Message> {
         self.lease
             .pop_front()
             .or_else(|| self.cluster.pop_front())

@@ -48,12 +48,12 @@ pub(super) struct Reads {
 
 impl Reads {
     /// Creates an empty set, in which a read may wait up to `timeout` for its read index.
-    pub fn new(timeout: Duration) -> Reads {
+    pub(super) fn new(timeout: Duration) -> Reads {
         Reads { timeout, ..Reads::default() }
     }
 
     /// Checks that the reads wait in the order of their rounds.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         let rounds = || self.awaiting_round.iter().map(|(round, ..)| *round);
         debug_assert!(rounds().is_sorted(), "reads wait for the rounds {:?}", rounds().collect::<Vec<_>>());
         assert!(
@@ -64,7 +64,7 @@ impl Reads {
     }
 
     /// Begins a read on a member that has published the entries up to `published_index`.
-    pub fn begin(
+    pub(super) fn begin(
         &mut self,
         now: Instant,
         caller: Caller,
@@ -100,7 +100,7 @@ impl Reads {
     }
 
     /// Assigns the confirmed read index to the reads of all rounds up to `state.round`.
-    pub fn confirm(&mut self, state: ReadState) {
+    pub(super) fn confirm(&mut self, state: ReadState) {
         while let Some((_, caller, _)) = self.awaiting_round.pop_front_if(|(round, ..)| *round <= state.round)
         {
             self.awaiting_apply.push_back((state.index.0, caller));
@@ -108,7 +108,7 @@ impl Reads {
     }
 
     /// Resumes the reads whose read index is at most `published_index`.
-    pub fn release(&mut self, published_index: u64, events: &mut EventQueue) {
+    pub(super) fn release(&mut self, published_index: u64, events: &mut EventQueue) {
         while let Some((_, call)) = self.awaiting_apply.pop_front_if(|(index, _)| *index <= published_index) {
             events.push_back(Event::Resume { call });
         }
@@ -116,7 +116,7 @@ impl Reads {
 
     /// Takes the read index from the reads that wait for an uncommitted entry, after the term or the leader
     /// has changed. The next leader may lack that entry, and without writes its log would never grow that long.
-    pub fn restart_uncommitted(&mut self, now: Instant, raft: &mut Raft) {
+    pub(super) fn restart_uncommitted(&mut self, now: Instant, raft: &mut Raft) {
         seeded!(KeepUncommittedReads, return);
         while let Some(state) = raft.poll_read() {
             self.confirm(state);
@@ -136,7 +136,7 @@ impl Reads {
     /// etcd fails such reads with "leader changed", so that a client which meets two changes in a row fails.
     /// Here only the replica's own reads fail, because their purpose is to check that this member is still
     /// the leader.
-    pub fn on_new_leader(&mut self, now: Instant, raft: &mut Raft, events: &mut EventQueue) {
+    pub(super) fn on_new_leader(&mut self, now: Instant, raft: &mut Raft, events: &mut EventQueue) {
         let (internal, external): (Vec<_>, Vec<_>) =
             self.take_unconfirmed().partition(|(caller, _)| matches!(caller, Caller::Internal(_)));
         let error = ApiError::LeaderChanged;
@@ -152,7 +152,7 @@ impl Reads {
 
     /// Starts another round if a request or its response may have been lost. The new round also confirms the
     /// earlier ones. A round number is never reused (see etcd issue 20418).
-    pub fn retry(&mut self, now: Instant, interval: Duration, raft: &mut Raft) {
+    pub(super) fn retry(&mut self, now: Instant, interval: Duration, raft: &mut Raft) {
         if !self.awaiting_leader.is_empty()
             && let Ok(round) = raft.read_index()
         {
@@ -170,7 +170,7 @@ impl Reads {
     }
 
     /// Fails the reads that have no read index by their deadline, and counts the slow ones.
-    pub fn expire(&mut self, now: Instant, events: &mut EventQueue) {
+    pub(super) fn expire(&mut self, now: Instant, events: &mut EventQueue) {
         let counted =
             self.awaiting_round.partition_point(|(round, ..)| Some(*round) <= self.slow_counted_up_to);
         let slow_deadline = now + self.timeout.saturating_sub(SLOW_THRESHOLD);
@@ -191,13 +191,13 @@ impl Reads {
     }
 
     /// Fails every waiting read with `error`.
-    pub fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
+    pub(super) fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
         events.extend(self.take_unconfirmed().map(|(call, _)| Event::Failed { call, error }));
         events.extend(self.awaiting_apply.drain(..).map(|(_, call)| Event::Failed { call, error }));
     }
 
     /// Returns how many reads were slow to get their read index, and how many timed out.
-    pub fn slow_and_failed(&self) -> (u64, u64) {
+    pub(super) fn slow_and_failed(&self) -> (u64, u64) {
         (self.slow_count, self.failed_count)
     }
 

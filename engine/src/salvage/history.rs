@@ -68,7 +68,7 @@ struct Extent {
 
 impl HistoryRemains {
     /// Reads the history up to `checkpoint`. Without one, it reads up to the last complete transaction.
-    pub fn read(
+    pub(super) fn read(
         disk: &mut dyn Disk,
         index: &IndexRemains,
         checkpoint: Option<CheckpointMeta>,
@@ -173,21 +173,21 @@ impl HistoryRemains {
     }
 
     /// Returns the position of record `seq`, if it is intact and belongs to `key`.
-    pub fn find(&self, seq: Seq, key: &[u8]) -> Option<usize> {
+    pub(super) fn find(&self, seq: Seq, key: &[u8]) -> Option<usize> {
         let position = self.versions.binary_search_by_key(&seq, |version| version.seq).ok();
         position.filter(|at| *self.versions[*at].key == *key)
     }
 
     /// Returns the highest sequence number up to `last` that has no record, or 0 if all have one. Reclaim may
     /// have removed that record, or it may be damaged.
-    pub fn last_missing_seq(&self, last: Seq) -> Seq {
+    pub(super) fn last_missing_seq(&self, last: Seq) -> Seq {
         let expected = (1..=last.0).rev();
         let present = self.versions.iter().rev().zip(expected).take_while(|(found, seq)| found.seq.0 == *seq);
         Seq(last.0 - present.count() as u64)
     }
 
     /// Returns the ranges of revisions up to `last` that lack at least one of their records.
-    pub fn incomplete_revisions(&self, last: Revision) -> Vec<RangeInclusive<Revision>> {
+    pub(super) fn incomplete_revisions(&self, last: Revision) -> Vec<RangeInclusive<Revision>> {
         let (mut ranges, mut expected) =
             (Vec::<RangeInclusive<Revision>>::new(), (Revision::INITIAL.next(), 0));
         let found = self.versions.iter().map(|version| (version.main, version.sub, version.ends_transaction));

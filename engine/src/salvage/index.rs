@@ -41,7 +41,7 @@ fn page_count(disk: &mut dyn Disk) -> Result<u32, DiskError> {
 
 impl IndexRemains {
     /// Reads the index on `disk`. Damage is not an error, but any other failure of the disk is.
-    pub fn read(disk: &mut dyn Disk) -> Result<IndexRemains, DiskError> {
+    pub(super) fn read(disk: &mut dyn Disk) -> Result<IndexRemains, DiskError> {
         let checkpoint = newest_checkpoint(disk)?.map(|(_, checkpoint)| checkpoint);
         let (page_count, stored) = (page_count(disk)?, pager::read_checkpoint(disk).ok().flatten());
         let mut failure = None;
@@ -72,24 +72,24 @@ impl IndexRemains {
     }
 
     /// Iterates over the readable rows of `table`.
-    pub fn rows(&self, table: Table) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pub(super) fn rows(&self, table: Table) -> impl Iterator<Item = (&[u8], &[u8])> {
         let rows = self.rows.range(vec![table.byte()]..vec![table.byte() + 1]);
         rows.map(|(key, value)| (&key[1..], &value[..]))
     }
 
     /// Returns the value of a row, if it exists and is readable.
-    pub fn row(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
+    pub(super) fn row(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
         self.rows.get(&*table.key(key)).map(Vec::as_slice)
     }
 
     /// Returns whether no row of `table` can be missing.
-    pub fn is_complete(&self, table: Table) -> bool {
+    pub(super) fn is_complete(&self, table: Table) -> bool {
         let range = Gap::of_prefix(&[table.byte()]);
         !self.gaps.iter().any(|gap| gap.overlaps(&range))
     }
 
     /// Returns whether the checkpoint may have had a row for `key` that cannot be read.
-    pub fn may_have_lost(&self, table: Table, key: &[u8]) -> bool {
+    pub(super) fn may_have_lost(&self, table: Table, key: &[u8]) -> bool {
         let key = table.key(key);
         let before = &self.gaps[..self.gaps.partition_point(|gap| *gap.lower <= *key)];
         before.last().is_some_and(|gap| gap.contains(&key)) && !self.rows.contains_key(&*key)

@@ -33,7 +33,7 @@ pub(crate) struct LogRemains {
 impl LogRemains {
     /// Reads the entries after `applied`, or from the oldest readable one if it is `None`. Returns `None` if
     /// the WAL has moved on and no longer holds the entries that follow `applied`.
-    pub fn read(
+    pub(crate) fn read(
         disk: &mut dyn Disk,
         identity: Identity,
         applied: Option<EntryId>,
@@ -55,7 +55,7 @@ impl LogRemains {
     }
 
     /// Returns the last entry.
-    pub fn last(&self) -> EntryId {
+    pub(crate) fn last(&self) -> EntryId {
         self.entries.last().map_or(self.boundary, Entry::id)
     }
 
@@ -196,7 +196,7 @@ impl<'a> Effects<'a> {
     }
 
     /// Describes each operation for which a user needed a permission, such as `by "ann": put "key"`.
-    pub fn describe_user_operations(&self) -> Vec<String> {
+    pub(super) fn describe_user_operations(&self) -> Vec<String> {
         let Some(user) = self.user else { return Vec::new() };
         let quote = |name: &[u8]| format!("\"{}\"", name.escape_ascii());
         let puts = self.puts.iter().map(|(put, _)| format!("put {}", quote(put.key)));
@@ -216,7 +216,7 @@ impl<'a> Effects<'a> {
     }
 
     /// Iterates over the ranges whose keys decide whether the entry creates a revision, and what it writes.
-    pub fn conditions(&self) -> impl Iterator<Item = KeyRange<'a>> {
+    pub(super) fn conditions(&self) -> impl Iterator<Item = KeyRange<'a>> {
         self.compares.iter().map(|compare| compare.keys).chain(self.deletes.iter().copied())
     }
 }

@@ -72,7 +72,7 @@ pub(crate) struct Salvage {
 
 impl Salvage {
     /// Reads the data directory on `disk`. Damage is not an error, but any other failure of the disk is.
-    pub fn read(
+    pub(crate) fn read(
         disk: &mut dyn Disk,
         identity: Identity,
         on_progress: OnProgress<'_>,
@@ -130,7 +130,10 @@ impl Salvage {
 
     /// Works like [`Salvage::read`], but returns `None` unless the new store has everything that a client can
     /// still read once the WAL has been applied.
-    pub fn without_loss(disk: &mut dyn Disk, identity: Identity) -> Result<Option<Salvage>, DiskError> {
+    pub(crate) fn without_loss(
+        disk: &mut dyn Disk,
+        identity: Identity,
+    ) -> Result<Option<Salvage>, DiskError> {
         if newest_checkpoint(disk)?.is_none() {
             return Ok(None);
         }
@@ -148,7 +151,7 @@ impl Salvage {
     }
 
     /// Returns whether nothing at all could be read.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.loss.is_checkpoint_lost
             && self.state.revision == Revision::INITIAL
             && self.log.entries.is_empty()
@@ -222,12 +225,12 @@ impl Salvage {
     }
 
     /// Returns the revision of the new store.
-    pub fn revision(&self) -> Revision {
+    pub(crate) fn revision(&self) -> Revision {
         self.state.revision
     }
 
     /// Returns the keys to which a WAL entry may give their previous value again.
-    pub fn keys_with_reused_values(&self) -> BTreeSet<Vec<u8>> {
+    pub(crate) fn keys_with_reused_values(&self) -> BTreeSet<Vec<u8>> {
         let puts = self.log.effects().flat_map(|entry| entry.puts);
         puts.filter(|(put, _)| put.ignore_value).map(|(put, _)| put.key.to_vec()).collect()
     }

@@ -32,7 +32,11 @@ pub(super) struct CurrentKeys {
 impl CurrentKeys {
     /// `is_index_current` says that the history was read exactly up to the checkpoint. Otherwise it may
     /// continue beyond it.
-    pub fn find(index: &IndexRemains, history: &HistoryRemains, is_index_current: bool) -> CurrentKeys {
+    pub(super) fn find(
+        index: &IndexRemains,
+        history: &HistoryRemains,
+        is_index_current: bool,
+    ) -> CurrentKeys {
         let versions = &history.versions;
         let indexed_until = Seq(index.checkpoint.map_or(0, |checkpoint| checkpoint.mark.last_seq));
         let last_missing =

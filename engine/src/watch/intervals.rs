@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// The exclusive upper bound of an interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum End {
+pub(super) enum End {
     /// The interval ends before this key.
     Before(Arc<[u8]>),
     /// The interval contains every key from its start on.
@@ -60,13 +60,13 @@ struct Node {
 
 /// A set of distinct key intervals, each with a number.
 #[derive(Debug, Default)]
-pub struct Intervals {
+pub(super) struct Intervals {
     root: Link,
 }
 
 impl Intervals {
     /// Returns the number of exactly this interval, if it is in the tree.
-    pub fn find(&self, first: &[u8], end: &End) -> Option<u32> {
+    pub(super) fn find(&self, first: &[u8], end: &End) -> Option<u32> {
         let mut at = &self.root;
         while let Some(node) = at {
             at = match node.order(first, end) {
@@ -83,7 +83,7 @@ impl Intervals {
     /// # Panics
     ///
     /// Panics if the interval is already in the tree.
-    pub fn insert(&mut self, first: Arc<[u8]>, end: End, number: u32) {
+    pub(super) fn insert(&mut self, first: Arc<[u8]>, end: End, number: u32) {
         self.root = Some(insert(self.root.take(), first, end, number));
     }
 
@@ -92,12 +92,12 @@ impl Intervals {
     /// # Panics
     ///
     /// Panics if the interval is not in the tree.
-    pub fn remove(&mut self, first: &[u8], end: &End) {
+    pub(super) fn remove(&mut self, first: &[u8], end: &End) {
         self.root = remove(self.root.take(), first, end);
     }
 
     /// Appends the numbers of all intervals that contain `key` to `found`. This is known as a stabbing query.
-    pub fn stab(&self, key: &[u8], found: &mut Vec<u32>) {
+    pub(super) fn stab(&self, key: &[u8], found: &mut Vec<u32>) {
         stab(&self.root, key, found);
     }
 }

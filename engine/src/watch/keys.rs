@@ -12,7 +12,7 @@ use crate::request::{KeyRange, RangeEnd};
 
 /// The key or range that a watcher covers. Clones share the key bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Keys {
+pub(super) enum Keys {
     /// A single key.
     One(Arc<[u8]>),
     /// A range with an inclusive start and an exclusive end.
@@ -21,7 +21,7 @@ pub enum Keys {
 
 impl Keys {
     /// Copies a key range from a request. The caller must already have rejected empty ranges.
-    pub fn new(keys: KeyRange<'_>) -> Keys {
+    pub(super) fn new(keys: KeyRange<'_>) -> Keys {
         match keys.end {
             RangeEnd::Single => Keys::One(keys.key.into()),
             RangeEnd::Unbounded => Keys::Range(keys.key.into(), End::Unbounded),
@@ -30,7 +30,7 @@ impl Keys {
     }
 
     /// Returns whether `key` is covered.
-    pub fn contains(&self, key: &[u8]) -> bool {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self {
             Keys::One(one) => **one == *key,
             Keys::Range(first, End::Before(end)) => **first <= *key && *key < **end,
@@ -39,7 +39,7 @@ impl Keys {
     }
 
     /// Returns whether `key` is before the covered keys, among them, or after them.
-    pub fn compare(&self, key: &[u8]) -> Ordering {
+    pub(super) fn compare(&self, key: &[u8]) -> Ordering {
         match self {
             Keys::One(one) => key.cmp(one),
             Keys::Range(first, _) if *key < **first => Ordering::Less,
@@ -58,14 +58,14 @@ struct Group {
 
 /// A watcher's group and its position in that group, which allow removal in constant time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Membership {
+pub(super) struct Membership {
     group: u32,
     position: u32,
 }
 
 /// An index from keys to the watchers that cover them.
 #[derive(Debug, Default)]
-pub struct KeyIndex {
+pub(super) struct KeyIndex {
     groups: Vec<Option<Group>>,
     free: Vec<u32>,
     single_keys: HashMap<Arc<[u8]>, u32>,
@@ -74,7 +74,7 @@ pub struct KeyIndex {
 
 impl KeyIndex {
     /// Adds the watcher with slot number `watcher`. The caller keeps the result in order to remove it later.
-    pub fn insert(&mut self, keys: &Keys, watcher: u32) -> Membership {
+    pub(super) fn insert(&mut self, keys: &Keys, watcher: u32) -> Membership {
         let group = self.find(keys).unwrap_or_else(|| self.create_group(keys));
         let watchers = &mut self.groups[group as usize].as_mut().expect("an indexed group exists").watchers;
         watchers.push(watcher);
@@ -85,7 +85,7 @@ impl KeyIndex {
     ///
     /// If another watcher is moved into its position, returns that watcher's slot and new membership, which
     /// the caller must store.
-    pub fn remove(&mut self, membership: Membership) -> Option<(u32, Membership)> {
+    pub(super) fn remove(&mut self, membership: Membership) -> Option<(u32, Membership)> {
         let group = self.groups[membership.group as usize].as_mut().expect("a watcher's group exists");
         group.watchers.swap_remove(membership.position as usize);
         if group.watchers.is_empty() {
@@ -96,19 +96,19 @@ impl KeyIndex {
     }
 
     /// Returns the keys that a watcher covers.
-    pub fn keys(&self, membership: Membership) -> &Keys {
+    pub(super) fn keys(&self, membership: Membership) -> &Keys {
         &self.groups[membership.group as usize].as_ref().expect("a watcher's group exists").keys
     }
 
     /// Replaces the contents of `found` with the numbers of the groups that cover `key`.
-    pub fn stab(&self, key: &[u8], found: &mut Vec<u32>) {
+    pub(super) fn stab(&self, key: &[u8], found: &mut Vec<u32>) {
         found.clear();
         found.extend(self.single_keys.get(key));
         self.ranges.stab(key, found);
     }
 
     /// Returns the slots of the watchers in a group that [`KeyIndex::stab`] found.
-    pub fn watchers(&self, group: u32) -> &[u32] {
+    pub(super) fn watchers(&self, group: u32) -> &[u32] {
         &self.groups[group as usize].as_ref().expect("a group that was found exists").watchers
     }
 

@@ -32,14 +32,14 @@ impl Default for LagLimits {
 
 /// The time that watchers have to catch up once reclaim is urgent. It is enough for a client that is reading,
 /// and well below the five seconds after which `etcdctl` gives up.
-pub const URGENT_LAG_TIME_MAX: Duration = Duration::from_secs(1);
+pub(super) const URGENT_LAG_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Number of samples taken per time limit and per byte limit, which sets the precision of the cutoff.
 const SAMPLES_PER_LIMIT: u32 = 32;
 
 /// A position in the history between two revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HistoryPosition {
+pub(super) struct HistoryPosition {
     /// The record next to the position. [`LagTracker`] uses the first record after it, and
     /// `Watchers::complete` the last record before it.
     pub seq: Seq,
@@ -57,7 +57,7 @@ struct Sample {
 
 /// Samples the end of the history over time, in order to compute the lag cutoff.
 #[derive(Debug)]
-pub struct LagTracker {
+pub(super) struct LagTracker {
     limits: LagLimits,
     samples: VecDeque<Sample>,
     bytes: u64,
@@ -68,19 +68,19 @@ pub struct LagTracker {
 
 impl LagTracker {
     /// Creates a tracker whose cutoff is at the start of the history.
-    pub fn new(limits: LagLimits) -> LagTracker {
+    pub(super) fn new(limits: LagLimits) -> LagTracker {
         let cutoff = HistoryPosition { seq: Seq(0), revision: Revision(0) };
         LagTracker { limits, samples: VecDeque::new(), bytes: 0, cutoff, urgent: None }
     }
 
     /// Counts `bytes` more bytes of history.
-    pub fn add_bytes(&mut self, bytes: u64) {
+    pub(super) fn add_bytes(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
 
     /// Reports that the history now ends at `position`, and advances the cutoff past the samples that exceed
     /// a limit.
-    pub fn observe(&mut self, now: Instant, position: HistoryPosition) {
+    pub(super) fn observe(&mut self, now: Instant, position: HistoryPosition) {
         let due = self.samples.back().is_none_or(|last| {
             now >= last.at + self.limits.time_max / SAMPLES_PER_LIMIT
                 || self.bytes >= last.bytes + self.limits.bytes_max / u64::from(SAMPLES_PER_LIMIT)
@@ -107,12 +107,12 @@ impl LagTracker {
 
     /// Makes the cutoff advance to `position` after [`URGENT_LAG_TIME_MAX`]. Does nothing while an earlier
     /// such advance is pending, so that repeated calls cannot postpone it.
-    pub fn expedite(&mut self, now: Instant, position: HistoryPosition) {
+    pub(super) fn expedite(&mut self, now: Instant, position: HistoryPosition) {
         self.urgent.get_or_insert((now + URGENT_LAG_TIME_MAX, position));
     }
 
     /// Returns the cutoff. Records before it are not kept for any watcher.
-    pub fn cutoff(&self) -> HistoryPosition {
+    pub(super) fn cutoff(&self) -> HistoryPosition {
         self.cutoff
     }
 }

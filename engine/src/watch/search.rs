@@ -22,7 +22,7 @@ use crate::types::{Revision, Seq};
 
 /// The result of searching for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SearchResult<'a> {
+pub(super) enum SearchResult<'a> {
     /// The next matching record.
     Found(Record<'a>),
     /// The search paused, and no record before this sequence number matches. The budget ran out or the next
@@ -36,7 +36,7 @@ pub enum SearchResult<'a> {
 
 /// How a search treats a record that has been reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GapPolicy {
+pub(super) enum GapPolicy {
     /// Skip it. It was already reclaimed before the watcher could have had a claim to it.
     Skip,
     /// Report [`SearchResult::Gap`]. The record may have been part of a response that is already being sent.
@@ -48,7 +48,7 @@ pub enum GapPolicy {
 /// # Errors
 ///
 /// Returns a [`CacheMiss`] if an index page or part of the history must be loaded first.
-pub fn next<'a, R: ReadPages>(
+pub(super) fn next<'a, R: ReadPages>(
     view: &View<'a, R>,
     keys: &Keys,
     filter: Filter,
@@ -302,7 +302,7 @@ impl Events {
 use next as search;
 
 /// Returns whether `record` is a put of a key that was created in the record's own revision.
-pub fn creates_key(record: &Record<'_>) -> bool {
+pub(super) fn creates_key(record: &Record<'_>) -> bool {
     !record.is_tombstone() && record.fields().create_revision == record.main().0
 }
 

@@ -10,7 +10,7 @@ use crate::types::{Revision, Seq};
 /// A queued response. `watcher` is a slot in the watcher table, and `id` is the watch ID that the client
 /// sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QueueItem {
+pub(super) enum QueueItem {
     /// A watcher was created.
     Created { watcher: u32, id: i64, revision: Revision },
     /// A request to create a watcher was rejected.
@@ -27,7 +27,7 @@ pub enum QueueItem {
 
 /// One watch stream, which corresponds to one `Watch` call.
 #[derive(Debug)]
-pub struct Stream {
+pub(super) struct Stream {
     /// The slots of the stream's watchers, by watch ID.
     pub watchers: BTreeMap<i64, u32>,
     /// Total size of the watchers' keys and range ends, in bytes.
@@ -61,7 +61,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    pub fn new(progress_at: Instant) -> Stream {
+    pub(super) fn new(progress_at: Instant) -> Stream {
         Stream {
             watchers: BTreeMap::new(),
             key_bytes: 0,
@@ -86,24 +86,24 @@ impl Stream {
     ///
     /// The queue always goes first while it holds a progress notification. An unsynced watcher's events may
     /// have a later revision than the notification, and must not overtake it.
-    pub fn alternate(&mut self) -> bool {
+    pub(super) fn alternate(&mut self) -> bool {
         self.unsynced_first = !self.unsynced_first && !self.unsynced.is_empty() && self.progress == 0;
         self.unsynced_first
     }
 
     /// Returns whether every watcher is synced and starts at or before `current`.
-    pub fn can_report_progress(&self, current: Revision) -> bool {
+    pub(super) fn can_report_progress(&self, current: Revision) -> bool {
         self.unsynced.is_empty() && self.starts.last().is_none_or(|(start, _)| *start <= current)
     }
 
     /// Returns whether a watch ID is in use.
-    pub fn is_taken(&self, id: i64) -> bool {
+    pub(super) fn is_taken(&self, id: i64) -> bool {
         self.watchers.contains_key(&id) || self.compacted_ids.contains(&id)
     }
 
     /// Reserves the ID of a watcher that a compaction canceled. If too many are reserved, the lowest one is
     /// released.
-    pub fn reserve_compacted_id(&mut self, id: i64) {
+    pub(super) fn reserve_compacted_id(&mut self, id: i64) {
         self.compacted_ids.insert(id);
         if self.compacted_ids.len() > COMPACTED_IDS_MAX {
             self.compacted_ids.pop_first();
@@ -112,12 +112,12 @@ impl Stream {
 
     /// Releases an ID from [`Stream::reserve_compacted_id`] because the client canceled it. Returns whether
     /// it was reserved.
-    pub fn release_compacted_id(&mut self, id: i64) -> bool {
+    pub(super) fn release_compacted_id(&mut self, id: i64) -> bool {
         self.compacted_ids.remove(&id)
     }
 
     /// Assigns a watch ID that is not in use and has not been assigned on this stream before.
-    pub fn pick_id(&mut self) -> i64 {
+    pub(super) fn pick_id(&mut self) -> i64 {
         while self.is_taken(self.next_id) {
             self.next_id += 1;
         }
@@ -126,7 +126,7 @@ impl Stream {
     }
 
     /// Appends an item to the queue and returns its number.
-    pub fn push(&mut self, item: QueueItem) -> u64 {
+    pub(super) fn push(&mut self, item: QueueItem) -> u64 {
         self.events += usize::from(matches!(item, QueueItem::Events { .. }));
         self.progress += usize::from(matches!(item, QueueItem::Progress { .. }));
         self.queue.push_back(item);
@@ -135,7 +135,7 @@ impl Stream {
 
     /// Extends the `Events` item `number` to record `seq`. Returns `false` if it is no longer queued or is
     /// not of revision `main`.
-    pub fn extend(&mut self, number: u64, main: Revision, seq: Seq) -> bool {
+    pub(super) fn extend(&mut self, number: u64, main: Revision, seq: Seq) -> bool {
         let position = number.checked_sub(self.base).and_then(|position| usize::try_from(position).ok());
         match position.and_then(|position| self.queue.get_mut(position)) {
             Some(QueueItem::Events { revision, last, .. }) if *revision == main => {
@@ -148,7 +148,7 @@ impl Stream {
 
     /// Queues a progress notification. If the last item is already one for the same ID, it is updated
     /// instead.
-    pub fn push_progress(&mut self, id: i64, current: Revision) {
+    pub(super) fn push_progress(&mut self, id: i64, current: Revision) {
         match self.queue.back_mut() {
             Some(QueueItem::Progress { id: last, revision }) if *last == id => *revision = current,
             _ => drop(self.push(QueueItem::Progress { id, revision: current })),
@@ -157,15 +157,15 @@ impl Stream {
 
     /// Returns whether a periodic progress notification is queued. Responses to progress requests do not
     /// count.
-    pub fn has_periodic_progress(&self) -> bool {
+    pub(super) fn has_periodic_progress(&self) -> bool {
         self.queue.iter().any(|item| matches!(item, QueueItem::Progress { id, .. } if *id != ALL_WATCHERS_ID))
     }
 
-    pub fn front(&self) -> Option<&QueueItem> {
+    pub(super) fn front(&self) -> Option<&QueueItem> {
         self.queue.front()
     }
 
-    pub fn pop(&mut self) -> Option<QueueItem> {
+    pub(super) fn pop(&mut self) -> Option<QueueItem> {
         let item = self.queue.pop_front()?;
         self.base += 1;
         self.events -= usize::from(matches!(item, QueueItem::Events { .. }));
@@ -179,24 +179,24 @@ impl Stream {
     }
 
     /// Removes and returns all items. Their numbers are not used again.
-    pub fn take_queue(&mut self) -> VecDeque<QueueItem> {
+    pub(super) fn take_queue(&mut self) -> VecDeque<QueueItem> {
         self.base += self.queue.len() as u64;
         (self.events, self.progress) = (0, 0);
         std::mem::take(&mut self.queue)
     }
 
     /// Returns the heap memory of the queue, in bytes, beyond the capacity that an idle stream may keep.
-    pub fn queue_bytes(&self) -> usize {
+    pub(super) fn queue_bytes(&self) -> usize {
         self.queue.capacity().saturating_sub(IDLE_QUEUE_CAPACITY_MAX) * size_of::<QueueItem>()
     }
 
     /// Returns the number of queued items that are not events.
-    pub fn control_messages(&self) -> usize {
+    pub(super) fn control_messages(&self) -> usize {
         self.queue.len() - self.events
     }
 
     /// Returns the revision of the first `Events` item in the queue.
-    pub fn first_event_revision(&self) -> Option<Revision> {
+    pub(super) fn first_event_revision(&self) -> Option<Revision> {
         self.queue.iter().find_map(|item| match item {
             QueueItem::Events { revision, .. } => Some(*revision),
             _ => None,

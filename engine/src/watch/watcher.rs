@@ -49,7 +49,7 @@ pub struct Options {
 
 /// The state of one watcher.
 #[derive(Debug)]
-pub struct Watcher {
+pub(super) struct Watcher {
     /// The slot of the watcher's stream.
     pub stream: u32,
     /// The watch ID, which is unique within the stream.
@@ -76,7 +76,7 @@ pub struct Watcher {
 
 /// The delivery state of a watcher.
 #[derive(Debug)]
-pub enum WatcherState {
+pub(super) enum WatcherState {
     /// Every matched event has been sent or is queued.
     Synced,
     /// The watcher reads its events from the history.
@@ -87,7 +87,7 @@ pub enum WatcherState {
 
 /// The position of an unsynced watcher in the history.
 #[derive(Clone, Copy, Debug)]
-pub struct UnsyncedWatcher {
+pub(super) struct UnsyncedWatcher {
     /// The first revision that has not been delivered or queued.
     pub from: Revision,
     /// The next record to examine, or `None` if it has not been looked up from `from` yet.
@@ -98,7 +98,7 @@ pub struct UnsyncedWatcher {
 
 /// The extent of the events that an unsynced watcher has collected for one response.
 #[derive(Clone, Copy, Debug)]
-pub struct PendingEvents {
+pub(super) struct PendingEvents {
     /// The record of the first event.
     pub first: Seq,
     /// The record of the last event so far.
@@ -111,7 +111,7 @@ pub struct PendingEvents {
 
 impl Watcher {
     /// Returns the watcher's position if it is unsynced.
-    pub fn unsynced_mut(&mut self) -> Option<&mut UnsyncedWatcher> {
+    pub(super) fn unsynced_mut(&mut self) -> Option<&mut UnsyncedWatcher> {
         match &mut self.state {
             WatcherState::Unsynced(unsynced) => Some(unsynced),
             WatcherState::Synced | WatcherState::Removed => None,
@@ -119,32 +119,32 @@ impl Watcher {
     }
 
     /// Returns whether every matched event has been sent or is queued.
-    pub fn is_synced(&self) -> bool {
+    pub(super) fn is_synced(&self) -> bool {
         matches!(self.state, WatcherState::Synced)
     }
 
     /// Returns whether a progress notification at `current` may be sent. As in etcd, the watcher must be
     /// synced and must not start after `current`.
-    pub fn can_report_progress(&self, current: Revision) -> bool {
+    pub(super) fn can_report_progress(&self, current: Revision) -> bool {
         self.is_synced() && self.start <= current
     }
 }
 
 /// All watchers of a thread, addressed by slot number. Freed slots are reused.
 #[derive(Debug, Default)]
-pub struct WatcherTable {
+pub(super) struct WatcherTable {
     slots: Vec<Option<Watcher>>,
     free: Vec<u32>,
 }
 
 impl WatcherTable {
     /// Returns the slot that the next inserted watcher will get.
-    pub fn next_slot(&self) -> u32 {
+    pub(super) fn next_slot(&self) -> u32 {
         self.free.last().copied().unwrap_or(self.slots.len() as u32)
     }
 
     /// Stores a watcher in the slot that [`WatcherTable::next_slot`] returned.
-    pub fn insert(&mut self, watcher: Watcher) {
+    pub(super) fn insert(&mut self, watcher: Watcher) {
         match self.free.pop() {
             Some(slot) => self.slots[slot as usize] = Some(watcher),
             None => self.slots.push(Some(watcher)),
@@ -152,25 +152,25 @@ impl WatcherTable {
     }
 
     /// Returns the watcher in an occupied slot, for modification.
-    pub fn get_mut(&mut self, slot: u32) -> &mut Watcher {
+    pub(super) fn get_mut(&mut self, slot: u32) -> &mut Watcher {
         self.slots[slot as usize].as_mut().expect("a referenced slot is occupied")
     }
 
     /// Returns the watcher in an occupied slot.
-    pub fn get(&self, slot: u32) -> &Watcher {
+    pub(super) fn get(&self, slot: u32) -> &Watcher {
         crate::steps::count();
         self.slots[slot as usize].as_ref().expect("a referenced slot is occupied")
     }
 
     /// Frees a slot. Nothing may refer to it any more.
-    pub fn free(&mut self, slot: u32) {
+    pub(super) fn free(&mut self, slot: u32) {
         self.slots[slot as usize] = None;
         self.free.push(slot);
     }
 
     /// Returns the number of occupied slots, including removed watchers that queued items still refer to.
     #[cfg(test)]
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 }

@@ -23,7 +23,11 @@ pub(super) const CHAIN_LIMITS: ChainLimits =
 
 impl ChainLimits {
     /// Checks the number and the size of the certificates, without parsing them.
-    pub fn check_size(&self, leaf: &[u8], intermediates: &[CertificateDer<'_>]) -> Result<(), Rejection> {
+    pub(super) fn check_size(
+        &self,
+        leaf: &[u8],
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<(), Rejection> {
         let count = 1 + intermediates.len();
         if count > self.certificates_max {
             return Err(Rejection::TooManyCertificates { count, limit: self.certificates_max });
@@ -36,7 +40,7 @@ impl ChainLimits {
     }
 
     /// Checks the number of paths that building a chain may have to try. It compares only names.
-    pub fn check_paths(
+    pub(super) fn check_paths(
         &self,
         leaf: &EndEntityCert<'_>,
         issuers: &[CertificateDer<'_>],

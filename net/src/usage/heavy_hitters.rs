@@ -61,14 +61,14 @@ pub(super) struct HeavyHitters<T> {
 }
 
 impl<T: Hash + Eq> HeavyHitters<T> {
-    pub fn new() -> HeavyHitters<T> {
+    pub(super) fn new() -> HeavyHitters<T> {
         HeavyHitters {
             entries: HashMap::with_capacity_and_hasher(ITEMS_MAX, FixedState::default()),
             scratch: Vec::with_capacity(ITEMS_MAX),
         }
     }
 
-    pub fn add(&mut self, item: T, traffic: Traffic) {
+    pub(super) fn add(&mut self, item: T, traffic: Traffic) {
         if self.entries.len() == ITEMS_MAX {
             self.make_room();
         }
@@ -79,7 +79,7 @@ impl<T: Hash + Eq> HeavyHitters<T> {
     }
 
     /// Removes and returns all items, in no particular order.
-    pub fn drain(&mut self) -> impl Iterator<Item = (T, Traffic)> {
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = (T, Traffic)> {
         self.entries.drain().map(|(item, entry)| (item, entry.traffic))
     }
 

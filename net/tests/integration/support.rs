@@ -12,10 +12,10 @@ use net::grpc::{CallId, Config, Event, Lookup, MethodId, MethodKind, Server, Sta
 use net::h2::{self, ConnectionError};
 use std::time::{Duration, Instant};
 use test_client::frame::{self, Frame};
-pub use test_client::frame::{FrameKind, data, flag, raw, reset, settings, window_update};
+pub(crate) use test_client::frame::{FrameKind, data, flag, raw, reset, settings, window_update};
 use test_client::hpack::{Decoder, Encoder};
 
-pub struct Client {
+pub(crate) struct Client {
     pub server: Server,
     pub now: Instant,
     pub lines: Vec<String>,
@@ -30,7 +30,7 @@ pub struct Client {
     unread: Vec<u8>,
 }
 
-pub fn route(service: &[u8], method: &[u8]) -> Lookup {
+pub(crate) fn route(service: &[u8], method: &[u8]) -> Lookup {
     let found = |id, kind| Lookup::Method(MethodId(id), kind);
     match (service, method) {
         (b"t.T", b"Echo") => found(0, MethodKind::OneMessage),
@@ -42,12 +42,12 @@ pub fn route(service: &[u8], method: &[u8]) -> Lookup {
     }
 }
 
-pub fn config() -> Config {
+pub(crate) fn config() -> Config {
     Config { http: h2::Config::default(), message_len_max: 2_097_152, route }
 }
 
 impl Client {
-    pub fn with(config: Config) -> Client {
+    pub(crate) fn with(config: Config) -> Client {
         let now = Instant::now();
         Client {
             server: Server::new(config, now),
@@ -64,12 +64,12 @@ impl Client {
     }
 
     /// Creates a client that has completed the handshake and has an empty transcript.
-    pub fn new() -> Client {
+    pub(crate) fn new() -> Client {
         Client::after_handshake(config())
     }
 
     /// Creates a client that has completed the handshake with a server that also serves non-gRPC HTTP.
-    pub fn serving_http() -> Client {
+    pub(crate) fn serving_http() -> Client {
         Client::after_handshake(Config {
             http: h2::Config { serves_http: true, ..h2::Config::default() },
             ..config()
@@ -84,17 +84,17 @@ impl Client {
     }
 
     /// Encodes the HEADERS frame of a request. Entries in `more` replace or extend the default headers.
-    pub fn headers(&mut self, stream: u32, path: &str, more: &[(&str, &str)], flags: u8) -> Vec<u8> {
+    pub(crate) fn headers(&mut self, stream: u32, path: &str, more: &[(&str, &str)], flags: u8) -> Vec<u8> {
         frame::headers(stream, &self.encoder.block(path, more), flags)
     }
 
     /// Encodes the frames of a complete call with one request message.
-    pub fn call(&mut self, stream: u32, path: &str, more: &[(&str, &str)], message: &[u8]) -> Vec<u8> {
+    pub(crate) fn call(&mut self, stream: u32, path: &str, more: &[(&str, &str)], message: &[u8]) -> Vec<u8> {
         self.encoder.call(stream, path, more, message)
     }
 
     /// Passes `bytes` to the server as an event loop would, and records the events and output.
-    pub fn feed(&mut self, bytes: &[u8]) {
+    pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.unread.extend_from_slice(bytes);
         let unread = std::mem::take(&mut self.unread);
         let mut input = &unread[..];
@@ -110,7 +110,7 @@ impl Client {
     }
 
     /// Advances the simulated clock by `time` and runs the server's timers.
-    pub fn wait(&mut self, time: Duration) {
+    pub(crate) fn wait(&mut self, time: Duration) {
         self.now += time;
         if let Err(error) = self.server.handle_timeout(self.now) {
             self.fail(error);
@@ -119,7 +119,7 @@ impl Client {
     }
 
     /// Polls and handles events without consuming the output.
-    pub fn poll(&mut self, input: &mut &[u8]) {
+    pub(crate) fn poll(&mut self, input: &mut &[u8]) {
         let mut responses: Vec<(CallId, Response)> = Vec::new();
         loop {
             match self.server.poll_event(self.now, input) {
@@ -151,7 +151,7 @@ impl Client {
     }
 
     /// Consumes and records all output, continuing `Big` responses as they become writable.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         loop {
             self.push();
             let output = self.server.output();
@@ -186,12 +186,12 @@ impl Client {
     }
 
     /// Returns the recorded lines and clears them.
-    pub fn transcript(&mut self) -> String {
+    pub(crate) fn transcript(&mut self) -> String {
         std::mem::take(&mut self.lines).join("\n")
     }
 
     #[track_caller]
-    pub fn expect(&mut self, expected: &[&str]) {
+    pub(crate) fn expect(&mut self, expected: &[&str]) {
         assert_eq!(self.transcript(), expected.join("\n"));
     }
 }
@@ -272,15 +272,15 @@ fn brief(bytes: &[u8]) -> String {
 }
 
 /// Returns the client preface followed by an empty SETTINGS frame.
-pub fn hello() -> Vec<u8> {
+pub(crate) fn hello() -> Vec<u8> {
     [frame::PREFACE, &settings(&[])].concat()
 }
 
-pub fn ping() -> Vec<u8> {
+pub(crate) fn ping() -> Vec<u8> {
     raw(FrameKind::Ping, 0, 0, b"pingping")
 }
 
 /// Returns `message` with its gRPC prefix.
-pub fn grpc(message: &[u8]) -> Vec<u8> {
+pub(crate) fn grpc(message: &[u8]) -> Vec<u8> {
     test_client::grpc::frame_message(message, false)
 }

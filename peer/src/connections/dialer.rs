@@ -36,7 +36,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    pub fn new_socket(&mut self) -> SocketId {
+    pub(super) fn new_socket(&mut self) -> SocketId {
         self.last_socket += 1;
         SocketId(self.last_socket)
     }
@@ -76,7 +76,7 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    pub fn new(now: Instant, to: MemberId, lane: Lane, timeouts: Timeouts) -> Dialer {
+    pub(super) fn new(now: Instant, to: MemberId, lane: Lane, timeouts: Timeouts) -> Dialer {
         Dialer {
             to,
             lane,
@@ -93,7 +93,7 @@ impl Dialer {
         }
     }
 
-    pub fn socket(&self) -> Option<SocketId> {
+    pub(super) fn socket(&self) -> Option<SocketId> {
         match self.state {
             State::Waiting { .. } | State::Resolving { .. } => None,
             State::Dialling { socket, .. }
@@ -102,7 +102,7 @@ impl Dialer {
         }
     }
 
-    pub fn next_timeout(&self) -> Option<Instant> {
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
         match self.state {
             State::Waiting { until } | State::Resolving { until, .. } => Some(until),
             State::Dialling { since, .. } => Some(since + self.dial_limit.current),
@@ -111,7 +111,7 @@ impl Dialer {
         }
     }
 
-    pub fn handle_timeout(&mut self, now: Instant, shared: &mut Shared) {
+    pub(super) fn handle_timeout(&mut self, now: Instant, shared: &mut Shared) {
         while self.next_timeout().is_some_and(|due| due <= now) {
             match self.state {
                 State::Waiting { .. } => self.start_attempt(now, shared),
@@ -155,7 +155,13 @@ impl Dialer {
     /// Continues an attempt that waits for the lookup of `resolved`. `error` says why that has failed.
     ///
     /// An attempt that has stopped waiting is abandoned if the name no longer has the address that it dials.
-    pub fn on_resolved(&mut self, now: Instant, resolved: &str, error: Option<&str>, shared: &mut Shared) {
+    pub(super) fn on_resolved(
+        &mut self,
+        now: Instant,
+        resolved: &str,
+        error: Option<&str>,
+        shared: &mut Shared,
+    ) {
         if matches!(&self.state, State::Resolving { name, .. } if name == resolved) {
             self.end_lookup(now, error, shared);
         } else if let Some((_, address)) = self.unconfirmed.take_if(|(name, _)| name == resolved)
@@ -199,7 +205,7 @@ impl Dialer {
         self.on_ended(now);
     }
 
-    pub fn on_dialled(&mut self, now: Instant) {
+    pub(super) fn on_dialled(&mut self, now: Instant) {
         if let State::Dialling { socket, since } = self.state {
             self.dial_limit.on_success(now.saturating_duration_since(since));
             self.state = State::Handshaking { socket, since: now };
@@ -207,7 +213,7 @@ impl Dialer {
     }
 
     /// Records that the peer has accepted the handshake, and returns the peer's ID.
-    pub fn on_established(&mut self, now: Instant) -> MemberId {
+    pub(super) fn on_established(&mut self, now: Instant) -> MemberId {
         let State::Handshaking { socket, since } = self.state else {
             panic!("a handshake has succeeded on a lane in the state {:?}", self.state)
         };
@@ -217,7 +223,7 @@ impl Dialer {
     }
 
     /// Records the end of the attempt or of its connection, and schedules the next attempt.
-    pub fn on_ended(&mut self, now: Instant) {
+    pub(super) fn on_ended(&mut self, now: Instant) {
         (self.unconfirmed, self.follows_move) = (None, false);
         match self.state {
             State::Connected { since, .. } if now >= since + STABLE_CONNECTION_MIN => {
@@ -235,7 +241,7 @@ impl Dialer {
     ///
     /// The minimum cannot be cut short. Otherwise two members that keep accepting and dropping each other's
     /// connections would trigger each other in a busy loop.
-    pub fn retry_early(&mut self) {
+    pub(super) fn retry_early(&mut self) {
         match &mut self.state {
             State::Waiting { until } => *until = (*until).min(self.started_at + BACKOFF_MIN),
             _ => self.retries_early = true,
@@ -244,7 +250,7 @@ impl Dialer {
 
     /// Records that the peer has started. Earlier attempts timed out because it was down, so one that is
     /// still in progress must not be given the time that a slow link would deserve.
-    pub fn on_peer_started(&mut self) {
+    pub(super) fn on_peer_started(&mut self) {
         self.dial_limit.forget_timeouts();
         self.handshake_limit.forget_timeouts();
     }

@@ -30,7 +30,7 @@ pub(super) struct Names(BTreeMap<String, Name>);
 impl Names {
     /// Asks for the current addresses of `name`. Returns whether a lookup must be started, and the time until
     /// which its result is worth waiting for.
-    pub fn request(&mut self, now: Instant, name: &str) -> (bool, Instant) {
+    pub(super) fn request(&mut self, now: Instant, name: &str) -> (bool, Instant) {
         let started_at = &mut self.0.entry(name.to_owned()).or_default().lookup_started_at;
         let mut must_start = started_at.is_none();
         seeded!(LookUpNameTwice, must_start = true);
@@ -38,7 +38,7 @@ impl Names {
     }
 
     /// Records the end of a lookup. `addresses` is empty if it has failed.
-    pub fn on_resolved(&mut self, name: &str, mut addresses: Vec<SocketAddr>) {
+    pub(super) fn on_resolved(&mut self, name: &str, mut addresses: Vec<SocketAddr>) {
         let Some(entry) = self.0.get_mut(name) else { return };
         entry.lookup_started_at = None;
         if !addresses.is_empty() {
@@ -49,18 +49,18 @@ impl Names {
     }
 
     /// Returns a last known address of `name`. Successive values of `pass` select each address in turn.
-    pub fn address(&self, name: &str, pass: usize) -> Option<SocketAddr> {
+    pub(super) fn address(&self, name: &str, pass: usize) -> Option<SocketAddr> {
         let addresses = &self.0.get(name)?.addresses;
         Some(addresses[pass.checked_rem(addresses.len())?])
     }
 
     /// Returns whether `address` is among the last known addresses of `name`.
-    pub fn has_address(&self, name: &str, address: SocketAddr) -> bool {
+    pub(super) fn has_address(&self, name: &str, address: SocketAddr) -> bool {
         self.0.get(name).is_some_and(|entry| entry.addresses.contains(&address))
     }
 
     /// Forgets the names that are neither in use nor being looked up.
-    pub fn retain(&mut self, is_in_use: impl Fn(&str) -> bool) {
+    pub(super) fn retain(&mut self, is_in_use: impl Fn(&str) -> bool) {
         self.0.retain(|name, entry| entry.lookup_started_at.is_some() || is_in_use(name));
     }
 }

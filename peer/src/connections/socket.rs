@@ -34,7 +34,7 @@ pub(super) struct Established {
 }
 
 impl Established {
-    pub fn new(
+    pub(super) fn new(
         now: Instant,
         peer: MemberId,
         lane: Lane,
@@ -52,12 +52,12 @@ impl Established {
         }
     }
 
-    pub fn on_received(&mut self, len: usize) {
+    pub(super) fn on_received(&mut self, len: usize) {
         self.received_bytes = Some(self.received_bytes.unwrap_or(0).saturating_add(len));
     }
 
     /// Returns whether more than keepalives has arrived since the last check.
-    pub fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         self.received_bytes >= Some(BUSY_BYTES_MIN)
     }
 
@@ -65,7 +65,7 @@ impl Established {
     ///
     /// Silence is counted in checks and not in elapsed time. A stall of this member then counts as one
     /// interval however long it is, and the input that has piled up is read before the next check.
-    pub fn check_silence(&mut self, is_congested: bool) -> bool {
+    pub(super) fn check_silence(&mut self, is_congested: bool) -> bool {
         self.silence = match self.received_bytes.take() {
             Some(_) => 0,
             None => self.silence + if is_congested { 1 } else { CONGESTION_FACTOR },
@@ -74,7 +74,7 @@ impl Established {
     }
 
     /// Returns whether a keepalive is due, and schedules the next one if so.
-    pub fn poll_keepalive(&mut self, epoch: Instant, now: Instant) -> bool {
+    pub(super) fn poll_keepalive(&mut self, epoch: Instant, now: Instant) -> bool {
         let is_due = self.keepalive_due <= now;
         if is_due {
             let interval = Duration::from_millis(self.liveness.keepalive_interval_ms.into());

@@ -76,17 +76,17 @@ impl AdaptiveLimit {
     }
 
     /// Sets the limit to a multiple of `took`, so that distant members get more time.
-    pub fn on_success(&mut self, took: Duration) {
+    pub(super) fn on_success(&mut self, took: Duration) {
         self.measured = (took * 4).clamp(self.min, self.max);
         self.current = self.measured;
     }
 
-    pub fn on_timeout(&mut self) {
+    pub(super) fn on_timeout(&mut self) {
         self.current = (self.current * self.growth_percent / 100).min(self.max);
     }
 
     /// Undoes the growth, because the timeouts have turned out to have had another cause than the link.
-    pub fn forget_timeouts(&mut self) {
+    pub(super) fn forget_timeouts(&mut self) {
         self.current = self.measured;
     }
 }

@@ -11,17 +11,17 @@ use super::error::{AddressError, LookupError};
 
 /// How long to keep retrying host names that do not resolve, as in etcd. In a container environment, a DNS
 /// record may appear only after the process has started.
-pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The delay between two attempts to resolve a name.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A function that resolves a host name to its IP addresses.
-pub type Resolve<'a> = &'a dyn Fn(&str) -> Result<Vec<IpAddr>, LookupError>;
+pub(super) type Resolve<'a> = &'a dyn Fn(&str) -> Result<Vec<IpAddr>, LookupError>;
 
 /// Checks that two sorted lists of URLs refer to the same addresses. Host names are resolved only if the
 /// lists differ as text.
-pub fn same_addresses(left: &[Url], right: &[Url], resolve: Resolve<'_>) -> Result<(), AddressError> {
+pub(super) fn same_addresses(left: &[Url], right: &[Url], resolve: Resolve<'_>) -> Result<(), AddressError> {
     if left.len() != right.len() {
         return Err(AddressError::DifferentLength(quoted(left), quoted(right)));
     }
@@ -58,7 +58,7 @@ fn resolved_text(url: &Url, resolve: Resolve<'_>) -> Result<String, AddressError
 }
 
 /// Returns the first socket address of `host`, which is a name or an IP address.
-pub fn address_of(host: &str, port: &str, resolve: Resolve<'_>) -> Result<SocketAddr, LookupError> {
+pub(super) fn address_of(host: &str, port: &str, resolve: Resolve<'_>) -> Result<SocketAddr, LookupError> {
     let address = match host.parse() {
         Ok(address) => address,
         Err(_) => *resolve(host)?.first().ok_or(LookupError::NoAddress)?,
@@ -67,7 +67,7 @@ pub fn address_of(host: &str, port: &str, resolve: Resolve<'_>) -> Result<Socket
 }
 
 /// Resolves `host` with the system resolver, retrying once a second until `deadline`.
-pub fn resolve_with_system(host: &str, deadline: Instant) -> Result<Vec<IpAddr>, LookupError> {
+pub(super) fn resolve_with_system(host: &str, deadline: Instant) -> Result<Vec<IpAddr>, LookupError> {
     loop {
         match (host, 0).to_socket_addrs() {
             Ok(addresses) => return Ok(addresses.map(|address| address.ip()).collect()),
@@ -81,7 +81,7 @@ pub fn resolve_with_system(host: &str, deadline: Instant) -> Result<Vec<IpAddr>,
 
 /// Checks that the system resolver finds `address`, which has the form `host:port`, within `limit`. A lookup
 /// that takes longer is left to end by itself.
-pub fn check_resolves(address: &str, limit: Duration) -> io::Result<()> {
+pub(super) fn check_resolves(address: &str, limit: Duration) -> io::Result<()> {
     let ((sender, receiver), name) = (mpsc::channel(), address.to_owned());
     let lookup = move || drop(sender.send(name.to_socket_addrs().map(drop)));
     if std::thread::Builder::new().name("lookup".to_owned()).spawn(lookup).is_err() {

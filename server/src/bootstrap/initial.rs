@@ -15,11 +15,11 @@ use crate::datadir::Identity;
 
 /// The members of a new cluster, as a map from each name to its sorted peer URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InitialCluster(BTreeMap<String, Vec<Url>>);
+pub(super) struct InitialCluster(BTreeMap<String, Vec<Url>>);
 
 impl InitialCluster {
     /// Parses a list of the form `name=url,name=url2,other=url`.
-    pub fn parse(text: &str) -> Result<InitialCluster, InvalidUrl> {
+    pub(super) fn parse(text: &str) -> Result<InitialCluster, InvalidUrl> {
         let mut cluster: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {
             let (name, url) = pair.split_once('=').unwrap_or((pair, ""));
@@ -30,19 +30,19 @@ impl InitialCluster {
     }
 
     /// Creates a cluster with a single member.
-    pub fn single(name: &str, urls: &[Url]) -> InitialCluster {
+    pub(super) fn single(name: &str, urls: &[Url]) -> InitialCluster {
         let mut urls = urls.to_vec();
         urls.sort();
         InitialCluster([(name.to_owned(), urls)].into())
     }
 
     /// Returns the peer URLs of the member `name`, if it is in the cluster.
-    pub fn urls_of(&self, name: &str) -> Option<&[Url]> {
+    pub(super) fn urls_of(&self, name: &str) -> Option<&[Url]> {
         self.0.get(name).map(Vec::as_slice)
     }
 
     /// Returns the sorted peer URLs of all members except `name`.
-    pub fn urls_except(&self, name: &str) -> Vec<Url> {
+    pub(super) fn urls_except(&self, name: &str) -> Vec<Url> {
         let others = self.0.iter().filter(|(other, _)| *other != name);
         let mut urls: Vec<Url> = others.flat_map(|(_, urls)| urls).cloned().collect();
         urls.sort();
@@ -50,7 +50,7 @@ impl InitialCluster {
     }
 
     /// Returns true if any URL occurs more than once.
-    pub fn has_duplicate_url(&self) -> bool {
+    pub(super) fn has_duplicate_url(&self) -> bool {
         let mut urls: Vec<&Url> = self.0.values().flatten().collect();
         urls.sort();
         urls.windows(2).any(|pair| pair[0] == pair[1])
@@ -58,7 +58,7 @@ impl InitialCluster {
 
     /// Returns each member with its parsed peer URLs, sorted by the ID that it gets under the cluster token
     /// `token`.
-    pub fn members(&self, token: &str) -> Vec<(Member, &[Url])> {
+    pub(super) fn members(&self, token: &str) -> Vec<(Member, &[Url])> {
         let to_member = |(name, urls): (&String, _)| {
             let urls: &Vec<Url> = urls;
             let peer_urls = urls.iter().map(|url| url.as_str().to_owned()).collect();
@@ -75,7 +75,7 @@ impl InitialCluster {
     /// # Panics
     ///
     /// Panics if `name` is not in the cluster.
-    pub fn identity_of(&self, name: &str, token: &str) -> Identity {
+    pub(super) fn identity_of(&self, name: &str, token: &str) -> Identity {
         let members: Vec<Member> = self.members(token).into_iter().map(|(member, _)| member).collect();
         let local = members.iter().find(|member| member.name == name).expect("the caller checked the name");
         let cluster_id = id::of_cluster(members.iter().map(|member| member.id));

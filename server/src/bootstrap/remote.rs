@@ -15,11 +15,11 @@ use crate::telemetry::logging::Logger;
 use crate::version::EtcdVersion;
 
 /// A function that sends a GET request for a path to a peer URL, with a timeout, and blocks for the response.
-pub type HttpGet<'a> = &'a dyn Fn(&Url, &str, Duration) -> Result<HttpResponse, PeerRequestError>;
+pub(super) type HttpGet<'a> = &'a dyn Fn(&Url, &str, Duration) -> Result<HttpResponse, PeerRequestError>;
 
 /// A running cluster, as reported by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemoteCluster {
+pub(super) struct RemoteCluster {
     /// The cluster ID.
     pub id: u64,
     /// The members in ascending order of ID.
@@ -58,7 +58,7 @@ struct Versions {
 
 /// Sends HTTP requests to the peer URLs of other members.
 #[derive(Clone, Copy)]
-pub struct PeerClient<'a> {
+pub(super) struct PeerClient<'a> {
     /// The function that performs the requests.
     pub http_get: HttpGet<'a>,
     /// The timeout of each request.
@@ -69,7 +69,7 @@ pub struct PeerClient<'a> {
 
 impl PeerClient<'_> {
     /// Returns the cluster as reported by the first of `urls` that knows the members.
-    pub fn cluster(&self, urls: &[Url]) -> Result<RemoteCluster, ClusterInfoError> {
+    pub(super) fn cluster(&self, urls: &[Url]) -> Result<RemoteCluster, ClusterInfoError> {
         let mut failure = ClusterInfoError::NoResponse;
         for url in urls {
             match self.members(url) {
@@ -98,7 +98,7 @@ impl PeerClient<'_> {
 
     /// Returns true if this server can join the cluster: at least one of `others` reports a supported cluster
     /// version, and none reports an unsupported one.
-    pub fn is_compatible(&self, others: &[Member]) -> bool {
+    pub(super) fn is_compatible(&self, others: &[Member]) -> bool {
         let mut found_compatible = false;
         for member in others {
             let Some(text) = self.cluster_version(member) else { continue };

@@ -31,14 +31,14 @@ struct ThreadLoad {
 
 impl AcceptBalancer {
     /// Creates the handles for `count` threads. `epoch` must not be later than any time passed to them.
-    pub fn for_threads(count: usize, epoch: Instant) -> impl Iterator<Item = AcceptBalancer> {
+    pub(crate) fn for_threads(count: usize, epoch: Instant) -> impl Iterator<Item = AcceptBalancer> {
         let loads: Arc<[ThreadLoad]> = (0..count).map(|_| ThreadLoad::default()).collect();
         (0..count).map(move |index| AcceptBalancer { loads: Arc::clone(&loads), index, epoch })
     }
 
     /// Reports that this thread is running and has `connections` open connections. Call this before each
     /// accept and on every timer tick.
-    pub fn report(&self, now: Instant, connections: u64) {
+    pub(crate) fn report(&self, now: Instant, connections: u64) {
         let load = &self.loads[self.index];
         load.valid_until_ms.store(self.millis_since_epoch(now + STALLED_AFTER), Ordering::Relaxed);
         if load.connections.swap(connections, Ordering::Relaxed) == connections {
@@ -49,7 +49,7 @@ impl AcceptBalancer {
     }
 
     /// Waits until this thread may accept another connection.
-    pub async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         loop {
             let notified = self.loads[self.index].changed.notified();
             if !self.is_ahead(Instant::now()) {

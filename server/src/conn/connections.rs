@@ -39,7 +39,7 @@ pub(crate) struct Connections<S> {
 
 impl<S: StoreHandle> Connections<S> {
     /// Creates an empty set that admits at most `clients_max` client connections.
-    pub fn new(context: Rc<ThreadContext<S>>, clients_max: u64) -> Connections<S> {
+    pub(crate) fn new(context: Rc<ThreadContext<S>>, clients_max: u64) -> Connections<S> {
         Connections {
             flusher: Rc::new(Flusher::new(Rc::clone(&context))),
             context,
@@ -74,17 +74,17 @@ impl<S: StoreHandle> Connections<S> {
     }
 
     /// Returns the client address of an HTTP/2 connection, or `None` if it is closed or uses a Unix socket.
-    pub fn remote(&self, conn: ConnId) -> Option<SocketAddr> {
+    pub(crate) fn remote(&self, conn: ConnId) -> Option<SocketAddr> {
         self.table.borrow().get(conn)?.remote
     }
 
     /// Returns the user that the client certificate of the HTTP/2 connection `conn` identifies.
-    pub fn user(&self, conn: ConnId) -> Option<String> {
+    pub(crate) fn user(&self, conn: ConnId) -> Option<String> {
         self.context.state.borrow().dispatcher.connections().user(conn).map(str::to_owned)
     }
 
     /// Returns the user that the client certificate of `stream` identifies.
-    pub fn certificate_user(&self, stream: &Stream) -> Option<String> {
+    pub(crate) fn certificate_user(&self, stream: &Stream) -> Option<String> {
         self.context.state.borrow().dispatcher.connections().certificate_user(stream.peer_certificate()?)
     }
 
@@ -107,7 +107,7 @@ impl<S: StoreHandle> Connections<S> {
     /// # Errors
     ///
     /// Returns a storage error that occurred while a streamed response was being produced.
-    pub fn flush(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
+    pub(crate) fn flush(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
         self.flush_count.update(|count| count + 1);
         self.flusher.flush(state, &mut self.table.borrow_mut())
     }
@@ -118,7 +118,7 @@ impl<S: StoreHandle> Connections<S> {
     /// # Errors
     ///
     /// Returns a storage error that occurred while a streamed response was being produced.
-    pub fn flush_streams(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
+    pub(crate) fn flush_streams(&self, state: &mut LoopState<S>) -> Result<(), Fatal> {
         self.flusher.flush_unblocked(state)?;
         // A connection buffers far less than the scheduler grants, so a call can only use its grant if its
         // output is sent between its turns. Every turn is charged, which ends the loop.
@@ -132,23 +132,23 @@ impl<S: StoreHandle> Connections<S> {
     }
 
     /// Returns whether sockets that were full wait for the next [`Connections::flush_streams`].
-    pub fn has_unblocked(&self) -> bool {
+    pub(crate) fn has_unblocked(&self) -> bool {
         self.flusher.has_unblocked()
     }
 
     /// Returns the number of calls of [`Connections::flush`] so far.
-    pub fn flush_count(&self) -> u64 {
+    pub(crate) fn flush_count(&self) -> u64 {
         self.flush_count.get()
     }
 
     /// Returns the time until the earliest timer of an HTTP/2 connection is due.
-    pub fn next_timeout(&self) -> Option<Duration> {
+    pub(crate) fn next_timeout(&self) -> Option<Duration> {
         let due = self.table.borrow().next_timer()?;
         Some(due.saturating_duration_since(Instant::now()))
     }
 
     /// Runs the connection timers that are due, and closes the connections that have timed out.
-    pub fn handle_timeouts(&self, now: Instant) {
+    pub(crate) fn handle_timeouts(&self, now: Instant) {
         let rejections = &self.context.rejections;
         let (mut state, mut table) = (self.context.state.borrow_mut(), self.table.borrow_mut());
         while let Some(socket) = table.pop_expired(now) {
@@ -172,7 +172,7 @@ impl<S: StoreHandle> Connections<S> {
     }
 
     /// Returns whether all local calls and all calls on HTTP/2 connections have finished. Used during shutdown.
-    pub fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
         (Rc::strong_count(&self.opening) == 1 || self.opening.get().elapsed() >= OPENING_GRACE_PERIOD)
             && dispatcher.connections().local().count() == 0

@@ -29,18 +29,22 @@ pub(super) struct Flusher<S> {
 }
 
 impl<S: StoreHandle> Flusher<S> {
-    pub fn new(context: Rc<ThreadContext<S>>) -> Flusher<S> {
+    pub(super) fn new(context: Rc<ThreadContext<S>>) -> Flusher<S> {
         Flusher { context, unblocked: RefCell::default() }
     }
 
     /// Returns whether any socket waits for [`Flusher::flush_unblocked`].
-    pub fn has_unblocked(&self) -> bool {
+    pub(super) fn has_unblocked(&self) -> bool {
         !self.unblocked.borrow().is_empty()
     }
 
     /// Closes the connections that the dispatcher has evicted to free memory and wakes those whose input may
     /// continue, then flushes every connection with new output and updates its timer.
-    pub fn flush(self: &Rc<Self>, state: &mut LoopState<S>, table: &mut ConnTable) -> Result<(), Fatal> {
+    pub(super) fn flush(
+        self: &Rc<Self>,
+        state: &mut LoopState<S>,
+        table: &mut ConnTable,
+    ) -> Result<(), Fatal> {
         while let Some(conn) = state.dispatcher.connections_mut().admission_mut().poll_evicted() {
             // A request of the JSON gateway is a local call, which has no socket of its own.
             let socket = table.get(conn);
@@ -67,7 +71,7 @@ impl<S: StoreHandle> Flusher<S> {
 
     /// Sends the output of the sockets that have become writable: of one, and of more while the scheduler has
     /// a grant for streamed responses.
-    pub fn flush_unblocked(self: &Rc<Self>, state: &mut LoopState<S>) -> Result<(), Fatal> {
+    pub(super) fn flush_unblocked(self: &Rc<Self>, state: &mut LoopState<S>) -> Result<(), Fatal> {
         loop {
             let Some(socket) = self.unblocked.borrow_mut().pop_front() else { return Ok(()) };
             socket.is_blocked.set(false);
@@ -95,7 +99,11 @@ impl<S: StoreHandle> Flusher<S> {
     }
 
     /// Sends as much as the socket accepts now, without asking to be woken when it accepts more.
-    pub fn try_send(&self, socket: &Http2Socket, state: &mut LoopState<S>) -> Result<SendOutcome, Fatal> {
+    pub(super) fn try_send(
+        &self,
+        socket: &Http2Socket,
+        state: &mut LoopState<S>,
+    ) -> Result<SendOutcome, Fatal> {
         if socket.is_blocked.get() {
             // A send would replace the waker of the task that waits for this socket, which would never end.
             return Ok(SendOutcome::SocketFull);

@@ -66,7 +66,7 @@ pub(super) struct Http1Timeouts {
 
 impl Http1Timeouts {
     /// Starts the deadline of a newly accepted connection. Dropping the result cancels it.
-    pub fn register(&self, now: Instant, remote: Option<SocketAddr>) -> Rc<Http1Deadline> {
+    pub(super) fn register(&self, now: Instant, remote: Option<SocketAddr>) -> Rc<Http1Deadline> {
         let deadline = Rc::new(Http1Deadline {
             remote,
             timer: Cell::new(Http1Timer::new(now)),
@@ -79,7 +79,7 @@ impl Http1Timeouts {
 
     /// Notifies the connections whose deadline has passed, and calls `on_expired` with the reason and address
     /// of each. Does nothing if the previous scan was less than [`SCAN_INTERVAL`] ago.
-    pub fn expire(&self, now: Instant, mut on_expired: impl FnMut(&'static str, Option<SocketAddr>)) {
+    pub(super) fn expire(&self, now: Instant, mut on_expired: impl FnMut(&'static str, Option<SocketAddr>)) {
         if self.next_scan.get().is_some_and(|due| now < due) {
             return;
         }
@@ -111,7 +111,7 @@ pub(crate) struct Http1Deadline {
 
 impl Http1Deadline {
     /// Reports progress to the timer. A half-closed connection expires if its new state does not allow that.
-    pub fn update(&self, change: impl FnOnce(&mut Http1Timer)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Http1Timer)) {
         let mut timer = self.timer.get();
         change(&mut timer);
         self.timer.set(timer);
@@ -130,7 +130,7 @@ impl Http1Deadline {
 
     /// Runs `work` until it completes. If the deadline expires first, `work` is dropped and the result is
     /// `None`.
-    pub async fn timeout<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn timeout<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         // Pinning here keeps the combinators below from storing further copies of a large future.
         let work = pin!(work);
         let expired = async {

@@ -16,13 +16,13 @@ pub(crate) struct ConnectionLimit {
 
 impl ConnectionLimit {
     /// Creates a limit of `clients_max` connections. A limit of 0 is raised to 1.
-    pub fn new(clients_max: u64) -> ConnectionLimit {
+    pub(crate) fn new(clients_max: u64) -> ConnectionLimit {
         ConnectionLimit { count: Cell::new(0), clients_max: clients_max.max(1) }
     }
 
     /// Returns a permit for one connection, or `None` if the limit has been reached. Connections that are not
     /// from clients have a higher limit, so that clients cannot lock out peers or metrics scrapers.
-    pub fn try_acquire(self: &Rc<Self>, is_client: bool) -> Option<ConnectionPermit> {
+    pub(crate) fn try_acquire(self: &Rc<Self>, is_client: bool) -> Option<ConnectionPermit> {
         let count = self.count.get();
         let reserve = if is_client { 0 } else { NON_CLIENT_RESERVE };
         (count < self.clients_max.saturating_add(reserve)).then(|| {
@@ -32,7 +32,7 @@ impl ConnectionLimit {
     }
 
     /// Returns the number of permits in use.
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.count.get()
     }
 }

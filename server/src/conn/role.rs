@@ -16,7 +16,7 @@ pub(crate) enum Schemes {
 
 impl Schemes {
     /// Returns the value for a listener that has only `url`.
-    pub fn of(url: &Url) -> Schemes {
+    pub(crate) fn of(url: &Url) -> Schemes {
         if url.scheme().is_secure() { Schemes::Tls } else { Schemes::Plain }
     }
 }
@@ -30,12 +30,12 @@ pub(crate) struct ListenerRole {
 
 impl ListenerRole {
     /// Creates the role. `port` says what a connection is served, given whether it uses TLS.
-    pub fn new(schemes: Schemes, port: impl Fn(bool) -> Port) -> ListenerRole {
+    pub(crate) fn new(schemes: Schemes, port: impl Fn(bool) -> Port) -> ListenerRole {
         ListenerRole { schemes, plain: port(false), tls: port(true) }
     }
 
     /// Returns whether the listener serves clients, rather than peers or metrics.
-    pub fn is_for_clients(&self) -> bool {
+    pub(crate) fn is_for_clients(&self) -> bool {
         matches!(self.plain, Port::Client(..))
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct SlowStartList(VecDeque<(IpAddr, Instant)>);
 
 impl SlowStartList {
     /// Records that a connection from `address` was closed for a protocol error.
-    pub fn on_protocol_error(&mut self, now: Instant, address: IpAddr) {
+    pub(super) fn on_protocol_error(&mut self, now: Instant, address: IpAddr) {
         self.0.retain(|(known, until)| *known != address && *until > now);
         if self.0.len() == ADDRESSES_MAX {
             self.0.pop_front();
@@ -35,7 +35,7 @@ impl SlowStartList {
     }
 
     /// Returns the time until which connections from `address` are throttled. It may be in the past.
-    pub fn until(&self, address: IpAddr) -> Option<Instant> {
+    pub(super) fn until(&self, address: IpAddr) -> Option<Instant> {
         self.0.iter().find(|(known, _)| *known == address).map(|(_, until)| *until)
     }
 }

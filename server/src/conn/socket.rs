@@ -44,7 +44,7 @@ pub(super) struct Http2Socket {
 }
 
 impl Http2Socket {
-    pub fn new(id: ConnId, stream: Stream, remote: Option<SocketAddr>) -> Http2Socket {
+    pub(super) fn new(id: ConnId, stream: Stream, remote: Option<SocketAddr>) -> Http2Socket {
         Http2Socket {
             id,
             remote,
@@ -57,7 +57,7 @@ impl Http2Socket {
         }
     }
 
-    pub fn poll_read(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+    pub(super) fn poll_read(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut *self.stream.borrow_mut()).poll_read(context, buffer)
     }
 
@@ -68,7 +68,7 @@ impl Http2Socket {
     /// # Errors
     ///
     /// Returns a storage error that occurred while a streamed response was being produced.
-    pub fn send<S: StoreHandle>(
+    pub(super) fn send<S: StoreHandle>(
         &self,
         context: &mut Context<'_>,
         state: &mut LoopState<S>,
@@ -109,24 +109,24 @@ impl Http2Socket {
     }
 
     /// Wakes the reading task, because the dispatcher has resumed the connection's input.
-    pub fn resume_input(&self) {
+    pub(super) fn resume_input(&self) {
         self.input_unblocked.notify();
     }
 
     /// Waits until the dispatcher may accept input again. Returns `false` if the connection has been shut
     /// down.
-    pub async fn wait_until_unblocked(&self) -> bool {
+    pub(super) async fn wait_until_unblocked(&self) -> bool {
         self.input_unblocked.wait().await;
         !self.is_shut_down.get()
     }
 
     /// Returns whether the connection should be shut down as soon as its output has been sent.
-    pub fn is_closing(&self) -> bool {
+    pub(super) fn is_closing(&self) -> bool {
         self.is_closing.get()
     }
 
     /// Closes the connection after the next flush, or immediately if the client is not reading its output.
-    pub fn close_after_flush(&self) {
+    pub(super) fn close_after_flush(&self) {
         self.is_closing.set(true);
         if self.is_blocked.get() {
             self.shutdown();
@@ -134,7 +134,7 @@ impl Http2Socket {
     }
 
     /// Shuts down both directions, which makes the reading task exit.
-    pub fn shutdown(&self) {
+    pub(super) fn shutdown(&self) {
         self.is_closing.set(true);
         self.is_shut_down.set(true);
         self.input_unblocked.notify();

@@ -26,24 +26,24 @@ struct Entry {
 }
 
 impl ConnTable {
-    pub fn insert(&mut self, socket: Rc<Http2Socket>) {
+    pub(super) fn insert(&mut self, socket: Rc<Http2Socket>) {
         self.entries.insert(socket.id, Entry { socket, timer: None });
     }
 
-    pub fn remove(&mut self, conn: ConnId) {
+    pub(super) fn remove(&mut self, conn: ConnId) {
         self.entries.remove(&conn);
     }
 
-    pub fn get(&self, conn: ConnId) -> Option<&Rc<Http2Socket>> {
+    pub(super) fn get(&self, conn: ConnId) -> Option<&Rc<Http2Socket>> {
         self.entries.get(&conn).map(|entry| &entry.socket)
     }
 
-    pub fn ids(&self) -> impl Iterator<Item = ConnId> {
+    pub(super) fn ids(&self) -> impl Iterator<Item = ConnId> {
         self.entries.keys().copied()
     }
 
     /// Makes sure that the timer of `conn` fires no later than `due`. An earlier timer is left in place.
-    pub fn arm_timer(&mut self, conn: ConnId, due: Instant) {
+    pub(super) fn arm_timer(&mut self, conn: ConnId, due: Instant) {
         let Some(entry) = self.entries.get_mut(&conn) else { return };
         if entry.timer.is_some_and(|(armed, _)| armed <= due) {
             return;
@@ -57,12 +57,12 @@ impl ConnTable {
     }
 
     /// Returns the time at which the earliest timer is due.
-    pub fn next_timer(&self) -> Option<Instant> {
+    pub(super) fn next_timer(&self) -> Option<Instant> {
         self.timers.first_key_value().map(|((due, _), _)| *due)
     }
 
     /// Removes the earliest timer that is due at `now`, and returns its connection.
-    pub fn pop_expired(&mut self, now: Instant) -> Option<Rc<Http2Socket>> {
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<Rc<Http2Socket>> {
         loop {
             let conn = self.timers.first_entry().filter(|timer| timer.key().0 <= now)?.remove();
             if let Some(entry) = self.entries.get_mut(&conn) {

@@ -25,7 +25,7 @@ impl BlockingIo {
     /// # Errors
     ///
     /// Fails if the directories cannot be opened.
-    pub fn new(
+    pub(crate) fn new(
         data_dir: PathBuf,
         wal_dir: PathBuf,
         recorder: Option<Recorder>,
@@ -36,7 +36,7 @@ impl BlockingIo {
     }
 
     /// Returns a handle for use on the current thread.
-    pub fn disk(&self) -> Box<dyn Disk> {
+    pub(crate) fn disk(&self) -> Box<dyn Disk> {
         let disk = self.disk.clone();
         match &self.recorder {
             Some(recorder) => Box::new(RecordingDisk::new(disk, recorder.clone())),

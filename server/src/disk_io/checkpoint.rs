@@ -15,7 +15,7 @@ pub(super) struct SyncTimer<'a> {
 
 impl SyncTimer<'_> {
     /// Wraps `disk`. The length of each write is added to `written_bytes`.
-    pub fn new(disk: Box<dyn Disk>, written_bytes: &Cell<u64>) -> SyncTimer<'_> {
+    pub(super) fn new(disk: Box<dyn Disk>, written_bytes: &Cell<u64>) -> SyncTimer<'_> {
         SyncTimer { disk, written_bytes, sync_time: Duration::ZERO }
     }
 }

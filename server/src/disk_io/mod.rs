@@ -53,7 +53,7 @@ pub(crate) struct DiskIo {
 
 impl DiskIo {
     /// Creates the component. At most `open_files_max` files are kept open for inline reads.
-    pub fn new(
+    pub(crate) fn new(
         context: Rc<ThreadContext<Replica>>,
         wal: WalIo,
         blocking: BlockingIo,
@@ -76,7 +76,7 @@ impl DiskIo {
     /// # Errors
     ///
     /// Fails if the replica finds the data of an inline read to be corrupt.
-    pub fn start_work(self: &Rc<Self>, replica: &mut Replica) -> Result<bool, Fatal> {
+    pub(crate) fn start_work(self: &Rc<Self>, replica: &mut Replica) -> Result<bool, Fatal> {
         let (mut has_read, mut deferred) = (false, self.deferred_reads.take().into_iter());
         while let Some(work) = deferred.next().or_else(|| replica.poll_work()) {
             match work {
@@ -100,7 +100,7 @@ impl DiskIo {
 
     /// Sets the share of the disk that background work gets from the replica's checkpoint urgency, and
     /// updates the metrics of the limiter.
-    pub fn update_checkpoint_urgency(&self) {
+    pub(crate) fn update_checkpoint_urgency(&self) {
         let urgency = match self.context.is_store_closed.get() {
             true => Urgency::Shutdown,
             false => self.context.state.borrow().store.checkpoint_urgency(),
@@ -115,7 +115,7 @@ impl DiskIo {
     }
 
     /// Returns whether every operation that was started has completed and has been reported to the replica.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.background_tasks.get() == 0 && self.context.wal_writes_in_flight.get() == 0
     }
 
@@ -124,7 +124,7 @@ impl DiskIo {
     /// # Panics
     ///
     /// Panics unless [`DiskIo::is_idle`] is true.
-    pub fn close_files(&self) {
+    pub(crate) fn close_files(&self) {
         assert!(self.is_idle(), "a disk operation of the old replica is still in flight");
         self.deferred_reads.take();
         self.nowait_reader.borrow_mut().forget_all();

@@ -39,7 +39,7 @@ impl RingWal {
     ///
     /// If `synced` is true, every write is durable when it completes. If a `recorder` is given, every
     /// operation is recorded.
-    pub fn new(directory: PathBuf, synced: bool, recorder: Option<Recorder>) -> RingWal {
+    pub(crate) fn new(directory: PathBuf, synced: bool, recorder: Option<Recorder>) -> RingWal {
         RingWal { directory, open_files: RefCell::default(), synced, recorder }
     }
 
@@ -53,7 +53,7 @@ impl RingWal {
     ///
     /// Panics if `op` is neither a write nor a sync, or if the durability of a write does not match the
     /// `synced` argument of [`RingWal::new`].
-    pub async fn run(&self, op: Op) -> Outcome {
+    pub(crate) async fn run(&self, op: Op) -> Outcome {
         let recorded_op = self.recorder.as_ref().map(|recorder| (recorder, recorder.begin(&op)));
         let ring = current_ring();
         let outcome = match &op {
@@ -106,12 +106,12 @@ impl RingWal {
 
     /// Drops the cached handle for `file`. Call this when the file is renamed or deleted, so that a later
     /// file of the same name is opened afresh.
-    pub fn forget(&self, file: FileName) {
+    pub(crate) fn forget(&self, file: FileName) {
         self.open_files.borrow_mut().remove(&file);
     }
 
     /// Drops all cached handles.
-    pub fn forget_all(&self) {
+    pub(crate) fn forget_all(&self) {
         self.open_files.borrow_mut().clear();
     }
 }

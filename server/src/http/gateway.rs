@@ -23,7 +23,7 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     /// Creates a gateway that accepts bodies of up to `request_bytes_max` bytes. `None` disables it.
-    pub fn new(request_bytes_max: Option<usize>) -> Gateway {
+    pub(crate) fn new(request_bytes_max: Option<usize>) -> Gateway {
         Gateway { request_bytes_max }
     }
 }

@@ -36,7 +36,7 @@ pub(crate) struct StatusSource {
 
 impl StatusSource {
     /// Describes a member that is starting now.
-    pub fn new(config: &Config, io_backend: IoBackendKind) -> StatusSource {
+    pub(crate) fn new(config: &Config, io_backend: IoBackendKind) -> StatusSource {
         StatusSource {
             name: config.name.clone(),
             etcd_version: config.etcd_version,
@@ -50,23 +50,28 @@ impl StatusSource {
     }
 
     /// Returns the values of the member's flags, without secrets.
-    pub fn flags(&self) -> &[FlagReport] {
+    pub(crate) fn flags(&self) -> &[FlagReport] {
         &self.flags
     }
 
     /// Replaces the stored report of the backup process with one that has just arrived.
-    pub fn set_backup(&self, report: BackupReport) {
+    pub(crate) fn set_backup(&self, report: BackupReport) {
         let received = ReceivedBackup { report, received_unix_ms: unix_ms() };
         *self.backup.lock().unwrap_or_else(PoisonError::into_inner) = Some(received);
     }
 
     /// Replaces the list of the certificate files in use.
-    pub fn set_certificates(&self, certificates: Vec<CertificateExpiry>) {
+    pub(crate) fn set_certificates(&self, certificates: Vec<CertificateExpiry>) {
         *self.certificates.lock().unwrap_or_else(PoisonError::into_inner) = certificates;
     }
 
     /// Builds the report from a `status` that has just been captured.
-    pub fn report(&self, status: &ReplicaStatus, metrics: &Metrics, usage: UsageReport) -> StatusReport {
+    pub(crate) fn report(
+        &self,
+        status: &ReplicaStatus,
+        metrics: &Metrics,
+        usage: UsageReport,
+    ) -> StatusReport {
         let summary = metrics.summary();
         let alarms = status.alarms.iter();
         let member = |member: &Member| member_report(member, status, &summary.connected_peers);

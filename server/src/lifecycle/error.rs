@@ -86,13 +86,13 @@ pub(super) enum RunError {
 }
 
 impl RunError {
-    pub fn data_dir(error: impl Into<Cause>) -> RunError {
+    pub(super) fn data_dir(error: impl Into<Cause>) -> RunError {
         RunError::DataDir(error.into())
     }
 
     /// Returns the log messages for the error. An error that etcd reports with the same text also has etcd's
     /// message, which is `discovery failed`. Every other error has the message `failed to start`.
-    pub fn into_startup_error(self, config: &Config) -> StartupError {
+    pub(super) fn into_startup_error(self, config: &Config) -> StartupError {
         match self {
             RunError::Bootstrap(failure) => failure,
             RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()),

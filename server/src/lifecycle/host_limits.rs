@@ -54,18 +54,18 @@ pub(super) struct ThreadBudget(usize);
 
 impl ThreadBudget {
     /// Finds out how many of the threads for `event_loops` event loops, at least 1, can be started.
-    pub fn measure(event_loops: usize) -> ThreadBudget {
+    pub(super) fn measure(event_loops: usize) -> ThreadBudget {
         ThreadBudget(threads::available(REPLICA_THREADS + (event_loops - 1) * FRONTEND_THREADS))
     }
 
     /// Checks that there are enough threads for the io_uring backend.
-    pub fn check_uring(self) -> Result<(), ProbeError> {
+    pub(super) fn check_uring(self) -> Result<(), ProbeError> {
         self.require(REPLICA_THREADS, "io_uring")
     }
 
     /// Returns how many of the `wanted` event loops fit this budget and the limit of `open_files`, which is
     /// at least 1. Warns if that is fewer.
-    pub fn limit_event_loops(self, wanted: usize, open_files: Option<u64>, log: &Logger) -> usize {
+    pub(super) fn limit_event_loops(self, wanted: usize, open_files: Option<u64>, log: &Logger) -> usize {
         let by_threads = self.0.saturating_sub(REPLICA_THREADS) / FRONTEND_THREADS;
         let by_files = limits::frontends_max(open_files);
         let event_loops = wanted.min(1 + by_threads.min(by_files));

@@ -52,7 +52,7 @@ pub(super) struct ReplicaOpener<'a> {
 impl ReplicaOpener<'_> {
     /// Opens the replica, retrying for as long as the disk is full. With `force_new_cluster`, all other
     /// members are removed first. One of `signals` that arrives between two attempts terminates the process.
-    pub fn run(
+    pub(super) fn run(
         &self,
         mut force_new_cluster: bool,
         signals: Option<&Signals>,

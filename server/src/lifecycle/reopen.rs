@@ -53,7 +53,7 @@ pub(super) struct Reopener {
 impl Reopener {
     /// Reopens the replica of `thread` whenever it has received a snapshot, until a shutdown begins. Exits
     /// the process if the data directory cannot be opened.
-    pub async fn run(self, thread: Rc<ReplicaThread>) {
+    pub(super) async fn run(self, thread: Rc<ReplicaThread>) {
         let (this, context) = (Arc::new(self), thread.context());
         // The highest log index whose effects clients may have seen.
         let mut served_index = 0;

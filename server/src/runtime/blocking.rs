@@ -16,7 +16,7 @@ use super::affinity::{half_of_cpus, reset_affinity, run_off_replica_cpu};
 
 /// A kind of job that may occupy only a part of the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JobKind {
+pub(crate) enum JobKind {
     /// A disk read for a cache miss.
     ColdRead,
     /// A step of a TLS handshake with a client.
@@ -45,7 +45,7 @@ const LIMITS: [(JobKind, usize); 7] = [
 ];
 
 /// Size of the replica thread's pool. Four threads are left for disk writes and other work without a limit.
-pub const REPLICA_POOL_SIZE: usize = {
+pub(crate) const REPLICA_POOL_SIZE: usize = {
     let (mut size, mut kind) = (4, 0);
     while kind < LIMITS.len() {
         assert!(LIMITS[kind].0 as usize == kind, "the limits must be in the order of the discriminants");
@@ -56,7 +56,7 @@ pub const REPLICA_POOL_SIZE: usize = {
 };
 
 /// Size of each frontend thread's pool. Two threads are left for certificate reloads.
-pub const FRONTEND_POOL_SIZE: usize =
+pub(crate) const FRONTEND_POOL_SIZE: usize =
     LIMITS[JobKind::ClientHandshake as usize].1 + LIMITS[JobKind::JsonConversion as usize].1 + 2;
 
 /// Time for which a lookup waits for a slot before it gets a thread of its own. Lookups that succeed free
@@ -103,11 +103,11 @@ pub(super) async fn join<T>(job: JoinHandle<T>) -> T {
 }
 
 /// The blocking thread pool of the current thread's executor.
-pub struct BlockingPool;
+pub(crate) struct BlockingPool;
 
 impl BlockingPool {
     /// Waits for a free slot of `kind` and runs `job` in it; see [`BlockingSlot::run`].
-    pub async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         runtime: Runtime,
         kind: JobKind,
         job: impl FnOnce() -> T + Send + 'static,
@@ -120,7 +120,7 @@ impl BlockingPool {
     ///
     /// If the slots of `kind` are occupied, the lookup gets a thread that ends with it. It waits for a slot
     /// only if no thread can be started.
-    pub async fn look_up<T: Send + 'static>(
+    pub(crate) async fn look_up<T: Send + 'static>(
         runtime: Runtime,
         kind: JobKind,
         lookup: impl FnOnce() -> T + Clone + Send + 'static,
@@ -144,20 +144,20 @@ impl BlockingPool {
     }
 
     /// Waits for a free slot of `kind`, for a caller that decides only then whether to run its job.
-    pub async fn reserve(kind: JobKind) -> BlockingSlot {
+    pub(crate) async fn reserve(kind: JobKind) -> BlockingSlot {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
         BlockingSlot { kind, permit: slots.acquire_owned().await.expect("the semaphore is never closed") }
     }
 
     /// Returns a slot of `kind` if one is free now.
-    pub fn try_reserve(kind: JobKind) -> Option<BlockingSlot> {
+    pub(crate) fn try_reserve(kind: JobKind) -> Option<BlockingSlot> {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
         Some(BlockingSlot { kind, permit: slots.try_acquire_owned().ok()? })
     }
 }
 
 /// The right to run one job on the pool.
-pub struct BlockingSlot {
+pub(crate) struct BlockingSlot {
     kind: JobKind,
     permit: OwnedSemaphorePermit,
 }
@@ -166,7 +166,7 @@ impl BlockingSlot {
     /// Runs `job` on a blocking thread. Except for a disk read, it stays away from the replica thread's CPU.
     ///
     /// Dropping the future does not cancel a job that has started. The job keeps its slot until it finishes.
-    pub async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         self,
         runtime: Runtime,
         job: impl FnOnce() -> T + Send + 'static,

@@ -17,7 +17,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
 /// The resolved address of another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Address {
+pub(crate) enum Address {
     /// An IP address and port.
     Tcp(SocketAddr),
     /// The path of a Unix domain socket.
@@ -40,7 +40,7 @@ const KEEPALIVE: TcpKeepalive =
 ///
 /// Returns an error if the socket cannot be created or the connect fails immediately. Later failures are
 /// reported by the first write.
-pub fn dial(address: &Address) -> io::Result<OutboundSocket> {
+pub(crate) fn dial(address: &Address) -> io::Result<OutboundSocket> {
     let (socket, address) = match address {
         Address::Tcp(address) => {
             let socket = Socket::new(Domain::for_address(*address), Type::STREAM, Some(Protocol::TCP))?;
@@ -61,7 +61,7 @@ pub fn dial(address: &Address) -> io::Result<OutboundSocket> {
 
 /// Returns the kernel's smoothed round-trip time for a TCP connection. Returns `None` for a Unix socket, or
 /// if there is no measurement yet.
-pub fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
+pub(crate) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
     // SAFETY: `tcp_info` contains only integers, so all zeroes is a valid value.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;

@@ -172,7 +172,7 @@ fn bind_any_family<T>(address: SocketAddr, bind: impl Fn(SocketAddr) -> io::Resu
 }
 
 /// Converts an IPv4-mapped address, such as `[::ffff:10.0.0.1]:80`, to IPv4. Other addresses are unchanged.
-pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+pub(crate) fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
 }
@@ -185,7 +185,7 @@ pub fn canonical(mut address: SocketAddr) -> SocketAddr {
 /// # Errors
 ///
 /// Returns an error if `/proc/self/fd` cannot be read.
-pub fn close_on_exec() -> io::Result<()> {
+pub(crate) fn close_on_exec() -> io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         let number = entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok());
         let Some(number) = number.filter(|number| *number > 2) else { continue };

@@ -29,10 +29,10 @@ use tuning::profile::Profile;
 pub(crate) use affinity::{reset_affinity, run_off_replica_cpu};
 pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, REPLICA_POOL_SIZE};
 pub(crate) use notify::LocalNotify;
-pub use stream::{Listener, Stream};
+pub(crate) use stream::{Listener, Stream};
 pub use system::random;
 pub(crate) use system::wall_clock;
-pub use tls_stream::TlsStream;
+pub(crate) use tls_stream::TlsStream;
 pub(crate) use uring::{Ring, current_ring, try_uring};
 
 /// A handle to the executor of the current thread. It can be copied freely.

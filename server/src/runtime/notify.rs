@@ -16,7 +16,7 @@ pub(crate) struct LocalNotify {
 
 impl LocalNotify {
     /// Wakes the waiting task, or makes the next call of [`LocalNotify::wait`] return immediately.
-    pub fn notify(&self) {
+    pub(crate) fn notify(&self) {
         if !self.notified.replace(true)
             && let Some(waiter) = self.waiter.borrow_mut().take()
         {
@@ -25,7 +25,7 @@ impl LocalNotify {
     }
 
     /// Waits for a notification and consumes it. Only one task may wait at a time.
-    pub async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         poll_fn(|context| {
             if self.notified.take() {
                 return Poll::Ready(());

@@ -68,7 +68,7 @@ enum Mode {
 
 impl Compactor {
     /// Starts the schedule at `now`, when the store is at `revision`.
-    pub fn new(config: AutoCompaction, now: Instant, revision: Revision) -> Compactor {
+    pub(super) fn new(config: AutoCompaction, now: Instant, revision: Revision) -> Compactor {
         let mode = match config {
             AutoCompaction::Off => Mode::Off,
             AutoCompaction::Periodic(period) => {
@@ -93,7 +93,7 @@ impl Compactor {
 
     /// Returns the revision to compact to, if a compaction is due. The caller must report its result with
     /// [`Compactor::on_done`].
-    pub fn poll(&mut self, now: Instant, input: CompactorInput, log: &Logger) -> Option<Revision> {
+    pub(super) fn poll(&mut self, now: Instant, input: CompactorInput, log: &Logger) -> Option<Revision> {
         if now < self.due || self.in_flight.is_some() {
             return None;
         }
@@ -146,7 +146,7 @@ impl Compactor {
     /// # Panics
     ///
     /// Panics if no compaction is in progress.
-    pub fn on_done(&mut self, now: Instant, outcome: Result<(), ApiError>, log: &Logger) {
+    pub(super) fn on_done(&mut self, now: Instant, outcome: Result<(), ApiError>, log: &Logger) {
         let (revision, started_at) = self.in_flight.take().expect("no compaction is in progress");
         let took = now.saturating_duration_since(started_at);
         let interval = self.interval();

@@ -32,7 +32,7 @@ pub(crate) struct ReplicaMonitor {
 }
 
 impl ReplicaMonitor {
-    pub fn new(context: Rc<ThreadContext<Replica>>) -> ReplicaMonitor {
+    pub(crate) fn new(context: Rc<ThreadContext<Replica>>) -> ReplicaMonitor {
         let events = ClusterEventLog::new(context.log.clone(), &context.state.borrow().store);
         let repairs = RepairLog::new(context.log.clone(), Arc::clone(&context.metrics.shared));
         ReplicaMonitor {
@@ -48,7 +48,7 @@ impl ReplicaMonitor {
 
     /// Logs and counts what has happened since the previous call. The event loop calls this in every
     /// iteration.
-    pub fn observe(&self, now: Instant, replica: &mut Replica) {
+    pub(crate) fn observe(&self, now: Instant, replica: &mut Replica) {
         let metrics = &self.context.metrics;
         replica
             .leases_mut()
@@ -103,7 +103,7 @@ impl ReplicaMonitor {
     }
 
     /// Prepares for a new replica, whose counters start at zero. The old one must still be in place.
-    pub fn on_replacing(&self) {
+    pub(crate) fn on_replacing(&self) {
         self.replaced.replace(Some(self.status()));
         self.transfers.take();
         self.events.borrow_mut().on_replica_replaced();
@@ -111,7 +111,7 @@ impl ReplicaMonitor {
     }
 
     /// Captures the current status. It must not be called from within an event-loop iteration.
-    pub fn status(&self) -> ReplicaStatus {
+    pub(crate) fn status(&self) -> ReplicaStatus {
         let state = self.context.state.borrow();
         let mut status =
             ReplicaStatus::capture(&state.store, &state.dispatcher, self.events.borrow().is_disk_full());

@@ -32,7 +32,7 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
-    pub fn new(context: Rc<ThreadContext<Replica>>) -> Readiness {
+    pub(crate) fn new(context: Rc<ThreadContext<Replica>>) -> Readiness {
         Readiness { context, has_caught_up: Cell::new(false) }
     }
 
@@ -41,7 +41,7 @@ impl Readiness {
     ///
     /// An empty member that `is_reachable` from other hosts and has founded a cluster alone first gives the
     /// members of an earlier cluster time to stop it.
-    pub async fn catch_up(&self, is_reachable: bool, election_timeout: Duration) {
+    pub(crate) async fn catch_up(&self, is_reachable: bool, election_timeout: Duration) {
         let (runtime, election_timeout) = (self.context.runtime, election_timeout.max(ELECTION_TIMEOUT_MIN));
         // A quarantined or unverified member catches up when it has been repaired and verified. A handshake
         // can reveal the need for that during the read.
@@ -72,7 +72,7 @@ impl Readiness {
     /// Returns whether client connections may be accepted. A member that has been removed, is quarantined
     /// or has an unverified import cannot catch up, but it accepts connections so that clients get an error
     /// instead of waiting.
-    pub fn may_serve_clients(&self) -> bool {
+    pub(crate) fn may_serve_clients(&self) -> bool {
         let replica = &self.context.state.borrow().store;
         self.has_caught_up.get()
             || replica.is_removed()

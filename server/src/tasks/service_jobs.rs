@@ -22,12 +22,12 @@ pub(crate) struct ServiceJobs {
 }
 
 impl ServiceJobs {
-    pub fn new(context: Rc<ThreadContext<Replica>>, bcrypt_cost: u32) -> ServiceJobs {
+    pub(crate) fn new(context: Rc<ThreadContext<Replica>>, bcrypt_cost: u32) -> ServiceJobs {
         ServiceJobs { context, bcrypt_cost }
     }
 
     /// Starts all jobs that `dispatcher` has pending. The event loop calls this in every iteration.
-    pub fn start_pending(self: &Rc<Self>, dispatcher: &mut Dispatcher) {
+    pub(crate) fn start_pending(self: &Rc<Self>, dispatcher: &mut Dispatcher) {
         // The jobs wait in the dispatcher, which decides their order. The end of a job starts an iteration.
         while dispatcher.has_password_jobs()
             && let Some(slot) = BlockingPool::try_reserve(JobKind::Password)

@@ -67,7 +67,7 @@ struct FullDisk {
 impl ClusterEventLog {
     /// Starts observing `replica`. Its current members are not logged as added, but alarms that are already
     /// active are logged by the first call of [`ClusterEventLog::observe`].
-    pub fn new(log: Logger, replica: &Replica) -> ClusterEventLog {
+    pub(crate) fn new(log: Logger, replica: &Replica) -> ClusterEventLog {
         ClusterEventLog::with_members(
             log,
             replica.config().cluster,
@@ -90,7 +90,7 @@ impl ClusterEventLog {
     }
 
     /// Logs what has changed since the previous call. Returns `true` if a new leader became known.
-    pub fn observe(&mut self, now: Instant, replica: &Replica) -> bool {
+    pub(crate) fn observe(&mut self, now: Instant, replica: &Replica) -> bool {
         // This does not allocate unless an alarm is active.
         self.observe_alarms(replica.store().alarms().collect());
         if self.membership_changes != replica.membership().change_count() {
@@ -103,12 +103,12 @@ impl ClusterEventLog {
     }
 
     /// Makes the next observation compare the members, because a new replica counts its changes from zero.
-    pub fn on_replica_replaced(&mut self) {
+    pub(crate) fn on_replica_replaced(&mut self) {
         self.membership_changes = u64::MAX;
     }
 
     /// Returns whether the disk is currently considered full.
-    pub fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.full_disk.is_some()
     }
 

@@ -14,7 +14,7 @@ use net::h2::abuse;
 use super::logging::Logger;
 
 /// Minimum time between two log messages with the same key.
-pub const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Number of keys that a [`LogRateLimiter`] tracks by default.
 const KEYS_MAX: usize = 256;
@@ -43,13 +43,13 @@ impl<K: Ord> Default for LogRateLimiter<K> {
 
 impl<K: Ord> LogRateLimiter<K> {
     /// Creates a limiter that allows messages for at most `keys_max` different keys per interval.
-    pub fn new(keys_max: usize) -> Self {
+    pub(crate) fn new(keys_max: usize) -> Self {
         LogRateLimiter { keys: BTreeMap::new(), keys_max }
     }
 
     /// Records an occurrence of `key`. Returns `None` if its message must be suppressed, and otherwise the
     /// number of occurrences that were suppressed since its previous message.
-    pub fn check(&mut self, now: Instant, key: K) -> Option<u64> {
+    pub(crate) fn check(&mut self, now: Instant, key: K) -> Option<u64> {
         let is_recent = |last: &LastMessage| now < last.logged_at + LOG_REPEAT_INTERVAL;
         let suppressed = match self.keys.get_mut(&key) {
             Some(last) if is_recent(last) => {
@@ -95,13 +95,13 @@ pub(crate) struct RejectionLog {
 }
 
 impl RejectionLog {
-    pub fn new(log: Logger) -> RejectionLog {
+    pub(crate) fn new(log: Logger) -> RejectionLog {
         RejectionLog { log, limiter: RefCell::default() }
     }
 
     /// Logs that `remote` was rejected for `reason`, unless the same reason was logged recently. `reason` is
     /// one of the constants of this module or a limit name from `net::h2::abuse`.
-    pub fn record(&self, reason: &'static str, remote: Option<SocketAddr>) {
+    pub(crate) fn record(&self, reason: &'static str, remote: Option<SocketAddr>) {
         let Some(suppressed) = self.limiter.borrow_mut().check(Instant::now(), reason) else { return };
         let remote = remote.map_or_else(|| "unknown".to_owned(), |remote| remote.to_string());
         self.log.warn(

@@ -91,7 +91,7 @@ pub(crate) struct RepairLog {
 
 impl RepairLog {
     /// Creates the log, and exports the metrics of every kind with the value 0.
-    pub fn new(log: Logger, metrics: Arc<Metrics>) -> RepairLog {
+    pub(crate) fn new(log: Logger, metrics: Arc<Metrics>) -> RepairLog {
         for kind in RepairKind::ALL {
             metrics.repairs.with_label_values(&[kind.label()]);
             metrics.repair_in_progress.with_label_values(&[kind.label()]);
@@ -100,12 +100,12 @@ impl RepairLog {
     }
 
     /// Prepares for a new replica, which counts the passes of its scrub from zero.
-    pub fn on_replica_replaced(&mut self) {
+    pub(crate) fn on_replica_replaced(&mut self) {
         self.scrub_passes = 0;
     }
 
     /// Reports the repairs that have started or completed since the previous call.
-    pub fn observe(&mut self, now: Instant, replica: &Replica) {
+    pub(crate) fn observe(&mut self, now: Instant, replica: &Replica) {
         self.observe_scrub(replica);
         // A repair lasts until its result is verified. After a restart, its kind is no longer known.
         let is_verifying = replica.integrity().is_verifying_repair();

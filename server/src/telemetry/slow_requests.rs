@@ -64,23 +64,29 @@ pub(crate) struct SlowRequestLog {
 
 impl SlowRequestLog {
     /// Creates a log that reports requests above `thresholds`, with at most `key_prefix_depth` parts of their keys.
-    pub fn new(thresholds: SlowThresholds, key_prefix_depth: usize) -> SlowRequestLog {
+    pub(crate) fn new(thresholds: SlowThresholds, key_prefix_depth: usize) -> SlowRequestLog {
         SlowRequestLog { thresholds, key_prefix_depth, ..SlowRequestLog::default() }
     }
 
     /// Records the duration of a WAL write or sync.
-    pub fn on_wal_write(&self, ended: Instant, took: Duration) {
+    pub(crate) fn on_wal_write(&self, ended: Instant, took: Duration) {
         self.wal_writes.record(ended, took);
     }
 
     /// Records the duration of an event-loop iteration.
-    pub fn on_iteration(&self, ended: Instant, took: Duration) {
+    pub(crate) fn on_iteration(&self, ended: Instant, took: Duration) {
         self.iterations.record(ended, took);
     }
 
     /// Logs a completed call if it was slow. Returns `true` if it counts as a slow apply, even if the rate
     /// limit suppressed the message.
-    pub fn log(&self, log: &Logger, now: Instant, call: &CompletedCall, origin: Option<&CallOrigin>) -> bool {
+    pub(crate) fn log(
+        &self,
+        log: &Logger,
+        now: Instant,
+        call: &CompletedCall,
+        origin: Option<&CallOrigin>,
+    ) -> bool {
         let took = now.saturating_duration_since(call.received_at);
         if took <= self.thresholds.apply && took <= self.thresholds.unary {
             return false;

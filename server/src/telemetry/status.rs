@@ -75,7 +75,7 @@ pub(crate) struct ReplicaStatus {
 
 impl ReplicaStatus {
     /// Adds the counters of a replica that ran earlier in this process.
-    pub fn add_counters(&mut self, earlier: &ReplicaStatus) {
+    pub(crate) fn add_counters(&mut self, earlier: &ReplicaStatus) {
         self.terms_rejected += earlier.terms_rejected;
         self.catch_up.read_bytes += earlier.catch_up.read_bytes;
         self.catch_up.failed_reads += earlier.catch_up.failed_reads;
@@ -92,7 +92,7 @@ impl ReplicaStatus {
     }
 
     /// Captures the status of `replica` and of the replica thread's `dispatcher`.
-    pub fn capture(replica: &Replica, dispatcher: &Dispatcher, is_disk_full: bool) -> ReplicaStatus {
+    pub(crate) fn capture(replica: &Replica, dispatcher: &Dispatcher, is_disk_full: bool) -> ReplicaStatus {
         let (raft, store) = (replica.raft(), replica.store());
         let (root, state) = (store.published_root(), store.published_state());
         let stats = replica.stats();

@@ -39,7 +39,7 @@ pub(crate) struct TransferLog(Vec<Logged>);
 
 impl TransferLog {
     /// Logs the state of `transfer` if that is due.
-    pub fn observe(&mut self, now: Instant, transfer: &TransferProgress, log: &Logger) {
+    pub(crate) fn observe(&mut self, now: Instant, transfer: &TransferProgress, log: &Logger) {
         let Some(report) = self.poll(now, transfer) else { return };
         let (peer, took) =
             (format!("{:x}", transfer.peer), now.saturating_duration_since(transfer.started_at));
@@ -59,7 +59,7 @@ impl TransferLog {
     }
 
     /// Logs the outcome of `transfer`, unless it has failed for lack of space, which has its own warning.
-    pub fn on_ended(&mut self, now: Instant, transfer: &EndedTransfer, log: &Logger) {
+    pub(crate) fn on_ended(&mut self, now: Instant, transfer: &EndedTransfer, log: &Logger) {
         self.0.retain(|logged| (logged.direction, logged.peer) != (transfer.direction, transfer.peer));
         let (peer, took) =
             (format!("{:x}", transfer.peer), now.saturating_duration_since(transfer.started_at));

@@ -39,7 +39,7 @@ pub(crate) struct ThreadUsage {
 
 impl ThreadUsage {
     /// Adds a thread whose meter starts counting at `now`.
-    pub fn new(history: Arc<UsageHistory>, now: Instant) -> ThreadUsage {
+    pub(crate) fn new(history: Arc<UsageHistory>, now: Instant) -> ThreadUsage {
         let mut threads = history.lock();
         let index = threads.len();
         threads.push(ThreadReports::new());
@@ -48,7 +48,7 @@ impl ThreadUsage {
     }
 
     /// Moves the counts of this thread's `meter` to the history if that is due. Call it on every timer tick.
-    pub fn report(&self, now: Instant, meter: &UsageMeter) {
+    pub(crate) fn report(&self, now: Instant, meter: &UsageMeter) {
         let elapsed = now.saturating_duration_since(self.reported_at.get());
         if elapsed < REPORT_INTERVAL {
             return;
@@ -61,7 +61,7 @@ impl ThreadUsage {
     }
 
     /// Returns the recent traffic of all threads of the member. A thread that has stalled is left out.
-    pub fn member_report(&self, now: Instant) -> UsageReport {
+    pub(crate) fn member_report(&self, now: Instant) -> UsageReport {
         // Copying the pointers keeps the lock from being held while the reports are merged.
         let threads = self.history.lock().clone();
         let average = |reports: &ThreadReports| {

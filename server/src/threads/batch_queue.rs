@@ -88,7 +88,10 @@ impl<Out, In> BatchQueue<Out, In> {
     /// # Errors
     ///
     /// Returns the first error of `handle`.
-    pub fn receive<E>(&mut self, mut handle: impl FnMut(&mut Batch<In>) -> Result<(), E>) -> Result<(), E> {
+    pub(super) fn receive<E>(
+        &mut self,
+        mut handle: impl FnMut(&mut Batch<In>) -> Result<(), E>,
+    ) -> Result<(), E> {
         self.own.may_sleep.store(false, SeqCst);
         for _ in 0..self.own.incoming.load(SeqCst) {
             let Some(mut batch) = self.unfinished.take().or_else(|| self.incoming.0.try_recv().ok()) else {
@@ -109,7 +112,7 @@ impl<Out, In> BatchQueue<Out, In> {
     }
 
     /// Sends batches for as long as the queue has room and `fill` returns `true`, with at most one wake-up.
-    pub fn send(&mut self, mut fill: impl FnMut(&mut Batch<Out>) -> bool) {
+    pub(super) fn send(&mut self, mut fill: impl FnMut(&mut Batch<Out>) -> bool) {
         let mut has_sent = false;
         while self.has_room() && fill(&mut self.spare) {
             let batch = std::mem::replace(&mut self.spare, self.outgoing.1.try_recv().unwrap_or_default());
@@ -125,7 +128,7 @@ impl<Out, In> BatchQueue<Out, In> {
 
     /// Ends an iteration. Returns `true` if the thread must run another one without waiting to be woken,
     /// because it `can_receive` and a batch has arrived, or because it `has_output` and there is room for it.
-    pub fn prepare_to_sleep(&self, can_receive: bool, has_output: bool) -> bool {
+    pub(super) fn prepare_to_sleep(&self, can_receive: bool, has_output: bool) -> bool {
         self.own.may_sleep.store(true, SeqCst);
         can_receive && self.own.incoming.load(SeqCst) > 0 || has_output && self.has_room()
     }

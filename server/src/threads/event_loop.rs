@@ -61,7 +61,7 @@ pub(super) struct EventLoop<S> {
 
 impl<S> EventLoop<S> {
     /// Creates the context of the current thread, with a new dispatcher that serves `store`.
-    pub fn new(settings: ThreadSettings, store: S) -> EventLoop<S> {
+    pub(super) fn new(settings: ThreadSettings, store: S) -> EventLoop<S> {
         let mut dispatcher = Dispatcher::new(settings.dispatcher);
         if let Some((log, prefixes)) = settings.log.audit().cloned().zip(settings.audited_prefixes) {
             dispatcher.start_auditing(Arc::new(JsonAuditLog { log, prefixes }));
@@ -89,7 +89,7 @@ impl<S> EventLoop<S> {
     }
 
     /// Waits until a task requests an iteration, until `wakeup`, or until `timeout` has passed.
-    pub async fn wait_for_work(&self, wakeup: Wakeup, timeout: Option<Duration>) {
+    pub(super) async fn wait_for_work(&self, wakeup: Wakeup, timeout: Option<Duration>) {
         let context = &self.context;
         let timeout = match wakeup {
             Wakeup::Never => timeout,
@@ -111,7 +111,7 @@ impl<S> EventLoop<S> {
 
     /// Shares this thread's busiest clients and prefixes with the other threads. The timer task calls this on every
     /// tick.
-    pub fn report_usage(&self, now: Instant) {
+    pub(super) fn report_usage(&self, now: Instant) {
         self.context
             .usage
             .report(now, &self.context.state.borrow().dispatcher.connections().call_stats().usage);
@@ -119,7 +119,7 @@ impl<S> EventLoop<S> {
 
     /// Records the durations of the calls that have completed, and logs the slow ones. `started_at` is the
     /// start of the iteration that has just ended.
-    pub fn record_completed_calls(&self, started_at: Instant) {
+    pub(super) fn record_completed_calls(&self, started_at: Instant) {
         let ThreadContext { state, log, metrics, slow_requests, .. } = &*self.context;
         let now = Instant::now();
         slow_requests.on_iteration(now, now - started_at);

@@ -42,12 +42,12 @@ pub(super) struct ForwardReceiver {
 impl ReplicaHandle {
     /// Makes the replica thread run an iteration, in which it handles the requests of this thread's read
     /// view.
-    pub fn wake(&self) {
+    pub(super) fn wake(&self) {
         self.wake.notify_one();
     }
 
     /// Passes the responses that have arrived to `dispatcher`. Every iteration starts with this.
-    pub fn receive_responses(&self, now: Instant, dispatcher: &mut Dispatcher) {
+    pub(super) fn receive_responses(&self, now: Instant, dispatcher: &mut Dispatcher) {
         let Ok(()) = self.queue.borrow_mut().receive(|batch| {
             dispatcher.handle_responses(now, batch);
             Ok::<(), Infallible>(())
@@ -55,12 +55,12 @@ impl ReplicaHandle {
     }
 
     /// Sends the requests that `dispatcher` has forwarded, as far as the queue has room.
-    pub fn send_requests(&self, dispatcher: &mut Dispatcher) {
+    pub(super) fn send_requests(&self, dispatcher: &mut Dispatcher) {
         self.queue.borrow_mut().send(|batch| dispatcher.poll_requests(batch));
     }
 
     /// Ends an iteration. Returns `true` if the queues have work for another one.
-    pub fn prepare_to_sleep(&self, dispatcher: &Dispatcher) -> bool {
+    pub(super) fn prepare_to_sleep(&self, dispatcher: &Dispatcher) -> bool {
         self.queue.borrow().prepare_to_sleep(true, dispatcher.has_requests())
     }
 }
@@ -81,7 +81,7 @@ pub(super) struct FrontendQueues {
 
 impl FrontendQueues {
     /// Connects `dispatcher` to a new frontend thread, which `wake_frontend` wakes.
-    pub fn add(
+    pub(super) fn add(
         &self,
         dispatcher: &mut Dispatcher,
         wake_frontend: Arc<Notify>,
@@ -101,7 +101,7 @@ impl FrontendQueues {
     /// # Errors
     ///
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
-    pub fn receive_requests(
+    pub(super) fn receive_requests(
         &self,
         now: Instant,
         dispatcher: &mut Dispatcher,
@@ -113,14 +113,14 @@ impl FrontendQueues {
     }
 
     /// Sends the responses of `dispatcher`, as far as the queues have room.
-    pub fn send_responses(&self, dispatcher: &mut Dispatcher) {
+    pub(super) fn send_responses(&self, dispatcher: &mut Dispatcher) {
         for (frontend, queue) in self.queues.borrow_mut().iter_mut() {
             queue.send(|batch| dispatcher.connections_mut().poll_responses(*frontend, batch));
         }
     }
 
     /// Ends an iteration. Returns `true` if the queues have work for another one.
-    pub fn prepare_to_sleep(&self, dispatcher: &mut Dispatcher) -> bool {
+    pub(super) fn prepare_to_sleep(&self, dispatcher: &mut Dispatcher) -> bool {
         let mut has_more = false;
         for (frontend, queue) in self.queues.borrow_mut().iter_mut() {
             has_more |= queue.prepare_to_sleep(

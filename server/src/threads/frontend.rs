@@ -49,7 +49,7 @@ pub(super) struct FrontendThread {
 
 impl FrontendThread {
     /// The main task of a frontend thread. It spawns the other tasks and never returns.
-    pub async fn serve(
+    pub(super) async fn serve(
         deps: FrontendDeps,
         view: ReadView,
         signals: Arc<FrontendSignals>,

@@ -31,18 +31,18 @@ pub(super) enum StoreChange {
 
 impl FrontendSignals {
     /// Waits until the replica thread wakes this thread.
-    pub async fn woken(&self) {
+    pub(super) async fn woken(&self) {
         self.wake.notified().await;
     }
 
     /// Returns whether the server is shutting down.
-    pub fn is_drain_requested(&self) -> bool {
+    pub(super) fn is_drain_requested(&self) -> bool {
         self.drain_requested.load(Ordering::Acquire)
     }
 
     /// Takes the pending change of the store, if there is one. After [`StoreChange::Suspend`], the thread
     /// must not read its view again.
-    pub fn take_store_change(&self) -> Option<StoreChange> {
+    pub(super) fn take_store_change(&self) -> Option<StoreChange> {
         if !self.has_store_change.load(Ordering::Acquire) {
             return None;
         }
@@ -62,7 +62,7 @@ impl FrontendSignals {
     }
 
     /// Reports that all calls on this thread have finished.
-    pub fn report_drained(&self) {
+    pub(super) fn report_drained(&self) {
         self.drained.store(true, Ordering::Release);
     }
 }
@@ -101,7 +101,7 @@ impl FrontendHandles {
     }
 
     /// Returns whether all frontend threads have stopped reading the store since they were told to.
-    pub fn are_suspended(&self) -> bool {
+    pub(crate) fn are_suspended(&self) -> bool {
         self.handles.borrow().iter().all(|handle| handle.lock_store_change().is_none())
     }
 
@@ -113,7 +113,7 @@ impl FrontendHandles {
     }
 
     /// Tells all frontend threads to stop accepting new calls and to finish those in progress.
-    pub fn request_drain(&self) {
+    pub(crate) fn request_drain(&self) {
         for handle in self.handles.borrow().iter() {
             handle.drain_requested.store(true, Ordering::Release);
             handle.wake.notify_one();
@@ -122,7 +122,7 @@ impl FrontendHandles {
 
     /// Returns whether all frontend threads have finished their calls after
     /// [`FrontendHandles::request_drain`].
-    pub fn are_drained(&self) -> bool {
+    pub(crate) fn are_drained(&self) -> bool {
         self.handles.borrow().iter().all(|handle| handle.drained.load(Ordering::Acquire))
     }
 }

@@ -97,12 +97,12 @@ pub(super) struct PeerSender {
 }
 
 impl PeerSender {
-    pub fn new(transport: Rc<ReplicaTransport>) -> PeerSender {
+    pub(super) fn new(transport: Rc<ReplicaTransport>) -> PeerSender {
         PeerSender { transport, piggyback: RefCell::default() }
     }
 
     /// Sends the messages that `replica` has produced, except for those that can be deferred.
-    pub fn send_messages(&self, now: Instant, replica: &mut Replica) {
+    pub(super) fn send_messages(&self, now: Instant, replica: &mut Replica) {
         self.transport.update_peers(replica.members(), replica.membership().change_count(), |state| {
             replica.peers().is_of_other_founding(state)
         });
@@ -122,25 +122,25 @@ impl PeerSender {
 
     /// Closes all peer connections and discards the deferred messages. The next call of
     /// [`PeerSender::send_messages`] connects again.
-    pub fn disconnect(&self) {
+    pub(super) fn disconnect(&self) {
         self.piggyback.take();
         self.transport.disconnect();
     }
 
     /// Records that entries were applied. `are_local` is whether this member's clients proposed all of them.
-    pub fn on_applied(&self, now: Instant, are_local: bool) {
+    pub(super) fn on_applied(&self, now: Instant, are_local: bool) {
         self.piggyback.borrow_mut().on_applied(now, are_local);
     }
 
     /// Sends the deferred messages, unless they may wait longer.
-    pub fn flush_deferred_if_due(&self, now: Instant, replica: &mut Replica) {
+    pub(super) fn flush_deferred_if_due(&self, now: Instant, replica: &mut Replica) {
         if self.piggyback.borrow().remaining_delay(now).is_none() {
             self.flush_deferred(replica);
         }
     }
 
     /// Returns the time until the deferred messages must be sent, or `None` if there are none.
-    pub fn deferred_timeout(&self) -> Option<Duration> {
+    pub(super) fn deferred_timeout(&self) -> Option<Duration> {
         let piggyback = self.piggyback.borrow();
         piggyback.is_holding().then(|| piggyback.remaining_delay(Instant::now()).unwrap_or_default())
     }

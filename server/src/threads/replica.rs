@@ -69,7 +69,7 @@ pub(crate) struct ReplicaThread {
 
 impl ReplicaThread {
     /// Builds the components and spawns the event loop and the timer task on the current thread.
-    pub fn start(deps: ReplicaDeps) -> Rc<ReplicaThread> {
+    pub(crate) fn start(deps: ReplicaDeps) -> Rc<ReplicaThread> {
         let thread = Rc::new(ReplicaThread::new(deps));
         let context = thread.context();
         context.runtime.spawn_local(Rc::clone(&thread).run());
@@ -123,12 +123,12 @@ impl ReplicaThread {
         }
     }
 
-    pub fn context(&self) -> &Rc<ThreadContext<Replica>> {
+    pub(crate) fn context(&self) -> &Rc<ThreadContext<Replica>> {
         &self.event_loop.context
     }
 
     /// Stops running the replica, disconnects its peers, and suspends the dispatchers of all threads.
-    pub fn close_replica(&self) {
+    pub(crate) fn close_replica(&self) {
         let context = self.context();
         context.is_store_closed.set(true);
         context.state.borrow_mut().dispatcher.suspend();
@@ -140,7 +140,7 @@ impl ReplicaThread {
     }
 
     /// Starts running `replica` instead of the closed one, which it returns. The dispatchers stay suspended.
-    pub fn replace_replica(&self, replica: Replica) -> Box<Replica> {
+    pub(crate) fn replace_replica(&self, replica: Replica) -> Box<Replica> {
         let context = self.context();
         self.monitor.on_replacing();
         let store = &mut context.state.borrow_mut().store;
@@ -151,13 +151,13 @@ impl ReplicaThread {
     }
 
     /// Returns whether the dispatchers have not resumed since [`ReplicaThread::close_replica`].
-    pub fn is_suspended(&self) -> bool {
+    pub(crate) fn is_suspended(&self) -> bool {
         self.context().state.borrow().dispatcher.is_suspended()
     }
 
     /// Makes the dispatchers of all threads serve the new replica. Returns `false` if the replica is in the
     /// middle of applying an entry or loading data, in which case the caller tries again later.
-    pub fn try_resume(&self) -> Result<bool, Fatal> {
+    pub(crate) fn try_resume(&self) -> Result<bool, Fatal> {
         let LoopState { store: replica, dispatcher } = &mut *self.context().state.borrow_mut();
         self.context().wake();
         let mut views = self.new_views.take();

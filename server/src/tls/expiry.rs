@@ -16,7 +16,7 @@ pub(crate) struct ExpiryLog {
 
 impl ExpiryLog {
     /// Logs the warnings that are due at `now`, which is in seconds since the Unix epoch.
-    pub fn observe(&mut self, now: u64, expiries: &[CertificateExpiry], log: &Logger) {
+    pub(crate) fn observe(&mut self, now: u64, expiries: &[CertificateExpiry], log: &Logger) {
         for expiry in expiries.iter().filter(|expiry| self.take_warning(now, expiry)) {
             let message = match expiry.state(now) {
                 ExpiryState::Expired => "a certificate has expired; replace it in its file",

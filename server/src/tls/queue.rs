@@ -37,13 +37,13 @@ pub(super) struct QueuedStep<'a> {
 }
 
 impl StepQueue {
-    pub fn new(kind: JobKind) -> StepQueue {
+    pub(super) fn new(kind: JobKind) -> StepQueue {
         StepQueue { kind, addresses: RefCell::default() }
     }
 
     /// Waits for a slot in which to run a step for `address`. The caller keeps the [`QueuedStep`] until the
     /// step has finished. Dropping the future leaves the queue.
-    pub async fn reserve(&self, address: Option<IpAddr>) -> (QueuedStep<'_>, BlockingSlot) {
+    pub(super) async fn reserve(&self, address: Option<IpAddr>) -> (QueuedStep<'_>, BlockingSlot) {
         let turns = {
             let mut addresses = self.addresses.borrow_mut();
             let new = || AddressQueue { steps: 0, turns: Arc::new(Semaphore::new(STEPS_PER_ADDRESS_MAX)) };

@@ -79,7 +79,7 @@ pub(super) struct SanChecker {
 }
 
 impl SanChecker {
-    pub fn new(runtime: Runtime) -> Rc<SanChecker> {
+    pub(super) fn new(runtime: Runtime) -> Rc<SanChecker> {
         SanChecker::with_resolver(runtime, resolve_with_system)
     }
 
@@ -88,7 +88,7 @@ impl SanChecker {
     }
 
     /// Checks `peer` against the names in `dns`. Completes at the first match, or after the last lookup.
-    pub async fn check(self: &Rc<Self>, dns: &[String], peer: IpAddr) -> Result<(), SanError> {
+    pub(super) async fn check(self: &Rc<Self>, dns: &[String], peer: IpAddr) -> Result<(), SanError> {
         let key = (peer.to_canonical(), dns.to_vec());
         if self.matches.borrow().get(&key).is_some_and(|since| since.elapsed() < CACHE_TTL) {
             return Ok(());

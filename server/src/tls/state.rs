@@ -40,7 +40,7 @@ pub(super) struct TlsState {
 }
 
 impl TlsState {
-    pub fn new(
+    pub(super) fn new(
         runtime: Runtime,
         log: Logger,
         kind: ConnectionKind,
@@ -65,7 +65,7 @@ impl TlsState {
     }
 
     /// Polls `files` on a background thread, and installs each new valid configuration. Never returns.
-    pub async fn reload_forever(self: Rc<TlsState>, mut files: TlsFiles) {
+    pub(super) async fn reload_forever(self: Rc<TlsState>, mut files: TlsFiles) {
         loop {
             self.runtime.sleep(POLL_INTERVAL).await;
             let poll = move || {

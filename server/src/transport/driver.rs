@@ -29,7 +29,7 @@ pub(super) struct Driver<P> {
 
 impl<P: PeerSink> Driver<P> {
     /// Creates the driver and spawns its timer task.
-    pub fn start(connector: PeerConnector<P>, connections: Connections) -> Rc<Driver<P>> {
+    pub(super) fn start(connector: PeerConnector<P>, connections: Connections) -> Rc<Driver<P>> {
         let driver = Rc::new(Driver {
             connector,
             lanes: RefCell::default(),
@@ -55,7 +55,7 @@ impl<P: PeerSink> Driver<P> {
 
     /// Passes an event to the state machine, and starts the actions that result. This does not call the sink,
     /// so the caller may have borrowed the replica.
-    pub fn update<T>(self: &Rc<Self>, event: impl FnOnce(&mut Connections, Instant) -> T) -> T {
+    pub(super) fn update<T>(self: &Rc<Self>, event: impl FnOnce(&mut Connections, Instant) -> T) -> T {
         let outcome = event(&mut self.connections.borrow_mut(), Instant::now());
         self.start_actions();
         self.timer.notify();
@@ -93,14 +93,14 @@ impl<P: PeerSink> Driver<P> {
     }
 
     /// Registers an inbound socket whose `hello` was accepted. [`Driver::on_closed`] must follow.
-    pub fn on_accepted(self: &Rc<Self>, hello: &Hello) -> (SocketId, Rc<SocketSignals>) {
+    pub(super) fn on_accepted(self: &Rc<Self>, hello: &Hello) -> (SocketId, Rc<SocketSignals>) {
         let socket = self
             .update(|connections, now| connections.on_accepted(now, hello.from, hello.lane, hello.liveness));
         (socket, self.add_socket(socket))
     }
 
     /// Records that the task of `socket` has ended, for whatever reason.
-    pub fn on_closed(self: &Rc<Self>, socket: SocketId) {
+    pub(super) fn on_closed(self: &Rc<Self>, socket: SocketId) {
         self.update(|connections, now| connections.on_closed(now, socket));
         self.sockets.borrow_mut().remove(&socket);
     }

@@ -38,7 +38,12 @@ pub(super) struct PeerReceiver<P> {
 
 impl<P> PeerReceiver<P> {
     /// Wraps a new connection. `head` holds the bytes that have already been read from it.
-    pub fn accept(&self, stream: Stream, remote: Option<SocketAddr>, head: &[u8]) -> InboundConn<'_, P> {
+    pub(super) fn accept(
+        &self,
+        stream: Stream,
+        remote: Option<SocketAddr>,
+        head: &[u8],
+    ) -> InboundConn<'_, P> {
         let mut input = BytesMut::with_capacity(INPUT_BUFFER_BYTES);
         input.extend_from_slice(head);
         InboundConn { receiver: self, stream, remote, input }
@@ -57,7 +62,7 @@ pub(super) struct InboundConn<'a, P> {
 impl<P: PeerSink> InboundConn<'_, P> {
     /// Reads the peer's handshake. If it uses an unsupported protocol version, this sends the rejection and
     /// returns `None`. The caller limits the wait.
-    pub async fn read_hello(&mut self) -> io::Result<Option<Hello>> {
+    pub(super) async fn read_hello(&mut self) -> io::Result<Option<Hello>> {
         loop {
             match decode_hello(&self.input) {
                 Ok(Some((hello, len))) => {
@@ -78,13 +83,13 @@ impl<P: PeerSink> InboundConn<'_, P> {
     }
 
     /// Sends the response to the handshake. Only keepalives follow it.
-    pub async fn reply(&mut self, response: HelloResponse) -> io::Result<()> {
+    pub(super) async fn reply(&mut self, response: HelloResponse) -> io::Result<()> {
         self.stream.send(&response.encode()).await
     }
 
     /// Delivers messages to the sink and sends keepalives, until the connection fails. `connections` knows
     /// it as `socket`.
-    pub async fn receive_messages(
+    pub(super) async fn receive_messages(
         &mut self,
         hello: &Hello,
         socket: SocketId,

@@ -19,7 +19,7 @@ pub(super) struct LocalPeer {
 
 impl LocalPeer {
     /// Returns the first message of a connection to member `to`, which was dialled at `url`.
-    pub fn hello(&self, to: MemberId, url: &str, lane: Lane, state: PeerState) -> Hello {
+    pub(super) fn hello(&self, to: MemberId, url: &str, lane: Lane, state: PeerState) -> Hello {
         Hello {
             cluster: self.cluster_id,
             from: self.member_id,
@@ -34,7 +34,7 @@ impl LocalPeer {
     }
 
     /// Checks that `hello` is addressed to this member and comes from another member of the same cluster.
-    pub fn validate_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
+    pub(super) fn validate_hello(&self, hello: &Hello) -> Result<(), HandshakeError> {
         if hello.cluster != self.cluster_id {
             return Err(HandshakeError::Cluster { theirs: self.cluster_id });
         }

@@ -114,7 +114,7 @@ pub(crate) struct Transport<P> {
 
 impl<P: PeerSink> Transport<P> {
     /// Creates the transport. The first call of [`Transport::update_peers`] opens the connections.
-    pub fn new(config: TransportConfig, deps: TransportDeps<P>) -> Transport<P> {
+    pub(crate) fn new(config: TransportConfig, deps: TransportDeps<P>) -> Transport<P> {
         let TransportConfig {
             cluster_id,
             member_id,
@@ -166,7 +166,7 @@ impl<P: PeerSink> Transport<P> {
     /// `changes` is the replica's count of membership changes. The call does nothing if neither that count
     /// nor the announced URLs have changed. A connection is opened again if `is_unrelated` now holds for the
     /// state that the peer sent in its handshake.
-    pub fn update_peers(
+    pub(crate) fn update_peers(
         &self,
         members: &ClusterMembers,
         changes: u64,
@@ -199,7 +199,7 @@ impl<P: PeerSink> Transport<P> {
 
     /// Closes every connection, so that a replica that replaces the current one takes part in new
     /// handshakes. The next call of [`Transport::update_peers`] opens the outbound connections again.
-    pub fn disconnect(&self) {
+    pub(crate) fn disconnect(&self) {
         self.driver.update(Connections::close_all);
         self.driver.lanes.take();
         self.has_new_announcements.set(true);
@@ -207,7 +207,7 @@ impl<P: PeerSink> Transport<P> {
 
     /// Queues `message` for the next [`Transport::flush`]. Returns `false` if it was dropped because the
     /// recipient is unknown or its queue is full.
-    pub fn send(&self, message: &Message) -> bool {
+    pub(crate) fn send(&self, message: &Message) -> bool {
         let outbound = self.driver.lanes.borrow();
         let conn = outbound.get(&message.to()).map(|lanes| lanes.get(Lane::of(message)));
         let Some(conn) = conn.filter(|conn| conn.has_capacity()) else {
@@ -221,7 +221,7 @@ impl<P: PeerSink> Transport<P> {
     }
 
     /// Writes the queued messages to their sockets. Small messages to the same connection share one send.
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         self.driver.lanes.borrow().values().flat_map(Lanes::both).for_each(OutboundConn::flush);
     }
 
@@ -231,7 +231,7 @@ impl<P: PeerSink> Transport<P> {
     /// # Errors
     ///
     /// Returns the reason why an accepted connection ended. A rejected handshake is not an error.
-    pub async fn serve_peer(
+    pub(crate) async fn serve_peer(
         &self,
         stream: Stream,
         remote: Option<SocketAddr>,

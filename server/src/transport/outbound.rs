@@ -103,12 +103,12 @@ pub(super) struct OutboundConn {
 
 impl OutboundConn {
     /// Sets the URLs that log messages about this lane show.
-    pub fn set_urls(&self, urls: &[String]) {
+    pub(super) fn set_urls(&self, urls: &[String]) {
         self.urls.replace(urls.to_vec());
     }
 
     /// Returns the state that the peer sent in the handshake, if the lane is connected.
-    pub fn peer_state(&self) -> Option<PeerState> {
+    pub(super) fn peer_state(&self) -> Option<PeerState> {
         self.is_connected().then(|| self.peer_state.get())
     }
 
@@ -117,19 +117,19 @@ impl OutboundConn {
     }
 
     /// Returns whether another message may be queued.
-    pub fn has_capacity(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         let max = if self.is_connected() { QUEUE_BYTES_MAX } else { DISCONNECTED_QUEUE_BYTES_MAX };
         self.queue.borrow().len_bytes < max
     }
 
     /// Queues all chunks of one encoded message.
-    pub fn push(&self, chunks: impl Iterator<Item = Bytes>) {
+    pub(super) fn push(&self, chunks: impl Iterator<Item = Bytes>) {
         let mut queue = self.queue.borrow_mut();
         chunks.for_each(|chunk| queue.push(chunk));
     }
 
     /// Sends as much as the socket accepts without blocking. The socket's task sends the rest.
-    pub fn flush(&self) {
+    pub(super) fn flush(&self) {
         if self.queue.borrow().len_bytes > 0
             && self.is_connected()
             && !matches!(self.poll_send(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())))
@@ -211,7 +211,7 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    pub fn new(to: MemberId, metrics: &PeerMetrics) -> Lanes {
+    pub(super) fn new(to: MemberId, metrics: &PeerMetrics) -> Lanes {
         let [urgent, bulk] = [Lane::Urgent, Lane::Bulk].map(|lane| {
             Rc::new(OutboundConn {
                 to,
@@ -228,11 +228,11 @@ impl Lanes {
         Lanes { urgent, bulk }
     }
 
-    pub fn both(&self) -> [&OutboundConn; 2] {
+    pub(super) fn both(&self) -> [&OutboundConn; 2] {
         [&self.urgent, &self.bulk]
     }
 
-    pub fn get(&self, lane: Lane) -> &Rc<OutboundConn> {
+    pub(super) fn get(&self, lane: Lane) -> &Rc<OutboundConn> {
         match lane {
             Lane::Urgent => &self.urgent,
             Lane::Bulk => &self.bulk,
@@ -267,7 +267,7 @@ pub(super) struct PeerConnector<P> {
 
 impl<P: PeerSink> PeerConnector<P> {
     /// Opens the socket of `attempt` and waits until it is connected.
-    pub async fn dial(&self, attempt: &Dial) -> io::Result<(Stream, Url)> {
+    pub(super) async fn dial(&self, attempt: &Dial) -> io::Result<(Stream, Url)> {
         let url = Url::parse(&attempt.url).map_err(io::Error::other)?;
         let address = attempt.address.map(Address::Tcp).or_else(|| literal_address(&url));
         let address = address.expect("a URL with a host name is dialled only after a lookup");
@@ -278,7 +278,7 @@ impl<P: PeerSink> PeerConnector<P> {
 
     /// Performs TLS if `url` asks for it, and then the handshake. `is_stale` is whether the address comes
     /// from an earlier lookup.
-    pub async fn handshake(
+    pub(super) async fn handshake(
         &self,
         mut stream: Stream,
         conn: &OutboundConn,
@@ -340,7 +340,7 @@ impl<P: PeerSink> PeerConnector<P> {
 
     /// Uses `stream` for `conn` until it fails or is closed, and returns the reason. `on_received` is called
     /// with the number of bytes whenever keepalives arrive.
-    pub async fn run_connected(
+    pub(super) async fn run_connected(
         &self,
         conn: &OutboundConn,
         stream: Stream,
@@ -362,7 +362,7 @@ impl<P: PeerSink> PeerConnector<P> {
     }
 
     /// Reports that an attempt to connect `conn` has failed, or that its connection has ended.
-    pub fn on_failed(&self, conn: &OutboundConn, error: &io::Error) {
+    pub(super) fn on_failed(&self, conn: &OutboundConn, error: &io::Error) {
         // The first queued message may have been sent in part, and the others would be stale by the time the
         // next connection is established.
         conn.queue.take();

@@ -26,7 +26,7 @@ pub(crate) struct Piggyback {
 
 impl Piggyback {
     /// Holds `message` if it is a commit update. Returns any other message, which must be sent now.
-    pub fn offer(&mut self, now: Instant, message: Message) -> Option<Message> {
+    pub(crate) fn offer(&mut self, now: Instant, message: Message) -> Option<Message> {
         let Some(count) = message.appended_entry_count() else { return Some(message) };
         // Any append carries the commit index, so it supersedes a held update for the same follower.
         self.held.retain(|held| held.to() != message.to());
@@ -42,24 +42,24 @@ impl Piggyback {
 
     /// Records that an iteration applied entries. `are_local` is whether all of them were proposed by clients
     /// of this member.
-    pub fn on_applied(&mut self, now: Instant, are_local: bool) {
+    pub(crate) fn on_applied(&mut self, now: Instant, are_local: bool) {
         self.responded_at = are_local.then(|| self.responded_at.unwrap_or(now));
     }
 
     /// Returns how much longer the held updates may wait, or `None` if they must be sent now or there are
     /// none.
-    pub fn remaining_delay(&self, now: Instant) -> Option<Duration> {
+    pub(crate) fn remaining_delay(&self, now: Instant) -> Option<Duration> {
         let responded_at = self.responded_at.filter(|_| self.expects_next_write && !self.held.is_empty())?;
         (responded_at + COMMIT_DELAY_MAX).checked_duration_since(now)
     }
 
     /// Returns whether any update is being held.
-    pub fn is_holding(&self) -> bool {
+    pub(crate) fn is_holding(&self) -> bool {
         !self.held.is_empty()
     }
 
     /// Removes and returns the held updates.
-    pub fn release(&mut self) -> Vec<Message> {
+    pub(crate) fn release(&mut self) -> Vec<Message> {
         std::mem::take(&mut self.held)
     }
 }

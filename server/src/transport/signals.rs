@@ -17,33 +17,33 @@ pub(super) struct SocketSignals {
 }
 
 impl SocketSignals {
-    pub fn close(&self, reason: CloseReason) {
+    pub(super) fn close(&self, reason: CloseReason) {
         self.close_reason.set(Some(reason));
         self.wake();
     }
 
-    pub fn request_keepalive(&self) {
+    pub(super) fn request_keepalive(&self) {
         self.is_keepalive_due.set(true);
         self.wake();
     }
 
     /// Returns whether a keepalive has been requested since the last call.
-    pub fn take_keepalive(&self) -> bool {
+    pub(super) fn take_keepalive(&self) -> bool {
         self.is_keepalive_due.take()
     }
 
     /// Returns whether the socket was closed because its peer was removed or the replica is being replaced.
-    pub fn is_unwanted(&self) -> bool {
+    pub(super) fn is_unwanted(&self) -> bool {
         self.close_reason.get() == Some(CloseReason::Unwanted)
     }
 
     /// Makes the socket's task poll the work that it has passed to [`SocketSignals::until_closed`].
-    pub fn wake(&self) {
+    pub(super) fn wake(&self) {
         self.task.borrow().iter().for_each(Waker::wake_by_ref);
     }
 
     /// Runs `work`, which is polled after every request. It is not polled again once the socket is closed.
-    pub async fn until_closed<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    pub(super) async fn until_closed<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         future::or(poll_fn(|context| self.poll_closed(context).map(Err)), work).await
     }
 

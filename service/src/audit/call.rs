@@ -19,7 +19,7 @@ use crate::rpc::Reply;
 
 /// The record of one open call. Dropping it writes the line, if the call is audited or has been denied.
 #[derive(Debug)]
-pub struct AuditedCall {
+pub(crate) struct AuditedCall {
     log: Arc<dyn AuditLog>,
     record: AuditRecord,
     /// Whether the caller may manage users.
@@ -37,14 +37,14 @@ impl AuditedCall {
     }
 
     /// Records the encoded request. `txn_ops_max` is `--max-txn-ops`.
-    pub fn set_request(&mut self, method: Method, message: &[u8], txn_ops_max: usize) {
+    pub(crate) fn set_request(&mut self, method: Method, message: &[u8], txn_ops_max: usize) {
         // The handler rejects a malformed request with the same error.
         _ = self.describer().request(method, message, txn_ops_max);
     }
 
     /// Records the result of authenticating the call against `auth`.
     #[cold]
-    pub fn set_caller(&mut self, caller: &Caller, auth: &Auth) {
+    pub(crate) fn set_caller(&mut self, caller: &Caller, auth: &Auth) {
         self.is_admin = auth.check_admin(caller.principal()).is_ok();
         if let Some(name) = caller.user_name() {
             self.record.user = Some(ClientText::new(name));
@@ -52,13 +52,13 @@ impl AuditedCall {
     }
 
     /// Records the lease that a `LeaseKeepAlive` stream is about to renew.
-    pub fn set_lease(&mut self, lease: Option<LeaseId>) {
+    pub(crate) fn set_lease(&mut self, lease: Option<LeaseId>) {
         self.record.lease = lease;
     }
 
     /// Reports a request of this `Watch` stream for a new watcher as a call of its own.
     #[cold]
-    pub fn on_watcher(&self, keys: KeyRange<'_>, allowed: Result<(), ApiError>) {
+    pub(crate) fn on_watcher(&self, keys: KeyRange<'_>, allowed: Result<(), ApiError>) {
         let mut watcher = AuditedCall::new(&self.log, self.record.clone());
         watcher.describer().keys("watch", Access::Read, keys);
         watcher.finish(allowed.map_err(ApiError::text));
@@ -90,7 +90,7 @@ impl AuditedCall {
     }
 
     /// Ends the call with success or with an error message.
-    pub fn finish(mut self, result: Result<(), &str>) {
+    pub(crate) fn finish(mut self, result: Result<(), &str>) {
         self.record.outcome = result.map_or_else(|error| self.outcome_of(error), |()| CallOutcome::Ok);
         self.record.error = result.err().map(ClientText::new);
     }

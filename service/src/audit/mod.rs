@@ -47,17 +47,17 @@ pub(crate) struct Auditor {
 }
 
 impl Auditor {
-    pub fn new(log: Arc<dyn AuditLog>) -> Auditor {
+    pub(crate) fn new(log: Arc<dyn AuditLog>) -> Auditor {
         Auditor { log, calls: BTreeMap::new(), http_calls: HashMap::new() }
     }
 
     /// Notes that the local call `conn` serves an HTTP request.
-    pub fn on_http_call(&mut self, conn: ConnId, common_name: Option<&str>) {
+    pub(crate) fn on_http_call(&mut self, conn: ConnId, common_name: Option<&str>) {
         self.http_calls.insert(conn, common_name.map(ClientText::new));
     }
 
     /// Returns a new record for a request on `conn`, which is `None` for an HTTP request that makes no call.
-    pub fn begin(
+    pub(crate) fn begin(
         &self,
         conn: Option<ConnId>,
         method: &'static str,
@@ -75,26 +75,26 @@ impl Auditor {
 
     /// Keeps a record until its call ends.
     #[cold]
-    pub fn insert(&mut self, call_key: CallKey, call: Box<AuditedCall>) {
+    pub(crate) fn insert(&mut self, call_key: CallKey, call: Box<AuditedCall>) {
         let replaced = self.calls.insert(call_key.map_key(), call);
         assert!(replaced.is_none(), "{call_key:?} has begun twice");
     }
 
     /// Returns the record of a call, unless it has none or that has ended.
     #[cold]
-    pub fn get(&mut self, call_key: CallKey) -> Option<&mut AuditedCall> {
+    pub(crate) fn get(&mut self, call_key: CallKey) -> Option<&mut AuditedCall> {
         self.calls.get_mut(&call_key.map_key()).map(Box::as_mut)
     }
 
     /// Removes the record of a call.
     #[cold]
-    pub fn take(&mut self, call_key: CallKey) -> Option<Box<AuditedCall>> {
+    pub(crate) fn take(&mut self, call_key: CallKey) -> Option<Box<AuditedCall>> {
         self.calls.remove(&call_key.map_key())
     }
 
     /// Ends the record of a call whose response begins.
     #[cold]
-    pub fn on_reply(&mut self, call_key: CallKey, reply: &Reply) {
+    pub(crate) fn on_reply(&mut self, call_key: CallKey, reply: &Reply) {
         if let Some(call) = self.take(call_key) {
             call.reply(reply);
         }
@@ -102,7 +102,7 @@ impl Auditor {
 
     /// Ends the record of a call with `status`.
     #[cold]
-    pub fn on_status(&mut self, call_key: CallKey, status: &Status) {
+    pub(crate) fn on_status(&mut self, call_key: CallKey, status: &Status) {
         if let Some(call) = self.take(call_key) {
             call.finish(if status.code == Code::Ok { Ok(()) } else { Err(&status.message) });
         }
@@ -110,14 +110,14 @@ impl Auditor {
 
     /// Ends the records of a closed connection with an unknown outcome.
     #[cold]
-    pub fn on_closed(&mut self, conn: ConnId) {
+    pub(crate) fn on_closed(&mut self, conn: ConnId) {
         self.http_calls.remove(&conn);
         let conn = conn.0.to_u64();
         self.calls.extract_if((conn, 0)..=(conn, u64::MAX), |_, _| true).for_each(drop);
     }
 
     /// Ends all records with an unknown outcome.
-    pub fn end_all(&mut self) {
+    pub(crate) fn end_all(&mut self) {
         self.calls.clear();
     }
 }

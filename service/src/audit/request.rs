@@ -44,7 +44,12 @@ pub(super) struct Describer<'a> {
 
 impl Describer<'_> {
     /// Describes a request. If that is malformed, only the category of its method is recorded.
-    pub fn request(&mut self, method: Method, message: &[u8], txn_ops_max: usize) -> Result<(), RpcError> {
+    pub(super) fn request(
+        &mut self,
+        method: Method,
+        message: &[u8],
+        txn_ops_max: usize,
+    ) -> Result<(), RpcError> {
         use Method::*;
         // There is no wildcard, so a new method does not compile until it has been placed here.
         match method {
@@ -112,7 +117,12 @@ impl Describer<'_> {
     }
 
     /// Matches `keys` against the prefixes, and lists them if there is room. Returns their entry in that case.
-    pub fn keys(&mut self, op: &'static str, access: Access, keys: KeyRange<'_>) -> Option<&mut KeyUse> {
+    pub(super) fn keys(
+        &mut self,
+        op: &'static str,
+        access: Access,
+        keys: KeyRange<'_>,
+    ) -> Option<&mut KeyUse> {
         let (record, mut keys_max) = (&mut *self.record, UNAUDITED_KEYS_MAX);
         for (category, prefixes, applies, limit) in [
             (Category::Read, &self.prefixes.reads, access != Access::Write, READ_KEYS_MAX),

@@ -9,7 +9,7 @@
 //! known.
 
 mod authorize;
-pub mod passwords;
+pub(crate) mod passwords;
 
 use std::time::Instant;
 
@@ -26,7 +26,7 @@ use crate::route::Method;
 
 /// The credentials that a call presents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Credentials {
+pub(crate) struct Credentials {
     token: Option<String>,
     /// Common name in the client certificate of the call's connection.
     common_name: Option<String>,
@@ -76,7 +76,7 @@ impl Caller {
 
 /// The outcome of authenticating a call whose credentials were not rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AuthnResult {
+pub(crate) enum AuthnResult {
     /// The caller has been determined (it may be anonymous), or the call needs no authentication.
     Resolved(Caller),
     /// The token may have been issued by an entry that this member has not applied yet. The call must wait
@@ -108,7 +108,11 @@ pub(crate) struct Identity {
 impl Credentials {
     /// Extracts the credentials of a call. `is_member` and `common_name` describe the call's connection.
     #[inline]
-    pub fn from_call(is_member: bool, common_name: Option<&String>, metadata: &Metadata) -> Credentials {
+    pub(crate) fn from_call(
+        is_member: bool,
+        common_name: Option<&String>,
+        metadata: &Metadata,
+    ) -> Credentials {
         let token = metadata.auth_token().map(|token| String::from_utf8_lossy(token).into_owned());
         // A call that came through a gateway carries the gateway's certificate, not that of its user.
         Credentials {
@@ -120,7 +124,7 @@ impl Credentials {
     }
 
     /// Returns the credentials of a request outside gRPC.
-    pub fn from_parts(token: Option<&[u8]>, common_name: Option<&str>) -> Credentials {
+    pub(crate) fn from_parts(token: Option<&[u8]>, common_name: Option<&str>) -> Credentials {
         Credentials {
             token: token.map(|token| String::from_utf8_lossy(token).into_owned()),
             common_name: common_name.map(str::to_owned),
@@ -130,24 +134,24 @@ impl Credentials {
     }
 
     /// Records that the token is invalid.
-    pub fn set_rejected(&mut self) {
+    pub(crate) fn set_rejected(&mut self) {
         assert!(!self.is_member, "the member itself has no token that could be invalid");
         self.is_rejected = true;
     }
 
     /// Returns whether the member itself makes the call.
-    pub fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         self.is_member
     }
 
     /// Returns the bytes that a copy of the credentials holds on the heap.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.token.iter().chain(&self.common_name).map(String::len).sum()
     }
 }
 
 /// The users and simple tokens against which credentials are checked. Every [`ReadStore`] has them.
-pub trait Users {
+pub(crate) trait Users {
     /// Returns the auth revision, or `None` if authentication is disabled.
     fn auth_revision(&self) -> Option<u64>;
 
@@ -168,20 +172,20 @@ impl<S: ReadStore> Users for S {
 
 /// Turns the credentials of the calls of one thread into callers.
 #[derive(Debug)]
-pub struct Authenticator {
+pub(crate) struct Authenticator {
     /// Verifies tokens if JWTs are enabled.
     verifier: Option<JwtVerifier>,
 }
 
 impl Authenticator {
     /// Creates an authenticator for the kind of token that `config` selects.
-    pub fn new(config: &Config) -> Authenticator {
+    pub(crate) fn new(config: &Config) -> Authenticator {
         Authenticator { verifier: config.jwt.clone().map(JwtVerifier::new) }
     }
 
     /// Returns the units of work that verifying tokens has taken since the previous call.
     #[inline]
-    pub fn take_work(&mut self) -> u32 {
+    pub(crate) fn take_work(&mut self) -> u32 {
         self.verifier.as_mut().map_or(0, JwtVerifier::take_work)
     }
 
@@ -191,7 +195,7 @@ impl Authenticator {
     ///
     /// Returns [`ApiError::InvalidAuthToken`] if the call has a token that is not valid.
     #[inline]
-    pub fn authenticate(
+    pub(crate) fn authenticate(
         &mut self,
         now: Instant,
         method: Method,
@@ -237,7 +241,7 @@ impl Authenticator {
     ///
     /// Returns [`ApiError::InvalidAuthToken`] if the token is not valid. That includes an unknown token,
     /// because every token that existed when the call arrived is known by now.
-    pub fn reauthenticate(
+    pub(crate) fn reauthenticate(
         &mut self,
         now: Instant,
         method: Method,
@@ -254,7 +258,7 @@ impl Authenticator {
     /// Authenticates a call as far as this thread can without waiting or failing it. `users` is `None` while
     /// the store is being replaced.
     #[inline]
-    pub fn identify(
+    pub(crate) fn identify(
         &mut self,
         now: Instant,
         method: Method,

@@ -13,7 +13,7 @@ use crate::jwt::{Jwt, SignError};
 
 /// Maximum password length in bytes. bcrypt ignores any further bytes, and Go's implementation rejects longer
 /// passwords.
-pub const PASSWORD_LEN_MAX: usize = 72;
+pub(crate) const PASSWORD_LEN_MAX: usize = 72;
 
 /// Maximum number of queued password jobs, which amounts to minutes of work for one CPU. Beyond
 /// it, the client with the most jobs loses its newest one.
@@ -102,7 +102,7 @@ fn letter(random: u8) -> u8 {
 
 /// The password jobs that the event loop has not taken yet. The clients take turns.
 #[derive(Debug, Default)]
-pub struct PasswordQueue {
+pub(crate) struct PasswordQueue {
     /// Some of the jobs may belong to calls that have ended.
     jobs: FairQueue<PasswordJob>,
     /// The calls whose jobs were removed because the queue was full.
@@ -111,7 +111,7 @@ pub struct PasswordQueue {
 
 impl PasswordQueue {
     /// Queues the work of a call. If the queue is full, that displaces this call or another one.
-    pub fn push(&mut self, mut client: ClientId, call_key: CallKey, work: PasswordWork) {
+    pub(crate) fn push(&mut self, mut client: ClientId, call_key: CallKey, work: PasswordWork) {
         assert!(work.password.len() <= PASSWORD_LEN_MAX, "a job keeps {} bytes", work.password.len());
         seeded!(FifoQueues, client = ClientId::Unknown);
         self.jobs.push(client, PasswordJob { call_key, work });
@@ -121,17 +121,17 @@ impl PasswordQueue {
     }
 
     /// Returns the next call that must fail because it was displaced.
-    pub fn poll_displaced(&mut self) -> Option<CallKey> {
+    pub(crate) fn poll_displaced(&mut self) -> Option<CallKey> {
         self.displaced.pop()
     }
 
     /// Returns whether no job is queued.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.jobs.is_empty()
     }
 
     /// Returns the next job of a call for which `is_open` is true, and discards the jobs before it.
-    pub fn pop(&mut self, is_open: impl Fn(CallKey) -> bool) -> Option<PasswordJob> {
+    pub(crate) fn pop(&mut self, is_open: impl Fn(CallKey) -> bool) -> Option<PasswordJob> {
         std::iter::from_fn(|| self.jobs.pop()).find(|job| is_open(job.call_key))
     }
 }

@@ -13,7 +13,7 @@ use crate::ids::{ClientId, Key, Source};
 
 /// The state of one HTTP/2 connection, one local call or one frontend thread.
 #[derive(Debug)]
-pub struct Connection {
+pub(crate) struct Connection {
     pub server: Transport,
     /// Whether the calls come from the server itself or from a frontend thread. They have already passed the
     /// checks of a new call, and are not counted here.
@@ -67,12 +67,12 @@ pub(super) struct Share {
 
 impl Share {
     /// Returns whether the connection's input must wait.
-    pub fn is_blocked(&self) -> bool {
+    pub(super) fn is_blocked(&self) -> bool {
         self.wanted_units > 0 || self.awaits_credit
     }
 
     /// Returns whether the connection has a place in a queue, or a turn, that belongs to its current client.
-    pub fn is_queued(&self) -> bool {
+    pub(super) fn is_queued(&self) -> bool {
         self.wanted_units > 0 || self.turn_units > 0 || self.is_credit_queued
     }
 }
@@ -103,12 +103,12 @@ impl Connection {
     }
 
     /// Returns whether the input that is being handled had to wait for a turn.
-    pub fn was_paused(&self) -> bool {
+    pub(crate) fn was_paused(&self) -> bool {
         self.share.turn_units > 0
     }
 
     /// Returns the address of a call's client, and the client to which the call belongs if it has no user.
-    pub fn source(&self, call: CallId) -> Source {
+    pub(crate) fn source(&self, call: CallId) -> Source {
         match &self.server {
             Transport::Frontend(frontend) => frontend.source(call),
             _ => Source { client: self.base_client, remote: self.remote },
@@ -116,7 +116,7 @@ impl Connection {
     }
 
     /// Returns the credentials of an open call.
-    pub fn credentials(&mut self, call: CallId) -> Credentials {
+    pub(crate) fn credentials(&mut self, call: CallId) -> Credentials {
         match &mut self.server {
             Transport::Frontend(frontend) => frontend.credentials(call),
             server => server.metadata(call).map_or_else(Credentials::default, |metadata| {
@@ -131,7 +131,7 @@ impl Connection {
 /// The user is determined while the request still borrows the connection's transport, so the call can be
 /// labelled only afterwards. Consecutive calls of one user share one copy of the name.
 #[derive(Debug, Default)]
-pub struct UserLabel {
+pub(crate) struct UserLabel {
     /// The name of the connection's latest authenticated user.
     name: Option<Rc<str>>,
     /// Whether the name belongs to a call that has not been labelled yet.
@@ -143,7 +143,7 @@ pub struct UserLabel {
 impl UserLabel {
     /// Remembers the caller of the newest call, if it is a user.
     #[inline]
-    pub fn prepare(&mut self, caller: &Caller) {
+    pub(crate) fn prepare(&mut self, caller: &Caller) {
         if let Caller::User(name, _) = caller {
             if self.name.as_deref() != Some(name) {
                 // A long name is cut off, and so never equals the stored one.
@@ -157,7 +157,7 @@ impl UserLabel {
 
     /// Labels the newest call with the user that was passed to [`UserLabel::prepare`] for it, if any.
     #[inline]
-    pub fn apply(&mut self, server: &mut Transport, call: CallId) {
+    pub(crate) fn apply(&mut self, server: &mut Transport, call: CallId) {
         if std::mem::take(&mut self.is_pending)
             && let Some(origin) = server.origin(call)
         {

@@ -20,7 +20,7 @@ const LOCAL_CALL_BYTES: usize = 2 << 10;
 /// The server side of an HTTP/2 connection, of a local call or of forwarded calls.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "a box would add an indirection to every client request")]
-pub enum Transport {
+pub(crate) enum Transport {
     Http2(grpc::Server),
     /// A local call, and the client that has opened it.
     Local(LocalServer, ClientId),
@@ -29,7 +29,7 @@ pub enum Transport {
 
 impl Transport {
     /// Returns the server of an HTTP/2 connection, for the operations that a local call does not have.
-    pub fn http2(&mut self) -> Option<&mut grpc::Server> {
+    pub(crate) fn http2(&mut self) -> Option<&mut grpc::Server> {
         match self {
             Http2(server) => Some(server),
             Local(..) | Frontend(_) => None,
@@ -41,7 +41,7 @@ impl Transport {
     /// # Panics
     ///
     /// Panics if this is the transport of a client.
-    pub fn frontend(&mut self) -> &mut FrontendServer {
+    pub(crate) fn frontend(&mut self) -> &mut FrontendServer {
         match self {
             Frontend(frontend) => frontend,
             Http2(_) | Local(..) => panic!("the connection is not that of a frontend thread"),
@@ -49,7 +49,7 @@ impl Transport {
     }
 
     #[inline]
-    pub fn poll_event<'s, 'i: 's>(
+    pub(crate) fn poll_event<'s, 'i: 's>(
         &'s mut self,
         now: Instant,
         input: &mut &'i [u8],
@@ -61,14 +61,14 @@ impl Transport {
         }
     }
 
-    pub fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         match self {
             Frontend(frontend) => frontend.reply_unary(id, encode),
             _ => self.send_message(id, encode) && self.finish(id, &Status::OK),
         }
     }
 
-    pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         match self {
             Http2(server) => server.send_message(id, encode),
             Local(local, _) => local.send_message(encode),
@@ -76,7 +76,7 @@ impl Transport {
         }
     }
 
-    pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
+    pub(crate) fn begin_message(&mut self, id: CallId, len: u64) -> bool {
         match self {
             Http2(server) => server.begin_message(id, len),
             Local(local, _) => local.begin_message(len),
@@ -84,7 +84,7 @@ impl Transport {
         }
     }
 
-    pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         match self {
             Http2(server) => server.push_chunk(id, encode),
             Local(local, _) => local.push_chunk(encode),
@@ -92,7 +92,7 @@ impl Transport {
         }
     }
 
-    pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
+    pub(crate) fn finish(&mut self, id: CallId, status: &Status) -> bool {
         match self {
             Http2(server) => server.finish(id, status),
             Local(local, _) => local.finish(status),
@@ -100,7 +100,7 @@ impl Transport {
         }
     }
 
-    pub fn abort(&mut self, id: CallId, status: &Status) {
+    pub(crate) fn abort(&mut self, id: CallId, status: &Status) {
         match self {
             Http2(server) => server.abort(id, status),
             Local(local, _) => local.abort(status),
@@ -108,7 +108,7 @@ impl Transport {
         }
     }
 
-    pub fn want_writable(&mut self, id: CallId) {
+    pub(crate) fn want_writable(&mut self, id: CallId) {
         match self {
             Http2(server) => server.want_writable(id),
             Local(local, _) => local.want_writable(),
@@ -116,7 +116,7 @@ impl Transport {
         }
     }
 
-    pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+    pub(crate) fn poll_writable(&mut self) -> Option<(CallId, usize)> {
         match self {
             Http2(server) => server.poll_writable(),
             Local(local, _) => local.poll_writable(),
@@ -124,7 +124,7 @@ impl Transport {
         }
     }
 
-    pub fn queued(&mut self, id: CallId) -> usize {
+    pub(crate) fn queued(&mut self, id: CallId) -> usize {
         match self {
             Http2(server) => server.queued(id),
             Local(local, _) => local.queued(),
@@ -132,7 +132,7 @@ impl Transport {
         }
     }
 
-    pub fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
+    pub(crate) fn can_send_unchunked(&mut self, id: CallId, len: usize) -> bool {
         match self {
             Http2(server) => server.can_send_unchunked(id, len),
             Local(..) => len <= UNREAD_BYTES_MAX,
@@ -140,7 +140,7 @@ impl Transport {
         }
     }
 
-    pub fn is_blocked_by_client(&mut self, id: CallId) -> bool {
+    pub(crate) fn is_blocked_by_client(&mut self, id: CallId) -> bool {
         match self {
             Http2(server) => server.is_blocked_by_client(id),
             Local(local, _) => local.queued() >= UNREAD_BYTES_MAX,
@@ -148,7 +148,7 @@ impl Transport {
         }
     }
 
-    pub fn is_live(&self, id: CallId) -> bool {
+    pub(crate) fn is_live(&self, id: CallId) -> bool {
         match self {
             Http2(server) => server.is_live(id),
             Local(local, _) => local.is_live(),
@@ -156,7 +156,7 @@ impl Transport {
         }
     }
 
-    pub fn method(&self, id: CallId) -> Option<MethodId> {
+    pub(crate) fn method(&self, id: CallId) -> Option<MethodId> {
         match self {
             Http2(server) => server.method(id),
             Local(local, _) => local.method(),
@@ -166,7 +166,7 @@ impl Transport {
 
     /// Returns whether no status can be sent now. A local call can always end, because its caller never sees
     /// an incomplete message.
-    pub fn is_sending_message(&self, id: CallId) -> bool {
+    pub(crate) fn is_sending_message(&self, id: CallId) -> bool {
         match self {
             Http2(server) => server.is_sending_message(id),
             Local(..) => false,
@@ -174,7 +174,7 @@ impl Transport {
         }
     }
 
-    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+    pub(crate) fn poll_cancelled(&mut self) -> Option<CallId> {
         match self {
             Http2(server) => server.poll_cancelled(),
             Local(local, _) => local.poll_cancelled(),
@@ -185,7 +185,7 @@ impl Transport {
     /// Sets the memory, in bytes, that the service layer holds for a call. Working memory is exempt from the limit
     /// of the call's connection.
     #[inline]
-    pub fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
+    pub(crate) fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
         match self {
             Http2(server) if is_working_memory => server.charge_working_memory(id, bytes),
             Http2(server) => server.charge(id, bytes),
@@ -194,7 +194,7 @@ impl Transport {
         }
     }
 
-    pub fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
+    pub(crate) fn metadata(&mut self, id: CallId) -> Option<&Metadata> {
         match self {
             Http2(server) => server.metadata(id),
             Local(local, _) => local.metadata(),
@@ -203,7 +203,7 @@ impl Transport {
     }
 
     #[inline]
-    pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+    pub(crate) fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
         match self {
             Http2(server) => server.timings(id),
             Local(local, _) => local.timings(),
@@ -212,7 +212,7 @@ impl Transport {
     }
 
     /// Returns `None` for a forwarded call, which is attributed to its client on the frontend thread.
-    pub fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
+    pub(crate) fn origin(&mut self, id: CallId) -> Option<&mut CallOrigin> {
         match self {
             Http2(server) => server.origin(id),
             Local(local, _) => local.origin(),
@@ -223,7 +223,7 @@ impl Transport {
     /// Returns a number that grows by the length of each response. Only the difference between two values
     /// has a meaning, and only if no output was consumed in between.
     #[inline]
-    pub fn output_position(&self) -> usize {
+    pub(crate) fn output_position(&self) -> usize {
         match self {
             Http2(server) => server.output().len(),
             Local(local, _) => local.sent_bytes(),
@@ -232,7 +232,7 @@ impl Transport {
     }
 
     #[inline]
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         match self {
             Http2(server) => server.memory_bytes(),
             Local(local, _) => LOCAL_CALL_BYTES + local.buffered_bytes(),
@@ -240,7 +240,7 @@ impl Transport {
         }
     }
 
-    pub fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
+    pub(crate) fn handle_timeout(&mut self, now: Instant) -> Result<bool, ConnectionError> {
         match self {
             Http2(server) => server.handle_timeout(now),
             Local(local, _) => Ok(local.handle_timeout(now)),
@@ -249,7 +249,7 @@ impl Transport {
     }
 
     /// Ends all calls because the memory limit was exceeded.
-    pub fn evict(&mut self) {
+    pub(crate) fn evict(&mut self) {
         match self {
             Http2(server) => server.close(Reason::EnhanceYourCalm, abuse::MEMORY_FULL_ALL.as_bytes()),
             Local(local, _) => local.evict(),
@@ -257,7 +257,7 @@ impl Transport {
         }
     }
 
-    pub fn on_closed(&mut self) {
+    pub(crate) fn on_closed(&mut self) {
         match self {
             Http2(server) => server.on_closed(),
             Local(local, _) => local.on_closed(),
@@ -266,7 +266,7 @@ impl Transport {
     }
 
     /// Returns the client of an open call.
-    pub fn client(&mut self, id: CallId) -> ClientId {
+    pub(crate) fn client(&mut self, id: CallId) -> ClientId {
         match self {
             Http2(server) => server.origin(id).map_or(ClientId::Unknown, |origin| ClientId::of(origin)),
             Local(_, client) => *client,
@@ -276,7 +276,7 @@ impl Transport {
 
     /// Lets [`Transport::poll_event`] spend `units` units of work.
     #[inline]
-    pub fn begin_input(&mut self, units: i64) {
+    pub(crate) fn begin_input(&mut self, units: i64) {
         match self {
             Http2(server) => *server.http().work_left() = units,
             Local(local, _) => local.begin_turn(units),
@@ -286,7 +286,7 @@ impl Transport {
 
     /// Returns the part of those units that is left, for the caller to lower.
     #[inline]
-    pub fn work_left(&mut self) -> Option<&mut i64> {
+    pub(crate) fn work_left(&mut self) -> Option<&mut i64> {
         match self {
             Http2(server) => Some(server.http().work_left()),
             Local(local, _) => Some(local.work_left()),
@@ -295,7 +295,7 @@ impl Transport {
     }
 
     /// Returns the units of work that the caller of a local call has charged for its next turn.
-    pub fn caller_work(&self) -> u32 {
+    pub(crate) fn caller_work(&self) -> u32 {
         match self {
             Local(local, _) => local.caller_work(),
             Http2(_) | Frontend(_) => 0,
@@ -304,7 +304,7 @@ impl Transport {
 
     /// Returns the next request that waits for credit.
     #[inline]
-    pub fn next_credit_request(&mut self) -> Option<net::h2::CreditRequest> {
+    pub(crate) fn next_credit_request(&mut self) -> Option<net::h2::CreditRequest> {
         match self {
             Http2(server) => server.http().next_credit_request(),
             Local(local, _) => {
@@ -316,7 +316,7 @@ impl Transport {
     }
 
     /// Grants credit to that request. If `has_waited` is set, its call counts as slowed down.
-    pub fn grant_credit(&mut self, has_waited: bool) {
+    pub(crate) fn grant_credit(&mut self, has_waited: bool) {
         match self {
             Http2(server) => server.grant_credit(has_waited),
             Local(local, _) => local.grant_credit(has_waited),
@@ -325,7 +325,7 @@ impl Transport {
     }
 
     /// Releases the reservation of a call whose response may not come for a long time.
-    pub fn release_credit(&mut self, id: CallId) {
+    pub(crate) fn release_credit(&mut self, id: CallId) {
         match self {
             Http2(server) => server.release_credit(id),
             Local(local, _) => local.release_credit(),
@@ -335,7 +335,7 @@ impl Transport {
 
     /// Returns the total length of the requests that have been granted credit and have no response yet.
     #[inline]
-    pub fn reserved_bytes(&self) -> usize {
+    pub(crate) fn reserved_bytes(&self) -> usize {
         match self {
             Http2(server) => server.reserved_bytes(),
             Local(local, _) => local.reservation().1,
@@ -344,7 +344,7 @@ impl Transport {
     }
 
     /// Returns whether the transport accepts more requests before its pending responses have been taken.
-    pub fn wants_input(&self) -> bool {
+    pub(crate) fn wants_input(&self) -> bool {
         match self {
             Http2(server) => server.wants_input(),
             Local(..) => false,

@@ -174,7 +174,7 @@ impl<T> Default for Backlog<T> {
 
 impl<T> Backlog<T> {
     /// Appends an item whose data `encode` appends, and returns the length of that data.
-    pub fn push_with(&mut self, call: CallId, kind: T, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+    pub(super) fn push_with(&mut self, call: CallId, kind: T, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let start = self.newest.data.len();
         encode(&mut self.newest.data);
         let end = self.newest.data.len();
@@ -185,12 +185,12 @@ impl<T> Backlog<T> {
         end - start
     }
 
-    pub fn push(&mut self, call: CallId, kind: T, data: &[u8]) {
+    pub(super) fn push(&mut self, call: CallId, kind: T, data: &[u8]) {
         self.push_with(call, kind, |out| out.extend_from_slice(data));
     }
 
     /// Exchanges the empty `batch` for the oldest one. Returns `false` if there are no items.
-    pub fn poll(&mut self, batch: &mut Batch<T>) -> bool {
+    pub(super) fn poll(&mut self, batch: &mut Batch<T>) -> bool {
         assert!(batch.is_empty(), "the batch still has {} items", batch.len());
         match self.full.pop_front() {
             Some(full) if self.newest.items.capacity() == 0 => self.newest = std::mem::replace(batch, full),
@@ -201,16 +201,16 @@ impl<T> Backlog<T> {
         true
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.full.is_empty() && self.newest.is_empty()
     }
 
-    pub fn full_batches(&self) -> usize {
+    pub(super) fn full_batches(&self) -> usize {
         self.full.len()
     }
 
     /// Keeps only the items for which `keep` returns `true`, and frees the space of the others.
-    pub fn retain(&mut self, mut keep: impl FnMut(CallId, &T) -> bool) {
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(CallId, &T) -> bool) {
         let Backlog { full, newest } = std::mem::take(self);
         for mut batch in full.into_iter().chain([newest]) {
             while let Some((call, kind, data)) = batch.pop() {

@@ -12,7 +12,7 @@ use crate::ids::{CallKey, Key};
 
 /// Identifies a forwarded call on both threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ForwardedCall(Key);
+pub(crate) struct ForwardedCall(Key);
 
 impl ForwardedCall {
     fn id(self) -> CallId {
@@ -37,7 +37,7 @@ struct Entry {
 
 /// The calls that a frontend thread has forwarded, and the requests that it has yet to send.
 #[derive(Debug, Default)]
-pub struct Forwarder {
+pub(crate) struct Forwarder {
     calls: SlotMap<Key, Entry>,
     backlog: Backlog<Request>,
     /// The lowest number of full batches in the backlog since it was last cleared of ended calls.
@@ -47,7 +47,7 @@ pub struct Forwarder {
 impl Forwarder {
     /// Forwards a new call. `request` is the only message and
     /// whether it has been validated, or `None` if the call has a request stream.
-    pub fn begin(
+    pub(crate) fn begin(
         &mut self,
         call_key: CallKey,
         head: CallHead,
@@ -70,73 +70,73 @@ impl Forwarder {
     }
 
     /// Returns whether [`Forwarder::poll`] would return a batch.
-    pub fn has_requests(&self) -> bool {
+    pub(crate) fn has_requests(&self) -> bool {
         !self.backlog.is_empty()
     }
 
     /// Returns whether requests arrive faster than the replica thread takes them.
-    pub fn is_congested(&self) -> bool {
+    pub(crate) fn is_congested(&self) -> bool {
         self.backlog.full_batches() > 0
     }
 
     /// Exchanges the empty `batch` for the next one. Returns `false` if there is none.
-    pub fn poll(&mut self, batch: &mut RequestBatch) -> bool {
+    pub(crate) fn poll(&mut self, batch: &mut RequestBatch) -> bool {
         let has_batch = self.backlog.poll(batch);
         self.purged_batches = self.purged_batches.min(self.backlog.full_batches());
         has_batch
     }
 
     /// Returns the open call that the replica thread knows as `id`, and the client's call behind it.
-    pub fn find(&self, id: CallId) -> Option<(ForwardedCall, CallKey)> {
+    pub(crate) fn find(&self, id: CallId) -> Option<(ForwardedCall, CallKey)> {
         let call = ForwardedCall::from_id(id);
         Some((call, self.calls.get(call.0)?.call_key))
     }
 
     /// Records a change of the memory that the replica thread holds for a call.
-    pub fn on_charge(&mut self, call: ForwardedCall, change: isize, is_working_memory: bool) {
+    pub(crate) fn on_charge(&mut self, call: ForwardedCall, change: isize, is_working_memory: bool) {
         let entry = &mut self.calls[call.0];
         entry.charged_bytes = entry.charged_bytes.saturating_add_signed(change);
         entry.is_working_memory = is_working_memory;
     }
 
     /// Returns the bytes to charge for a call, and whether they are working memory.
-    pub fn charge_of(&self, call: ForwardedCall) -> (usize, bool) {
+    pub(crate) fn charge_of(&self, call: ForwardedCall) -> (usize, bool) {
         (self.calls[call.0].charged_bytes, self.calls[call.0].is_working_memory)
     }
 
     /// Records `len` more bytes of a response. Returns whether the replica thread needs new credit as soon as
     /// the client has taken them.
-    pub fn on_data(&mut self, call: ForwardedCall, len: usize) -> bool {
+    pub(crate) fn on_data(&mut self, call: ForwardedCall, len: usize) -> bool {
         let entry = &mut self.calls[call.0];
         entry.uncredited_bytes += len;
         entry.uncredited_bytes >= WINDOW_BYTES / 2
     }
 
     /// Forgets a call that the replica thread has ended.
-    pub fn on_end(&mut self, call: ForwardedCall) {
+    pub(crate) fn on_end(&mut self, call: ForwardedCall) {
         let removed = self.calls.remove(call.0);
         assert!(removed.is_some(), "{call:?} has ended twice");
     }
 
     /// Forwards a message of a request stream.
-    pub fn send(&mut self, call: ForwardedCall, message: &[u8]) {
+    pub(crate) fn send(&mut self, call: ForwardedCall, message: &[u8]) {
         self.backlog.push(call.id(), Request::Message, message);
         self.calls[call.0].charged_bytes += message.len() + ITEM_BYTES;
     }
 
     /// Forwards the end of a request stream.
-    pub fn half_close(&mut self, call: ForwardedCall) {
+    pub(crate) fn half_close(&mut self, call: ForwardedCall) {
         self.backlog.push(call.id(), Request::HalfClose, &[]);
     }
 
     /// Lets the replica thread continue a response, because the client has taken it so far.
-    pub fn grant_credit(&mut self, call: ForwardedCall) {
+    pub(crate) fn grant_credit(&mut self, call: ForwardedCall) {
         let bytes = std::mem::take(&mut self.calls[call.0].uncredited_bytes);
         self.backlog.push(call.id(), Request::Credit(bytes), &[]);
     }
 
     /// Cancels a call that has ended before its response was complete.
-    pub fn cancel(&mut self, call: ForwardedCall) {
+    pub(crate) fn cancel(&mut self, call: ForwardedCall) {
         self.calls.remove(call.0);
         self.backlog.push(call.id(), Request::Cancel, &[]);
         if self.backlog.full_batches() > 2 * self.purged_batches {

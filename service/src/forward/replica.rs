@@ -34,7 +34,7 @@ struct Call {
 ///
 /// Methods that [`grpc::Server`](net::grpc::Server) also has behave as they do there.
 #[derive(Debug)]
-pub struct FrontendServer {
+pub(crate) struct FrontendServer {
     /// The open calls, indexed by the slots that the frontend thread has chosen for them.
     calls: Vec<Option<Call>>,
     backlog: Backlog<Response>,
@@ -52,7 +52,7 @@ fn slot_of(id: CallId) -> usize {
 }
 
 impl FrontendServer {
-    pub fn new() -> FrontendServer {
+    pub(crate) fn new() -> FrontendServer {
         let requires_leader = Metadata::from_headers(|name| (name == "hasleader").then_some(b"true"));
         FrontendServer {
             calls: Vec::new(),
@@ -77,7 +77,7 @@ impl FrontendServer {
     }
 
     /// Registers a call that starts with `message`.
-    pub fn open(&mut self, id: CallId, head: CallHead, message: &[u8]) {
+    pub(crate) fn open(&mut self, id: CallId, head: CallHead, message: &[u8]) {
         let (slot, initial_charge) = (slot_of(id), head.initial_charge(message));
         if self.calls.len() <= slot {
             self.calls.resize_with(slot + 1, || None);
@@ -97,14 +97,14 @@ impl FrontendServer {
     }
 
     /// Records a further request message of `len` bytes, which the frontend thread has charged.
-    pub fn on_message(&mut self, id: CallId, len: usize) {
+    pub(crate) fn on_message(&mut self, id: CallId, len: usize) {
         if let Some(call) = self.call_mut(id) {
             call.charged_bytes += len + ITEM_BYTES;
         }
     }
 
     /// Records that the client has been sent `bytes` more bytes of a call's response.
-    pub fn on_credit(&mut self, id: CallId, bytes: usize) {
+    pub(crate) fn on_credit(&mut self, id: CallId, bytes: usize) {
         let Some(call) = self.call_mut(id) else { return };
         assert!(bytes <= call.uncredited_bytes, "credit for {bytes} of {} bytes", call.uncredited_bytes);
         call.uncredited_bytes -= bytes;
@@ -112,18 +112,18 @@ impl FrontendServer {
     }
 
     /// Forgets a call that has ended on the frontend thread.
-    pub fn on_cancel(&mut self, id: CallId) {
+    pub(crate) fn on_cancel(&mut self, id: CallId) {
         self.remove(id);
     }
 
     /// Returns whether [`Self::poll_responses`] would return a batch.
-    pub fn has_responses(&self) -> bool {
+    pub(crate) fn has_responses(&self) -> bool {
         !self.backlog.is_empty()
     }
 
     /// Exchanges the empty `batch` for the next one. Returns `None` if there is none, and otherwise whether any
     /// call waits for the room that this makes.
-    pub fn poll_responses(&mut self, batch: &mut ResponseBatch) -> Option<bool> {
+    pub(crate) fn poll_responses(&mut self, batch: &mut ResponseBatch) -> Option<bool> {
         self.backlog.poll(batch).then_some(!self.writable.is_empty())
     }
 
@@ -152,17 +152,17 @@ impl FrontendServer {
         Some((call, len))
     }
 
-    pub fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn reply_unary(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some(call) = self.remove(id) else { return false };
         self.sent_bytes += self.backlog.push_with(id, Response::Unary(call.timings), encode);
         true
     }
 
-    pub fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn send_message(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         self.send(id, Response::Message, encode).is_some()
     }
 
-    pub fn begin_message(&mut self, id: CallId, len: u64) -> bool {
+    pub(crate) fn begin_message(&mut self, id: CallId, len: u64) -> bool {
         if let Err(status) = frame::check_sent_len(len) {
             self.finish(id, &status);
         }
@@ -173,7 +173,7 @@ impl FrontendServer {
         true
     }
 
-    pub fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
+    pub(crate) fn push_chunk(&mut self, id: CallId, encode: impl FnOnce(&mut Vec<u8>)) -> bool {
         let Some((call, len)) = self.send(id, Response::Chunk, encode) else { return false };
         let left = call.message_left;
         assert!(len as u64 <= left, "pushed {len} bytes, but the message needs only {left} more");
@@ -183,30 +183,30 @@ impl FrontendServer {
         true
     }
 
-    pub fn finish(&mut self, id: CallId, status: &Status) -> bool {
+    pub(crate) fn finish(&mut self, id: CallId, status: &Status) -> bool {
         let Some(call) = self.remove(id) else { return false };
         self.backlog.push(id, Response::End(status.clone(), call.timings), &[]);
         true
     }
 
-    pub fn abort(&mut self, id: CallId, status: &Status) {
+    pub(crate) fn abort(&mut self, id: CallId, status: &Status) {
         if self.finish(id, status) {
             self.cancelled.push(id);
         }
     }
 
-    pub fn poll_cancelled(&mut self) -> Option<CallId> {
+    pub(crate) fn poll_cancelled(&mut self) -> Option<CallId> {
         self.cancelled.pop()
     }
 
-    pub fn want_writable(&mut self, id: CallId) {
+    pub(crate) fn want_writable(&mut self, id: CallId) {
         if let Some(call) = self.call_mut(id) {
             call.wants_writable = true;
             self.schedule(id);
         }
     }
 
-    pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
+    pub(crate) fn poll_writable(&mut self) -> Option<(CallId, usize)> {
         while self.has_room() {
             let id = self.writable.pop_front()?;
             let Some(call) = self.call_mut(id) else { continue };
@@ -220,25 +220,25 @@ impl FrontendServer {
     }
 
     /// Returns the bytes of the call's response that its client is not known to have taken.
-    pub fn queued(&self, id: CallId) -> usize {
+    pub(crate) fn queued(&self, id: CallId) -> usize {
         self.call(id).map_or(0, |call| call.uncredited_bytes)
     }
 
-    pub fn can_send_unchunked(&self, id: CallId, len: usize) -> bool {
+    pub(crate) fn can_send_unchunked(&self, id: CallId, len: usize) -> bool {
         self.queued(id) + len <= WINDOW_BYTES
     }
 
-    pub fn is_blocked_by_client(&self, id: CallId) -> bool {
+    pub(crate) fn is_blocked_by_client(&self, id: CallId) -> bool {
         self.queued(id) >= WINDOW_BYTES
     }
 
-    pub fn is_sending_message(&self, id: CallId) -> bool {
+    pub(crate) fn is_sending_message(&self, id: CallId) -> bool {
         self.call(id).is_some_and(|call| call.message_left > 0)
     }
 
     /// Has the frontend thread charge `bytes` to the call's client, or the initial charge if that is more.
     /// Working memory is exempt from the limit of the client's connection.
-    pub fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
+    pub(crate) fn charge(&mut self, id: CallId, bytes: usize, is_working_memory: bool) {
         let Some(call) = self.call_mut(id) else { return };
         let bytes = bytes.max(call.initial_charge);
         let change = bytes as isize - std::mem::replace(&mut call.charged_bytes, bytes) as isize;
@@ -247,39 +247,39 @@ impl FrontendServer {
         }
     }
 
-    pub fn method(&self, id: CallId) -> Option<MethodId> {
+    pub(crate) fn method(&self, id: CallId) -> Option<MethodId> {
         self.call(id).map(|call| call.head.method)
     }
 
     /// Returns the headers of a call without its credentials.
-    pub fn metadata(&self, id: CallId) -> Option<&Metadata> {
+    pub(crate) fn metadata(&self, id: CallId) -> Option<&Metadata> {
         self.call(id).map(|call| &self.metadata[usize::from(call.head.requires_leader)])
     }
 
-    pub fn source(&self, id: CallId) -> Source {
+    pub(crate) fn source(&self, id: CallId) -> Source {
         self.call(id).map(|call| call.head.source).unwrap_or_default()
     }
 
-    pub fn credentials(&self, id: CallId) -> Credentials {
+    pub(crate) fn credentials(&self, id: CallId) -> Credentials {
         let identity = self.call(id).and_then(|call| call.head.identity.as_ref());
         identity.map(|identity| identity.credentials.clone()).unwrap_or_default()
     }
 
-    pub fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
+    pub(crate) fn timings(&mut self, id: CallId) -> Option<&mut CallTimings> {
         self.call_mut(id).map(|call| &mut call.timings)
     }
 
-    pub fn sent_bytes(&self) -> usize {
+    pub(crate) fn sent_bytes(&self) -> usize {
         self.sent_bytes
     }
 
     /// Returns whether the frontend thread keeps up with the responses, so that more may be produced.
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.backlog.full_batches() == 0
     }
 
     /// Returns the number of open calls.
-    pub fn call_count(&self) -> usize {
+    pub(crate) fn call_count(&self) -> usize {
         self.calls.iter().flatten().count()
     }
 }

@@ -56,7 +56,7 @@ impl RequestCall {
     /// # Errors
     ///
     /// Fails if the request is evicted in the meantime.
-    pub async fn admit(host: &impl Host, head_len: usize) -> Result<RequestCall, Status> {
+    pub(super) async fn admit(host: &impl Host, head_len: usize) -> Result<RequestCall, Status> {
         let call = host.call_local(HTTP_REQUEST_PATH, Metadata::default())?;
         let base_bytes = TASK_BYTES + head_len;
         call.charge(base_bytes);
@@ -66,13 +66,13 @@ impl RequestCall {
     }
 
     /// Returns the call, for further charges of work.
-    pub fn local(&self) -> &LocalCall {
+    pub(super) fn local(&self) -> &LocalCall {
         &self.call
     }
 
     /// Runs an endpoint, which is suspended whenever one of its charges has not been admitted yet. If the
     /// request is evicted, the endpoint is cancelled and the response has status 429.
-    pub async fn run<H: Host>(
+    pub(super) async fn run<H: Host>(
         &self,
         endpoint: impl AsyncFnOnce() -> GatewayResponse<H>,
     ) -> GatewayResponse<H> {
@@ -83,7 +83,7 @@ impl RequestCall {
 
     /// Waits until the endpoint may collect the member's figures. Fails if the request is evicted in the
     /// meantime.
-    pub async fn admit_report(&self) -> Result<(), Status> {
+    pub(super) async fn admit_report(&self) -> Result<(), Status> {
         self.call.charge_work(REPORT_UNITS);
         wait_for_turn(&self.call).await
     }
@@ -94,7 +94,7 @@ impl RequestCall {
     /// # Errors
     ///
     /// Fails if the request is evicted in the meantime.
-    pub async fn admit_scrape(&self) -> Result<(), Status> {
+    pub(super) async fn admit_scrape(&self) -> Result<(), Status> {
         reserve(&self.call, SCRAPE_BYTES).await;
         self.call.charge(self.base_bytes + SCRAPE_BYTES);
         self.admit_report().await
@@ -102,7 +102,7 @@ impl RequestCall {
 
     /// Charges the body of `response` until it has been written, unless it is small or belongs to a gRPC
     /// call.
-    pub fn finish<H: Host>(self, response: GatewayResponse<H>) -> GatewayResponse<H> {
+    pub(super) fn finish<H: Host>(self, response: GatewayResponse<H>) -> GatewayResponse<H> {
         match response {
             GatewayResponse::Complete(mut response)
                 if response.body.len() > UNCHARGED_BODY_LEN_MAX || self.call.has_reservation() =>
@@ -125,7 +125,7 @@ pub(super) struct WorkMeter {
 impl WorkMeter {
     /// Records `units` of work, and charges the sum to `call` once it is as much as that of a request. The
     /// caller must wait for [`LocalCall::poll_charged`] before it does more.
-    pub fn add(&mut self, call: &LocalCall, units: usize) {
+    pub(super) fn add(&mut self, call: &LocalCall, units: usize) {
         self.units += units;
         if self.units >= REQUEST_UNITS {
             call.charge_work(saturate(std::mem::take(&mut self.units)));
@@ -133,7 +133,7 @@ impl WorkMeter {
     }
 
     /// Works like [`WorkMeter::add`] for receiving a chunk or a frame of `len` bytes.
-    pub fn add_received(&mut self, call: &LocalCall, len: usize) {
+    pub(super) fn add_received(&mut self, call: &LocalCall, len: usize) {
         self.add(call, FRAME_UNITS + len / storage::sched::BYTES_PER_UNIT);
     }
 }

@@ -398,7 +398,7 @@ pub(crate) mod tests {
 
     /// A [`Probe`] with fixed values. The default describes a healthy member.
     #[derive(Clone, Debug)]
-    pub struct FakeProbe {
+    pub(crate) struct FakeProbe {
         pub alarms: Vec<AlarmKind>,
         pub has_leader: bool,
         pub is_learner: bool,

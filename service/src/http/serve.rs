@@ -402,7 +402,7 @@ pub(crate) mod tests {
 
     /// A client that sends fixed bytes, returns `Pending` for `pending_reads` further reads, and then closes
     /// the connection.
-    pub struct FakeClient<'a> {
+    pub(crate) struct FakeClient<'a> {
         sends: &'a [u8],
         received: Vec<u8>,
         pending_reads: u32,
@@ -447,7 +447,7 @@ pub(crate) mod tests {
 
     /// The host of tests that run without the gateway. Its calls are never answered.
     #[derive(Clone)]
-    pub struct NoGateway;
+    pub(crate) struct NoGateway;
 
     impl Host for NoGateway {
         fn call_local(&self, path: &str, metadata: net::grpc::Metadata) -> Result<LocalCall, Status> {
@@ -501,7 +501,7 @@ pub(crate) mod tests {
     }
 
     /// Works like [`exchange`] on the given `port`.
-    pub fn exchange_on(port: &Port, head: &str, rest: &str) -> String {
+    pub(crate) fn exchange_on(port: &Port, head: &str, rest: &str) -> String {
         let mut client = FakeClient { sends: rest.as_bytes(), received: Vec::new(), pending_reads: 50 };
         let backend = FakeProbe::default();
         {

@@ -19,29 +19,29 @@ use super::{auth, cluster};
 
 /// Protobuf field numbers of the response messages.
 pub(super) mod field {
-    pub const RANGE_KVS: u32 = 2;
-    pub const RANGE_MORE: u32 = 3;
-    pub const RANGE_COUNT: u32 = 4;
+    pub(crate) const RANGE_KVS: u32 = 2;
+    pub(crate) const RANGE_MORE: u32 = 3;
+    pub(crate) const RANGE_COUNT: u32 = 4;
 
-    pub const RANGE_STREAM_PART: u32 = 1;
+    pub(crate) const RANGE_STREAM_PART: u32 = 1;
 
-    pub const PUT_PREV_KV: u32 = 2;
+    pub(crate) const PUT_PREV_KV: u32 = 2;
 
-    pub const DELETE_DELETED: u32 = 2;
-    pub const DELETE_PREV_KVS: u32 = 3;
+    pub(crate) const DELETE_DELETED: u32 = 2;
+    pub(crate) const DELETE_PREV_KVS: u32 = 3;
 
-    pub const TXN_SUCCEEDED: u32 = 2;
-    pub const TXN_RESPONSES: u32 = 3;
+    pub(crate) const TXN_SUCCEEDED: u32 = 2;
+    pub(crate) const TXN_RESPONSES: u32 = 3;
 
-    pub const OP_RANGE: u32 = 1;
-    pub const OP_PUT: u32 = 2;
-    pub const OP_DELETE_RANGE: u32 = 3;
-    pub const OP_TXN: u32 = 4;
+    pub(crate) const OP_RANGE: u32 = 1;
+    pub(crate) const OP_PUT: u32 = 2;
+    pub(crate) const OP_DELETE_RANGE: u32 = 3;
+    pub(crate) const OP_TXN: u32 = 4;
 
-    pub const ALARM_ALARMS: u32 = 2;
+    pub(crate) const ALARM_ALARMS: u32 = 2;
 
-    pub const LEASE_GRANT_ID: u32 = 2;
-    pub const LEASE_GRANT_TTL: u32 = 3;
+    pub(crate) const LEASE_GRANT_ID: u32 = 2;
+    pub(crate) const LEASE_GRANT_TTL: u32 = 3;
 }
 
 /// The layout of an encoded response.

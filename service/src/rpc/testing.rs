@@ -23,11 +23,11 @@ use prost::Message;
 use super::header::HeaderIds;
 use super::records::{RecordMiss, RecordRef, Records};
 
-pub const HEADER_IDS: HeaderIds = HeaderIds { cluster_id: 1 << 60, member_id: 77, raft_term: 300 };
+pub(crate) const HEADER_IDS: HeaderIds = HeaderIds { cluster_id: 1 << 60, member_id: 77, raft_term: 300 };
 
 /// An in-memory record store.
 #[derive(Debug, Default)]
-pub struct Store {
+pub(crate) struct Store {
     pub records: BTreeMap<u64, Vec<u8>>,
     /// Sequence numbers of the records that cause a cache miss until they are loaded.
     pub cold: RefCell<BTreeSet<u64>>,
@@ -46,7 +46,7 @@ impl Records for Store {
 
 impl Store {
     /// Returns a scanned list with the size of `self.scanned`. The test feeds it those records.
-    pub fn scanned_list(&self) -> Kvs {
+    pub(crate) fn scanned_list(&self) -> Kvs {
         let at = ReadPoint { revision: Revision::INITIAL, last: Seq(0) };
         Kvs::Scan(Box::new(LazyKvList {
             scan: KeyScan::new(KeyRange::new(b"k", b""), at, Filter::default()),
@@ -56,11 +56,11 @@ impl Store {
         }))
     }
 
-    pub fn load(&self, seq: Seq) {
+    pub(crate) fn load(&self, seq: Seq) {
         assert!(self.cold.borrow_mut().remove(&seq.0), "record {seq} was already loaded");
     }
 
-    pub fn evict_all(&self) {
+    pub(crate) fn evict_all(&self) {
         self.cold.borrow_mut().extend(self.records.keys());
     }
 
@@ -91,7 +91,7 @@ impl Store {
 
 /// A description of a response, from which both the engine's response and the expected message are built.
 #[derive(Clone, Debug)]
-pub enum Draft {
+pub(crate) enum Draft {
     Range { kvs: Vec<KeyValue>, keys_only: bool, more: bool, count: i64, revision: i64 },
     Put { prev: Option<KeyValue>, revision: i64 },
     Delete { prev: Vec<KeyValue>, deleted: i64, revision: i64 },
@@ -100,7 +100,7 @@ pub enum Draft {
 
 impl Draft {
     /// Stores the records and returns the top-level response with its expected encoding.
-    pub fn build(self, store: &mut Store) -> (Response, Vec<u8>) {
+    pub(crate) fn build(self, store: &mut Store) -> (Response, Vec<u8>) {
         match self.op(store, |revision| HEADER_IDS.at(Revision(revision)).message()) {
             (OpResponse::Range(response), response_op::Response::ResponseRange(message)) => {
                 (Response::Range(response), message.encode_to_vec())
@@ -208,7 +208,7 @@ fn any_simple() -> impl Strategy<Value = Draft> {
 }
 
 /// Generates range, put, delete and transaction responses.
-pub fn any_draft() -> impl Strategy<Value = Draft> {
+pub(crate) fn any_draft() -> impl Strategy<Value = Draft> {
     any_simple().prop_recursive(3, 10, 4, |inner| {
         (any::<bool>(), vec(inner, 0..4), 1..1000i64).prop_map(|(succeeded, ops, revision)| Draft::Txn {
             succeeded,
@@ -219,7 +219,7 @@ pub fn any_draft() -> impl Strategy<Value = Draft> {
 }
 
 /// Returns an `Alarm` response with its expected encoding.
-pub fn alarm_response() -> (Response, Vec<u8>) {
+pub(crate) fn alarm_response() -> (Response, Vec<u8>) {
     let alarms = vec![(MemberId(0), AlarmKind::NoSpace), (MemberId(u64::MAX), AlarmKind::Corrupt)];
     let message = pb::AlarmResponse {
         header: HEADER_IDS.at(Revision(9)).message(),

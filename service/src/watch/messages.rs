@@ -21,7 +21,7 @@ use crate::rpc::header::HeaderIds;
 
 /// A decoded `WatchRequest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Request<'a> {
+pub(super) enum Request<'a> {
     /// Creates a watcher.
     Create(CreateRequest<'a>),
     /// Cancels the watcher with this ID.
@@ -37,7 +37,7 @@ pub enum Request<'a> {
 /// # Errors
 ///
 /// Returns [`Malformed`] if the message is not valid protobuf for this request.
-pub fn decode(bytes: &[u8]) -> Result<Request<'_>, Malformed> {
+pub(super) fn decode(bytes: &[u8]) -> Result<Request<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "WatchRequest");
     let mut request = Request::Unknown;
     while let Some(tag) = fields.next_tag()? {
@@ -107,17 +107,17 @@ fn check_progress(bytes: &[u8]) -> Result<(), Malformed> {
 
 /// Protobuf field numbers of `WatchResponse` and `mvccpb.Event`.
 mod field {
-    pub const WATCH_ID: u32 = 2;
-    pub const CREATED: u32 = 3;
-    pub const CANCELED: u32 = 4;
-    pub const COMPACT_REVISION: u32 = 5;
-    pub const CANCEL_REASON: u32 = 6;
-    pub const FRAGMENT: u32 = 7;
-    pub const EVENTS: u32 = 11;
+    pub(super) const WATCH_ID: u32 = 2;
+    pub(super) const CREATED: u32 = 3;
+    pub(super) const CANCELED: u32 = 4;
+    pub(super) const COMPACT_REVISION: u32 = 5;
+    pub(super) const CANCEL_REASON: u32 = 6;
+    pub(super) const FRAGMENT: u32 = 7;
+    pub(super) const EVENTS: u32 = 11;
 
-    pub const EVENT_TYPE: u32 = 1;
-    pub const EVENT_KV: u32 = 2;
-    pub const EVENT_PREV_KV: u32 = 3;
+    pub(super) const EVENT_TYPE: u32 = 1;
+    pub(super) const EVENT_KV: u32 = 2;
+    pub(super) const EVENT_PREV_KV: u32 = 3;
 }
 
 /// The watch ID in the response to a rejected create request.
@@ -129,7 +129,7 @@ const NO_ID: i64 = -1;
 /// # Panics
 ///
 /// Panics if `message` is a batch of events.
-pub fn encode_control_response(ids: HeaderIds, message: &Message, out: &mut Vec<u8>) {
+pub(super) fn encode_control_response(ids: HeaderIds, message: &Message, out: &mut Vec<u8>) {
     match *message {
         Message::Created { id, revision } => {
             head(ids, revision, id, out);
@@ -175,13 +175,13 @@ fn head(ids: HeaderIds, revision: Revision, id: i64, out: &mut Vec<u8>) {
 
 /// Appends the fields that precede the events of a response. `more_fragments` sets the `fragment` flag, which
 /// tells the client that the batch continues in the next response.
-pub fn encode_events_head(ids: HeaderIds, batch: &Batch, more_fragments: bool, out: &mut Vec<u8>) {
+pub(super) fn encode_events_head(ids: HeaderIds, batch: &Batch, more_fragments: bool, out: &mut Vec<u8>) {
     head(ids, batch.revision, batch.id, out);
     put_varint_field(out, field::FRAGMENT, u64::from(more_fragments));
 }
 
 /// Returns the encoded length of an event in a response, including its tag and length prefix.
-pub fn event_len(event: &Event<'_>) -> u64 {
+pub(super) fn event_len(event: &Event<'_>) -> u64 {
     len_field_len(event_body_len(event))
 }
 
@@ -194,7 +194,7 @@ fn event_body_len(event: &Event<'_>) -> u64 {
 /// An encoded event as a sequence of slices, so that it can be written incrementally without first copying
 /// its records.
 #[derive(Debug)]
-pub struct EventSlices<'a> {
+pub(super) struct EventSlices<'a> {
     /// The bytes that precede `kv` and `prev_kv`.
     heads: [Vec<u8>; 2],
     /// The stored bytes of `kv` and `prev_kv`.
@@ -203,7 +203,7 @@ pub struct EventSlices<'a> {
 
 impl<'a> EventSlices<'a> {
     /// Splits `event` into slices.
-    pub fn new(event: &Event<'a>) -> EventSlices<'a> {
+    pub(super) fn new(event: &Event<'a>) -> EventSlices<'a> {
         let (mut head, mut prev_head) = (Vec::with_capacity(HEAD_LEN_MAX), Vec::new());
         let wire = event.record.wire();
         put_event_head(event, &mut head);
@@ -216,7 +216,7 @@ impl<'a> EventSlices<'a> {
 
     /// Appends up to `max` bytes of the event, starting at offset `skip`. Returns the number of bytes
     /// appended.
-    pub fn write(&self, mut skip: usize, max: usize, out: &mut Vec<u8>) -> usize {
+    pub(super) fn write(&self, mut skip: usize, max: usize, out: &mut Vec<u8>) -> usize {
         let start = out.len();
         for slice in [&self.heads[0][..], self.wires[0], &self.heads[1][..], self.wires[1]] {
             let rest = &slice[skip.min(slice.len())..];
@@ -249,7 +249,7 @@ fn put_event_head(event: &Event<'_>, out: &mut Vec<u8>) {
 
 /// The result of [`EventCache::encode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EncodedEvents<'a> {
+pub(super) enum EncodedEvents<'a> {
     /// The encoded events and their number.
     Complete(&'a [u8], u64),
     /// The events are too large, or too far apart in the history, to be encoded in one step.
@@ -260,7 +260,7 @@ pub enum EncodedEvents<'a> {
 
 /// A cache of recently encoded event batches, for other watchers that receive the same events.
 #[derive(Debug)]
-pub struct EventCache {
+pub(super) struct EventCache {
     /// A direct-mapped table of small batches.
     entries: Vec<Option<Entry>>,
     /// The most recent batch, even if it is too large for the table. Watchers that became unsynced together
@@ -288,7 +288,7 @@ impl EventCache {
     /// # Errors
     ///
     /// Returns [`CacheMiss`] if a record must be loaded first.
-    pub fn encode<R: ReadPages>(
+    pub(super) fn encode<R: ReadPages>(
         &mut self,
         events: &Events,
         view: &View<'_, R>,
@@ -333,7 +333,7 @@ impl Entry {
 }
 
 /// Maximum size in bytes of the events that are encoded in one step. Larger batches are sent incrementally.
-pub const SMALL_BATCH_BYTES_MAX: usize = 64 << 10;
+pub(super) const SMALL_BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// Number of entries in the table of an [`EventCache`].
 const CACHE_ENTRIES: usize = 64;
@@ -344,7 +344,7 @@ const CACHE_ENTRY_BYTES_MAX: usize = 4 << 10;
 /// Measures the events of one response before they are sent, because gRPC sends the length of a message
 /// first.
 #[derive(Clone, Debug)]
-pub struct EventSizer {
+pub(super) struct EventSizer {
     start: Events,
     remaining: Events,
     /// Encoded length in bytes of the events measured so far.
@@ -355,7 +355,7 @@ pub struct EventSizer {
 
 /// The result of [`EventSizer::advance`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SizeProgress {
+pub(super) enum SizeProgress {
     /// All events have been measured.
     Complete,
     /// The measured events fill one fragment. The remaining events belong to later fragments.
@@ -368,12 +368,12 @@ pub enum SizeProgress {
 
 impl EventSizer {
     /// Creates a sizer that starts at the first of `events`.
-    pub fn new(events: Events) -> EventSizer {
+    pub(super) fn new(events: Events) -> EventSizer {
         EventSizer { start: events.clone(), remaining: events, len: 0, count: 0 }
     }
 
     /// Returns the cursor at the first event that has not been measured.
-    pub fn cursor(&self) -> &Events {
+    pub(super) fn cursor(&self) -> &Events {
         &self.remaining
     }
 
@@ -385,7 +385,7 @@ impl EventSizer {
     /// # Errors
     ///
     /// Returns [`CacheMiss`] if a record must be loaded first. The call can then be repeated.
-    pub fn advance<R: ReadPages>(
+    pub(super) fn advance<R: ReadPages>(
         &mut self,
         limit: Option<u64>,
         view: &View<'_, R>,
@@ -413,13 +413,13 @@ impl EventSizer {
     }
 
     /// Returns the events, starting at the first one that was measured.
-    pub fn start(&self) -> &Events {
+    pub(super) fn start(&self) -> &Events {
         &self.start
     }
 }
 
 /// Returns the length in bytes of the head of a fragment other than the last, including its `fragment` flag.
-pub fn fragment_head_len(ids: HeaderIds, batch: &Batch) -> u64 {
+pub(super) fn fragment_head_len(ids: HeaderIds, batch: &Batch) -> u64 {
     let header = ids.at(batch.revision).field().as_slice().len();
     let id = if batch.id == 0 { 0 } else { 1 + varint_len(batch.id as u64) };
     (header + id) as u64 + 2

@@ -42,7 +42,7 @@ const EVENTS_LOST_MESSAGE: &str = "etcdserver: the watch is too far behind";
 
 /// The state that all `Watch` calls share. The state of each call is in the call table.
 #[derive(Debug)]
-pub struct Watches {
+pub(crate) struct Watches {
     watchers: Watchers,
     /// Maps the engine's stream IDs to their gRPC calls.
     call_keys: BTreeMap<StreamId, CallKey>,
@@ -61,7 +61,7 @@ pub struct Watches {
 
 /// The state of one `Watch` call.
 #[derive(Debug)]
-pub struct WatchCall {
+pub(crate) struct WatchCall {
     stream: StreamId,
     credentials: Credentials,
     outgoing: Option<OutgoingBatch>,
@@ -74,13 +74,13 @@ pub struct WatchCall {
 
 impl WatchCall {
     /// Returns whether the stream has taken a batch of events that it has not sent completely.
-    pub fn is_sending(&self) -> bool {
+    pub(crate) fn is_sending(&self) -> bool {
         self.outgoing.is_some()
     }
 }
 
 impl Watches {
-    pub fn new(config: &Config) -> Watches {
+    pub(crate) fn new(config: &Config) -> Watches {
         Watches {
             watchers: Watchers::new(config.watch),
             call_keys: BTreeMap::new(),
@@ -94,37 +94,37 @@ impl Watches {
     }
 
     /// Returns the engine's counts of streams and watchers.
-    pub fn counts(&self) -> WatchCounts {
+    pub(crate) fn counts(&self) -> WatchCounts {
         self.watchers.counts()
     }
 
     /// Returns the total number of events sent.
-    pub fn events_sent(&self) -> u64 {
+    pub(crate) fn events_sent(&self) -> u64 {
         self.events_sent
     }
 
     /// Returns whether some published changes have not been matched against watchers yet.
-    pub fn has_more(&self) -> bool {
+    pub(crate) fn has_more(&self) -> bool {
         self.has_more
     }
 
     /// Returns the oldest revision that a watcher still needs.
-    pub fn oldest_revision(&mut self, now: Instant) -> Option<Revision> {
+    pub(crate) fn oldest_revision(&mut self, now: Instant) -> Option<Revision> {
         self.watchers.oldest(now)
     }
 
     /// Shortens the grace period of the watchers that hold up the reclaim of the compaction at `revision`.
-    pub fn expedite_reclaim(&mut self, now: Instant, revision: Revision) {
+    pub(crate) fn expedite_reclaim(&mut self, now: Instant, revision: Revision) {
         self.watchers.expedite_reclaim(now, revision);
     }
 
     /// Stops using the store, which is being replaced.
-    pub fn suspend(&mut self) {
+    pub(crate) fn suspend(&mut self) {
         (self.is_suspended, self.has_more) = (true, false);
     }
 
     /// Moves the watchers to the store that has replaced the previous one; see [`Watchers::rebase`].
-    pub fn resume(&mut self, store: &impl ReadStore) -> Result<(), CacheMiss> {
+    pub(crate) fn resume(&mut self, store: &impl ReadStore) -> Result<(), CacheMiss> {
         self.event_cache = EventCache::default();
         self.watchers.rebase(&store.view())?;
         self.is_suspended = false;
@@ -132,7 +132,7 @@ impl Watches {
     }
 
     /// Registers a newly admitted call, and returns its state.
-    pub fn open(&mut self, now: Instant, call_key: CallKey, credentials: Credentials) -> WatchCall {
+    pub(crate) fn open(&mut self, now: Instant, call_key: CallKey, credentials: Credentials) -> WatchCall {
         let (conn, call) = call_key.map_key();
         // The second argument only spreads the progress notifications of different streams over time.
         let stream = self.watchers.open(now, conn.wrapping_mul(31).wrapping_add(call));
@@ -149,14 +149,14 @@ impl Watches {
     }
 
     /// Removes the watchers of a call that has left the call table.
-    pub fn close(&mut self, call: &WatchCall) {
+    pub(crate) fn close(&mut self, call: &WatchCall) {
         let removed = self.call_keys.remove(&call.stream);
         assert!(removed.is_some(), "{:?} was closed twice", call.stream);
         self.watchers.close(call.stream);
     }
 
     /// Returns the bytes used by a call's credentials, watchers and queued responses.
-    pub fn retained_bytes(&self, call: &WatchCall) -> usize {
+    pub(crate) fn retained_bytes(&self, call: &WatchCall) -> usize {
         call.credentials.memory_bytes() + self.watchers.memory_bytes(call.stream)
     }
 
@@ -164,7 +164,7 @@ impl Watches {
     ///
     /// `authenticate` determines the user of the stream. Permissions are checked only when a watcher is
     /// created, so later changes do not cancel it. `audited` is the stream's audit record.
-    pub fn handle_request(
+    pub(crate) fn handle_request(
         &mut self,
         call: &mut WatchCall,
         message: &[u8],
@@ -212,7 +212,7 @@ impl Watches {
     /// # Errors
     ///
     /// Returns [`Fatal`] if a record that must be matched is corrupt.
-    pub fn advance(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+    pub(crate) fn advance(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         assert!(!self.is_suspended, "watchers were matched against a store that is being replaced");
         let granted = store.scheduler().grant(Task::WatchMatch);
         let mut left = granted;
@@ -230,13 +230,13 @@ impl Watches {
     }
 
     /// Returns the next call that has new responses to send.
-    pub fn poll_ready(&mut self) -> Option<CallKey> {
+    pub(crate) fn poll_ready(&mut self) -> Option<CallKey> {
         self.watchers.poll_ready().map(|stream| self.call_keys[&stream])
     }
 
     /// Adds the previous versions for the next events of a stream to `prefetch` after a cache miss, unless an
     /// earlier call has covered the event that missed and that event is still in memory.
-    pub fn prefetch<R: ReadPages>(
+    pub(crate) fn prefetch<R: ReadPages>(
         &self,
         call: &mut WatchCall,
         view: &View<'_, R>,
@@ -252,7 +252,12 @@ impl Watches {
     }
 
     /// Sends one turn of a stream's pending responses.
-    pub fn fill(&mut self, call: &mut WatchCall, out: &mut Output<'_>, store: &impl ReadStore) -> TurnEnd {
+    pub(crate) fn fill(
+        &mut self,
+        call: &mut WatchCall,
+        out: &mut Output<'_>,
+        store: &impl ReadStore,
+    ) -> TurnEnd {
         if self.is_suspended {
             return TurnEnd::Paused;
         }

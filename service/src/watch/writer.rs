@@ -35,7 +35,7 @@ pub(super) enum OutgoingBatch {
 
 impl OutgoingBatch {
     /// Returns the watch ID, and the cursor at the event that is read next.
-    pub fn cursor(&self) -> (i64, &Events) {
+    pub(super) fn cursor(&self) -> (i64, &Events) {
         match self {
             OutgoingBatch::New(batch) => (batch.id, &batch.events),
             OutgoingBatch::Measuring { batch, sizer, .. } => (batch.id, sizer.cursor()),
@@ -78,7 +78,7 @@ pub(super) struct WatchWriter<'a> {
 
 impl WatchWriter<'_> {
     /// Writes responses until the stream cannot continue, and returns the reason.
-    pub fn fill(
+    pub(super) fn fill(
         &mut self,
         call: &mut WatchCall,
         watches: &mut Watches,

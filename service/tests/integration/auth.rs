@@ -26,7 +26,7 @@ fn call_auth<M: Message + Default>(
 
 /// Enables authentication through a client of the first member. The users are `root` and `ann`, both with the
 /// password `pass`. `ann` may read and write the key `a`.
-pub fn enable_auth(cluster: &mut TestCluster, client: usize) {
+pub(crate) fn enable_auth(cluster: &mut TestCluster, client: usize) {
     fn call(cluster: &mut TestCluster, client: usize, method: &str, request: &impl Message) {
         cluster.call::<()>(0, client, &format!("/etcdserverpb.Auth/{method}"), request).unwrap();
     }
@@ -45,25 +45,25 @@ pub fn enable_auth(cluster: &mut TestCluster, client: usize) {
 }
 
 /// Returns a member with the users of [`enable_auth`], and a client.
-pub fn node_with_auth() -> (Node, usize) {
+pub(crate) fn node_with_auth() -> (Node, usize) {
     let mut cluster = TestCluster::new(vec![Node::new()]);
     let client = cluster.connect(0);
     enable_auth(&mut cluster, client);
     (cluster.nodes.remove(0), client)
 }
 
-pub fn token(node: &mut Node, client: usize, name: &str) -> String {
+pub(crate) fn token(node: &mut Node, client: usize, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: "pass".into() };
     call_auth::<pb::AuthenticateResponse>(node, client, "Authenticate", &request).token
 }
 
-pub fn create(key: &str) -> pb::WatchRequest {
+pub(crate) fn create(key: &str) -> pb::WatchRequest {
     let create = pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() };
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
 #[test]
-pub fn token_identifies_the_caller() {
+pub(crate) fn token_identifies_the_caller() {
     let (mut node, client) = node_with_auth();
     let no_user = failure(3, "etcdserver: user name is empty");
     assert_eq!(node.call::<pb::PutResponse>(client, PUT, &put("a", "1")).unwrap_err(), no_user);
@@ -88,7 +88,7 @@ pub fn token_identifies_the_caller() {
 }
 
 #[test]
-pub fn stream_is_authorized_with_the_token_that_opened_it() {
+pub(crate) fn stream_is_authorized_with_the_token_that_opened_it() {
     let (mut node, client) = node_with_auth();
     let token = token(&mut node, client, "ann");
     let mut create_watcher = |presented: &[(&'static str, &str)], key| {
@@ -116,7 +116,7 @@ pub fn stream_is_authorized_with_the_token_that_opened_it() {
 /// Regression test: a client's load balancer can authenticate at one member and watch at another, which then
 /// rejected the watcher permanently.
 #[test]
-pub fn stream_waits_until_the_member_has_applied_its_token() {
+pub(crate) fn stream_waits_until_the_member_has_applied_its_token() {
     let mut cluster = TestCluster::led_by_first(3);
     let (leader, third) = (cluster.connect(0), cluster.connect(2));
     let path = |method| format!("/etcdserverpb.Auth/{method}");
@@ -158,7 +158,7 @@ pub fn stream_waits_until_the_member_has_applied_its_token() {
 }
 
 #[test]
-pub fn certificate_identifies_the_caller_unless_a_token_is_present() {
+pub(crate) fn certificate_identifies_the_caller_unless_a_token_is_present() {
     let (mut node, client) = node_with_auth();
     let conn = node.conn(client);
     node.dispatcher.connections_mut().set_client_cert(conn, &super::certificate("ann"));
@@ -172,7 +172,7 @@ pub fn certificate_identifies_the_caller_unless_a_token_is_present() {
 }
 
 #[test]
-pub fn users_survive_a_restart_but_simple_tokens_do_not() {
+pub(crate) fn users_survive_a_restart_but_simple_tokens_do_not() {
     let (mut node, client) = node_with_auth();
     let old = token(&mut node, client, "ann");
     let mut node = node.restart(|_| ());
@@ -187,7 +187,7 @@ pub fn users_survive_a_restart_but_simple_tokens_do_not() {
 }
 
 #[test]
-pub fn jwt_survives_a_restart_but_not_an_auth_change() {
+pub(crate) fn jwt_survives_a_restart_but_not_an_auth_change() {
     JWT.set(true);
     let (mut node, client) = node_with_auth();
     let token = token(&mut node, client, "ann");

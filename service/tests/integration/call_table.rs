@@ -28,7 +28,7 @@ enum Ending {
 }
 
 /// Returns three members, of which the first is the leader and has 200 keys.
-pub fn three_members() -> TestCluster {
+pub(crate) fn three_members() -> TestCluster {
     let mut cluster = TestCluster::led_by_first(3);
     let client = cluster.connect(0);
     for n in 0..200 {

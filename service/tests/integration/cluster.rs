@@ -10,19 +10,19 @@ use super::WINDOW;
 use super::node::{CallError, Node};
 
 /// Several members and the network between them.
-pub struct TestCluster {
+pub(crate) struct TestCluster {
     pub nodes: Vec<Node>,
     /// The ID of a member whose incoming messages are dropped.
     pub unreachable_member: Option<MemberId>,
 }
 
 impl TestCluster {
-    pub fn new(nodes: Vec<Node>) -> TestCluster {
+    pub(crate) fn new(nodes: Vec<Node>) -> TestCluster {
         TestCluster { nodes, unreachable_member: None }
     }
 
     /// Starts members with the IDs 1 to `count`, and runs them until the first has become the leader.
-    pub fn led_by_first(count: u64) -> TestCluster {
+    pub(crate) fn led_by_first(count: u64) -> TestCluster {
         let member = |id| {
             Node::with(move |config| {
                 *config = Config::new(7, MemberId(id), id);
@@ -38,17 +38,17 @@ impl TestCluster {
     }
 
     /// Connects a client to the member at index `node`.
-    pub fn connect(&mut self, node: usize) -> usize {
+    pub(crate) fn connect(&mut self, node: usize) -> usize {
         self.nodes[node].connect(WINDOW)
     }
 
     /// Runs all members and delivers their messages until there is no more progress.
-    pub fn run_until_idle(&mut self) {
+    pub(crate) fn run_until_idle(&mut self) {
         while self.run_round() {}
     }
 
     /// Runs each member until it is idle, and then delivers the messages. Returns `false` if there were none.
-    pub fn run_round(&mut self) -> bool {
+    pub(crate) fn run_round(&mut self) -> bool {
         self.nodes.iter_mut().for_each(Node::run_until_idle);
         self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()).for_each(Node::reopen);
         let polled = |node: &mut Node| std::iter::from_fn(|| node.replica.poll_message()).collect::<Vec<_>>();
@@ -67,7 +67,7 @@ impl TestCluster {
     }
 
     /// Makes a unary call to the member at index `node` and returns its result.
-    pub fn call<M: Message + Default>(
+    pub(crate) fn call<M: Message + Default>(
         &mut self,
         node: usize,
         client: usize,
@@ -80,7 +80,7 @@ impl TestCluster {
     }
 
     /// Advances the simulated clock by `time` in steps of 100 ms, running the cluster after each step.
-    pub fn run_for(&mut self, time: Duration) {
+    pub(crate) fn run_for(&mut self, time: Duration) {
         let step = Duration::from_millis(100);
         for _ in 0..time.as_millis() / step.as_millis() {
             self.nodes.iter_mut().for_each(|node| node.advance_time(step));

@@ -26,7 +26,7 @@ fn all_messages<M: Message + Default>(node: &mut Node, client: usize, stream: u3
 }
 
 #[test]
-pub fn hash_kv_handles_current_past_and_compacted_revisions() {
+pub(crate) fn hash_kv_handles_current_past_and_compacted_revisions() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let hash = |node: &mut Node, revision| {
@@ -56,7 +56,7 @@ pub fn hash_kv_handles_current_past_and_compacted_revisions() {
 }
 
 #[test]
-pub fn snapshot_is_streamed_in_chunks_followed_by_a_digest() {
+pub(crate) fn snapshot_is_streamed_in_chunks_followed_by_a_digest() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     fill_store(&mut node, client);
@@ -80,7 +80,7 @@ pub fn snapshot_is_streamed_in_chunks_followed_by_a_digest() {
 }
 
 #[test]
-pub fn range_stream_reads_one_revision_and_respects_flow_control() {
+pub(crate) fn range_stream_reads_one_revision_and_respects_flow_control() {
     let mut node = Node::new();
     let (client, other) = (node.connect(WINDOW), node.connect(WINDOW));
     fill_store(&mut node, client);
@@ -111,7 +111,7 @@ pub fn range_stream_reads_one_revision_and_respects_flow_control() {
 }
 
 #[test]
-pub fn range_stream_rejects_unsupported_options() {
+pub(crate) fn range_stream_rejects_unsupported_options() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     let mut status_of = |request: pb::RangeRequest| {

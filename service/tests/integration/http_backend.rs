@@ -12,15 +12,15 @@ use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusRepor
 use super::node::Member;
 
 /// The length of the text of `/metrics`.
-pub const METRICS_BYTES: usize = 256 << 10;
+pub(crate) const METRICS_BYTES: usize = 256 << 10;
 
 /// Returns a client port with the default access policy.
-pub fn client_port() -> Port {
+pub(crate) fn client_port() -> Port {
     Port::Client(AccessPolicy::default(), Traffic::Both)
 }
 
 /// Returns a `GET` request as it arrives over HTTP/2.
-pub fn http2_request(target: &str, token: Option<&str>) -> HttpRequest {
+pub(crate) fn http2_request(target: &str, token: Option<&str>) -> HttpRequest {
     HttpRequest {
         call: LOCAL_CALL_ID,
         method: "GET".into(),

@@ -71,7 +71,7 @@ impl Node {
 const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
 #[test]
-pub fn lease_deletes_its_keys_when_it_expires_or_is_revoked() {
+pub(crate) fn lease_deletes_its_keys_when_it_expires_or_is_revoked() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     assert_eq!(node.grant_lease(client, 7, 5), Ok((7, 5)));
@@ -99,7 +99,7 @@ pub fn lease_deletes_its_keys_when_it_expires_or_is_revoked() {
 }
 
 #[test]
-pub fn lease_ids_and_ttls_are_validated() {
+pub(crate) fn lease_ids_and_ttls_are_validated() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     assert_eq!(node.grant_lease(client, -7, -1), Ok((-7, 2)), "the minimum TTL is 1.5 election timeouts");
@@ -116,7 +116,7 @@ pub fn lease_ids_and_ttls_are_validated() {
 }
 
 #[test]
-pub fn put_moves_a_key_between_leases() {
+pub(crate) fn put_moves_a_key_between_leases() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     for id in [1, 2] {
@@ -138,7 +138,7 @@ pub fn put_moves_a_key_between_leases() {
 }
 
 #[test]
-pub fn keep_alive_stream_renews_leases() {
+pub(crate) fn keep_alive_stream_renews_leases() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 3).unwrap();
@@ -163,7 +163,7 @@ pub fn keep_alive_stream_renews_leases() {
 }
 
 #[test]
-pub fn renewal_of_an_expired_lease_waits_for_its_revocation() {
+pub(crate) fn renewal_of_an_expired_lease_waits_for_its_revocation() {
     let mut node = Node::new();
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 3).unwrap();
@@ -206,7 +206,7 @@ fn leases_and_attached_keys_survive_a_restart_with_their_full_ttl() {
 }
 
 #[test]
-pub fn lease_with_many_keys_is_revoked_in_one_revision() {
+pub(crate) fn lease_with_many_keys_is_revoked_in_one_revision() {
     let mut node = Node::with(|config| config.scheduling = config.scheduling.with_smaller_grants(64));
     let client = node.connect(WINDOW);
     node.grant_lease(client, 7, 600).unwrap();

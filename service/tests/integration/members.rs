@@ -31,7 +31,7 @@ fn with_name_and_urls(config: &mut engine::replica::Config) {
 }
 
 #[test]
-pub fn membership_changes_return_the_same_results_and_errors_as_etcd() {
+pub(crate) fn membership_changes_return_the_same_results_and_errors_as_etcd() {
     let mut node = Node::with(with_name_and_urls);
     let client = node.connect(WINDOW);
     let list: pb::MemberListResponse = node.call(client, LIST, &pb::MemberListRequest::default()).unwrap();

@@ -56,7 +56,7 @@ fn shared_secret() -> Jwt {
 
 /// A shared [`Node`], which provides the services of an event loop to tasks such as those of the JSON gateway.
 #[derive(Clone)]
-pub struct Member(pub Rc<RefCell<Node>>);
+pub(crate) struct Member(pub Rc<RefCell<Node>>);
 
 impl gateway::Host for Member {
     fn call_local(&self, path: &str, metadata: grpc::Metadata) -> Result<grpc::LocalCall, grpc::Status> {
@@ -74,7 +74,7 @@ impl gateway::Host for Member {
 }
 
 /// A member under test, together with its clients. Clients are identified by their index.
-pub struct Node {
+pub(crate) struct Node {
     pub replica: Replica,
     /// The dispatcher that the clients are connected to.
     pub dispatcher: Dispatcher,
@@ -147,26 +147,26 @@ struct Client {
 }
 
 /// The gRPC status code and message of a failed call.
-pub type CallError = (u32, String);
+pub(crate) type CallError = (u32, String);
 
 impl Node {
-    pub fn new() -> Node {
+    pub(crate) fn new() -> Node {
         Node::with(|_| ())
     }
 
-    pub fn with(change: impl FnOnce(&mut replica::Config)) -> Node {
+    pub(crate) fn with(change: impl FnOnce(&mut replica::Config)) -> Node {
         Node::open(MemDisk::new(), 1 << 40, Instant::now(), change)
     }
 
     /// Starts a member whose directory has the markers of an import from etcd.
-    pub fn imported(change: impl FnOnce(&mut replica::Config)) -> Node {
+    pub(crate) fn imported(change: impl FnOnce(&mut replica::Config)) -> Node {
         let mut disk = MemDisk::new();
         replica::markers::mark_imported(&mut disk).unwrap();
         Node::open(disk, 1 << 40, Instant::now(), change)
     }
 
     /// Stops the member gracefully and starts it again from its disk, with empty caches.
-    pub fn restart(mut self, change: impl FnOnce(&mut replica::Config)) -> Node {
+    pub(crate) fn restart(mut self, change: impl FnOnce(&mut replica::Config)) -> Node {
         self.replica.stop();
         while !self.replica.is_stopped() {
             self.advance_time(Duration::from_millis(100));
@@ -177,7 +177,7 @@ impl Node {
 
     /// Reopens the member from its disk without a graceful stop, as the server does after receiving a Raft
     /// snapshot. All clients are disconnected.
-    pub fn reopen(&mut self) {
+    pub(crate) fn reopen(&mut self) {
         let (disk, config) = (std::mem::take(&mut self.disk), self.config.clone());
         *self = Node::open(disk, 1 << 42, self.now, |to| *to = config);
     }
@@ -239,17 +239,17 @@ impl Node {
 
     /// Opens a gRPC connection and completes the handshake. `window` is the initial window of its streams, in
     /// bytes.
-    pub fn connect(&mut self, window: u32) -> usize {
+    pub(crate) fn connect(&mut self, window: u32) -> usize {
         self.connect_as(ConnKind::Grpc, window)
     }
 
     /// Opens a connection of the given kind and completes the handshake.
-    pub fn connect_as(&mut self, kind: ConnKind, window: u32) -> usize {
+    pub(crate) fn connect_as(&mut self, kind: ConnKind, window: u32) -> usize {
         self.connect_from(kind, window, None)
     }
 
     /// Opens a connection from the address `remote`, and completes the handshake.
-    pub fn connect_from(&mut self, kind: ConnKind, window: u32, remote: Option<SocketAddr>) -> usize {
+    pub(crate) fn connect_from(&mut self, kind: ConnKind, window: u32, remote: Option<SocketAddr>) -> usize {
         let (client, conn) =
             (self.clients.len(), self.dispatcher.connections_mut().accept(self.now, kind, remote));
         let http2 = test_client::Client::new(&[(setting::INITIAL_WINDOW_SIZE, window)]);
@@ -268,12 +268,16 @@ impl Node {
     }
 
     /// Raises the connection's flow-control window, so that only the windows of its streams limit responses.
-    pub fn open_connection_window(&mut self, client: usize) {
+    pub(crate) fn open_connection_window(&mut self, client: usize) {
         self.write(client, |http2| http2.grant(0, 1 << 30));
     }
 
     /// Runs `action` on a client, and delivers the client's output to the dispatcher.
-    pub fn write<T>(&mut self, client: usize, action: impl FnOnce(&mut test_client::Client) -> T) -> T {
+    pub(crate) fn write<T>(
+        &mut self,
+        client: usize,
+        action: impl FnOnce(&mut test_client::Client) -> T,
+    ) -> T {
         let result = action(&mut self.clients[client].http2);
         let output = std::mem::take(&mut self.clients[client].http2.output);
         self.feed(client, &output);
@@ -281,7 +285,7 @@ impl Node {
     }
 
     /// Delivers bytes from a client to the dispatcher. What it does not consume stays in the socket.
-    pub fn feed(&mut self, client: usize, bytes: &[u8]) {
+    pub(crate) fn feed(&mut self, client: usize, bytes: &[u8]) {
         let Client { conn, unread, .. } = &mut self.clients[client];
         let (conn, now, mut socket) = (*conn, self.now, std::mem::take(unread));
         let was_empty = socket.is_empty();
@@ -298,11 +302,11 @@ impl Node {
     }
 
     /// Starts a call with a single request message and returns its stream ID.
-    pub fn send(&mut self, client: usize, path: &str, request: &impl Message) -> u32 {
+    pub(crate) fn send(&mut self, client: usize, path: &str, request: &impl Message) -> u32 {
         self.send_with(client, path, &[], request)
     }
 
-    pub fn send_with(
+    pub(crate) fn send_with(
         &mut self,
         client: usize,
         path: &str,
@@ -315,18 +319,23 @@ impl Node {
     }
 
     /// Starts a call without sending a message and returns its stream ID.
-    pub fn open_stream(&mut self, client: usize, path: &str, extra_headers: &[(&'static str, &str)]) -> u32 {
+    pub(crate) fn open_stream(
+        &mut self,
+        client: usize,
+        path: &str,
+        extra_headers: &[(&'static str, &str)],
+    ) -> u32 {
         self.write(client, |http2| http2.open_call(path, extra_headers))
     }
 
     /// Sends a request message, which is the last one if `ends` is set.
-    pub fn push(&mut self, client: usize, stream: u32, request: &impl Message, ends: bool) {
+    pub(crate) fn push(&mut self, client: usize, stream: u32, request: &impl Message, ends: bool) {
         self.push_body(client, stream, &frame_message(&request.encode_to_vec(), false), ends);
     }
 
     /// Sends raw request bytes as far as flow control allows, and ends the request if `ends` is set. The rest is
     /// sent when the server grants credit.
-    pub fn push_body(&mut self, client: usize, stream: u32, body: &[u8], ends: bool) {
+    pub(crate) fn push_body(&mut self, client: usize, stream: u32, body: &[u8], ends: bool) {
         self.queue_body(client, stream, body.to_vec().into(), ends);
         while self.send_frames(client) && !self.clients[client].unsent.is_empty() {
             self.flush(client);
@@ -334,13 +343,13 @@ impl Node {
     }
 
     /// Queues raw request bytes, which the client sends when it next receives output or pushes a body.
-    pub fn queue_body(&mut self, client: usize, stream: u32, body: Bytes, ends: bool) {
+    pub(crate) fn queue_body(&mut self, client: usize, stream: u32, body: Bytes, ends: bool) {
         self.clients[client].unsent.entry(stream).or_default().push_back((body, ends));
     }
 
     /// Sends one frame of each stream that has queued bytes and credit, as Go's client does. Returns `false` if
     /// there was none.
-    pub fn send_frames(&mut self, client: usize) -> bool {
+    pub(crate) fn send_frames(&mut self, client: usize) -> bool {
         let Client { http2, unsent, .. } = &mut self.clients[client];
         unsent.retain(|&stream, bodies| {
             if http2.streams.get(&stream).is_none_or(|stream| matches!(stream.end, Some(StreamEnd::Reset(_))))
@@ -363,70 +372,70 @@ impl Node {
     }
 
     /// Sends a request message and keeps the request stream open.
-    pub fn send_message(&mut self, client: usize, stream: u32, request: &impl Message) {
+    pub(crate) fn send_message(&mut self, client: usize, stream: u32, request: &impl Message) {
         self.push(client, stream, request, false);
     }
 
     /// Ends the request stream of a call.
-    pub fn half_close(&mut self, client: usize, stream: u32) {
+    pub(crate) fn half_close(&mut self, client: usize, stream: u32) {
         self.push_body(client, stream, &[], true);
     }
 
     /// Removes and decodes the complete messages that a call has received.
-    pub fn messages<M: Message + Default>(&mut self, client: usize, stream: u32) -> Vec<M> {
+    pub(crate) fn messages<M: Message + Default>(&mut self, client: usize, stream: u32) -> Vec<M> {
         let stream = self.stream(client, stream);
         std::iter::from_fn(|| stream.take_message()).map(|message| M::decode(message).unwrap()).collect()
     }
 
     /// Returns the dispatcher's ID for a client's connection.
-    pub fn conn(&self, client: usize) -> ConnId {
+    pub(crate) fn conn(&self, client: usize) -> ConnId {
         self.clients[client].conn
     }
 
     /// Returns the bytes buffered for a client's connection, excluding the fixed cost of its streams.
-    pub fn buffered_bytes(&mut self, client: usize) -> usize {
+    pub(crate) fn buffered_bytes(&mut self, client: usize) -> usize {
         let conn = self.clients[client].conn;
         self.dispatcher.connections_mut().http2(conn).map_or(0, |server| server.buffered_bytes())
     }
 
     /// Increases the flow-control window of one stream.
-    pub fn open_stream_window(&mut self, client: usize, stream: u32, bytes: u32) {
+    pub(crate) fn open_stream_window(&mut self, client: usize, stream: u32, bytes: u32) {
         self.write(client, |http2| http2.grant(stream, bytes));
     }
 
     /// Cancels a call with `RST_STREAM`.
-    pub fn cancel(&mut self, client: usize, stream: u32) {
+    pub(crate) fn cancel(&mut self, client: usize, stream: u32) {
         self.feed(client, &frame::reset(stream));
     }
 
     /// Closes a client's connection.
-    pub fn close(&mut self, client: usize) {
+    pub(crate) fn close(&mut self, client: usize) {
         self.dispatcher.close(self.clients[client].conn);
         self.clients[client].closed = true;
     }
 
     /// Sets whether a client replenishes its flow-control windows as it receives data.
-    pub fn set_window_updates(&mut self, client: usize, sends_window_updates: bool) {
+    pub(crate) fn set_window_updates(&mut self, client: usize, sends_window_updates: bool) {
         self.clients[client].sends_window_updates = sends_window_updates;
     }
 
     /// Stops flushing a client's connection.
-    pub fn fill_socket(&mut self, client: usize) {
+    pub(crate) fn fill_socket(&mut self, client: usize) {
         self.clients[client].is_socket_full = true;
     }
 
     /// Increases the flow-control windows of the connection and of one of its streams.
-    pub fn open_windows(&mut self, client: usize, stream: u32, bytes: u32) {
+    pub(crate) fn open_windows(&mut self, client: usize, stream: u32, bytes: u32) {
         self.write(client, |http2| grant_both(http2, stream, bytes));
     }
 
     /// Blocks or unblocks the WAL's disk operations.
-    pub fn block_wal(&mut self, hold: bool) {
+    pub(crate) fn block_wal(&mut self, hold: bool) {
         self.block_disk_ops(hold.then_some(Owner::Wal));
     }
 
     /// Completes all blocked disk operations, and from now on blocks those of `owner`.
-    pub fn block_disk_ops(&mut self, owner: Option<Owner>) {
+    pub(crate) fn block_disk_ops(&mut self, owner: Option<Owner>) {
         for (token, op) in std::mem::take(&mut self.blocked_ops.1) {
             let outcome = self.disk.run(op);
             self.replica.on_disk(token, outcome).unwrap();
@@ -435,48 +444,48 @@ impl Node {
     }
 
     /// Returns the dispatcher of the clients and, if that is on a frontend thread, the replica thread's.
-    pub fn dispatchers(&mut self) -> impl Iterator<Item = &mut Dispatcher> {
+    pub(crate) fn dispatchers(&mut self) -> impl Iterator<Item = &mut Dispatcher> {
         let replica_dispatcher = self.frontend.as_mut().map(|frontend| &mut frontend.replica_dispatcher);
         std::iter::once(&mut self.dispatcher).chain(replica_dispatcher)
     }
 
     /// Returns the dispatcher of the replica thread, and the replica.
-    pub fn replica_thread(&mut self) -> (&mut Dispatcher, &mut Replica) {
+    pub(crate) fn replica_thread(&mut self) -> (&mut Dispatcher, &mut Replica) {
         let Node { replica, dispatcher, frontend, .. } = self;
         (frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher), replica)
     }
 
     /// Returns the number of entries in the call tables of all threads.
-    pub fn open_calls(&mut self) -> usize {
+    pub(crate) fn open_calls(&mut self) -> usize {
         self.dispatchers().map(|dispatcher| dispatcher.usage().open_calls).sum()
     }
 
     /// Returns the number of forwarded calls that are open on the replica thread.
-    pub fn forwarded_calls(&mut self) -> usize {
+    pub(crate) fn forwarded_calls(&mut self) -> usize {
         let frontend = self.frontend.as_mut().expect("the clients are on a frontend thread");
         frontend.replica_dispatcher.usage().forwarded_calls
     }
 
     /// Sets whether the queue to the replica thread, and the queue from it, act as if they were full.
-    pub fn set_queues_full(&mut self, requests: bool, responses: bool) {
+    pub(crate) fn set_queues_full(&mut self, requests: bool, responses: bool) {
         self.frontend.as_mut().expect("the clients are on a frontend thread").is_queue_full =
             (requests, responses);
     }
 
     /// Limits the disk's capacity to its current usage, and returns that usage in bytes.
-    pub fn fill_disk(&mut self) -> u64 {
+    pub(crate) fn fill_disk(&mut self) -> u64 {
         let bytes = self.disk_bytes();
         self.disk.set_capacity(Some(bytes));
         bytes
     }
 
     /// Returns the total size of all files in bytes.
-    pub fn disk_bytes(&mut self) -> u64 {
+    pub(crate) fn disk_bytes(&mut self) -> u64 {
         self.disk.list().unwrap().iter().map(|(_, len)| len).sum()
     }
 
     /// Advances the simulated clock and runs the timers.
-    pub fn advance_time(&mut self, time: Duration) {
+    pub(crate) fn advance_time(&mut self, time: Duration) {
         self.now += time;
         self.replica.handle_timeout(self.now);
         self.dispatcher.handle_local_timeouts(self.now);
@@ -486,12 +495,12 @@ impl Node {
     }
 
     /// Runs event-loop iterations until there is no more progress.
-    pub fn run_until_idle(&mut self) {
+    pub(crate) fn run_until_idle(&mut self) {
         while self.run_once() {}
     }
 
     /// Serves the requests of local calls, and closes the local calls that have been dropped.
-    pub fn handle_local_input(&mut self) {
+    pub(crate) fn handle_local_input(&mut self) {
         let now = self.now;
         with_dispatcher!(self, |dispatcher, store| dispatcher.handle_local_input(now, store)).unwrap();
         if let Some(frontend) = &mut self.frontend {
@@ -501,7 +510,7 @@ impl Node {
 
     /// Runs one iteration in the same order as the server's event loop. Returns `false` if there was no
     /// progress.
-    pub fn run_once(&mut self) -> bool {
+    pub(crate) fn run_once(&mut self) -> bool {
         let mut progressed = self.dispatcher.has_pending_work();
         let Node { replica, dispatcher, frontend, .. } = self;
         let dispatcher = frontend.as_mut().map_or(dispatcher, |frontend| &mut frontend.replica_dispatcher);
@@ -576,7 +585,7 @@ impl Node {
 
     /// Runs one iteration of the frontend thread, if there is one, and exchanges its batches in both
     /// directions. Returns `false` if there was no progress.
-    pub fn run_frontend_once(&mut self) -> bool {
+    pub(crate) fn run_frontend_once(&mut self) -> bool {
         let Node { replica, dispatcher, frontend: Some(frontend), now, .. } = self else { return false };
         let mut progressed = false;
         frontend.replica_dispatcher.run_streams(replica).unwrap();
@@ -627,7 +636,7 @@ impl Node {
     }
 
     /// Delivers a client's output and runs iterations until neither makes progress.
-    pub fn drain(&mut self, client: usize) {
+    pub(crate) fn drain(&mut self, client: usize) {
         while self.flush(client) || self.run_once() {}
     }
 
@@ -660,17 +669,17 @@ impl Node {
     }
 
     /// Returns the data and status that a call has received so far.
-    pub fn stream(&mut self, client: usize, stream: u32) -> &mut Stream {
+    pub(crate) fn stream(&mut self, client: usize, stream: u32) -> &mut Stream {
         self.clients[client].http2.streams.get_mut(&stream).expect("the stream was opened")
     }
 
     /// Makes a client discard everything that it receives for a call.
-    pub fn forget_stream(&mut self, client: usize, stream: u32) {
+    pub(crate) fn forget_stream(&mut self, client: usize, stream: u32) {
         self.clients[client].http2.streams.remove(&stream);
     }
 
     /// Removes a completed unary call and returns its result.
-    pub fn take_response<M: Message + Default>(
+    pub(crate) fn take_response<M: Message + Default>(
         &mut self,
         client: usize,
         stream: u32,
@@ -687,7 +696,7 @@ impl Node {
     }
 
     /// Makes a unary call and returns its result.
-    pub fn call<M: Message + Default>(
+    pub(crate) fn call<M: Message + Default>(
         &mut self,
         client: usize,
         path: &str,

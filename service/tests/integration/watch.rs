@@ -96,7 +96,7 @@ fn describe(events: &[Event]) -> Vec<String> {
 }
 
 #[test]
-pub fn watcher_receives_events_until_it_is_cancelled() {
+pub(crate) fn watcher_receives_events_until_it_is_cancelled() {
     let mut watch = WatchClient::new();
     let responses = watch.create(pb::WatchCreateRequest { prev_kv: true, ..range("a", "c") });
     let created = pb::WatchResponse { header: responses[0].header, created: true, ..Default::default() };
@@ -122,7 +122,7 @@ pub fn watcher_receives_events_until_it_is_cancelled() {
 }
 
 #[test]
-pub fn rejected_create_requests_keep_the_stream_open() {
+pub(crate) fn rejected_create_requests_keep_the_stream_open() {
     let mut watch = WatchClient::new();
     let mut assert_rejected = |create, reason: &str| {
         let responses = watch.create(create);
@@ -145,7 +145,7 @@ pub fn rejected_create_requests_keep_the_stream_open() {
 }
 
 #[test]
-pub fn watchers_handle_past_future_and_compacted_start_revisions() {
+pub(crate) fn watchers_handle_past_future_and_compacted_start_revisions() {
     let mut watch = WatchClient::new();
     for n in 2..8 {
         watch.put("a", &n.to_string());
@@ -177,7 +177,7 @@ pub fn watchers_handle_past_future_and_compacted_start_revisions() {
 }
 
 #[test]
-pub fn past_events_arrive_in_batches_of_a_thousand_revisions() {
+pub(crate) fn past_events_arrive_in_batches_of_a_thousand_revisions() {
     let mut watch = WatchClient::with(1 << 20);
     for n in 0..2501 {
         watch.put("a", &n.to_string());
@@ -192,7 +192,7 @@ pub fn past_events_arrive_in_batches_of_a_thousand_revisions() {
 }
 
 #[test]
-pub fn filters_drop_events_and_large_responses_are_fragmented() {
+pub(crate) fn filters_drop_events_and_large_responses_are_fragmented() {
     let mut watch = WatchClient::with(8 << 20);
     let filtered = |filters| pb::WatchCreateRequest { filters, ..key("a") };
     watch.create(filtered(vec![0]));
@@ -216,7 +216,7 @@ pub fn filters_drop_events_and_large_responses_are_fragmented() {
 }
 
 #[test]
-pub fn progress_is_reported_on_request_and_for_idle_watchers() {
+pub(crate) fn progress_is_reported_on_request_and_for_idle_watchers() {
     let mut watch = WatchClient::new();
     assert!(watch.progress().is_empty(), "a stream without watchers gets no progress response");
     watch.create(pb::WatchCreateRequest { progress_notify: true, ..key("a") });
@@ -235,7 +235,7 @@ pub fn progress_is_reported_on_request_and_for_idle_watchers() {
 }
 
 #[test]
-pub fn half_closed_watch_stream_keeps_receiving_events() {
+pub(crate) fn half_closed_watch_stream_keeps_receiving_events() {
     let mut watch = WatchClient::new();
     watch.create(key("a"));
     watch.node.half_close(watch.client, watch.stream);
@@ -245,7 +245,7 @@ pub fn half_closed_watch_stream_keeps_receiving_events() {
 }
 
 #[test]
-pub fn slow_watch_client_uses_bounded_memory_and_misses_no_event() {
+pub(crate) fn slow_watch_client_uses_bounded_memory_and_misses_no_event() {
     let mut watch = WatchClient::new();
     for _ in 0..3 {
         watch.create(range("a", "z"));
@@ -314,7 +314,7 @@ fn stalled_streams_do_not_buffer_their_events() {
 }
 
 #[test]
-pub fn shutdown_ends_watch_streams() {
+pub(crate) fn shutdown_ends_watch_streams() {
     let mut watch = WatchClient::new();
     watch.create(key("a"));
     let now = watch.node.now;

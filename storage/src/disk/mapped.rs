@@ -22,7 +22,7 @@ pub(super) struct TruncationGuard(OnceLock<(File, FileDeleter)>);
 
 impl TruncationGuard {
     /// Passes the unlinked `file` to `deleter` when the guard is dropped.
-    pub fn delete_on_drop(&self, file: File, deleter: FileDeleter) {
+    pub(super) fn delete_on_drop(&self, file: File, deleter: FileDeleter) {
         // A file is unlinked only once, so the cell is empty.
         let _ = self.0.set((file, deleter));
     }

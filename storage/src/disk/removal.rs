@@ -20,7 +20,7 @@ pub(super) struct FileDeleter(Sender<File>);
 
 impl FileDeleter {
     /// Starts the thread. It exits once all handles are dropped and all queued files are freed.
-    pub fn start(limiter: IoLimiter) -> FileDeleter {
+    pub(super) fn start(limiter: IoLimiter) -> FileDeleter {
         let (sender, files) = channel::<File>();
         let run = move || {
             for file in files {
@@ -34,7 +34,7 @@ impl FileDeleter {
     }
 
     /// Queues an unlinked file to be truncated and closed. `file` must be the only open handle to it.
-    pub fn enqueue(&self, file: File) {
+    pub(super) fn enqueue(&self, file: File) {
         let _ = self.0.send(file);
     }
 }

@@ -30,13 +30,13 @@ pub(super) struct WritebackFile {
 }
 
 impl WritebackFile {
-    pub fn new(file: File) -> WritebackFile {
+    pub(super) fn new(file: File) -> WritebackFile {
         WritebackFile { file, dirty_bytes: AtomicU64::new(0) }
     }
 
     /// Records that `len` bytes were written to the page cache. If enough have accumulated, waits for the
     /// previous writeback and starts the next.
-    pub fn on_written(&self, len: usize) -> io::Result<()> {
+    pub(super) fn on_written(&self, len: usize) -> io::Result<()> {
         let len = len.max(WRITE_COST_BYTES_MIN) as u64;
         let dirty_bytes = self.dirty_bytes.fetch_add(len, Ordering::Relaxed) + len;
         if dirty_bytes < DIRTY_BYTES_MAX {
@@ -63,7 +63,7 @@ impl WritebackFile {
     ///
     /// The next write can then reuse the same memory. It does not evict other data from the cache, and in a
     /// virtual machine the hypervisor does not have to supply new memory.
-    pub fn drop_before(&self, offset: u64) {
+    pub(super) fn drop_before(&self, offset: u64) {
         if let Some(len) = NonZeroU64::new(offset) {
             // The call is only advice. If it starts a writeback that fails, the sync reports the error.
             let _ = fadvise(&self.file, 0, Some(len), Advice::DontNeed);

@@ -91,7 +91,7 @@ pub(super) struct DirtyPages {
 impl SlotAllocator {
     /// Restores the allocator from the newest checkpoint, `generation`, given its `live` tree pages. The
     /// slots in `bitmap_pages` are held for as long as that checkpoint is on disk.
-    pub fn new(
+    pub(super) fn new(
         page_count_max: u32,
         generation: u64,
         live: Bitmap,
@@ -119,7 +119,7 @@ impl SlotAllocator {
     }
 
     /// Holds the slots that only the older of the two durable checkpoints uses.
-    pub fn hold_for_older(&mut self, generation: u64, pages: Vec<PageNo>) {
+    pub(super) fn hold_for_older(&mut self, generation: u64, pages: Vec<PageNo>) {
         assert!(self.held.front().is_some_and(|held| held.generation == generation + 1));
         for no in &pages {
             self.mark_used(no.0);
@@ -129,7 +129,7 @@ impl SlotAllocator {
 
     /// Allocates a free slot as a private page. Panics if there is none, so callers must check
     /// `Writer::available_pages` first.
-    pub fn allocate(&mut self) -> PageNo {
+    pub(super) fn allocate(&mut self) -> PageNo {
         let no = self.take_free_slot();
         self.private.set(no.0);
         self.allocated_in_batch.push(no);
@@ -138,57 +138,57 @@ impl SlotAllocator {
 
     /// Returns whether the page was allocated in the current batch.
     #[inline]
-    pub fn is_private(&self, no: PageNo) -> bool {
+    pub(super) fn is_private(&self, no: PageNo) -> bool {
         self.private.get(no.0)
     }
 
     /// Returns whether the page is part of the newest published version.
-    pub fn is_live(&self, no: PageNo) -> bool {
+    pub(super) fn is_live(&self, no: PageNo) -> bool {
         self.live.get(no.0)
     }
 
     /// Returns whether the page is live and in a durable checkpoint. The result is valid only while no
     /// checkpoint is in progress.
-    pub fn is_clean(&self, no: PageNo) -> bool {
+    pub(super) fn is_clean(&self, no: PageNo) -> bool {
         self.live.get(no.0) && !self.dirty.get(no.0)
     }
 
     #[inline]
-    pub fn live(&self) -> &Bitmap {
+    pub(super) fn live(&self) -> &Bitmap {
         &self.live
     }
 
     /// Returns the number of live pages that are not in any checkpoint yet.
     #[inline]
-    pub fn dirty_count(&self) -> u32 {
+    pub(super) fn dirty_count(&self) -> u32 {
         self.dirty.count()
     }
 
     /// Returns the number of slots that can still be allocated.
     #[inline]
-    pub fn available(&self) -> u32 {
+    pub(super) fn available(&self) -> u32 {
         self.page_count_max - self.used.count()
     }
 
     /// Returns a bound such that all slots in use have lower numbers.
-    pub fn page_count(&self) -> u32 {
+    pub(super) fn page_count(&self) -> u32 {
         self.page_count
     }
 
     /// Returns the number of slots that are in use only because a checkpoint contains them.
-    pub fn held_count(&self) -> usize {
+    pub(super) fn held_count(&self) -> usize {
         self.held.iter().map(|held| held.pages.len()).sum()
     }
 
     /// Frees the slot of a private page immediately.
-    pub fn discard(&mut self, no: PageNo) {
+    pub(super) fn discard(&mut self, no: PageNo) {
         assert!(self.private.clear(no.0), "{no:?} is not private");
         self.free(no);
     }
 
     /// Records that the current batch removes a live page, which was created in version `birth`. The page
     /// stays live until the batch is published.
-    pub fn retire(&mut self, no: PageNo, birth: u64) {
+    pub(super) fn retire(&mut self, no: PageNo, birth: u64) {
         assert!(self.live.get(no.0), "{no:?} was retired but is not part of the tree");
         assert!(self.retired_set.set(no.0), "{no:?} is retired twice");
         self.retired.push((no, birth));
@@ -196,7 +196,7 @@ impl SlotAllocator {
 
     /// Makes the current batch the newest version and returns the pages that it retired. `checkpointed` is
     /// the version of the most recently started checkpoint.
-    pub fn publish(&mut self, checkpointed: u64) -> RetiredPages {
+    pub(super) fn publish(&mut self, checkpointed: u64) -> RetiredPages {
         let mut retired = RetiredPages::default();
         for (no, birth) in self.retired.drain(..) {
             self.live.clear(no.0);
@@ -220,7 +220,7 @@ impl SlotAllocator {
 
     /// Starts checkpoint `generation` of the newest published version. Allocates its bitmap pages and returns
     /// everything that it must write.
-    pub fn begin_checkpoint(&mut self, generation: u64, slots_per_bitmap_page: u32) -> DirtyPages {
+    pub(super) fn begin_checkpoint(&mut self, generation: u64, slots_per_bitmap_page: u32) -> DirtyPages {
         let mut bitmap_pages = Vec::new();
         // The bitmap must also cover its own pages, and allocating one may extend the file.
         while bitmap_pages.len() < self.page_count.div_ceil(slots_per_bitmap_page) as usize {
@@ -237,7 +237,7 @@ impl SlotAllocator {
 
     /// Records that checkpoint `generation` is durable. Returns the slots that neither checkpoint on disk
     /// uses any longer. They may be freed once no reader can be using them.
-    pub fn finish_checkpoint(&mut self, generation: u64) -> Vec<PageNo> {
+    pub(super) fn finish_checkpoint(&mut self, generation: u64) -> Vec<PageNo> {
         let mut released = Vec::new();
         let mut kept = 2;
         seeded!(ReuseSlotEarly, kept = 1);
@@ -248,7 +248,7 @@ impl SlotAllocator {
     }
 
     /// Frees a slot that no version, reader or durable checkpoint refers to.
-    pub fn free(&mut self, no: PageNo) {
+    pub(super) fn free(&mut self, no: PageNo) {
         debug_assert!(!self.live.get(no.0) && !self.private.get(no.0), "{no:?} is freed while in use");
         assert!(self.used.clear(no.0), "{no:?} is freed twice");
         self.full_words.clear(no.0 / 64);

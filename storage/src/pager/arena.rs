@@ -45,7 +45,7 @@ pub(super) struct FrameArena {
 }
 
 impl FrameArena {
-    pub fn new(space: Arc<AddressSpace>) -> FrameArena {
+    pub(super) fn new(space: Arc<AddressSpace>) -> FrameArena {
         FrameArena {
             space,
             free: Vec::new(),
@@ -58,7 +58,7 @@ impl FrameArena {
 
     /// Allocates a frame with arbitrary contents. Panics if there is none, so callers must check
     /// `Writer::available_pages` first.
-    pub fn allocate(&mut self) -> Frame {
+    pub(super) fn allocate(&mut self) -> Frame {
         if self.free.is_empty() {
             let first = self.next_chunk().unwrap_or_else(|| {
                 panic!(
@@ -75,7 +75,7 @@ impl FrameArena {
     }
 
     /// Frees a frame. No reader may still be using it.
-    pub fn release(&mut self, frame: Frame) {
+    pub(super) fn release(&mut self, frame: Frame) {
         debug_assert!(frame.0 < self.next_chunk, "{frame:?} was never allocated");
         self.free.push(frame);
         self.free_by_chunk[chunk_of(frame)] += 1;
@@ -83,7 +83,7 @@ impl FrameArena {
 
     /// Returns one entirely free chunk to the operating system, if that leaves at least twice the prefault
     /// target for `dirty` pages.
-    pub fn shrink(&mut self, dirty: u32) {
+    pub(super) fn shrink(&mut self, dirty: u32) {
         if self.free_count() < 2 * dirty.clamp(FREE_FRAMES_MIN, FREE_FRAMES_MAX) + CHUNK_UNITS {
             return;
         }
@@ -99,24 +99,24 @@ impl FrameArena {
 
     /// Returns the number of frames that can still be allocated.
     #[inline]
-    pub fn available(&self) -> u32 {
+    pub(super) fn available(&self) -> u32 {
         self.free.len() as u32 + (self.space.limits().frame_count_max - self.backed_count())
     }
 
     /// Returns the number of frames that are backed by memory, whether in use or free.
     #[inline]
-    pub fn backed_count(&self) -> u32 {
+    pub(super) fn backed_count(&self) -> u32 {
         self.next_chunk - self.released_chunks.len() as u32 * CHUNK_UNITS
     }
 
     /// Returns the number of free frames that are backed by memory.
-    pub fn free_count(&self) -> u32 {
+    pub(super) fn free_count(&self) -> u32 {
         self.free.len() as u32
     }
 
     /// Returns a job that prefaults more chunks, if too few frames are ready for a checkpoint of `dirty`
     /// pages. The job covers about a quarter of the missing frames.
-    pub fn poll_prefault(&mut self, dirty: u32) -> Option<Prefault> {
+    pub(super) fn poll_prefault(&mut self, dirty: u32) -> Option<Prefault> {
         let missing = dirty.clamp(FREE_FRAMES_MIN, FREE_FRAMES_MAX).saturating_sub(self.free_count());
         if self.prefaulting || missing == 0 {
             return None;
@@ -129,7 +129,7 @@ impl FrameArena {
     }
 
     /// Adds the frames of a completed [`Prefault`] job to the free list.
-    pub fn on_prefaulted(&mut self, done: Prefaulted) {
+    pub(super) fn on_prefaulted(&mut self, done: Prefaulted) {
         assert!(self.prefaulting, "a prefault completed, but none was in progress");
         self.prefaulting = false;
         done.chunks.into_iter().for_each(|first| self.add_chunk(first));

@@ -44,7 +44,7 @@ pub(super) enum FreedItem {
 
 impl Limbo {
     /// Adds resources that readers of version `last` or earlier may still be using.
-    pub fn push(&mut self, last: u64, items: LimboItems) {
+    pub(super) fn push(&mut self, last: u64, items: LimboItems) {
         debug_assert!(
             self.batches.back().is_none_or(|batch| batch.last <= last),
             "versions must not decrease"
@@ -53,7 +53,7 @@ impl Limbo {
     }
 
     /// Removes and returns a resource that is not used by version `oldest` or any later one.
-    pub fn pop(&mut self, oldest: u64) -> Option<FreedItem> {
+    pub(super) fn pop(&mut self, oldest: u64) -> Option<FreedItem> {
         loop {
             let batch = self.batches.front_mut()?;
             let mut is_in_use = batch.last >= oldest;
@@ -75,7 +75,7 @@ impl Limbo {
     }
 
     /// Returns the number of resources that are waiting.
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.batches.iter().map(Batch::len).sum()
     }
 }

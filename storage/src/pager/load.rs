@@ -295,27 +295,27 @@ pub(super) struct Window {
 
 impl Window {
     /// Returns the pages in the window at `base` that satisfy `include`, or `None` if there are none.
-    pub fn select(base: u32, include: impl Fn(PageNo) -> bool) -> Option<Window> {
+    pub(super) fn select(base: u32, include: impl Fn(PageNo) -> bool) -> Option<Window> {
         let mask = (0..WINDOW_PAGES).filter(|i| include(PageNo(base + i))).fold(0, |mask, i| mask | 1 << i);
         (mask != 0).then_some(Window { base, mask })
     }
 
-    pub fn first(&self) -> PageNo {
+    pub(super) fn first(&self) -> PageNo {
         PageNo(self.base + self.mask.trailing_zeros())
     }
 
     /// Returns the number of pages from the first included page to the last, counting gaps.
-    pub fn span(&self) -> u32 {
+    pub(super) fn span(&self) -> u32 {
         WINDOW_PAGES - self.mask.leading_zeros() - self.mask.trailing_zeros()
     }
 
-    pub fn pages(self) -> impl Iterator<Item = PageNo> {
+    pub(super) fn pages(self) -> impl Iterator<Item = PageNo> {
         (0..WINDOW_PAGES).filter(move |i| self.mask & 1 << i != 0).map(move |i| PageNo(self.base + i))
     }
 
     /// Faults in the window, locks it in memory and verifies its pages. The caller must keep their slots from
     /// being reused until this returns.
-    pub fn populate_and_verify(&self, space: &AddressSpace) -> Result<Residency, PagerError> {
+    pub(super) fn populate_and_verify(&self, space: &AddressSpace) -> Result<Residency, PagerError> {
         match space.populate(self.first(), self.span()) {
             Ok(()) => {}
             Err(PopulateError::CannotLock) => return Ok(Residency::CannotLock),
@@ -343,7 +343,7 @@ pub(super) struct InflightLoads {
 
 impl InflightLoads {
     /// If page `no` is being loaded, holds its slot back until a load ends and returns `true`.
-    pub fn defer(&mut self, no: PageNo) -> bool {
+    pub(super) fn defer(&mut self, no: PageNo) -> bool {
         let covered = self.covers(no);
         if covered {
             self.deferred.push(no);
@@ -352,7 +352,7 @@ impl InflightLoads {
     }
 
     /// Returns whether any page is being loaded in the window that starts at `first`.
-    pub fn is_in_window(&self, first: PageNo) -> bool {
+    pub(super) fn is_in_window(&self, first: PageNo) -> bool {
         self.windows.values().any(|window| window.base == first.0)
     }
 
@@ -361,7 +361,7 @@ impl InflightLoads {
     }
 
     #[inline]
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.windows.len()
     }
 

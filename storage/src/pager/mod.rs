@@ -110,7 +110,7 @@ mod sync {
     #[cfg(loom)]
     pub use loom::sync::atomic::{AtomicU64, Ordering, fence};
     #[cfg(not(loom))]
-    pub use std::sync::atomic::{AtomicU64, Ordering, fence};
+    pub(super) use std::sync::atomic::{AtomicU64, Ordering, fence};
 }
 
 /// The capacity of an index, which is fixed while it is open.

@@ -74,7 +74,7 @@ const CHUNK_BYTES: usize = CHUNK_UNITS as usize * PAGE_SIZE;
 
 impl ReservedRange {
     /// Returns the address of the first unit.
-    pub fn start(&self) -> usize {
+    pub(super) fn start(&self) -> usize {
         self.base.as_ptr() as usize
     }
 
@@ -84,7 +84,7 @@ impl ReservedRange {
     ///
     /// `unit` must be inside the range.
     #[inline]
-    pub unsafe fn unit(&self, unit: u32) -> NonNull<u8> {
+    pub(super) unsafe fn unit(&self, unit: u32) -> NonNull<u8> {
         debug_assert!((unit as usize) < self.units, "unit {unit} is outside a range of {} units", self.units);
         // SAFETY: The caller guarantees that the unit is inside the range, so the result stays within the
         // same reservation.
@@ -95,7 +95,7 @@ impl ReservedRange {
 #[cfg(not(miri))]
 impl ReservedRange {
     /// Reserves address space for `units` pages. None of them is accessible yet.
-    pub fn reserve(units: usize) -> std::io::Result<ReservedRange> {
+    pub(super) fn reserve(units: usize) -> std::io::Result<ReservedRange> {
         ReservedRange::reserve_with_page_size(units, os_page_size())
     }
 
@@ -122,7 +122,7 @@ impl ReservedRange {
     }
 
     /// Makes units readable and writable, and faults in their memory.
-    pub fn prefault(&self, first: u32, count: u32) -> std::io::Result<()> {
+    pub(super) fn prefault(&self, first: u32, count: u32) -> std::io::Result<()> {
         let (start, len) = self.address_and_len(first, count);
         // SAFETY: The units are inside the reservation, and granting access does not change their contents.
         if unsafe { libc::mprotect(start, len, libc::PROT_READ | libc::PROT_WRITE) } != 0 {
@@ -139,7 +139,7 @@ impl ReservedRange {
     }
 
     /// Locks prefaulted units in memory, or unlocks them. They must be unlocked before they are released.
-    pub fn set_locked(&self, first: u32, count: u32, is_locked: bool) -> std::io::Result<()> {
+    pub(super) fn set_locked(&self, first: u32, count: u32, is_locked: bool) -> std::io::Result<()> {
         let (start, len) = self.address_and_len(first, count);
         // SAFETY: The units are inside the reservation, and neither call changes their contents.
         match unsafe { if is_locked { libc::mlock(start, len) } else { libc::munlock(start, len) } } {
@@ -152,7 +152,7 @@ impl ReservedRange {
     ///
     /// The kernel is asked, because the limit does not apply to a process with `CAP_IPC_LOCK`, unless it has
     /// that capability only in a user namespace.
-    pub fn check_lockable(units: u32) -> std::io::Result<()> {
+    pub(super) fn check_lockable(units: u32) -> std::io::Result<()> {
         let range = ReservedRange::reserve(units as usize)?;
         let (start, len) = range.address_and_len(0, units);
         // SAFETY: The range was just reserved, and is never accessed. `MLOCK_ONFAULT` counts it against the
@@ -169,14 +169,14 @@ impl ReservedRange {
     /// # Safety
     ///
     /// The units must not be in use, because their contents are replaced by zeroes.
-    pub unsafe fn release(&self, first: u32, count: u32) {
+    pub(super) unsafe fn release(&self, first: u32, count: u32) {
         let (start, len) = self.address_and_len(first, count);
         // SAFETY: The units are inside the reservation, and the caller guarantees that they are not in use.
         unsafe { libc::madvise(start, len, libc::MADV_DONTNEED) };
     }
 
     /// Maps `file` read-only over the first `units` units. The mapping may be longer than the file.
-    pub fn map_file(&self, file: &std::fs::File, units: usize) -> std::io::Result<()> {
+    pub(super) fn map_file(&self, file: &std::fs::File, units: usize) -> std::io::Result<()> {
         use std::os::fd::AsRawFd;
         let len = units * PAGE_SIZE;
         let flags = libc::MAP_SHARED | libc::MAP_FIXED | libc::MAP_NORESERVE;
@@ -194,7 +194,7 @@ impl ReservedRange {
     }
 
     /// Asks the kernel to start reading units of the file mapping into the page cache.
-    pub fn read_ahead(&self, first: u32, count: u32) {
+    pub(super) fn read_ahead(&self, first: u32, count: u32) {
         let before = first % self.units_per_os_page;
         let (start, len) = self.address_and_len(first - before, before + count);
         // SAFETY: The units are inside the mapping, and the call does not change their contents.
@@ -202,7 +202,7 @@ impl ReservedRange {
     }
 
     /// Faults in units of the file mapping and locks them in memory.
-    pub fn populate(&self, first: u32, count: u32) -> Result<(), PopulateError> {
+    pub(super) fn populate(&self, first: u32, count: u32) -> Result<(), PopulateError> {
         // The start must be aligned. The kernel extends the end to a page boundary by itself.
         let before = first % self.units_per_os_page;
         let (start, len) = self.address_and_len(first - before, before + count);
@@ -227,7 +227,7 @@ impl ReservedRange {
     }
 
     /// Unlocks units of the file mapping and releases their memory.
-    pub fn depopulate(&self, first: u32, count: u32) {
+    pub(super) fn depopulate(&self, first: u32, count: u32) {
         let Some((start, len)) = self.whole_os_pages(first, count) else { return };
         // SAFETY: The units are inside the read-only file mapping. Unlocking and dropping them does not
         // change their contents, because the next access reads them from the file again.
@@ -239,7 +239,7 @@ impl ReservedRange {
 
     /// Releases the memory of units of the file mapping without unlocking their addresses, which would split
     /// the kernel's record of the mapping. This has no effect before Linux 5.18.
-    pub fn release_locked(&self, first: u32, count: u32) {
+    pub(super) fn release_locked(&self, first: u32, count: u32) {
         let Some((start, len)) = self.whole_os_pages(first, count) else { return };
         // SAFETY: The units are inside the read-only file mapping, so the next access reads them from the
         // file again.

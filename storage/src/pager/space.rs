@@ -68,7 +68,7 @@ const _: () = assert!((super::layout::SLOT_COUNT_MAX as u64) * 2 + (CHUNK_UNITS 
 
 impl AddressSpace {
     /// Reserves address space for the file mapping and all frames that `limits` allows.
-    pub fn reserve(limits: Limits, publication: Publication) -> std::io::Result<AddressSpace> {
+    pub(super) fn reserve(limits: Limits, publication: Publication) -> std::io::Result<AddressSpace> {
         limits.check();
         // Frames start at a chunk boundary, so that each chunk can be backed by a huge page.
         let first_frame = limits.page_count_max.next_multiple_of(CHUNK_UNITS);
@@ -89,24 +89,24 @@ impl AddressSpace {
     }
 
     /// Maps the index file over the first part of the range. No page may be resident yet.
-    pub fn map_file(&mut self, file: &std::fs::File) -> std::io::Result<()> {
+    pub(super) fn map_file(&mut self, file: &std::fs::File) -> std::io::Result<()> {
         self.range.map_file(file, self.limits.page_count_max as usize)?;
         self.mapped = true;
         Ok(())
     }
 
-    pub fn is_mapped(&self) -> bool {
+    pub(super) fn is_mapped(&self) -> bool {
         self.mapped
     }
 
     #[inline]
-    pub fn limits(&self) -> Limits {
+    pub(super) fn limits(&self) -> Limits {
         self.limits
     }
 
     /// Returns the current location of page `no`.
     #[inline]
-    pub fn location(&self, no: PageNo) -> PageLocation {
+    pub(super) fn location(&self, no: PageNo) -> PageLocation {
         match self.entry(no) & !COLD {
             NOT_RESIDENT => PageLocation::NotResident,
             unit if unit < self.first_frame => PageLocation::Mapped,
@@ -118,7 +118,7 @@ impl AddressSpace {
     ///
     /// A reader that has already looked up the page may keep using the old location, so that memory must stay
     /// unchanged until no reader can be using it.
-    pub fn set_location(&self, no: PageNo, location: PageLocation) {
+    pub(super) fn set_location(&self, no: PageNo, location: PageLocation) {
         let unit = match location {
             PageLocation::NotResident => NOT_RESIDENT,
             PageLocation::Mapped => {
@@ -135,19 +135,19 @@ impl AddressSpace {
     }
 
     /// Marks a resident page as cold. Only the writer may call this.
-    pub fn mark_cold(&self, no: PageNo) {
+    pub(super) fn mark_cold(&self, no: PageNo) {
         let before = self.table[no.0 as usize].fetch_or(COLD, Ordering::Relaxed);
         assert_ne!(before, NOT_RESIDENT, "cannot mark {no:?} as cold: it is not resident");
     }
 
     /// Returns whether the page was marked as cold and has not been accessed since.
-    pub fn is_cold(&self, no: PageNo) -> bool {
+    pub(super) fn is_cold(&self, no: PageNo) -> bool {
         self.entry(no) & COLD != 0
     }
 
     /// Removes the page from the table if it is still cold, and returns whether it did. Only the writer may
     /// call this. Readers may still be using the page's memory.
-    pub fn evict(&self, no: PageNo) -> bool {
+    pub(super) fn evict(&self, no: PageNo) -> bool {
         let entry = self.entry(no);
         let evicted = entry & COLD != 0
             && self.table[no.0 as usize]
@@ -159,7 +159,7 @@ impl AddressSpace {
 
     /// Returns the number of pages in memory.
     #[inline]
-    pub fn resident(&self) -> u32 {
+    pub(super) fn resident(&self) -> u32 {
         self.resident.load(Ordering::Relaxed)
     }
 
@@ -176,7 +176,7 @@ impl AddressSpace {
     /// the page belongs to a version that the caller has pinned, or if the reference borrows the writer,
     /// since only the writer reuses memory.
     #[inline]
-    pub unsafe fn page(&self, no: PageNo) -> Option<&Page> {
+    pub(super) unsafe fn page(&self, no: PageNo) -> Option<&Page> {
         let mut unit = self.entry(no);
         // One comparison detects both an entry of 0 and an entry with the cold bit.
         if unit.wrapping_sub(1) >= COLD - 1 {
@@ -216,7 +216,7 @@ impl AddressSpace {
         reason = "frames are allocated individually, and the caller guarantees exclusive access"
     )]
     #[inline]
-    pub unsafe fn frame_mut(&self, frame: Frame) -> &mut Page {
+    pub(super) unsafe fn frame_mut(&self, frame: Frame) -> &mut Page {
         assert!(frame.0 < self.limits.frame_count_max, "{frame:?} is out of range");
         // SAFETY: The assertion above ensures that the unit is inside the range. The caller guarantees that
         // it is accessible and not otherwise in use.
@@ -225,7 +225,7 @@ impl AddressSpace {
 
     /// Makes the chunk of frames that starts at `first` accessible and faults in its memory. This can take
     /// milliseconds.
-    pub fn prefault_chunk(&self, first: Frame) -> std::io::Result<()> {
+    pub(super) fn prefault_chunk(&self, first: Frame) -> std::io::Result<()> {
         assert!(first.0.is_multiple_of(CHUNK_UNITS), "{first:?} does not start a chunk");
         assert!(first.0 + CHUNK_UNITS <= self.limits.frame_count_max, "{first:?} is out of range");
         let unit = self.first_frame + first.0;
@@ -244,7 +244,7 @@ impl AddressSpace {
     /// # Safety
     ///
     /// All frames of the chunk must be free.
-    pub unsafe fn release_chunk(&self, first: Frame) {
+    pub(super) unsafe fn release_chunk(&self, first: Frame) {
         if self.locks_frames.load(Ordering::Relaxed) {
             // If this fails, the chunk keeps its memory until it is used again.
             let _ = self.range.set_locked(self.first_frame + first.0, CHUNK_UNITS, false);
@@ -255,7 +255,7 @@ impl AddressSpace {
 
     /// Releases the memory of mapped slots that hold no page of the tree, even if they are in a locked
     /// window.
-    pub fn release_slots(&self, first: PageNo, count: u32) {
+    pub(super) fn release_slots(&self, first: PageNo, count: u32) {
         assert!(
             self.mapped && first.0 + count <= self.limits.page_count_max,
             "{first:?} is not in a mapping"
@@ -265,7 +265,7 @@ impl AddressSpace {
 
     /// Faults in `count` pages of the mapping starting at `first`, and locks them in memory. A read error is
     /// returned here instead of raising `SIGBUS` on a later access.
-    pub fn populate(&self, first: PageNo, count: u32) -> Result<(), PopulateError> {
+    pub(super) fn populate(&self, first: PageNo, count: u32) -> Result<(), PopulateError> {
         assert!(self.mapped, "the file is not mapped");
         assert!(
             first.0 + count <= self.limits.page_count_max,
@@ -276,7 +276,7 @@ impl AddressSpace {
 
     /// Starts reading `count` pages of the mapping into the page cache, so that a later
     /// [`AddressSpace::populate`] need not wait for the disk.
-    pub fn read_ahead(&self, first: PageNo, count: u32) {
+    pub(super) fn read_ahead(&self, first: PageNo, count: u32) {
         assert!(self.mapped, "the file is not mapped");
         assert!(
             first.0 + count <= self.limits.page_count_max,
@@ -287,7 +287,7 @@ impl AddressSpace {
 
     /// Undoes [`AddressSpace::populate`], allowing the pages to leave memory. No table entry may point to
     /// them until they have been populated again.
-    pub fn depopulate(&self, first: PageNo, count: u32) {
+    pub(super) fn depopulate(&self, first: PageNo, count: u32) {
         assert!(
             self.mapped && first.0 + count <= self.limits.page_count_max,
             "{first:?} is not in a mapping"
@@ -301,7 +301,7 @@ impl AddressSpace {
     ///
     /// The page must have been populated, and its slot in the file must not be written while the returned
     /// reference exists.
-    pub unsafe fn mapped_page(&self, no: PageNo) -> &Page {
+    pub(super) unsafe fn mapped_page(&self, no: PageNo) -> &Page {
         assert!(self.mapped && no.0 < self.limits.page_count_max, "{no:?} is not in a mapping");
         // SAFETY: The assertion above ensures that the unit is inside the mapping. The caller guarantees that
         // it is backed by the file and does not change.
@@ -309,7 +309,7 @@ impl AddressSpace {
     }
 
     /// Returns the address range of the file mapping.
-    pub fn locator(&self) -> Locator {
+    pub(super) fn locator(&self) -> Locator {
         let len = if self.mapped { self.limits.page_count_max as usize * PAGE_SIZE } else { 0 };
         Locator { start: self.range.start(), len }
     }

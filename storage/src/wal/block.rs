@@ -32,7 +32,7 @@ pub(super) struct Block {
 impl Block {
     /// Creates an empty block in the buffer `bytes`, discarding the buffer's contents. `last` is the last
     /// entry before this block.
-    pub fn new(mut bytes: BytesMut, last: EntryId, hard_state: HardState, position: u64) -> Block {
+    pub(super) fn new(mut bytes: BytesMut, last: EntryId, hard_state: HardState, position: u64) -> Block {
         bytes.clear();
         bytes.resize(HEADER_BYTES, 0);
         Block {
@@ -49,23 +49,23 @@ impl Block {
     }
 
     /// Returns the buffer to which frames are appended.
-    pub fn body(&mut self) -> &mut BytesMut {
+    pub(super) fn body(&mut self) -> &mut BytesMut {
         &mut self.bytes
     }
 
     /// Returns the total size of the frames so far, in bytes.
-    pub fn body_len(&self) -> usize {
+    pub(super) fn body_len(&self) -> usize {
         self.bytes.len() - HEADER_BYTES
     }
 
     /// Returns the size of the block on disk, including the header and padding, in bytes.
-    pub fn padded_len(&self) -> usize {
+    pub(super) fn padded_len(&self) -> usize {
         padded(self.bytes.len())
     }
 
     /// Fills in the lengths and checksums of `header`, encodes it, and pads the block with zeroes. Returns
     /// the encoded block and its header CRC.
-    pub fn finish(self, mut header: Header) -> (Bytes, u32) {
+    pub(super) fn finish(self, mut header: Header) -> (Bytes, u32) {
         let mut bytes = self.bytes;
         header.body_length =
             u32::try_from(bytes.len() - HEADER_BYTES).expect("a block is smaller than 4 GiB");

@@ -59,13 +59,13 @@ pub(super) struct ExtentList {
 }
 
 impl ExtentList {
-    pub fn new(config: &Config) -> ExtentList {
+    pub(super) fn new(config: &Config) -> ExtentList {
         let extent_bytes_max = EXTENT_BYTES_MAX.min(config.segment_bytes / EXTENTS_PER_SEGMENT_MIN);
         ExtentList { extents: VecDeque::new(), extent_bytes_max, last_number: 0 }
     }
 
     /// Adds the next durable block of the WAL.
-    pub fn push(&mut self, (block, first_index): DurableBlock) {
+    pub(super) fn push(&mut self, (block, first_index): DurableBlock) {
         let is_next = std::mem::replace(&mut self.last_number, block.number) + 1 == block.number;
         let is_replaced = |extent: &mut Extent| first_index.is_some_and(|first| first <= extent.first_index);
         while self.extents.pop_back_if(is_replaced).is_some() {}
@@ -81,14 +81,14 @@ impl ExtentList {
     }
 
     /// Forgets the extents that supply no entry after `index`.
-    pub fn forget_up_to(&mut self, index: u64) {
+    pub(super) fn forget_up_to(&mut self, index: u64) {
         while self.extents.get(1).is_some_and(|next| next.first_index <= index.saturating_add(1)) {
             self.extents.pop_front();
         }
     }
 
     /// Returns the read of the extent that supplies the first of `indexes`.
-    pub fn find(&self, indexes: RangeInclusive<u64>) -> Option<ExtentRead> {
+    pub(super) fn find(&self, indexes: RangeInclusive<u64>) -> Option<ExtentRead> {
         let (first, last) = indexes.into_inner();
         let next = self.extents.partition_point(|extent| extent.first_index <= first);
         let blocks = self.extents.get(next.checked_sub(1)?)?.blocks;

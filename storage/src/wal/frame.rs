@@ -15,12 +15,12 @@ use crate::field::{u32_at, u64_at};
 pub(super) const START_PAYLOAD_BYTES: usize = 24;
 
 mod kind {
-    pub const ENTRY: u8 = 1;
-    pub const CONF_STATE: u8 = 2;
-    pub const TRUNCATE: u8 = 3;
-    pub const SNAPSHOT_MARK: u8 = 4;
-    pub const START: u8 = 5;
-    pub const SEAL: u8 = 6;
+    pub(super) const ENTRY: u8 = 1;
+    pub(super) const CONF_STATE: u8 = 2;
+    pub(super) const TRUNCATE: u8 = 3;
+    pub(super) const SNAPSHOT_MARK: u8 = 4;
+    pub(super) const START: u8 = 5;
+    pub(super) const SEAL: u8 = 6;
 }
 
 /// One record in a WAL block.

@@ -67,7 +67,7 @@ pub(super) struct Manifest {
 
 impl Manifest {
     /// Returns a manifest that states nothing about the WAL.
-    pub fn empty(identity: Identity) -> Manifest {
+    pub(super) fn empty(identity: Identity) -> Manifest {
         Manifest {
             identity,
             incarnation: 0,
@@ -82,7 +82,7 @@ impl Manifest {
 
     /// Reads the manifest or its copy from `file`, given the directory listing `files`. Returns `None` if it
     /// is missing or invalid.
-    pub fn read(
+    pub(super) fn read(
         disk: &mut dyn Disk,
         files: &[(FileName, u64)],
         file: FileName,
@@ -94,24 +94,24 @@ impl Manifest {
     }
 
     /// Returns the operation that durably replaces the contents of the manifest file.
-    pub fn write(&self) -> Op {
+    pub(super) fn write(&self) -> Op {
         self.write_to(FileName::WalManifest)
     }
 
     /// Returns the operation that durably writes the manifest to `file`.
-    pub fn write_to(&self, file: FileName) -> Op {
+    pub(super) fn write_to(&self, file: FileName) -> Op {
         Op::Write { file, offset: 0, data: self.encode(), durability: Durability::Synced }
     }
 
     /// Returns whether the segment with the given number is listed.
-    pub fn lists(&self, segment: u64) -> bool {
+    pub(super) fn lists(&self, segment: u64) -> bool {
         self.segments.iter().any(|&(number, _)| number == segment)
     }
 
     /// Returns the listed segments that are missing, truncated or zeroed, in ascending order.
     ///
     /// `found` gives the number and length of each existing segment, and whether it has a valid head block.
-    pub fn find_lost(
+    pub(super) fn find_lost(
         &self,
         disk: &mut dyn Disk,
         found: &[(u64, u64, bool)],

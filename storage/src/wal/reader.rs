@@ -26,7 +26,7 @@ pub(super) struct SegmentReader<'a> {
 
 impl<'a> SegmentReader<'a> {
     /// Creates a reader for a segment file of `len` bytes. Any length is accepted, even an invalid one.
-    pub fn new(disk: &'a mut dyn Disk, segment: u64, len: u64) -> SegmentReader<'a> {
+    pub(super) fn new(disk: &'a mut dyn Disk, segment: u64, len: u64) -> SegmentReader<'a> {
         let whole_blocks = len / BLOCK_SIZE as u64 * BLOCK_SIZE as u64;
         let end = whole_blocks.saturating_sub(HEAD_BLOCK_BYTES as u64);
         SegmentReader { disk, segment, end, no_readahead: false, buffer_offset: 0, buffer: Bytes::new() }
@@ -34,7 +34,7 @@ impl<'a> SegmentReader<'a> {
 
     /// Returns `len` bytes at offset `at`, reading from the disk if they are not buffered. The range must not
     /// extend past `self.end`.
-    pub fn bytes(&mut self, at: u64, len: usize) -> Result<Bytes, RecoverError> {
+    pub(super) fn bytes(&mut self, at: u64, len: usize) -> Result<Bytes, RecoverError> {
         let is_buffered =
             at >= self.buffer_offset && at + len as u64 <= self.buffer_offset + self.buffer.len() as u64;
         if !is_buffered {
@@ -54,7 +54,7 @@ impl<'a> SegmentReader<'a> {
 
     /// Returns the body of the block at `at`, or `None` if the block does not fit in the segment or the body
     /// does not match the checksum in `header`.
-    pub fn body(&mut self, at: u64, header: &Header) -> Result<Option<Bytes>, RecoverError> {
+    pub(super) fn body(&mut self, at: u64, header: &Header) -> Result<Option<Bytes>, RecoverError> {
         if at + u64::from(header.length) > self.end {
             return Ok(None);
         }

@@ -46,7 +46,7 @@ pub(super) struct Replayed {
 }
 
 impl Replay {
-    pub fn new(applied: EntryId) -> Replay {
+    pub(super) fn new(applied: EntryId) -> Replay {
         Replay {
             applied,
             applied_term: None,
@@ -62,12 +62,12 @@ impl Replay {
     }
 
     /// Sets the incarnation that wrote the following blocks.
-    pub fn set_incarnation(&mut self, incarnation: u64) {
+    pub(super) fn set_incarnation(&mut self, incarnation: u64) {
         self.incarnation = incarnation;
     }
 
     /// Updates the recovery target from the header flags of the next block.
-    pub fn apply_flags(&mut self, header_flags: u32) {
+    pub(super) fn apply_flags(&mut self, header_flags: u32) {
         if header_flags & flags::RECOVERING == 0 {
             self.recovery_target = None;
         } else if header_flags & flags::UNKNOWN_LOSS != 0 {
@@ -79,7 +79,7 @@ impl Replay {
     ///
     /// The block wrote entries from index `first` and left the Raft log ending at `last`, which must not be
     /// above the applied entry. The term of `last` is unknown, and is not needed.
-    pub fn skip_block(&mut self, first: u64, last: u64) {
+    pub(super) fn skip_block(&mut self, first: u64, last: u64) {
         assert!(
             last <= self.applied.index,
             "skipped a block that ends at entry {last}, above {:?}",
@@ -94,7 +94,7 @@ impl Replay {
 
     /// Records the term of the applied entry if it is among `frames`, which belong to a block that was passed
     /// to [`Replay::skip_block`].
-    pub fn record_applied_term(&mut self, frames: &[Frame]) {
+    pub(super) fn record_applied_term(&mut self, frames: &[Frame]) {
         for frame in frames {
             match frame {
                 Frame::Entry(entry) if entry.index == self.applied.index => {
@@ -106,7 +106,7 @@ impl Replay {
     }
 
     /// Replays one frame. Fails if it is an entry that does not follow the previous one.
-    pub fn apply_frame(&mut self, frame: Frame) -> Result<(), ReplayError> {
+    pub(super) fn apply_frame(&mut self, frame: Frame) -> Result<(), ReplayError> {
         if self.ignored_incarnation == Some(self.incarnation) {
             self.dropped_after_mark += u64::from(matches!(frame, Frame::Entry(_)));
             return Ok(());
@@ -130,7 +130,7 @@ impl Replay {
     }
 
     /// Returns the lowest index of the entries that were added to the Raft log since the previous call.
-    pub fn take_lowest_added(&mut self) -> Option<u64> {
+    pub(super) fn take_lowest_added(&mut self) -> Option<u64> {
         self.lowest_added.take()
     }
 
@@ -172,7 +172,7 @@ impl Replay {
     }
 
     /// Checks the replayed state against the checkpoint and returns it.
-    pub fn finish(mut self, warnings: &mut Vec<String>) -> Result<Replayed, RecoverError> {
+    pub(super) fn finish(mut self, warnings: &mut Vec<String>) -> Result<Replayed, RecoverError> {
         let applied = self.applied;
         // An entry is only ever replaced by one of a higher term, and never after it has been applied. A
         // higher term in the WAL therefore means that the WAL and the checkpoint do not belong together.

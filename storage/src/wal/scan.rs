@@ -54,16 +54,16 @@ pub(super) enum Body {
 
 impl ValidBlock {
     /// Returns the offset directly after the block.
-    pub fn end(&self) -> u64 {
+    pub(super) fn end(&self) -> u64 {
         self.offset + u64::from(self.header.length)
     }
 
-    pub fn file(&self) -> FileName {
+    pub(super) fn file(&self) -> FileName {
         FileName::Wal(self.segment)
     }
 
     /// Returns the body, reading it from the disk if necessary, or `None` if its checksum is wrong.
-    pub fn read_body(&self, disk: &mut dyn Disk) -> Result<Option<Bytes>, RecoverError> {
+    pub(super) fn read_body(&self, disk: &mut dyn Disk) -> Result<Option<Bytes>, RecoverError> {
         if let Body::Loaded(body) = &self.body {
             return Ok(Some(body.clone()));
         }
@@ -73,7 +73,7 @@ impl ValidBlock {
     }
 
     /// Returns whether this is the head block of a later incarnation that cut the WAL at or before `other`.
-    pub fn supersedes(&self, other: &ValidBlock) -> bool {
+    pub(super) fn supersedes(&self, other: &ValidBlock) -> bool {
         let start = self.header.incarnation;
         self.segment_start.is_some_and(|SegmentStart { cut, .. }| {
             other.header.incarnation < start && other.header.number >= cut
@@ -81,7 +81,7 @@ impl ValidBlock {
     }
 
     /// Returns the segment number and offset, which order blocks by their location in the WAL.
-    pub fn location(&self) -> (u64, u64) {
+    pub(super) fn location(&self) -> (u64, u64) {
         (self.segment, self.offset)
     }
 }
@@ -134,7 +134,7 @@ pub(super) struct FullScan {
 
 impl FullScan {
     /// Creates a result that lists the segments and spare files, and has no blocks yet.
-    pub fn from_files(files: Vec<(FileName, u64)>) -> FullScan {
+    pub(super) fn from_files(files: Vec<(FileName, u64)>) -> FullScan {
         let mut scan = FullScan::default();
         for (file, len) in files {
             match file {
@@ -150,13 +150,13 @@ impl FullScan {
 
     /// Removes torn head blocks and superseded blocks from `live`. Call this after all blocks have been
     /// found.
-    pub fn filter_blocks(&mut self) {
+    pub(super) fn filter_blocks(&mut self) {
         self.drop_torn_heads();
         self.separate_superseded();
     }
 
     /// Updates the highest incarnation and block numbers with those of `header`.
-    pub fn update_maxima(&mut self, header: &Header) {
+    pub(super) fn update_maxima(&mut self, header: &Header) {
         self.incarnation_max = self.incarnation_max.max(header.incarnation);
         self.number_max = self.number_max.max(header.number);
     }
@@ -177,23 +177,23 @@ impl FullScan {
     }
 
     /// Returns the durable watermark: all blocks up to this number were reported as durable.
-    pub fn durable_watermark(&self) -> u64 {
+    pub(super) fn durable_watermark(&self) -> u64 {
         self.live.iter().map(|block| block.header.durable_upto).max().unwrap_or(0)
     }
 
     /// Returns the highest block number that the manifest reports as durable, or 0 without a manifest.
-    pub fn recorded_durable_block(&self) -> u64 {
+    pub(super) fn recorded_durable_block(&self) -> u64 {
         self.manifest.as_ref().map_or(0, |manifest| manifest.durable_block)
     }
 
     /// Returns whether there is no sign that a block was ever written.
-    pub fn is_fresh(&self) -> bool {
+    pub(super) fn is_fresh(&self) -> bool {
         self.live.is_empty() && self.orphans.is_empty() && self.recorded_durable_block() == 0
     }
 
     /// Returns the headers of `newest`, the last accepted block, and of all valid blocks with higher numbers.
     /// They show how far the WAL once extended.
-    pub fn tail_headers<'a>(
+    pub(super) fn tail_headers<'a>(
         &'a self,
         newest: Option<&'a ValidBlock>,
     ) -> impl Iterator<Item = &'a Header> + Clone {
@@ -207,7 +207,7 @@ impl FullScan {
     ///
     /// The index ignores blocks written in a term below `min_term`, because a Raft log that contains an entry
     /// of that term has no entries of lower terms after it.
-    pub fn highest_acknowledged(&self, newest: Option<&ValidBlock>, min_term: u64) -> EntryId {
+    pub(super) fn highest_acknowledged(&self, newest: Option<&ValidBlock>, min_term: u64) -> EntryId {
         let counts = |header: &&Header| header.hard_state.term >= min_term;
         EntryId {
             index: self
@@ -401,7 +401,7 @@ pub(super) enum BoundaryContents {
 
 impl BlockMatcher {
     /// Derives the criteria from the head blocks. Returns `None` if the identity of the WAL is unknown.
-    pub fn from_heads(scan: &FullScan, heads: &[Option<ValidBlock>]) -> Option<BlockMatcher> {
+    pub(super) fn from_heads(scan: &FullScan, heads: &[Option<ValidBlock>]) -> Option<BlockMatcher> {
         let heads = || heads.iter().flatten().map(|head| &head.header);
         Some(BlockMatcher {
             identity: scan.identity?,
@@ -411,7 +411,11 @@ impl BlockMatcher {
     }
 
     /// Classifies the data at offset `at` of a segment.
-    pub fn classify(&self, reader: &mut SegmentReader, at: u64) -> Result<BoundaryContents, RecoverError> {
+    pub(super) fn classify(
+        &self,
+        reader: &mut SegmentReader,
+        at: u64,
+    ) -> Result<BoundaryContents, RecoverError> {
         let (header, crc) = match Header::decode(&reader.bytes(at, HEADER_BYTES)?) {
             Ok(decoded) => decoded,
             Err(HeaderError::Checksum(_)) => {

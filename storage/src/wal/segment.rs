@@ -132,7 +132,7 @@ enum FileOp {
 
 impl SegmentAllocator {
     /// Creates an allocator. The `active` segment must contain only its head block, which must be durable.
-    pub fn new(
+    pub(super) fn new(
         config: &Config,
         active: Segment,
         recovered: &Recovered,
@@ -191,42 +191,42 @@ impl SegmentAllocator {
     }
 
     /// Returns the write of the incarnation's first manifest. It must complete before the allocator is used.
-    pub fn first_manifest_write(&mut self) -> Op {
+    pub(super) fn first_manifest_write(&mut self) -> Op {
         self.durable_manifest = self.manifest.clone();
         self.manifest.write()
     }
 
     /// Notes that all blocks up to `block`, which is in `segment`, are durable. The next manifest records
     /// that. Only the first block of a segment causes a write of its own.
-    pub fn on_block_durable(&mut self, segment: u64, block: u64) {
+    pub(super) fn on_block_durable(&mut self, segment: u64, block: u64) {
         self.is_manifest_due |= segment != self.manifest.durable_segment;
         (self.manifest.durable_segment, self.manifest.durable_block) = (segment, block);
     }
 
     /// Schedules a write of the manifest, unless the one on disk is up to date.
-    pub fn refresh_manifest(&mut self) {
+    pub(super) fn refresh_manifest(&mut self) {
         self.is_manifest_due |= self.manifest != self.durable_manifest;
     }
 
     /// Notes that the member has recovered, so that an operator's acceptance does not cover a later loss.
-    pub fn on_recovered(&mut self) {
+    pub(super) fn on_recovered(&mut self) {
         self.is_manifest_due |= std::mem::take(&mut self.manifest.loss_accepted);
     }
 
     /// Allows segments to be recycled again after a loss.
-    pub fn release_cut_segments(&mut self) {
+    pub(super) fn release_cut_segments(&mut self) {
         self.keeps_all_segments = false;
     }
 
     /// Returns whether a write of the manifest is waiting to start.
     #[inline]
-    pub fn is_manifest_due(&self) -> bool {
+    pub(super) fn is_manifest_due(&self) -> bool {
         self.is_manifest_due && !self.is_write_blocked
     }
 
     /// Announces a block of `len` bytes. If it is the largest so far, future segments are made large enough
     /// to hold it.
-    pub fn expect_block(&mut self, len: usize) {
+    pub(super) fn expect_block(&mut self, len: usize) {
         let shortest = config::segment_bytes_for_block(len);
         if shortest > self.min_segment_bytes {
             self.min_segment_bytes = shortest;
@@ -237,7 +237,7 @@ impl SegmentAllocator {
 
     /// Allocates `len` bytes in the active segment for a block whose last entry is `max_index`. Returns the
     /// file and offset, or `None` if the block does not fit.
-    pub fn allocate(&mut self, len: usize, max_index: u64) -> Option<(FileName, u64)> {
+    pub(super) fn allocate(&mut self, len: usize, max_index: u64) -> Option<(FileName, u64)> {
         let len = len as u64;
         if self.offset + len > self.active.len - HEAD_BLOCK_BYTES as u64 {
             return None;
@@ -254,7 +254,7 @@ impl SegmentAllocator {
 
     /// Switches to the next segment, or returns `None` if it is not ready. The caller must write the head
     /// block at offset 0 of the returned file, and its copy at the returned offset.
-    pub fn advance(&mut self) -> Option<(FileName, u64)> {
+    pub(super) fn advance(&mut self) -> Option<(FileName, u64)> {
         let next = self.next.take_if(|next| self.durable_manifest.lists(next.number))?;
         self.retained.push_back(std::mem::replace(&mut self.active, next));
         self.active.max_index = self.retained.back().map_or(0, |before| before.max_index);
@@ -267,7 +267,7 @@ impl SegmentAllocator {
     /// `may_recycle` must be true only if the active segment's head block is durable and no write to an older
     /// segment is in flight. Until then, an older segment may hold the only copy of the term, vote and
     /// configuration.
-    pub fn poll(&mut self, may_recycle: bool) -> Option<Op> {
+    pub(super) fn poll(&mut self, may_recycle: bool) -> Option<Op> {
         if self.in_flight.is_some() {
             return None;
         }
@@ -350,7 +350,7 @@ impl SegmentAllocator {
     ///
     /// A full disk while preparing a segment is not an error. The space that is already preallocated remains
     /// usable, and [`SegmentAllocator::needs_space`] reports the shortage.
-    pub fn on_completed(&mut self, outcome: Result<(), DiskError>) -> Result<(), DiskError> {
+    pub(super) fn on_completed(&mut self, outcome: Result<(), DiskError>) -> Result<(), DiskError> {
         let file_op = self.in_flight.take().expect("a segment operation completed, but none was in flight");
         match (file_op, outcome) {
             (FileOp::Create(_), Err(error)) if is_full(&error) => self.disk_full = true,
@@ -381,7 +381,7 @@ impl SegmentAllocator {
     /// Only segments covered by the *previous* checkpoint become free, so that recovery can start from either
     /// checkpoint on disk. If `low_on_space` is true, all files that are not needed immediately are deleted
     /// instead of being kept as spares.
-    pub fn release(&mut self, upto: u64, low_on_space: bool) {
+    pub(super) fn release(&mut self, upto: u64, low_on_space: bool) {
         assert!(upto >= self.checkpoint, "checkpoint index decreased from {} to {upto}", self.checkpoint);
         let earlier_bytes = self.cycle_bytes.map_or(0, |bytes| bytes - bytes.div_ceil(CYCLE_DECAY_DIVISOR));
         self.cycle_bytes = (!low_on_space).then(|| self.needed_bytes().max(earlier_bytes));
@@ -395,7 +395,7 @@ impl SegmentAllocator {
     }
 
     /// Keeps the releasable segments with entries after `index`, or the newest `bytes_max` bytes of them.
-    pub fn keep_after(&mut self, index: u64, bytes_max: u64) {
+    pub(super) fn keep_after(&mut self, index: u64, bytes_max: u64) {
         (self.kept_after, self.kept_bytes_max) = (index, bytes_max);
         self.advance_freed();
     }
@@ -420,29 +420,29 @@ impl SegmentAllocator {
     }
 
     /// Returns the total size of the segments that are kept only for followers, in bytes.
-    pub fn kept_bytes(&self) -> u64 {
+    pub(super) fn kept_bytes(&self) -> u64 {
         self.kept_segments().map(|segment| segment.len).sum()
     }
 
     /// Returns the index up to which entries may be in free segments.
     #[inline]
-    pub fn freed_index(&self) -> u64 {
+    pub(super) fn freed_index(&self) -> u64 {
         self.freed
     }
 
     /// Allows another attempt to create a spare after the disk was full.
-    pub fn retry_space(&mut self) {
+    pub(super) fn retry_space(&mut self) {
         (self.disk_full, self.is_write_blocked) = (false, false);
     }
 
     /// Returns whether preallocation has stopped because the disk is full.
     #[inline]
-    pub fn needs_space(&self) -> bool {
+    pub(super) fn needs_space(&self) -> bool {
         self.disk_full || self.is_write_blocked
     }
 
     /// Returns the total size of all WAL files, in bytes.
-    pub fn total_bytes(&self) -> u64 {
+    pub(super) fn total_bytes(&self) -> u64 {
         let behind: u64 = self.unused.iter().chain(&self.retained).map(|segment| segment.len).sum();
         behind + self.active.len + self.spare_bytes()
     }
@@ -450,13 +450,13 @@ impl SegmentAllocator {
     /// Returns the total size of the segments before the active one that are still needed, in bytes. Each
     /// counts in full, because a nearly empty segment left by a short-lived process occupies just as much
     /// disk space.
-    pub fn needed_bytes(&self) -> u64 {
+    pub(super) fn needed_bytes(&self) -> u64 {
         let needed = self.retained.iter().filter(|segment| segment.max_index > self.releasable);
         needed.map(|segment| segment.len).sum()
     }
 
     /// Returns the amount of preallocated space that has not been written yet, in bytes.
-    pub fn preallocated_bytes(&self) -> u64 {
+    pub(super) fn preallocated_bytes(&self) -> u64 {
         self.active.len - self.offset + self.spare_bytes()
     }
 

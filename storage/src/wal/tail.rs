@@ -36,7 +36,7 @@ pub(super) struct WriterId {
 impl Tail {
     /// Builds the head block of a new segment. It supersedes the blocks of earlier incarnations from number
     /// `cut` onward.
-    pub fn head_block(&self, buffer: BytesMut, cut: u64) -> Block {
+    pub(super) fn head_block(&self, buffer: BytesMut, cut: u64) -> Block {
         let mut block = Block::new(buffer, self.last, self.hard_state, self.position);
         frame::put_segment_start(
             block.body(),
@@ -55,7 +55,7 @@ impl Tail {
 
     /// Encodes `block` as the next block of the WAL, advances the tail to it, and returns its bytes.
     /// `durable_upto` is `None` if the WAL is written without syncing.
-    pub fn finish_block(&mut self, block: Block, durable_upto: Option<u64>) -> Bytes {
+    pub(super) fn finish_block(&mut self, block: Block, durable_upto: Option<u64>) -> Bytes {
         let no_fsync = if durable_upto.is_none() { flags::NO_FSYNC } else { 0 };
         let recovering = match block.recovery_target {
             None => 0,

@@ -11,10 +11,10 @@ use storage::disk::{Disk, FileName};
 use storage::wal::recover::{RecoverError, RecoveryStatus, Voters};
 use storage::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Recovered, Writer, open, recover};
 
-pub const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(0x3e) };
+pub(crate) const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(0x3e) };
 
 /// Returns a configuration with small segments and blocks, so that a few pushes reach every boundary case.
-pub fn config(mode: Mode) -> Config {
+pub(crate) fn config(mode: Mode) -> Config {
     Config {
         mode,
         block_bytes_max: 8 << 10,
@@ -29,7 +29,7 @@ pub fn config(mode: Mode) -> Config {
 
 /// The model of a WAL's contents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct State {
+pub(crate) struct State {
     pub term: u64,
     pub vote: Option<u64>,
     pub conf_state: Option<Bytes>,
@@ -38,13 +38,13 @@ pub struct State {
 }
 
 impl State {
-    pub fn last(&self) -> EntryId {
+    pub(crate) fn last(&self) -> EntryId {
         self.entries.last().map_or(EntryId::default(), Entry::id)
     }
 }
 
 /// An open WAL, its disk, and the model of what has been written to it.
-pub struct World {
+pub(crate) struct World {
     pub disk: MemDisk,
     pub writer: Writer,
     pub rng: Pcg,
@@ -58,7 +58,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(mode: Mode, seed: u64) -> World {
+    pub(crate) fn new(mode: Mode, seed: u64) -> World {
         let mut disk = MemDisk::new();
         let recovered = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
         assert!(recovered.fresh);
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    pub fn state(&self) -> &State {
+    pub(crate) fn state(&self) -> &State {
         &self.steps.last().unwrap().1
     }
 
@@ -86,7 +86,7 @@ impl World {
         self.steps.push((self.position, state));
     }
 
-    pub fn push_entries(&mut self, sizes: &[usize]) {
+    pub(crate) fn push_entries(&mut self, sizes: &[usize]) {
         let first = self.state().last().index + 1;
         let term = self.state().term.max(1);
         let entries: Vec<Entry> = (first..)
@@ -103,7 +103,7 @@ impl World {
         self.writer.push_entries(self.position, &entries);
     }
 
-    pub fn push_term(&mut self) {
+    pub(crate) fn push_term(&mut self) {
         self.position += 1;
         let term = self.state().term + 1;
         let vote = Some(1 + self.rng.below(3));
@@ -112,7 +112,7 @@ impl World {
         self.writer.push_hard_state(self.position, HardState { term, vote: vote.map(MemberId), commit });
     }
 
-    pub fn push_conf_state(&mut self) {
+    pub(crate) fn push_conf_state(&mut self) {
         self.position += 1;
         let conf_state = Bytes::from(format!("voters as of {}", self.position));
         self.step(|state| state.conf_state = Some(conf_state.clone()));
@@ -120,7 +120,7 @@ impl World {
     }
 
     /// Truncates up to three entries, never including the applied entry.
-    pub fn push_truncate(&mut self) {
+    pub(crate) fn push_truncate(&mut self) {
         let last = self.state().last().index;
         let keep = last.saturating_sub(1 + self.rng.below(3)).max(self.applied.index);
         if keep == last {
@@ -133,13 +133,13 @@ impl World {
     }
 
     /// Returns the index in `steps` of the latest state that the writer has reported as durable.
-    pub fn durable_step(&self) -> usize {
+    pub(crate) fn durable_step(&self) -> usize {
         let durable = self.writer.durable();
         self.steps.iter().rposition(|(position, _)| *position <= durable).unwrap()
     }
 
     /// Simulates a checkpoint of all entries that are durable and have not been truncated.
-    pub fn checkpoint(&mut self) {
+    pub(crate) fn checkpoint(&mut self) {
         let (_, durable) = &self.steps[self.durable_step()];
         let now = self.state();
         let common = durable.entries.iter().zip(&now.entries).take_while(|(a, b)| a == b).count();
@@ -151,13 +151,13 @@ impl World {
     }
 
     /// Submits all of the writer's pending operations to the disk.
-    pub fn poll(&mut self, no_new_proposals: bool) {
+    pub(crate) fn poll(&mut self, no_new_proposals: bool) {
         while let Some((token, op)) = self.writer.poll(no_new_proposals) {
             self.disk.submit(token, op);
         }
     }
 
-    pub fn complete_one(&mut self) {
+    pub(crate) fn complete_one(&mut self) {
         let in_flight = self.disk.in_flight().len() as u64;
         if in_flight > 0 {
             let nth = self.rng.below(in_flight) as usize;
@@ -167,7 +167,7 @@ impl World {
     }
 
     /// Performs one random event: a push, a checkpoint, a timer tick, a poll, or a completion.
-    pub fn event(&mut self) {
+    pub(crate) fn event(&mut self) {
         match self.rng.below(20) {
             0..=5 => {
                 let count = 1 + self.rng.below(5);
@@ -192,7 +192,7 @@ impl World {
     }
 
     /// Completes operations until everything that was pushed is durable.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         loop {
             self.poll(true);
             if self.disk.in_flight().is_empty() {
@@ -206,13 +206,13 @@ impl World {
     /// Verifies that `recovered` equals the durable state or a later one, and returns its index in `steps`.
     ///
     /// The only warning that a crash may cause is that of a torn write.
-    pub fn check(&self, recovered: &Recovered) -> usize {
+    pub(crate) fn check(&self, recovered: &Recovered) -> usize {
         assert!(recovered.warnings.iter().all(|w| w.contains("torn write")), "{:?}", recovered.warnings);
         self.check_state(recovered)
     }
 
     /// Like [`World::check`], but allows any warning.
-    pub fn check_state(&self, recovered: &Recovered) -> usize {
+    pub(crate) fn check_state(&self, recovered: &Recovered) -> usize {
         let least = self.durable_step();
         let matches_recovered = |state: &State| {
             let last = state.last().index.max(self.applied.index);
@@ -242,12 +242,12 @@ impl World {
     }
 
     /// Runs recovery on `disk` as a single voter.
-    pub fn recover_on(&self, disk: &mut MemDisk) -> Result<Recovered, RecoverError> {
+    pub(crate) fn recover_on(&self, disk: &mut MemDisk) -> Result<Recovered, RecoverError> {
         recover(disk, IDENTITY, self.applied, Voters::Single)
     }
 
     /// Recovers and reopens the WAL on the current disk, verifying the recovered state against the model.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         let mut disk = self.disk.clone();
         let recovered = self.recover_on(&mut disk).unwrap_or_else(|error| panic!("{error}"));
         let at = self.check(&recovered);
@@ -261,7 +261,7 @@ impl World {
 
     /// Restarts on `disk` with a power failure at operation `nth`. Returns `false` if the restart finished
     /// before reaching that operation.
-    pub fn interrupted_restart(&self, disk: &mut MemDisk, nth: u64, rng: &mut Pcg) -> bool {
+    pub(crate) fn interrupted_restart(&self, disk: &mut MemDisk, nth: u64, rng: &mut Pcg) -> bool {
         disk.inject(disk.operations() + nth, Fault::PowerCut);
         let done = self
             .recover_on(disk)
@@ -272,6 +272,6 @@ impl World {
 }
 
 /// Returns the name and length of each WAL segment on `disk`.
-pub fn segments(disk: &mut MemDisk) -> Vec<(FileName, u64)> {
+pub(crate) fn segments(disk: &mut MemDisk) -> Vec<(FileName, u64)> {
     disk.list().unwrap().into_iter().filter(|(file, _)| matches!(file, FileName::Wal(_))).collect()
 }

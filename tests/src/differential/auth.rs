@@ -14,18 +14,18 @@ use crate::harness::proto::etcdserverpb::{
 use super::call::Call;
 
 /// The flags for both servers. Logins are cheap, and a token outlasts the longest pause of any case.
-pub const FLAGS: [&str; 2] = ["--bcrypt-cost=4", "--auth-token-ttl=3600"];
+pub(super) const FLAGS: [&str; 2] = ["--bcrypt-cost=4", "--auth-token-ttl=3600"];
 
 /// The name of the user that has the role `root`.
-pub const ROOT: &str = "root";
+pub(super) const ROOT: &str = "root";
 const ORDINARY_USER: &str = "tester";
 /// The names of the users. Each has a role of the same name.
 const USERS: [&str; 2] = [ROOT, ORDINARY_USER];
 /// The password of every user.
-pub const PASSWORD: &str = "password";
+pub(super) const PASSWORD: &str = "password";
 
 /// Returns the calls that create the users and their roles on an empty store, and enable authentication.
-pub fn setup_calls() -> Vec<Call> {
+pub(super) fn setup_calls() -> Vec<Call> {
     let mut calls: Vec<Call> = Vec::new();
     for name in USERS {
         let user = AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), ..Default::default() };
@@ -40,13 +40,13 @@ pub fn setup_calls() -> Vec<Call> {
 }
 
 /// Returns the calls that obtain a token for each user.
-pub fn login_calls() -> [Call; 2] {
+pub(super) fn login_calls() -> [Call; 2] {
     USERS.map(|name| AuthenticateRequest { name: name.into(), password: PASSWORD.into() }.into())
 }
 
 /// Returns the user as whom a request for `path` is sent. The path is that of a gRPC method or of the JSON
 /// gateway.
-pub fn user_for_path(path: &str) -> &'static str {
+pub(super) fn user_for_path(path: &str) -> &'static str {
     let path = path.to_ascii_lowercase();
     let is_administrative =
         ["kv/compact", "maintenance/", "cluster/", "auth/"].iter().any(|part| path.contains(part));

@@ -38,7 +38,7 @@ pub fn http1(
 /// # Errors
 ///
 /// Fails on an I/O error or timeout, or if the response is not valid HTTP/1.1.
-pub fn http1_with_body(
+pub(super) fn http1_with_body(
     address: SocketAddr,
     method: &str,
     path: &str,
@@ -62,7 +62,7 @@ pub fn http1_with_body(
 
 /// A connection on which several requests can be sent.
 #[derive(Debug)]
-pub struct Http1Connection(BufReader<TcpStream>);
+pub(super) struct Http1Connection(BufReader<TcpStream>);
 
 impl Http1Connection {
     /// Connects to `address`.
@@ -70,7 +70,7 @@ impl Http1Connection {
     /// # Errors
     ///
     /// Fails if the server does not accept the connection.
-    pub fn open(address: SocketAddr) -> io::Result<Http1Connection> {
+    pub(super) fn open(address: SocketAddr) -> io::Result<Http1Connection> {
         let stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         Ok(Http1Connection(BufReader::new(stream)))
@@ -81,7 +81,7 @@ impl Http1Connection {
     /// # Errors
     ///
     /// Fails if the server has closed the connection.
-    pub fn send(&mut self, text: &str) -> io::Result<()> {
+    pub(super) fn send(&mut self, text: &str) -> io::Result<()> {
         self.0.get_mut().write_all(text.as_bytes())
     }
 
@@ -91,7 +91,7 @@ impl Http1Connection {
     /// # Errors
     ///
     /// Fails on an I/O error or timeout, or if the response is not valid HTTP/1.
-    pub fn receive(&mut self, method: &str, first_line_only: bool) -> io::Result<HttpResponse> {
+    pub(super) fn receive(&mut self, method: &str, first_line_only: bool) -> io::Result<HttpResponse> {
         read_response(&mut self.0, method, first_line_only)
     }
 }

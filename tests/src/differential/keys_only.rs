@@ -14,14 +14,14 @@ use super::call::{Call, Outcome};
 use super::ranges::for_each_range;
 
 /// Removes the leases that etcd 3.7 would omit from every range response within `outcome`.
-pub fn omit_leases(call: &Call, outcome: &mut Outcome) {
+pub(super) fn omit_leases(call: &Call, outcome: &mut Outcome) {
     if let Outcome::Reply { reply, .. } = outcome {
         for_each_range(call, reply, omit_leases_of_range);
     }
 }
 
 /// Removes the leases from `response` if etcd 3.7 omits them for `request`.
-pub fn omit_leases_of_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
+pub(super) fn omit_leases_of_range(request: &pb::RangeRequest, response: &mut pb::RangeResponse) {
     if request.keys_only && request.sort_target != SortTarget::Value as i32 {
         response.kvs.iter_mut().for_each(|kv| kv.lease = 0);
     }

@@ -11,7 +11,7 @@ use super::call::{Call, Reply};
 type Visitor = fn(&pb::RangeRequest, &mut pb::RangeResponse);
 
 /// Calls `visit` for every range response within `reply`, including those of nested transactions.
-pub fn for_each_range(call: &Call, reply: &mut Reply, visit: Visitor) {
+pub(super) fn for_each_range(call: &Call, reply: &mut Reply, visit: Visitor) {
     match (call, reply) {
         (Call::Range(request), Reply::Range(response)) => visit(request, response),
         (Call::Txn(request), Reply::Txn(response)) => visit_txn(request, response, visit),

@@ -8,7 +8,7 @@ const DEFAULTS: [&str; 6] = ["0", "false", "b\"\"", "[]", "None", "Key"];
 const FIELD_MAX: usize = 100;
 
 /// Returns the `Debug` output of `value` without the fields that have their default value.
-pub fn terse(value: &impl Debug) -> String {
+pub(super) fn terse(value: &impl Debug) -> String {
     let text = format!("{value:?}");
     let mut out = String::with_capacity(text.len());
     let mut rest = text.as_str();

@@ -14,7 +14,7 @@ use super::call::{Call, Reply};
 use super::ranges::for_each_range;
 
 /// Puts the ties in every range response within `reply` into a canonical order.
-pub fn normalize_ties(call: &Call, reply: &mut Reply) {
+pub(super) fn normalize_ties(call: &Call, reply: &mut Reply) {
     for_each_range(call, reply, normalize_range);
 }
 

@@ -19,14 +19,14 @@ const RECV_TIMEOUT: Duration = Duration::from_secs(30);
 const SILENCE: Duration = Duration::from_millis(400);
 
 /// One watch stream to the reference and one to the subject.
-pub struct WatchPair<'a> {
+pub(super) struct WatchPair<'a> {
     pair: &'a mut Pair,
     streams: Vec<Watch>,
 }
 
 impl<'a> WatchPair<'a> {
     /// Opens both streams. A failure is recorded as a finding.
-    pub fn open(pair: &'a mut Pair) -> WatchPair<'a> {
+    pub(super) fn open(pair: &'a mut Pair) -> WatchPair<'a> {
         let requests = pair.requests(&Watch::request());
         let opened: io::Result<Vec<Watch>> =
             requests.iter().map(|(address, request)| Watch::open_with(*address, request)).collect();
@@ -38,23 +38,23 @@ impl<'a> WatchPair<'a> {
     }
 
     /// Returns the pair, for making other calls while the streams are open.
-    pub fn pair(&mut self) -> &mut Pair {
+    pub(super) fn pair(&mut self) -> &mut Pair {
         self.pair
     }
 
     /// Sends a request on both streams.
-    pub fn send(&mut self, request: RequestUnion) {
+    pub(super) fn send(&mut self, request: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(request) };
         self.each(|stream| stream.send(&request));
     }
 
     /// Sends arbitrary bytes as one message on both streams.
-    pub fn send_bytes(&mut self, bytes: &[u8]) {
+    pub(super) fn send_bytes(&mut self, bytes: &[u8]) {
         self.each(|stream| stream.send_bytes(bytes));
     }
 
     /// Closes the sending side of both streams.
-    pub fn half_close(&mut self) {
+    pub(super) fn half_close(&mut self) {
         self.each(Watch::half_close);
     }
 
@@ -67,18 +67,18 @@ impl<'a> WatchPair<'a> {
     }
 
     /// Sends a create request, compares the next responses, and returns the reference's.
-    pub fn create(&mut self, create: pb::WatchCreateRequest) -> pb::WatchResponse {
+    pub(super) fn create(&mut self, create: pb::WatchCreateRequest) -> pb::WatchResponse {
         self.send(RequestUnion::CreateRequest(create));
         self.recv(1).pop().unwrap_or_default()
     }
 
     /// Sends a cancel request without waiting for a response.
-    pub fn cancel(&mut self, watch_id: i64) {
+    pub(super) fn cancel(&mut self, watch_id: i64) {
         self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
     }
 
     /// Sends a progress request without waiting for a response.
-    pub fn progress(&mut self) {
+    pub(super) fn progress(&mut self) {
         self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
@@ -86,7 +86,7 @@ impl<'a> WatchPair<'a> {
     ///
     /// The responses are sorted by watch ID first, because their order is defined only within one watcher.
     /// `count` must be at least 1.
-    pub fn recv(&mut self, count: usize) -> Vec<pb::WatchResponse> {
+    pub(super) fn recv(&mut self, count: usize) -> Vec<pb::WatchResponse> {
         let call = Call::Watch(pb::WatchRequest::default());
         let mut received = Vec::new();
         for (side, stream) in self.streams.iter_mut().enumerate() {
@@ -117,7 +117,7 @@ impl<'a> WatchPair<'a> {
     }
 
     /// Checks that neither server sends a response within [`SILENCE`].
-    pub fn expect_silence(&mut self) {
+    pub(super) fn expect_silence(&mut self) {
         for (side, stream) in self.streams.iter_mut().enumerate() {
             if let Ok(Some(bytes)) = stream.recv_bytes(SILENCE) {
                 let outcome = self.pair.outcome(side, &Call::Watch(pb::WatchRequest::default()), &bytes);
@@ -131,7 +131,7 @@ impl<'a> WatchPair<'a> {
     }
 
     /// Waits for both streams to end, and compares their statuses and frame sequences.
-    pub fn expect_end(self) {
+    pub(super) fn expect_end(self) {
         let filter = self.pair.decoder_text_filter();
         let ends = self.streams.into_iter().map(|stream| match stream.end() {
             Ok(raw) if raw.end == StreamEnd::Stream => {

@@ -18,29 +18,29 @@ enum Entry {
 ///
 /// Paths are relative. Adding an entry also adds the directories above it.
 #[derive(Default)]
-pub struct FileTree {
+pub(super) struct FileTree {
     /// A directory sorts before its contents, because its path is a prefix of theirs.
     entries: BTreeMap<String, Entry>,
 }
 
 impl FileTree {
     /// Adds a file that everybody can read.
-    pub fn add_file(&mut self, path: impl Into<String>, contents: impl Into<Vec<u8>>) {
+    pub(super) fn add_file(&mut self, path: impl Into<String>, contents: impl Into<Vec<u8>>) {
         self.add(path.into(), Entry::File { mode: 0o644, contents: contents.into() });
     }
 
     /// Adds a file that everybody can read and run.
-    pub fn add_executable(&mut self, path: impl Into<String>, contents: Vec<u8>) {
+    pub(super) fn add_executable(&mut self, path: impl Into<String>, contents: Vec<u8>) {
         self.add(path.into(), Entry::File { mode: 0o755, contents });
     }
 
     /// Adds a directory with the permission bits `mode`.
-    pub fn add_dir(&mut self, path: &str, mode: u32) {
+    pub(super) fn add_dir(&mut self, path: &str, mode: u32) {
         self.add(path.to_owned(), Entry::Dir { mode });
     }
 
     /// Adds a symbolic link.
-    pub fn add_symlink(&mut self, path: &str, target: &'static str) {
+    pub(super) fn add_symlink(&mut self, path: &str, target: &'static str) {
         self.add(path.to_owned(), Entry::Symlink { target });
     }
 
@@ -52,7 +52,7 @@ impl FileTree {
     }
 
     /// Returns the disk space of the tree in KiB, with each entry rounded up as Debian's policy describes.
-    pub fn size_kib(&self) -> usize {
+    pub(super) fn size_kib(&self) -> usize {
         let size = |entry: &Entry| match entry {
             Entry::File { contents, .. } => contents.len().div_ceil(1024),
             Entry::Dir { .. } | Entry::Symlink { .. } => 1,
@@ -61,7 +61,7 @@ impl FileTree {
     }
 
     /// Returns the tree as a tar archive in which every entry was modified at `time`, in seconds since 1970.
-    pub fn to_tar(&self, time: u64) -> io::Result<Vec<u8>> {
+    pub(super) fn to_tar(&self, time: u64) -> io::Result<Vec<u8>> {
         let mut tar = Builder::new(Vec::new());
         for (path, entry) in &self.entries {
             let header = |kind, mode, size: usize| {
@@ -97,14 +97,14 @@ impl FileTree {
 }
 
 /// Compresses `bytes` like `gzip -9n`, which records neither a name nor a time.
-pub fn gzip(bytes: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) fn gzip(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(bytes)?;
     encoder.finish()
 }
 
 /// Returns the SHA-256 hash of `bytes` in hexadecimal.
-pub fn sha256(bytes: &[u8]) -> String {
+pub(super) fn sha256(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -21,7 +21,7 @@ const ETCD_CHECK_PATH: &str = "usr/libexec/kontiki/check-etcd-data";
 const MAINTAINER: &str = "The Kontiki maintainers <maintainers@kontiki.invalid>";
 
 /// Returns the package.
-pub fn package(program: &Program, commit: &Commit) -> Result<NamedFile, Error> {
+pub(super) fn package(program: &Program, commit: &Commit) -> Result<NamedFile, Error> {
     let (version, arch, time) = (&program.versions.kontiki, program.arch.name(), commit.time);
     let data = installed_files(program, commit)?;
 

@@ -27,7 +27,7 @@ const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 const CERTIFICATE_DIR: &str = "/usr/share/ca-certificates/mozilla";
 
 /// Returns the bundle of certificate authorities with which backups verify an S3 server.
-pub fn certificates() -> Result<Vec<u8>, Error> {
+pub(super) fn certificates() -> Result<Vec<u8>, Error> {
     let dir = Path::new(CERTIFICATE_DIR);
     if !dir.exists() {
         let remedy = "apt-get install ca-certificates".to_owned();
@@ -37,7 +37,7 @@ pub fn certificates() -> Result<Vec<u8>, Error> {
 }
 
 /// Builds etcd's own `etcdctl` and `etcdutl` for `arch`, unless that has been done before.
-pub fn etcd_tools(arch: Arch) -> Result<Vec<NamedFile>, Error> {
+pub(super) fn etcd_tools(arch: Arch) -> Result<Vec<NamedFile>, Error> {
     let name = format!("tools-{}", arch.name());
     run_step(&Step::new("bash", ["tests/borrowed/get-etcd.sh", &name]))?;
     let dir = root().join("tests/borrowed/bin").join(name);
@@ -46,7 +46,7 @@ pub fn etcd_tools(arch: Arch) -> Result<Vec<NamedFile>, Error> {
 
 /// Returns one archive with an image for each of `programs`, all under one tag. `tools` has the result of
 /// [`etcd_tools`] for each program.
-pub fn archive(
+pub(super) fn archive(
     programs: &[Program],
     tools: Vec<Vec<NamedFile>>,
     certificates: &[u8],

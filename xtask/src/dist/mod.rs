@@ -27,7 +27,7 @@ const OUTPUT_DIR: &str = "target/dist";
 
 /// The options of `cargo xtask dist`.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// Build only for this architecture [default: both]
     #[arg(long)]
     arch: Option<Arch>,
@@ -52,7 +52,7 @@ enum Error {
 }
 
 /// Builds the release, checks it if `options` asks for that, and returns whether both succeeded.
-pub fn run(options: &Options) -> bool {
+pub(crate) fn run(options: &Options) -> bool {
     let architectures = options.arch.as_ref().map_or(Arch::value_variants(), std::slice::from_ref);
     if let Err(error) = build(architectures) {
         eprintln!("dist: {error}");

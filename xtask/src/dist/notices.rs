@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Error, output, read};
 
 /// The name of the file in the packages.
-pub const FILE_NAME: &str = "THIRD-PARTY-NOTICES";
+pub(super) const FILE_NAME: &str = "THIRD-PARTY-NOTICES";
 
 const INTRODUCTION: &str = "\
 The program kontiki contains the GNU C Library (LGPL-2.1-or-later, https://sourceware.org/glibc/), Rust's standard
@@ -22,7 +22,7 @@ The container image also contains etcdctl and etcdutl (Apache-2.0, https://githu
 
 /// Returns the list of the crates that are linked into the program for `target`, and then each distinct licence
 /// text that they contain.
-pub fn collect(target: &str) -> Result<String, Error> {
+pub(super) fn collect(target: &str) -> Result<String, Error> {
     let cargo = |args: &[&str]| output(Command::new("cargo").args(args).args(["--locked", "--quiet"]));
     let edges = "--edges=normal,no-proc-macro";
     let tree = cargo(&["tree", "--package=kontiki", edges, "--prefix=none", "--target", target])?;

@@ -24,14 +24,14 @@ const SHELLS: [(&str, &str); 3] = [
 
 /// A processor architecture for which releases are built.
 #[derive(Clone, Copy, ValueEnum)]
-pub enum Arch {
+pub(super) enum Arch {
     Amd64,
     Arm64,
 }
 
 impl Arch {
     /// Returns the name that Debian, Go and container images use.
-    pub fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Arch::Amd64 => "amd64",
             Arch::Arm64 => "arm64",
@@ -68,7 +68,7 @@ impl Arch {
     }
 
     /// Checks that programs for this architecture can be built and run on this host.
-    pub fn check_toolchain(self) -> Result<(), Error> {
+    pub(super) fn check_toolchain(self) -> Result<(), Error> {
         let target = self.target();
         let libraries =
             output(Command::new("rustc").args(["--print", "target-libdir", "--target", &target]))?;
@@ -90,7 +90,7 @@ impl Arch {
 }
 
 /// The two versions of a release.
-pub struct Versions {
+pub(super) struct Versions {
     /// The release of etcd that the server reports by default.
     pub etcd: String,
     /// The release of Kontiki.
@@ -116,13 +116,13 @@ impl Versions {
     ///
     /// kubeadm reads the tag as a semantic version, and skips an upgrade to a lower one. Kontiki's version is
     /// in the pre-release part, whose fields are compared as numbers. Build metadata would not be compared.
-    pub fn image_tag(&self) -> String {
+    pub(super) fn image_tag(&self) -> String {
         format!("{}-kontiki.{}", self.etcd, self.kontiki)
     }
 }
 
 /// The server, built for one architecture.
-pub struct Program {
+pub(super) struct Program {
     pub arch: Arch,
     pub binary: Vec<u8>,
     /// The binary before it was stripped. A profiler matches the two by their build ID.
@@ -138,7 +138,7 @@ pub struct Program {
 
 impl Program {
     /// Compiles a static binary that reports `commit` in `--version`.
-    pub fn build(arch: Arch, commit: &str) -> Result<Program, Error> {
+    pub(super) fn build(arch: Arch, commit: &str) -> Result<Program, Error> {
         let target = arch.target();
         // Only the final link has to be static. In RUSTFLAGS, the option would replace the user's own flags.
         let mut step = Step::cargo(["rustc", "--locked", "--package", "kontiki", "--bin", "kontiki"])

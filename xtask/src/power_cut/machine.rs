@@ -13,7 +13,7 @@ use super::{Case, Error};
 use crate::root;
 
 /// The number of CPUs of the machine, which is the smallest with which the server uses frontend threads.
-pub const CPUS: usize = 4;
+pub(super) const CPUS: usize = 4;
 
 /// The size of each disk. Its file is sparse.
 const DISK_BYTES: u64 = 1 << 30;
@@ -22,7 +22,7 @@ const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=3 panic=-1 mitigations=of
 
 /// Replaces the contents of `dir` with the machine's image and a formatted disk for each case. Returns the
 /// release of the machine's kernel.
-pub fn build(dir: &Path, server: &Path, kernel: &str, cases: &[Case]) -> Result<String, Error> {
+pub(super) fn build(dir: &Path, server: &Path, kernel: &str, cases: &[Case]) -> Result<String, Error> {
     if dir.exists() {
         fs::remove_dir_all(dir)?;
     }
@@ -46,7 +46,7 @@ pub fn build(dir: &Path, server: &Path, kernel: &str, cases: &[Case]) -> Result<
 }
 
 /// Deletes the disks that [`build`] created.
-pub fn remove_disks(dir: &Path, cases: &[Case]) -> io::Result<()> {
+pub(super) fn remove_disks(dir: &Path, cases: &[Case]) -> io::Result<()> {
     cases.iter().try_for_each(|case| fs::remove_file(disk_path(dir, case)))
 }
 
@@ -62,7 +62,7 @@ fn run(command: &mut Command) -> Result<(), Error> {
 }
 
 /// A running virtual machine. Dropping it cuts the power.
-pub struct Machine {
+pub(super) struct Machine {
     qemu: Child,
     console: PathBuf,
 }
@@ -70,7 +70,7 @@ pub struct Machine {
 impl Machine {
     /// Boots the image in `dir`. The servers get `log_mode` as their `--kontiki-wal-sync`, and `number` names
     /// the file of the console log.
-    pub fn boot(dir: &Path, cases: &[Case], log_mode: &str, number: u16) -> io::Result<Machine> {
+    pub(super) fn boot(dir: &Path, cases: &[Case], log_mode: &str, number: u16) -> io::Result<Machine> {
         let console = format!("console-{number}.log");
         let forward = |case: &Case| format!(",hostfwd=tcp:127.0.0.1:{0}-:{0}", case.port);
         let forwards: String = cases.iter().map(forward).collect();
@@ -98,7 +98,7 @@ impl Machine {
     ///
     /// An unthrottled disk often completes a write before the emulated processor has finished submitting it.
     /// The kernel then takes its synchronous path, which hides faults of the asynchronous one.
-    pub fn throttle(&mut self, cases: &[Case], iops: u32) -> io::Result<()> {
+    pub(super) fn throttle(&mut self, cases: &[Case], iops: u32) -> io::Result<()> {
         let monitor = self.qemu.stdin.as_mut().expect("the monitor was opened as a pipe");
         cases
             .iter()
@@ -106,7 +106,7 @@ impl Machine {
     }
 
     /// Returns the console log so far. Fails if QEMU or one of the servers has exited.
-    pub fn read_console(&mut self) -> Result<String, Error> {
+    pub(super) fn read_console(&mut self) -> Result<String, Error> {
         if self.qemu.try_wait()?.is_some() {
             return Err(Error::MachineExited);
         }

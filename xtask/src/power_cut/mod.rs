@@ -36,7 +36,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The options of `cargo xtask power-cut`.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// The server to test [default: a release build of Kontiki]
     #[arg(long, value_name = "FILE")]
     pub server: Option<PathBuf>,
@@ -95,7 +95,7 @@ struct Case {
 }
 
 /// Runs the test against `server`, prints its progress and result, and returns whether no write was lost.
-pub fn run(options: &Options, server: &Path) -> bool {
+pub(crate) fn run(options: &Options, server: &Path) -> bool {
     let dir = root().join("target/power-cut/run");
     let outcome = run_rounds(options, server, &dir);
     match &outcome {

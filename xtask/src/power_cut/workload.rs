@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The writes to one server.
-pub struct Workload {
+pub(super) struct Workload {
     port: u16,
     next_number: AtomicUsize,
     acknowledged: Mutex<Vec<usize>>,
@@ -24,17 +24,17 @@ pub struct Workload {
 
 impl Workload {
     /// Creates the workload of the server at `port` on the loopback interface.
-    pub fn new(port: u16) -> Workload {
+    pub(super) fn new(port: u16) -> Workload {
         Workload { port, next_number: AtomicUsize::new(0), acknowledged: Mutex::default() }
     }
 
     /// Returns the number of puts that the server has acknowledged so far.
-    pub fn acknowledged(&self) -> usize {
+    pub(super) fn acknowledged(&self) -> usize {
         self.acknowledged.lock().expect("a writer panicked").len()
     }
 
     /// Writes a new key, and returns whether the server acknowledged it.
-    pub fn put_next(&self) -> bool {
+    pub(super) fn put_next(&self) -> bool {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let response = self.post("/v3/kv/put", &json!({ "key": key(number), "value": value(number) }));
         response.map(|_| self.acknowledged.lock().expect("a writer panicked").push(number)).is_some()
@@ -42,7 +42,7 @@ impl Workload {
 
     /// Returns the number of acknowledged puts whose key is missing or has the wrong value, or `None` if the
     /// server does not answer yet.
-    pub fn count_lost(&self) -> Option<usize> {
+    pub(super) fn count_lost(&self) -> Option<usize> {
         let all_keys = BASE64_STANDARD.encode([0]);
         let response = self.post("/v3/kv/range", &json!({ "key": all_keys, "range_end": all_keys }))?;
         Some(count_lost(&self.acknowledged.lock().expect("a writer panicked"), &response))

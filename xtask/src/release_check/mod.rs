@@ -24,7 +24,7 @@ use report::{Outcome, Report, Results};
 
 /// The options of `cargo xtask release-check`.
 #[derive(Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// Run only these checks or groups, such as simulator/cluster or kubeadm [default: all]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
@@ -59,7 +59,7 @@ enum Error {
 }
 
 /// Runs the selected checks, and returns whether all of them have passed on the current commit.
-pub fn run(options: &Options) -> bool {
+pub(crate) fn run(options: &Options) -> bool {
     run_checks(options, &checks::release()).unwrap_or_else(|error| {
         eprintln!("release-check: {error}");
         false

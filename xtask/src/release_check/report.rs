@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 
 /// The result of a check that has run to its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub(super) struct Outcome {
     pub passed: bool,
     pub seconds: u64,
 }
 
 /// The stored results of one commit.
-pub struct Results {
+pub(super) struct Results {
     dir: PathBuf,
     /// An exclusive lock. Two runs in one working tree would disturb each other's builds and ports.
     lock: File,
@@ -31,7 +31,7 @@ impl Drop for Results {
 
 impl Results {
     /// Opens the results of `commit` below `parent`. Returns `None` if another run is using `parent`.
-    pub fn open(parent: &Path, commit: &str) -> io::Result<Option<Results>> {
+    pub(super) fn open(parent: &Path, commit: &str) -> io::Result<Option<Results>> {
         let dir = parent.join(commit);
         fs::create_dir_all(&dir)?;
         let lock = File::create(parent.join("lock"))?;
@@ -43,7 +43,7 @@ impl Results {
     }
 
     /// Returns the result of the check `name`, or `None` if the check has not run to its end.
-    pub fn get(&self, name: &str) -> Option<Outcome> {
+    pub(super) fn get(&self, name: &str) -> Option<Outcome> {
         let text = fs::read_to_string(self.path(name, "result")).ok()?;
         let (word, seconds) = text.strip_suffix('\n')?.split_once(' ')?;
         Some(Outcome { passed: word == "passed", seconds: seconds.parse().ok()? })
@@ -52,7 +52,7 @@ impl Results {
     /// Forgets the result of the check `name`, and returns the path for its new log. The log of a failed
     /// attempt is kept, and the report counts it, so that repeating a check cannot hide an intermittent
     /// failure.
-    pub fn begin(&self, name: &str) -> io::Result<PathBuf> {
+    pub(super) fn begin(&self, name: &str) -> io::Result<PathBuf> {
         let log = self.path(name, "log");
         if self.get(name).is_some_and(|outcome| !outcome.passed) && log.exists() {
             fs::rename(&log, self.failed_log(name, self.failed_attempts(name)))?;
@@ -62,13 +62,13 @@ impl Results {
     }
 
     /// Stores the result of the check `name`.
-    pub fn finish(&self, name: &str, outcome: Outcome) -> io::Result<()> {
+    pub(super) fn finish(&self, name: &str, outcome: Outcome) -> io::Result<()> {
         let word = if outcome.passed { "passed" } else { "failed" };
         fs::write(self.path(name, "result"), format!("{word} {}\n", outcome.seconds))
     }
 
     /// Writes the report. `checks` gives the name of every check, and whether the caller has excluded it.
-    pub fn write_report<'a>(
+    pub(super) fn write_report<'a>(
         &self,
         commit: &str,
         checks: impl Iterator<Item = (&'a str, bool)>,
@@ -86,7 +86,7 @@ impl Results {
     }
 
     /// Returns the path of the report.
-    pub fn report_path(&self) -> PathBuf {
+    pub(super) fn report_path(&self) -> PathBuf {
         self.dir.join("report.md")
     }
 
@@ -110,7 +110,7 @@ fn describe_host() -> String {
 }
 
 /// The state of every check on one commit. It is displayed as Markdown.
-pub struct Report {
+pub(super) struct Report {
     commit: String,
     host: String,
     rows: Vec<Row>,
@@ -158,7 +158,7 @@ impl fmt::Display for Row {
 
 impl Report {
     /// Returns one line with the overall result and the number of checks in each state.
-    pub fn verdict(&self) -> String {
+    pub(super) fn verdict(&self) -> String {
         let [failed, not_run, excluded, passed] =
             [State::Failed, State::NotRun, State::Excluded, State::Passed]
                 .map(|state| self.rows_in(state).count());

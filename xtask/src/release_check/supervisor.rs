@@ -13,7 +13,7 @@ use crate::step::Step;
 
 /// The time without output after which a step is considered to hang. It is longer than the limits of the Go
 /// test suites, which print nothing until they end, and which explain a hang better.
-pub const SILENCE_MAX: Duration = Duration::from_secs(45 * 60);
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(45 * 60);
 
 /// The time that the processes of a step get to clean up between SIGTERM and SIGKILL.
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
@@ -28,7 +28,7 @@ const DEVELOPER_VARIABLES: [&str; 4] = ["ONLY", "UPDATE_DOCS", "PROPTEST_CASES",
 /// Runs `steps` in order until one fails, writes their output to `log`, and returns whether all succeeded.
 ///
 /// Progress is printed under the check's `name`. A step that cannot be started, or that writes nothing for `silence_max`, has failed.
-pub fn run(name: &str, steps: &[Step], log: &Path, silence_max: Duration) -> io::Result<bool> {
+pub(super) fn run(name: &str, steps: &[Step], log: &Path, silence_max: Duration) -> io::Result<bool> {
     let mut file = File::create(log)?;
     for step in steps {
         writeln!(file, "$ {step}")?;
@@ -51,7 +51,7 @@ pub fn run(name: &str, steps: &[Step], log: &Path, silence_max: Duration) -> io:
 }
 
 /// Returns the last `count` lines of the file `log`.
-pub fn last_lines(log: &Path, count: usize) -> io::Result<Vec<String>> {
+pub(super) fn last_lines(log: &Path, count: usize) -> io::Result<Vec<String>> {
     let bytes = fs::read(log)?;
     let text = String::from_utf8_lossy(&bytes);
     let mut lines: Vec<String> =

@@ -59,7 +59,7 @@ struct Module<'a> {
 type Graph<'a> = BTreeMap<ModulePath, BTreeMap<ModulePath, (&'a str, usize)>>;
 
 /// Returns one finding for each import cycle among the source files in `files`.
-pub fn check(files: &[File]) -> Vec<Finding> {
+pub(super) fn check(files: &[File]) -> Vec<Finding> {
     CRATES.iter().flat_map(|&(source_root, scope)| check_crate(files, source_root, scope)).collect()
 }
 

@@ -139,7 +139,7 @@ const BOUNDARIES: [Boundary; 6] = [
 ];
 
 /// Returns the violations in `file`.
-pub fn check(file: &File) -> Vec<Finding> {
+pub(super) fn check(file: &File) -> Vec<Finding> {
     if file.path.ends_with("Cargo.toml") {
         return check_manifest(file);
     }

@@ -44,7 +44,7 @@ struct Finding {
 }
 
 /// Checks the whole repository, prints the findings, and returns whether there were none.
-pub fn run() -> bool {
+pub(crate) fn run() -> bool {
     let start = Instant::now();
     let mut paths = Vec::new();
     collect(&root(), &mut paths);

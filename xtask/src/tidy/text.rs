@@ -22,7 +22,7 @@ const REGISTRIES: [&str; 4] = [
 ];
 
 /// Returns the violations in `file`.
-pub fn check(file: &File) -> Vec<Finding> {
+pub(super) fn check(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut report = |line: usize, message: String| {
         findings.push(Finding { path: file.path.clone(), line, message });

@@ -10,7 +10,7 @@ use super::{File, Finding};
 const TERMS: &str = include_str!("vocabulary.tsv");
 
 /// Returns a finding for each rejected word in a Rust or Markdown file.
-pub fn check(file: &File) -> Vec<Finding> {
+pub(super) fn check(file: &File) -> Vec<Finding> {
     if !file.is_rust() && !file.path.ends_with(".md") {
         return Vec::new();
     }

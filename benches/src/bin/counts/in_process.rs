@@ -30,13 +30,13 @@ const NO_FAILURE: &str = "a member on an in-memory disk does not fail";
 const OUTPUT_BYTES: usize = 1 << 20;
 
 /// The average cost of one request.
-pub struct Usage {
+pub(crate) struct Usage {
     pub allocations: f64,
     pub bytes_written: f64,
 }
 
 /// Fills a store, serves the batches of `request`, and returns their cost.
-pub fn measure(request: Request) -> Result<Usage, Box<dyn Error>> {
+pub(crate) fn measure(request: Request) -> Result<Usage, Box<dyn Error>> {
     let mut member = Member::open();
     let mut client = Client::connect(&mut member, Request::Put)?;
     for _ in 0..KEYS / 100 {

@@ -9,7 +9,7 @@ use kontiki_tests::harness::scratch::Scratch;
 use crate::request::Request;
 
 /// Returns the instructions that the member executes for one request.
-pub fn measure(request: Request) -> Result<f64, Box<dyn Error>> {
+pub(crate) fn measure(request: Request) -> Result<f64, Box<dyn Error>> {
     let scratch = Scratch::new("callgrind")?;
     let profile = scratch.path().join("profile");
     let output = Command::new("valgrind")

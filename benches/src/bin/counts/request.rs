@@ -7,14 +7,14 @@ use load::{key_bytes, random_value};
 use prost::Message;
 
 /// The number of keys in the store. Puts with the numbers below this create them.
-pub const KEYS: u64 = 1_000;
+pub(crate) const KEYS: u64 = 1_000;
 /// The size of each value in bytes.
-pub const VALUE_LEN: usize = 256;
+pub(crate) const VALUE_LEN: usize = 256;
 const PAGE_KEYS: usize = 500;
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Request {
+pub(crate) enum Request {
     /// A put of 256 bytes
     Put,
     /// A linearizable read of one key
@@ -25,12 +25,12 @@ pub enum Request {
 
 impl Request {
     /// Returns the name of this kind on the command line and in the output.
-    pub fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         self.to_possible_value().expect("no kind is hidden").get_name().to_owned()
     }
 
     /// Returns the path of the gRPC method.
-    pub fn path(self) -> &'static str {
+    pub(crate) fn path(self) -> &'static str {
         match self {
             Request::Put => "/etcdserverpb.KV/Put",
             Request::Get | Request::List => "/etcdserverpb.KV/Range",
@@ -38,7 +38,7 @@ impl Request {
     }
 
     /// Returns the encoded request with the given number, which selects its key and its value.
-    pub fn message(self, number: u64) -> Vec<u8> {
+    pub(crate) fn message(self, number: u64) -> Vec<u8> {
         let key = key_bytes(number % KEYS);
         match self {
             Request::Put => put(key, random_value(number, VALUE_LEN)).encode_to_vec(),
@@ -48,7 +48,7 @@ impl Request {
     }
 
     /// Returns the number of bytes of values in a correct response.
-    pub fn response_len_min(self) -> usize {
+    pub(crate) fn response_len_min(self) -> usize {
         match self {
             Request::Put => 0,
             Request::Get => VALUE_LEN,
@@ -58,7 +58,7 @@ impl Request {
 
     /// Returns the number of requests in flight, and the number of such batches, that are counted in this
     /// process.
-    pub fn batches(self) -> (u64, u64) {
+    pub(crate) fn batches(self) -> (u64, u64) {
         match self {
             Request::Put => (10, 200),
             Request::Get => (10, 100),

@@ -19,7 +19,7 @@ const SERIES: u64 = 20;
 const SERIES_LEN: u64 = 5;
 
 /// Returns the system calls that all threads of `binary` make for one request on the I/O backend `backend`.
-pub fn measure(binary: &Binary, backend: &str, request: Request) -> Result<f64, Box<dyn Error>> {
+pub(crate) fn measure(binary: &Binary, backend: &str, request: Request) -> Result<f64, Box<dyn Error>> {
     let scratch = Scratch::new("strace")?;
     let trace = scratch.path().join("trace");
     // With `-D`, the server is the child of this process, and strace ends when the server is killed.

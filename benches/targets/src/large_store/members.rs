@@ -24,10 +24,10 @@ use super::STEP_TIMEOUT;
 
 /// The TLS port of one member, and the client certificate for it.
 #[derive(Clone, Debug)]
-pub struct Endpoint(SocketAddr, Arc<ClientConfig>);
+pub(super) struct Endpoint(SocketAddr, Arc<ClientConfig>);
 
 impl Endpoint {
-    pub fn connect(&self) -> io::Result<Conn> {
+    pub(super) fn connect(&self) -> io::Result<Conn> {
         Conn::open_tls(self.0, &self.1)
     }
 }
@@ -43,7 +43,7 @@ struct Host {
 
 /// A cluster whose members have memory limits.
 #[derive(Debug)]
-pub struct Members {
+pub(super) struct Members {
     /// It comes before `hosts`, so that its processes are killed before their control groups are removed.
     cluster: Cluster,
     hosts: Vec<Host>,
@@ -52,7 +52,7 @@ pub struct Members {
 
 /// The resources that the members have used.
 #[derive(Debug, Default)]
-pub struct Usage {
+pub(super) struct Usage {
     /// The bytes read from disk, the bytes written to it, and the CPU time in clock ticks, by process ID.
     totals: BTreeMap<u32, [u64; 3]>,
     /// The largest anonymous memory among the members.
@@ -63,7 +63,7 @@ pub struct Usage {
 
 impl Usage {
     /// Describes the usage between `earlier` and this sample.
-    pub fn since(&self, earlier: &Usage) -> String {
+    pub(super) fn since(&self, earlier: &Usage) -> String {
         if self.totals.is_empty() {
             return "no member is running".into();
         }
@@ -84,7 +84,7 @@ impl Usage {
 
 impl Members {
     /// Starts `count` members in `dir`, each limited to `memory_bytes`.
-    pub fn start(binary: &Binary, dir: &Path, count: usize, memory_bytes: u64) -> Result<Members> {
+    pub(super) fn start(binary: &Binary, dir: &Path, count: usize, memory_bytes: u64) -> Result<Members> {
         let authority = CertificateAuthority::new("large-store");
         let files = authority.issue("server", &["localhost", "127.0.0.1"]).write(dir, "server")?;
         fs::write(dir.join("ca.crt"), authority.pem())?;
@@ -107,15 +107,15 @@ impl Members {
         Ok(members)
     }
 
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.hosts.len()
     }
 
-    pub fn endpoints(&self) -> Vec<Endpoint> {
+    pub(super) fn endpoints(&self) -> Vec<Endpoint> {
         self.hosts.iter().map(|host| host.endpoint.clone()).collect()
     }
 
-    pub fn leader(&self) -> Result<Endpoint> {
+    pub(super) fn leader(&self) -> Result<Endpoint> {
         Ok(self.hosts[self.cluster.wait_leader()?].endpoint.clone())
     }
 
@@ -125,7 +125,7 @@ impl Members {
     }
 
     /// Kills a follower or the only member, and starts it again.
-    pub fn kill_and_restart(&mut self) -> Result<()> {
+    pub(super) fn kill_and_restart(&mut self) -> Result<()> {
         self.restart(self.follower()?)
     }
 
@@ -137,7 +137,7 @@ impl Members {
     }
 
     /// Removes a follower with its data, and adds an empty member in its place.
-    pub fn replace(&mut self) -> Result<()> {
+    pub(super) fn replace(&mut self) -> Result<()> {
         let index = self.follower()?;
         let (member, host) = (self.cluster.remove(index)?, self.hosts.remove(index));
         self.cluster.use_binary(host.binary.clone());
@@ -154,7 +154,7 @@ impl Members {
     }
 
     /// Kills all members and deletes their data.
-    pub fn destroy(&mut self) -> Result<()> {
+    pub(super) fn destroy(&mut self) -> Result<()> {
         for index in 0..self.count() {
             self.cluster.kill(index)?;
             fs::remove_dir_all(self.cluster.members()[index].dir().join("data"))?;
@@ -163,7 +163,7 @@ impl Members {
     }
 
     /// Restores `snapshot` into a new directory, under the memory limit of a member.
-    pub fn restore(&mut self, snapshot: &Path) -> Result<()> {
+    pub(super) fn restore(&mut self, snapshot: &Path) -> Result<()> {
         let mut tool = Binary { flags: Vec::new(), ..self.hosts[0].binary.clone() };
         let data_dir = format!("--data-dir={}", self.dir.join("restored").display());
         let mut args = vec!["snapshot", "restore", snapshot.to_str().expect("the path is UTF-8"), &data_dir];
@@ -178,7 +178,7 @@ impl Members {
     }
 
     /// Samples the members that are running.
-    pub fn usage(&mut self) -> Usage {
+    pub(super) fn usage(&mut self) -> Usage {
         let mut usage = Usage::default();
         for member in self.cluster.members() {
             let id = member.process().expect("the member has been launched").id();
@@ -189,13 +189,13 @@ impl Members {
         usage
     }
 
-    pub fn oom_kills(&self) -> u64 {
+    pub(super) fn oom_kills(&self) -> u64 {
         self.hosts.iter().filter_map(|host| host.group.oom_kills()).sum()
     }
 
     /// Returns the cumulative histogram of the durations of all members' event-loop iterations, as pairs of an
     /// upper bound in seconds and a count. It is empty for etcd.
-    pub fn iteration_counts(&self) -> Result<Vec<(String, u64)>> {
+    pub(super) fn iteration_counts(&self) -> Result<Vec<(String, u64)>> {
         let mut counts: Vec<(String, u64)> = Vec::new();
         for address in self.cluster.clients() {
             let metrics = http_get(address, "/metrics")?;
@@ -211,7 +211,7 @@ impl Members {
         Ok(counts)
     }
 
-    pub fn print_last_log_lines(&mut self) {
+    pub(super) fn print_last_log_lines(&mut self) {
         for member in self.cluster.members() {
             let log = member.log();
             log[log.len().saturating_sub(10)..].iter().for_each(|line| println!("    | {line}"));

@@ -40,7 +40,7 @@ const WATCH_LAG_MAX: i64 = 10_000;
 
 /// The kind of operation to which a latency belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub(super) enum Kind {
     /// A linearizable read of one object.
     Get,
     /// A read of one object, and a write that is guarded by its revision.
@@ -58,13 +58,13 @@ pub enum Kind {
 type Samples = Vec<(Kind, Duration)>;
 
 /// Returns the bytes of values that the mix puts per second at `rate` requests per second.
-pub fn written_bytes_per_second(rate: u64) -> u64 {
+pub(super) fn written_bytes_per_second(rate: u64) -> u64 {
     rate * (OBJECT_SHARES[1].1 + OBJECT_SHARES[2].1 / 2) / 100 * AVERAGE_VALUE_BYTES
 }
 
 /// Runs the mix until `work` returns, and returns the latencies. Fails if a request does, or if the watch misses
 /// an event.
-pub fn run_during(
+pub(super) fn run_during(
     endpoints: &[Endpoint],
     objects: &Objects,
     rate: u64,

@@ -34,7 +34,7 @@ const COPY_PERCENT: u64 = 130;
 
 /// The size of the store and of its members.
 #[derive(Debug, clap::Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// For large-store: the size of the values. It is reduced if the disk is too small
     #[arg(long, value_name = "N", default_value_t = 30_000, value_parser = clap::value_parser!(u64).range(10..))]
     store_mb: u64,
@@ -50,14 +50,14 @@ pub struct Options {
 
 /// The duration and the rate of the mix.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
+pub(crate) struct Load {
     pub minutes: u64,
     /// Requests per second.
     pub rate: u64,
 }
 
 /// Takes the measurement, and reports the kills for lack of memory even if it fails.
-pub fn run(binary: &Binary, options: &Options, load: Load, report: &mut Report) -> Result<()> {
+pub(crate) fn run(binary: &Binary, options: &Options, load: Load, report: &mut Report) -> Result<()> {
     let scratch = Scratch::new("large-store")?;
     let fitting_bytes = fitting_value_bytes(scratch.path())? / u64::from(options.members);
     let objects = Objects::of_size((options.store_mb * 1_000_000).min(fitting_bytes));

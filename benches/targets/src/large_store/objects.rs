@@ -11,13 +11,13 @@ use kontiki_tests::harness::requests::{op, put, txn};
 use super::members::Endpoint;
 
 /// The number of resources, each of which has its own key prefix.
-pub const RESOURCES: u64 = 40;
+pub(super) const RESOURCES: u64 = 40;
 
 /// The range of the lengths of values, in bytes. A pod with its managed fields is in the middle of it.
 const VALUE_BYTES: (usize, usize) = (2 << 10, 14 << 10);
 
 /// The average length of a value, in bytes.
-pub const AVERAGE_VALUE_BYTES: u64 = (VALUE_BYTES.0 + VALUE_BYTES.1) as u64 / 2;
+pub(super) const AVERAGE_VALUE_BYTES: u64 = (VALUE_BYTES.0 + VALUE_BYTES.1) as u64 / 2;
 
 /// The number of clients that write in bulk, and of the puts in each of their transactions.
 const BULK_CLIENTS: u64 = 8;
@@ -25,7 +25,7 @@ const BULK_PUTS: u64 = 16;
 
 /// A numbered set of objects.
 #[derive(Debug)]
-pub struct Objects {
+pub(super) struct Objects {
     count: u64,
     /// Random bytes from which the values are cut.
     material: Vec<u8>,
@@ -33,47 +33,47 @@ pub struct Objects {
 
 impl Objects {
     /// Returns as many objects as have `bytes` of values.
-    pub fn of_size(bytes: u64) -> Objects {
+    pub(super) fn of_size(bytes: u64) -> Objects {
         let mut random = Random::new(0);
         let material = (0..1 << 17).flat_map(|_| random.bits().to_le_bytes()).collect();
         Objects { count: bytes / AVERAGE_VALUE_BYTES, material }
     }
 
-    pub fn count(&self) -> u64 {
+    pub(super) fn count(&self) -> u64 {
         self.count
     }
 
     /// Returns the total length of the values.
-    pub fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.count * AVERAGE_VALUE_BYTES
     }
 
     /// Returns the key of an object. The order of the keys is unrelated to that of the numbers, so the objects of
     /// a list are scattered over the disk.
-    pub fn key(number: u64) -> String {
+    pub(super) fn key(number: u64) -> String {
         let name = load::splitmix64(number);
         format!("/registry/resource-{:02}/namespace-{:03}/{name:016x}", number % RESOURCES, name % 500)
     }
 
     /// Returns the range of the keys of one resource.
-    pub fn resource_range(resource: u64) -> (String, String) {
+    pub(super) fn resource_range(resource: u64) -> (String, String) {
         (format!("/registry/resource-{resource:02}/"), format!("/registry/resource-{resource:02}0"))
     }
 
     /// Returns an incompressible value of a random length.
-    pub fn value(&self, random: &mut Random) -> Vec<u8> {
+    pub(super) fn value(&self, random: &mut Random) -> Vec<u8> {
         let len = random.between(VALUE_BYTES.0 as i64, VALUE_BYTES.1 as i64) as usize;
         self.material[random.below((self.material.len() - len) as u64) as usize..][..len].to_vec()
     }
 
     /// Creates all objects.
-    pub fn fill(&self, endpoint: &Endpoint) -> Result<()> {
+    pub(super) fn fill(&self, endpoint: &Endpoint) -> Result<()> {
         self.write(endpoint, self.count, |nth| nth)
     }
 
     /// Overwrites a sixth of the objects and compacts the store physically. That is more obsolete data than
     /// reclaim tolerates, so the directory of a member that keeps up does not grow afterwards.
-    pub fn age(&self, endpoint: &Endpoint) -> Result<()> {
+    pub(super) fn age(&self, endpoint: &Endpoint) -> Result<()> {
         let number = |nth| 6 * nth + load::splitmix64(nth) % 6;
         self.write(endpoint, self.count / 6, number)?;
         let mut client = Client::from(endpoint.connect()?);

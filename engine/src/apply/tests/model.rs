@@ -12,10 +12,10 @@ use crate::request::{
 use crate::types::{LeaseId, MemberId};
 
 /// The live keys at one revision.
-pub type Keys = BTreeMap<Vec<u8>, Kv>;
+pub(super) type Keys = BTreeMap<Vec<u8>, Kv>;
 
 /// The state of the reference store.
-pub struct Model {
+pub(super) struct Model {
     /// The keys at each revision. Element 0 is revision 1, the empty store.
     revisions: Vec<Keys>,
     compacted: i64,
@@ -40,7 +40,7 @@ impl OpenTxn {
 }
 
 impl Model {
-    pub fn new() -> Model {
+    pub(super) fn new() -> Model {
         Model {
             revisions: vec![Keys::new()],
             compacted: -1,
@@ -49,24 +49,24 @@ impl Model {
         }
     }
 
-    pub fn revision(&self) -> i64 {
+    pub(super) fn revision(&self) -> i64 {
         self.revisions.len() as i64
     }
 
-    pub fn compacted(&self) -> i64 {
+    pub(super) fn compacted(&self) -> i64 {
         self.compacted
     }
 
     /// Returns the live keys at `revision`.
-    pub fn keys_at(&self, revision: i64) -> &Keys {
+    pub(super) fn keys_at(&self, revision: i64) -> &Keys {
         &self.revisions[revision as usize - 1]
     }
 
-    pub fn leases(&self) -> &BTreeMap<LeaseId, Lease> {
+    pub(super) fn leases(&self) -> &BTreeMap<LeaseId, Lease> {
         &self.leases
     }
 
-    pub fn apply(&mut self, write: &Write<'_>) -> Result<ResolvedResponse, ApiError> {
+    pub(super) fn apply(&mut self, write: &Write<'_>) -> Result<ResolvedResponse, ApiError> {
         let is_raised = |kind| self.alarms.iter().any(|(_, raised)| *raised == kind);
         if is_raised(AlarmKind::Corrupt) && !matches!(write, Write::Alarm(_) | Write::LeaseCheckpoint(_)) {
             return Err(ApiError::Corrupt);
@@ -150,7 +150,7 @@ impl Model {
     }
 
     /// Executes a range outside a transaction.
-    pub fn range(&self, range: &Range<'_>) -> Result<ResolvedResponse, ApiError> {
+    pub(super) fn range(&self, range: &Range<'_>) -> Result<ResolvedResponse, ApiError> {
         let current = self.revision();
         match range.revision {
             ..=0 => Ok(range_response(self.keys_at(current), range, current)),
@@ -161,7 +161,7 @@ impl Model {
     }
 
     /// Executes a read-only transaction.
-    pub fn read(&self, txn: &Txn<'_>) -> Result<ResolvedResponse, ApiError> {
+    pub(super) fn read(&self, txn: &Txn<'_>) -> Result<ResolvedResponse, ApiError> {
         self.check_path(txn)?;
         let revision = self.revision();
         let mut open = OpenTxn { keys: self.keys_at(revision).clone(), revision, changed: false };

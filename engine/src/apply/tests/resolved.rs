@@ -8,7 +8,7 @@ use crate::types::{LeaseId, MemberId};
 
 /// A key-value pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Kv {
+pub(crate) struct Kv {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
     pub created: i64,
@@ -19,7 +19,7 @@ pub struct Kv {
 
 /// A response in which references to history records have been replaced by the key-value pairs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ResolvedResponse {
+pub(crate) enum ResolvedResponse {
     Range {
         revision: i64,
         kvs: Vec<Kv>,

@@ -28,7 +28,7 @@ use crate::response::{
 use crate::types::{LeaseId, Seq};
 
 /// A store on an in-memory disk, with counters for interruptions and cache misses.
-pub struct World {
+pub(crate) struct World {
     pub store: Store<TestPages>,
     disk: MemDisk,
     pub random: Random,
@@ -43,25 +43,25 @@ pub struct World {
 }
 
 /// A command that has not been fully applied.
-pub struct PendingCommand(pub ApplyTask);
+pub(crate) struct PendingCommand(pub ApplyTask);
 
 /// A read in progress, which sees the version at which it began.
-pub enum PendingRead {
+pub(crate) enum PendingRead {
     Range(Box<RangeTask>),
     Txn(Box<ReadTxn>),
 }
 
 impl World {
     /// Creates a store that evicts nothing and whose budgets are large enough to avoid slicing.
-    pub fn in_memory() -> World {
+    pub(crate) fn in_memory() -> World {
         World::new(0, 1 << 20, 0, 1 << 30)
     }
 
-    pub fn new(seed: u64, slice_max: usize, evict_one_in: usize, resident_bytes: usize) -> World {
+    pub(crate) fn new(seed: u64, slice_max: usize, evict_one_in: usize, resident_bytes: usize) -> World {
         World::with_chunks(seed, slice_max, evict_one_in, resident_bytes, 256 << 10)
     }
 
-    pub fn with_chunks(
+    pub(crate) fn with_chunks(
         seed: u64,
         slice_max: usize,
         evict_one_in: usize,
@@ -81,12 +81,12 @@ impl World {
         World { store, disk, random, slice_max, evict_one_in, interrupted_slices: 0, history_misses: 0 }
     }
 
-    pub fn budget(&mut self) -> Budget {
+    pub(crate) fn budget(&mut self) -> Budget {
         Budget(1 + self.random.below(self.slice_max) as u32)
     }
 
     /// Loads the page or history data that caused a cache miss.
-    pub fn load(&mut self, miss: CacheMiss) {
+    pub(crate) fn load(&mut self, miss: CacheMiss) {
         match miss {
             CacheMiss::Page(page) => self.store.pages_mut().load(page),
             CacheMiss::Corrupt(description) => panic!("{description}"),
@@ -103,7 +103,7 @@ impl World {
     }
 
     /// Performs all pending disk operations of the history.
-    pub fn drive_history(&mut self) {
+    pub(crate) fn drive_history(&mut self) {
         while let Some((token, op)) = self.store.history_mut().poll_disk() {
             let outcome = self.disk.run(op);
             self.store.history_mut().on_completed(token, outcome).unwrap();
@@ -111,7 +111,7 @@ impl World {
     }
 
     /// Runs `read` on the published version, and retries it after each cache miss.
-    pub fn read<T>(&mut self, read: impl Fn(&View<'_, TestPages>) -> Result<T, CacheMiss>) -> T {
+    pub(crate) fn read<T>(&mut self, read: impl Fn(&View<'_, TestPages>) -> Result<T, CacheMiss>) -> T {
         loop {
             match read(&self.store.view()) {
                 Ok(done) => return done,
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Returns the keys attached to a lease.
-    pub fn lease_keys(&mut self, id: LeaseId) -> Vec<Vec<u8>> {
+    pub(crate) fn lease_keys(&mut self, id: LeaseId) -> Vec<Vec<u8>> {
         self.read(|view| {
             let mut keys = Vec::new();
             let all = view.lease_keys(id, None, |key| {
@@ -133,14 +133,14 @@ impl World {
         })
     }
 
-    pub fn begin(&mut self, write: &Write<'_>) -> PendingCommand {
+    pub(crate) fn begin(&mut self, write: &Write<'_>) -> PendingCommand {
         let mut entry = Vec::new();
         command::encode(&mut entry, RequestId(7), Principal::Anonymous, write);
         PendingCommand(ApplyTask::new(Bytes::from(entry)).unwrap())
     }
 
     /// Applies one slice of a command. Returns the result if the command is done.
-    pub fn apply_slice(&mut self, pending: &mut PendingCommand) -> Option<Result<Response, ApiError>> {
+    pub(crate) fn apply_slice(&mut self, pending: &mut PendingCommand) -> Option<Result<Response, ApiError>> {
         let mut budget = self.budget();
         match pending.0.advance(&mut self.store, &mut budget) {
             Ok(Progress::Done(response)) => return Some(response),
@@ -152,7 +152,7 @@ impl World {
     }
 
     /// Applies a write to completion, publishes it, and returns its response.
-    pub fn run(&mut self, write: &Write<'_>) -> Result<ResolvedResponse, ApiError> {
+    pub(crate) fn run(&mut self, write: &Write<'_>) -> Result<ResolvedResponse, ApiError> {
         let mut pending = self.begin(write);
         let response = loop {
             if let Some(response) = self.apply_slice(&mut pending) {
@@ -163,7 +163,7 @@ impl World {
         Ok(self.resolve(response?))
     }
 
-    pub fn publish(&mut self) {
+    pub(crate) fn publish(&mut self) {
         while let Err(miss) = self.store.publish() {
             self.load(miss);
         }
@@ -171,7 +171,7 @@ impl World {
     }
 
     /// Publishes the store together with all the state that a checkpoint needs.
-    pub fn publish_for_checkpoint(&mut self) {
+    pub(crate) fn publish_for_checkpoint(&mut self) {
         while let Err(miss) = self.store.publish_for_checkpoint() {
             self.load(miss);
         }
@@ -187,16 +187,16 @@ impl World {
         self.drive_history();
     }
 
-    pub fn begin_range(&mut self, range: &Range<'_>) -> Result<PendingRead, ApiError> {
+    pub(crate) fn begin_range(&mut self, range: &Range<'_>) -> Result<PendingRead, ApiError> {
         self.read(|view| RangeTask::new(view, range)).map(|task| PendingRead::Range(Box::new(task)))
     }
 
-    pub fn begin_txn(&self, txn: &Txn<'_>) -> PendingRead {
+    pub(crate) fn begin_txn(&self, txn: &Txn<'_>) -> PendingRead {
         PendingRead::Txn(Box::new(ReadTxn::new(&self.store.view(), txn)))
     }
 
     /// Runs one slice of a read. Returns the result if the read is done.
-    pub fn read_slice(&mut self, read: &mut PendingRead) -> Option<Result<Response, ApiError>> {
+    pub(crate) fn read_slice(&mut self, read: &mut PendingRead) -> Option<Result<Response, ApiError>> {
         let mut budget = self.budget();
         let view = self.store.view();
         let progress = match read {
@@ -217,7 +217,7 @@ impl World {
     }
 
     /// Runs a range to completion.
-    pub fn range(&mut self, range: &Range<'_>) -> Result<ResolvedResponse, ApiError> {
+    pub(crate) fn range(&mut self, range: &Range<'_>) -> Result<ResolvedResponse, ApiError> {
         if range::is_single(range) {
             let response = self.read(|view| range::read_one(view, range))?;
             return Ok(self.resolve(Response::Range(response)));
@@ -231,7 +231,7 @@ impl World {
     }
 
     /// Runs a read-only transaction to completion.
-    pub fn read_txn(&mut self, txn: &Txn<'_>) -> Result<ResolvedResponse, ApiError> {
+    pub(crate) fn read_txn(&mut self, txn: &Txn<'_>) -> Result<ResolvedResponse, ApiError> {
         let mut read = self.begin_txn(txn);
         loop {
             if let Some(response) = self.read_slice(&mut read) {
@@ -241,7 +241,7 @@ impl World {
     }
 
     /// Reads the records that a response refers to, and checks the encoded lengths that it declares.
-    pub fn resolve(&mut self, response: Response) -> ResolvedResponse {
+    pub(crate) fn resolve(&mut self, response: Response) -> ResolvedResponse {
         match response {
             Response::Range(response) => self.resolve_range(response),
             Response::Put(response) => self.resolve_put(response),
@@ -348,7 +348,7 @@ impl World {
 }
 
 /// Splits the list of a keys-only range into its `KeyValue` messages.
-pub fn decode_keys(mut encoded: &[u8]) -> Vec<&[u8]> {
+pub(crate) fn decode_keys(mut encoded: &[u8]) -> Vec<&[u8]> {
     let mut messages = Vec::new();
     while let Some(rest) = encoded.strip_prefix(&[0x12]) {
         let (len, rest) = crate::wire::read_varint(rest).unwrap();

@@ -22,7 +22,7 @@ const GENERATION_LEN: usize = 16 * 1024;
 
 /// The version of a key that a search looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Target {
+pub(super) enum Target {
     /// The version that was current when this record was written.
     CurrentAt(Seq),
     /// The oldest version whose sequence number is at least this one.
@@ -31,30 +31,30 @@ pub enum Target {
 
 /// Identifies a search by the digest of its key, which may be long, and by its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct SearchId([u8; 32], Target);
+pub(super) struct SearchId([u8; 32], Target);
 
 impl SearchId {
     /// Identifies the search for the `target` version of `key`.
-    pub fn new(key: &[u8], target: Target) -> SearchId {
+    pub(super) fn new(key: &[u8], target: Target) -> SearchId {
         SearchId(Sha256::digest(key).into(), target)
     }
 }
 
 /// A bounded table of the oldest record that each recent search has reached.
 #[derive(Debug, Default)]
-pub struct Bookmarks {
+pub(super) struct Bookmarks {
     /// The current generation, followed by the previous one.
     generations: RefCell<[HashMap<SearchId, Seq>; 2]>,
 }
 
 impl Bookmarks {
     /// Returns the record at which `search` last stopped.
-    pub fn get(&self, search: SearchId) -> Option<Seq> {
+    pub(super) fn get(&self, search: SearchId) -> Option<Seq> {
         self.generations.borrow().iter().find_map(|generation| generation.get(&search).copied())
     }
 
     /// Records that `search` has reached record `at`. A full generation replaces the previous one.
-    pub fn save(&self, search: SearchId, at: Seq) {
+    pub(super) fn save(&self, search: SearchId, at: Seq) {
         let [current, previous] = &mut *self.generations.borrow_mut();
         if current.len() >= GENERATION_LEN {
             *previous = std::mem::take(current);

@@ -18,12 +18,12 @@ pub(super) struct BufferPool {
 }
 
 impl BufferPool {
-    pub fn new(chunk_bytes: usize) -> BufferPool {
+    pub(super) fn new(chunk_bytes: usize) -> BufferPool {
         BufferPool { chunk_bytes, buffers: Vec::new() }
     }
 
     /// Returns a pooled buffer with arbitrary contents, or an unallocated one if none is free.
-    pub fn take(&mut self) -> Vec<u8> {
+    pub(super) fn take(&mut self) -> Vec<u8> {
         let free = self.buffers.iter().rposition(Bytes::is_unique);
         free.map_or_else(Vec::new, |at| self.buffers.remove(at).into())
     }
@@ -32,7 +32,7 @@ impl BufferPool {
     ///
     /// The buffer is pooled if it has the standard size and the pool has space. Otherwise it is released to
     /// the operating system.
-    pub fn recycle(&mut self, bytes: Bytes) {
+    pub(super) fn recycle(&mut self, bytes: Bytes) {
         if bytes.len() == self.chunk_bytes && self.buffers.len() < BUFFERS_MAX {
             self.buffers.push(bytes);
         } else {

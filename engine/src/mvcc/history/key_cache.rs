@@ -32,7 +32,7 @@ const SEARCH_UNITS: u32 = 4;
 
 /// A bounded cache of the keys of finished chunks. The chunk that was first seen is evicted first.
 #[derive(Debug, Default)]
-pub struct KeyCache(RefCell<Entries>);
+pub(super) struct KeyCache(RefCell<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {

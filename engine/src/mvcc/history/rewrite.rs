@@ -23,7 +23,7 @@ const EARLY_FINISH_DIVISOR: usize = 8;
 
 /// The history's bookkeeping for reclaim.
 #[derive(Debug, Default)]
-pub struct Rewrites {
+pub(super) struct Rewrites {
     /// Segment number and offset for the next rewritten chunk. `None` until the first rewrite after startup.
     next_location: Option<(u64, u64)>,
     /// Segments that no checkpoint references. They are deleted as soon as no read of them is in flight.
@@ -36,7 +36,7 @@ pub struct Rewrites {
 
 /// A chunk that was loaded from disk for reclaim. Its table is validated, but its records are not.
 #[derive(Debug)]
-pub struct LoadedChunk {
+pub(super) struct LoadedChunk {
     first: Seq,
     bytes: Bytes,
     table: Arc<RecordTable>,

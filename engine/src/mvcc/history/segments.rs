@@ -21,7 +21,7 @@ use crate::mvcc::history::directory::ChunkInfo;
 
 /// The space used in one segment file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SegmentUsage {
+pub(super) struct SegmentUsage {
     /// Number of chunks in use.
     pub chunks: u32,
     /// Total size of the chunks in use, in bytes.
@@ -32,7 +32,7 @@ pub struct SegmentUsage {
 
 /// The segments that hold finished chunks, and the empty segments that are waiting to be deleted.
 #[derive(Debug, Default)]
-pub struct SegmentTable {
+pub(super) struct SegmentTable {
     usage: BTreeMap<u64, SegmentUsage>,
     /// Segments that became empty after the newest checkpoint was pinned.
     vacated: Vec<u64>,
@@ -44,12 +44,12 @@ pub struct SegmentTable {
 
 impl SegmentTable {
     /// Creates the table after a restart. `held` lists the segments that the opened checkpoint released.
-    pub fn opened(held: Vec<u64>) -> SegmentTable {
+    pub(super) fn opened(held: Vec<u64>) -> SegmentTable {
         SegmentTable { held, ..SegmentTable::default() }
     }
 
     /// Accounts for a new chunk in its segment.
-    pub fn add(&mut self, info: &ChunkInfo) {
+    pub(super) fn add(&mut self, info: &ChunkInfo) {
         let usage = self.usage.entry(info.segment).or_default();
         usage.chunks += 1;
         usage.bytes += u64::from(info.region);
@@ -60,13 +60,13 @@ impl SegmentTable {
     ///
     /// A checkpoint lists only the chunks in use. Without this call after a restart, a segment whose last
     /// chunks have been rewritten would look full.
-    pub fn extend_to(&mut self, segment: u64, end: u64) {
+    pub(super) fn extend_to(&mut self, segment: u64, end: u64) {
         let usage = self.usage.entry(segment).or_default();
         usage.end = usage.end.max(end);
     }
 
     /// Accounts for the removal of a chunk that was added before.
-    pub fn remove(&mut self, info: &ChunkInfo) {
+    pub(super) fn remove(&mut self, info: &ChunkInfo) {
         let usage =
             self.usage.get_mut(&info.segment).expect("the segment of a removed chunk is in the table");
         usage.chunks -= 1;
@@ -75,7 +75,7 @@ impl SegmentTable {
 
     /// Marks the segment as vacated if it has no chunks left. The segment must not be one that is still
     /// appended to.
-    pub fn vacate(&mut self, segment: u64) {
+    pub(super) fn vacate(&mut self, segment: u64) {
         if self.usage.get(&segment).is_some_and(|usage| usage.chunks == 0) {
             self.usage.remove(&segment);
             self.vacated.push(segment);
@@ -83,33 +83,33 @@ impl SegmentTable {
     }
 
     /// Iterates over the segments in use, in ascending order.
-    pub fn usage(&self) -> impl Iterator<Item = (u64, SegmentUsage)> + '_ {
+    pub(super) fn usage(&self) -> impl Iterator<Item = (u64, SegmentUsage)> + '_ {
         self.usage.iter().map(|(segment, usage)| (*segment, *usage))
     }
 
     /// Returns whether the segment is in use or is held for the previous checkpoint.
-    pub fn contains(&self, segment: u64) -> bool {
+    pub(super) fn contains(&self, segment: u64) -> bool {
         self.usage.contains_key(&segment) || self.held.contains(&segment)
     }
 
     /// Returns the segments that the next checkpoint will release.
-    pub fn vacated(&self) -> &[u64] {
+    pub(super) fn vacated(&self) -> &[u64] {
         &self.vacated
     }
 
     /// Returns whether any empty segment is waiting for a checkpoint to be pinned or to become durable.
-    pub fn is_waiting(&self) -> bool {
+    pub(super) fn is_waiting(&self) -> bool {
         !(self.vacated.is_empty() && self.pinned.is_empty() && self.held.is_empty())
     }
 
     /// Reports that a checkpoint was pinned and has recorded the vacated segments as released.
-    pub fn on_pinned(&mut self) {
+    pub(super) fn on_pinned(&mut self) {
         assert!(self.pinned.is_empty(), "the previous checkpoint is not durable yet");
         self.pinned = std::mem::take(&mut self.vacated);
     }
 
     /// Reports that the pinned checkpoint is durable, and returns the segments that may now be deleted.
-    pub fn on_durable(&mut self) -> Vec<u64> {
+    pub(super) fn on_durable(&mut self) -> Vec<u64> {
         let released_segments = std::mem::take(&mut self.pinned);
         seeded!(RemoveFileEarly, return released_segments);
         std::mem::replace(&mut self.held, released_segments)

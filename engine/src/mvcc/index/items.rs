@@ -37,7 +37,7 @@ struct Item {
 
 impl Items {
     /// Copies the entries of `node`.
-    pub fn of(node: &Node<'_>) -> Result<Items, Error> {
+    pub(super) fn of(node: &Node<'_>) -> Result<Items, Error> {
         let mut items = Items::default();
         // The entries take at most a page, plus one copy of the prefix each.
         items.bytes.reserve(CAPACITY + node.count() * node.prefix().len());
@@ -50,7 +50,7 @@ impl Items {
     ///
     /// For an inner page, `first` is the separator that precedes the page in its parent. It replaces the
     /// empty separator in slot 0, because that entry is no longer the first.
-    pub fn append(&mut self, node: &Node<'_>, first: Option<NewKey<'_>>) -> Result<(), Error> {
+    pub(super) fn append(&mut self, node: &Node<'_>, first: Option<NewKey<'_>>) -> Result<(), Error> {
         for i in 0..node.count() {
             let entry = node.entry(i)?;
             let start = self.bytes.len();
@@ -82,7 +82,7 @@ impl Items {
     }
 
     /// Inserts an entry at position `i`.
-    pub fn insert(&mut self, i: usize, key: NewKey<'_>, payload: Payload<'_>) {
+    pub(super) fn insert(&mut self, i: usize, key: NewKey<'_>, payload: Payload<'_>) {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(key.stem);
         let item = self.item_with(start..start + key.stem.len(), key.tail, payload);
@@ -90,25 +90,25 @@ impl Items {
     }
 
     /// Replaces the payload of entry `i`.
-    pub fn set_payload(&mut self, i: usize, payload: Payload<'_>) {
+    pub(super) fn set_payload(&mut self, i: usize, payload: Payload<'_>) {
         let Item { stem, tail, .. } = self.list[i].clone();
         self.list[i] = self.item_with(stem, tail, payload);
     }
 
     /// Sets the overflow chain that holds the tail of the key of entry `i`.
-    pub fn set_tail(&mut self, i: usize, tail: Chain) {
+    pub(super) fn set_tail(&mut self, i: usize, tail: Chain) {
         self.list[i].tail = Some(tail);
     }
 
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.list.len()
     }
 
-    pub fn key(&self, i: usize) -> NewKey<'_> {
+    pub(super) fn key(&self, i: usize) -> NewKey<'_> {
         NewKey { stem: &self.bytes[self.list[i].stem.clone()], tail: self.list[i].tail }
     }
 
-    pub fn payload(&self, i: usize) -> Payload<'_> {
+    pub(super) fn payload(&self, i: usize) -> Payload<'_> {
         let Item { payload, live, chained, .. } = &self.list[i];
         Payload { bytes: &self.bytes[payload.clone()], live: *live, chained: *chained }
     }
@@ -125,7 +125,7 @@ impl Items {
     }
 
     /// Returns whether all entries fit in one page of this kind with at least `spare` bytes free.
-    pub fn fits(&self, kind: u8, spare: usize) -> bool {
+    pub(super) fn fits(&self, kind: u8, spare: usize) -> bool {
         self.used(0..self.count(), kind) + spare <= CAPACITY
     }
 
@@ -146,7 +146,7 @@ impl Items {
     /// `new` is the position of the entry that caused the overflow. The split is near the middle, or at nine
     /// tenths if that entry is the last, so that ascending inserts fill their pages. Returns `None` if no
     /// split makes both halves fit, which can only happen with a corrupt page.
-    pub fn split_point(&self, kind: u8, new: usize) -> Option<usize> {
+    pub(super) fn split_point(&self, kind: u8, new: usize) -> Option<usize> {
         let (count, appended) = (self.count(), new + 1 == self.count());
         let prefix_len = self.prefix(0..count, kind).len();
         let total = (0..count).map(|i| self.size(i, prefix_len)).sum::<usize>();
@@ -169,7 +169,7 @@ impl Items {
     }
 
     /// Overwrites `page` with a page of this kind that holds the entries in `range`. They must fit.
-    pub fn write(&self, range: Range<usize>, kind: u8, page: &mut Page) {
+    pub(super) fn write(&self, range: Range<usize>, kind: u8, page: &mut Page) {
         let used = self.used(range.clone(), kind);
         assert!(used <= CAPACITY, "entries of {used} bytes do not fit in one page");
         node::init(page, kind, self.prefix(range.clone(), kind));
@@ -181,12 +181,12 @@ impl Items {
     }
 
     /// Decodes the payload of entry `i` as a child pointer.
-    pub fn child(&self, i: usize) -> Option<Child> {
+    pub(super) fn child(&self, i: usize) -> Option<Child> {
         self.payload(i).bytes.try_into().ok().map(Child::decode)
     }
 
     /// Returns the number of live keys in the entries of `range`, or below them if `kind` is an inner page.
-    pub fn live(&self, range: Range<usize>, kind: u8) -> u64 {
+    pub(super) fn live(&self, range: Range<usize>, kind: u8) -> u64 {
         let live = |i| match self.child(i) {
             Some(child) if kind == INNER => child.live,
             _ => self.payload(i).live.into(),

@@ -128,12 +128,12 @@ pub(super) struct Chain {
 }
 
 impl Chain {
-    pub fn decode(bytes: &[u8; CHAIN]) -> Chain {
+    pub(super) fn decode(bytes: &[u8; CHAIN]) -> Chain {
         let [a, b, c, d, e, f, g, h] = *bytes;
         Chain { page: PageNo(u32::from_le_bytes([a, b, c, d])), len: u32::from_le_bytes([e, f, g, h]) }
     }
 
-    pub fn encode(self) -> [u8; CHAIN] {
+    pub(super) fn encode(self) -> [u8; CHAIN] {
         let mut bytes = [0; CHAIN];
         bytes[..4].copy_from_slice(&self.page.0.to_le_bytes());
         bytes[4..].copy_from_slice(&self.len.to_le_bytes());
@@ -149,12 +149,12 @@ pub(super) struct Child {
 }
 
 impl Child {
-    pub fn decode(bytes: &[u8; CHILD]) -> Child {
+    pub(super) fn decode(bytes: &[u8; CHILD]) -> Child {
         let [a, b, c, d, live @ ..] = *bytes;
         Child { page: PageNo(u32::from_le_bytes([a, b, c, d])), live: u64::from_le_bytes(live) }
     }
 
-    pub fn encode(self) -> [u8; CHILD] {
+    pub(super) fn encode(self) -> [u8; CHILD] {
         let mut bytes = [0; CHILD];
         bytes[..4].copy_from_slice(&self.page.0.to_le_bytes());
         bytes[4..].copy_from_slice(&self.live.to_le_bytes());

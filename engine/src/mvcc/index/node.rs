@@ -52,12 +52,12 @@ pub(super) struct Payload<'a> {
 }
 
 impl Payload<'_> {
-    pub fn of_child(bytes: &[u8; CHILD]) -> Payload<'_> {
+    pub(super) fn of_child(bytes: &[u8; CHILD]) -> Payload<'_> {
         Payload { bytes, live: false, chained: false }
     }
 
     /// Returns the overflow chain that holds the value, or `None` if the value is inline.
-    pub fn chain(&self, page: PageNo) -> Result<Option<Chain>, Error> {
+    pub(super) fn chain(&self, page: PageNo) -> Result<Option<Chain>, Error> {
         match self.bytes.try_into() {
             _ if !self.chained => Ok(None),
             Ok(chain) => Ok(Some(Chain::decode(chain))),
@@ -68,7 +68,7 @@ impl Payload<'_> {
 
 impl<'a> Node<'a> {
     #[inline]
-    pub fn open(page_no: PageNo, page: &'a Page) -> Result<Node<'a>, Error> {
+    pub(super) fn open(page_no: PageNo, page: &'a Page) -> Result<Node<'a>, Error> {
         let corrupt = |reason| Err(Error::Corrupt { page: page_no, reason });
         if page[FORMAT] != FORMAT_VERSION || !matches!(page[KIND], LEAF | INNER) {
             return corrupt("not a leaf or inner page of a known format");
@@ -91,15 +91,15 @@ impl<'a> Node<'a> {
         Ok(Node { page_no, page, heap, slots: slots.as_chunks().0, prefix })
     }
 
-    pub fn is_leaf(&self) -> bool {
+    pub(super) fn is_leaf(&self) -> bool {
         self.page[KIND] == LEAF
     }
 
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.slots.len()
     }
 
-    pub fn prefix(&self) -> &'a [u8] {
+    pub(super) fn prefix(&self) -> &'a [u8] {
         self.prefix
     }
 
@@ -108,18 +108,18 @@ impl<'a> Node<'a> {
     }
 
     /// Returns the size of the contiguous free space between the slots and the entries, in bytes.
-    pub fn gap(&self) -> usize {
+    pub(super) fn gap(&self) -> usize {
         self.heap - PREFIX - self.prefix.len() - self.slots.len() * SLOT
     }
 
     /// Returns the bytes used by the prefix, the slots and the entries, not counting removed entries.
-    pub fn used(&self) -> usize {
+    pub(super) fn used(&self) -> usize {
         CAPACITY.saturating_sub(self.gap() + u16_at(self.page, GARBAGE))
     }
 
     /// Decodes the entry in slot `i`, which must be less than [`Node::count`].
     #[inline(always)]
-    pub fn entry(&self, i: usize) -> Result<Entry<'a>, Error> {
+    pub(super) fn entry(&self, i: usize) -> Result<Entry<'a>, Error> {
         self.decode(&self.slots[i])
             .ok_or_else(|| self.corrupt("an entry extends outside the entry area of its page"))
     }
@@ -148,7 +148,7 @@ impl<'a> Node<'a> {
     }
 
     /// Decodes the child pointer in slot `i` of an inner page.
-    pub fn child(&self, i: usize) -> Result<Child, Error> {
+    pub(super) fn child(&self, i: usize) -> Result<Child, Error> {
         let payload = self.entry(i)?.payload;
         let bytes =
             payload.bytes.try_into().map_err(|_| self.corrupt("an inner entry is not a child pointer"))?;
@@ -159,7 +159,7 @@ impl<'a> Node<'a> {
     /// it would be inserted.
     ///
     /// In an inner page the result is never slot 0, whose separator sorts before every key.
-    pub fn search<R: ReadPages>(&self, pages: &R, key: &[u8]) -> Result<Result<usize, usize>, Error> {
+    pub(super) fn search<R: ReadPages>(&self, pages: &R, key: &[u8]) -> Result<Result<usize, usize>, Error> {
         let first = usize::from(!self.is_leaf());
         let Some(suffix) = key.strip_prefix(self.prefix) else {
             return Ok(Err(if key < self.prefix { first } else { self.count() }));
@@ -188,12 +188,12 @@ impl<'a> Node<'a> {
     }
 
     /// Returns the slot of the child whose subtree would contain `key`. The node must be an inner page.
-    pub fn route<R: ReadPages>(&self, pages: &R, key: &[u8]) -> Result<usize, Error> {
+    pub(super) fn route<R: ReadPages>(&self, pages: &R, key: &[u8]) -> Result<usize, Error> {
         Ok(self.search(pages, key)?.unwrap_or_else(|insert_at| insert_at - 1))
     }
 
     /// Replaces the contents of `out` with the stem of the key in slot `i`.
-    pub fn stem(&self, i: usize, out: &mut Vec<u8>) -> Result<(), Error> {
+    pub(super) fn stem(&self, i: usize, out: &mut Vec<u8>) -> Result<(), Error> {
         let entry = self.entry(i)?;
         out.clear();
         out.extend_from_slice(self.prefix);
@@ -203,7 +203,7 @@ impl<'a> Node<'a> {
 
     /// Replaces the contents of `out` with the full key in slot `i`, reading its overflow pages if it has
     /// any.
-    pub fn key<R: ReadPages>(&self, pages: &R, i: usize, out: &mut Vec<u8>) -> Result<(), Error> {
+    pub(super) fn key<R: ReadPages>(&self, pages: &R, i: usize, out: &mut Vec<u8>) -> Result<(), Error> {
         self.stem(i, out)?;
         match self.entry(i)?.tail {
             Some(tail) => overflow::read(pages, tail, out),
@@ -212,7 +212,7 @@ impl<'a> Node<'a> {
     }
 
     /// Returns the number of live keys in the slots of `range`, or below them for an inner page.
-    pub fn live(&self, range: std::ops::Range<usize>) -> Result<u64, Error> {
+    pub(super) fn live(&self, range: std::ops::Range<usize>) -> Result<u64, Error> {
         let mut sum = 0u64;
         for i in range {
             sum = sum.wrapping_add(if self.is_leaf() {
@@ -227,13 +227,13 @@ impl<'a> Node<'a> {
 
 impl Entry<'_> {
     /// Appends to `out` the key bytes after the prefix that are stored in the page.
-    pub fn append_suffix(&self, out: &mut Vec<u8>) {
+    pub(super) fn append_suffix(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.head[..self.suffix_len.min(HEAD)]);
         out.extend_from_slice(self.rest);
     }
 
     /// Returns the size of the entry including its slot, in bytes.
-    pub fn size(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         let tail = if self.tail.is_some() { CHAIN } else { 0 };
         SLOT + ENTRY_HEADER + self.payload.bytes.len() + tail + self.rest.len()
     }

@@ -22,7 +22,7 @@ pub(super) struct ChainPages<'a, R> {
 }
 
 impl<'a, R: ReadPages> ChainPages<'a, R> {
-    pub fn new(pages: &'a R, chain: Chain) -> ChainPages<'a, R> {
+    pub(super) fn new(pages: &'a R, chain: Chain) -> ChainPages<'a, R> {
         ChainPages { pages, next: chain.page, remaining: chain.len as usize }
     }
 

@@ -149,11 +149,12 @@ pub(super) struct PathStep {
 }
 
 impl Path {
-    pub const EMPTY: Path = Path { steps: [PathStep { page: PageNo(0), slot: 0 }; HEIGHT_MAX], len: 0 };
+    pub(super) const EMPTY: Path =
+        Path { steps: [PathStep { page: PageNo(0), slot: 0 }; HEIGHT_MAX], len: 0 };
 
     /// Appends a step. Fails if the page is already on the path or the path is too long, so a corrupt tree
     /// cannot cause a loop.
-    pub fn push(&mut self, step: PathStep) -> Result<(), Error> {
+    pub(super) fn push(&mut self, step: PathStep) -> Result<(), Error> {
         if self.iter().any(|above| above.page == step.page) {
             return Err(Error::Corrupt { page: step.page, reason: DUPLICATE_REFERENCE });
         }
@@ -165,7 +166,7 @@ impl Path {
         Ok(())
     }
 
-    pub fn pop(&mut self) -> Option<PathStep> {
+    pub(super) fn pop(&mut self) -> Option<PathStep> {
         self.len = self.len.checked_sub(1)?;
         Some(self.steps[self.len])
     }

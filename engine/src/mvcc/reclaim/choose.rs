@@ -42,7 +42,7 @@ const CHUNK_OBSOLETE_MIN_DIVISOR: u64 = 16;
 /// It selects chunks that have few live records or lie in a mostly empty segment, and as many of the others as
 /// it takes to meet [`ReclaimMode::obsolete_bytes_max`]. Those are taken from the emptiest segment first, because
 /// disk space is freed only when a whole segment has been emptied.
-pub fn chunks(history: &History, mode: ReclaimMode) -> BTreeSet<Seq> {
+pub(super) fn chunks(history: &History, mode: ReclaimMode) -> BTreeSet<Seq> {
     if mode == ReclaimMode::LowSpace {
         return one_segment(history);
     }

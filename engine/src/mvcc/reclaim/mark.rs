@@ -14,7 +14,7 @@ const BATCH_RECORDS: usize = 64;
 
 /// The position of a scan for obsolete records.
 #[derive(Clone, Debug)]
-pub struct ObsoleteScan {
+pub(super) struct ObsoleteScan {
     watermark: Revision,
     next: Seq,
     /// The last record at or below the watermark, once it has been looked up.
@@ -30,7 +30,7 @@ impl ObsoleteScan {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
-    pub fn begin(
+    pub(super) fn begin(
         history: &History,
         marked: Revision,
         watermark: Revision,
@@ -40,24 +40,24 @@ impl ObsoleteScan {
     }
 
     /// Resumes a scan that a checkpoint saved at record `next`.
-    pub fn resumed(watermark: Revision, next: Seq) -> ObsoleteScan {
+    pub(super) fn resumed(watermark: Revision, next: Seq) -> ObsoleteScan {
         ObsoleteScan { watermark, next, last: None }
     }
 
     /// Returns the last revision that the scan covers.
-    pub fn watermark(&self) -> Revision {
+    pub(super) fn watermark(&self) -> Revision {
         self.watermark
     }
 
     /// Returns the next record to examine.
-    pub fn next(&self) -> Seq {
+    pub(super) fn next(&self) -> Seq {
         self.next
     }
 }
 
 /// Returns whether a tombstone at revision `main` is obsolete. One exactly at the watermark is still needed
 /// by watches.
-pub fn is_obsolete_tombstone(main: Revision, watermark: Revision) -> bool {
+pub(super) fn is_obsolete_tombstone(main: Revision, watermark: Revision) -> bool {
     seeded!(FreeTombstoneAtCompaction, return main <= watermark);
     main < watermark
 }

@@ -23,7 +23,7 @@ const BYTES_PER_STEP: usize = 4 << 10;
 
 /// The position up to which hash parts have been written.
 #[derive(Debug)]
-pub struct PartWriter {
+pub(super) struct PartWriter {
     /// The last record that the parts in the index cover.
     last: Seq,
     /// The value of `last` in [`PARTS_ROW`].
@@ -34,7 +34,7 @@ pub struct PartWriter {
 
 impl PartWriter {
     /// Continues after the record `last`, which comes from [`PARTS_ROW`].
-    pub fn new(last: Seq) -> PartWriter {
+    pub(super) fn new(last: Seq) -> PartWriter {
         PartWriter { last, saved: last, is_paused: false }
     }
 
@@ -42,7 +42,12 @@ impl PartWriter {
     ///
     /// While clients are writing, a chunk waits until a compaction has passed it or until it is about to leave
     /// memory, so that a burst of writes does not pay for it. On a nearly full disk, the index must not grow.
-    pub fn due_chunk(&self, history: &History, mode: ReclaimMode, watermark: Revision) -> Option<ChunkAge> {
+    pub(super) fn due_chunk(
+        &self,
+        history: &History,
+        mode: ReclaimMode,
+        watermark: Revision,
+    ) -> Option<ChunkAge> {
         history.chunk_ending_after(self.last).filter(|chunk| match mode {
             _ if self.is_paused => false,
             ReclaimMode::Eager => true,
@@ -57,7 +62,7 @@ impl PartWriter {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if the chunk or an index page must be loaded first. Nothing is written then.
-    pub fn write_row<W: WritePages>(
+    pub(super) fn write_row<W: WritePages>(
         &mut self,
         index: &mut Index<W>,
         history: &History,
@@ -90,7 +95,7 @@ impl PartWriter {
     }
 
     /// Returns whether [`PartWriter::save`] has been called since the last part was written.
-    pub fn is_saved(&self) -> bool {
+    pub(super) fn is_saved(&self) -> bool {
         self.saved == self.last
     }
 
@@ -99,7 +104,7 @@ impl PartWriter {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if an index page must be loaded first.
-    pub fn save<W: WritePages>(&mut self, index: &mut Index<W>) -> Result<(), CacheMiss> {
+    pub(super) fn save<W: WritePages>(&mut self, index: &mut Index<W>) -> Result<(), CacheMiss> {
         if !self.is_saved() {
             index.put_row(Table::Misc, PARTS_ROW, &self.last.0.to_le_bytes())?;
             self.saved = self.last;
@@ -114,7 +119,7 @@ impl PartWriter {
 /// # Errors
 ///
 /// Returns a [`CacheMiss`] if an index page must be loaded first. Nothing is removed then.
-pub fn trim_row<W: WritePages>(
+pub(super) fn trim_row<W: WritePages>(
     index: &mut Index<W>,
     seqs: RangeInclusive<Seq>,
     is_kept: impl Fn(Seq) -> bool,

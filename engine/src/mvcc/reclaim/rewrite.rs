@@ -16,7 +16,7 @@ use crate::types::{Revision, Seq};
 
 /// A rewrite in progress.
 #[derive(Debug)]
-pub struct Rewrite {
+pub(super) struct Rewrite {
     /// The reclaim watermark. Obsolete records have been counted up to it, and no reader needs an older
     /// revision.
     watermark: Revision,
@@ -36,7 +36,7 @@ impl Rewrite {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if a chunk's record table must be loaded first.
-    pub fn begin(history: &History, first: Seq, watermark: Revision) -> Result<Rewrite, CacheMiss> {
+    pub(super) fn begin(history: &History, first: Seq, watermark: Revision) -> Result<Rewrite, CacheMiss> {
         let info = *history.chunk(first).expect("a selected chunk is in the directory");
         let watermark_last_seq = history.records().last_seq_at(watermark)?;
         let packed = PackedChunk::new(info.first_seq, info.first_main);
@@ -51,7 +51,7 @@ impl Rewrite {
     }
 
     /// Returns the total size of the chunks that the rewrite replaces, in bytes.
-    pub fn source_bytes(&self) -> u64 {
+    pub(super) fn source_bytes(&self) -> u64 {
         self.sources.iter().map(|info| u64::from(info.region)).sum()
     }
 
@@ -62,7 +62,7 @@ impl Rewrite {
     /// # Errors
     ///
     /// Returns a [`CacheMiss`] if data must be loaded first. The rewrite resumes at the same record.
-    pub fn advance<W: WritePages>(
+    pub(super) fn advance<W: WritePages>(
         &mut self,
         index: &mut Index<W>,
         history: &History,
@@ -120,7 +120,7 @@ impl Rewrite {
 
     /// Replaces the source chunks with the new one. Returns the keys of the index rows that must be updated
     /// or removed.
-    pub fn finish(self, history: &mut History) -> Vec<Seq> {
+    pub(super) fn finish(self, history: &mut History) -> Vec<Seq> {
         let firsts: Vec<Seq> = self.sources.iter().map(|info| info.first_seq).collect();
         history.replace(firsts[0], *firsts.last().expect("a rewrite has at least one source"), self.packed);
         firsts

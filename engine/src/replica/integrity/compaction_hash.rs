@@ -13,7 +13,7 @@ use crate::types::Revision;
 
 /// The hashes of recent compactions, and the calls that wait for one.
 #[derive(Debug, Default)]
-pub struct CompactionHasher {
+pub(crate) struct CompactionHasher {
     hashes: CompactionHashes,
     /// Whether hashing waits for a load after a cache miss.
     blocked: bool,
@@ -22,32 +22,32 @@ pub struct CompactionHasher {
 
 impl CompactionHasher {
     /// Queues the hash of the compaction at `revision`, which followed the one at `previous`.
-    pub fn on_compaction(&mut self, previous: Revision, revision: Revision) {
+    pub(crate) fn on_compaction(&mut self, previous: Revision, revision: Revision) {
         self.hashes.push(previous, revision);
     }
 
     /// Returns the hash of the compaction at `revision`, if it is complete and still retained.
-    pub fn hash_at(&self, revision: Revision) -> Option<KvHash> {
+    pub(crate) fn hash_at(&self, revision: Revision) -> Option<KvHash> {
         self.hashes.at(revision.0)
     }
 
     /// Returns whether the hash of the compaction at `revision` is queued or being computed.
-    pub fn is_pending(&self, revision: Revision) -> bool {
+    pub(crate) fn is_pending(&self, revision: Revision) -> bool {
         self.hashes.is_pending(revision.0)
     }
 
     /// Returns the revisions of the compactions whose hashes are retained, in ascending order.
-    pub fn revisions(&self) -> impl Iterator<Item = Revision> {
+    pub(crate) fn revisions(&self) -> impl Iterator<Item = Revision> {
         self.hashes.revisions()
     }
 
     /// Returns the revision up to which all compactions have been hashed.
-    pub fn hashed_revision(&self, store: &WritableStore) -> Revision {
+    pub(crate) fn hashed_revision(&self, store: &WritableStore) -> Revision {
         self.hashes.pin().unwrap_or(store.published_state().compacted)
     }
 
     /// Returns whether the hash at `revision` is pending. If so, `caller` is resumed when it is complete.
-    pub fn wait_for(&mut self, revision: Revision, caller: Caller) -> bool {
+    pub(crate) fn wait_for(&mut self, revision: Revision, caller: Caller) -> bool {
         let is_pending = self.is_pending(revision);
         if is_pending {
             self.waiters.push((revision, caller));
@@ -55,16 +55,16 @@ impl CompactionHasher {
         is_pending
     }
 
-    pub fn on_loaded(&mut self) {
+    pub(crate) fn on_loaded(&mut self) {
         self.blocked = false;
     }
 
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.hashes.is_busy() && !self.blocked
     }
 
     /// Runs one slice of the oldest pending hash.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         scheduler: &mut Scheduler,
         store: &mut WritableStore,

@@ -129,7 +129,7 @@ enum Comparison {
 
 impl CorruptionChecker {
     /// Creates an idle checker. Request IDs count up from `nonce`, the random number of this process run.
-    pub fn new(config: &Config, nonce: u64) -> CorruptionChecker {
+    pub(crate) fn new(config: &Config, nonce: u64) -> CorruptionChecker {
         CorruptionChecker {
             local_id: config.member,
             schedule: config.corruption_checks,
@@ -141,32 +141,32 @@ impl CorruptionChecker {
         }
     }
 
-    pub fn on_loaded(&mut self) {
+    pub(crate) fn on_loaded(&mut self) {
         self.blocked = false;
     }
 
     /// Returns whether this member is comparing hashes.
-    pub fn is_checking(&self) -> bool {
+    pub(crate) fn is_checking(&self) -> bool {
         self.in_progress.is_some()
     }
 
     /// Returns whether a slice of hashing can run now.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.tasks.is_empty() && !self.blocked
     }
 
     /// Returns the oldest revision that a hash in progress needs. Reclaim must not pass it.
-    pub fn oldest_revision(&self) -> Option<Revision> {
+    pub(crate) fn oldest_revision(&self) -> Option<Revision> {
         self.tasks.values().map(|(_, task)| task.pin()).min()
     }
 
     /// Begins the check at startup, replacing any check in progress.
-    pub fn begin_initial_check(&mut self, caller: Caller, revision: Revision) {
+    pub(crate) fn begin_initial_check(&mut self, caller: Caller, revision: Revision) {
         self.begin(CheckKind::Initial(caller), revision);
     }
 
     /// Runs one slice of a requested hash, and sends the response if that completes it.
-    pub fn advance_hash(
+    pub(crate) fn advance_hash(
         &mut self,
         scheduler: &mut Scheduler,
         store: &mut WritableStore,
@@ -193,7 +193,7 @@ impl CorruptionChecker {
     }
 
     /// Handles a peer's request for a hash. For [`HashOf::AfterIndex`], the index must have been published.
-    pub fn on_request(
+    pub(crate) fn on_request(
         &mut self,
         from: MemberId,
         request_id: u64,
@@ -214,14 +214,14 @@ impl CorruptionChecker {
     }
 
     /// Handles a peer's response. `hash` is `None` if the peer cannot provide one.
-    pub fn on_response(&mut self, from: MemberId, request_id: u64, hash: Option<KvHash>) {
+    pub(crate) fn on_response(&mut self, from: MemberId, request_id: u64, hash: Option<KvHash>) {
         if let Some(check) = self.in_progress.as_mut().filter(|check| check.request_id == request_id) {
             check.responses.insert(from, hash);
         }
     }
 
     /// Begins a periodic check if one is due, and continues the check in progress.
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         now: Instant,
         is_leader: bool,

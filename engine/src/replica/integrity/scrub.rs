@@ -56,7 +56,7 @@ enum Target {
 
 /// The state machine of the scrub.
 #[derive(Debug)]
-pub struct Scrubber {
+pub(crate) struct Scrubber {
     interval: Duration,
     bytes_per_second: u64,
     /// When the next pass or the next read of the current pass is due. `None` if the scrub is disabled.
@@ -74,7 +74,7 @@ pub struct Scrubber {
 }
 
 impl Scrubber {
-    pub fn new(config: &Config, now: Instant) -> Scrubber {
+    pub(crate) fn new(config: &Config, now: Instant) -> Scrubber {
         Scrubber {
             interval: config.scrub_interval.unwrap_or_default(),
             bytes_per_second: (config.reclaim_bytes_per_second / RATE_DIVISOR).max(1),
@@ -89,11 +89,11 @@ impl Scrubber {
         }
     }
 
-    pub fn passes(&self) -> u64 {
+    pub(crate) fn passes(&self) -> u64 {
         self.passes
     }
 
-    pub fn status(&self, store: &WritableStore) -> ScrubStatus {
+    pub(crate) fn status(&self, store: &WritableStore) -> ScrubStatus {
         let progress_permille = self.cursor.map(|_| {
             let total = store.history().size() + u64::from(store.pages().usage().file) * PAGE_SIZE as u64;
             ((self.verified_bytes - self.verified_before_pass) * 1000 / total.max(1)).min(1000) as u16
@@ -102,12 +102,12 @@ impl Scrubber {
     }
 
     /// Returns when the next read of the current pass is due. Raft's ticks are frequent enough to begin a pass.
-    pub fn next_timeout(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn next_timeout(&self, now: Instant) -> Option<Instant> {
         self.cursor.and(self.due_at).map(|due_at| due_at.max(now + POLL_INTERVAL))
     }
 
     /// Queues the next read if it is due. Index pages are chosen only while no checkpoint is in progress.
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         now: Instant,
         scheduler: &mut Scheduler,
@@ -148,7 +148,7 @@ impl Scrubber {
         (self.queued, self.target) = (Some(op), Some(target));
     }
 
-    pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
+    pub(crate) fn poll_disk(&mut self) -> Option<(Token, Op)> {
         let op = self.queued.take()?;
         assert!(self.target.is_some(), "a read at {:?} has no target", self.cursor);
         self.last_token_id += 1;
@@ -157,7 +157,7 @@ impl Scrubber {
 
     /// Verifies the result of the read in flight. If the data has moved in the meantime, the result is
     /// ignored and the pass continues from the same place.
-    pub fn on_disk(&mut self, outcome: Outcome, store: &WritableStore) -> Result<(), Fatal> {
+    pub(crate) fn on_disk(&mut self, outcome: Outcome, store: &WritableStore) -> Result<(), Fatal> {
         assert!(self.queued.is_none(), "a read of {:?} completed before it was started", self.target);
         assert!(self.cursor.is_some(), "a read of {:?} completed between two passes", self.target);
         let target = self.target.take().expect("a read of the scrub was in flight");

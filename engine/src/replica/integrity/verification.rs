@@ -78,51 +78,51 @@ struct HashRequest {
 
 impl Verification {
     /// Starts the verification of a store that was imported from etcd.
-    pub fn require_after_import(&mut self) {
+    pub(super) fn require_after_import(&mut self) {
         self.is_import = true;
         self.step = Step::AwaitingLeader;
     }
 
     /// Starts the verification again, because the member is being repaired.
-    pub fn require(&mut self) {
+    pub(super) fn require(&mut self) {
         seeded!(ServeUnverifiedRepair, return);
         self.is_import &= !self.is_verified();
         self.step = Step::AwaitingLeader;
     }
 
-    pub fn is_pending_after_import(&self) -> bool {
+    pub(super) fn is_pending_after_import(&self) -> bool {
         !self.is_verified() && self.is_import
     }
 
-    pub fn is_pending_after_repair(&self) -> bool {
+    pub(super) fn is_pending_after_repair(&self) -> bool {
         !self.is_verified() && !self.is_import
     }
 
-    pub fn is_verified(&self) -> bool {
+    pub(super) fn is_verified(&self) -> bool {
         matches!(self.step, Step::Verified)
     }
 
     /// Returns whether the check can continue without further input.
-    pub fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         matches!(self.step, Step::CaughtUp(_))
     }
 
     /// Handles the outcome of the check's read index request.
-    pub fn on_read(&mut self, has_succeeded: bool) {
+    pub(super) fn on_read(&mut self, has_succeeded: bool) {
         if let Step::Reading(theirs) = self.step {
             self.step = if has_succeeded { Step::CaughtUp(theirs) } else { Step::AwaitingLeader };
         }
     }
 
     /// Handles the hash with which a peer has responded.
-    pub fn on_hash(&mut self, request_id: u64, hash: KvHash) {
+    pub(super) fn on_hash(&mut self, request_id: u64, hash: KvHash) {
         if let Some(request) = self.pending_request(request_id) {
             request.response = Some(hash);
         }
     }
 
     /// Handles a peer's response that it is unverified too.
-    pub fn on_peer_unverified(&mut self, from: MemberId, request_id: u64) {
+    pub(super) fn on_peer_unverified(&mut self, from: MemberId, request_id: u64) {
         if let Some(request) = self.pending_request(request_id) {
             request.unverified_peers.insert(from);
         }
@@ -141,7 +141,7 @@ impl Verification {
     ///
     /// Returns [`Fatal::Corrupt`] if the store differs from a verified member's, so that it is replaced like
     /// a damaged one.
-    pub fn advance(&mut self, now: Instant, mut verifier: Verifier<'_>) -> Result<(), Fatal> {
+    pub(super) fn advance(&mut self, now: Instant, mut verifier: Verifier<'_>) -> Result<(), Fatal> {
         let step = std::mem::replace(&mut self.step, Step::AwaitingLeader);
         self.step = verifier.next_step(now, step)?;
         Ok(())

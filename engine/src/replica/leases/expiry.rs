@@ -26,7 +26,7 @@ use crate::types::LeaseId;
 
 /// The lessor, and the rules for granting and renewing leases in a cluster.
 #[derive(Debug)]
-pub struct LeaseExpiry {
+pub(super) struct LeaseExpiry {
     lessor: Lessor,
     ids: LeaseIds,
     revocations: Revocations,
@@ -37,7 +37,12 @@ pub struct LeaseExpiry {
 
 impl LeaseExpiry {
     /// Creates the component from the stored `leases`. `nonce` is the random number of this process run.
-    pub fn new(config: &Config, leases: Vec<(LeaseId, Lease)>, nonce: u64, now: Instant) -> LeaseExpiry {
+    pub(super) fn new(
+        config: &Config,
+        leases: Vec<(LeaseId, Lease)>,
+        nonce: u64,
+        now: Instant,
+    ) -> LeaseExpiry {
         let ttl_min_seconds = config.lease_ttl_min_seconds();
         let leases = leases
             .into_iter()
@@ -51,16 +56,16 @@ impl LeaseExpiry {
         }
     }
 
-    pub fn lessor(&self) -> &Lessor {
+    pub(super) fn lessor(&self) -> &Lessor {
         &self.lessor
     }
 
-    pub fn lessor_mut(&mut self) -> &mut Lessor {
+    pub(super) fn lessor_mut(&mut self) -> &mut Lessor {
         &mut self.lessor
     }
 
     /// Builds a grant with at least the minimum TTL. If `id` is zero, an unused ID is chosen.
-    pub fn prepare_grant(&mut self, id: LeaseId, ttl: i64) -> LeaseGrant {
+    pub(super) fn prepare_grant(&mut self, id: LeaseId, ttl: i64) -> LeaseGrant {
         let mut grant = LeaseGrant { id, ttl: ttl.max(self.ttl_min_seconds) };
         while grant.id == LeaseId::NONE {
             grant.id = Some(self.ids.next_id()).filter(|id| !self.lessor.contains(*id)).unwrap_or_default();
@@ -69,7 +74,7 @@ impl LeaseExpiry {
     }
 
     /// Renews a lease to its full TTL if `authority` allows it.
-    pub fn renew(&mut self, now: Instant, id: LeaseId, authority: Authority) -> Renewal {
+    pub(super) fn renew(&mut self, now: Instant, id: LeaseId, authority: Authority) -> Renewal {
         match authority {
             Authority::NotLeader => Renewal::Blocked(RenewalBlocker::ForwardToLeader),
             Authority::UnconfirmedLeader => Renewal::Blocked(RenewalBlocker::LeadershipCheck),
@@ -89,28 +94,28 @@ impl LeaseExpiry {
     }
 
     /// Returns whether a follower may have acknowledged a revocation of `id` that the lessor does not know.
-    pub fn may_be_revoked(&self, id: LeaseId) -> bool {
+    pub(super) fn may_be_revoked(&self, id: LeaseId) -> bool {
         seeded!(RenewDuringRevocation, return false);
         self.revocations.contains(id)
     }
 
     /// Takes note of the `entries` that this member has appended as the leader.
-    pub fn on_appended(&mut self, entries: &[Entry]) {
+    pub(super) fn on_appended(&mut self, entries: &[Entry]) {
         self.revocations.on_appended(entries);
     }
 
     /// Records that the lessor knows the effects of all entries up to `index`.
-    pub fn on_published(&mut self, index: u64) {
+    pub(super) fn on_published(&mut self, index: u64) {
         self.revocations.on_published(index);
     }
 
     /// Makes `caller` wait until the lessor is primary, for at most an election timeout.
-    pub fn wait_for_primary(&mut self, now: Instant, caller: Caller) {
+    pub(super) fn wait_for_primary(&mut self, now: Instant, caller: Caller) {
         self.lessor.wait_for_primary(caller, now + self.election_timeout);
     }
 
     /// Updates the lessor after a command has been published, and resumes the renewals that waited for it.
-    pub fn on_applied(&mut self, now: Instant, response: &Response, events: &mut EventQueue) {
+    pub(super) fn on_applied(&mut self, now: Instant, response: &Response, events: &mut EventQueue) {
         match response {
             Response::LeaseGrant { id, ttl, .. } => self.lessor.on_granted(now, *id, *ttl),
             Response::LeaseRevoke { id, .. } => resume(self.lessor.on_revoked(*id), events),
@@ -124,20 +129,20 @@ impl LeaseExpiry {
     }
 
     /// Makes the lessor primary, and extends every lease by an election timeout.
-    pub fn promote(&mut self, now: Instant, events: &mut EventQueue) {
+    pub(super) fn promote(&mut self, now: Instant, events: &mut EventQueue) {
         assert!(!self.lessor.is_primary(), "the lessor is promoted twice");
         resume(self.lessor.promote(now, self.election_timeout), events);
         self.advance_promotion(now);
     }
 
     /// Starts the timers of some more leases, if the last promotion has not started all of them yet.
-    pub fn advance_promotion(&mut self, now: Instant) {
+    pub(super) fn advance_promotion(&mut self, now: Instant) {
         self.lessor.advance_promotion(now, &mut Budget::SLICE.clone());
     }
 
     /// Stops expiring leases, and withdraws the revocations and checkpoints that have not been proposed yet.
     /// They must not be forwarded to the next leader, which may have extended the leases.
-    pub fn demote(&mut self, writes: &mut Writes, events: &mut EventQueue) {
+    pub(super) fn demote(&mut self, writes: &mut Writes, events: &mut EventQueue) {
         resume(self.lessor.demote(), events);
         self.revocations = Revocations::default();
         self.withdraw_revocations(writes);
@@ -155,7 +160,7 @@ impl LeaseExpiry {
 
     /// Looks for expired leases, and fails the renewals that have waited too long. Returns when to call
     /// again.
-    pub fn handle_timeout(&mut self, now: Instant, events: &mut EventQueue) -> Instant {
+    pub(super) fn handle_timeout(&mut self, now: Instant, events: &mut EventQueue) -> Instant {
         while let Some(call) = self.lessor.poll_overdue(now) {
             events.push_back(Event::Failed { call, error: ApiError::TimeoutWaitingForApplied });
         }
@@ -163,28 +168,28 @@ impl LeaseExpiry {
     }
 
     /// Returns whether there are expired leases to revoke, or checkpoints that a renewal waits for.
-    pub fn has_writes_due(&self) -> bool {
+    pub(super) fn has_writes_due(&self) -> bool {
         self.lessor.has_expired() || self.lessor.has_pending_clears()
     }
 
     /// Returns the next lease to revoke. The outcome must be reported to
     /// [`LeaseExpiry::on_revoke_completed`].
-    pub fn poll_expired(&mut self) -> Option<LeaseId> {
+    pub(super) fn poll_expired(&mut self) -> Option<LeaseId> {
         self.lessor.poll_expired()
     }
 
-    pub fn on_revoke_completed(&mut self, succeeded: bool) {
+    pub(super) fn on_revoke_completed(&mut self, succeeded: bool) {
         self.lessor.on_revoke_completed(succeeded);
     }
 
     /// Returns the write that checkpoints remaining TTLs, if one is due. The outcome must be reported to
     /// [`LeaseExpiry::on_checkpoint_completed`].
-    pub fn poll_checkpoint(&mut self, now: Instant) -> Option<Write<'static>> {
+    pub(super) fn poll_checkpoint(&mut self, now: Instant) -> Option<Write<'static>> {
         let checkpoints = self.lessor.poll_checkpoints(now);
         (!checkpoints.is_empty()).then_some(Write::LeaseCheckpoint(checkpoints))
     }
 
-    pub fn on_checkpoint_completed(&mut self, succeeded: bool) {
+    pub(super) fn on_checkpoint_completed(&mut self, succeeded: bool) {
         self.lessor.on_checkpoints_completed(succeeded);
     }
 }

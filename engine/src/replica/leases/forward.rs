@@ -28,7 +28,7 @@ const WAITING_MAX: usize = 10_000;
 
 /// The lease requests that this member has forwarded, and those that wait for it as the leader.
 #[derive(Debug)]
-pub struct LeaseForwarder {
+pub(super) struct LeaseForwarder {
     local_id: MemberId,
     request_timeout: Duration,
     retry_interval: Duration,
@@ -58,7 +58,7 @@ struct ForwardedRequest {
 
 /// A lease request that a peer has forwarded to this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerRequest {
+pub(super) struct PeerRequest {
     pub from: MemberId,
     pub request_id: u64,
     pub lease: LeaseId,
@@ -69,12 +69,12 @@ pub struct PeerRequest {
 /// Instructs the replica to start a linearizable read for this caller, to confirm that the member is still
 /// the leader. The outcome goes to [`LeaseForwarder::wake`] or [`LeaseForwarder::on_failed`].
 #[derive(Clone, Copy, Debug)]
-pub struct LeadershipCheck(pub Caller);
+pub(super) struct LeadershipCheck(pub Caller);
 
 impl LeaseForwarder {
     /// Creates an idle forwarder. Request IDs count up from `first_request_id`, which must be far from the
     /// IDs of every other process run.
-    pub fn new(config: &Config, first_request_id: u64) -> LeaseForwarder {
+    pub(super) fn new(config: &Config, first_request_id: u64) -> LeaseForwarder {
         LeaseForwarder {
             local_id: config.member,
             request_timeout: config.request_timeout,
@@ -90,7 +90,7 @@ impl LeaseForwarder {
     }
 
     /// Checks that the tables of waiting requests agree.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         assert_eq!(self.waiting.len(), self.waiting_ids.len(), "each waiting request has one ID");
         assert!(self.waiting.len() <= WAITING_MAX, "{} peer requests are waiting", self.waiting.len());
         debug_assert!(
@@ -102,7 +102,7 @@ impl LeaseForwarder {
 
     /// Makes `call` wait until `blocker` no longer prevents the renewal of `lease`.
     #[must_use]
-    pub fn wait(
+    pub(super) fn wait(
         &mut self,
         now: Instant,
         lease: LeaseId,
@@ -128,7 +128,7 @@ impl LeaseForwarder {
     ///
     /// `call` receives [`Event::Lease`] with the result, [`Event::Resume`] if this member becomes the leader
     /// and can serve the request itself, or [`Event::Failed`].
-    pub fn forward(&mut self, now: Instant, call: Caller, lease: LeaseId, renew: bool) {
+    pub(super) fn forward(&mut self, now: Instant, call: Caller, lease: LeaseId, renew: bool) {
         let request =
             ForwardedRequest { call, lease, renew, deadline: now + self.request_timeout, sent_at: None };
         self.forwarded.insert(self.next_request_id, request);
@@ -136,7 +136,7 @@ impl LeaseForwarder {
     }
 
     /// Sends the forwarded requests that are new or due for a retry, and fails those that have timed out.
-    pub fn send_requests(
+    pub(super) fn send_requests(
         &mut self,
         now: Instant,
         leader: Option<MemberId>,
@@ -171,26 +171,31 @@ impl LeaseForwarder {
     }
 
     /// Makes every forwarded request due to be sent to the new leader.
-    pub fn on_new_leader(&mut self) {
+    pub(super) fn on_new_leader(&mut self) {
         self.forwarded.values_mut().for_each(|request| request.sent_at = None);
     }
 
     /// Passes the leader's response to the call that waits for it.
-    pub fn on_response(&mut self, request_id: u64, times: Option<LeaseTimes>, events: &mut EventQueue) {
+    pub(super) fn on_response(
+        &mut self,
+        request_id: u64,
+        times: Option<LeaseTimes>,
+        events: &mut EventQueue,
+    ) {
         if let Some(ForwardedRequest { call, .. }) = self.forwarded.remove(&request_id) {
             events.push_back(Event::Lease { call, times });
         }
     }
 
     /// Fails every forwarded request with `error`.
-    pub fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
+    pub(super) fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
         let forwarded = std::mem::take(&mut self.forwarded);
         events.extend(forwarded.into_values().map(|request| Event::Failed { call: request.call, error }));
     }
 
     /// Responds to a peer's request, or makes it wait. A member that is not the leader ignores the request.
     #[must_use]
-    pub fn on_request(
+    pub(super) fn on_request(
         &mut self,
         now: Instant,
         request: PeerRequest,
@@ -240,12 +245,12 @@ impl LeaseForwarder {
     }
 
     /// Schedules an internal call to be resumed in the next iteration.
-    pub fn wake(&mut self, call: Caller) {
+    pub(super) fn wake(&mut self, call: Caller) {
         self.ready.push(call);
     }
 
     /// Handles the failure of an internal call. A peer's request is dropped, and the peer repeats it.
-    pub fn on_failed(&mut self, call: Caller) {
+    pub(super) fn on_failed(&mut self, call: Caller) {
         self.remove_waiting(call);
         // A failed leadership check is still resumed, so that the call which waits for it gets an outcome.
         if self.checks.contains_key(&call) {
@@ -254,24 +259,24 @@ impl LeaseForwarder {
     }
 
     /// Sends the result of an internal call to the peer on whose behalf it waited.
-    pub fn complete(&mut self, call: Caller, times: Option<LeaseTimes>, outbox: &mut Outbox) {
+    pub(super) fn complete(&mut self, call: Caller, times: Option<LeaseTimes>, outbox: &mut Outbox) {
         if let Some(request) = self.remove_waiting(call) {
             outbox.send_lease(request.from, request.request_id, LeaseBody::Response(times));
         }
     }
 
-    pub fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         !self.ready.is_empty()
     }
 
     /// Returns the internal calls that have been woken. Each must be passed to [`LeaseForwarder::resume`].
-    pub fn take_ready(&mut self) -> Vec<Caller> {
+    pub(super) fn take_ready(&mut self) -> Vec<Caller> {
         std::mem::take(&mut self.ready)
     }
 
     /// Continues an internal call, which is either a waiting peer request or a finished leadership check.
     #[must_use]
-    pub fn resume(
+    pub(super) fn resume(
         &mut self,
         now: Instant,
         call: Caller,

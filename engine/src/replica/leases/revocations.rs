@@ -13,7 +13,7 @@ use crate::types::LeaseId;
 
 /// The unpublished revocations. Raft's limits on uncommitted and unapplied entries bound their number.
 #[derive(Debug, Default)]
-pub struct Revocations {
+pub(super) struct Revocations {
     /// The index of each revocation and its lease, in log order.
     in_log_order: VecDeque<(u64, LeaseId)>,
     /// The index of the last revocation of each lease.
@@ -22,7 +22,7 @@ pub struct Revocations {
 
 impl Revocations {
     /// Records the revocations among `entries`, which the leader has appended.
-    pub fn on_appended(&mut self, entries: &[Entry]) {
+    pub(super) fn on_appended(&mut self, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
             if let Some(id) = command::revoked_lease(&entry.data) {
                 self.in_log_order.push_back((entry.index.0, id));
@@ -32,7 +32,7 @@ impl Revocations {
     }
 
     /// Forgets the revocations up to `published_index`, whether they have succeeded or were denied.
-    pub fn on_published(&mut self, published_index: u64) {
+    pub(super) fn on_published(&mut self, published_index: u64) {
         while let Some((index, id)) = self.in_log_order.pop_front_if(|(index, _)| *index <= published_index) {
             if self.last_index.get(&id) == Some(&index) {
                 self.last_index.remove(&id);
@@ -41,7 +41,7 @@ impl Revocations {
     }
 
     /// Returns whether another member may already have revoked the lease `id`.
-    pub fn contains(&self, id: LeaseId) -> bool {
+    pub(super) fn contains(&self, id: LeaseId) -> bool {
         self.last_index.contains_key(&id)
     }
 }

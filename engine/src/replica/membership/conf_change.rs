@@ -36,7 +36,7 @@ const ACCEPTED_PER_TERM_MAX: usize = 10_000;
 
 /// The membership changes that have been requested and not yet applied.
 #[derive(Debug)]
-pub struct ConfChanges {
+pub(super) struct ConfChanges {
     local_id: MemberId,
     learners_max: u16,
     strict_reconfig: bool,
@@ -80,7 +80,7 @@ struct QueuedChange {
 
 /// The result of [`ConfChanges::poll`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PollOutcome {
+pub(super) struct PollOutcome {
     /// Whether a change was proposed to Raft.
     pub proposed: bool,
     /// The local changes that this member rejected as leader. The replica must fail them.
@@ -88,7 +88,7 @@ pub struct PollOutcome {
 }
 
 impl ConfChanges {
-    pub fn new(config: &Config) -> ConfChanges {
+    pub(super) fn new(config: &Config) -> ConfChanges {
         ConfChanges {
             local_id: config.member,
             learners_max: config.learners_max,
@@ -103,7 +103,7 @@ impl ConfChanges {
     }
 
     /// Checks the limits on the changes.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         assert!(self.local.len() <= PENDING_MAX, "{} local changes are pending", self.local.len());
         assert!(
             self.accepted.len() <= ACCEPTED_PER_TERM_MAX,
@@ -114,29 +114,29 @@ impl ConfChanges {
     }
 
     /// Returns whether the limit on pending local changes has been reached.
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.local.len() >= PENDING_MAX
     }
 
     /// Adds a change that was requested at this member.
-    pub fn submit(&mut self, request: RequestId, change: MemberChange) {
+    pub(super) fn submit(&mut self, request: RequestId, change: MemberChange) {
         let proposal = MemberProposal { change, request: Some(request), learners_max: self.learners_max };
         let replaced = self.local.insert(request, LocalChange { proposal, stage: Stage::Unsent });
         assert!(replaced.is_none(), "{request:?} was submitted twice");
     }
 
     /// Returns whether a change that registers this member's name and client URLs is pending.
-    pub fn is_registering(&self) -> bool {
+    pub(super) fn is_registering(&self) -> bool {
         self.local.values().any(|local| matches!(local.proposal.change, MemberChange::Register { .. }))
     }
 
     /// Returns whether `request` is a pending local change that has been proposed or forwarded.
-    pub fn was_sent(&self, request: RequestId) -> bool {
+    pub(super) fn was_sent(&self, request: RequestId) -> bool {
         self.local.get(&request).is_some_and(|local| local.stage == Stage::Sent)
     }
 
     /// Returns a pending local change that removes this member and has been proposed or forwarded.
-    pub fn sent_own_removal(&self) -> Option<RequestId> {
+    pub(super) fn sent_own_removal(&self) -> Option<RequestId> {
         let is_own_removal = |local: &LocalChange| {
             local.stage == Stage::Sent && local.proposal.change == MemberChange::Remove(self.local_id)
         };
@@ -144,13 +144,13 @@ impl ConfChanges {
     }
 
     /// Forgets `request`, which has received its response. It need not be a membership change.
-    pub fn on_completed(&mut self, request: RequestId) {
+    pub(super) fn on_completed(&mut self, request: RequestId) {
         self.local.remove(&request);
     }
 
     /// Takes `request` out of the queue. Returns true if it is a change that has not been sent, and so is
     /// certain to have no effect.
-    pub fn withdraw(&mut self, request: RequestId) -> bool {
+    pub(super) fn withdraw(&mut self, request: RequestId) -> bool {
         let is_unsent = self.local.get(&request).is_some_and(|local| local.stage != Stage::Sent);
         if is_unsent {
             self.queue.retain(|queued| queued.request != request);
@@ -164,7 +164,7 @@ impl ConfChanges {
     /// # Errors
     ///
     /// Returns [`StepError::Malformed`] if the change cannot be decoded.
-    pub fn on_forwarded(
+    pub(super) fn on_forwarded(
         &mut self,
         now: Instant,
         (from, request): (MemberId, RequestId),
@@ -205,7 +205,7 @@ impl ConfChanges {
 
     /// On the leader, validates and proposes the next queued change. On any other member, forwards the local
     /// changes.
-    pub fn poll(
+    pub(super) fn poll(
         &mut self,
         now: Instant,
         raft: &mut Raft,
@@ -334,7 +334,7 @@ impl ConfChanges {
 
 /// Applies committed membership changes, and tracks which of them Raft's configuration already includes.
 #[derive(Debug)]
-pub struct ActiveConf {
+pub(super) struct ActiveConf {
     /// The index of the newest change that Raft's configuration includes.
     index: u64,
     /// The number of changes applied since the process started, including replayed ones.
@@ -342,20 +342,20 @@ pub struct ActiveConf {
 }
 
 impl ActiveConf {
-    pub fn new(index: u64) -> ActiveConf {
+    pub(super) fn new(index: u64) -> ActiveConf {
         ActiveConf { index, applied_count: 0 }
     }
 
-    pub fn index(&self) -> u64 {
+    pub(super) fn index(&self) -> u64 {
         self.index
     }
 
     /// Sets the index for a configuration that comes from a snapshot instead of an entry.
-    pub fn set_index(&mut self, index: u64) {
+    pub(super) fn set_index(&mut self, index: u64) {
         self.index = index;
     }
 
-    pub fn applied_count(&self) -> u64 {
+    pub(super) fn applied_count(&self) -> u64 {
         self.applied_count
     }
 
@@ -370,7 +370,7 @@ impl ActiveConf {
     /// # Errors
     ///
     /// Returns the cache miss if an index page must be loaded first. The call must then be repeated.
-    pub fn apply(
+    pub(super) fn apply(
         &mut self,
         index: u64,
         change: &ConfChange,

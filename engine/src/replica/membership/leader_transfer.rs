@@ -15,7 +15,7 @@ const PENDING_MAX: usize = 64;
 
 /// The calls that wait for a particular member to become the leader.
 #[derive(Debug, Default)]
-pub struct LeaderTransfers {
+pub(super) struct LeaderTransfers {
     pending: Vec<PendingTransfer>,
 }
 
@@ -28,7 +28,7 @@ struct PendingTransfer {
 
 impl LeaderTransfers {
     /// Starts a transfer to the member `to`. [`LeaderTransfers::poll`] later reports the outcome to `call`.
-    pub fn begin(
+    pub(super) fn begin(
         &mut self,
         call: Caller,
         to: MemberId,
@@ -51,7 +51,7 @@ impl LeaderTransfers {
 
     /// Resumes the calls whose transferee is now the leader, and fails those whose transfer has ended
     /// otherwise or timed out.
-    pub fn poll(&mut self, now: Instant, raft: &Raft, events: &mut EventQueue) {
+    pub(super) fn poll(&mut self, now: Instant, raft: &Raft, events: &mut EventQueue) {
         assert!(self.pending.len() <= PENDING_MAX, "{} transfers are pending", self.pending.len());
         // Raft accepts no proposals during a transfer or an election.
         let has_ended = raft.accepts_proposals();
@@ -70,7 +70,7 @@ impl LeaderTransfers {
 
 /// The transfers of a member that is shutting down. It tries each suitable voter once.
 #[derive(Debug, Default)]
-pub struct ShutdownTransfer {
+pub(super) struct ShutdownTransfer {
     tried: Vec<MemberId>,
     /// The current transferee, and the time at which it is given up.
     attempt: Option<(MemberId, Instant)>,
@@ -82,7 +82,7 @@ impl ShutdownTransfer {
     ///
     /// Each transferee gets `timeout`. A transfer normally takes two round trips and a sync, and moving on
     /// much sooner would let two transferees split the vote.
-    pub fn poll(
+    pub(super) fn poll(
         &mut self,
         now: Instant,
         timeout: Duration,
@@ -105,7 +105,7 @@ impl ShutdownTransfer {
     }
 
     /// Gives up the transfer to `peer`, which has reported that it will not take over.
-    pub fn on_declined(&mut self, peer: MemberId) {
+    pub(super) fn on_declined(&mut self, peer: MemberId) {
         self.attempt.take_if(|(to, _)| *to == peer);
     }
 }

@@ -16,7 +16,7 @@ use crate::replica::Config;
 
 /// Proposes the changes of the [`ClusterAttributes`] that are due.
 #[derive(Debug)]
-pub struct AttributeProposer {
+pub(super) struct AttributeProposer {
     local_id: MemberId,
     local_version: ClusterVersion,
     /// The founding to record; see [`Config::founding`].
@@ -27,7 +27,7 @@ pub struct AttributeProposer {
 }
 
 impl AttributeProposer {
-    pub fn new(config: &Config) -> AttributeProposer {
+    pub(super) fn new(config: &Config) -> AttributeProposer {
         AttributeProposer {
             local_id: config.member,
             local_version: config.versions.latest,
@@ -36,16 +36,16 @@ impl AttributeProposer {
         }
     }
 
-    pub fn on_peer_version(&mut self, peer: MemberId, supported: ClusterVersion) {
+    pub(super) fn on_peer_version(&mut self, peer: MemberId, supported: ClusterVersion) {
         self.peer_versions.insert(peer, supported);
     }
 
-    pub fn on_disconnected(&mut self, peer: MemberId) {
+    pub(super) fn on_disconnected(&mut self, peer: MemberId) {
         self.peer_versions.remove(&peer);
     }
 
     /// On the leader, proposes new attributes if they are due. Returns whether it proposed any.
-    pub fn poll(&self, raft: &mut Raft, members: &ClusterMembers) -> bool {
+    pub(super) fn poll(&self, raft: &mut Raft, members: &ClusterMembers) -> bool {
         if !raft.is_leader() {
             return false;
         }

@@ -9,7 +9,7 @@ use crate::replica::Config;
 
 /// The most recently observed leader.
 #[derive(Debug)]
-pub struct LeaderTracker {
+pub(super) struct LeaderTracker {
     local_id: MemberId,
     election_timeout: Duration,
     term: Term,
@@ -20,7 +20,7 @@ pub struct LeaderTracker {
 }
 
 impl LeaderTracker {
-    pub fn new(config: &Config) -> LeaderTracker {
+    pub(super) fn new(config: &Config) -> LeaderTracker {
         LeaderTracker {
             local_id: config.member,
             election_timeout: config.election_timeout(),
@@ -33,7 +33,7 @@ impl LeaderTracker {
 
     /// Records Raft's current term and leader. Returns whether either differs from the previous observation.
     /// A follower can miss an election, so the same leader in a later term counts as a new one.
-    pub fn observe(&mut self, now: Instant, term: Term, leader: Option<MemberId>) -> bool {
+    pub(super) fn observe(&mut self, now: Instant, term: Term, leader: Option<MemberId>) -> bool {
         let has_changed = (self.term, self.leader) != (term, leader);
         (self.term, self.leader) = (term, leader);
         if has_changed && leader.is_some() {
@@ -46,7 +46,7 @@ impl LeaderTracker {
     ///
     /// As in etcd's `parseProposeCtxErr`, the previous leader is assumed to have been failing during the two
     /// election timeouts before the current one was elected.
-    pub fn timeout_error(&self, admitted_at: Instant) -> ApiError {
+    pub(super) fn timeout_error(&self, admitted_at: Instant) -> ApiError {
         match self.elected_at {
             Some(elected_at)
                 if admitted_at < elected_at && admitted_at + 2 * self.election_timeout > elected_at =>
@@ -59,14 +59,14 @@ impl LeaderTracker {
 
     /// Records that two or more ticks were due at once. On a leader, this counts as one late heartbeat per
     /// peer.
-    pub fn on_late_tick(&mut self, raft: &Raft) {
+    pub(super) fn on_late_tick(&mut self, raft: &Raft) {
         if raft.is_leader() {
             let peers = raft.conf_state().members().filter(|member| *member != self.local_id);
             self.late_heartbeat_count += peers.count() as u64;
         }
     }
 
-    pub fn late_heartbeat_count(&self) -> u64 {
+    pub(super) fn late_heartbeat_count(&self) -> u64 {
         self.late_heartbeat_count
     }
 }

@@ -17,7 +17,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The recent activity of each peer.
 #[derive(Debug)]
-pub struct PeerLiveness {
+pub(crate) struct PeerLiveness {
     local_id: MemberId,
     election_timeout: Duration,
     activity: BTreeMap<MemberId, Activity>,
@@ -39,7 +39,7 @@ struct Activity {
 }
 
 impl PeerLiveness {
-    pub fn new(config: &Config) -> PeerLiveness {
+    pub(crate) fn new(config: &Config) -> PeerLiveness {
         PeerLiveness {
             local_id: config.member,
             election_timeout: config.election_timeout(),
@@ -50,7 +50,7 @@ impl PeerLiveness {
         }
     }
 
-    pub fn on_message(&mut self, now: Instant, from: MemberId) {
+    pub(crate) fn on_message(&mut self, now: Instant, from: MemberId) {
         let activity =
             self.activity.entry(from).or_insert(Activity { since: now, last: now, is_closed: false });
         if now > activity.last + self.election_timeout {
@@ -61,21 +61,21 @@ impl PeerLiveness {
     }
 
     /// Makes `peer` count as down until its next message.
-    pub fn mark_down(&mut self, peer: MemberId) {
+    pub(crate) fn mark_down(&mut self, peer: MemberId) {
         self.recovering_at.extend(self.activity.remove(&peer).map(|activity| (peer, activity.last)));
     }
 
     /// Records that `peer` has no usable store. It repeats that once per election timeout, and counts as down
     /// until it stops, because it can neither lead nor preserve the data if other members are removed.
-    pub fn on_damaged(&mut self, now: Instant, peer: MemberId) {
+    pub(crate) fn on_damaged(&mut self, now: Instant, peer: MemberId) {
         self.damaged_at.insert(peer, now);
     }
 
-    pub fn on_connected(&mut self, now: Instant, peer: MemberId) {
+    pub(crate) fn on_connected(&mut self, now: Instant, peer: MemberId) {
         self.connected_since.insert(peer, now);
     }
 
-    pub fn on_disconnected(&mut self, peer: MemberId) {
+    pub(crate) fn on_disconnected(&mut self, peer: MemberId) {
         self.connected_since.remove(&peer);
         self.recovering_at.remove(&peer);
         if let Some(activity) = self.activity.get_mut(&peer) {
@@ -87,7 +87,7 @@ impl PeerLiveness {
     ///
     /// Followers do not send messages to each other, so a new leader has no message history for most peers.
     /// As in etcd, the age of a peer's connection therefore also counts.
-    pub fn health(&self, now: Instant, peer: MemberId) -> PeerHealth {
+    pub(crate) fn health(&self, now: Instant, peer: MemberId) -> PeerHealth {
         let Some(activity) = self.activity.get(&peer) else { return PeerHealth::Down };
         let since =
             self.connected_since.get(&peer).map_or(activity.since, |since| activity.since.min(*since));
@@ -101,17 +101,17 @@ impl PeerLiveness {
         }
     }
 
-    pub fn is_connected(&self, peer: MemberId) -> bool {
+    pub(crate) fn is_connected(&self, peer: MemberId) -> bool {
         self.connected_since.contains_key(&peer)
     }
 
-    pub fn is_down(&self, now: Instant, peer: MemberId) -> bool {
+    pub(crate) fn is_down(&self, now: Instant, peer: MemberId) -> bool {
         self.health(now, peer) == PeerHealth::Down
     }
 
     /// Returns whether `peer` has sent a message within an election timeout, and has not closed its connection
     /// since. Unlike for [`PeerLiveness::is_down`], it does not matter whether the peer's data is intact.
-    pub fn is_responsive(&self, now: Instant, peer: MemberId) -> bool {
+    pub(crate) fn is_responsive(&self, now: Instant, peer: MemberId) -> bool {
         let last = match self.activity.get(&peer) {
             Some(activity) => (!activity.is_closed).then_some(activity.last),
             None => self.recovering_at.get(&peer).copied(),
@@ -121,7 +121,7 @@ impl PeerLiveness {
 
     /// Returns since when `peer` has been continuously active, or `None` if it is down or has closed its
     /// connection. A peer that has just exited is not yet down, because it has not been silent for long.
-    pub fn reachable_since(&self, now: Instant, peer: MemberId) -> Option<Instant> {
+    pub(crate) fn reachable_since(&self, now: Instant, peer: MemberId) -> Option<Instant> {
         let activity = self.activity.get(&peer)?;
         (!activity.is_closed && !self.is_down(now, peer)).then_some(activity.since)
     }
@@ -131,7 +131,12 @@ impl PeerLiveness {
     /// The voter must be connected and active, and neither recovering nor waiting for a snapshot. Of those, the
     /// one that lacks the fewest committed entries is chosen, and then, as in etcd, the one that has been active
     /// for longest.
-    pub fn choose_transferee(&self, now: Instant, raft: &Raft, excluded: &[MemberId]) -> Option<MemberId> {
+    pub(crate) fn choose_transferee(
+        &self,
+        now: Instant,
+        raft: &Raft,
+        excluded: &[MemberId],
+    ) -> Option<MemberId> {
         raft.transfer_candidates()
             .filter(|(id, _)| !excluded.contains(id))
             .filter_map(|(id, lag)| Some((lag, self.reachable_since(now, id)?, id)))
@@ -142,7 +147,7 @@ impl PeerLiveness {
     /// Returns whether a majority of `voters`, counting the local member, has been active within half an
     /// election timeout. If so, no other leader can have been elected yet, unless those messages were
     /// delayed.
-    pub fn has_recent_quorum(&self, now: Instant, voters: &[MemberId]) -> bool {
+    pub(crate) fn has_recent_quorum(&self, now: Instant, voters: &[MemberId]) -> bool {
         let since = now.checked_sub(self.election_timeout / 2);
         let is_recent = |voter: &&MemberId| {
             **voter == self.local_id

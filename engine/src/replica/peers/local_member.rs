@@ -18,7 +18,7 @@ const REGISTER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This member's attributes, and what it knows about its own membership.
 #[derive(Debug)]
-pub struct LocalMember {
+pub(super) struct LocalMember {
     id: MemberId,
     name: String,
     client_urls: Vec<String>,
@@ -31,7 +31,7 @@ pub struct LocalMember {
 }
 
 impl LocalMember {
-    pub fn new(config: &Config) -> LocalMember {
+    pub(super) fn new(config: &Config) -> LocalMember {
         LocalMember {
             id: config.member,
             name: config.name.clone(),
@@ -43,14 +43,14 @@ impl LocalMember {
         }
     }
 
-    pub fn on_message(&mut self, now: Instant, message: &Message) {
+    pub(super) fn on_message(&mut self, now: Instant, message: &Message) {
         if message.is_from_leader() {
             self.leader_seen_at = Some(now);
         }
     }
 
     /// Returns whether `members` records this member's current name and client URLs.
-    pub fn is_registered(&self, members: &ClusterMembers) -> bool {
+    pub(super) fn is_registered(&self, members: &ClusterMembers) -> bool {
         members
             .get(self.id)
             .is_some_and(|stored| stored.name == self.name && stored.client_urls == self.client_urls)
@@ -58,7 +58,7 @@ impl LocalMember {
 
     /// Returns the change that registers this member's name and client URLs, if `members` has outdated ones
     /// and an attempt is due.
-    pub fn poll_register(&mut self, now: Instant, members: &ClusterMembers) -> Option<MemberChange> {
+    pub(super) fn poll_register(&mut self, now: Instant, members: &ClusterMembers) -> Option<MemberChange> {
         let is_due = self.register_attempted_at.is_none_or(|at| now >= at + REGISTER_RETRY_INTERVAL);
         if !is_due || members.get(self.id).is_none() || self.is_registered(members) {
             return None;
@@ -73,7 +73,7 @@ impl LocalMember {
 
     /// Probes all peers if this member cannot vote and has had no message from a leader for two election
     /// timeouts. It may have been removed without learning of it.
-    pub fn probe_membership(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) {
+    pub(super) fn probe_membership(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) {
         let cannot_vote =
             !raft.conf_state().is_voter(self.id) || raft.is_recovering() || raft.has_lost_state();
         let probed_at = *self.probed_at.get_or_insert(now);

@@ -27,7 +27,7 @@ pub struct NoOtherVoter;
 
 /// The recoveries in progress, and the notices that the driver has not taken yet.
 #[derive(Debug, Default)]
-pub struct RecoveryMonitor {
+pub(crate) struct RecoveryMonitor {
     /// While this member is recovering, the time at which that began or was last reported.
     reported_at: Option<Instant>,
     /// Whether the loss was an unknown one at the last tick.
@@ -40,7 +40,7 @@ pub struct RecoveryMonitor {
 
 impl RecoveryMonitor {
     /// Observes this member's own state. The replica calls this on every tick.
-    pub fn on_tick(&mut self, now: Instant, raft: &Raft) {
+    pub(crate) fn on_tick(&mut self, now: Instant, raft: &Raft) {
         self.recovering_followers.retain(|follower| raft.matched(*follower).is_some());
         let had_unknown_loss = std::mem::replace(&mut self.had_unknown_loss, raft.has_unknown_loss());
         let notice = match (self.reported_at, raft.is_recovering()) {
@@ -56,7 +56,7 @@ impl RecoveryMonitor {
     }
 
     /// Records on the leader whether `follower` is recovering, after a message from it.
-    pub fn on_follower(&mut self, follower: MemberId, is_recovering: bool) {
+    pub(crate) fn on_follower(&mut self, follower: MemberId, is_recovering: bool) {
         if is_recovering && self.recovering_followers.insert(follower) {
             self.push(Notice::FollowerLostData(follower));
         } else if !is_recovering && self.recovering_followers.remove(&follower) {
@@ -64,7 +64,7 @@ impl RecoveryMonitor {
         }
     }
 
-    pub fn on_term_rejected(&mut self, now: Instant, from: MemberId, term: u64) {
+    pub(crate) fn on_term_rejected(&mut self, now: Instant, from: MemberId, term: u64) {
         self.rejected_term_count += 1;
         if self.term_rejected_at.is_none_or(|at| now >= at + REPEAT_INTERVAL) {
             self.term_rejected_at = Some(now);
@@ -72,15 +72,15 @@ impl RecoveryMonitor {
         }
     }
 
-    pub fn recovering_follower_count(&self) -> usize {
+    pub(crate) fn recovering_follower_count(&self) -> usize {
         self.recovering_followers.len()
     }
 
-    pub fn rejected_term_count(&self) -> u64 {
+    pub(crate) fn rejected_term_count(&self) -> u64 {
         self.rejected_term_count
     }
 
-    pub fn poll_notice(&mut self) -> Option<Notice> {
+    pub(crate) fn poll_notice(&mut self) -> Option<Notice> {
         self.notices.pop_front()
     }
 

@@ -72,7 +72,7 @@ impl CheckpointJob {
 
 /// Running totals of the writes. Their growth makes a checkpoint due.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct WriteTotals {
+pub(crate) struct WriteTotals {
     /// The index of the last published entry.
     pub entries: u64,
     /// Bytes of entry data appended to the WAL.
@@ -85,7 +85,7 @@ pub struct WriteTotals {
 
 /// The state of the replica, as input to [`Checkpointer::is_due`] and [`Checkpointer::begin`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CheckpointStatus {
+pub(crate) struct CheckpointStatus {
     /// The last published entry.
     pub published: EntryId,
     pub totals: WriteTotals,
@@ -104,7 +104,7 @@ pub struct CheckpointStatus {
 
 /// The state machine that takes one checkpoint at a time through its steps.
 #[derive(Debug)]
-pub struct Checkpointer {
+pub(crate) struct Checkpointer {
     entries_threshold: u64,
     bytes_threshold: u64,
     dirty_threshold: u64,
@@ -134,7 +134,7 @@ enum Phase {
 
 impl Checkpointer {
     /// Creates an idle checkpointer for an index file that includes the entries up to `durable`.
-    pub fn new(config: &Config, durable: EntryId) -> Checkpointer {
+    pub(crate) fn new(config: &Config, durable: EntryId) -> Checkpointer {
         Checkpointer {
             entries_threshold: config.checkpoint_entries,
             bytes_threshold: config.checkpoint_log_bytes,
@@ -145,17 +145,17 @@ impl Checkpointer {
         }
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         matches!(self.phase, Phase::Idle)
     }
 
     /// Returns whether the modified pages have made the next checkpoint due while one is still being written.
-    pub fn is_outrun(&self, store: &WritableStore) -> bool {
+    pub(crate) fn is_outrun(&self, store: &WritableStore) -> bool {
         matches!(self.phase, Phase::Running) && store.pages().dirty_bytes() >= self.dirty_threshold
     }
 
     /// Returns whether a new checkpoint should begin.
-    pub fn is_due(&self, status: &CheckpointStatus) -> bool {
+    pub(crate) fn is_due(&self, status: &CheckpointStatus) -> bool {
         // Reclaim modifies pages even if no entry is applied.
         let is_too_dirty = status.totals.dirty_bytes >= self.dirty_threshold;
         if status.frees_space || is_too_dirty || status.is_idle && status.has_new_hash_parts {
@@ -168,7 +168,7 @@ impl Checkpointer {
                 || status.is_drained)
     }
 
-    pub fn urgency(&self, stopping: bool, totals: WriteTotals) -> Urgency {
+    pub(crate) fn urgency(&self, stopping: bool, totals: WriteTotals) -> Urgency {
         if stopping {
             Urgency::Shutdown
         } else if self.has_grown(totals, URGENT_DIVISOR) {
@@ -199,7 +199,7 @@ impl Checkpointer {
     ///
     /// Returns the cache miss if an index page must be loaded first. The checkpointer then stays idle,
     /// although the history is still synced.
-    pub fn begin(
+    pub(crate) fn begin(
         &mut self,
         status: &CheckpointStatus,
         position: LogPosition,
@@ -231,7 +231,7 @@ impl Checkpointer {
 
     /// Makes a pinned checkpoint ready to run once the history is durable and the WAL has reached its
     /// position.
-    pub fn check_durability(&mut self, wal_durable: LogPosition, store: &WritableStore) {
+    pub(crate) fn check_durability(&mut self, wal_durable: LogPosition, store: &WritableStore) {
         let Phase::AwaitingDurability { position, .. } = self.phase else { return };
         let mut is_durable = wal_durable >= position && store.history().is_stable();
         seeded!(CheckpointBeforeHistory, is_durable = wal_durable >= position);
@@ -242,7 +242,7 @@ impl Checkpointer {
     }
 
     /// Returns the job for the background thread, if one is ready.
-    pub fn poll_job(&mut self) -> Option<CheckpointJob> {
+    pub(crate) fn poll_job(&mut self) -> Option<CheckpointJob> {
         match std::mem::replace(&mut self.phase, Phase::Running) {
             Phase::Ready(job) => Some(*job),
             phase => {
@@ -254,7 +254,11 @@ impl Checkpointer {
 
     /// Takes a job back from the background thread. Returns the last entry that the now durable checkpoint
     /// includes, or `None` if the job found the disk full.
-    pub fn on_job_returned(&mut self, job: CheckpointJob, store: &mut WritableStore) -> Option<EntryId> {
+    pub(crate) fn on_job_returned(
+        &mut self,
+        job: CheckpointJob,
+        store: &mut WritableStore,
+    ) -> Option<EntryId> {
         assert!(
             matches!(self.phase, Phase::Running),
             "the checkpoint of {:?} returned, but none is running",
@@ -279,12 +283,12 @@ impl Checkpointer {
     }
 
     /// Returns whether a checkpoint is waiting for disk space.
-    pub fn needs_space(&self) -> bool {
+    pub(crate) fn needs_space(&self) -> bool {
         matches!(self.phase, Phase::AwaitingSpace(_))
     }
 
     /// Retries the checkpoint that is waiting for disk space, if there is one.
-    pub fn retry_space(&mut self) {
+    pub(crate) fn retry_space(&mut self) {
         self.phase = match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::AwaitingSpace(mut job) => {
                 job.checkpoint.retry();
@@ -295,11 +299,11 @@ impl Checkpointer {
     }
 
     /// Records that a graceful shutdown needs no further checkpoint.
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         self.phase = Phase::Finished;
     }
 
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         matches!(self.phase, Phase::Finished)
     }
 }

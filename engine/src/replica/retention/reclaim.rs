@@ -60,7 +60,7 @@ const QUEUED_BYTES_MAX: usize = 4 << 20;
 
 /// The state of the replica, as input to [`ReclaimTask::poll`].
 #[derive(Clone, Copy, Debug)]
-pub struct ReclaimInput {
+pub(super) struct ReclaimInput {
     pub stopping: bool,
     /// The highest watermark that affects no reader. It is `None` while that cannot be known, because entries
     /// are unpublished or responses have not been taken.
@@ -81,7 +81,7 @@ pub struct ReclaimInput {
 
 /// Runs reclaim in rate-limited slices.
 #[derive(Debug, Default)]
-pub struct ReclaimTask {
+pub(super) struct ReclaimTask {
     base_bytes_per_second: u64,
     /// The factor by which the backlog currently raises the limits.
     speedup: u64,
@@ -113,26 +113,26 @@ pub struct ReclaimTask {
 }
 
 impl ReclaimTask {
-    pub fn new(base_bytes_per_second: u64) -> ReclaimTask {
+    pub(super) fn new(base_bytes_per_second: u64) -> ReclaimTask {
         ReclaimTask { base_bytes_per_second, speedup: 1, ..ReclaimTask::default() }
     }
 
-    pub fn oldest_pin(&self) -> Option<Revision> {
+    pub(super) fn oldest_pin(&self) -> Option<Revision> {
         self.pin
     }
 
-    pub fn set_pin(&mut self, oldest: Option<Revision>) {
+    pub(super) fn set_pin(&mut self, oldest: Option<Revision>) {
         self.pin = oldest;
     }
 
-    pub fn urgent_compaction(&self) -> Option<Revision> {
+    pub(super) fn urgent_compaction(&self) -> Option<Revision> {
         self.urgent_compaction
     }
 
     /// Marks the compactions up to `revision` as urgent.
     ///
     /// Reclaim stops being lazy at once, so that it does not count as done while it has postponed work.
-    pub fn expedite(&mut self, revision: Revision, store: &mut WritableStore) {
+    pub(super) fn expedite(&mut self, revision: Revision, store: &mut WritableStore) {
         self.urgent_compaction = self.urgent_compaction.max(Some(revision));
         self.is_awaited = true;
         if store.reclaim_state().mode() == ReclaimMode::Lazy {
@@ -142,12 +142,12 @@ impl ReclaimTask {
         }
     }
 
-    pub fn on_loaded(&mut self) {
+    pub(super) fn on_loaded(&mut self) {
         self.blocked = false;
     }
 
     /// Returns whether clients make records obsolete faster than reclaim frees them, so that they must wait.
-    pub fn is_outrun(&self) -> bool {
+    pub(super) fn is_outrun(&self) -> bool {
         self.unfinished && self.owed_steps > OWED_STEPS_MAX
     }
 
@@ -163,12 +163,12 @@ impl ReclaimTask {
     }
 
     /// Returns whether there is work to do that lacks only a grant from the scheduler.
-    pub fn can_continue(&self) -> bool {
+    pub(super) fn can_continue(&self) -> bool {
         self.unfinished && !self.blocked && self.bytes.balance() > 0
     }
 
     /// Returns when reclaim can continue, if it waits for the limit on rewritten bytes.
-    pub fn next_wakeup(&self) -> Wakeup {
+    pub(super) fn next_wakeup(&self) -> Wakeup {
         match self.refilled_at {
             Some(at) if self.unfinished && !self.blocked && self.bytes.balance() <= 0 => {
                 Wakeup::At(at + self.bytes.time_until(1, self.base_bytes_per_second * self.speedup))
@@ -181,7 +181,7 @@ impl ReclaimTask {
     ///
     /// Returns whether the store should be published to free the removed index entries. If it is, the caller
     /// calls [`ReclaimTask::on_published`].
-    pub fn poll(
+    pub(super) fn poll(
         &mut self,
         now: Instant,
         input: ReclaimInput,
@@ -269,7 +269,7 @@ impl ReclaimTask {
     }
 
     /// Records that the publication which [`ReclaimTask::poll`] requested has happened.
-    pub fn on_published(&mut self, store: &WritableStore) {
+    pub(super) fn on_published(&mut self, store: &WritableStore) {
         self.published_removals = store.reclaim_state().stats().removed_keys;
     }
 
@@ -312,7 +312,7 @@ fn speedup(backlog: u64, per_second: u64) -> u64 {
 
 /// Returns whether a checkpoint should be written now in order to free history files. `is_reclaim_done` means
 /// that reclaim has nothing else left to do.
-pub fn needs_checkpoint(is_reclaim_done: bool, is_space_scarce: bool, store: &WritableStore) -> bool {
+pub(super) fn needs_checkpoint(is_reclaim_done: bool, is_space_scarce: bool, store: &WritableStore) -> bool {
     let history = store.history();
     (history.waits_for_checkpoint() && (is_reclaim_done || is_space_scarce))
         || history.vacated().len() >= VACATED_FILES_MAX

@@ -7,24 +7,30 @@ use crate::replica::view::ViewPublisher;
 
 /// Runs one step of memory trimming per interval.
 #[derive(Debug)]
-pub struct MemoryTrimmer {
+pub(super) struct MemoryTrimmer {
     interval: Duration,
     next_at: Instant,
 }
 
 impl MemoryTrimmer {
-    pub fn new(now: Instant, interval: Duration) -> MemoryTrimmer {
+    pub(super) fn new(now: Instant, interval: Duration) -> MemoryTrimmer {
         MemoryTrimmer { interval, next_at: now }
     }
 
     /// Returns whether the next step is due.
-    pub fn is_due(&self, now: Instant) -> bool {
+    pub(super) fn is_due(&self, now: Instant) -> bool {
         now >= self.next_at
     }
 
     /// Runs the next step. The store must be fully published. `is_idle` means that nothing has
     /// been applied recently.
-    pub fn run(&mut self, now: Instant, is_idle: bool, store: &mut WritableStore, views: &mut ViewPublisher) {
+    pub(super) fn run(
+        &mut self,
+        now: Instant,
+        is_idle: bool,
+        store: &mut WritableStore,
+        views: &mut ViewPublisher,
+    ) {
         assert_eq!(store.published_revision(), store.applied_revision(), "a revision is unpublished");
         self.next_at = (self.next_at + self.interval).max(now);
         store.pages_mut().trim_memory();

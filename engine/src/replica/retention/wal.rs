@@ -36,7 +36,7 @@ struct LaggingFollower {
 
 /// Decides how far the Raft log is compacted, and which WAL segments are kept for followers.
 #[derive(Debug)]
-pub struct WalRetention {
+pub(super) struct WalRetention {
     bytes_max: u64,
     progress_timeout: Duration,
     /// The last entry that the newest durable checkpoint includes.
@@ -49,7 +49,7 @@ pub struct WalRetention {
 
 impl WalRetention {
     /// Creates the state for a member whose checkpoint includes the entries up to `checkpoint`.
-    pub fn new(config: &Config, checkpoint: LogIndex) -> WalRetention {
+    pub(super) fn new(config: &Config, checkpoint: LogIndex) -> WalRetention {
         WalRetention {
             bytes_max: config.catch_up_wal_bytes,
             progress_timeout: PROGRESS_TIMEOUTS * config.election_timeout(),
@@ -60,18 +60,18 @@ impl WalRetention {
         }
     }
 
-    pub fn on_checkpoint(&mut self, applied: LogIndex) {
+    pub(super) fn on_checkpoint(&mut self, applied: LogIndex) {
         self.checkpoint = applied;
     }
 
     /// Records the free space on the disk of the WAL, in bytes. `None` means that it is unknown or unlimited.
-    pub fn set_free_bytes(&mut self, free_bytes: Option<u64>) {
+    pub(super) fn set_free_bytes(&mut self, free_bytes: Option<u64>) {
         self.free_bytes = free_bytes;
     }
 
     /// Returns the lowest index after which a follower needs the log and is expected to fetch it, if that
     /// index is before the checkpoint.
-    pub fn needed_by_followers(
+    pub(super) fn needed_by_followers(
         &mut self,
         now: Instant,
         raft: &Raft,
@@ -94,7 +94,7 @@ impl WalRetention {
 
     /// Compacts the Raft log and frees WAL segments, as far as the checkpoint and the entries after each of
     /// the `needed` indexes allow. If `is_space_scarce` is true, no segment is kept for a follower.
-    pub fn apply(
+    pub(super) fn apply(
         &mut self,
         needed: [Option<LogIndex>; 2],
         is_space_scarce: bool,
@@ -119,7 +119,7 @@ impl WalRetention {
         available.map_or(self.bytes_max, |available| available.min(self.bytes_max))
     }
 
-    pub fn poll_notice(&mut self) -> Option<Notice> {
+    pub(super) fn poll_notice(&mut self) -> Option<Notice> {
         self.notice.take()
     }
 }

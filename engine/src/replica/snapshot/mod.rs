@@ -8,8 +8,8 @@
 //! The chunk format, the files on the receiving side and the installation are in
 //! [`crate::snapshot::transfer`].
 
-pub mod receive;
-pub mod repair;
-pub mod send;
-pub mod transfers;
+pub(super) mod receive;
+pub(super) mod repair;
+pub(super) mod send;
+pub(super) mod transfers;
 mod window;

@@ -51,7 +51,7 @@ struct Pause {
 
 /// The snapshot that this member is receiving, if any.
 #[derive(Debug, Default)]
-pub struct SnapshotReceiver {
+pub(crate) struct SnapshotReceiver {
     local_id: MemberId,
     times: TransferTimes,
     spool: Option<Spool>,
@@ -83,7 +83,7 @@ enum Operation {
 
 /// A snapshot that has been received completely and can be offered to Raft.
 #[derive(Debug)]
-pub struct CompleteSnapshot {
+pub(crate) struct CompleteSnapshot {
     /// The leader's Raft message that announces the snapshot.
     pub message: raft::Message,
     /// The index of the newest configuration change in the snapshot.
@@ -91,7 +91,7 @@ pub struct CompleteSnapshot {
 }
 
 impl SnapshotReceiver {
-    pub fn new(config: &Config) -> SnapshotReceiver {
+    pub(crate) fn new(config: &Config) -> SnapshotReceiver {
         SnapshotReceiver {
             local_id: config.member,
             times: TransferTimes::new(config),
@@ -100,7 +100,7 @@ impl SnapshotReceiver {
     }
 
     /// Checks that every state which needs a spool has one.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let SnapshotReceiver { mark, receiving, in_flight, .. } = self;
         let has_spool = self.spool.is_some();
         assert!(has_spool || mark.is_none(), "the snapshot with the mark {mark:?} has no spool");
@@ -112,27 +112,27 @@ impl SnapshotReceiver {
     }
 
     /// Returns whether Raft has accepted a snapshot that the store does not contain yet.
-    pub fn is_installing(&self) -> bool {
+    pub(crate) fn is_installing(&self) -> bool {
         self.mark.is_some()
     }
 
     /// Returns the progress of the transfer, if there is one.
-    pub fn progress(&self, now: Instant) -> Option<TransferProgress> {
+    pub(crate) fn progress(&self, now: Instant) -> Option<TransferProgress> {
         self.receiving.map(|meter| meter.progress(now))
     }
 
     /// Returns the next transfer that has ended.
-    pub fn poll_ended(&mut self) -> Option<EndedTransfer> {
+    pub(crate) fn poll_ended(&mut self) -> Option<EndedTransfer> {
         self.ended.pop()
     }
 
     /// Returns whether the spool's commit record is durable, so that the data directory can be reopened.
-    pub fn is_committed(&self) -> bool {
+    pub(crate) fn is_committed(&self) -> bool {
         self.spool.as_ref().is_some_and(|spool| spool.stage() == Stage::Committed)
     }
 
     /// Records that Raft has accepted the snapshot, and that the WAL marks it at `position`.
-    pub fn on_wal_mark(&mut self, position: LogPosition) {
+    pub(crate) fn on_wal_mark(&mut self, position: LogPosition) {
         assert!(
             self.spool.is_some() && self.mark.is_none(),
             "Raft logged a snapshot mark at {position}, but no received snapshot is waiting for one"
@@ -142,17 +142,17 @@ impl SnapshotReceiver {
 
     /// Returns the position to report to Raft as persisted when the WAL is durable up to `durable`. The mark
     /// and everything after it count only once the snapshot is installed.
-    pub fn limit_persisted(&self, durable: LogPosition) -> LogPosition {
+    pub(crate) fn limit_persisted(&self, durable: LogPosition) -> LogPosition {
         self.mark.map_or(durable, |mark| durable.min(LogPosition(mark.0 - 1)))
     }
 
     /// Returns whether a chunk or probe that `from` sent together with `raft_message` should be processed.
-    pub fn accepts(&self, from: MemberId, raft_message: &raft::Message) -> bool {
+    pub(crate) fn accepts(&self, from: MemberId, raft_message: &raft::Message) -> bool {
         raft_message.from == from && raft_message.to == self.local_id && !self.is_installing()
     }
 
     /// Records the free space on the disk, in bytes. `None` means that it is unknown or unlimited.
-    pub fn set_free_bytes(&mut self, free_bytes: Option<u64>) {
+    pub(crate) fn set_free_bytes(&mut self, free_bytes: Option<u64>) {
         self.free_bytes = free_bytes;
     }
 
@@ -174,7 +174,7 @@ impl SnapshotReceiver {
 
     /// Handles a chunk that [`SnapshotReceiver::accepts`] has allowed. The header of a new transfer replaces
     /// any current transfer.
-    pub fn on_chunk(
+    pub(crate) fn on_chunk(
         &mut self,
         now: Instant,
         (transfer_id, raft_message, size_bytes): (u64, raft::Message, u64),
@@ -218,7 +218,7 @@ impl SnapshotReceiver {
     }
 
     /// Responds to a probe that [`SnapshotReceiver::accepts`] has allowed.
-    pub fn on_probe(
+    pub(crate) fn on_probe(
         &self,
         transfer_id: u64,
         raft_message: &raft::Message,
@@ -246,7 +246,7 @@ impl SnapshotReceiver {
     ///
     /// Returns the snapshot when it is ready for Raft. The caller must then pass it to Raft, log Raft's
     /// appends, and call [`SnapshotReceiver::on_offered_to_raft`].
-    pub fn poll_complete(
+    pub(crate) fn poll_complete(
         &mut self,
         raft: &Raft,
         durable: LogPosition,
@@ -285,7 +285,7 @@ impl SnapshotReceiver {
 
     /// Acknowledges the last chunk if Raft has accepted the snapshot, and otherwise abandons it. Returns
     /// whether it was accepted.
-    pub fn on_offered_to_raft(&mut self, outbox: &mut Outbox) -> bool {
+    pub(crate) fn on_offered_to_raft(&mut self, outbox: &mut Outbox) -> bool {
         if !self.is_installing() {
             // The snapshot is from an earlier term, or the log already contains its entries.
             self.abandon();
@@ -300,7 +300,7 @@ impl SnapshotReceiver {
     }
 
     /// Returns the next disk operation, unless one is in flight.
-    pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
+    pub(crate) fn poll_disk(&mut self) -> Option<(Token, Op)> {
         if self.in_flight.is_some() {
             return None;
         }
@@ -315,7 +315,12 @@ impl SnapshotReceiver {
 
     /// Handles the completion of the disk operation in flight. A full disk is fatal only while the snapshot
     /// is being installed.
-    pub fn on_disk(&mut self, now: Instant, outcome: Outcome, outbox: &mut Outbox) -> Result<(), Fatal> {
+    pub(crate) fn on_disk(
+        &mut self,
+        now: Instant,
+        outcome: Outcome,
+        outbox: &mut Outbox,
+    ) -> Result<(), Fatal> {
         match (self.in_flight.take().expect("a disk operation was in flight"), outcome) {
             (Operation::Spool, Ok(_)) => {
                 let spool =

@@ -13,20 +13,20 @@ use crate::replica::message::Outbox;
 
 /// Requests a snapshot for a quarantined member.
 #[derive(Debug)]
-pub struct Repair {
+pub(crate) struct Repair {
     request_interval: Duration,
     /// The leader that was last asked for a snapshot, and when.
     requested: Option<(MemberId, Instant)>,
 }
 
 impl Repair {
-    pub fn new(config: &Config) -> Repair {
+    pub(crate) fn new(config: &Config) -> Repair {
         Repair { request_interval: config.election_timeout(), requested: None }
     }
 
     /// Asks the leader for a snapshot, once per election timeout. The leader ignores the request while a
     /// transfer is running, so repeating it is what replaces a transfer that has failed.
-    pub fn request_snapshot(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) {
+    pub(crate) fn request_snapshot(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) {
         let Some(leader) = raft.leader().filter(|_| !raft.is_leader()) else { return };
         if self.requested.is_none_or(|(asked, at)| asked != leader || now >= at + self.request_interval) {
             self.requested = Some((leader, now));

@@ -44,7 +44,7 @@ const TRANSFERS_MAX: usize = 2;
 
 /// The snapshot transfers from this member to its followers.
 #[derive(Debug, Default)]
-pub struct SnapshotSender {
+pub(crate) struct SnapshotSender {
     times: TransferTimes,
     /// The followers that need a snapshot and whose transfer has not begun.
     requested: Vec<MemberId>,
@@ -91,7 +91,7 @@ struct OutgoingTransfer {
 impl SnapshotSender {
     /// Creates an idle sender. Transfer IDs count up from `nonce`, which must be far from the IDs of every
     /// other process run.
-    pub fn new(config: &Config, nonce: u64) -> SnapshotSender {
+    pub(crate) fn new(config: &Config, nonce: u64) -> SnapshotSender {
         SnapshotSender {
             times: TransferTimes::new(config),
             last_transfer_id: nonce,
@@ -100,7 +100,7 @@ impl SnapshotSender {
     }
 
     /// Checks the limits and the window of each transfer.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.transfers.len() <= TRANSFERS_MAX, "{} transfers run", self.transfers.len());
         for OutgoingTransfer { id, acked, next, window, .. } in self.transfers.values() {
             assert!(*id <= self.last_transfer_id, "transfer ID {id} would be used twice");
@@ -110,13 +110,13 @@ impl SnapshotSender {
     }
 
     /// Returns the oldest revision that a transfer in progress needs. Reclaim must not pass it.
-    pub fn oldest_revision(&self) -> Option<Revision> {
+    pub(crate) fn oldest_revision(&self) -> Option<Revision> {
         self.transfers.values().map(|transfer| transfer.header.watermark).min()
     }
 
     /// Returns the index after which the Raft log must be kept for the followers that are receiving or
     /// installing a snapshot. `matched` gives a follower's match index.
-    pub fn retain_log_after(
+    pub(crate) fn retain_log_after(
         &mut self,
         now: Instant,
         matched: impl Fn(MemberId) -> Option<LogIndex>,
@@ -130,40 +130,40 @@ impl SnapshotSender {
     }
 
     /// Returns the progress of each transfer.
-    pub fn progress(&self, now: Instant) -> impl Iterator<Item = TransferProgress> {
+    pub(crate) fn progress(&self, now: Instant) -> impl Iterator<Item = TransferProgress> {
         self.transfers.values().map(move |transfer| transfer.meter.progress(now))
     }
 
     /// Returns the next transfer that has ended.
-    pub fn poll_ended(&mut self) -> Option<EndedTransfer> {
+    pub(crate) fn poll_ended(&mut self) -> Option<EndedTransfer> {
         self.ended.pop()
     }
 
     /// Lets the transfers continue after a load has completed.
-    pub fn on_loaded(&mut self) {
+    pub(crate) fn on_loaded(&mut self) {
         self.transfers.values_mut().for_each(|transfer| transfer.blocked = false);
     }
 
     /// Records whether this member's store has been repaired and not yet verified. Such a store must not
     /// replace an intact one, so it is sent only to members that have asked for it. They verify it
     /// themselves.
-    pub fn set_store_unverified(&mut self, is_unverified: bool) {
+    pub(crate) fn set_store_unverified(&mut self, is_unverified: bool) {
         self.is_store_unverified = is_unverified;
     }
 
     /// Returns whether `peer` cannot catch up until this member's store has been verified.
-    pub fn is_withheld_from(&self, peer: MemberId) -> bool {
+    pub(crate) fn is_withheld_from(&self, peer: MemberId) -> bool {
         self.is_store_unverified && self.requested.contains(&peer) && !self.damaged.contains(&peer)
     }
 
     /// Takes from Raft the followers that need a snapshot.
-    pub fn collect_requests(&mut self, raft: &mut Raft) {
+    pub(crate) fn collect_requests(&mut self, raft: &mut Raft) {
         self.requested.extend(std::iter::from_fn(|| raft.poll_snapshot_request()));
     }
 
     /// Handles the request of a follower whose store is damaged, unless it is already being served. Raft
     /// keeps replicating to such a follower during the transfer.
-    pub fn on_request(&mut self, from: MemberId) {
+    pub(crate) fn on_request(&mut self, from: MemberId) {
         if !self.transfers.contains_key(&from) && !self.requested.contains(&from) {
             self.requested.push(from);
             self.damaged.insert(from);
@@ -174,7 +174,7 @@ impl SnapshotSender {
     ///
     /// The store must be fully published up to the entry `published`, and that must include the configuration
     /// change at `conf_index`.
-    pub fn begin_transfers(
+    pub(crate) fn begin_transfers(
         &mut self,
         now: Instant,
         (published, conf_index): (EntryId, u64),
@@ -257,7 +257,7 @@ impl SnapshotSender {
 
     /// Sends one chunk per transfer if the scheduler has a grant for them. Aborts the transfers that
     /// have timed out, and all of them if this member is no longer the leader.
-    pub fn send_chunks(
+    pub(crate) fn send_chunks(
         &mut self,
         now: Instant,
         scheduler: &mut Scheduler,
@@ -314,14 +314,20 @@ impl SnapshotSender {
     }
 
     /// Handles a follower's report that it has every chunk, and is making them durable.
-    pub fn on_syncing(&mut self, now: Instant, from: MemberId, transfer_id: u64) {
+    pub(crate) fn on_syncing(&mut self, now: Instant, from: MemberId, transfer_id: u64) {
         if let Some(transfer) = self.transfer_mut(from, transfer_id) {
             transfer.window.on_response(now);
         }
     }
 
     /// Handles a follower's report that it has no data of the transfer.
-    pub fn on_unknown_transfer(&mut self, now: Instant, from: MemberId, transfer_id: u64, raft: &mut Raft) {
+    pub(crate) fn on_unknown_transfer(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        transfer_id: u64,
+        raft: &mut Raft,
+    ) {
         let Some(transfer) = self.transfer_mut(from, transfer_id) else { return };
         if transfer.acked == Seq(0) {
             // The header may have been lost.
@@ -335,7 +341,7 @@ impl SnapshotSender {
 
     /// Handles a follower's report that it already has everything in the snapshot, which completes the
     /// transfer.
-    pub fn on_obsolete(&mut self, now: Instant, from: MemberId, transfer_id: u64, raft: &mut Raft) {
+    pub(crate) fn on_obsolete(&mut self, now: Instant, from: MemberId, transfer_id: u64, raft: &mut Raft) {
         if let Some(transfer) = self.transfer_mut(from, transfer_id) {
             let end = Seq(transfer.header.last_seq.0 + 1);
             self.on_ack(now, from, transfer_id, end, raft);
@@ -343,7 +349,7 @@ impl SnapshotSender {
     }
 
     /// Handles a follower's report that the snapshot does not fit on its disk.
-    pub fn on_refused(
+    pub(crate) fn on_refused(
         &mut self,
         now: Instant,
         from: MemberId,
@@ -360,7 +366,14 @@ impl SnapshotSender {
     }
 
     /// Handles a follower's acknowledgement of everything before the position `next`.
-    pub fn on_ack(&mut self, now: Instant, from: MemberId, transfer_id: u64, next: Seq, raft: &mut Raft) {
+    pub(crate) fn on_ack(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        transfer_id: u64,
+        next: Seq,
+        raft: &mut Raft,
+    ) {
         let Some(transfer) = self.transfer_mut(from, transfer_id) else { return };
         match next.cmp(&transfer.acked) {
             // A delayed acknowledgement may have claimed more than the follower now has. Its later

@@ -59,7 +59,7 @@ pub struct EndedTransfer {
 
 /// Counts the bytes of one transfer, on either of its two members.
 #[derive(Clone, Copy, Debug)]
-pub struct TransferMeter {
+pub(crate) struct TransferMeter {
     direction: Direction,
     peer: MemberId,
     started_at: Instant,
@@ -70,7 +70,7 @@ pub struct TransferMeter {
 }
 
 impl TransferMeter {
-    pub fn new(
+    pub(crate) fn new(
         now: Instant,
         (direction, peer): (Direction, MemberId),
         size_bytes: u64,
@@ -89,18 +89,18 @@ impl TransferMeter {
     }
 
     /// Records that the recipient has accepted `bytes` more bytes.
-    pub fn on_progress(&mut self, now: Instant, bytes: usize) {
+    pub(crate) fn on_progress(&mut self, now: Instant, bytes: usize) {
         (self.progressed_at, self.bytes) = (now, self.bytes + bytes as u64);
     }
 
-    pub fn progress(&self, now: Instant) -> TransferProgress {
+    pub(crate) fn progress(&self, now: Instant) -> TransferProgress {
         let TransferMeter { direction, peer, started_at, bytes, .. } = *self;
         let (size_bytes, is_stalled) =
             (self.size_bytes.max(bytes), now >= self.progressed_at + self.stall_time);
         TransferProgress { direction, peer, started_at, bytes, size_bytes, is_stalled }
     }
 
-    pub fn end(self, outcome: Result<(), Option<SpaceShortage>>) -> EndedTransfer {
+    pub(crate) fn end(self, outcome: Result<(), Option<SpaceShortage>>) -> EndedTransfer {
         let TransferMeter { direction, peer, started_at, bytes, .. } = self;
         let (is_success, shortage) = (outcome.is_ok(), outcome.err().flatten());
         EndedTransfer { direction, peer, started_at, bytes, is_success, shortage }
@@ -109,16 +109,16 @@ impl TransferMeter {
 
 /// The ended transfers that the driver has not taken yet, oldest first.
 #[derive(Debug, Default)]
-pub struct EndedTransfers(VecDeque<EndedTransfer>);
+pub(crate) struct EndedTransfers(VecDeque<EndedTransfer>);
 
 impl EndedTransfers {
-    pub fn push(&mut self, transfer: EndedTransfer) {
+    pub(crate) fn push(&mut self, transfer: EndedTransfer) {
         if self.0.len() < ENDED_MAX {
             self.0.push_back(transfer);
         }
     }
 
-    pub fn pop(&mut self) -> Option<EndedTransfer> {
+    pub(crate) fn pop(&mut self) -> Option<EndedTransfer> {
         self.0.pop_front()
     }
 }

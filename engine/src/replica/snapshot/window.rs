@@ -51,14 +51,14 @@ const AWAITED_PROBES_MAX: usize = 16;
 
 /// The times from which a transfer derives its timers.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct TransferTimes {
+pub(crate) struct TransferTimes {
     heartbeat: Duration,
     retry_interval: Duration,
     pub election_timeout: Duration,
 }
 
 impl TransferTimes {
-    pub fn new(config: &Config) -> TransferTimes {
+    pub(crate) fn new(config: &Config) -> TransferTimes {
         TransferTimes {
             heartbeat: config.heartbeat,
             retry_interval: config.retry_interval(),
@@ -83,7 +83,7 @@ struct SentChunk {
 
 /// The chunks in flight of one transfer, and the measurements of its link.
 #[derive(Debug)]
-pub struct SendWindow {
+pub(super) struct SendWindow {
     times: TransferTimes,
     /// The unacknowledged chunks, oldest first.
     in_flight: VecDeque<SentChunk>,
@@ -108,7 +108,7 @@ pub struct SendWindow {
 }
 
 impl SendWindow {
-    pub fn new(now: Instant, times: TransferTimes) -> SendWindow {
+    pub(super) fn new(now: Instant, times: TransferTimes) -> SendWindow {
         SendWindow {
             times,
             in_flight: VecDeque::new(),
@@ -126,7 +126,7 @@ impl SendWindow {
     }
 
     /// Checks that the chunks in flight lie between the positions `acked` and `next`.
-    pub fn check_invariants(&self, acked: Seq, next: Seq) {
+    pub(super) fn check_invariants(&self, acked: Seq, next: Seq) {
         let chunks = &self.in_flight;
         assert!(chunks.len() <= WINDOW_CHUNKS_MAX, "{} chunks are in flight", chunks.len());
         debug_assert_eq!(self.in_flight_bytes, chunks.iter().map(|chunk| chunk.bytes).sum::<usize>());
@@ -137,18 +137,18 @@ impl SendWindow {
     }
 
     /// Returns whether another chunk may be sent.
-    pub fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         self.in_flight.len() < WINDOW_CHUNKS_MIN
             || (self.in_flight_bytes < self.limit_bytes && self.in_flight.len() < WINDOW_CHUNKS_MAX)
     }
 
     /// Returns the bytes of records at which the next chunk is full.
-    pub fn chunk_bytes(&self) -> usize {
+    pub(super) fn chunk_bytes(&self) -> usize {
         (self.limit_bytes / CHUNKS_PER_WINDOW).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
     }
 
     /// Records that a chunk of `bytes` bytes was sent, which ends before the position `end`.
-    pub fn on_sent(&mut self, now: Instant, end: Seq, bytes: usize) {
+    pub(super) fn on_sent(&mut self, now: Instant, end: Seq, bytes: usize) {
         if self.in_flight.is_empty() {
             self.silent_since = now;
         }
@@ -159,7 +159,7 @@ impl SendWindow {
     }
 
     /// Handles the first acknowledgement of everything before `next`, and returns the bytes that it covers.
-    pub fn on_progress(&mut self, now: Instant, next: Seq) -> usize {
+    pub(super) fn on_progress(&mut self, now: Instant, next: Seq) -> usize {
         self.on_response(now);
         (self.probes, self.is_probing) = (0, false);
         self.awaited_probes.retain(|position| *position >= next);
@@ -175,7 +175,7 @@ impl SendWindow {
     }
 
     /// Records that the recipient is still taking part in the transfer.
-    pub fn on_response(&mut self, now: Instant) {
+    pub(super) fn on_response(&mut self, now: Instant) {
         (self.responded_at, self.silent_since) = (now, now);
     }
 
@@ -184,7 +184,7 @@ impl SendWindow {
     ///
     /// Each chunk behind a lost one also causes a repeated acknowledgement. Those do not count, because they
     /// keep arriving after the lost chunk has been sent again.
-    pub fn on_repeated_ack(&mut self, now: Instant, next: Seq) -> bool {
+    pub(super) fn on_repeated_ack(&mut self, now: Instant, next: Seq) -> bool {
         self.silent_since = now;
         if self.awaited_probes.pop_front_if(|position| *position == next).is_some() {
             // This may be the late response to a probe that was sent before the oldest chunk.
@@ -201,7 +201,7 @@ impl SendWindow {
     }
 
     /// Returns whether a probe must be sent now.
-    pub fn poll_probe(&mut self, now: Instant) -> bool {
+    pub(super) fn poll_probe(&mut self, now: Instant) -> bool {
         // A silence that is not much longer than a round trip is normal.
         let interval = self.times.retry_interval.max(2 * self.last_round_trip);
         let interval = interval.saturating_mul(2_u32.saturating_pow(self.probes));
@@ -218,7 +218,7 @@ impl SendWindow {
     }
 
     /// Returns whether the recipient has been silent for so long that the transfer must be given up.
-    pub fn has_timed_out(&self, now: Instant) -> bool {
+    pub(super) fn has_timed_out(&self, now: Instant) -> bool {
         let oldest_bytes = self.in_flight.front().map_or(0, |chunk| chunk.bytes as u64);
         let delivery_time = Duration::from_secs(oldest_bytes) / BYTES_PER_SECOND_MIN;
         now >= self.responded_at + SILENT_ELECTION_TIMEOUTS_MAX * self.times.election_timeout + delivery_time

@@ -42,7 +42,7 @@ const RECOVERY_DELAY: Duration = Duration::from_secs(1);
 
 /// Tracks whether the local disk is full and, on the leader, which peers' disks are.
 #[derive(Debug)]
-pub struct DiskSpaceMonitor {
+pub(super) struct DiskSpaceMonitor {
     local_id: MemberId,
     election_timeout: Duration,
     full_since: Option<Instant>,
@@ -59,7 +59,7 @@ pub struct DiskSpaceMonitor {
 }
 
 impl DiskSpaceMonitor {
-    pub fn new(config: &Config) -> DiskSpaceMonitor {
+    pub(super) fn new(config: &Config) -> DiskSpaceMonitor {
         DiskSpaceMonitor {
             local_id: config.member,
             election_timeout: config.election_timeout(),
@@ -73,19 +73,19 @@ impl DiskSpaceMonitor {
     }
 
     /// Returns since when the local disk has been full, or `None` if it is not.
-    pub fn full_since(&self) -> Option<Instant> {
+    pub(super) fn full_since(&self) -> Option<Instant> {
         self.full_since
     }
 
     /// Records a peer's report that its disk is full, or that it has room.
-    pub fn on_peer_status(&mut self, now: Instant, peer: MemberId, is_full: bool) {
+    pub(super) fn on_peer_status(&mut self, now: Instant, peer: MemberId, is_full: bool) {
         let reports = if is_full { &mut self.peer_reports } else { &mut self.room_reports };
         reports.insert(peer, now);
     }
 
     /// Tells the peers that the local disk has room, and returns whether the disks of a majority of the voters have.
     /// Call it on each timer tick at which the local disk has room and an alarm is to be disarmed.
-    pub fn report_room(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) -> bool {
+    pub(super) fn report_room(&mut self, now: Instant, raft: &Raft, outbox: &mut Outbox) -> bool {
         if self.room_reports.get(&self.local_id).is_none_or(|at| now >= *at + REPORT_TTL / 4) {
             self.room_reports.insert(self.local_id, now);
             for peer in raft.conf_state().members().filter(|peer| *peer != self.local_id) {
@@ -99,7 +99,7 @@ impl DiskSpaceMonitor {
 
     /// Updates the state on a timer tick, and returns whether to raise the NOSPACE alarm. `is_blocked` means
     /// that a local write is waiting for space.
-    pub fn poll(
+    pub(super) fn poll(
         &mut self,
         now: Instant,
         is_blocked: bool,

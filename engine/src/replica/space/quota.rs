@@ -11,7 +11,7 @@ const DISARM_DELAY: Duration = Duration::from_secs(3);
 
 /// Decides whether writes that add data are admitted.
 #[derive(Debug)]
-pub struct StorageQuota {
+pub(super) struct StorageQuota {
     limit_bytes: Option<u64>,
     /// The database size when the quota last rejected a write. Disarming the alarm clears it.
     exceeded_at_bytes: Option<u64>,
@@ -23,7 +23,7 @@ pub struct StorageQuota {
 
 impl StorageQuota {
     /// Creates a quota of `limit_bytes`. `None` means no limit.
-    pub fn new(limit_bytes: Option<u64>) -> StorageQuota {
+    pub(super) fn new(limit_bytes: Option<u64>) -> StorageQuota {
         StorageQuota { limit_bytes, exceeded_at_bytes: None, alarm_peak_bytes: 0, disarm_at: None }
     }
 
@@ -31,7 +31,7 @@ impl StorageQuota {
     ///
     /// After one rejection, even writes that would fit are rejected until the database shrinks or the alarm
     /// is disarmed.
-    pub fn admits(&mut self, size: u64, cost: u64) -> bool {
+    pub(super) fn admits(&mut self, size: u64, cost: u64) -> bool {
         let Some(limit) = self.limit_bytes else { return true };
         let fits = size + cost < limit && self.exceeded_at_bytes.is_none_or(|exceeded_at| size < exceeded_at);
         if !fits {
@@ -41,12 +41,12 @@ impl StorageQuota {
     }
 
     /// Returns whether a database of `size` bytes has reached the quota.
-    pub fn is_reached(&self, size: u64) -> bool {
+    pub(super) fn is_reached(&self, size: u64) -> bool {
         self.limit_bytes.is_some_and(|limit| size >= limit)
     }
 
     /// Admits writes that fit again, even if nothing has been freed.
-    pub fn on_alarm_disarmed(&mut self) {
+    pub(super) fn on_alarm_disarmed(&mut self) {
         *self = StorageQuota::new(self.limit_bytes);
     }
 
@@ -55,7 +55,7 @@ impl StorageQuota {
     ///
     /// An alarm does not record its cause. The evidence is therefore that the database has shrunk, and that it had
     /// reached half of the quota. A restored database can be that much smaller than the one that raised the alarm.
-    pub fn poll_disarm(&mut self, now: Instant, size: u64) -> bool {
+    pub(super) fn poll_disarm(&mut self, now: Instant, size: u64) -> bool {
         self.on_alarm_active(size);
         let peak = self.alarm_peak_bytes;
         let has_room =
@@ -70,7 +70,7 @@ impl StorageQuota {
     }
 
     /// Records that the database has `size` bytes while a NOSPACE alarm is active.
-    pub fn on_alarm_active(&mut self, size: u64) {
+    pub(super) fn on_alarm_active(&mut self, size: u64) {
         self.alarm_peak_bytes = self.alarm_peak_bytes.max(size);
     }
 }

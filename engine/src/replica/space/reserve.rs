@@ -24,7 +24,7 @@ const CHECKPOINTS_TO_FREE_FILES: u8 = 2;
 
 /// The state machine that creates and deletes the reserve file.
 #[derive(Debug)]
-pub struct DiskReserve {
+pub(super) struct DiskReserve {
     state: FileState,
     size_bytes: u64,
     last_token_id: u64,
@@ -48,7 +48,7 @@ enum FileState {
 impl DiskReserve {
     /// Creates the state for a reserve of `size_bytes`, where zero disables the reserve. If the file is not
     /// present although the member has a checkpoint, the disk was full before the restart.
-    pub fn new(size_bytes: u64, is_present: bool, has_checkpoint: bool) -> DiskReserve {
+    pub(super) fn new(size_bytes: u64, is_present: bool, has_checkpoint: bool) -> DiskReserve {
         let is_space_scarce = size_bytes > 0 && !is_present && has_checkpoint;
         DiskReserve {
             state: if is_present { FileState::Present } else { FileState::Absent(None) },
@@ -60,21 +60,21 @@ impl DiskReserve {
     }
 
     /// Returns whether the space that the file occupied may be all that is free.
-    pub fn is_space_scarce(&self) -> bool {
+    pub(super) fn is_space_scarce(&self) -> bool {
         self.is_space_scarce
     }
 
     /// Returns whether a checkpoint is due in order to free WAL segments.
-    pub fn needs_checkpoint(&self) -> bool {
+    pub(super) fn needs_checkpoint(&self) -> bool {
         self.checkpoints_due > 0
     }
 
-    pub fn on_checkpoint_durable(&mut self) {
+    pub(super) fn on_checkpoint_durable(&mut self) {
         self.checkpoints_due = self.checkpoints_due.saturating_sub(1);
     }
 
     /// Schedules the creation of the file if it is absent and the retry interval has passed.
-    pub fn restore(&mut self, now: Instant) {
+    pub(super) fn restore(&mut self, now: Instant) {
         if let FileState::Absent(retry_at) = self.state
             && self.size_bytes > 0
             && retry_at.is_none_or(|at| now >= at)
@@ -85,7 +85,7 @@ impl DiskReserve {
 
     /// Schedules the deletion of the file. Returns true once the file is absent, so that blocked writes can
     /// be retried.
-    pub fn release(&mut self, now: Instant) -> bool {
+    pub(super) fn release(&mut self, now: Instant) -> bool {
         match self.state {
             FileState::Present => self.state = FileState::ToDelete,
             FileState::ToCreate => self.state = FileState::Absent(Some(now + RETRY_INTERVAL)),
@@ -95,7 +95,7 @@ impl DiskReserve {
     }
 
     /// Returns the scheduled creation or deletion, if there is one.
-    pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
+    pub(super) fn poll_disk(&mut self) -> Option<(Token, Op)> {
         let file = FileName::Reserve;
         let (state, op) = match self.state {
             FileState::ToCreate => (FileState::Creating, Op::Create { file, len: self.size_bytes }),
@@ -108,7 +108,7 @@ impl DiskReserve {
     }
 
     /// Handles the completion of the creation or deletion.
-    pub fn on_disk(&mut self, now: Instant, outcome: Outcome) -> Result<(), Fatal> {
+    pub(super) fn on_disk(&mut self, now: Instant, outcome: Outcome) -> Result<(), Fatal> {
         assert!(
             matches!(self.state, FileState::Creating | FileState::Deleting),
             "an operation on the reserve file completed in state {:?}",

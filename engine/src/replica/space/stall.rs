@@ -27,7 +27,7 @@ const HISTORY_STALL_ELECTION_TIMEOUTS: u32 = 3;
 
 /// The state of the local disk, as input to [`DiskStallMonitor::poll`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LocalDisk {
+pub(super) struct LocalDisk {
     /// Since when the WAL, the history or a checkpoint has been waiting for disk space.
     pub full_since: Option<Instant>,
     /// Whether this member's NOSPACE alarm is active.
@@ -37,7 +37,7 @@ pub struct LocalDisk {
 
 /// Watches the disk of a leader, and picks a transferee when the disk holds up the cluster.
 #[derive(Debug)]
-pub struct DiskStallMonitor {
+pub(super) struct DiskStallMonitor {
     election_timeout: Duration,
     uncommitted_bytes_max: u64,
     history_unwritten_max: usize,
@@ -62,7 +62,7 @@ struct Tenure {
 }
 
 impl DiskStallMonitor {
-    pub fn new(config: &Config) -> DiskStallMonitor {
+    pub(super) fn new(config: &Config) -> DiskStallMonitor {
         DiskStallMonitor {
             election_timeout: config.election_timeout(),
             uncommitted_bytes_max: config.raft.uncommitted_bytes_max,
@@ -72,13 +72,13 @@ impl DiskStallMonitor {
     }
 
     /// Returns since when this member has been the leader, as of the last poll.
-    pub fn leader_since(&self) -> Option<Instant> {
+    pub(super) fn leader_since(&self) -> Option<Instant> {
         self.tenure.as_ref().map(|tenure| tenure.since)
     }
 
     /// Checks the disk on a timer tick. Returns the voter to which leadership should now be transferred, if
     /// any.
-    pub fn poll(
+    pub(super) fn poll(
         &mut self,
         now: Instant,
         raft: &Raft,
@@ -140,7 +140,7 @@ impl DiskStallMonitor {
 }
 
 /// Returns how long a leader needs to try a transfer to each of the other voters.
-pub fn transfer_round_time(raft: &Raft, election_timeout: Duration) -> Duration {
+pub(super) fn transfer_round_time(raft: &Raft, election_timeout: Duration) -> Duration {
     election_timeout * raft.conf_state().voters.len() as u32
 }
 

@@ -32,32 +32,32 @@ use crate::snapshot::transfer::SnapshotHeader;
 use crate::types::{Member, Revision, Seq};
 
 /// Converts milliseconds since an arbitrary origin to instants.
-pub struct Clock(Instant);
+pub(crate) struct Clock(Instant);
 
 impl Clock {
     #[allow(clippy::disallowed_methods, reason = "the tests use only differences from this origin")]
-    pub fn new() -> Clock {
+    pub(crate) fn new() -> Clock {
         Clock(Instant::now())
     }
 
-    pub fn at(&self, millis: u64) -> Instant {
+    pub(crate) fn at(&self, millis: u64) -> Instant {
         self.0 + Duration::from_millis(millis)
     }
 }
 
 /// Returns the default configuration of member 1, with an election timeout of one second.
-pub fn config() -> Config {
+pub(crate) fn config() -> Config {
     let config = Config::new(0xc1, MemberId(1), 7);
     assert_eq!(config.election_timeout(), Duration::from_secs(1));
     config
 }
 
-pub fn client(call: u64) -> Caller {
+pub(crate) fn client(call: u64) -> Caller {
     Caller::Client(CallId(call))
 }
 
 /// Returns a follower with an empty log that knows no leader.
-pub fn follower() -> Raft {
+pub(crate) fn follower() -> Raft {
     let restored = Restored {
         hard_state: HardState { term: Term(1), vote: None, commit: LogIndex(0) },
         conf_state: ConfState::new([1, 2, 3].map(MemberId), []),
@@ -71,7 +71,7 @@ pub fn follower() -> Raft {
 }
 
 /// Returns a leader that has applied the first entry of its term.
-pub fn leader() -> Raft {
+pub(crate) fn leader() -> Raft {
     let mut raft = follower();
     raft.campaign();
     for _ in 0..10 {
@@ -92,14 +92,14 @@ pub fn leader() -> Raft {
 }
 
 /// Returns a liveness tracker that received its first message from each of `peers` at `now`.
-pub fn active_peers(now: Instant, peers: &[MemberId]) -> PeerLiveness {
+pub(crate) fn active_peers(now: Instant, peers: &[MemberId]) -> PeerLiveness {
     let mut liveness = PeerLiveness::new(&config());
     peers.iter().for_each(|peer| liveness.on_message(now, *peer));
     liveness
 }
 
 /// Drains `events`, which must only resume or fail calls.
-pub fn take_outcomes(events: &mut EventQueue) -> Vec<(Caller, Result<(), ApiError>)> {
+pub(crate) fn take_outcomes(events: &mut EventQueue) -> Vec<(Caller, Result<(), ApiError>)> {
     let outcome = |event| match event {
         Event::Resume { call } => (call, Ok(())),
         Event::Failed { call, error } => (call, Err(error)),
@@ -108,19 +108,19 @@ pub fn take_outcomes(events: &mut EventQueue) -> Vec<(Caller, Result<(), ApiErro
     events.drain(..).map(outcome).collect()
 }
 
-pub fn take_messages(outbox: &mut Outbox) -> Vec<Message> {
+pub(crate) fn take_messages(outbox: &mut Outbox) -> Vec<Message> {
     let mut idle_raft = follower();
     std::iter::from_fn(|| outbox.poll(&mut idle_raft)).collect()
 }
 
 /// Returns the outcome of a disk operation that found the disk full.
-pub fn disk_full() -> Outcome {
+pub(crate) fn disk_full() -> Outcome {
     Err(DiskError::new("write", &std::io::ErrorKind::StorageFull.into()))
 }
 
 /// Returns the header of a snapshot of eight records and the entries up to `index`, with the reclaim
 /// watermark at revision 3.
-pub fn snapshot_header(index: u64) -> SnapshotHeader {
+pub(crate) fn snapshot_header(index: u64) -> SnapshotHeader {
     SnapshotHeader {
         applied: EntryId { index, term: 3 },
         state: StoreState { revision: Revision(7), compacted: Revision(-1) },
@@ -132,13 +132,13 @@ pub fn snapshot_header(index: u64) -> SnapshotHeader {
 }
 
 /// Returns the Raft message that announces a snapshot of the entries up to `index`.
-pub fn snapshot_message(from: MemberId, to: MemberId, index: u64) -> raft::Message {
+pub(crate) fn snapshot_message(from: MemberId, to: MemberId, index: u64) -> raft::Message {
     let meta = raft::SnapshotMeta { index: LogIndex(index), term: Term(3), conf_state: ConfState::default() };
     raft::Message { from, to, term: Term(3), payload: raft::Payload::Snapshot { meta } }
 }
 
 /// Returns an empty store that has never been written to a disk.
-pub fn empty_store() -> WritableStore {
+pub(crate) fn empty_store() -> WritableStore {
     let (config, mut disk) = (config(), MemDisk::new());
     let pages = pager::open(&mut disk, None, config.index_limits).unwrap().writer;
     open::create_store(&config, &mut disk, pages).unwrap()
@@ -146,7 +146,7 @@ pub fn empty_store() -> WritableStore {
 
 /// Returns the shared state of a member that has published what `raft` has applied. Its store has no keys, and
 /// lists the members 1, 2 and 3.
-pub fn shared_state(config: Config, raft: Raft, now: Instant) -> SharedState {
+pub(crate) fn shared_state(config: Config, raft: Raft, now: Instant) -> SharedState {
     let mut disk = MemDisk::new();
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     let recovered = wal::recover(&mut disk, identity, EntryId::default(), Voters::Multiple).unwrap();
@@ -168,7 +168,7 @@ pub fn shared_state(config: Config, raft: Raft, now: Instant) -> SharedState {
 }
 
 /// Returns the peers of a member that has received a message from each of `active` at `now`.
-pub fn peers(now: Instant, active: &[u64]) -> Peers {
+pub(crate) fn peers(now: Instant, active: &[u64]) -> Peers {
     let mut peers = Peers::new(&config(), &[]);
     for &from in active {
         let body = MembershipBody::Probe;
@@ -179,7 +179,7 @@ pub fn peers(now: Instant, active: &[u64]) -> Peers {
 
 /// Flushes the batch of a leader, and checks that Raft appends exactly the member's own writes `expected`.
 #[track_caller]
-pub fn assert_proposes(writes: &mut Writes, shared: &mut SharedState, expected: &[Write<'_>]) {
+pub(crate) fn assert_proposes(writes: &mut Writes, shared: &mut SharedState, expected: &[Write<'_>]) {
     assert_eq!(writes.flush(shared.next_tick, false, shared).rejected, []);
     let entries: Vec<_> =
         std::iter::from_fn(|| shared.raft.poll_append()).flat_map(|append| append.entries).collect();
@@ -192,17 +192,17 @@ pub fn assert_proposes(writes: &mut Writes, shared: &mut SharedState, expected: 
 }
 
 /// Returns a put of `value` under a fixed key.
-pub fn put(value: &[u8]) -> Write<'_> {
+pub(crate) fn put(value: &[u8]) -> Write<'_> {
     Write::Put(Put { key: b"key", value, ..Put::default() })
 }
 
 /// Returns the write that raises or disarms the alarm `kind` of `member`.
-pub fn alarm(action: AlarmAction, member: u64, kind: AlarmKind) -> Write<'static> {
+pub(crate) fn alarm(action: AlarmAction, member: u64, kind: AlarmKind) -> Write<'static> {
     Write::Alarm(Alarm { action, member: MemberId(member), kind })
 }
 
 /// Writes and publishes `count` revisions of one key.
-pub fn write_revisions(store: &mut WritableStore, count: usize) {
+pub(crate) fn write_revisions(store: &mut WritableStore, count: usize) {
     for _ in 0..count {
         store.put(&Put { key: b"key", value: b"value", ..Put::default() }).unwrap();
         store.end_transaction();

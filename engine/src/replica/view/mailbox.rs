@@ -19,7 +19,7 @@ use crate::replica::CallId;
 
 /// A request from a read view to the replica thread.
 #[derive(Clone, Debug)]
-pub enum ViewRequest {
+pub(super) enum ViewRequest {
     /// Requests a reply once a linearizable read may be served.
     ReadIndex(CallId),
     /// Requests the data behind a cache miss.
@@ -28,7 +28,7 @@ pub enum ViewRequest {
 
 /// The replica thread's reply to a [`ViewRequest`].
 #[derive(Debug)]
-pub struct ViewReply {
+pub(super) struct ViewReply {
     pub call: CallId,
     /// The history data that was loaded, which is empty for other requests, or the error for the call.
     pub outcome: Result<LoadedData, ApiError>,
@@ -36,7 +36,7 @@ pub struct ViewReply {
 
 /// The updates that a read view has not taken yet.
 #[derive(Debug, Default)]
-pub struct Inbox {
+pub(super) struct Inbox {
     /// A complete copy of the history's directory, if the view is new or has fallen too far behind.
     pub records: Option<Box<Records>>,
     /// The changes to the history after that copy, or after the view's last update.
@@ -49,7 +49,7 @@ pub struct Inbox {
 
 /// The two-way channel between the replica thread and one read view.
 #[derive(Debug, Default)]
-pub struct Mailbox {
+pub(super) struct Mailbox {
     inbox: Mutex<Inbox>,
     has_updates: AtomicBool,
     requests: Mutex<Vec<ViewRequest>>,
@@ -61,13 +61,13 @@ pub struct Mailbox {
 
 impl Mailbox {
     /// Lets `update` modify the inbox. The replica thread calls this.
-    pub fn update_inbox(&self, update: impl FnOnce(&mut Inbox)) {
+    pub(super) fn update_inbox(&self, update: impl FnOnce(&mut Inbox)) {
         update(&mut lock(&self.inbox));
         self.has_updates.store(true, Ordering::Release);
     }
 
     /// Takes the contents of the inbox, if it has been updated. The view calls this.
-    pub fn take_inbox(&self) -> Option<Inbox> {
+    pub(super) fn take_inbox(&self) -> Option<Inbox> {
         if !self.has_updates.load(Ordering::Acquire) {
             return None;
         }
@@ -78,13 +78,13 @@ impl Mailbox {
     }
 
     /// Moves `requests` into the mailbox. The view calls this.
-    pub fn send_requests(&self, requests: &mut Vec<ViewRequest>) {
+    pub(super) fn send_requests(&self, requests: &mut Vec<ViewRequest>) {
         lock(&self.requests).append(requests);
         self.has_requests.store(true, Ordering::Release);
     }
 
     /// Takes the queued requests. The replica thread calls this.
-    pub fn take_requests(&self) -> Vec<ViewRequest> {
+    pub(super) fn take_requests(&self) -> Vec<ViewRequest> {
         if !self.has_requests.load(Ordering::Acquire) {
             return Vec::new();
         }
@@ -94,11 +94,11 @@ impl Mailbox {
     }
 
     /// Returns whether the published version contains every write that any member has acknowledged.
-    pub fn local_reads_linearizable(&self) -> bool {
+    pub(super) fn local_reads_linearizable(&self) -> bool {
         self.local_reads_linearizable.load(Ordering::SeqCst)
     }
 
-    pub fn set_local_reads_linearizable(&self, is_linearizable: bool) {
+    pub(super) fn set_local_reads_linearizable(&self, is_linearizable: bool) {
         self.local_reads_linearizable.store(is_linearizable, Ordering::SeqCst);
     }
 
@@ -107,12 +107,12 @@ impl Mailbox {
     /// The replica thread checks this after updating the inbox. The view sets the flag and then checks the
     /// inbox again, with the fence of its pin in between. At least one side therefore sees the other's write,
     /// and no wakeup is lost.
-    pub fn wakes_on_publish(&self) -> bool {
+    pub(super) fn wakes_on_publish(&self) -> bool {
         fence(Ordering::SeqCst);
         self.wake_on_publish.load(Ordering::Relaxed)
     }
 
-    pub fn set_wake_on_publish(&self, enabled: bool) {
+    pub(super) fn set_wake_on_publish(&self, enabled: bool) {
         self.wake_on_publish.store(enabled, Ordering::Relaxed);
     }
 }

@@ -29,7 +29,7 @@ const WAKE_AFTER_DELTAS: usize = 256;
 
 /// The read views of one replica.
 #[derive(Debug, Default)]
-pub struct ViewPublisher {
+pub(crate) struct ViewPublisher {
     views: Vec<ViewHandle>,
     /// The requests that the replica is working on, by the number in their [`Caller::View`].
     pending: HashMap<u64, PendingRequest>,
@@ -57,7 +57,7 @@ struct PendingRequest {
 
 impl ViewPublisher {
     /// Adds a view. It must not be read before the next publication.
-    pub fn add(&mut self, reader: Reader, tokens: Tokens, policy: Policy) -> ReadView {
+    pub(crate) fn add(&mut self, reader: Reader, tokens: Tokens, policy: Policy) -> ReadView {
         let mailbox = Arc::new(Mailbox::default());
         self.views.push(ViewHandle {
             mailbox: Arc::clone(&mailbox),
@@ -68,13 +68,13 @@ impl ViewPublisher {
         ReadView::new(reader, mailbox, self.auth.clone(), tokens, policy)
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.views.is_empty()
     }
 
     /// Makes the version with this `root` and `state` visible to other threads. The history deltas are sent
     /// first, so that no view sees an index entry whose record it does not know. So are the users and roles.
-    pub fn publish(&mut self, store: &mut WritableStore, root: Root, state: StoreState) {
+    pub(crate) fn publish(&mut self, store: &mut WritableStore, root: Root, state: StoreState) {
         assert_eq!((root, state), (store.published_root(), store.published_state()));
         self.send_deltas(store.history_mut());
         if self.auth.update(store.published_auth()) {
@@ -87,7 +87,7 @@ impl ViewPublisher {
     }
 
     /// Sends every view the changes to the history since the last call.
-    pub fn send_deltas(&mut self, history: &mut History) {
+    pub(crate) fn send_deltas(&mut self, history: &mut History) {
         if self.views.is_empty() {
             return;
         }
@@ -110,7 +110,7 @@ impl ViewPublisher {
     }
 
     /// Sends `status` to the views that have a different one.
-    pub fn set_status(&mut self, status: MemberStatus) {
+    pub(crate) fn set_status(&mut self, status: MemberStatus) {
         for view in self.views.iter_mut().filter(|view| view.status != status) {
             view.status = status;
             view.needs_wakeup = true;
@@ -119,7 +119,7 @@ impl ViewPublisher {
     }
 
     /// Sets whether the views may serve linearizable reads without a read index.
-    pub fn set_local_reads_linearizable(&self, is_linearizable: bool) {
+    pub(crate) fn set_local_reads_linearizable(&self, is_linearizable: bool) {
         for view in
             self.views.iter().filter(|view| view.mailbox.local_reads_linearizable() != is_linearizable)
         {
@@ -129,7 +129,7 @@ impl ViewPublisher {
 
     /// Takes the new requests of all views. Each is returned with its cache miss, or with `None` if it needs
     /// a read index.
-    pub fn take_requests(&mut self) -> Vec<(Caller, Option<CacheMiss>)> {
+    pub(crate) fn take_requests(&mut self) -> Vec<(Caller, Option<CacheMiss>)> {
         let mut requests = Vec::new();
         for (view, handle) in self.views.iter().enumerate() {
             for request in handle.mailbox.take_requests() {
@@ -148,7 +148,7 @@ impl ViewPublisher {
     }
 
     /// Replies to a request. If the view missed history data, the reply shares that data from `history`.
-    pub fn reply(&mut self, request_id: u64, outcome: Result<(), ApiError>, history: &History) {
+    pub(crate) fn reply(&mut self, request_id: u64, outcome: Result<(), ApiError>, history: &History) {
         let Some(PendingRequest { view, call, miss }) = self.pending.remove(&request_id) else { return };
         let loaded = |()| miss.map_or_else(LoadedData::default, |miss| history.records().share_loaded(&miss));
         let view = &mut self.views[view];
@@ -158,12 +158,12 @@ impl ViewPublisher {
     }
 
     /// Returns the oldest revision that any view may be reading. Reclaim must not pass it.
-    pub fn watermark(&self) -> Option<Revision> {
+    pub(crate) fn watermark(&self) -> Option<Revision> {
         self.views.iter().filter_map(|view| view.mailbox.watermark.get()).min().map(Revision)
     }
 
     /// Returns the index of the next view whose thread must be woken.
-    pub fn poll_wakeup(&mut self) -> Option<usize> {
+    pub(crate) fn poll_wakeup(&mut self) -> Option<usize> {
         let view = self.views.iter().position(|view| view.needs_wakeup)?;
         self.views[view].needs_wakeup = false;
         Some(view)

@@ -13,7 +13,7 @@ use crate::auth::Auth;
 /// A generation is sent to the views before its first version is published, so the newest published version
 /// always has one of these two. A stalled view retains no more than that.
 #[derive(Clone, Debug, Default)]
-pub struct RecentAuth {
+pub(super) struct RecentAuth {
     generation: u32,
     newest: Arc<Auth>,
     previous: Arc<Auth>,
@@ -21,7 +21,7 @@ pub struct RecentAuth {
 
 impl RecentAuth {
     /// Starts a new generation unless `auth` is the newest one. Returns whether it did.
-    pub fn update(&mut self, auth: &Arc<Auth>) -> bool {
+    pub(super) fn update(&mut self, auth: &Arc<Auth>) -> bool {
         let is_new = !Arc::ptr_eq(&self.newest, auth);
         if is_new {
             self.generation = self.generation.wrapping_add(1);
@@ -31,12 +31,12 @@ impl RecentAuth {
     }
 
     /// Returns the number of the newest generation.
-    pub fn generation(&self) -> u32 {
+    pub(super) fn generation(&self) -> u32 {
         self.generation
     }
 
     /// Returns the users and roles of `generation`, or `None` if it is not one of the two newest.
-    pub fn get(&self, generation: u32) -> Option<&Auth> {
+    pub(super) fn get(&self, generation: u32) -> Option<&Auth> {
         match self.generation.wrapping_sub(generation) {
             0 => Some(&self.newest),
             1 => Some(&self.previous),

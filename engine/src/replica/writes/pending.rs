@@ -21,22 +21,22 @@ pub(super) struct PendingRequests {
 
 impl PendingRequests {
     /// Creates an empty table whose IDs count up from `first_id`.
-    pub fn new(first_id: u64) -> PendingRequests {
+    pub(super) fn new(first_id: u64) -> PendingRequests {
         PendingRequests { first_id, requests: VecDeque::new(), count: 0 }
     }
 
     /// Returns the number of pending requests.
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.count
     }
 
     /// Returns the ID that the next request gets.
-    pub fn next_id(&self) -> RequestId {
+    pub(super) fn next_id(&self) -> RequestId {
         RequestId(self.first_id + self.requests.len() as u64)
     }
 
     /// Adds a request and returns its ID. `deadline` must not be earlier than that of any previous request.
-    pub fn push(&mut self, caller: Caller, deadline: Instant) -> RequestId {
+    pub(super) fn push(&mut self, caller: Caller, deadline: Instant) -> RequestId {
         let id = self.next_id();
         self.requests.push_back(Some((caller, deadline)));
         self.count += 1;
@@ -45,17 +45,17 @@ impl PendingRequests {
     }
 
     /// Returns the caller of request `id`, or `None` if the request is complete or belongs to another member.
-    pub fn caller(&self, id: RequestId) -> Option<Caller> {
+    pub(super) fn caller(&self, id: RequestId) -> Option<Caller> {
         self.requests.get(self.position(id)?)?.map(|(caller, _)| caller)
     }
 
     /// Returns whether request `id` is pending.
-    pub fn contains(&self, id: RequestId) -> bool {
+    pub(super) fn contains(&self, id: RequestId) -> bool {
         self.caller(id).is_some()
     }
 
     /// Completes request `id` and returns its caller, if it was pending.
-    pub fn remove(&mut self, id: RequestId) -> Option<Caller> {
+    pub(super) fn remove(&mut self, id: RequestId) -> Option<Caller> {
         let (caller, _) = self.requests.get_mut(self.position(id)?)?.take()?;
         self.count -= 1;
         while self.requests.pop_front_if(|request| request.is_none()).is_some() {
@@ -66,7 +66,7 @@ impl PendingRequests {
     }
 
     /// Returns the deadline and the ID of the oldest pending request.
-    pub fn oldest(&self) -> Option<(Instant, RequestId)> {
+    pub(super) fn oldest(&self) -> Option<(Instant, RequestId)> {
         self.requests.front()?.map(|(_, deadline)| (deadline, RequestId(self.first_id)))
     }
 

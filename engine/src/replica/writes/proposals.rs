@@ -23,7 +23,7 @@ pub(super) type EncodedRequest = (RequestId, Bytes);
 
 /// The writes that have been admitted and have no response yet.
 #[derive(Debug)]
-pub struct Proposals {
+pub(super) struct Proposals {
     /// The requests that have not been proposed yet.
     batch: Vec<EncodedRequest>,
     /// The total size of those requests, in bytes.
@@ -46,7 +46,7 @@ struct ProposedBatch {
 impl Proposals {
     /// Creates an empty table. Request IDs count up from `first_id`, which must be far from the IDs of every
     /// other process run of any member.
-    pub fn new(first_id: u64) -> Proposals {
+    pub(super) fn new(first_id: u64) -> Proposals {
         Proposals {
             batch: Vec::new(),
             batch_bytes: 0,
@@ -58,7 +58,7 @@ impl Proposals {
     }
 
     /// Checks the byte counter and the order of the queues.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         debug_assert_eq!(self.batch_bytes, self.batch.iter().map(|(_, data)| data.len()).sum::<usize>());
         let next = self.pending.next_id();
         debug_assert!(
@@ -73,43 +73,43 @@ impl Proposals {
         );
     }
 
-    pub fn pending_count(&self) -> usize {
+    pub(super) fn pending_count(&self) -> usize {
         self.pending.count()
     }
 
     /// Returns the caller of request `id`, or `None` if the request is complete or belongs to another member.
-    pub fn caller(&self, id: RequestId) -> Option<Caller> {
+    pub(super) fn caller(&self, id: RequestId) -> Option<Caller> {
         self.pending.caller(id)
     }
 
     /// Returns the deadline and the ID of the oldest pending request.
-    pub fn oldest(&self) -> Option<(Instant, RequestId)> {
+    pub(super) fn oldest(&self) -> Option<(Instant, RequestId)> {
         self.pending.oldest()
     }
 
     /// Returns whether requests wait to be proposed for the first time.
-    pub fn has_batch(&self) -> bool {
+    pub(super) fn has_batch(&self) -> bool {
         !self.batch.is_empty()
     }
 
     /// Returns whether requests wait to be proposed again.
-    pub fn has_lost(&self) -> bool {
+    pub(super) fn has_lost(&self) -> bool {
         !self.lost.is_empty()
     }
 
     /// Adds a pending request that is proposed by other means, and returns its ID.
-    pub fn add_unbatched(&mut self, caller: Caller, deadline: Instant) -> RequestId {
+    pub(super) fn add_unbatched(&mut self, caller: Caller, deadline: Instant) -> RequestId {
         self.pending.push(caller, deadline)
     }
 
     /// Keeps the `requests` that were proposed in `term`, in case they are lost with the leader.
-    pub fn on_proposed(&mut self, term: Term, requests: Vec<EncodedRequest>) {
+    pub(super) fn on_proposed(&mut self, term: Term, requests: Vec<EncodedRequest>) {
         self.in_flight.push_back(ProposedBatch { term, requests });
     }
 
     /// Adds the request that `encode` writes to the batch, unless its encoding is longer than `len_max`
     /// bytes. `len_estimate` is the expected length of the encoding; a longer one costs an additional copy.
-    pub fn admit(
+    pub(super) fn admit(
         &mut self,
         caller: Caller,
         deadline: Instant,
@@ -143,13 +143,13 @@ impl Proposals {
     }
 
     /// Removes a pending request, and returns its caller.
-    pub fn remove(&mut self, id: RequestId) -> Option<Caller> {
+    pub(super) fn remove(&mut self, id: RequestId) -> Option<Caller> {
         self.pending.remove(id)
     }
 
     /// Returns whether the pending requests of the batch have more than `bytes_max` bytes. It drops those
     /// that have timed out if they would make a difference.
-    pub fn batch_exceeds(&mut self, bytes_max: u64) -> bool {
+    pub(super) fn batch_exceeds(&mut self, bytes_max: u64) -> bool {
         if self.batch_bytes as u64 > bytes_max {
             self.batch.retain(|(id, _)| self.pending.contains(*id));
             self.batch_bytes = self.batch.iter().map(|(_, data)| data.len()).sum();
@@ -158,7 +158,7 @@ impl Proposals {
     }
 
     /// Removes and returns the requests of the batch, omitting those that are no longer pending.
-    pub fn take_batch(&mut self) -> Vec<EncodedRequest> {
+    pub(super) fn take_batch(&mut self) -> Vec<EncodedRequest> {
         self.batch_bytes = 0;
         let mut requests = Vec::with_capacity(self.batch.len());
         requests.extend(self.batch.drain(..).filter(|(id, _)| self.pending.contains(*id)));
@@ -167,7 +167,7 @@ impl Proposals {
 
     /// Returns the lost requests to propose again. Requests that have timed out are omitted, because their
     /// clients have been informed that they have no effect.
-    pub fn take_lost(&mut self) -> Vec<EncodedRequest> {
+    pub(super) fn take_lost(&mut self) -> Vec<EncodedRequest> {
         let mut lost = std::mem::take(&mut self.lost);
         lost.retain(|(id, _)| self.pending.contains(*id));
         lost
@@ -179,7 +179,7 @@ impl Proposals {
     /// Client requests are queued to be proposed again. The replica's own requests are returned, to be
     /// failed: they were based on what the member knew under the old leader, and it makes new ones if they
     /// are still needed.
-    pub fn detect_lost(&mut self, applied_term: u64) -> Vec<RequestId> {
+    pub(super) fn detect_lost(&mut self, applied_term: u64) -> Vec<RequestId> {
         // Requests are applied in order and time out in order, so a batch is complete when its last request
         // is.
         let is_pending =
@@ -201,7 +201,7 @@ impl Proposals {
     }
 
     /// Cancels the requests of `caller` that have not been proposed yet, and returns their number.
-    pub fn withdraw(&mut self, caller: Caller) -> usize {
+    pub(super) fn withdraw(&mut self, caller: Caller) -> usize {
         let is_from_caller = |id: &RequestId| self.pending.caller(*id) == Some(caller);
         let ids: Vec<RequestId> = self.batch.iter().map(|(id, _)| *id).filter(is_from_caller).collect();
         for id in &ids {
@@ -211,7 +211,7 @@ impl Proposals {
     }
 
     /// Returns whether a pending request has been proposed and may therefore still take effect.
-    pub fn may_take_effect(&self, id: RequestId) -> bool {
+    pub(super) fn may_take_effect(&self, id: RequestId) -> bool {
         let is_lost = self.lost.binary_search_by_key(&id, |(id, _)| *id).is_ok();
         !is_lost && self.batch.first().is_none_or(|(first, _)| id < *first)
     }

@@ -13,7 +13,7 @@ const DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// Decides when the waiting proposals may go ahead.
 #[derive(Debug, Default)]
-pub struct WriteThrottle {
+pub(super) struct WriteThrottle {
     /// The time at which the batch that is being delayed is proposed in any case.
     delayed_until: Option<Instant>,
     /// Whether the next batch must not be delayed.
@@ -23,13 +23,13 @@ pub struct WriteThrottle {
 impl WriteThrottle {
     /// Lets the next batch go ahead, because it holds a proposal of the member itself. Otherwise expired leases
     /// would outlive their TTL.
-    pub fn exempt_batch(&mut self) {
+    pub(super) fn exempt_batch(&mut self) {
         self.is_exempt = true;
     }
 
     /// Returns whether proposals may go ahead now. `should_wait` says that there are some, and that the
     /// background work is behind.
-    pub fn admits(&mut self, now: Instant, should_wait: bool) -> bool {
+    pub(super) fn admits(&mut self, now: Instant, should_wait: bool) -> bool {
         let should_wait = !std::mem::take(&mut self.is_exempt) && should_wait;
         let until = should_wait.then(|| self.delayed_until.unwrap_or(now + DELAY_MAX));
         self.delayed_until = until.filter(|until| now < *until);
@@ -37,7 +37,7 @@ impl WriteThrottle {
     }
 
     /// Returns when [`WriteThrottle::admits`] must be called again.
-    pub fn next_wakeup(&self) -> Wakeup {
+    pub(super) fn next_wakeup(&self) -> Wakeup {
         self.delayed_until.map_or(Wakeup::Never, Wakeup::At)
     }
 }

@@ -61,7 +61,13 @@ pub(super) struct BatchTimings {
 
 impl BatchTimings {
     /// Records that the requests from `first` to `last` were submitted to the WAL, ending at `position`.
-    pub fn record_submitted(&mut self, now: Instant, first: RequestId, last: RequestId, position: u64) {
+    pub(super) fn record_submitted(
+        &mut self,
+        now: Instant,
+        first: RequestId,
+        last: RequestId,
+        position: u64,
+    ) {
         assert!(first <= last, "the batch runs from {first:?} to {last:?}");
         assert!(
             self.batches.back().is_none_or(|batch| batch.last < first && batch.position <= position),
@@ -73,7 +79,7 @@ impl BatchTimings {
     }
 
     /// Records that the WAL is durable up to `position`.
-    pub fn record_durable(&mut self, now: Instant, position: u64) {
+    pub(super) fn record_durable(&mut self, now: Instant, position: u64) {
         assert!(
             self.durable_count <= self.batches.len(),
             "{} of {} batches are durable",
@@ -89,14 +95,14 @@ impl BatchTimings {
     }
 
     /// Returns the timings of a request. They are empty if this member did not submit its batch as leader.
-    pub fn get(&self, id: RequestId) -> WriteTimings {
+    pub(super) fn get(&self, id: RequestId) -> WriteTimings {
         let at = self.batches.partition_point(|batch| batch.last < id);
         let batch = self.batches.get(at).filter(|batch| batch.first <= id);
         batch.map_or(WriteTimings::default(), |batch| batch.timings)
     }
 
     /// Discards the batches that end before the request `id`.
-    pub fn discard_before(&mut self, id: RequestId) {
+    pub(super) fn discard_before(&mut self, id: RequestId) {
         while self.batches.front().is_some_and(|batch| batch.last < id) {
             self.batches.pop_front();
             self.durable_count = self.durable_count.saturating_sub(1);

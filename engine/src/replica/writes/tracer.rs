@@ -24,12 +24,12 @@ pub(super) struct WriteTracer {
 }
 
 impl WriteTracer {
-    pub fn new(now: Instant) -> WriteTracer {
+    pub(super) fn new(now: Instant) -> WriteTracer {
         WriteTracer { now, writes: BTreeMap::new(), appends: VecDeque::new() }
     }
 
     /// Begins an iteration at `now`, when the WAL is durable up to `durable`.
-    pub fn advance(&mut self, now: Instant, durable: LogPosition) {
+    pub(super) fn advance(&mut self, now: Instant, durable: LogPosition) {
         self.now = now;
         while let Some((position, id)) = self.appends.pop_front_if(|(position, _)| *position <= durable) {
             if let Some((timings, latest)) = self.writes.get_mut(&id)
@@ -41,12 +41,12 @@ impl WriteTracer {
     }
 
     /// Records that Raft has accepted a write. One that is proposed again to a new leader keeps its first time.
-    pub fn on_proposed(&mut self, id: RequestId) {
+    pub(super) fn on_proposed(&mut self, id: RequestId) {
         self.writes.entry(id).or_insert((WriteTimings::submitted(self.now), None));
     }
 
     /// Records that `entries` are submitted to the WAL, ending at `position`.
-    pub fn on_appended(&mut self, entries: &[Entry], position: LogPosition) {
+    pub(super) fn on_appended(&mut self, entries: &[Entry], position: LogPosition) {
         for id in request_ids(entries) {
             if let Some((timings, latest)) = self.writes.get_mut(&id) {
                 (timings.appended_us, timings.durable_us) = (timings.offset_us(self.now), None);
@@ -56,7 +56,7 @@ impl WriteTracer {
         }
     }
 
-    pub fn on_committed(&mut self, entries: &[Entry]) {
+    pub(super) fn on_committed(&mut self, entries: &[Entry]) {
         for id in request_ids(entries) {
             if let Some((timings, _)) = self.writes.get_mut(&id) {
                 timings.committed_us = timings.offset_us(self.now);
@@ -65,7 +65,7 @@ impl WriteTracer {
     }
 
     /// Forgets a write that has completed, and returns its timings. They are empty if it was never proposed.
-    pub fn remove(&mut self, id: RequestId) -> WriteTimings {
+    pub(super) fn remove(&mut self, id: RequestId) -> WriteTimings {
         self.writes.remove(&id).map(|(timings, _)| timings).unwrap_or_default()
     }
 }

@@ -15,7 +15,7 @@ use super::Disk;
 
 /// The history of a cluster, with which all later events must be consistent.
 #[derive(Default)]
-pub struct Invariants {
+pub(super) struct Invariants {
     leaders: BTreeMap<Term, u64>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
     entries: BTreeMap<(LogIndex, Term), KnownEntry>,
@@ -64,7 +64,7 @@ struct LastState {
 
 impl Invariants {
     /// Checks a member that has just started. Invariant 7: it has not lost any durable state.
-    pub fn on_start(&mut self, id: u64, raft: &Raft, disk: &Disk) {
+    pub(super) fn on_start(&mut self, id: u64, raft: &Raft, disk: &Disk) {
         assert!(
             raft.term() >= disk.hard_state.term,
             "member {id} starts in term {}, which is lower than its stored term",
@@ -78,17 +78,17 @@ impl Invariants {
     }
 
     /// Records that the disk of `id` has lost durable data.
-    pub fn on_corruption(&mut self, id: u64) {
+    pub(super) fn on_corruption(&mut self, id: u64) {
         self.corrupted.insert(id);
     }
 
     /// Stops checking invariant 19 for what `id` has acknowledged so far, because it cannot know of its loss.
-    pub fn forget_acknowledgements(&mut self, id: u64) {
+    pub(super) fn forget_acknowledgements(&mut self, id: u64) {
         self.acknowledged.remove(&id);
     }
 
     /// Checks the current state of `id`, and records it for comparison with its next state.
-    pub fn on_state(&mut self, id: u64, raft: &Raft, disk: &Disk, config: &Config) {
+    pub(super) fn on_state(&mut self, id: u64, raft: &Raft, disk: &Disk, config: &Config) {
         let status = raft.status();
         self.check_monotonic_state(id, raft, &status);
         self.record_committed(id, raft);
@@ -287,7 +287,7 @@ impl Invariants {
     /// - Invariant 3: entries with the same index and term are identical, and so are the entries before them.
     /// - Invariant 2: a leader never truncates its log.
     /// - Invariant 16: a snapshot never discards a committed entry that it does not cover.
-    pub fn on_write(&mut self, id: u64, raft: &Raft, disk: &Disk, write: &Append) {
+    pub(super) fn on_write(&mut self, id: u64, raft: &Raft, disk: &Disk, write: &Append) {
         let prev = write.entries.first().and_then(|entry| raft.term_at(entry.index.prev()));
         self.record_entries(prev, &write.entries);
         assert!(
@@ -341,7 +341,7 @@ impl Invariants {
 
     /// Invariant 5: every member applies entries in order, and all members apply the same entry at each
     /// index.
-    pub fn on_applied(&mut self, id: u64, raft: &Raft, entry: &Entry) {
+    pub(super) fn on_applied(&mut self, id: u64, raft: &Raft, entry: &Entry) {
         assert_eq!(entry.index, raft.applied_index().next(), "member {id} applies an entry out of order");
         if self.applied.insert(entry.index, entry.clone()).is_some_and(|known| known != *entry) {
             panic!("member {id} applies a different entry at {}", entry.index);
@@ -357,7 +357,7 @@ impl Invariants {
 
     /// Invariant 13, second part: consecutive configurations differ by at most one voter, so their majorities
     /// overlap.
-    pub fn on_conf_change(&mut self, before: &ConfState, after: &ConfState) {
+    pub(super) fn on_conf_change(&mut self, before: &ConfState, after: &ConfState) {
         let added = after.voters.iter().filter(|&&id| !before.is_voter(id)).count();
         let removed = before.voters.iter().filter(|&&id| !after.is_voter(id)).count();
         assert!(before.voters.is_empty() || added + removed <= 1, "{before:?} became {after:?}");
@@ -365,7 +365,7 @@ impl Invariants {
     }
 
     /// Checks a message that `raft` is sending, given the current contents of its `disk`.
-    pub fn on_sent(&mut self, message: &Message, raft: &Raft, disk: &Disk) {
+    pub(super) fn on_sent(&mut self, message: &Message, raft: &Raft, disk: &Disk) {
         self.check_durable_before_send(message, disk);
         self.check_recovering_sender(message, raft.status().recovering);
         let Message { from, to, term, ref payload } = *message;
@@ -461,7 +461,7 @@ impl Invariants {
     }
 
     /// Records the delivery of a message.
-    pub fn on_delivered(&mut self, message: &Message) {
+    pub(super) fn on_delivered(&mut self, message: &Message) {
         self.reset_probe_count(message.to.0, message.from);
         let to_leader = self.leaders.get(&message.term) == Some(&message.to.0);
         if let Payload::AppendReply { outcome, counts_for_quorum, .. } = message.payload
@@ -478,19 +478,19 @@ impl Invariants {
 
     /// Allows `to` to send a new probe to `from`. This follows a message from `from`, a report about it from
     /// the transport, or a membership change that affects it.
-    pub fn reset_probe_count(&mut self, to: u64, from: MemberId) {
+    pub(super) fn reset_probe_count(&mut self, to: u64, from: MemberId) {
         self.probes.remove(&(MemberId(to), from));
     }
 
     /// Records the start of a read. `commit` is the highest commit index on any member at that moment, and
     /// `reader` is the member's ID and incarnation.
-    pub fn on_read_begun(&mut self, reader: (u64, u64), round: ReadRound, commit: LogIndex) {
+    pub(super) fn on_read_begun(&mut self, reader: (u64, u64), round: ReadRound, commit: LogIndex) {
         let min_index = self.reads.entry((reader, round)).or_default();
         *min_index = commit.max(*min_index);
     }
 
     /// Invariant 11: a read sees every entry that was committed on any member before the read began.
-    pub fn on_read_confirmed(&mut self, reader: (u64, u64), read: ReadState) {
+    pub(super) fn on_read_confirmed(&mut self, reader: (u64, u64), read: ReadState) {
         let range = (reader, ReadRound(0))..=(reader, read.round);
         for ((_, round), commit) in self.reads.range(range) {
             assert!(

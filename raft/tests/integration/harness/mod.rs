@@ -7,7 +7,7 @@
 //! [`Invariants`]. The [`script`] module drives a cluster from a scenario file.
 
 mod invariants;
-pub mod script;
+pub(crate) mod script;
 mod trace;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,7 +21,7 @@ use raft::{
 use invariants::Invariants;
 
 /// The members of a cluster, indexed by ID, and the network between them.
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub nodes: BTreeMap<u64, Node>,
     /// The messages in flight, oldest first.
     pub in_flight: VecDeque<Message>,
@@ -34,7 +34,7 @@ pub struct Cluster {
 }
 
 /// A running member and its simulated disk.
-pub struct Node {
+pub(crate) struct Node {
     pub raft: Raft,
     pub disk: Disk,
     /// The writes in flight, each with the member's recovery target when the write started.
@@ -49,7 +49,7 @@ pub struct Node {
 
 /// The durable state of a member, which survives a crash.
 #[derive(Clone, Debug, Default)]
-pub struct Disk {
+pub(crate) struct Disk {
     pub hard_state: HardState,
     pub conf_state: ConfState,
     pub applied: LogIndex,
@@ -67,7 +67,7 @@ pub struct Disk {
 const UNDOABLE_WRITES_MAX: usize = 8;
 
 impl Cluster {
-    pub fn empty() -> Self {
+    pub(crate) fn empty() -> Self {
         Self {
             nodes: BTreeMap::new(),
             in_flight: VecDeque::new(),
@@ -80,7 +80,7 @@ impl Cluster {
 
     /// Bootstraps the members `ids`, runs them until their initial entries are applied, and clears the trace.
     /// No leader is elected.
-    pub fn bootstrap_all(&mut self, ids: &[u64]) {
+    pub(crate) fn bootstrap_all(&mut self, ids: &[u64]) {
         for &id in ids {
             self.bootstrap(id, ids);
         }
@@ -89,7 +89,7 @@ impl Cluster {
     }
 
     /// Makes `id` the leader and clears the trace.
-    pub fn elect(&mut self, id: u64) {
+    pub(crate) fn elect(&mut self, id: u64) {
         self.raft(id).campaign();
         self.stabilize();
         assert!(self.nodes[&id].raft.is_leader(), "member {id} was not elected:\n{}", self.trace);
@@ -97,12 +97,12 @@ impl Cluster {
     }
 
     /// Starts a member with an empty disk. It waits for a leader to add it to the cluster.
-    pub fn join(&mut self, id: u64) {
+    pub(crate) fn join(&mut self, id: u64) {
         self.start(id, Disk::default());
     }
 
     /// Starts `id` as one of the initial members `ids` of a new cluster.
-    pub fn bootstrap(&mut self, id: u64, ids: &[u64]) {
+    pub(crate) fn bootstrap(&mut self, id: u64, ids: &[u64]) {
         let initial_members = ids.iter().map(|&id| (MemberId(id), Bytes::new()));
         let raft = Raft::bootstrap(self.config(id), initial_members).unwrap();
         self.insert(id, raft, Disk { incarnation: 1, ..Disk::default() });
@@ -110,7 +110,7 @@ impl Cluster {
     }
 
     /// Starts a member from the contents of `disk`.
-    pub fn start(&mut self, id: u64, disk: Disk) {
+    pub(crate) fn start(&mut self, id: u64, disk: Disk) {
         self.restore(id, disk);
         self.observe(id);
     }
@@ -148,33 +148,33 @@ impl Cluster {
         Config { id: MemberId(id), ..self.config.clone() }
     }
 
-    pub fn raft(&mut self, id: u64) -> &mut Raft {
+    pub(crate) fn raft(&mut self, id: u64) -> &mut Raft {
         &mut self.nodes.get_mut(&id).unwrap_or_else(|| panic!("no member {id}")).raft
     }
 
-    pub fn node(&mut self, id: u64) -> &mut Node {
+    pub(crate) fn node(&mut self, id: u64) -> &mut Node {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("no member {id}"))
     }
 
     /// Returns the leader with the highest term, if any member is a leader.
-    pub fn leader(&self) -> Option<u64> {
+    pub(crate) fn leader(&self) -> Option<u64> {
         let leaders = self.nodes.iter().filter(|(_, node)| node.raft.is_leader());
         leaders.max_by_key(|(_, node)| node.raft.term()).map(|(id, _)| *id)
     }
 
-    pub fn tick(&mut self, id: u64) {
+    pub(crate) fn tick(&mut self, id: u64) {
         self.raft(id).tick();
         self.observe(id);
     }
 
-    pub fn propose(&mut self, id: u64, data: &[&str]) -> Result<Proposed, ProposeError> {
+    pub(crate) fn propose(&mut self, id: u64, data: &[&str]) -> Result<Proposed, ProposeError> {
         let data = data.iter().map(|data| Bytes::copy_from_slice(data.as_bytes()));
         let proposed = self.raft(id).propose(data);
         self.observe(id);
         proposed
     }
 
-    pub fn read(&mut self, id: u64) -> Result<ReadRound, ReadError> {
+    pub(crate) fn read(&mut self, id: u64) -> Result<ReadRound, ReadError> {
         let round = self.raft(id).read_index();
         if let Ok(round) = round {
             let commit = self.nodes.values().map(|node| node.raft.commit_index()).max().unwrap_or_default();
@@ -185,20 +185,24 @@ impl Cluster {
     }
 
     /// Starts a read and makes a proposal without polling for messages in between.
-    pub fn read_and_propose(&mut self, id: u64, data: &[&str]) -> ReadRound {
+    pub(crate) fn read_and_propose(&mut self, id: u64, data: &[&str]) -> ReadRound {
         let round = self.raft(id).read_index().expect("a leader must be known");
         self.propose(id, data).expect("the member must be the leader");
         round
     }
 
-    pub fn propose_conf_change(&mut self, id: u64, change: &ConfChange) -> Result<Proposed, ProposeError> {
+    pub(crate) fn propose_conf_change(
+        &mut self,
+        id: u64,
+        change: &ConfChange,
+    ) -> Result<Proposed, ProposeError> {
         let proposed = self.raft(id).propose_conf_change(change);
         self.observe(id);
         proposed
     }
 
     /// Starts the open write of `id` on its disk. Returns `false` if there is nothing to write.
-    pub fn write(&mut self, id: u64) -> bool {
+    pub(crate) fn write(&mut self, id: u64) -> bool {
         let Some(write) = self.raft(id).poll_append() else { return false };
         self.log(trace::append(id, &write));
         let node = &self.nodes[&id];
@@ -209,7 +213,7 @@ impl Cluster {
     }
 
     /// Completes the oldest write in flight on `id`. Returns `false` if there is none.
-    pub fn persist(&mut self, id: u64) -> bool {
+    pub(crate) fn persist(&mut self, id: u64) -> bool {
         let node = self.node(id);
         let Some((write, recovering)) = node.writes.pop_front() else { return false };
         let position = write.position;
@@ -227,7 +231,7 @@ impl Cluster {
 
     /// Delivers the message at position `n` in the network's queue. The message is lost if its link is
     /// blocked or its receiver is not running.
-    pub fn deliver(&mut self, n: usize) {
+    pub(crate) fn deliver(&mut self, n: usize) {
         let Some(message) = self.in_flight.remove(n) else { return };
         let (from, to) = (message.from.0, message.to.0);
         if self.blocked.contains(&(from, to)) || !self.nodes.contains_key(&to) {
@@ -249,7 +253,7 @@ impl Cluster {
     }
 
     /// Drops the message at position `n` in the network's queue.
-    pub fn drop(&mut self, n: usize) {
+    pub(crate) fn drop(&mut self, n: usize) {
         if let Some(message) = self.in_flight.remove(n) {
             self.handle_loss(&message);
         }
@@ -268,7 +272,7 @@ impl Cluster {
 
     /// Delivers messages and completes writes, except on stalled disks, until there is no more work. No time
     /// passes.
-    pub fn stabilize(&mut self) {
+    pub(crate) fn stabilize(&mut self) {
         for _ in 0..10_000 {
             let mut busy = false;
             for id in self.ids() {
@@ -290,7 +294,7 @@ impl Cluster {
     }
 
     /// Ticks every member `count` times, and lets the cluster stabilize after each round of ticks.
-    pub fn tick_all(&mut self, count: usize) {
+    pub(crate) fn tick_all(&mut self, count: usize) {
         for _ in 0..count {
             for id in self.ids() {
                 self.tick(id);
@@ -301,7 +305,7 @@ impl Cluster {
 
     /// Crashes `id` and restarts it immediately. Its memory and its incomplete writes are lost, but messages
     /// that it has sent stay in flight.
-    pub fn restart(&mut self, id: u64) {
+    pub(crate) fn restart(&mut self, id: u64) {
         let Node { disk, auto_apply, disk_stalled, .. } =
             self.nodes.remove(&id).expect("the member must be running");
         self.restore(id, disk);
@@ -311,7 +315,7 @@ impl Cluster {
     }
 
     /// Crashes `id` without restarting it, and returns its disk.
-    pub fn kill(&mut self, id: u64) -> Disk {
+    pub(crate) fn kill(&mut self, id: u64) -> Disk {
         self.nodes.remove(&id).expect("the member must be running").disk
     }
 
@@ -319,7 +323,7 @@ impl Cluster {
     ///
     /// The member starts in the recovering state, as it would if the block headers of a real WAL still showed
     /// what it had acknowledged.
-    pub fn corrupt(&mut self, id: u64, count: usize) {
+    pub(crate) fn corrupt(&mut self, id: u64, count: usize) {
         let disk = self.kill(id).corrupted(count);
         self.invariants.on_corruption(id);
         self.restore(id, disk);
@@ -327,7 +331,7 @@ impl Cluster {
     }
 
     /// Crashes `id` and restarts it with an empty disk. It knows that it has run before.
-    pub fn wipe(&mut self, id: u64) {
+    pub(crate) fn wipe(&mut self, id: u64) {
         let incarnation = self.kill(id).incarnation;
         self.invariants.on_corruption(id);
         self.start(id, Disk { incarnation, recovering: Some(RecoveryTarget::UNKNOWN), ..Disk::default() });
@@ -338,7 +342,7 @@ impl Cluster {
     ///
     /// If `is_reported` is true, the member is told of the loss at once, as by a peer's handshake. Otherwise
     /// only the leader's heartbeat can reveal it.
-    pub fn roll_back(&mut self, id: u64, count: usize, is_reported: bool) {
+    pub(crate) fn roll_back(&mut self, id: u64, count: usize, is_reported: bool) {
         let disk = self.kill(id);
         let recovering = if is_reported { Some(RecoveryTarget::UNKNOWN) } else { disk.recovering };
         self.invariants.on_corruption(id);
@@ -350,7 +354,7 @@ impl Cluster {
 
     /// Makes the applied state of `id` durable and deletes the entries that it covers from the disk. This has
     /// no effect unless those entries are already durable (invariant 17).
-    pub fn checkpoint(&mut self, id: u64) {
+    pub(crate) fn checkpoint(&mut self, id: u64) {
         let node = self.node(id);
         let applied = node.raft.applied_index();
         // A write in flight could overwrite the checkpoint's membership with an older one.
@@ -366,21 +370,21 @@ impl Cluster {
     }
 
     /// Reports to `id`, as its transport would, that messages to `peer` are being lost.
-    pub fn unreachable(&mut self, id: u64, peer: u64) {
+    pub(crate) fn unreachable(&mut self, id: u64, peer: u64) {
         self.raft(id).report_unreachable(MemberId(peer));
         self.invariants.reset_probe_count(id, MemberId(peer));
         self.observe(id);
     }
 
     /// Returns whether all running members have the same last index and have applied their whole log.
-    pub fn has_converged(&self) -> bool {
+    pub(crate) fn has_converged(&self) -> bool {
         let mut points = self.nodes.values().map(|node| (node.raft.applied_index(), node.raft.last_index()));
         let first = points.next().expect("the cluster must have a member");
         first.0 == first.1 && points.all(|point| point == first)
     }
 
     /// Blocks the links between `id` and all other members, in both directions.
-    pub fn isolate(&mut self, id: u64) {
+    pub(crate) fn isolate(&mut self, id: u64) {
         for other in self.ids() {
             self.blocked.insert((id, other));
             self.blocked.insert((other, id));
@@ -388,21 +392,21 @@ impl Cluster {
     }
 
     /// Unblocks all links.
-    pub fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.blocked.clear();
     }
 
     /// Unblocks all links to and from `id`.
-    pub fn rejoin(&mut self, id: u64) {
+    pub(crate) fn rejoin(&mut self, id: u64) {
         self.blocked.retain(|link| link.0 != id && link.1 != id);
     }
 
-    pub fn ids(&self) -> Vec<u64> {
+    pub(crate) fn ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
     /// Processes every output of `id` except its writes, and checks the invariants.
-    pub fn observe(&mut self, id: u64) {
+    pub(crate) fn observe(&mut self, id: u64) {
         self.trace_role(id);
         self.check(id);
         while let Some(message) = self.raft(id).poll_message() {
@@ -435,7 +439,7 @@ impl Cluster {
     }
 
     /// Applies all committed entries on `id`.
-    pub fn apply(&mut self, id: u64) {
+    pub(crate) fn apply(&mut self, id: u64) {
         while let Some(batch) = self.raft(id).poll_committed(1 << 20) {
             for entry in batch {
                 self.log(format!("{id} applies {}", trace::entry(&entry)));
@@ -525,7 +529,7 @@ impl Disk {
         }
     }
 
-    pub fn term(&self, index: LogIndex) -> Option<Term> {
+    pub(crate) fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.boundary.0 {
             return Some(self.boundary.1);
         }
@@ -533,7 +537,7 @@ impl Disk {
         self.entries.get(at as usize).map(|entry| entry.term)
     }
 
-    pub fn last(&self) -> LogIndex {
+    pub(crate) fn last(&self) -> LogIndex {
         self.entries.last().map_or(self.boundary.0, |entry| entry.index)
     }
 }

@@ -53,7 +53,7 @@ use super::{Cluster, Disk, trace};
 
 /// Runs the scenario in `path` and compares its traces with the file. If `KONTIKI_REWRITE` is set, it
 /// rewrites the file instead.
-pub fn run(path: &Path) {
+pub(crate) fn run(path: &Path) {
     let text = std::fs::read_to_string(path).expect("cannot read the scenario file");
     let mut scenario = Scenario::default();
     let mut actual = String::new();

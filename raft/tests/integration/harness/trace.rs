@@ -11,7 +11,7 @@ use raft::{
     Role, Term,
 };
 
-pub fn role(id: u64, (role, term, leader): (Role, Term, Option<MemberId>)) -> String {
+pub(super) fn role(id: u64, (role, term, leader): (Role, Term, Option<MemberId>)) -> String {
     match (role, leader) {
         (Role::Leader, _) => format!("{id} is leader of term {term}"),
         (Role::Follower, Some(leader)) => format!("{id} is follower of {leader} in term {term}"),
@@ -21,7 +21,7 @@ pub fn role(id: u64, (role, term, leader): (Role, Term, Option<MemberId>)) -> St
     }
 }
 
-pub fn append(id: u64, write: &Append) -> String {
+pub(super) fn append(id: u64, write: &Append) -> String {
     let hard = write.hard_state;
     let mut line = format!("{id} writes @{}: term {}", write.position, hard.term);
     if let Some(vote) = hard.vote {
@@ -43,7 +43,7 @@ pub fn append(id: u64, write: &Append) -> String {
     line
 }
 
-pub fn message(message: &Message) -> String {
+pub(super) fn message(message: &Message) -> String {
     let Message { from, to, term, payload } = message;
     format!("{from}->{to} term {term} {}", format_payload(payload))
 }
@@ -99,13 +99,13 @@ fn decision(granted: bool) -> &'static str {
     if granted { "granted" } else { "rejected" }
 }
 
-pub fn entries(entries: &[Entry]) -> String {
+pub(super) fn entries(entries: &[Entry]) -> String {
     let entries: Vec<String> = entries.iter().map(entry).collect();
     format!("[{}]", entries.join(" "))
 }
 
 /// Formats an entry as `index/term`, followed by `=` and its contents unless it is a no-op.
-pub fn entry(entry: &Entry) -> String {
+pub(super) fn entry(entry: &Entry) -> String {
     let index_and_term = format!("{}/{}", entry.index, entry.term);
     match entry.kind {
         EntryKind::Normal if entry.data.is_empty() => index_and_term,
@@ -126,7 +126,7 @@ fn op(op: ConfChangeOp) -> &'static str {
     }
 }
 
-pub fn members(conf: &ConfState) -> String {
+pub(super) fn members(conf: &ConfState) -> String {
     let list = |ids: &[MemberId]| ids.iter().map(|id| id.to_string()).collect::<Vec<_>>().join(",");
     match conf.learners.as_slice() {
         [] => format!("({})", list(&conf.voters)),

@@ -19,16 +19,16 @@ use crate::config::SrvDiscovery;
 use crate::telemetry::logging::Logger;
 
 /// The host and port of an SRV record.
-pub type Target = (String, u16);
+pub(crate) type Target = (String, u16);
 
 /// A function that returns the targets of the SRV records for a name such as `_etcd-server._tcp.example.com`.
-pub type SrvLookup<'a> = &'a dyn Fn(&str) -> Result<Vec<Target>, LookupError>;
+pub(crate) type SrvLookup<'a> = &'a dyn Fn(&str) -> Result<Vec<Target>, LookupError>;
 
 /// The URL scheme and the SRV service name, with and without TLS.
 const SERVICES: [(&str, &str); 2] = [("https", "etcd-server-ssl"), ("http", "etcd-server")];
 
 /// The inputs of a DNS discovery.
-pub struct SrvSearch<'a> {
+pub(crate) struct SrvSearch<'a> {
     /// The name of the local member.
     pub name: &'a str,
     /// The advertised peer URLs of the local member.
@@ -43,7 +43,7 @@ pub struct SrvSearch<'a> {
 
 impl SrvSearch<'_> {
     /// Returns the discovered members in the syntax of `--initial-cluster`. Fails if none was found.
-    pub fn run(&self, discovery: &SrvDiscovery) -> Result<String, SrvError> {
+    pub(crate) fn run(&self, discovery: &SrvDiscovery) -> Result<String, SrvError> {
         let mut local = Vec::new();
         for url in self.advertised {
             local.push((address_of(url.host(), url.port(), self.resolve)?, url));
@@ -113,7 +113,7 @@ impl SrvSearch<'_> {
 
 /// Looks up SRV records at the system's name servers, and returns the targets in order of priority. Blocks
 /// until the query completes.
-pub fn look_up_with_system(records: &str) -> Result<Vec<Target>, LookupError> {
+pub(crate) fn look_up_with_system(records: &str) -> Result<Vec<Target>, LookupError> {
     let lookup_error = |error: &dyn std::fmt::Display| LookupError::new(records, error);
     let name: Name<Vec<u8>> = records.parse().map_err(|error| lookup_error(&error))?;
     let response = StubResolver::run(|resolver| async move { resolver.query((name, Rtype::SRV)).await });

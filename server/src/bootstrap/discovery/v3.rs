@@ -38,7 +38,7 @@ type Registration = (String, String);
 ///
 /// Failed requests are retried indefinitely. An error is returned if the TLS files are unusable, the size key
 /// is missing or invalid, the cluster is full, or a registered URL is invalid.
-pub fn join(
+pub(crate) fn join(
     discovery: &V3Discovery,
     id: MemberId,
     local: &InitialCluster,

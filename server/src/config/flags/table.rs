@@ -60,14 +60,14 @@ pub fn env_var_name(name: &str) -> String {
 
 /// The former names of Kontiki's own flags, each with the current name. A former name is accepted wherever
 /// the current one is, but it is not documented.
-pub const ALIASES: [(&str, &str); 3] = [
+pub(super) const ALIASES: [(&str, &str); 3] = [
     ("kontiki-driver", "kontiki-io-backend"),
     ("kontiki-executors", "kontiki-threads"),
     ("kontiki-log-mode", "kontiki-wal-sync"),
 ];
 
 /// Returns the definition of the flag whose name or alias is `name`.
-pub fn find(name: &str) -> Option<&'static Flag> {
+pub(super) fn find(name: &str) -> Option<&'static Flag> {
     let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, current)| current);
     all_flags().find(|flag| flag.name == name)
 }

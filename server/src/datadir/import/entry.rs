@@ -92,7 +92,7 @@ pub(super) enum Effect {
 
 impl Effect {
     /// Decodes `entry`.
-    pub fn of(entry: &EtcdEntry, limits: ApplyLimits) -> Result<Effect, ConvertError> {
+    pub(super) fn of(entry: &EtcdEntry, limits: ApplyLimits) -> Result<Effect, ConvertError> {
         match entry.kind {
             REQUEST if entry.data.is_empty() => Ok(Effect::None),
             REQUEST => match v2_request(&entry.data) {
@@ -105,7 +105,7 @@ impl Effect {
     }
 
     /// Returns the Kontiki entry that has this effect at the position of `source`.
-    pub fn into_entry(self, source: &EtcdEntry, limits: ApplyLimits) -> Entry {
+    pub(super) fn into_entry(self, source: &EtcdEntry, limits: ApplyLimits) -> Entry {
         let (kind, data) = match self {
             Effect::None | Effect::Downgrade(_) | Effect::V2Write => (NORMAL, Bytes::new()),
             Effect::Command(command) => (NORMAL, command.into()),

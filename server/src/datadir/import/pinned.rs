@@ -44,7 +44,7 @@ impl From<read::Error> for Stop {
 impl PinnedPages {
     /// Copies the pages of the newest transaction that further writes will replace. Returns them with the
     /// length of the file in bytes, or `None` if a commit interrupted every attempt.
-    pub fn capture(file: &File) -> io::Result<Option<(PinnedPages, u64)>> {
+    pub(super) fn capture(file: &File) -> io::Result<Option<(PinnedPages, u64)>> {
         for _ in 0..ATTEMPTS_MAX {
             let len = file.metadata()?.len();
             let pages = PinnedPages::copy(file, len);
@@ -57,7 +57,7 @@ impl PinnedPages {
     }
 
     /// Fills `buffer` with the bytes at `offset`, from a copy if there is one and otherwise from `file`.
-    pub fn read_at(&self, file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    pub(super) fn read_at(&self, file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let Some(copy) = self.0.get(&offset).and_then(|copy| copy.get(..buffer.len())) else {
             return file.read_exact_at(buffer, offset);
         };
@@ -66,7 +66,7 @@ impl PinnedPages {
     }
 
     /// Returns whether `file` has had no commit since the pages were copied.
-    pub fn is_newest(&self, file: &File) -> bool {
+    pub(super) fn is_newest(&self, file: &File) -> bool {
         self.0.iter().filter(|(_, copy)| copy.len() == Meta::LEN).all(|(&offset, copy)| {
             let mut meta = [0; Meta::LEN];
             file.read_exact_at(&mut meta, offset).is_ok() && meta[..] == copy[..]

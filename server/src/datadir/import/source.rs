@@ -47,7 +47,7 @@ pub(super) struct DatabaseFile {
 }
 
 impl DatabaseFile {
-    pub fn open(path: PathBuf, state: EtcdState) -> Result<DatabaseFile, ImportError> {
+    pub(super) fn open(path: PathBuf, state: EtcdState) -> Result<DatabaseFile, ImportError> {
         let failed = |error| DataDirError::Io(path.clone(), "open", error);
         let file = File::open(&path).map_err(failed)?;
         let (pinned, len) = match state {
@@ -59,17 +59,17 @@ impl DatabaseFile {
         Ok(DatabaseFile { path, len, file, pinned })
     }
 
-    pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    pub(super) fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.pinned.read_at(&self.file, buffer, offset)
     }
 
     /// Returns whether etcd has committed nothing to the file since it was opened.
-    pub fn is_newest(&self) -> bool {
+    pub(super) fn is_newest(&self) -> bool {
         self.pinned.is_newest(&self.file)
     }
 
     /// Converts an error of the bbolt reader, whose own messages refer to a snapshot file.
-    pub fn error(&self, error: read::Error) -> ImportError {
+    pub(super) fn error(&self, error: read::Error) -> ImportError {
         let problem = match error {
             read::Error::Corrupt(problem) | read::Error::Inconsistent(problem) => problem,
             error => error.to_string(),
@@ -197,7 +197,7 @@ pub(super) struct EtcdMember {
 
 impl EtcdMember {
     /// Reads the member whose database is in the directory `snap` and whose WAL is in `wal`.
-    pub fn read(
+    pub(super) fn read(
         snap: &Path,
         wal: &Path,
         limits: ApplyLimits,

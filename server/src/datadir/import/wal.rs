@@ -99,7 +99,7 @@ impl EtcdLog {
     ///
     /// To save memory, the payload of an entry is left empty unless `keeps_data` returns true for the entry's
     /// index, kind and payload.
-    pub fn read_segment(
+    pub(super) fn read_segment(
         &mut self,
         segment: &[u8],
         is_last: bool,
@@ -152,7 +152,7 @@ impl EtcdLog {
     }
 
     /// Returns the term of the entry at `index`, if the log has that entry.
-    pub fn term_at(&self, index: u64) -> Option<u64> {
+    pub(super) fn term_at(&self, index: u64) -> Option<u64> {
         let position = index.checked_sub(self.entries.first()?.id.index)?;
         Some(self.entries.get(usize::try_from(position).ok()?)?.id.term)
     }

@@ -27,7 +27,7 @@ pub(super) struct ProxyEnvironment {
 
 impl ProxyEnvironment {
     /// Reads the variables with `variable`. As in Go, the name in upper case wins unless its value is empty.
-    pub fn read(variable: impl Fn(&str) -> Option<String>) -> ProxyEnvironment {
+    pub(super) fn read(variable: impl Fn(&str) -> Option<String>) -> ProxyEnvironment {
         let value = |name: &str| {
             [name, &name.to_lowercase()].into_iter().filter_map(&variable).find(|value| !value.is_empty())
         };

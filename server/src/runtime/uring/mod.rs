@@ -31,7 +31,7 @@ use tuning::probe::limits::{check_memlock, memlock_bytes};
 
 use super::blocking;
 pub(crate) use ring::Ring;
-pub use socket::Socket;
+pub(super) use socket::Socket;
 use tasks::Tasks;
 use timers::Timers;
 

@@ -78,7 +78,7 @@ pub(super) struct WakerSlot(RefCell<Option<Waker>>);
 
 impl WakerSlot {
     /// Replaces the waiting task.
-    pub fn set(&self, waker: &Waker) {
+    pub(super) fn set(&self, waker: &Waker) {
         self.0.borrow_mut().get_or_insert_with(|| waker.clone()).clone_from(waker);
     }
 
@@ -153,7 +153,7 @@ impl Ring {
     /// # Errors
     ///
     /// Returns the errors of `open(2)`, or `ECANCELED` if the kernel cannot start its first worker thread.
-    pub async fn open(&self, path: CString, flags: OFlags) -> io::Result<OwnedFd> {
+    pub(crate) async fn open(&self, path: CString, flags: OFlags) -> io::Result<OwnedFd> {
         let flags = (flags | OFlags::CLOEXEC).bits() as i32;
         let entry = opcode::OpenAt::new(Fd(libc::AT_FDCWD), path.as_ptr()).flags(flags).build();
         let descriptor = self.run(entry.flags(squeue::Flags::ASYNC), path).await?;
@@ -166,7 +166,7 @@ impl Ring {
     /// # Errors
     ///
     /// Returns the errors of `pwrite(2)`.
-    pub async fn write_at(&self, file: Rc<OwnedFd>, data: Bytes, offset: u64) -> io::Result<usize> {
+    pub(crate) async fn write_at(&self, file: Rc<OwnedFd>, data: Bytes, offset: u64) -> io::Result<usize> {
         let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
         let entry = opcode::Write::new(Fd(file.as_raw_fd()), data.as_ptr(), len).offset(offset).build();
         Ok(self.run(entry, (file, data)).await? as usize)
@@ -177,7 +177,7 @@ impl Ring {
     /// # Errors
     ///
     /// Returns the errors of `fdatasync(2)`.
-    pub async fn sync_data(&self, file: Rc<OwnedFd>) -> io::Result<()> {
+    pub(crate) async fn sync_data(&self, file: Rc<OwnedFd>) -> io::Result<()> {
         let entry = opcode::Fsync::new(Fd(file.as_raw_fd())).flags(FsyncFlags::DATASYNC).build();
         self.run(entry, file).await.map(drop)
     }

@@ -53,7 +53,7 @@ impl Inbox {
 
 impl Tasks {
     /// Creates the table for a thread that sleeps in `ring`.
-    pub fn new(ring: &Rc<Ring>) -> io::Result<Tasks> {
+    pub(super) fn new(ring: &Rc<Ring>) -> io::Result<Tasks> {
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Tasks {
             wakers: RefCell::default(),
@@ -66,18 +66,18 @@ impl Tasks {
     }
 
     /// Forgets the wake-ups so far. Their tasks run before the caller does, once the caller has yielded.
-    pub fn begin_round(&self) {
+    pub(super) fn begin_round(&self) {
         self.was_any_woken.set(false);
     }
 
     /// Returns whether a task has been woken since [`Tasks::begin_round`].
-    pub fn was_any_woken(&self) -> bool {
+    pub(super) fn was_any_woken(&self) -> bool {
         self.was_any_woken.get()
     }
 
     /// Announces that the thread is about to sleep. Returns `false` if it must not, because another thread has
     /// woken one of its tasks.
-    pub fn prepare_to_sleep(&self) -> bool {
+    pub(super) fn prepare_to_sleep(&self) -> bool {
         self.ring.watch(self.inbox.eventfd.as_fd(), &self.wakeup_watch);
         let mut inbox = self.inbox.lock();
         inbox.may_sleep = inbox.woken.is_empty();
@@ -85,21 +85,21 @@ impl Tasks {
     }
 
     /// Schedules the tasks that other threads have woken.
-    pub fn receive_remote_wakeups(&self) {
+    pub(super) fn receive_remote_wakeups(&self) {
         let mut inbox = self.inbox.lock();
         inbox.may_sleep = false;
         inbox.woken.drain(..).for_each(|task| self.wake(task));
     }
 
     /// Makes glommio drop all unfinished tasks, by dropping their only wakers.
-    pub fn stop(&self) {
+    pub(super) fn stop(&self) {
         self.is_stopped.set(true);
         let wakers: Vec<_> = self.wakers.borrow_mut().drain().collect();
         drop(wakers);
     }
 
     /// Returns whether [`Tasks::stop`] has been called.
-    pub fn is_stopped(&self) -> bool {
+    pub(super) fn is_stopped(&self) -> bool {
         self.is_stopped.get()
     }
 

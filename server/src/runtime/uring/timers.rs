@@ -20,7 +20,7 @@ pub(super) struct Timers {
 impl Timers {
     /// Waits until [`Timers::expire`] is called at least `time` from now. The first poll always returns
     /// `Pending`, even if `time` is zero.
-    pub async fn sleep(&self, time: Duration) {
+    pub(super) async fn sleep(&self, time: Duration) {
         let Some(deadline) = Instant::now().checked_add(time) else { return pending().await };
         self.last_number.update(|number| number + 1);
         let timer = Timer { timers: self, key: (deadline, self.last_number.get()) };
@@ -36,12 +36,12 @@ impl Timers {
     }
 
     /// Returns the earliest deadline.
-    pub fn next_deadline(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.pending.borrow().first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
     /// Wakes the tasks whose deadline is not after `now`, in the order of their deadlines.
-    pub fn expire(&self, now: Instant) {
+    pub(super) fn expire(&self, now: Instant) {
         let mut pending = self.pending.borrow_mut();
         while let Some(timer) = pending.first_entry().filter(|timer| timer.key().0 <= now) {
             timer.remove().wake();

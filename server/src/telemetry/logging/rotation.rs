@@ -54,7 +54,7 @@ pub(super) struct RotatingFile {
 
 impl RotatingFile {
     /// Opens the file for appending. It is created if it does not exist, together with its directory.
-    pub fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
+    pub(super) fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
         let path = std::path::absolute(path)?;
         Ok(RotatingFile { file: open_file(&path)?, path, rotation })
     }
@@ -65,7 +65,7 @@ impl RotatingFile {
     /// another program has removed or renamed the file or its directory, they are created again.
     ///
     /// After an error, `lines` holds those that have not been written.
-    pub fn write(&mut self, now: Timestamp, lines: &mut &[u8]) -> io::Result<()> {
+    pub(super) fn write(&mut self, now: Timestamp, lines: &mut &[u8]) -> io::Result<()> {
         let open = self.file.metadata()?;
         if !fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino()))
         {

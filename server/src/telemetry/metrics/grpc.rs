@@ -127,7 +127,7 @@ pub(super) struct GrpcMetrics {
 
 impl GrpcMetrics {
     /// Creates the series that exist from the start.
-    pub fn new(shared: Arc<Metrics>, has_histograms: bool) -> GrpcMetrics {
+    pub(super) fn new(shared: Arc<Metrics>, has_histograms: bool) -> GrpcMetrics {
         let mut metrics =
             GrpcMetrics { shared, has_histograms, by_route: ROUTES.iter().map(|_| None).collect() };
         for &(service, methods) in SERVICES {
@@ -146,7 +146,7 @@ impl GrpcMetrics {
     }
 
     /// Records the duration of a call, if histograms are enabled. `route` is an index into [`ROUTES`].
-    pub fn observe_duration(&self, route: usize, took: Duration) {
+    pub(super) fn observe_duration(&self, route: usize, took: Duration) {
         if self.has_histograms
             && let Some(series) = &self.by_route[route]
         {
@@ -155,7 +155,7 @@ impl GrpcMetrics {
     }
 
     /// Adds the recorded durations to the registry.
-    pub fn flush_durations(&self) {
+    pub(super) fn flush_durations(&self) {
         self.by_route
             .iter()
             .flatten()
@@ -164,7 +164,7 @@ impl GrpcMetrics {
     }
 
     /// Makes `totals` this thread's contribution to the counters of `route`.
-    pub fn update_counts(&self, route: usize, totals: &MethodCounts) {
+    pub(super) fn update_counts(&self, route: usize, totals: &MethodCounts) {
         if let Some(Some(series)) = self.by_route.get(route)
             && series.flushed.get() != *totals
         {

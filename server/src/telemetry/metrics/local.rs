@@ -71,7 +71,7 @@ struct DispatcherContributions {
 
 impl ThreadMetrics {
     /// Creates the metrics of one thread. `is_extensive` enables a latency histogram for each gRPC method.
-    pub fn new(shared: Arc<Metrics>, is_extensive: bool) -> ThreadMetrics {
+    pub(crate) fn new(shared: Arc<Metrics>, is_extensive: bool) -> ThreadMetrics {
         ThreadMetrics {
             peers: Rc::new(PeerMetrics::new(Arc::clone(&shared))),
             slow_apply: shared.slow_apply.local(),
@@ -94,7 +94,7 @@ impl ThreadMetrics {
     }
 
     /// Records the duration of a call whose response has ended at `now`.
-    pub fn on_call_completed(&self, now: Instant, call: &CompletedCall) {
+    pub(crate) fn on_call_completed(&self, now: Instant, call: &CompletedCall) {
         let (route, took) = (usize::from(call.method.0), now.saturating_duration_since(call.received_at));
         self.grpc.observe_duration(route, took);
         self.requests.on_call_completed(now, call, took);
@@ -112,7 +112,7 @@ impl ThreadMetrics {
 
     /// Records the commands that `replica` has just applied in the iteration that began at `started_at`. It
     /// reads the clock once if there are any.
-    pub fn on_replica_advanced(&self, started_at: Instant, replica: &mut Replica) {
+    pub(crate) fn on_replica_advanced(&self, started_at: Instant, replica: &mut Replica) {
         let commands = replica.drain_applied();
         if commands.len() > 0 {
             self.requests.on_applied(started_at, Instant::now(), commands);
@@ -120,13 +120,13 @@ impl ThreadMetrics {
     }
 
     /// Records a completed write of a WAL block.
-    pub fn on_wal_write(&self, len_bytes: usize, took: Duration) {
+    pub(crate) fn on_wal_write(&self, len_bytes: usize, took: Duration) {
         self.wal_write.observe(took.as_secs_f64());
         self.wal_write_bytes.update(|total| total + len_bytes as u64);
     }
 
     /// Adds everything that this thread and its `dispatcher` have counted to the shared registry.
-    pub fn flush(&self, dispatcher: &Dispatcher) {
+    pub(crate) fn flush(&self, dispatcher: &Dispatcher) {
         let _guard = self.shared.lock();
         self.flush_local();
         let (shared, local) = (&self.shared, &self.dispatcher);
@@ -164,7 +164,7 @@ impl ThreadMetrics {
     }
 
     /// Adds the work and the backlog of this thread's `scheduler` to the shared registry.
-    pub fn flush_scheduler(&self, scheduler: &mut Scheduler) {
+    pub(crate) fn flush_scheduler(&self, scheduler: &mut Scheduler) {
         for (class, had_backlog) in Class::ALL.into_iter().zip(&self.had_backlog) {
             let (labels, has_backlog) = ([class.name()], scheduler.has_backlog(class));
             self.shared.scheduler_work.with_label_values(&labels).inc_by(scheduler.take_work(class));
@@ -192,7 +192,7 @@ impl ThreadMetrics {
 
     /// Updates the registry with `status` and with the counts of this thread, in preparation for a scrape on
     /// any thread. Only the replica thread may call this.
-    pub fn report_replica(&self, status: &ReplicaStatus, dispatcher: &Dispatcher) {
+    pub(crate) fn report_replica(&self, status: &ReplicaStatus, dispatcher: &Dispatcher) {
         self.flush(dispatcher);
         let _guard = self.shared.lock();
         self.set_alarms(&status.alarms);
@@ -208,7 +208,7 @@ impl ThreadMetrics {
 
     /// Flushes this thread's metrics, and returns the function that renders the body of a `/metrics` response
     /// on any thread. The replica is described as of the latest call of [`ThreadMetrics::report_replica`].
-    pub fn scrape(&self, dispatcher: &Dispatcher) -> Box<dyn FnOnce() -> String + Send> {
+    pub(crate) fn scrape(&self, dispatcher: &Dispatcher) -> Box<dyn FnOnce() -> String + Send> {
         self.flush(dispatcher);
         let shared = Arc::clone(&self.shared);
         Box::new(move || {

@@ -52,7 +52,7 @@ impl PeerMetrics {
     }
 
     /// Returns the traffic series of `member`, creating them if necessary.
-    pub fn series(&self, member: MemberId) -> Rc<PeerSeries> {
+    pub(crate) fn series(&self, member: MemberId) -> Rc<PeerSeries> {
         self.traffic.get([format!("{member:x}")], |labels| PeerSeries {
             sent_bytes: self.shared.peer_sent_bytes.with_label_values(labels).local(),
             received_bytes: self.shared.peer_received_bytes.with_label_values(labels).local(),
@@ -61,31 +61,31 @@ impl PeerMetrics {
     }
 
     /// Counts a dropped message to `member`, or a failed connection to it.
-    pub fn on_send_failure(&self, member: MemberId) {
+    pub(crate) fn on_send_failure(&self, member: MemberId) {
         let create = |labels: &[String]| self.shared.peer_sent_failures.with_label_values(labels).local();
         self.failures.get([format!("{member:x}")], create).inc();
     }
 
     /// Counts a message from `member` that was malformed or rejected.
-    pub fn on_receive_failure(&self, member: MemberId) {
+    pub(crate) fn on_receive_failure(&self, member: MemberId) {
         let create = |labels: &[String]| self.shared.peer_received_failures.with_label_values(labels).local();
         self.receive_failures.get([format!("{member:x}")], create).inc();
     }
 
     /// Records that this member, `local`, has established its urgent connection to `remote`.
-    pub fn on_connected(&self, local: MemberId, remote: MemberId) {
+    pub(crate) fn on_connected(&self, local: MemberId, remote: MemberId) {
         self.shared.active_peers.with_label_values(&pair_labels(local, remote)).inc();
     }
 
     /// Records the end of a connection that was passed to [`PeerMetrics::on_connected`].
-    pub fn on_disconnected(&self, local: MemberId, remote: MemberId) {
+    pub(crate) fn on_disconnected(&self, local: MemberId, remote: MemberId) {
         let labels = pair_labels(local, remote);
         self.shared.active_peers.with_label_values(&labels).dec();
         self.shared.disconnected_peers.with_label_values(&labels).inc();
     }
 
     /// Counts a snapshot transfer that has ended at `now`.
-    pub fn on_transfer_ended(&self, now: Instant, transfer: &EndedTransfer) {
+    pub(crate) fn on_transfer_ended(&self, now: Instant, transfer: &EndedTransfer) {
         let (shared, labels) = (&self.shared, [format!("{:x}", transfer.peer)]);
         let (successes, failures, durations) = match transfer.direction {
             Direction::Send => {

@@ -30,7 +30,7 @@ struct Units {
 }
 
 impl ProcessStats {
-    pub fn read() -> ProcessStats {
+    pub(super) fn read() -> ProcessStats {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let units = Units {
             ticks_per_second: rustix::param::clock_ticks_per_second() as f64,

@@ -487,7 +487,7 @@ const SLOWED_ADDRESSES_MAX: usize = 5;
 impl Metrics {
     /// Creates the registry and sets the metrics that never change. Each item of `feature_gates` is the name
     /// of a gate, its stage, and whether it is enabled.
-    pub fn new<'a>(
+    pub(crate) fn new<'a>(
         member_id: MemberId,
         etcd: EtcdVersion,
         feature_gates: impl Iterator<Item = (&'a str, &'a str, bool)>,
@@ -547,13 +547,13 @@ impl Metrics {
     }
 
     /// Sets the number of lines that the audit log has dropped. Any thread may call this.
-    pub fn set_audit_dropped_lines(&self, total: u64) {
+    pub(crate) fn set_audit_dropped_lines(&self, total: u64) {
         let _guard = self.lock();
         set_total(&self.audit_dropped_lines, total);
     }
 
     /// Sets the totals of the I/O limiter. Only the replica thread may call this.
-    pub fn set_io_limiter_totals(&self, (bytes, waited): (u64, Duration)) {
+    pub(crate) fn set_io_limiter_totals(&self, (bytes, waited): (u64, Duration)) {
         set_total(&self.io_limiter_bytes, bytes);
         self.io_limiter_wait.inc_by((waited.as_secs_f64() - self.io_limiter_wait.get()).max(0.0));
     }
@@ -562,7 +562,7 @@ impl Metrics {
     ///
     /// A scrape needs no credentials, so the label is the address alone. The name of a user or of a
     /// certificate is half of a login, and only the root role may list it.
-    pub fn set_slowed_clients(&self, usage: &UsageReport) {
+    pub(crate) fn set_slowed_clients(&self, usage: &UsageReport) {
         let mut by_address = BTreeMap::<_, f64>::new();
         for client in usage.clients.iter().filter(|client| client.is_slowed()) {
             *by_address.entry(client.address).or_default() += client.slowed_requests_per_second;

@@ -53,13 +53,13 @@ pub(super) struct RequestMetrics {
 }
 
 impl RequestMetrics {
-    pub fn new(shared: Arc<Metrics>) -> RequestMetrics {
+    pub(super) fn new(shared: Arc<Metrics>) -> RequestMetrics {
         let new = Histograms::default;
         RequestMetrics { shared, requests: new(), ranges: new(), applies: new() }
     }
 
     /// Records a call that has completed at `now`, after `took`.
-    pub fn on_call_completed(&self, now: Instant, call: &CompletedCall, took: Duration) {
+    pub(super) fn on_call_completed(&self, now: Instant, call: &CompletedCall, took: Duration) {
         let (shared, method) = (&self.shared, ROUTES[usize::from(call.method.0)].method);
         if matches!(call.code, Code::Internal | Code::ResourceExhausted) {
             match method {
@@ -88,7 +88,7 @@ impl RequestMetrics {
     ///
     /// They share the time of the batch equally. A command that began in an earlier iteration also gets all
     /// the time since then.
-    pub fn on_applied(
+    pub(super) fn on_applied(
         &self,
         batch_start: Instant,
         batch_end: Instant,
@@ -105,7 +105,7 @@ impl RequestMetrics {
     }
 
     /// Adds the recorded durations to the registry.
-    pub fn flush(&self) {
+    pub(super) fn flush(&self) {
         [&self.requests, &self.ranges, &self.applies].into_iter().for_each(Histograms::flush);
     }
 }

@@ -16,17 +16,17 @@ const NO_LABELS: &[&str] = &[];
 pub(crate) struct OptionalGauge(pub(super) GaugeVec);
 
 impl OptionalGauge {
-    pub fn set(&self, value: f64) {
+    pub(crate) fn set(&self, value: f64) {
         self.0.with_label_values(NO_LABELS).set(value);
     }
 
     /// Sets the gauge to 1 or 0.
-    pub fn set_flag(&self, flag: bool) {
+    pub(crate) fn set_flag(&self, flag: bool) {
         self.set(f64::from(u8::from(flag)));
     }
 
     /// Adds `delta`, which may be negative. A gauge that was never set counts as 0.
-    pub fn add(&self, delta: f64) {
+    pub(crate) fn add(&self, delta: f64) {
         self.0.with_label_values(NO_LABELS).add(delta);
     }
 
@@ -67,12 +67,12 @@ pub(super) struct Contribution(Cell<u64>);
 
 impl Contribution {
     /// Makes `total` this thread's contribution to `counter`.
-    pub fn update_counter(&self, counter: &IntCounter, total: u64) {
+    pub(super) fn update_counter(&self, counter: &IntCounter, total: u64) {
         counter.inc_by(total.saturating_sub(self.0.replace(total)));
     }
 
     /// Makes `value` this thread's contribution to `gauge`.
-    pub fn update_gauge(&self, gauge: &OptionalGauge, value: u64) {
+    pub(super) fn update_gauge(&self, gauge: &OptionalGauge, value: u64) {
         gauge.add(value as f64 - self.0.replace(value) as f64);
     }
 }
@@ -97,7 +97,7 @@ impl<S, const LABELS: usize> Default for SeriesCache<S, LABELS> {
 impl<S, const LABELS: usize> SeriesCache<S, LABELS> {
     /// Returns the series with the label values `labels`, calling `create` if it is new. Once the cache is
     /// full, all new combinations share one series whose labels are all `other`.
-    pub fn get(&self, mut labels: [String; LABELS], create: impl FnOnce(&[String]) -> S) -> Rc<S> {
+    pub(super) fn get(&self, mut labels: [String; LABELS], create: impl FnOnce(&[String]) -> S) -> Rc<S> {
         let mut series = self.0.borrow_mut();
         if series.len() >= SERIES_MAX && !series.contains_key(&labels) {
             labels.fill(OVERFLOW_LABEL.to_owned());
@@ -106,7 +106,7 @@ impl<S, const LABELS: usize> SeriesCache<S, LABELS> {
     }
 
     /// Calls `visit` for every series.
-    pub fn for_each(&self, mut visit: impl FnMut(&S)) {
+    pub(super) fn for_each(&self, mut visit: impl FnMut(&S)) {
         self.0.borrow().values().for_each(|series| visit(series));
     }
 }

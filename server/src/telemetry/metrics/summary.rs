@@ -29,7 +29,7 @@ pub(crate) struct MetricsSummary {
 
 impl Metrics {
     /// Returns the current values of the metrics in the status report.
-    pub fn summary(&self) -> MetricsSummary {
+    pub(crate) fn summary(&self) -> MetricsSummary {
         let _guard = self.lock();
         let gauge =
             |gauge: &OptionalGauge| series(&gauge.0).first().map(|only| only.get_gauge().get_value() as u64);

@@ -48,7 +48,7 @@ pub(super) struct Exporter {
 }
 
 impl Exporter {
-    pub fn new(
+    pub(super) fn new(
         settings: TracingSettings,
         etcd_version: EtcdVersion,
         metrics: Arc<Metrics>,
@@ -59,7 +59,7 @@ impl Exporter {
     }
 
     /// Exports the calls in `queue`, until `stop` has been notified and the queue is empty.
-    pub async fn run(mut self, mut queue: mpsc::Receiver<SampledCall>, stop: Arc<Notify>) {
+    pub(super) async fn run(mut self, mut queue: mpsc::Receiver<SampledCall>, stop: Arc<Notify>) {
         let (mut calls, mut pause) = (Vec::new(), Duration::ZERO);
         loop {
             let next_batch = async {

@@ -61,7 +61,7 @@ pub(crate) struct Tracer {
 
 impl Tracer {
     /// Starts the exporter's thread, which connects to the collector when it has the first span.
-    pub fn start(
+    pub(crate) fn start(
         settings: &TracingSettings,
         etcd_version: EtcdVersion,
         key_prefix_depth: usize,
@@ -104,7 +104,7 @@ impl Tracer {
     }
 
     /// Has the exporter send the queued calls and stop, and waits for that for at most [`FLUSH_TIMEOUT`].
-    pub async fn flush(&self, runtime: Runtime) {
+    pub(crate) async fn flush(&self, runtime: Runtime) {
         self.stop.notify_one();
         _ = runtime.timeout(FLUSH_TIMEOUT, self.queue.closed()).await;
     }

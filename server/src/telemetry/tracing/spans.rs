@@ -55,12 +55,12 @@ pub(super) struct SampledCall {
 }
 
 impl SampledCall {
-    pub fn span_count(&self) -> u64 {
+    pub(super) fn span_count(&self) -> u64 {
         1 + self.stages().len() as u64
     }
 
     /// Returns the spans of the stages, followed by that of the call.
-    pub fn spans(&self, etcd_version: EtcdVersion) -> Vec<Span> {
+    pub(super) fn spans(&self, etcd_version: EtcdVersion) -> Vec<Span> {
         let CompletedCall { method, received_at, code, .. } = self.call;
         let name = ROUTES[usize::from(method.0)].path.trim_start_matches('/');
         let failure = || Status { code: StatusCode::Error.into(), message: CODE_NAMES[code as usize].into() };

@@ -10,7 +10,7 @@ use crate::memory::ClientBytes;
 
 /// The resources that one client uses on all of its connections to this thread.
 #[derive(Debug, Default)]
-pub struct Client {
+pub(super) struct Client {
     pub id: ClientId,
     connections: usize,
     pub memory: ClientBytes,
@@ -27,14 +27,14 @@ pub struct Client {
 
 /// The clients of one thread. A client has an entry for as long as it has a connection.
 #[derive(Debug, Default)]
-pub struct Clients {
+pub(super) struct Clients {
     entries: SlotMap<Key, Client>,
     by_id: BTreeMap<ClientId, Key>,
 }
 
 impl Clients {
     /// Counts a further connection of the client `id`, and returns the key of its entry.
-    pub fn join(&mut self, id: ClientId) -> Key {
+    pub(super) fn join(&mut self, id: ClientId) -> Key {
         let key =
             *self.by_id.entry(id).or_insert_with(|| self.entries.insert(Client { id, ..Client::default() }));
         self.entries[key].connections += 1;
@@ -42,7 +42,7 @@ impl Clients {
     }
 
     /// Counts one connection less. That connection must no longer be charged for anything.
-    pub fn leave(&mut self, key: Key) {
+    pub(super) fn leave(&mut self, key: Key) {
         let client = &mut self.entries[key];
         client.connections -= 1;
         if client.connections == 0 {
@@ -58,11 +58,11 @@ impl Clients {
     }
 
     /// Returns the entry of the client `id`, or `None` if it has no connections.
-    pub fn find(&mut self, id: ClientId) -> Option<&mut Client> {
+    pub(super) fn find(&mut self, id: ClientId) -> Option<&mut Client> {
         self.by_id.get(&id).map(|&key| &mut self.entries[key])
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Client> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Client> {
         self.entries.values()
     }
 }

@@ -27,7 +27,7 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 
 /// The reservations of one thread, and the connections that wait for one.
 #[derive(Debug)]
-pub struct CreditPool {
+pub(super) struct CreditPool {
     /// The memory limit of all threads together, in bytes.
     limit_bytes: usize,
     reserved_bytes: usize,
@@ -45,7 +45,7 @@ pub struct CreditPool {
 }
 
 impl CreditPool {
-    pub fn new(limit_bytes: usize) -> CreditPool {
+    pub(super) fn new(limit_bytes: usize) -> CreditPool {
         CreditPool {
             limit_bytes,
             reserved_bytes: 0,
@@ -58,13 +58,13 @@ impl CreditPool {
     }
 
     /// Returns whether [`CreditPool::grant_next`] may succeed.
-    pub fn may_grant(&self) -> bool {
+    pub(super) fn may_grant(&self) -> bool {
         self.has_changed && !self.waiting.is_empty()
     }
 
     /// Records that the connection with `share` now has reservations of `bytes` bytes.
     #[inline]
-    pub fn record(&mut self, share: &mut Share, client: &mut Client, bytes: usize) {
+    pub(super) fn record(&mut self, share: &mut Share, client: &mut Client, bytes: usize) {
         let old = std::mem::replace(&mut share.reserved_bytes, bytes);
         if old != bytes {
             assert!(
@@ -82,7 +82,7 @@ impl CreditPool {
     /// Grants the credit that a connection's input has asked for if that is within its client's equal part or
     /// overtakes no client. Otherwise it throttles the connection.
     #[inline]
-    pub fn on_input(
+    pub(super) fn on_input(
         &mut self,
         now: Instant,
         connection: &mut Connection,
@@ -120,7 +120,12 @@ impl CreditPool {
 
     /// Queues a connection if it needs credit. Returns whether its input has stopped waiting for credit.
     #[inline]
-    pub fn update_queue(&mut self, conn: ConnId, connection: &mut Connection, clients: &Clients) -> bool {
+    pub(super) fn update_queue(
+        &mut self,
+        conn: ConnId,
+        connection: &mut Connection,
+        clients: &Clients,
+    ) -> bool {
         let (request, share) = (connection.server.next_credit_request(), &mut connection.share);
         if let (Some(request), Some(client)) = (request, share.client)
             && !share.is_credit_queued
@@ -139,7 +144,7 @@ impl CreditPool {
 
     /// Notes whether the waiting connections have made progress. It is called in every iteration.
     #[inline]
-    pub fn check_progress(&mut self, now: Instant) {
+    pub(super) fn check_progress(&mut self, now: Instant) {
         if self.waiting.is_empty() {
             (self.stalled_since, self.stall_turns) = (None, 0);
         } else if now >= *self.stalled_since.get_or_insert(now) + STALL_TIME {
@@ -150,7 +155,7 @@ impl CreditPool {
 
     /// Grants credit to the next waiting connection that may have some, and returns that connection.
     #[inline]
-    pub fn grant_next(
+    pub(super) fn grant_next(
         &mut self,
         table: &mut Table,
         clients: &mut Clients,

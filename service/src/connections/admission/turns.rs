@@ -40,7 +40,7 @@ const INPUT_BYTES_PER_UNIT: usize = 4;
 
 /// The rounds of one thread, and the connections that wait for a turn.
 #[derive(Debug)]
-pub struct InputTurns {
+pub(super) struct InputTurns {
     share_units: i64,
     round: u64,
     /// The units that all clients have used or been promised in this round.
@@ -50,18 +50,18 @@ pub struct InputTurns {
 }
 
 impl InputTurns {
-    pub fn new(share_units: u32) -> InputTurns {
+    pub(super) fn new(share_units: u32) -> InputTurns {
         assert!(share_units > 0, "a share of no units would pause every connection for ever");
         InputTurns { share_units: share_units.into(), round: 0, used_units: 0, paused: FairQueue::default() }
     }
 
-    pub fn has_paused(&self) -> bool {
+    pub(super) fn has_paused(&self) -> bool {
         !self.paused.is_empty()
     }
 
     /// Returns the units that a connection may spend on `input_len` bytes of input, or else pauses it.
     #[inline]
-    pub fn begin(
+    pub(super) fn begin(
         &mut self,
         conn: ConnId,
         connection: &mut Connection,
@@ -92,7 +92,7 @@ impl InputTurns {
 
     /// Charges the `units` that a connection has spent since [`InputTurns::begin`].
     #[inline]
-    pub fn end(&mut self, connection: &mut Connection, units: i64, clients: &mut Clients) {
+    pub(super) fn end(&mut self, connection: &mut Connection, units: i64, clients: &mut Clients) {
         let share = &mut connection.share;
         let Some(client) = share.client.map(|client| &mut clients[client]) else { return };
         debug_assert!(
@@ -111,7 +111,13 @@ impl InputTurns {
     }
 
     /// Makes a connection wait for a turn of at most `wanted_units`.
-    pub fn pause(&mut self, conn: ConnId, connection: &mut Connection, wanted_units: i64, clients: &Clients) {
+    pub(super) fn pause(
+        &mut self,
+        conn: ConnId,
+        connection: &mut Connection,
+        wanted_units: i64,
+        clients: &Clients,
+    ) {
         let share = &mut connection.share;
         let client = share.client.expect("only the connection of a client runs out of units");
         assert!(share.wanted_units == 0 && share.turn_units == 0, "{conn:?} is paused twice: {share:?}");
@@ -121,7 +127,7 @@ impl InputTurns {
 
     /// Begins a round, and passes the connections that get a turn in it to `resume`.
     #[inline]
-    pub fn begin_round(
+    pub(super) fn begin_round(
         &mut self,
         table: &mut Table,
         clients: &mut Clients,

@@ -13,7 +13,7 @@ use super::transcode;
 
 /// A gRPC method together with the descriptors of its messages. Cloning is cheap.
 #[derive(Clone, Debug)]
-pub struct Method {
+pub(super) struct Method {
     /// The gRPC path, such as `/etcdserverpb.KV/Range`.
     pub path: &'static str,
     descriptor: MethodDescriptor,
@@ -26,7 +26,7 @@ pub(super) fn pool() -> &'static DescriptorPool {
 
 impl Method {
     /// Looks up the method for a path without the gateway's prefix, such as `kv/range`.
-    pub fn find(path: &str) -> Option<Method> {
+    pub(super) fn find(path: &str) -> Option<Method> {
         let (_, path) = PATHS.iter().find(|(gateway_path, _)| *gateway_path == path)?;
         let (service, method) = path[1..].split_once('/').expect("a gRPC path has a service and a method");
         let service = pool().get_service_by_name(service).expect("every service in PATHS exists");
@@ -35,12 +35,12 @@ impl Method {
     }
 
     /// Returns whether the method responds with a stream of messages.
-    pub fn is_server_streaming(&self) -> bool {
+    pub(super) fn is_server_streaming(&self) -> bool {
         self.descriptor.is_server_streaming()
     }
 
     /// Returns whether the method takes a stream of messages.
-    pub fn is_client_streaming(&self) -> bool {
+    pub(super) fn is_client_streaming(&self) -> bool {
         self.descriptor.is_client_streaming()
     }
 
@@ -52,7 +52,7 @@ impl Method {
     /// # Errors
     ///
     /// Returns [`JsonError`] if the first value is not valid JSON or does not match the request type.
-    pub fn parse_request(&self, mut text: &[u8]) -> Result<Vec<Vec<u8>>, JsonError> {
+    pub(super) fn parse_request(&self, mut text: &[u8]) -> Result<Vec<Vec<u8>>, JsonError> {
         let descriptor = self.descriptor.input();
         let first = request::encode_next(&descriptor, &mut text)?;
         if !self.is_client_streaming() {
@@ -66,7 +66,7 @@ impl Method {
     /// # Panics
     ///
     /// Panics if `message` is not a valid encoding of the method's response type.
-    pub fn json_len(&self, message: &[u8]) -> usize {
+    pub(super) fn json_len(&self, message: &[u8]) -> usize {
         let mut counter = ByteCounter(0);
         self.write_response(message, &mut counter);
         counter.0
@@ -78,7 +78,7 @@ impl Method {
     /// # Panics
     ///
     /// Panics if `message` is not a valid encoding of the method's response type.
-    pub fn response_to_json(&self, message: &[u8], capacity: usize) -> String {
+    pub(super) fn response_to_json(&self, message: &[u8], capacity: usize) -> String {
         let mut text = Vec::with_capacity(capacity);
         self.write_response(message, &mut text);
         String::from_utf8(text).expect("JSON is valid UTF-8")
@@ -97,7 +97,7 @@ impl Method {
 ///
 /// A long string exists as text, unescaped, decoded and in the encoded message. An object may become a message of
 /// its own, and a short number in a list may grow when it is encoded.
-pub fn parse_memory_bytes(text: &[u8]) -> usize {
+pub(super) fn parse_memory_bytes(text: &[u8]) -> usize {
     const OBJECT_BYTES: usize = 128;
     const ELEMENT_BYTES: usize = 32;
     let count = |wanted: u8| text.iter().filter(|&&byte| byte == wanted).count();

@@ -22,7 +22,7 @@ const EXCERPT_CHARS_MAX: usize = 64;
 
 /// An error from converting a request to protobuf.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum JsonError {
+pub(super) enum JsonError {
     /// The text is not valid JSON.
     #[error("{0}")]
     Syntax(String),
@@ -44,7 +44,10 @@ pub enum JsonError {
 /// # Errors
 ///
 /// Returns [`JsonError`] if the value is not valid JSON or does not match the type.
-pub fn encode_next(descriptor: &MessageDescriptor, text: &mut &[u8]) -> Result<Option<Vec<u8>>, JsonError> {
+pub(super) fn encode_next(
+    descriptor: &MessageDescriptor,
+    text: &mut &[u8],
+) -> Result<Option<Vec<u8>>, JsonError> {
     let Some(len) = value_len(text)? else { return Ok(None) };
     let value;
     (value, *text) = text.split_at(len);

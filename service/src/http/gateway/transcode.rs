@@ -24,7 +24,11 @@ enum WireValue<'a> {
 /// # Errors
 ///
 /// Fails if `message` is malformed, if it has a field of an unsupported type, or if `out` fails.
-pub fn write_message(descriptor: &MessageDescriptor, message: &[u8], out: &mut impl Write) -> io::Result<()> {
+pub(super) fn write_message(
+    descriptor: &MessageDescriptor,
+    message: &[u8],
+    out: &mut impl Write,
+) -> io::Result<()> {
     out.write_all(b"{")?;
     let mut separator = "";
     for field in descriptor.fields() {

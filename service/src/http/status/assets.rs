@@ -35,7 +35,7 @@ pub(super) const ASSETS: &[Asset] = &[
 ];
 
 impl Asset {
-    pub fn response(&self) -> Response {
+    pub(super) fn response(&self) -> Response {
         Response::new(200, self.text)
             .with("content-type", self.content_type)
             .with("content-security-policy", CONTENT_SECURITY_POLICY)

@@ -95,7 +95,7 @@ pub(super) struct StatusRequest<'a> {
 
 impl<'a> StatusRequest<'a> {
     /// Returns `None` unless `port` is a client port and `request` names a status endpoint.
-    pub fn new(request: &Request<'a>, port: &'a Port) -> Option<StatusRequest<'a>> {
+    pub(super) fn new(request: &Request<'a>, port: &'a Port) -> Option<StatusRequest<'a>> {
         let Port::Client(access, _) = port else { return None };
         let resource = match request.path {
             DATA_PATH => Resource::Data,
@@ -110,7 +110,7 @@ impl<'a> StatusRequest<'a> {
 
     /// Produces the response. `header` looks up a request header by its lowercase name. `body` reads the
     /// request body, and returns `None` if it is longer than [`BODY_BYTES_MAX`] or cannot be read.
-    pub async fn respond<'h>(
+    pub(super) async fn respond<'h>(
         self,
         call: &RequestCall,
         header: impl Fn(&'static str) -> Option<&'h [u8]>,

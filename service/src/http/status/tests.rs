@@ -11,7 +11,7 @@ thread_local! {
 }
 
 /// A member with authentication, whose tokens are the names of its users `root` and `ann`.
-pub struct FakeStatus;
+pub(crate) struct FakeStatus;
 
 impl StatusBackend for FakeStatus {
     async fn authorize_root(&self, token: Option<&[u8]>) -> Result<(), ApiError> {

@@ -22,7 +22,7 @@ use super::session::{
 impl<H: Host> Session<'_, H> {
     /// Handles `Campaign`: creates the candidate's key, or updates its value if it exists, and returns once
     /// the candidate is the leader.
-    pub async fn campaign(
+    pub(super) async fn campaign(
         &self,
         message: &[u8],
         cancel: &CancelToken,
@@ -55,7 +55,7 @@ impl<H: Host> Session<'_, H> {
     }
 
     /// Handles `Proclaim`: changes the leader's value without a new election.
-    pub async fn proclaim(&self, message: &[u8]) -> Result<ProclaimResponse, ConcurrencyError> {
+    pub(super) async fn proclaim(&self, message: &[u8]) -> Result<ProclaimResponse, ConcurrencyError> {
         let ProclaimRequest { leader, value } = pb::decode(message)?;
         let mut leader = leader.ok_or(ConcurrencyError::MissingLeader)?;
         // Without a lease, the key would never be deleted.
@@ -78,7 +78,7 @@ impl<H: Host> Session<'_, H> {
 
     /// Handles `Resign`: deletes the given leader key. Nothing changes if that key has already been deleted
     /// or recreated.
-    pub async fn resign(&self, message: &[u8]) -> Result<ResignResponse, ConcurrencyError> {
+    pub(super) async fn resign(&self, message: &[u8]) -> Result<ResignResponse, ConcurrencyError> {
         let request: ResignRequest = pb::decode(message)?;
         let leader = request.leader.ok_or(ConcurrencyError::MissingLeader)?;
         let end = Request::RequestDeleteRange(delete(&leader.key));
@@ -87,7 +87,7 @@ impl<H: Host> Session<'_, H> {
     }
 
     /// Handles `Leader`: returns the current leader's key and value.
-    pub async fn leader(&self, message: &[u8]) -> Result<LeaderResponse, ConcurrencyError> {
+    pub(super) async fn leader(&self, message: &[u8]) -> Result<LeaderResponse, ConcurrencyError> {
         let request: LeaderRequest = pb::decode(message)?;
         let found =
             self.range(&first_by_create_revision(&key_prefix(&request.name), SortOrder::Ascend)).await?;
@@ -97,7 +97,7 @@ impl<H: Host> Session<'_, H> {
 
     /// Handles `Observe`: sends the leader's key and value now and whenever they change. If leaders change in
     /// quick succession, only the latest may be reported. It returns only on an error.
-    pub async fn observe(
+    pub(super) async fn observe(
         &self,
         message: &[u8],
         mut send: impl FnMut(LeaderResponse),

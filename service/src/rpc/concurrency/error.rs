@@ -7,7 +7,7 @@ use net::pb::wire::Malformed;
 ///
 /// Clients see only the text, so the fixed texts are those of etcd and must not change.
 #[derive(Debug, thiserror::Error)]
-pub enum ConcurrencyError {
+pub(super) enum ConcurrencyError {
     /// The client's request could not be decoded.
     #[error(transparent)]
     MalformedRequest(#[from] Malformed),

@@ -15,7 +15,11 @@ use super::session::{
 
 impl<H: Host> Session<'_, H> {
     /// Handles `Lock`: creates the contender's key unless it exists, and returns once the lock is held.
-    pub async fn lock(&self, message: &[u8], cancel: &CancelToken) -> Result<LockResponse, ConcurrencyError> {
+    pub(super) async fn lock(
+        &self,
+        message: &[u8],
+        cancel: &CancelToken,
+    ) -> Result<LockResponse, ConcurrencyError> {
         let request: LockRequest = pb::decode(message)?;
         let lease = self.lease(request.lease).await?;
         let prefix = key_prefix(&request.name);
@@ -53,7 +57,7 @@ impl<H: Host> Session<'_, H> {
     }
 
     /// Handles `Unlock`: deletes the key that `Lock` returned.
-    pub async fn unlock(&self, message: &[u8]) -> Result<UnlockResponse, ConcurrencyError> {
+    pub(super) async fn unlock(&self, message: &[u8]) -> Result<UnlockResponse, ConcurrencyError> {
         let request: UnlockRequest = pb::decode(message)?;
         Ok(UnlockResponse { header: self.delete(&request.key).await?.header })
     }
@@ -61,14 +65,14 @@ impl<H: Host> Session<'_, H> {
 
 /// Returns the create revision of a key from the response of a transaction whose first operation either
 /// created the key or, if it already existed, read it.
-pub fn create_revision_of(response: &TxnResponse) -> i64 {
+pub(super) fn create_revision_of(response: &TxnResponse) -> i64 {
     let before = range_response_at(response, 0).and_then(|range| range.kvs.first());
     let now = response.header.as_ref().map_or(0, |header| header.revision);
     before.map_or(now, |before| before.create_revision)
 }
 
 /// Returns the response of a transaction's operation at `index`, if that operation is a range.
-pub fn range_response_at(response: &TxnResponse, index: usize) -> Option<&RangeResponse> {
+pub(super) fn range_response_at(response: &TxnResponse, index: usize) -> Option<&RangeResponse> {
     match response.responses.get(index)?.response.as_ref()? {
         response_op::Response::ResponseRange(range) => Some(range),
         _ => None,

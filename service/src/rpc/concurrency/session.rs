@@ -36,14 +36,14 @@ const TASK_BYTES: usize = 4 << 10;
 const REQUEST_COPIES: usize = 12;
 
 /// Makes calls to this server on behalf of one user.
-pub struct Session<'a, H> {
+pub(super) struct Session<'a, H> {
     pub host: &'a H,
     /// The length of the request that is being served, in bytes.
     pub request_bytes: usize,
 }
 
 /// An open `Watch` call with one watcher.
-pub struct WatchStream(LocalCall);
+pub(super) struct WatchStream(LocalCall);
 
 impl<H: Host> Session<'_, H> {
     fn begin(&self, path: &str, request: &impl Message) -> Result<LocalCall, ConcurrencyError> {
@@ -81,15 +81,15 @@ impl<H: Host> Session<'_, H> {
         Ok(A::decode(&response[..])?)
     }
 
-    pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ConcurrencyError> {
+    pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ConcurrencyError> {
         self.call("/etcdserverpb.KV/Range", request).await
     }
 
-    pub async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, ConcurrencyError> {
+    pub(super) async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, ConcurrencyError> {
         self.call("/etcdserverpb.KV/Txn", request).await
     }
 
-    pub async fn delete(&self, key: &[u8]) -> Result<DeleteRangeResponse, ConcurrencyError> {
+    pub(super) async fn delete(&self, key: &[u8]) -> Result<DeleteRangeResponse, ConcurrencyError> {
         self.call("/etcdserverpb.KV/DeleteRange", &delete(key)).await
     }
 
@@ -100,7 +100,7 @@ impl<H: Host> Session<'_, H> {
     /// up at once. It is not retried after a timeout. By the time that the cluster has a quorum again, the client
     /// may have used the same key to acquire the lock through another member. In that case, the key remains
     /// until its lease ends.
-    pub async fn withdraw(&self, key: &[u8], create_revision: i64) {
+    pub(super) async fn withdraw(&self, key: &[u8], create_revision: i64) {
         let remove = vec![request_op::Request::RequestDeleteRange(delete(key))];
         let request = if_create_revision(key, create_revision, remove, Vec::new());
         for _ in 0..=WITHDRAW_RETRIES_MAX {
@@ -116,7 +116,7 @@ impl<H: Host> Session<'_, H> {
     }
 
     /// Returns `id`, or the ID of a newly granted lease if `id` is 0.
-    pub async fn lease(&self, id: i64) -> Result<i64, ConcurrencyError> {
+    pub(super) async fn lease(&self, id: i64) -> Result<i64, ConcurrencyError> {
         if id != 0 {
             return Ok(id);
         }
@@ -126,7 +126,7 @@ impl<H: Host> Session<'_, H> {
     }
 
     /// Watches `key`, or the range up to `range_end` if that is not empty, starting at `start_revision`.
-    pub fn watch(
+    pub(super) fn watch(
         &self,
         key: &[u8],
         range_end: &[u8],
@@ -139,7 +139,7 @@ impl<H: Host> Session<'_, H> {
     }
 
     /// Waits until no key under `prefix` has a create revision of `revision` or lower.
-    pub async fn wait_for_older(&self, prefix: &[u8], revision: i64) -> Result<(), ConcurrencyError> {
+    pub(super) async fn wait_for_older(&self, prefix: &[u8], revision: i64) -> Result<(), ConcurrencyError> {
         let older = RangeRequest {
             max_create_revision: revision,
             keys_only: true,
@@ -158,7 +158,7 @@ impl<H: Host> Session<'_, H> {
 
 impl WatchStream {
     /// Waits for the next response. Fails if the stream ends or the watcher is cancelled.
-    pub async fn next(&mut self) -> Result<WatchResponse, ConcurrencyError> {
+    pub(super) async fn next(&mut self) -> Result<WatchResponse, ConcurrencyError> {
         let response = poll_fn(|context| self.0.poll_message(context)).await;
         let response = response.ok_or(ConcurrencyError::WatchLost)?.map_err(ConcurrencyError::Call)?;
         let response = WatchResponse::decode(&response[..])?;
@@ -171,30 +171,30 @@ impl WatchStream {
 }
 
 /// Returns whether an event is a deletion.
-pub fn is_delete(event: &Event) -> bool {
+pub(super) fn is_delete(event: &Event) -> bool {
     event.r#type == EventType::Delete as i32
 }
 
 /// Returns the key prefix of the lock or election called `name`.
-pub fn key_prefix(name: &[u8]) -> Vec<u8> {
+pub(crate) fn key_prefix(name: &[u8]) -> Vec<u8> {
     [name, b"/"].concat()
 }
 
 /// Returns the range end that covers all keys with a prefix from [`key_prefix`].
-pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+pub(crate) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let (last, rest) = prefix.split_last().expect("a prefix ends with a slash");
     [rest, &[last + 1]].concat()
 }
 
 /// Returns the key of the contender that uses `lease`.
-pub fn contender_key(prefix: &[u8], lease: i64) -> Vec<u8> {
+pub(super) fn contender_key(prefix: &[u8], lease: i64) -> Vec<u8> {
     // Match Go's `%x`, which prints a negative number with a sign instead of in two's complement.
     let sign = if lease < 0 { "-" } else { "" };
     [prefix, format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat()
 }
 
 /// Builds a request for the oldest (`Ascend`) or newest (`Descend`) key under `prefix`, by create revision.
-pub fn first_by_create_revision(prefix: &[u8], order: range_request::SortOrder) -> RangeRequest {
+pub(super) fn first_by_create_revision(prefix: &[u8], order: range_request::SortOrder) -> RangeRequest {
     RangeRequest {
         key: Bytes::copy_from_slice(prefix),
         range_end: prefix_end(prefix).into(),
@@ -205,22 +205,22 @@ pub fn first_by_create_revision(prefix: &[u8], order: range_request::SortOrder) 
     }
 }
 
-pub fn get(key: &[u8]) -> RangeRequest {
+pub(super) fn get(key: &[u8]) -> RangeRequest {
     RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() }
 }
 
-pub fn put(key: &[u8], value: &[u8], lease: i64) -> PutRequest {
+pub(super) fn put(key: &[u8], value: &[u8], lease: i64) -> PutRequest {
     let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
     PutRequest { key, value, lease, ..Default::default() }
 }
 
-pub fn delete(key: &[u8]) -> DeleteRangeRequest {
+pub(super) fn delete(key: &[u8]) -> DeleteRangeRequest {
     DeleteRangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() }
 }
 
 /// Builds a transaction that runs `then` if `key` has the create revision `revision`, and `otherwise` if it
 /// does not. A revision of 0 means that the key does not exist.
-pub fn if_create_revision(
+pub(super) fn if_create_revision(
     key: &[u8],
     revision: i64,
     then: Vec<request_op::Request>,

@@ -46,23 +46,23 @@ pub(crate) enum Renewed {
 }
 
 impl KeepAlive {
-    pub fn new(credentials: Credentials) -> KeepAlive {
+    pub(crate) fn new(credentials: Credentials) -> KeepAlive {
         KeepAlive { credentials, ..KeepAlive::default() }
     }
 
     /// Returns the credentials that opened the stream.
-    pub fn credentials(&self) -> &Credentials {
+    pub(crate) fn credentials(&self) -> &Credentials {
         &self.credentials
     }
 
     /// Returns the bytes used by the credentials and the queue of unanswered requests.
-    pub fn retained_bytes(&self) -> usize {
+    pub(crate) fn retained_bytes(&self) -> usize {
         self.credentials.memory_bytes()
             + self.queue.capacity().saturating_sub(QUEUE_CAPACITY_FREE) * size_of::<LeaseId>()
     }
 
     /// Queues a request, and returns whether it is the only unanswered one.
-    pub fn push(&mut self, message: &[u8]) -> Result<bool, RpcError> {
+    pub(crate) fn push(&mut self, message: &[u8]) -> Result<bool, RpcError> {
         let id = decode_keep_alive(message).map_err(|error| RpcError::malformed_stream_message(&error))?;
         if self.queue.len() == QUEUED_REQUESTS_MAX {
             return Err(ApiError::Timeout.into());
@@ -72,27 +72,32 @@ impl KeepAlive {
     }
 
     /// Records the end of the request stream.
-    pub fn half_close(&mut self) {
+    pub(crate) fn half_close(&mut self) {
         self.half_closed = true;
     }
 
     /// Returns the lease of the oldest unanswered request.
-    pub fn next_lease(&self) -> Option<LeaseId> {
+    pub(crate) fn next_lease(&self) -> Option<LeaseId> {
         self.queue.front().copied()
     }
 
     /// Returns whether any request is unanswered.
-    pub fn has_requests(&self) -> bool {
+    pub(crate) fn has_requests(&self) -> bool {
         !self.queue.is_empty()
     }
 
     /// Returns whether the client has sent its last request and all requests have been answered.
-    pub fn is_finished(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.half_closed && self.queue.is_empty()
     }
 
     /// Renews the lease of the oldest request. `caller` must be allowed to write every key attached to it.
-    pub fn renew(&mut self, now: Instant, caller: &Caller, replica: &mut Replica) -> Result<Renewed, Stop> {
+    pub(crate) fn renew(
+        &mut self,
+        now: Instant,
+        caller: &Caller,
+        replica: &mut Replica,
+    ) -> Result<Renewed, Stop> {
         let id = *self.queue.front().expect("the stream has an unanswered request");
         if replica.auth().enabled {
             caller.authorize_lease(Access::Write, id, replica)??;
@@ -108,7 +113,7 @@ impl KeepAlive {
 
     /// Returns the response to the oldest request, which the leader has answered with `times`. That is `None`
     /// if the lease does not exist.
-    pub fn on_leader_reply(&mut self, header: Header, times: Option<LeaseTimes>) -> Vec<u8> {
+    pub(crate) fn on_leader_reply(&mut self, header: Header, times: Option<LeaseTimes>) -> Vec<u8> {
         let id = self.queue.pop_front().expect("the forwarded renewal is at the front of the queue");
         encode_keep_alive(header, id, times.map_or(0, |times| times.granted_ttl))
     }

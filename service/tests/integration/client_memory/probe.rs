@@ -96,7 +96,7 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 type Client = dyn Fn(&mut Probe, usize);
 
 /// One way in which a client holds memory.
-pub struct Scenario {
+pub(super) struct Scenario {
     pub name: String,
     prepare: fn(&mut Node, usize),
     hold: Box<Client>,
@@ -109,7 +109,7 @@ pub struct Scenario {
 
 impl Scenario {
     /// Creates a scenario in which `hold` plays the client. Its second argument is the scale.
-    pub fn new(name: impl Into<String>, hold: impl Fn(&mut Probe, usize) + 'static) -> Scenario {
+    pub(super) fn new(name: impl Into<String>, hold: impl Fn(&mut Probe, usize) + 'static) -> Scenario {
         let (name, hold) = (name.into(), Box::new(hold));
         Scenario {
             name,
@@ -124,37 +124,37 @@ impl Scenario {
     }
 
     /// Fills the store for the given scale before the measurement starts.
-    pub fn on(self, prepare: fn(&mut Node, usize)) -> Scenario {
+    pub(super) fn on(self, prepare: fn(&mut Node, usize)) -> Scenario {
         Scenario { prepare, ..self }
     }
 
     /// Declares that the log or the store grows. That growth cannot be told from the client's memory while the
     /// scenario runs, so the heap held for the client is measured as what its disconnection frees.
-    pub fn growing_the_store(self) -> Scenario {
+    pub(super) fn growing_the_store(self) -> Scenario {
         Scenario { grows_store: true, ..self }
     }
 
     /// Turns the scenario into a flood whose calls are all cancelled before the event loop has continued
     /// them, while no write completes. It runs only at the largest scale.
-    pub fn cancelled_at_once(self) -> Scenario {
+    pub(super) fn cancelled_at_once(self) -> Scenario {
         Scenario { name: self.name + ", cancelled", cancels: true, ..self }
     }
 
     /// Lets only one write be in flight, so that the others wait in the write queue.
-    pub fn in_the_write_queue(self) -> Scenario {
+    pub(super) fn in_the_write_queue(self) -> Scenario {
         Scenario { name: self.name + ", queued", queues_writes: true, ..self }
     }
 
     /// Allows one step to use `scratch_bytes` for each unit of scale before it frees or charges them, in addition
     /// to [`REQUEST_COPIES`].
-    pub fn with_scratch(self, scratch_bytes: usize) -> Scenario {
+    pub(super) fn with_scratch(self, scratch_bytes: usize) -> Scenario {
         Scenario { scratch_bytes, ..self }
     }
 
     /// Declares that the first call ends with this gRPC status. Otherwise it must still be open at the end,
     /// which shows that the server has not simply rejected the scenario's requests.
     /// A call without credentials may also be rejected for that reason.
-    pub fn ending_with(self, status: u32) -> Scenario {
+    pub(super) fn ending_with(self, status: u32) -> Scenario {
         Scenario { status: Some(status), ..self }
     }
 }
@@ -174,7 +174,7 @@ impl Sample {
 }
 
 /// A client that reads no response data, and the measurements of the server that it talks to.
-pub struct Probe {
+pub(super) struct Probe {
     pub member: Member,
     pub client: usize,
     /// The token that the client presents.
@@ -211,12 +211,12 @@ impl Probe {
     }
 
     /// Runs `work` on the member as one measured step.
-    pub fn on_node<T>(&mut self, work: impl FnOnce(&mut Node) -> T) -> T {
+    pub(super) fn on_node<T>(&mut self, work: impl FnOnce(&mut Node) -> T) -> T {
         self.step(|probe| work(&mut probe.member.0.borrow_mut()))
     }
 
     /// Opens a call and returns its stream ID.
-    pub fn open(&mut self, path: &str, headers: &[(&'static str, &str)]) -> u32 {
+    pub(super) fn open(&mut self, path: &str, headers: &[(&'static str, &str)]) -> u32 {
         let (client, is_first) = (self.client, self.first_stream.is_none());
         let token = self.token.clone().filter(|_| headers.iter().all(|(name, _)| *name != "token"));
         let headers = [headers, token.as_deref().map(|token| ("token", token)).as_slice()].concat();
@@ -240,7 +240,7 @@ impl Probe {
     }
 
     /// Sends raw bytes of a request, with one step for each frame.
-    pub fn send_bytes(&mut self, stream: u32, bytes: &[u8], ends: bool) {
+    pub(super) fn send_bytes(&mut self, stream: u32, bytes: &[u8], ends: bool) {
         let (client, mut parts) = (self.client, bytes.chunks(FRAME_SIZE_MAX).peekable());
         while let Some(part) = parts.next() {
             self.on_node(|node| {
@@ -255,7 +255,7 @@ impl Probe {
     }
 
     /// Sends `count` copies of an encoded request message.
-    pub fn send(&mut self, stream: u32, message: &[u8], count: usize, ends: bool) {
+    pub(super) fn send(&mut self, stream: u32, message: &[u8], count: usize, ends: bool) {
         self.request_len_max = self.request_len_max.max(message.len());
         self.send_bytes(stream, &frame_message(message, false).repeat(count), ends);
         if ends {
@@ -264,17 +264,17 @@ impl Probe {
     }
 
     /// Returns whether the server rejects the client because it has no credentials.
-    pub fn lacks_credentials(&self) -> bool {
+    pub(super) fn lacks_credentials(&self) -> bool {
         self.root_token.is_some() && self.token.is_none()
     }
 
     /// Starts a task that serves the client, such as the handler of an HTTP request.
-    pub fn spawn<F: Future<Output = ()> + 'static>(&mut self, task: impl FnOnce(Member) -> F) {
+    pub(super) fn spawn<F: Future<Output = ()> + 'static>(&mut self, task: impl FnOnce(Member) -> F) {
         self.step(|probe| probe.client_tasks.push(Box::pin(task(probe.member.clone()))));
     }
 
     /// Runs the event loop and the tasks until none of them makes progress.
-    pub fn run(&mut self) {
+    pub(super) fn run(&mut self) {
         self.cancel_open_calls();
         loop {
             let progressed = self.on_node(Node::run_once);
@@ -376,7 +376,7 @@ fn measure(scenario: &Scenario, scale: usize, credentials: Credentials) -> Outco
 }
 
 /// Measures every scenario at every scale, prints a table, and fails if any row breaks a rule.
-pub fn check(scenarios: impl IntoIterator<Item = Scenario>) {
+pub(super) fn check(scenarios: impl IntoIterator<Item = Scenario>) {
     let mut table = format!("{:<52} scale  KiB: held charged    peak charged    left\n", "scenario");
     let mut failures = String::new();
     for scenario in scenarios {

@@ -18,7 +18,7 @@ use crate::node::Node;
 
 /// One slice of a snapshot copies a large record, or all users and roles, into pages and then into the output.
 /// Both buffers may grow while it does so.
-pub const SNAPSHOT_SCRATCH_BYTES: usize = 4 * store::LARGE_VALUE_BYTES;
+pub(super) const SNAPSHOT_SCRATCH_BYTES: usize = 4 * store::LARGE_VALUE_BYTES;
 
 /// Returns a scenario that makes `count(scale)` calls of `route` at once and reads no response.
 fn unread<M: Message>(

@@ -8,14 +8,14 @@ use storage::sched::Class;
 use crate::node::Node;
 
 /// The lease that [`keys`] attaches its keys to.
-pub const LEASE: i64 = 1;
+pub(super) const LEASE: i64 = 1;
 
 /// The length of the value of [`large_value`] at a scale of 1.
-pub const LARGE_VALUE_BYTES: usize = 32 << 10;
+pub(super) const LARGE_VALUE_BYTES: usize = 32 << 10;
 
 /// Starts a member with small files and tables, because filling them would take most of the time of the
 /// tests. If `queues_writes` is set, only one write may be in flight, and the others wait in the write queue.
-pub fn empty(queues_writes: bool) -> Node {
+pub(super) fn empty(queues_writes: bool) -> Node {
     Node::with(|config| {
         if queues_writes {
             config.raft.apply_gap_max = 8;
@@ -35,21 +35,21 @@ pub fn empty(queues_writes: bool) -> Node {
 }
 
 /// Returns `len` bytes that sort before all keys of [`keys`].
-pub fn long_key(len: usize) -> Bytes {
+pub(super) fn long_key(len: usize) -> Bytes {
     vec![b'a'; len].into()
 }
 
-pub fn op(request: Request) -> pb::RequestOp {
+pub(super) fn op(request: Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
 /// Makes the calls on a connection of their own. All of them must succeed.
-pub fn call_all<M: Message>(node: &mut Node, path: &str, requests: impl IntoIterator<Item = M>) {
+pub(super) fn call_all<M: Message>(node: &mut Node, path: &str, requests: impl IntoIterator<Item = M>) {
     call_all_as(node, None, path, requests);
 }
 
 /// Works like [`call_all`] for the user of `token`.
-pub fn call_all_as<M: Message>(
+pub(super) fn call_all_as<M: Message>(
     node: &mut Node,
     token: Option<&str>,
     path: &str,
@@ -72,17 +72,17 @@ fn grant(node: &mut Node, ids: std::ops::RangeInclusive<i64>) {
 }
 
 /// Grants [`LEASE`].
-pub fn one_lease(node: &mut Node, _: usize) {
+pub(super) fn one_lease(node: &mut Node, _: usize) {
     grant(node, LEASE..=LEASE);
 }
 
 /// Grants 64 leases for each unit of scale.
-pub fn leases(node: &mut Node, scale: usize) {
+pub(super) fn leases(node: &mut Node, scale: usize) {
     grant(node, 1 << 60..=(1 << 60) + 64 * scale as i64);
 }
 
 /// Puts 128 keys that start with `k` for each unit of scale.
-pub fn keys(node: &mut Node, scale: usize) {
+pub(super) fn keys(node: &mut Node, scale: usize) {
     one_lease(node, scale);
     let put = |n: usize| {
         let (key, value) = (format!("k{n:031}").into(), format!("{n:032}").into());
@@ -94,7 +94,7 @@ pub fn keys(node: &mut Node, scale: usize) {
 }
 
 /// Does the same as [`keys`], and then compacts the store.
-pub fn compacted_keys(node: &mut Node, scale: usize) {
+pub(super) fn compacted_keys(node: &mut Node, scale: usize) {
     keys(node, scale);
     let compact = pb::CompactionRequest { revision: 1 + scale as i64, physical: false };
     call_all(node, "/etcdserverpb.KV/Compact", [compact]);
@@ -102,7 +102,7 @@ pub fn compacted_keys(node: &mut Node, scale: usize) {
 
 /// Puts the key `k/1` with [`LARGE_VALUE_BYTES`] for each unit of scale. That key also holds the lock and leads the election
 /// called `k`.
-pub fn large_value(node: &mut Node, scale: usize) {
+pub(super) fn large_value(node: &mut Node, scale: usize) {
     let put = pb::PutRequest {
         key: "k/1".into(),
         value: long_key(scale * LARGE_VALUE_BYTES),
@@ -113,7 +113,7 @@ pub fn large_value(node: &mut Node, scale: usize) {
 
 /// Adds the user `u` and the role `r`, and four users, roles and permissions with long names for each unit of
 /// scale. The user has all of the roles, and the role has all of the permissions.
-pub fn users_and_roles(node: &mut Node, scale: usize) {
+pub(super) fn users_and_roles(node: &mut Node, scale: usize) {
     let long_names = || (0..4 * scale).map(|n| format!("{n:01000}"));
     let names = |short: &str| long_names().chain([short.to_owned()]);
     let options = Some(net::pb::authpb::UserAddOptions { no_password: true });
@@ -130,7 +130,7 @@ pub fn users_and_roles(node: &mut Node, scale: usize) {
 }
 
 /// Enables authentication, with the user `root` whose password is `p`.
-pub fn authentication(node: &mut Node, _: usize) {
+pub(super) fn authentication(node: &mut Node, _: usize) {
     let root = pb::AuthUserAddRequest { name: "root".into(), password: "p".into(), ..Default::default() };
     call_all(node, "/etcdserverpb.Auth/UserAdd", [root]);
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
@@ -139,7 +139,7 @@ pub fn authentication(node: &mut Node, _: usize) {
 }
 
 /// Enables [`authentication`] if it is disabled, and returns a token of `root`.
-pub fn root_token(node: &mut Node) -> String {
+pub(super) fn root_token(node: &mut Node) -> String {
     let login = pb::AuthenticateRequest { name: "root".into(), password: "p".into() };
     let client = node.connect(1 << 20);
     let log_in = |node: &mut Node| node.call(client, "/etcdserverpb.Auth/Authenticate", &login);

@@ -20,13 +20,13 @@ use service::http::serve::serve;
 
 const WATCH_KEY: &str = r#"{"create_request":{"key":"a2V5"}}"#;
 const REPLAY_KEY: &str = r#"{"create_request":{"key":"a2V5","start_revision":1}}"#;
-pub const TEXT: OpCode = OpCode::Data(Data::Text);
+pub(super) const TEXT: OpCode = OpCode::Data(Data::Text);
 const CONTINUE: OpCode = OpCode::Data(Data::Continue);
-pub const PING: OpCode = OpCode::Control(Control::Ping);
+pub(super) const PING: OpCode = OpCode::Control(Control::Ping);
 
 /// A socket in memory.
 #[derive(Default)]
-pub struct Pipe {
+pub(super) struct Pipe {
     pub to_server: RefCell<VecDeque<u8>>,
     pub to_client: RefCell<Vec<u8>>,
     /// Whether the socket accepts no output from the server.
@@ -35,7 +35,7 @@ pub struct Pipe {
     is_closed: Cell<bool>,
 }
 
-pub struct ServerEnd(pub Rc<Pipe>);
+pub(super) struct ServerEnd(pub Rc<Pipe>);
 
 impl Read for ServerEnd {
     fn poll_read(
@@ -69,7 +69,7 @@ impl Write for ServerEnd {
 }
 
 /// The client of a connection that a member serves.
-pub struct Client {
+pub(super) struct Client {
     member: Member,
     pub pipe: Rc<Pipe>,
     /// The server's task, or `None` after it has ended.
@@ -78,7 +78,7 @@ pub struct Client {
 
 impl Client {
     /// Sends a handshake with the additional header lines `headers`, but does not run the server yet.
-    pub fn connect(member: &Member, path: &str, headers: &str) -> Client {
+    pub(super) fn connect(member: &Member, path: &str, headers: &str) -> Client {
         let pipe = Rc::<Pipe>::default();
         let handshake = format!(
             "GET /v3/{path} HTTP/1.1\r\nHost: member:2379\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
@@ -92,13 +92,13 @@ impl Client {
         Client { member: member.clone(), pipe, connection: Some(Box::pin(connection)) }
     }
 
-    pub fn open(member: &Member, path: &str) -> Client {
+    pub(super) fn open(member: &Member, path: &str) -> Client {
         let mut client = Client::connect(member, path, "");
         assert_eq!(client.status(), 101);
         client
     }
 
-    pub fn poll_without_event_loop(&mut self) {
+    pub(super) fn poll_without_event_loop(&mut self) {
         let context = &mut Context::from_waker(Waker::noop());
         self.connection.take_if(|connection| connection.as_mut().poll(context).is_ready());
     }
@@ -122,7 +122,7 @@ impl Client {
         String::from_utf8(output.drain(..len).collect()).unwrap()[9..12].parse().unwrap()
     }
 
-    pub fn send_bytes(&self, bytes: &[u8]) {
+    pub(super) fn send_bytes(&self, bytes: &[u8]) {
         self.pipe.to_server.borrow_mut().extend(bytes);
     }
 
@@ -131,7 +131,7 @@ impl Client {
     }
 
     /// Runs the server and returns its complete frames. A close frame becomes its code, and a pong `"pong"`.
-    pub fn receive(&mut self) -> Vec<Value> {
+    pub(super) fn receive(&mut self) -> Vec<Value> {
         self.run();
         let mut output = Cursor::new(self.pipe.to_client.take());
         let mut frames = Vec::new();
@@ -165,7 +165,7 @@ fn header(opcode: OpCode, is_final: bool) -> FrameHeader {
     FrameHeader { opcode, is_final, mask: Some([1, 2, 3, 4]), ..FrameHeader::default() }
 }
 
-pub fn frame(opcode: OpCode, is_final: bool, payload: &[u8]) -> Vec<u8> {
+pub(super) fn frame(opcode: OpCode, is_final: bool, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     Frame::from_payload(header(opcode, is_final), payload.to_vec().into()).format(&mut bytes).unwrap();
     bytes

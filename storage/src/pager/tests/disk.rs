@@ -9,7 +9,7 @@ const SECTOR: usize = 512;
 
 /// A disk that contains only the index file.
 #[derive(Clone, Debug, Default)]
-pub struct MemDisk {
+pub(super) struct MemDisk {
     /// The contents that reads observe, or `None` before the file is created.
     pub file: Option<Vec<u8>>,
     /// The contents as of the last sync.
@@ -20,13 +20,13 @@ pub struct MemDisk {
 
 impl MemDisk {
     /// Creates a disk whose index file durably contains `bytes`.
-    pub fn with_file(bytes: Vec<u8>) -> MemDisk {
+    pub(super) fn with_file(bytes: Vec<u8>) -> MemDisk {
         MemDisk { file: Some(bytes.clone()), stable: bytes, pending: Vec::new() }
     }
 
     /// Returns the disk as it would be after a power failure. `keep` is called for each sector written since
     /// the last sync, and returns whether that sector survives.
-    pub fn power_cut(&self, mut keep: impl FnMut() -> bool) -> MemDisk {
+    pub(super) fn power_cut(&self, mut keep: impl FnMut() -> bool) -> MemDisk {
         let mut image = self.stable.clone();
         for (offset, data) in &self.pending {
             for (i, sector) in data.chunks(SECTOR).enumerate() {

@@ -14,13 +14,13 @@ use crate::pager::page::{PAGE_SIZE, PageNo, ReadPages, WritePages};
 use crate::pager::{Load, LoadStatus, Loader, OpenedIndex, PagerError, TAG_WORDS, Writer, open};
 
 /// A disk that consists of one temporary index file, which is deleted on drop.
-pub struct FileDisk {
+pub(crate) struct FileDisk {
     path: PathBuf,
     file: Option<File>,
 }
 
 impl FileDisk {
-    pub fn new(name: &str) -> FileDisk {
+    pub(crate) fn new(name: &str) -> FileDisk {
         let path = std::env::temp_dir().join(format!("kontiki-pager-{name}-{}", std::process::id()));
         FileDisk { path, file: None }
     }
@@ -30,7 +30,7 @@ impl FileDisk {
     }
 
     /// Opens the index with a mapping, creating the file on the first call.
-    pub fn open(&mut self) -> OpenedIndex {
+    pub(crate) fn open(&mut self) -> OpenedIndex {
         let path = self.path.clone();
         let mapping = move || File::options().read(true).open(&path);
         open(self, Some(&mapping), LIMITS).expect("the index opens")
@@ -72,7 +72,7 @@ impl Disk for FileDisk {
 }
 
 /// Checkpoints the newest version and moves its pages to the mapping.
-pub fn checkpoint(disk: &mut FileDisk, writer: &mut Writer) {
+pub(crate) fn checkpoint(disk: &mut FileDisk, writer: &mut Writer) {
     let mut checkpoint = writer.begin_checkpoint(b"");
     checkpoint.run(disk).unwrap();
     checkpoint.map_pages().unwrap();

@@ -6,8 +6,8 @@ mod disk;
 mod failure;
 mod loads;
 #[cfg(not(miri))]
-pub mod mapped;
+pub(super) mod mapped;
 #[cfg(not(miri))]
 mod threads;
-pub mod toy;
+pub(super) mod toy;
 mod versions;

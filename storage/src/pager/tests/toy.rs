@@ -6,15 +6,15 @@ use crate::pager::page::{Miss, PAGE_HEADER, Page, PageNo, ReadPages, WritePages}
 use crate::pager::{Limits, LoadStatus, Loader, OpenedIndex, Writer, open};
 
 /// Limits that are small enough for Miri and allow a few hundred pages.
-pub const LIMITS: Limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
+pub(crate) const LIMITS: Limits = Limits { page_count_max: 1024, frame_count_max: 2048, readers_max: 8 };
 
 /// Opens the index on `disk` without a mapping.
-pub fn open_toy(disk: &mut dyn Disk) -> OpenedIndex {
+pub(crate) fn open_toy(disk: &mut dyn Disk) -> OpenedIndex {
     open(disk, None, LIMITS).expect("the index opens")
 }
 
 /// Returns the leaves of a root page, which stores their count followed by their page numbers.
-pub fn children(root: &Page) -> Vec<PageNo> {
+pub(crate) fn children(root: &Page) -> Vec<PageNo> {
     let word = |i: usize| {
         let at = PAGE_HEADER + 4 * i;
         u32::from_le_bytes(root[at..at + 4].try_into().unwrap())
@@ -47,12 +47,12 @@ fn value(leaf: &Page) -> u64 {
 }
 
 /// Returns all values in the tree at `root`, in order.
-pub fn values(pages: &dyn ReadPages, root: PageNo) -> Result<Vec<u64>, Miss> {
+pub(crate) fn values(pages: &dyn ReadPages, root: PageNo) -> Result<Vec<u64>, Miss> {
     children(pages.page(root)?).into_iter().map(|leaf| Ok(value(pages.page(leaf)?))).collect()
 }
 
 /// Builds a tree that contains `numbers` and returns its root.
-pub fn build(writer: &mut Writer, numbers: &[u64]) -> PageNo {
+pub(crate) fn build(writer: &mut Writer, numbers: &[u64]) -> PageNo {
     let leaves: Vec<PageNo> = numbers.iter().map(|number| leaf(writer, *number)).collect();
     let root = writer.allocate();
     set_children(writer.page_mut(root), &leaves);
@@ -62,7 +62,7 @@ pub fn build(writer: &mut Writer, numbers: &[u64]) -> PageNo {
 /// Sets value `i` to `number`, or removes it if `number` is `None`, and returns the new root.
 ///
 /// If `i` is past the end, the value is appended. Private pages are modified in place, and others are copied.
-pub fn change(writer: &mut Writer, root: PageNo, i: usize, number: Option<u64>) -> PageNo {
+pub(crate) fn change(writer: &mut Writer, root: PageNo, i: usize, number: Option<u64>) -> PageNo {
     let mut leaves = children(writer.page(root).expect("the root is in memory"));
     match (number, leaves.get(i).copied()) {
         (Some(number), Some(old)) if writer.is_private(old) => set_value(writer.page_mut(old), number),
@@ -95,7 +95,7 @@ fn leaf(writer: &mut Writer, number: u64) -> PageNo {
 
 /// Returns all values in the newest version, loading pages as needed. Also verifies that the allocator and
 /// the tree agree on which pages are live.
-pub fn load_values(disk: &mut dyn Disk, writer: &mut Writer) -> Vec<u64> {
+pub(crate) fn load_values(disk: &mut dyn Disk, writer: &mut Writer) -> Vec<u64> {
     let Some(root) = writer.version().root else { return Vec::new() };
     let mut loader = Loader::new();
     loop {

@@ -28,7 +28,7 @@ const MESSAGE_DRAIN_TIME: Duration = Duration::from_secs(10);
 
 /// Decides from `seed` whether the run has membership changes, and whether they use etcd's strict
 /// reconfiguration check.
-pub fn configure(world: &mut World, seed: u64) {
+pub(super) fn configure(world: &mut World, seed: u64) {
     let mut rng = Pcg::new(seed ^ 0xc0de);
     world.membership.enabled = rng.one_in(3);
     world.membership.strict = rng.one_in(3);
@@ -36,7 +36,7 @@ pub fn configure(world: &mut World, seed: u64) {
 
 /// May destroy or corrupt the disk of one member. This runs before a fault phase, while the cluster is
 /// healthy.
-pub fn before_fault_phase(world: &mut World) -> Result<(), RunError> {
+pub(super) fn before_fault_phase(world: &mut World) -> Result<(), RunError> {
     if !world.membership.enabled {
         return Ok(());
     }
@@ -64,7 +64,7 @@ fn all_disks_intact(world: &World) -> bool {
 }
 
 /// Occasionally requests one or two membership changes. This runs before each event of a fault phase.
-pub fn during_fault_phase(world: &mut World) -> Result<(), RunError> {
+pub(super) fn during_fault_phase(world: &mut World) -> Result<(), RunError> {
     if !world.membership.enabled || !world.rng.one_in(400) {
         return Ok(());
     }
@@ -136,7 +136,7 @@ fn new_member(world: &mut World, is_learner: bool) -> Option<MemberChange> {
 
 /// Cleans up after the cluster has converged. Each removed node may be decommissioned, and a lost member that
 /// has been removed no longer blocks other removals.
-pub fn after_recovery(world: &mut World) {
+pub(super) fn after_recovery(world: &mut World) {
     if !world.membership.enabled {
         return;
     }

@@ -58,7 +58,7 @@ impl Tactic {
 }
 
 /// One hostile client and its open connections.
-pub struct Attacker {
+pub(super) struct Attacker {
     index: usize,
     token: String,
     grpc: Vec<(Place, ClientId)>,
@@ -66,7 +66,7 @@ pub struct Attacker {
 }
 
 /// Returns the name of the hostile user `index`, which is also its password.
-pub fn user_name(index: usize) -> String {
+pub(super) fn user_name(index: usize) -> String {
     format!("hostile-{index}")
 }
 
@@ -76,13 +76,13 @@ fn gateway_path(route: &Route) -> Option<String> {
 }
 
 impl Attacker {
-    pub fn new(index: usize, token: String) -> Attacker {
+    pub(super) fn new(index: usize, token: String) -> Attacker {
         Attacker { index, token, grpc: Vec::new(), http: Vec::new() }
     }
 
     /// Makes one complete call of the method in `row` over gRPC, and one through the gateway if that serves
     /// it. Each must reach the dispatcher, which shows that attacks exercise the method.
-    pub async fn prove_served(&self, run: &Run<'_>, place: Place, row: usize) -> Result<(), RunError> {
+    pub(super) async fn prove_served(&self, run: &Run<'_>, place: Place, row: usize) -> Result<(), RunError> {
         let route = &ROUTES[row];
         let received = |world: &mut World| {
             let counts =
@@ -111,7 +111,7 @@ impl Attacker {
     }
 
     /// Attacks `route` with a random tactic, and with valid, invalid or no credentials.
-    pub fn attack(&mut self, run: &Run<'_>, place: Place, route: &Route) {
+    pub(super) fn attack(&mut self, run: &Run<'_>, place: Place, route: &Route) {
         let token = match run.below(6) {
             0 => None,
             1 => Some("unknown.99999".to_owned()),
@@ -168,7 +168,7 @@ impl Attacker {
     }
 
     /// Closes all connections, which cancels their calls.
-    pub fn disconnect(&mut self, run: &Run<'_>) {
+    pub(super) fn disconnect(&mut self, run: &Run<'_>) {
         let mut world = run.world();
         for (place, id) in self.grpc.drain(..) {
             world.wake_thread(place.node, place.thread).0.disconnect(id);

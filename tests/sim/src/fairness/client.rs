@@ -17,7 +17,7 @@ const WINDOW: u32 = 64 << 10;
 /// The kind of wait that a call has, which determines its longest delay. Every call must also end within
 /// [`WAIT_MAX`].
 #[derive(Clone, Copy, Debug)]
-pub enum Bound {
+pub(super) enum Bound {
     /// The call needs only a turn of its own thread.
     Turn,
     /// The call takes this many steps, each of which may need the leader and its log.
@@ -92,7 +92,7 @@ impl Work {
 
 /// A call that has been started.
 #[derive(Clone, Copy, Debug)]
-pub struct Pending {
+pub(super) struct Pending {
     path: &'static str,
     place: Place,
     stream: u32,
@@ -100,7 +100,7 @@ pub struct Pending {
 }
 
 /// A client with its own address and, after it has logged in, its own user. It waits for one call at a time.
-pub struct Client<'r, 'w> {
+pub(super) struct Client<'r, 'w> {
     pub run: &'r Run<'w>,
     pub index: usize,
     pub token: Option<String>,
@@ -112,7 +112,7 @@ fn refused(what: &str, outcome: impl std::fmt::Debug) -> RunError {
 
 impl Client<'_, '_> {
     /// Makes a call with one request and one response.
-    pub async fn call<M: Message + Default>(
+    pub(super) async fn call<M: Message + Default>(
         &self,
         place: Place,
         path: &'static str,
@@ -123,20 +123,24 @@ impl Client<'_, '_> {
     }
 
     /// Starts a call that has one request.
-    pub fn start(&self, place: Place, path: &'static str, request: &impl Message) -> Pending {
+    pub(super) fn start(&self, place: Place, path: &'static str, request: &impl Message) -> Pending {
         let stream = self.write(place, |connection| connection.call(path, 0, &request.encode_to_vec()));
         Pending { path, place, stream, work_before: Work::of(&mut self.run.world(), place.node) }
     }
 
     /// Starts a call, and keeps its request stream open after the first request.
-    pub fn open(&self, place: Place, path: &'static str, request: &impl Message) -> Pending {
+    pub(super) fn open(&self, place: Place, path: &'static str, request: &impl Message) -> Pending {
         let stream = self.write(place, |connection| connection.begin(path, 0));
         self.write(place, |connection| connection.send(stream, &request.encode_to_vec()));
         Pending { path, place, stream, work_before: Work::of(&mut self.run.world(), place.node) }
     }
 
     /// Waits for a call to end, and returns its only response.
-    pub async fn response<M: Message + Default>(&self, call: Pending, bound: Bound) -> Result<M, RunError> {
+    pub(super) async fn response<M: Message + Default>(
+        &self,
+        call: Pending,
+        bound: Bound,
+    ) -> Result<M, RunError> {
         let ended = self.wait(call, bound, |world| self.connection(world, call.place).poll_ended()).await?;
         match ended {
             EndedCall { status: Ok(()), mut messages, .. } if messages.len() == 1 => {
@@ -148,7 +152,7 @@ impl Client<'_, '_> {
 
     /// Waits for the next responses of a stream, which must not end. The delay counts from the start of the
     /// call.
-    pub async fn messages<M: Message + Default>(
+    pub(super) async fn messages<M: Message + Default>(
         &self,
         call: Pending,
         bound: Bound,
@@ -163,7 +167,7 @@ impl Client<'_, '_> {
     }
 
     /// Checks that a call has not ended. `reason` says why it must still wait.
-    pub fn ensure_waiting(&self, call: Pending, reason: &str) -> Result<(), RunError> {
+    pub(super) fn ensure_waiting(&self, call: Pending, reason: &str) -> Result<(), RunError> {
         match self.connection(&mut self.run.world(), call.place).poll_ended() {
             None => Ok(()),
             Some(EndedCall { status: Ok(()), .. }) => {
@@ -174,7 +178,7 @@ impl Client<'_, '_> {
     }
 
     /// Gives up on a call, either by cancelling it or by closing its connection.
-    pub fn cancel(&self, call: Pending) {
+    pub(super) fn cancel(&self, call: Pending) {
         if self.run.below(2) == 0 {
             return self.write(call.place, |connection| connection.cancel(call.stream));
         }
@@ -182,7 +186,12 @@ impl Client<'_, '_> {
     }
 
     /// Sends a JSON request to the gateway on a new HTTP/1 connection, and returns the body of the response.
-    pub async fn post(&self, place: Place, path: &'static str, json: &str) -> Result<String, RunError> {
+    pub(super) async fn post(
+        &self,
+        place: Place,
+        path: &'static str,
+        json: &str,
+    ) -> Result<String, RunError> {
         let request = http::request("POST", path, self.token.as_deref(), json);
         let connection =
             self.run.world().wake_thread(place.node, place.thread).0.connect_http(self.id(), request, true);

@@ -11,7 +11,7 @@ use service::route::Route;
 use storage::disk::pcg::Pcg;
 
 /// The prefix of the keys of hostile clients.
-pub const PREFIX: &str = "h/";
+pub(super) const PREFIX: &str = "h/";
 
 /// The maximum depth of nested messages.
 const DEPTH_MAX: u32 = 3;
@@ -21,7 +21,12 @@ static DESCRIPTORS: LazyLock<DescriptorPool> =
 
 /// Returns a random request of `route`. Its strings are `user`, which is also the password of that user. One
 /// of its fields is usually longer by `padding_bytes`.
-pub fn random_request(rng: &mut Pcg, route: &Route, user: &str, padding_bytes: usize) -> DynamicMessage {
+pub(super) fn random_request(
+    rng: &mut Pcg,
+    route: &Route,
+    user: &str,
+    padding_bytes: usize,
+) -> DynamicMessage {
     let service = DESCRIPTORS.get_service_by_name(route.service());
     let method = service.and_then(|service| service.methods().find(|method| method.name() == route.name()));
     let input = method.expect("every route has a descriptor").input();

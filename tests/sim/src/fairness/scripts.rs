@@ -17,7 +17,7 @@ use crate::wire;
 use crate::world::RunError;
 
 /// The number of well-behaved clients. Each has a user and a lease.
-pub const CLIENTS: usize = 9;
+pub(super) const CLIENTS: usize = 9;
 
 /// The prefix of their keys.
 const PREFIX: &str = "w/";
@@ -55,7 +55,7 @@ fn prefix_end(prefix: &str) -> Bytes {
 
 /// Creates the users, enables auth and grants the leases. Returns the well-behaved clients, and the tokens of
 /// `attackers` hostile ones.
-pub async fn set_up<'r, 'w>(
+pub(super) async fn set_up<'r, 'w>(
     run: &'r Run<'w>,
     attackers: usize,
 ) -> Result<(Vec<Client<'r, 'w>>, Vec<String>), RunError> {
@@ -96,7 +96,7 @@ pub async fn set_up<'r, 'w>(
 }
 
 /// Runs all scripts at the same time, mostly at `target`. `episode` makes their values unique.
-pub async fn run_all(clients: &[Client<'_, '_>], target: Place, episode: usize) -> Outcome {
+pub(super) async fn run_all(clients: &[Client<'_, '_>], target: Place, episode: usize) -> Outcome {
     let [small, large, watcher, renewer, newcomer, http_user, first, second, third] = clients else {
         unreachable!("there are {CLIENTS} clients");
     };

@@ -21,7 +21,7 @@ use crate::tasks::TaskHost;
 
 /// The backend of one connection.
 #[derive(Clone)]
-pub struct Backend {
+pub(super) struct Backend {
     pub host: Rc<TaskHost>,
     pub remote: SocketAddr,
 }

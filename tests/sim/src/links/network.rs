@@ -42,7 +42,7 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub fn new(timeouts: Timeouts) -> Host {
+    pub(super) fn new(timeouts: Timeouts) -> Host {
         let lookups = BTreeSet::new();
         Host { timeouts, name_times_out: false, is_paused: false, process: None, starts: 0, lookups }
     }
@@ -94,7 +94,7 @@ pub(super) struct Network<'a> {
 }
 
 impl Network<'_> {
-    pub fn new(hosts: Vec<Host>, trace: &mut Trace) -> Network<'_> {
+    pub(super) fn new(hosts: Vec<Host>, trace: &mut Trace) -> Network<'_> {
         Network {
             hosts,
             links: Links::default(),
@@ -110,7 +110,7 @@ impl Network<'_> {
     }
 
     /// Starts a new process on `host`, at a new address.
-    pub fn start(&mut self, host: usize) {
+    pub(super) fn start(&mut self, host: usize) {
         let (now, count, this) = (self.epoch + self.time, self.hosts.len(), &mut self.hosts[host]);
         this.starts += 1;
         let mut process =
@@ -123,7 +123,7 @@ impl Network<'_> {
     }
 
     /// Ends the process of `host`. The other ends of its sockets are told unless it `is_silent`.
-    pub fn stop(&mut self, host: usize, is_silent: bool) {
+    pub(super) fn stop(&mut self, host: usize, is_silent: bool) {
         self.hosts[host].process = None;
         self.hosts[host].lookups.clear();
         for number in Vec::from_iter(self.sockets.keys().copied()) {
@@ -136,7 +136,7 @@ impl Network<'_> {
     }
 
     /// Resets every socket at both ends.
-    pub fn reset_all(&mut self) {
+    pub(super) fn reset_all(&mut self) {
         for socket in Vec::from_iter(self.sockets.keys().copied()) {
             for end in [DIALER, LISTENER] {
                 self.schedule(self.time, Event::Arrival { socket, end, packet: Packet::Closed });
@@ -145,7 +145,7 @@ impl Network<'_> {
     }
 
     /// Queues `count` segments of `len` bytes on the bulk lane between `hosts`.
-    pub fn send_bulk(&mut self, hosts: [usize; 2], count: u64, len: usize) {
+    pub(super) fn send_bulk(&mut self, hosts: [usize; 2], count: u64, len: usize) {
         let found =
             self.sockets.iter().rfind(|(_, socket)| socket.hosts == hosts && socket.lane == Lane::Bulk);
         if let Some((&number, _)) = found {
@@ -154,7 +154,7 @@ impl Network<'_> {
     }
 
     /// Runs the timers and delivers the packets of the next `span`.
-    pub fn run_for(&mut self, span: Duration) -> Result<(), String> {
+    pub(super) fn run_for(&mut self, span: Duration) -> Result<(), String> {
         let end = self.time + span;
         loop {
             let timers = self.hosts.iter().enumerate().filter_map(|(index, host)| {

@@ -50,7 +50,7 @@ pub(super) struct Directory {
 
 impl Directory {
     /// Moves the file that was set aside back, over any file of the same name.
-    pub fn put_back(&mut self) {
+    pub(super) fn put_back(&mut self) {
         if let Some((file, content)) = self.aside.take() {
             self.disk.put(file, content);
         }
@@ -85,24 +85,24 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub fn replica(&self) -> Option<&Replica> {
+    pub(super) fn replica(&self) -> Option<&Replica> {
         self.process.as_ref().map(|process| &process.replica)
     }
 
     /// Returns the replica in order to give it input.
-    pub fn replica_mut(&mut self) -> Option<&mut Replica> {
+    pub(super) fn replica_mut(&mut self) -> Option<&mut Replica> {
         let process = self.process.as_mut()?;
         process.has_input = true;
         Some(&mut process.replica)
     }
 
     /// Returns the founding of the member, if it is running and knows one.
-    pub fn founding(&self) -> Option<FoundingId> {
+    pub(super) fn founding(&self) -> Option<FoundingId> {
         Some(self.replica()?.peers().founding()?.id)
     }
 
     /// Returns the founding of the member if it serves linearizable requests whenever it has a leader.
-    pub fn served_founding(&self) -> Option<FoundingId> {
+    pub(super) fn served_founding(&self) -> Option<FoundingId> {
         let replica = self.replica()?;
         let is_replaced = replica.raft().is_recovering() || replica.mode().is_installing();
         let is_serving = !is_replaced && replica.status().rejection().is_none();
@@ -110,7 +110,7 @@ impl Host {
     }
 
     /// Makes the power fail after `operations` further disk operations, unless a failure is already pending.
-    pub fn schedule_power_cut(&mut self, operations: u64) {
+    pub(super) fn schedule_power_cut(&mut self, operations: u64) {
         if self.power_cut_at.is_none() {
             let at = self.directory.disk.operations() + operations;
             self.directory.disk.inject(at, Fault::PowerCut);
@@ -118,12 +118,12 @@ impl Host {
         }
     }
 
-    pub fn is_power_off(&self) -> bool {
+    pub(super) fn is_power_off(&self) -> bool {
         self.power_cut_at.is_some_and(|at| self.directory.disk.operations() > at)
     }
 
     /// Performs all the disk work of the running replica. Returns whether there was any.
-    pub fn run_work(&mut self) -> Result<bool, Fatal> {
+    pub(super) fn run_work(&mut self) -> Result<bool, Fatal> {
         let (replica, disk) =
             (&mut self.process.as_mut().expect("it runs").replica, &mut self.directory.disk);
         let mut has_worked = false;
@@ -148,7 +148,7 @@ impl Host {
 
     /// Reads the hash and the current keys of the running replica. Returns `None` if the power fails
     /// meanwhile.
-    pub fn read_store(&mut self) -> Result<Option<HashedContents>, Fatal> {
+    pub(super) fn read_store(&mut self) -> Result<Option<HashedContents>, Fatal> {
         let view = self.replica().expect("it runs").view();
         let mut task = HashTask::new(&view, 0).expect("the current revision can be hashed");
         let mut hash = None;

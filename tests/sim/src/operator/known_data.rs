@@ -19,12 +19,12 @@ pub(super) struct Version {
 }
 
 impl Version {
-    pub fn value(self) -> Vec<u8> {
+    pub(super) fn value(self) -> Vec<u8> {
         self.number.to_le_bytes().repeat(1 + (self.number * 37 % 90) as usize)
     }
 
     /// Returns the put that wrote `kv`, or an error if no put has written such a value.
-    pub fn of(kv: &KeyValue<'_>) -> Result<Version, String> {
+    pub(super) fn of(kv: &KeyValue<'_>) -> Result<Version, String> {
         let number = kv.value.first_chunk().map(|number| u64::from(u32::from_le_bytes(*number)));
         let version = kv.key.first().zip(number).map(|(&key, number)| Version { key, number });
         version
@@ -54,18 +54,18 @@ pub(super) struct KnownData {
 
 impl KnownData {
     /// Creates the known data of a founding that begins with `contents`.
-    pub fn starting_from(contents: &Contents) -> KnownData {
+    pub(super) fn starting_from(contents: &Contents) -> KnownData {
         let versions = contents.versions.clone();
         KnownData { first_revision: contents.revision, versions, hashes: BTreeMap::new() }
     }
 
     /// Returns the highest revision that a client has seen.
-    pub fn last_revision(&self) -> i64 {
+    pub(super) fn last_revision(&self) -> i64 {
         self.versions.last_key_value().map_or(0, |(revision, _)| *revision).max(self.first_revision)
     }
 
     /// Records that a client has seen `version` at `revision`.
-    pub fn record(&mut self, revision: i64, version: Version) -> Result<(), String> {
+    pub(super) fn record(&mut self, revision: i64, version: Version) -> Result<(), String> {
         match *self.versions.entry(revision).or_insert(version) {
             known if known == version => Ok(()),
             known => Err(format!("the data of its founding has {known:?} at {revision}, not {version:?}")),
@@ -73,7 +73,7 @@ impl KnownData {
     }
 
     /// Checks the store of a member that serves clients at the applied index `index`, and records it.
-    pub fn observe(&mut self, index: u64, hash: KvHash, contents: &Contents) -> Result<(), String> {
+    pub(super) fn observe(&mut self, index: u64, hash: KvHash, contents: &Contents) -> Result<(), String> {
         let known = *self.hashes.entry(index).or_insert(hash);
         if known != hash {
             return Err(format!("at the same applied index {index}, it has {hash:?} and another {known:?}"));
@@ -83,21 +83,21 @@ impl KnownData {
     }
 
     /// Returns a copy without the puts of `keys`.
-    pub fn without(&self, keys: &[u8]) -> KnownData {
+    pub(super) fn without(&self, keys: &[u8]) -> KnownData {
         let mut known = self.clone();
         known.versions.retain(|_, version| !keys.contains(&version.key));
         known
     }
 
     /// Returns a copy without the puts above `revision`.
-    pub fn up_to(&self, revision: i64) -> KnownData {
+    pub(super) fn up_to(&self, revision: i64) -> KnownData {
         let mut known = self.clone();
         known.versions.retain(|at, _| *at <= revision);
         known
     }
 
     /// Checks that `contents` includes the effect of every known put up to `revision`, and contradicts none.
-    pub fn check(&self, contents: &Contents, revision: i64) -> Result<(), String> {
+    pub(super) fn check(&self, contents: &Contents, revision: i64) -> Result<(), String> {
         for (at, put) in self.versions.range(..=revision) {
             if !contents.versions.range(at..).any(|(_, version)| version.key == put.key) {
                 return Err(format!("the data of its founding has {put:?} at {at}, unlike {contents:?}"));
@@ -118,7 +118,7 @@ pub(super) struct KnownFoundings(BTreeMap<u64, KnownData>);
 impl KnownFoundings {
     /// Returns the known data of `founding`. That of a founding that was not seen before begins with the data
     /// of its provisional form, or else with an empty store.
-    pub fn of(&mut self, founding: FoundingId) -> &mut KnownData {
+    pub(super) fn of(&mut self, founding: FoundingId) -> &mut KnownData {
         let [key, source] = [founding, founding.to_provisional()].map(|id| FoundingId::encode(Some(id)));
         if !self.0.contains_key(&key) {
             self.0.insert(key, self.0.get(&source).cloned().unwrap_or_default());

@@ -46,12 +46,12 @@ enum Stage {
 }
 
 impl Link {
-    pub fn has_messages(&self) -> bool {
+    pub(super) fn has_messages(&self) -> bool {
         !self.messages.is_empty()
     }
 
     /// Returns whether a handshake or a message is in flight.
-    pub fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         matches!(self.stage, Stage::Dialled(_) | Stage::Answered { .. }) || self.has_messages()
     }
 }

@@ -67,7 +67,7 @@ pub(super) struct FailedWrites {
 
 impl FailedWrites {
     /// Runs `op` of a running replica on `disk`, or makes it fail.
-    pub fn run(&mut self, disk: &mut MemDisk, op: Op) -> Outcome {
+    pub(super) fn run(&mut self, disk: &mut MemDisk, op: Op) -> Outcome {
         if !(self.is_enabled && FAILING_MARKERS.contains(&op.file()) && self.files.insert(op.file())) {
             return disk.run(op);
         }

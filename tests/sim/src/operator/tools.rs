@@ -40,7 +40,7 @@ pub(super) struct Backup {
 impl Backup {
     /// Checks that the file has the `known` data up to `revision`. Above that, only its uncommitted entries may
     /// differ, because a later leader may have replaced them.
-    pub fn check(&self, known: &KnownData, revision: i64) -> Result<(), String> {
+    pub(super) fn check(&self, known: &KnownData, revision: i64) -> Result<(), String> {
         let committed = self.contents.revision - self.uncommitted_entries as i64;
         known.up_to(revision.max(committed)).check(&self.contents, revision)
     }

@@ -20,7 +20,7 @@ const REQUEST_ONE_IN: u64 = 12;
 
 /// The state of the administrator, which has at most one request in flight.
 #[derive(Clone, Debug)]
-pub struct Administrator {
+pub(super) struct Administrator {
     /// A separate generator, so that the administrator's choices do not shift the other random draws.
     rng: Pcg,
     /// Whether the run has an administrator.
@@ -33,18 +33,18 @@ pub struct Administrator {
 
 impl Administrator {
     /// Creates the administrator, which is enabled for one in three seeds.
-    pub fn new(seed: u64) -> Administrator {
+    pub(super) fn new(seed: u64) -> Administrator {
         let mut rng = Pcg::new(seed ^ 0xad31);
         Administrator { enabled: rng.one_in(3), pending_node: None, may_have_enabled_auth: false, rng }
     }
 
     /// Returns whether no request is in flight.
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.pending_node.is_none()
     }
 
     /// Stops waiting for a response from `node`, whose process has exited.
-    pub fn on_exit(&mut self, node: usize) {
+    pub(super) fn on_exit(&mut self, node: usize) {
         self.pending_node = self.pending_node.filter(|pending| *pending != node);
     }
 }

@@ -25,22 +25,22 @@ pub(super) struct HostileClients {
 
 impl HostileClients {
     /// Creates the state for a run that has no hostile clients yet.
-    pub fn new(seed: u64) -> HostileClients {
+    pub(super) fn new(seed: u64) -> HostileClients {
         HostileClients { rng: Pcg::new(seed ^ 0xbad), attacks: Vec::new() }
     }
 
     /// Returns whether the run has hostile clients.
-    pub fn is_enabled(&self) -> bool {
+    pub(super) fn is_enabled(&self) -> bool {
         !self.attacks.is_empty()
     }
 
     /// Returns whether no attack is in progress.
-    pub fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.attacks.iter().all(Option::is_none)
     }
 
     /// Ends all attacks, because their events have been discarded.
-    pub fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         self.attacks.fill(None);
     }
 }

@@ -38,7 +38,7 @@ struct NodeState {
 
 /// The coverage counts of a run, and the observations needed to detect further coverage points.
 #[derive(Clone, Debug, Default)]
-pub struct CoverageProbes {
+pub(super) struct CoverageProbes {
     /// How often each coverage point was reached.
     pub coverage: Coverage,
     nodes: BTreeMap<usize, NodeState>,

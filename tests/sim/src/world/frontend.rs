@@ -45,7 +45,7 @@ pub(super) struct Frontend {
 
 impl Frontend {
     /// Creates a frontend thread of a process that has just started.
-    pub fn new(read_view: ReadView, conn: ConnId) -> Frontend {
+    pub(super) fn new(read_view: ReadView, conn: ConnId) -> Frontend {
         Frontend {
             read_view,
             conn,

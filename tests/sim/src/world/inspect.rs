@@ -54,7 +54,7 @@ pub(super) struct Inspection {
 
 impl Inspection {
     /// Handles `event` if it belongs to the inspection, and returns whether it does.
-    pub fn on_event(&mut self, event: &Event) -> bool {
+    pub(super) fn on_event(&mut self, event: &Event) -> bool {
         match event {
             Event::Resume { call: INSPECTION_CALL } => self.has_succeeded = Some(true),
             Event::Failed { call: INSPECTION_CALL, .. } => self.has_succeeded = Some(false),

@@ -11,7 +11,7 @@ use super::{Case, DATA_LOSS, INVALID_ARGUMENT, RESOURCE_EXHAUSTED};
 const FULL: &str = "etcdserver: mvcc: database space exceeded";
 const CORRUPT: &str = "etcdserver: corrupt cluster";
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["kv/10/get", "kv/10/activate", "kv/10/deactivate"],
         run: |p| {
@@ -95,7 +95,7 @@ pub const CASES: &[Case] = &[
 
 /// Cases for servers with a 1 MB quota. The servers measure their size differently, so they accept different
 /// numbers of writes, and later revisions cannot be compared.
-pub const QUOTA: &[Case] = &[Case {
+pub(super) const QUOTA: &[Case] = &[Case {
     rows: &["kv/9/over-quota", "kv/9/life-cycle", "kv/9/delete-when-full", "errors/9/quota-before-shape"],
     run: |p| {
         p.succeeds(get("x"));

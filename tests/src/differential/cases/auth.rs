@@ -27,7 +27,7 @@ const INVALID_AUTH_MANAGEMENT: &str = "etcdserver: invalid auth management";
 const BAD_TOKEN: &str = "etcdserver: invalid auth token";
 const BAD_PASSWORD: &str = "etcdserver: authentication failed, invalid user ID or password";
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["auth/2/users"],
         run: |p| {

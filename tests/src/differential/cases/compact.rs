@@ -7,7 +7,7 @@ use super::{COMPACTED, Case, FUTURE, OUT_OF_RANGE};
 
 /// Cases that start from a store that has never been compacted. Their order matters: the first leaves the
 /// store uncompacted, and the second compacts it at revision 0.
-pub const FRESH: &[Case] = &[
+pub(super) const FRESH: &[Case] = &[
     Case {
         rows: &["kv/7/negative", "kv/6/range-rev-negative"],
         run: |p| {
@@ -46,7 +46,7 @@ pub const FRESH: &[Case] = &[
     },
 ];
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["kv/7/revision-bounds", "kv/7/header", "errors/1/compacted", "errors/1/future"],
         run: |p| {

@@ -11,7 +11,7 @@ use super::super::call::{ADDED_ID, Call, OWN_ID, Outcome};
 use super::super::pair::Pair;
 use super::{Case, FAILED_PRECONDITION, NOT_FOUND};
 
-pub const CASES: &[Case] = &[Case {
+pub(super) const CASES: &[Case] = &[Case {
     rows: &["cluster/2/learner-serves", "lease/4/follower", "lease/5/follower"],
     run: |p| {
         p.succeeds(put("second", "1"));

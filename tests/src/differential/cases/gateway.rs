@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::super::http1::HttpResponse;
 use super::Case;
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["http/4/gateway"],
         run: |p| {
@@ -69,7 +69,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Cases that enable authentication through the gateway.
-pub const AUTH: &[Case] = &[Case {
+pub(super) const AUTH: &[Case] = &[Case {
     rows: &["http/4/auth"],
     run: |p| {
         let _ = p.post("/v3/kv/put", &[], r#"{"key":"YQ==","value":"Yg=="}"#, normalize_json);
@@ -93,7 +93,7 @@ pub const AUTH: &[Case] = &[Case {
 
 /// Removes the parts of a JSON response that may differ: whitespace, the cluster ID, member ID and term, and
 /// the wording of parse errors.
-pub fn normalize_json(response: &mut HttpResponse) {
+pub(super) fn normalize_json(response: &mut HttpResponse) {
     let lines = response.body.lines().map(|line| {
         let Ok(mut value) = serde_json::from_str::<Value>(line) else { return line.to_owned() };
         mask(&mut value);

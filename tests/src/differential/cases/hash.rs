@@ -30,7 +30,7 @@ fn write(p: &mut Pair) {
     }
 }
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["kv/12/empty", "kv/12/negative"],
         run: |p| {

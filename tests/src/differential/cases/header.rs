@@ -5,7 +5,7 @@ use crate::harness::requests::{compact, del, get, put, txn};
 
 use super::Case;
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["kv/11/kv", "kv/11/ids"],
         run: |p| {

@@ -4,7 +4,7 @@
 use super::super::http1::HttpResponse;
 use super::Case;
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["http/2/version", "http/1/port-sharing", "http/2/cors"],
         run: |p| {
@@ -114,7 +114,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Cases for servers whose `--host-whitelist` names two hosts.
-pub const HOSTS: &[Case] = &[Case {
+pub(super) const HOSTS: &[Case] = &[Case {
     rows: &["http/2/host-whitelist"],
     run: |p| {
         for host in
@@ -136,7 +136,7 @@ pub const HOSTS: &[Case] = &[Case {
 
 /// Reformats a JSON body, because etcd's whitespace deliberately varies between builds. Also removes the field
 /// in which `/version` reports Kontiki's own version.
-pub fn canonical_json(response: &mut HttpResponse) {
+pub(super) fn canonical_json(response: &mut HttpResponse) {
     if let Ok(mut value) = serde_json::from_str::<serde_json::Value>(&response.body) {
         value.as_object_mut().and_then(|fields| fields.remove("kontiki"));
         response.body = value.to_string();
@@ -144,7 +144,7 @@ pub fn canonical_json(response: &mut HttpResponse) {
 }
 
 /// Sorts the lines of the body, because etcd lists its health checks in random order.
-pub fn sort_lines(response: &mut HttpResponse) {
+pub(super) fn sort_lines(response: &mut HttpResponse) {
     let mut lines = response.body.split_inclusive('\n').collect::<Vec<_>>();
     lines.sort_unstable();
     response.body = lines.concat();

@@ -16,7 +16,7 @@ use super::Case;
 use super::gateway::normalize_json;
 use super::http::{canonical_json, sort_lines};
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["http/5/json"],
         run: |p| {
@@ -51,7 +51,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Cases for servers whose `--cors` names one origin, and whose `--max-request-bytes` is small.
-pub const WITH_FLAGS: &[Case] = &[
+pub(super) const WITH_FLAGS: &[Case] = &[
     Case {
         rows: &["http/5/too-large"],
         run: |p| {

@@ -22,7 +22,7 @@ use super::{Case, DATA_LOSS, FAILED_PRECONDITION, NOT_FOUND, OUT_OF_RANGE, RESOU
 const LEASE_NOT_FOUND: &str = "etcdserver: requested lease not found";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["lease/1/chosen-id", "lease/1/response", "kv/11/lease"],
         run: |p| {
@@ -229,7 +229,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Cases that check when a renewed lease expires. Each call must complete within a fraction of a second.
-pub const RENEWAL: &[Case] = &[Case {
+pub(super) const RENEWAL: &[Case] = &[Case {
     rows: &["lease/4/renews", "lease/7/expiry", "lease/7/one-revision"],
     run: |p| {
         p.succeeds(grant(81, 3));
@@ -250,7 +250,7 @@ pub const RENEWAL: &[Case] = &[Case {
 }];
 
 /// Cases that fill the store up to its quota.
-pub const QUOTA: &[Case] = &[Case {
+pub(super) const QUOTA: &[Case] = &[Case {
     rows: &["lease/1/quota"],
     run: |p| {
         p.succeeds(grant(1, 1000));
@@ -264,7 +264,7 @@ pub const QUOTA: &[Case] = &[Case {
 }];
 
 /// Cases for servers with a long election timeout, which raises the minimum TTL.
-pub const LONG_ELECTION_TIMEOUT: &[Case] =
+pub(super) const LONG_ELECTION_TIMEOUT: &[Case] =
     &[Case { rows: &["lease/1/least-ttl-by-election"], run: |p| grant_and_revoke(p, &[1, 7, 8, 9]) }];
 
 /// Compares the TTL that the servers grant for each of the requested `ttls`, and revokes the leases.

@@ -14,7 +14,7 @@ use super::super::call::{Call, Normalizer, Outcome, RawBody, Reply};
 use super::super::pair::Pair;
 use super::{Case, UNKNOWN};
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["errors/6/lock"],
         run: |p| {

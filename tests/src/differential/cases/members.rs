@@ -29,7 +29,7 @@ const TOO_FEW: &str = "etcdserver: re-configuration failed due to not enough sta
 /// A peer URL at which nothing listens.
 const UNUSED_URL: &str = "http://127.0.0.1:1";
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["cluster/2/urls"],
         run: |p| {
@@ -187,7 +187,7 @@ const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(60);
 const STEP_DOWN_TIME: Duration = Duration::from_secs(3);
 
 /// Cases for servers with `--strict-reconfig-check=false`.
-pub const NOT_STRICT: &[Case] = &[Case {
+pub(super) const NOT_STRICT: &[Case] = &[Case {
     rows: &["cluster/2/not-strict"],
     run: |p| {
         p.succeeds(MemberListRequest { linearizable: true });

@@ -209,7 +209,7 @@ pub fn run_cases(servers: &Servers, only: Option<&str>, suite: Suite) -> Result<
 
 /// Returns the IDs of all rows that any case covers.
 #[cfg(test)]
-pub fn covered_rows() -> std::collections::BTreeSet<&'static str> {
+pub(super) fn covered_rows() -> std::collections::BTreeSet<&'static str> {
     GROUPS
         .iter()
         .chain(AUTH_GROUPS)

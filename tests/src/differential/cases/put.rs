@@ -5,7 +5,7 @@ use crate::harness::requests::{del, del_range, get, op, put, range, txn};
 
 use super::{Case, INVALID_ARGUMENT, NOT_FOUND};
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["kv/1/revision-step"],
         run: |p| {

@@ -7,7 +7,7 @@ use crate::harness::requests::{compact, del, get, put, range};
 use super::super::pair::Pair;
 use super::{COMPACTED, Case, FUTURE, INVALID_ARGUMENT, OUT_OF_RANGE};
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["kv/1/initial-revision", "kv/3/single-key-miss"],
         run: |p| {

@@ -9,7 +9,7 @@ use crate::harness::wire::Request;
 use super::super::call::{Call, Normalizer};
 use super::{Case, INVALID_ARGUMENT, NOT_FOUND};
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["errors/1/key-not-provided"],
         run: |p| {

@@ -16,7 +16,7 @@ use super::super::pair::Pair;
 use super::{COMPACTED, Case, OUT_OF_RANGE};
 
 /// Cases for servers with periodic compaction and a retention of one second.
-pub const PERIODIC: &[Case] = &[Case {
+pub(super) const PERIODIC: &[Case] = &[Case {
     rows: &["kv/7/auto-compaction-periodic"],
     run: |p| {
         for _ in 0..2 {
@@ -33,7 +33,7 @@ pub const PERIODIC: &[Case] = &[Case {
 }];
 
 /// Cases for a client that sends PING frames too often.
-pub const PINGS: &[Case] = &[Case {
+pub(super) const PINGS: &[Case] = &[Case {
     rows: &["errors/7/pings"],
     run: |p| {
         let [expected, found] =
@@ -49,7 +49,7 @@ pub const PINGS: &[Case] = &[Case {
 
 /// Cases for servers that send a keepalive PING after one second and expect an acknowledgement within
 /// another.
-pub const KEEPALIVE: &[Case] = &[Case {
+pub(super) const KEEPALIVE: &[Case] = &[Case {
     rows: &["wire/keepalive"],
     run: |p| {
         let [expected, found] =
@@ -66,7 +66,7 @@ pub const KEEPALIVE: &[Case] = &[Case {
 
 /// Cases for revision-based compaction with a retention of ten revisions, and for lease checkpoints. etcd
 /// performs both every five minutes.
-pub const FIVE_MINUTE_TIMERS: &[Case] = &[Case {
+pub(super) const FIVE_MINUTE_TIMERS: &[Case] = &[Case {
     rows: &["kv/7/auto-compaction-revision", "lease/8/checkpoint"],
     run: |p| {
         let leases = [(1, 1000), (2, 5000)];

@@ -18,7 +18,7 @@ const RESULTS: [CompareResult; 4] =
     [CompareResult::Equal, CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual];
 const DUPLICATE: &str = "etcdserver: duplicate key given in txn request";
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["kv/6/targets", "kv/6/results", "kv/6/missing-key-numeric", "kv/6/missing-key-value"],
         run: |p| {

@@ -20,7 +20,7 @@ use super::{Case, INVALID_ARGUMENT, UNKNOWN};
 const INVALID_TARGET: &str = "etcdserver: invalid downgrade target version";
 const WRONG_FORMAT: &str = "etcdserver: wrong downgrade target version format";
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["version/keys-only-lease"],
         run: |p| {

@@ -8,7 +8,7 @@ use pb::WatchCreateRequest as Create;
 use super::super::watch_pair::WatchPair;
 use super::Case;
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &[
             "watch/2/start-zero",
@@ -314,7 +314,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Cases for servers that send progress notifications every second.
-pub const PROGRESS_NOTIFY: &[Case] = &[Case {
+pub(super) const PROGRESS_NOTIFY: &[Case] = &[Case {
     rows: &["watch/6/notify"],
     run: |p| {
         // Nothing is written, so all notifications are equal and it does not matter when they arrive.
@@ -329,7 +329,7 @@ pub const PROGRESS_NOTIFY: &[Case] = &[Case {
 
 /// Cases that write between progress notifications, which are one second apart. Each step must complete
 /// before the next notification is due.
-pub const PROGRESS_TIMING: &[Case] = &[Case {
+pub(super) const PROGRESS_TIMING: &[Case] = &[Case {
     rows: &["watch/6/notify"],
     run: |p| {
         let mut w = WatchPair::open(p);

@@ -22,7 +22,7 @@ use super::gateway::mask;
 /// A request that watches the key `a`.
 const WATCH_A: &str = r#"{"create_request":{"key":"YQ=="}}"#;
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["http/websocket/handshake"],
         run: |p| {
@@ -111,7 +111,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Cases that enable authentication.
-pub const AUTH: &[Case] = &[Case {
+pub(super) const AUTH: &[Case] = &[Case {
     rows: &["http/websocket/auth"],
     run: |p| {
         for call in auth::setup_calls() {

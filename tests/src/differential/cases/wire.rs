@@ -14,7 +14,7 @@ use super::Case;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 
-pub const CASES: &[Case] = &[
+pub(super) const CASES: &[Case] = &[
     Case {
         rows: &["wire/ok-shape", "errors/7/success-trailer"],
         run: |p| {
@@ -263,7 +263,7 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Cases for servers with `--max-concurrent-streams=100`.
-pub const STREAM_CAP: &[Case] = &[Case {
+pub(super) const STREAM_CAP: &[Case] = &[Case {
     rows: &["wire/stream-cap"],
     run: |p| {
         let _ = p.raw(&write());

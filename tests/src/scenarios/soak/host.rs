@@ -21,7 +21,7 @@ const IDLE_DELAY_MAX: Duration = Duration::from_millis(25);
 
 /// A handle to the samples of the probe thread.
 #[derive(Clone, Debug, Default)]
-pub struct Probe(Arc<Mutex<Samples>>);
+pub(super) struct Probe(Arc<Mutex<Samples>>);
 
 #[derive(Debug, Default)]
 struct Samples {
@@ -32,7 +32,7 @@ struct Samples {
 
 /// The measurements of one iteration of the probe thread.
 #[derive(Clone, Copy, Debug)]
-pub struct Sample {
+pub(super) struct Sample {
     started: Instant,
     ended: Instant,
     /// The time by which the sleep exceeded its requested duration.
@@ -43,7 +43,7 @@ pub struct Sample {
 
 impl Probe {
     /// Starts the probe thread, which writes to a new file at `path` until the run stops.
-    pub fn start(path: &Path, shared: &Arc<Shared>) -> io::Result<Probe> {
+    pub(super) fn start(path: &Path, shared: &Arc<Shared>) -> io::Result<Probe> {
         let file = File::create(path)?;
         let probe = Probe::default();
         let (samples, shared) = (probe.clone(), Arc::clone(shared));
@@ -65,7 +65,7 @@ impl Probe {
     }
 
     /// Returns the longest wakeup delay and the longest sync time since the previous call.
-    pub fn take_worst(&self) -> (Duration, Duration) {
+    pub(super) fn take_worst(&self) -> (Duration, Duration) {
         let mut samples = self.lock();
         let count = samples.all.len();
         let reported = std::mem::replace(&mut samples.reported, count);
@@ -73,7 +73,7 @@ impl Probe {
     }
 
     /// Returns the longest wakeup delay and the longest sync time of the samples that overlap `from..=to`.
-    pub fn worst_around(&self, from: Instant, to: Instant) -> (Duration, Duration) {
+    pub(super) fn worst_around(&self, from: Instant, to: Instant) -> (Duration, Duration) {
         worst(self.lock().all.iter().filter(|sample| sample.ended >= from && sample.started <= to))
     }
 
@@ -83,7 +83,7 @@ impl Probe {
 }
 
 /// Returns whether a wakeup delay and a sync time are both short enough for an idle host.
-pub fn is_idle((wakeup_delay, sync_time): (Duration, Duration)) -> bool {
+pub(super) fn is_idle((wakeup_delay, sync_time): (Duration, Duration)) -> bool {
     wakeup_delay.max(sync_time) <= IDLE_DELAY_MAX
 }
 

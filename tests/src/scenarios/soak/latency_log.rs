@@ -5,11 +5,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The latency above which a request counts as slow. No request should exceed it on an idle host.
-pub const SLOW: Duration = Duration::from_millis(100);
+pub(super) const SLOW: Duration = Duration::from_millis(100);
 
 /// The latency records, shared by all clients.
 #[derive(Debug, Default)]
-pub struct LatencyLog(Mutex<Records>);
+pub(super) struct LatencyLog(Mutex<Records>);
 
 #[derive(Debug, Default)]
 struct Records {
@@ -19,7 +19,7 @@ struct Records {
 
 /// The latencies since the previous row of the table.
 #[derive(Debug, Default)]
-pub struct Minute {
+pub(super) struct Minute {
     times: Vec<Duration>,
     /// The latency and the name of the slowest request.
     pub slowest: (Duration, &'static str),
@@ -31,7 +31,7 @@ pub struct Minute {
 
 /// A group of overlapping requests that each took longer than [`SLOW`].
 #[derive(Clone, Copy, Debug)]
-pub struct Stall {
+pub(super) struct Stall {
     /// The time at which the first request was sent.
     pub sent: Instant,
     /// The time at which the last response arrived.
@@ -58,7 +58,7 @@ impl fmt::Display for Stall {
 impl LatencyLog {
     /// Records a request that was sent at `sent` and took `elapsed`. `since` is the time from the start of
     /// the run to `sent`.
-    pub fn record(&self, operation: &'static str, since: Duration, sent: Instant, elapsed: Duration) {
+    pub(super) fn record(&self, operation: &'static str, since: Duration, sent: Instant, elapsed: Duration) {
         let mut records = self.lock();
         records.minute.times.push(elapsed);
         let slowest = (elapsed, operation);
@@ -78,24 +78,24 @@ impl LatencyLog {
     }
 
     /// Records the duration of a full list.
-    pub fn record_list(&self, elapsed: Duration) {
+    pub(super) fn record_list(&self, elapsed: Duration) {
         let list = &mut self.lock().minute.list;
         *list = elapsed.max(*list);
     }
 
     /// Records that a request was sent `late` after its scheduled time.
-    pub fn record_send_delay(&self, late: Duration) {
+    pub(super) fn record_send_delay(&self, late: Duration) {
         let most = &mut self.lock().minute.send_delay;
         *most = late.max(*most);
     }
 
     /// Returns the latencies of the current minute and starts a new one.
-    pub fn take_minute(&self) -> Minute {
+    pub(super) fn take_minute(&self) -> Minute {
         std::mem::take(&mut self.lock().minute)
     }
 
     /// Returns all stalls so far.
-    pub fn stalls(&self) -> Vec<Stall> {
+    pub(super) fn stalls(&self) -> Vec<Stall> {
         self.lock().stalls.clone()
     }
 
@@ -106,12 +106,12 @@ impl LatencyLog {
 
 impl Minute {
     /// Returns the number of requests.
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.times.len()
     }
 
     /// Returns the latency at the percentile `percent` (0 to 100), or zero if there were no requests.
-    pub fn percentile(&mut self, percent: usize) -> Duration {
+    pub(super) fn percentile(&mut self, percent: usize) -> Duration {
         self.times.sort_unstable();
         let last = self.times.len().saturating_sub(1);
         self.times.get(last * percent / 100).copied().unwrap_or_default()

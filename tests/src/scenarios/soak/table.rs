@@ -78,14 +78,14 @@ fn removed_bytes(proc: &Path) -> io::Result<u64> {
 
 /// A Markdown table that is written to standard output and to a file.
 #[derive(Debug)]
-pub struct Table {
+pub(super) struct Table {
     file: File,
     rows: Vec<Usage>,
 }
 
 impl Table {
     /// Creates the file at `path` and writes the table header.
-    pub fn create(path: &Path) -> io::Result<Table> {
+    pub(super) fn create(path: &Path) -> io::Result<Table> {
         let mut table = Table { file: File::create(path)?, rows: Vec::new() };
         let resources = RESOURCES.map(|(name, _)| name).join(" | ");
         table.write_line(&format!(
@@ -97,13 +97,13 @@ impl Table {
     }
 
     /// Writes `line` to standard output and to the file.
-    pub fn write_line(&mut self, line: &str) -> io::Result<()> {
+    pub(super) fn write_line(&mut self, line: &str) -> io::Result<()> {
         println!("{line}");
         writeln!(self.file, "{line}")
     }
 
     /// Adds the row for `minute`. The last argument holds the host's longest wakeup delay and sync time.
-    pub fn add(
+    pub(super) fn add(
         &mut self,
         minute: u64,
         usage: Usage,
@@ -124,12 +124,12 @@ impl Table {
     }
 
     /// Returns the number of rows.
-    pub fn minutes(&self) -> usize {
+    pub(super) fn minutes(&self) -> usize {
         self.rows.len()
     }
 
     /// Returns the growth over all rows.
-    pub fn growth(&self) -> Growth {
+    pub(super) fn growth(&self) -> Growth {
         Growth::of(&self.rows)
     }
 }

@@ -39,7 +39,7 @@ const IDLE_TIMEOUT: Duration = HANG_TIMEOUT;
 const STREAM_LIFETIME: Duration = Duration::from_secs(180);
 
 /// Spawns all watchers.
-pub fn start(address: SocketAddr, shared: &Arc<Shared>) -> Vec<super::ClientThread> {
+pub(super) fn start(address: SocketAddr, shared: &Arc<Shared>) -> Vec<super::ClientThread> {
     let active = ACTIVE_PREFIXES.iter().map(|prefix| watch_range(*prefix, end_of(prefix)));
     let idle = (0..IDLE_WATCHERS).map(|number| {
         let prefix = format!("/registry/example.com/kind-{number}/");

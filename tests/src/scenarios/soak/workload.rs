@@ -80,7 +80,7 @@ struct Object {
 }
 
 /// Spawns client `number`, which creates its objects and then performs random actions on the shared schedule.
-pub fn worker(address: SocketAddr, number: u64, shared: &Arc<Shared>) -> super::ClientThread {
+pub(super) fn worker(address: SocketAddr, number: u64, shared: &Arc<Shared>) -> super::ClientThread {
     shared.spawn(move |shared| {
         let mut worker = Worker {
             client: Client::open(address)?,
@@ -254,7 +254,7 @@ impl Worker<'_> {
 
 /// The lease that new events share. It is replaced after at most a minute or a thousand events.
 #[derive(Debug, Default)]
-pub struct EventLease(Mutex<Option<SharedLease>>);
+pub(super) struct EventLease(Mutex<Option<SharedLease>>);
 
 #[derive(Debug)]
 struct SharedLease {
@@ -293,13 +293,13 @@ fn mod_revision_is(key: &str, revision: i64) -> pb::Compare {
 }
 
 /// Returns the exclusive end of the range of keys under `prefix`, which must end with a slash.
-pub fn end_of(prefix: &str) -> String {
+pub(super) fn end_of(prefix: &str) -> String {
     format!("{}0", prefix.trim_end_matches('/'))
 }
 
 /// Spawns a client for the periodic requests of an API server: a health check every 2 s, its own lease every
 /// 10 s, and the store size every 30 s.
-pub fn periodic_client(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThread {
+pub(super) fn periodic_client(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThread {
     shared.spawn(move |shared| {
         let mut client = Client::open(address)?;
         for tick in 0u64.. {
@@ -323,7 +323,7 @@ pub fn periodic_client(address: SocketAddr, shared: &Arc<Shared>) -> super::Clie
 
 /// Spawns a client that behaves like a starting API server every 30 s: it lists all pods in one response, and
 /// the keys of all events.
-pub fn lister(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThread {
+pub(super) fn lister(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThread {
     shared.spawn(move |shared| {
         let mut client = Client::open(address)?;
         for tick in 1u64.. {
@@ -346,7 +346,7 @@ pub fn lister(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThread 
 ///
 /// A transaction on `compact_rev_key` decides which API server compacts. The winner compacts at the revision
 /// that was current in the previous round.
-pub fn compactor(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThread {
+pub(super) fn compactor(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThread {
     shared.spawn(move |shared| {
         let mut client = Client::open(address)?;
         let (mut version, mut last) = (0, 0);
@@ -372,5 +372,5 @@ pub fn compactor(address: SocketAddr, shared: &Arc<Shared>) -> super::ClientThre
 }
 
 /// The key through which API servers coordinate compaction.
-pub const COMPACT_REV_KEY: &str = "compact_rev_key";
+pub(super) const COMPACT_REV_KEY: &str = "compact_rev_key";
 const COMPACT: &str = "/etcdserverpb.KV/Compact";

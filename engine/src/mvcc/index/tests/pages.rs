@@ -6,17 +6,17 @@ use std::cell::Cell;
 use storage::pager::page::{Miss, PAGE_HEADER, PAGE_SIZE, Page, PageNo, ReadPages, WritePages};
 
 /// A SplitMix64 random number generator, which gives the same sequence on every platform.
-pub struct Random(pub u64);
+pub(crate) struct Random(pub u64);
 
 impl Random {
-    pub fn next(&mut self) -> u64 {
+    pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
 
-    pub fn below(&mut self, bound: usize) -> usize {
+    pub(crate) fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound as u64) as usize
     }
 }
@@ -31,7 +31,7 @@ enum State {
 }
 
 /// A vector of pages that implements [`ReadPages`] and [`WritePages`].
-pub struct TestPages {
+pub(crate) struct TestPages {
     pages: Vec<Box<Page>>,
     states: Vec<State>,
     resident: Vec<bool>,
@@ -42,7 +42,7 @@ pub struct TestPages {
 }
 
 impl TestPages {
-    pub fn new() -> TestPages {
+    pub(crate) fn new() -> TestPages {
         // Pages 0 and 1 stand for the meta pages, which the tree must never use.
         let meta = || Box::new([0xee; PAGE_SIZE]);
         let states = vec![State::Free; 2];
@@ -51,7 +51,7 @@ impl TestPages {
     }
 
     /// Ends the batch, which makes its pages immutable.
-    pub fn publish(&mut self) {
+    pub(crate) fn publish(&mut self) {
         for (page_no, state) in self.states.iter_mut().enumerate() {
             if *state == State::Private {
                 *state = State::Published;
@@ -65,7 +65,7 @@ impl TestPages {
     }
 
     /// Frees the retired pages. The caller must no longer read older versions.
-    pub fn reclaim(&mut self) {
+    pub(crate) fn reclaim(&mut self) {
         for page_no in 0..self.states.len() {
             if self.states[page_no] == State::Retired {
                 self.free(page_no);
@@ -79,7 +79,7 @@ impl TestPages {
     }
 
     /// Evicts each published page with a probability of 1 in `one_in`.
-    pub fn evict(&mut self, random: &mut Random, one_in: usize) {
+    pub(crate) fn evict(&mut self, random: &mut Random, one_in: usize) {
         for page_no in 2..self.pages.len() {
             if matches!(self.states[page_no], State::Published | State::Retired) && random.below(one_in) == 0
             {
@@ -88,23 +88,23 @@ impl TestPages {
         }
     }
 
-    pub fn load(&mut self, page_no: PageNo) {
+    pub(crate) fn load(&mut self, page_no: PageNo) {
         assert!(!self.resident[page_no.0 as usize], "page {} is already in memory", page_no.0);
         self.resident[page_no.0 as usize] = true;
     }
 
-    pub fn load_all(&mut self) {
+    pub(crate) fn load_all(&mut self) {
         self.resident.fill(true);
     }
 
     /// Modifies a page directly, bypassing the tree and the copy-on-write rules.
-    pub fn corrupt(&mut self, page_no: PageNo, change: impl FnOnce(&mut Page)) {
+    pub(crate) fn corrupt(&mut self, page_no: PageNo, change: impl FnOnce(&mut Page)) {
         self.is_corrupted = true;
         change(&mut self.pages[page_no.0 as usize]);
     }
 
     /// Returns the number of pages in the newest version.
-    pub fn in_use(&self) -> u64 {
+    pub(crate) fn in_use(&self) -> u64 {
         let used = |state: &&State| matches!(state, State::Private | State::Published);
         self.states.iter().filter(used).count() as u64
     }

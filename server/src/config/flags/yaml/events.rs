@@ -44,7 +44,7 @@ pub(super) struct Parser<'input> {
 }
 
 impl<'input> Parser<'input> {
-    pub fn new(input: &'input [u8]) -> Parser<'input> {
+    pub(super) fn new(input: &'input [u8]) -> Parser<'input> {
         let raw: *mut unsafe_yaml::yaml_parser_t =
             Box::into_raw(Box::<unsafe_yaml::yaml_parser_t>::new_uninit()).cast();
         // SAFETY: `raw` is valid for writes and is initialized before it is used. `input` outlives it.
@@ -56,7 +56,7 @@ impl<'input> Parser<'input> {
     }
 
     /// Returns the next event. After an error or the end of the input, that is [`Event::EndOfInput`].
-    pub fn next_event(&mut self) -> Result<Event, YamlError> {
+    pub(super) fn next_event(&mut self) -> Result<Event, YamlError> {
         let mut event = MaybeUninit::<unsafe_yaml::yaml_event_t>::uninit();
         // SAFETY: The parser is initialized. A successful call initializes the event, which is deleted once,
         // after its strings have been copied. After a failure, `problem` is null or a static C string.

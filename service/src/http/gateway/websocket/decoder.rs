@@ -17,7 +17,7 @@ const BUFFER_LEN: usize = 1024;
 
 /// The receiving side of one WebSocket.
 #[derive(Debug)]
-pub struct Decoder {
+pub(super) struct Decoder {
     /// The received bytes, starting at a frame header.
     input: Vec<u8>,
     protocol: WebSocketContext,
@@ -31,7 +31,7 @@ pub struct Decoder {
 
 /// The result of [`Decoder::next_frame`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Decoded {
+pub(super) enum Decoded {
     /// The next frame has not been received in full.
     Incomplete,
     /// The frame is a part of a message, and further parts will follow.
@@ -42,7 +42,7 @@ pub enum Decoded {
 
 impl Decoder {
     /// Creates a decoder for messages of at most `message_len_max` bytes.
-    pub fn new(message_len_max: usize) -> Decoder {
+    pub(super) fn new(message_len_max: usize) -> Decoder {
         Decoder {
             input: Vec::new(),
             protocol: new_protocol(),
@@ -53,19 +53,19 @@ impl Decoder {
     }
 
     /// Appends bytes from the socket.
-    pub fn push(&mut self, bytes: &[u8]) {
+    pub(super) fn push(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
     /// Returns an upper bound on the memory that incomplete frames and messages hold, in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         // Fragments pass through one buffer and are joined in another, and each may be half empty.
         self.input.capacity() + 4 * self.fragment_bytes
     }
 
     /// If the incomplete message is known to have more than `len` bytes, returns an upper bound on its
     /// length.
-    pub fn len_bound_beyond(&self, len: usize) -> Option<usize> {
+    pub(super) fn len_bound_beyond(&self, len: usize) -> Option<usize> {
         let (announced, is_final) = self.announced;
         (announced > len).then_some(if is_final { announced } else { self.message_len_max })
     }
@@ -76,7 +76,7 @@ impl Decoder {
     ///
     /// Returns [`Error::Capacity`] as soon as a frame header shows that the message is too long, and another
     /// error if the client has violated the protocol. The decoder must not be used after that.
-    pub fn next_frame(&mut self) -> Result<Decoded, Error> {
+    pub(super) fn next_frame(&mut self) -> Result<Decoded, Error> {
         let mut cursor = Cursor::new(&self.input);
         let Some((header, payload_len)) = FrameHeader::parse(&mut cursor)? else {
             return Ok(Decoded::Incomplete);
