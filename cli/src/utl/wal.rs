@@ -61,6 +61,13 @@ pub(crate) enum WalToolError {
          `kontiki utl snapshot export --accept-data-loss {0} rescued.db`"
     )]
     NoIndex(DirArgs),
+    #[error(
+        "a cut would leave nothing, because the WAL has lost all its entries and index.db has no checkpoint. \
+         Restore a backup, save what the history holds with \
+         `kontiki utl snapshot export --accept-data-loss {0} rescued.db`, or move the data directory away to \
+         start with an empty store"
+    )]
+    NothingLeft(DirArgs),
     #[error("cannot create the backup of the WAL: {0}")]
     CreateBackup(DiskError),
     #[error("cannot read the index: {0}")]
@@ -114,9 +121,12 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
     let applied = read_applied(&mut disk)?;
     let report = inspect::check(&mut disk, applied.index)?;
+    let dirs = DirArgs { data_dir: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned) };
     if report.result == inspect::CheckResult::IndexBehind || open::has_history_without_index(&mut disk)? {
-        let dirs = DirArgs { data_dir: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned) };
         return Err(WalToolError::NoIndex(dirs));
+    }
+    if applied.index == 0 && report.segments.iter().all(|segment| segment.entries == 0) {
+        return Err(WalToolError::NothingLeft(dirs));
     }
     let backup = dir.path().join("log.bak");
     if backup.exists() {
@@ -168,6 +178,22 @@ mod tests {
             entries.flat_map(|path| if path.is_dir() { names(&path) } else { vec![path] }).collect();
         names.sort();
         names
+    }
+
+    #[test]
+    fn cut_that_would_leave_nothing_is_refused() {
+        let parent = tempfile::tempdir().unwrap();
+        let (path, wal_dir) = create_member(parent.path());
+        let lost = [path.join("member/index.db"), path.join("member/wal.manifest")];
+        for file in
+            names(&wal_dir).into_iter().filter(|file| file.extension() == Some("log".as_ref())).chain(lost)
+        {
+            fs::remove_file(file).unwrap();
+        }
+        let before = names(parent.path());
+        let error = cut(&path, Some(&wal_dir)).unwrap_err();
+        assert!(matches!(error, WalToolError::NothingLeft(_)), "{error}");
+        assert_eq!(names(parent.path()), before);
     }
 
     #[test]

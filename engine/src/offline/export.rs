@@ -101,7 +101,7 @@ impl From<open::Error> for ExportError {
     fn from(error: open::Error) -> ExportError {
         let is_damage = match &error {
             open::Error::Wal(error) => error.is_damage(),
-            error => error.is_damage() || matches!(error, open::Error::Raft(_)),
+            error => error.is_damage() || matches!(error, open::Error::Raft(_) | open::Error::LogLost),
         };
         if is_damage { ExportError::Damaged(error.to_string()) } else { ExportError::Open(error) }
     }
@@ -245,6 +245,9 @@ impl Exporter<'_> {
             return Err(ExportError::Damaged(
                 "the newest checkpoint is unusable, and the WAL ends before it".into(),
             ));
+        }
+        if start == Start::EmptyStore && applied.last.index == 0 {
+            return Err(ExportError::Damaged("the WAL has no entries that could replace the store".into()));
         }
         let mut member = OfflineStore::new(opened.into_store(), disk);
         member.apply_all(log.entries, self.on_progress)?;

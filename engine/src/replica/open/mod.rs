@@ -108,6 +108,13 @@ pub enum Error {
     /// The data directory has a cluster version that this release does not support.
     #[error("{0}")]
     TooOld(TooOld),
+    /// The member has run before, but has neither a checkpoint nor an entry, and cannot start as a new one.
+    #[error(
+        "the WAL has lost all its entries and index.db has no checkpoint, so there is nothing to start from. \
+         Restore a backup, run `kontiki utl snapshot export --accept-data-loss` to save what the history \
+         holds, or move the data directory away to start with an empty store"
+    )]
+    LogLost,
 }
 
 impl Error {
@@ -125,7 +132,7 @@ impl Error {
                 false
             }
             Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
-            Error::NoOtherVoter(_) | Error::TooOld(_) => false,
+            Error::NoOtherVoter(_) | Error::TooOld(_) | Error::LogLost => false,
         }
     }
 
@@ -282,6 +289,12 @@ pub(super) fn open_with_policy(
     // The WAL alone must be enough to tell the configuration, in case the index is damaged later.
     recovered.conf_state = newest.as_ref().map(IndexedConfState::encode);
     let (raft, conf_index) = open_raft(&config, disk, &recovered, applied, newest)?;
+    // The only voter writes history only for entries of its own log. If that is gone, the history is the last
+    // copy.
+    let starts_empty = recovered.last().index == 0 && raft.conf_state().voters == [config.member];
+    if starts_empty && config.has_served && has_history(disk).map_err(Error::Index)? {
+        return Err(Error::LogLost);
+    }
     // The index, the history and the WAL are now known to belong together. No history or WAL file may be
     // deleted or created before this point.
     store.history().remove_unreferenced_segments(disk).map_err(Error::History)?;
@@ -297,8 +310,12 @@ pub(super) fn open_with_policy(
 ///
 /// Returns an error if the index cannot be read.
 pub fn has_history_without_index(disk: &mut dyn Disk) -> Result<bool, PagerError> {
+    Ok(has_history(disk)? && pager::is_blank(disk)?)
+}
+
+fn has_history(disk: &mut dyn Disk) -> Result<bool, PagerError> {
     let files = disk.list().map_err(PagerError::Disk)?;
-    Ok(files.iter().any(|(file, _)| matches!(file, FileName::History(_))) && pager::is_blank(disk)?)
+    Ok(files.iter().any(|(file, _)| matches!(file, FileName::History(_))))
 }
 
 /// Checks that the WAL holds every entry, because opening a blank index initializes it and deletes the
@@ -555,6 +572,10 @@ fn open_raft(
         let initial_members =
             config.initial_members.iter().map(|member| (member.id, change::bootstrap_context(member)));
         let raft = Raft::bootstrap(config.raft.clone(), initial_members).map_err(Error::Raft)?;
+        // A later term is written only after the bootstrap entries, so a cut has discarded them.
+        if Term(recovered.hard_state.term) > raft.term() {
+            return Err(Error::LogLost);
+        }
         return Ok((raft, 0));
     }
     // A joining member has an empty configuration until the leader sends one. So does a member that has lost

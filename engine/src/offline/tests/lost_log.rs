@@ -1,0 +1,79 @@
+//! Tests of a member that loses the start of its log before its first checkpoint.
+
+use super::*;
+use crate::replica::force_new_cluster::force_new_cluster;
+use crate::wal::EntryId;
+use crate::wal::inspect::cut;
+use crate::wal::recover::Voters;
+
+const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(1) };
+
+fn served() -> Config {
+    Config { has_served: true, ..config() }
+}
+
+/// Returns the disk of a member that has written `keys`, and has been killed and restarted since.
+fn restarted_member(keys: Range<usize>) -> MemDisk {
+    let mut member = Member::start(MemDisk::new(), 1);
+    member.write(&Write::LeaseGrant(LeaseGrant { id: LeaseId(7), ttl: 600 }));
+    member.write_keys(keys);
+    let mut disk = Member::start(member.disk, 2).disk;
+    assert_eq!(crate::salvage::newest_checkpoint(&mut disk), Ok(None));
+    disk
+}
+
+/// Returns copies of `disk` without its first segment, without the bootstrap entries, and without any WAL.
+fn lose_log(disk: &MemDisk) -> [MemDisk; 3] {
+    let mut copies = [disk.clone(), disk.clone(), disk.clone()];
+    let [without_segment, without_block, without_wal] = &mut copies;
+    without_segment.run(Op::Remove { file: FileName::Wal(1) }).unwrap();
+    without_block.flip_bit(FileName::Wal(1), 4096 + 20, 0);
+    for (file, _) in without_wal.list().unwrap() {
+        if matches!(file, FileName::Wal(_) | FileName::WalManifest) {
+            without_wal.run(Op::Remove { file }).unwrap();
+        }
+    }
+    copies
+}
+
+fn cut_wal(disk: &mut MemDisk, voters: Voters) {
+    cut(disk, &mut MemDisk::new(), IDENTITY, EntryId::default(), voters, config().wal, 5 << 40).unwrap();
+}
+
+#[test]
+fn member_whose_cut_wal_keeps_only_its_term_does_not_start() {
+    let [without_segment, without_block, _] = lose_log(&restarted_member(0..0));
+    for lost in [without_segment, without_block] {
+        let mut disk = lost.clone();
+        cut_wal(&mut disk, Voters::Single);
+        let before = contents(&mut disk);
+        let error = open::open_or_repair(served(), &mut disk, None, 6 << 40, start_time()).err();
+        assert_eq!(error, Some(open::Error::LogLost));
+        assert!(contents(&mut disk) == before);
+        assert!(matches!(run_export(&mut disk, true), Err(ExportError::Damaged(_))));
+
+        // The same holds for a member of a larger cluster that is told to give up the lost entries.
+        let mut config = served();
+        config.initial_members.push(crate::types::Member { id: MemberId(2), ..Default::default() });
+        let mut disk = lost;
+        cut_wal(&mut disk, Voters::Multiple);
+        let error = force_new_cluster(config, &mut disk, 6 << 40, start_time()).unwrap_err();
+        assert_eq!(error.to_string(), open::Error::LogLost.to_string());
+    }
+}
+
+#[test]
+fn history_that_outlives_the_log_is_kept_and_exported() {
+    for mut disk in lose_log(&restarted_member(1..60)) {
+        let (uncut, _) = run_export(&mut disk, true).unwrap();
+        assert!(uncut.revision > Revision(30) && uncut.salvaged.is_some(), "{uncut:?}");
+        cut_wal(&mut disk, Voters::Single);
+        let before = contents(&mut disk);
+        let error = open::open_or_repair(served(), &mut disk, None, 6 << 40, start_time()).err();
+        assert_eq!(error, Some(open::Error::LogLost));
+        assert!(contents(&mut disk) == before);
+        assert!(run_export(&mut disk, false).is_err());
+        let (exported, _) = run_export(&mut disk, true).unwrap();
+        assert!(exported.revision > Revision(30) && exported.salvaged.is_some(), "{exported:?}");
+    }
+}
