@@ -81,8 +81,10 @@ fn unknown_format_is_rejected_with_a_remedy() {
         let file = root.join("history/0000000000000000.seg");
         let mut bytes = std::fs::read(&file).unwrap();
         bytes[4] = 99;
+        let crc = crc32fast::hash(&[&bytes[..12], &bytes[16..32]].concat());
+        bytes[12..16].copy_from_slice(&crc.to_le_bytes());
         std::fs::write(file, bytes).unwrap();
     }
     let error = open_copy("history-v99").unwrap_err();
-    assert!(error.contains("format 99") && error.contains("newer kontiki"), "{error}");
+    assert!(error.contains("format 99") && error.contains("the version that wrote it"), "{error}");
 }

@@ -145,9 +145,13 @@ pub fn export(
     let mut exporter = Exporter { config, options, now, out, on_progress };
     seeded!(ExportWithoutSalvage, return exporter.export_from(Start::Checkpoint, disk));
     let damage = match exporter.export_from(Start::Checkpoint, disk) {
-        Err(ExportError::Damaged(damage)) if options.accept_data_loss => damage,
+        Err(ExportError::Damaged(damage)) => damage,
         outcome => return outcome,
     };
+    open::check_formats(disk).map_err(ExportError::Open)?;
+    if !options.accept_data_loss {
+        return Err(ExportError::Damaged(damage));
+    }
     for start in [Start::ReceivedSnapshot, Start::PreviousCheckpoint, Start::EmptyStore] {
         match exporter.export_from(start, disk) {
             Ok(mut exported) => {

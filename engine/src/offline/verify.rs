@@ -31,7 +31,7 @@ use crate::membership::change::MemberProposal;
 use crate::mvcc::history::chunk::ActiveChunk;
 use crate::mvcc::history::directory::ChunkInfo;
 use crate::mvcc::history::record::Record;
-use crate::mvcc::history::{HistoryMark, run};
+use crate::mvcc::history::{HistoryError, HistoryMark, run};
 use crate::mvcc::index::check::TreeCheck;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
@@ -343,8 +343,7 @@ impl Verifier<'_, '_> {
             let file = FileName::History(mark.segment);
             let checked = read(self, file, mark.offset, mark.written).and_then(|bytes| {
                 let active = ActiveChunk::reopen(bytes.into(), mark.records).map_err(|error| {
-                    self.report
-                        .add_damage(file, format!("the chunk at offset {} is corrupt: {error}", mark.offset));
+                    self.report.add_damage(file, HistoryError::in_chunk(file, mark.offset, error));
                 });
                 let active = active.ok()?;
                 for row in active.table().rows_from(active.table().first_seq()) {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::frame::MalformedFrame;
 use super::layout::FORMAT;
-use super::manifest::LostSegment;
+use super::manifest::{LostSegment, ManifestError};
 use super::{EntryId, Identity};
 use crate::disk::{DiskError, FileName};
 
@@ -41,13 +41,13 @@ pub enum RecoverError {
     },
     /// The WAL has a format that this version of the server does not support.
     #[error(
-        "WAL segment {file} has format {format}, but this version of Kontiki supports only format {FORMAT}; \
+        "WAL file {file} has format {format}, but this version of Kontiki supports only format {FORMAT}; \
          use the version that wrote it"
     )]
     Format {
-        /// A segment in the unsupported format.
+        /// A segment or a manifest in the unsupported format.
         file: FileName,
-        /// The format version of that segment.
+        /// The format version of that file.
         format: u32,
     },
     /// A segment file is larger than any that the server writes.
@@ -184,6 +184,15 @@ pub enum ReplayError {
         /// The last entry of the Raft log before it.
         previous: EntryId,
     },
+}
+
+impl From<ManifestError> for RecoverError {
+    fn from(error: ManifestError) -> RecoverError {
+        match error {
+            ManifestError::Disk(error) => RecoverError::Disk(error),
+            ManifestError::Format { file, format } => RecoverError::Format { file, format },
+        }
+    }
 }
 
 impl RecoverError {

@@ -18,6 +18,8 @@
 //! All integers are little-endian, and the CRC-32 covers the bytes before it. The record fits in one sector,
 //! so it is overwritten in place and a power failure leaves either the old or the new version. It only states
 //! what was already durable when it was written, so an old version never causes a false alarm.
+//!
+//! The format number is that of the segments. Every format keeps the magic, that number and the CRC in place.
 
 use std::fmt;
 
@@ -25,11 +27,10 @@ use bytes::{Buf, BufMut, Bytes};
 use raft::MemberId;
 
 use super::Identity;
-use super::layout::{HEAD_BLOCK_BYTES, HEADER_BYTES};
+use super::layout::{FORMAT, HEAD_BLOCK_BYTES, HEADER_BYTES};
 use crate::disk::{self, BLOCK_SIZE, Disk, DiskError, Durability, FileName, Op};
 
 const MAGIC: [u8; 8] = *b"KontiMan";
-const FORMAT: u32 = 1;
 const RECORD_BYTES: usize = 512;
 const CRC_AT: usize = RECORD_BYTES - size_of::<u32>();
 const CHECKPOINT_AT: usize = CRC_AT - size_of::<u64>();
@@ -44,6 +45,17 @@ const STAMP_MAGIC: [u8; 8] = *b"KontiSeg";
 
 /// The offset of the stamp in a segment. The first block after the head block replaces it.
 const STAMP_AT: u64 = HEAD_BLOCK_BYTES as u64;
+
+/// The reason why a manifest can be neither used nor rebuilt.
+#[derive(Debug)]
+pub(super) enum ManifestError {
+    Disk(DiskError),
+    /// The file is intact, but has an unsupported format.
+    Format {
+        file: FileName,
+        format: u32,
+    },
+}
 
 /// The decoded manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,11 +98,15 @@ impl Manifest {
         disk: &mut dyn Disk,
         files: &[(FileName, u64)],
         file: FileName,
-    ) -> Result<Option<Manifest>, DiskError> {
+    ) -> Result<Option<Manifest>, ManifestError> {
         if !files.iter().any(|&(name, len)| name == file && len >= RECORD_BYTES as u64) {
             return Ok(None);
         }
-        Ok(Manifest::decode(&disk::read(disk, file, 0, RECORD_BYTES)?))
+        let bytes = disk::read(disk, file, 0, RECORD_BYTES).map_err(ManifestError::Disk)?;
+        match verify(&bytes) {
+            Some((format, _)) if format != FORMAT => Err(ManifestError::Format { file, format }),
+            _ => Ok(Manifest::decode(&bytes)),
+        }
     }
 
     /// Returns the operation that durably replaces the contents of the manifest file.
@@ -155,11 +171,7 @@ impl Manifest {
     }
 
     fn decode(bytes: &[u8]) -> Option<Manifest> {
-        let (record, mut crc) = bytes.get(..RECORD_BYTES)?.split_at(CRC_AT);
-        let mut fields = record.strip_prefix(&MAGIC)?;
-        if crc.get_u32_le() != crc32fast::hash(record) || fields.get_u32_le() != FORMAT {
-            return None;
-        }
+        let (FORMAT, mut fields) = verify(bytes)? else { return None };
         let mut manifest = Manifest {
             loss_accepted: fields.get_u32_le() & FLAG_LOSS_ACCEPTED != 0,
             identity: Identity { cluster: fields.get_u64_le(), member: MemberId(fields.get_u64_le()) },
@@ -167,7 +179,7 @@ impl Manifest {
             durable_block: fields.get_u64_le(),
             durable_segment: fields.get_u64_le(),
             released: fields.get_u64_le(),
-            checkpoint: (&record[CHECKPOINT_AT..]).get_u64_le(),
+            checkpoint: (&bytes[CHECKPOINT_AT..]).get_u64_le(),
             segments: Vec::new(),
         };
         let count = Some(fields.get_u32_le() as usize).filter(|&count| count <= SEGMENTS_MAX)?;
@@ -177,6 +189,14 @@ impl Manifest {
         let highest = numbers.chain([manifest.incarnation, manifest.durable_block]).max()?;
         (highest < u64::MAX / 2).then_some(manifest)
     }
+}
+
+/// Returns the format of a manifest and the fields that follow it, if the magic and the checksum are correct.
+fn verify(bytes: &[u8]) -> Option<(u32, &[u8])> {
+    let (record, mut crc) = bytes.get(..RECORD_BYTES)?.split_at(CRC_AT);
+    let mut fields = record.strip_prefix(&MAGIC)?;
+    let format = fields.get_u32_le();
+    (crc.get_u32_le() == crc32fast::hash(record)).then_some((format, fields))
 }
 
 /// Returns the operation that stamps the spare with the given number.

@@ -28,7 +28,7 @@ use super::layout::{Header, flags};
 use super::loss::{Loss, WalLoss};
 use super::manifest::Manifest;
 use super::replay::{Replay, Replayed};
-use super::scan::{Body, FullScan, ValidBlock, read_heads};
+use super::scan::{Body, FullScan, ValidBlock, read_heads, scan_heads};
 use super::segment::{Segment, Spare};
 use super::{Entry, EntryId, HardState, Identity};
 use crate::disk::lenient::LenientDisk;
@@ -154,6 +154,20 @@ pub fn identity(disk: &mut dyn Disk) -> Result<Option<Identity>, RecoverError> {
     let scan = FullScan::from_files(disk.list()?);
     let heads = read_heads(&mut LenientDisk::new(disk), &scan.segments)?;
     Ok(heads.into_iter().flatten().next().map(|head| head.header.identity))
+}
+
+/// Checks that neither the manifest nor a segment has an unsupported format. Only head blocks are read.
+///
+/// # Errors
+///
+/// Returns [`RecoverError::Format`], or a failure of the disk that is not damage.
+pub fn check_format(disk: &mut dyn Disk) -> Result<(), RecoverError> {
+    match scan_heads(&mut LenientDisk::new(disk), None) {
+        Err(error @ (RecoverError::Format { .. } | RecoverError::Disk(_))) if !error.is_damage() => {
+            Err(error)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Recovers the Raft state from the WAL on `disk`.

@@ -32,7 +32,7 @@ pub fn save_manifest(disk: &mut dyn Disk, recovered: &Recovered) -> Result<(), D
     let Some(manifest) = recovered.manifest.as_ref().filter(|_| recovered.loss.is_new()) else {
         return Ok(());
     };
-    if find_copy(disk)?.is_none() {
+    if !disk.list()?.iter().any(|(file, _)| matches!(file, FileName::WalManifestCopy(_))) {
         let file = FileName::WalManifestCopy(recovered.next_segment());
         disk.run(Op::Create { file, len: BLOCK_SIZE as u64 })?;
         disk.run(manifest.write_to(file))?;
@@ -47,7 +47,7 @@ pub fn save_manifest(disk: &mut dyn Disk, recovered: &Recovered) -> Result<(), D
 ///
 /// # Errors
 ///
-/// Returns an error if a disk operation fails.
+/// Returns an error if a disk operation fails, or if the copy has an unsupported format.
 pub fn undo_cut(disk: &mut dyn Disk, identity: Identity, applied: EntryId) -> Result<bool, RecoverError> {
     seeded!(KeepWalCut, return Ok(false));
     let Some((first_new, manifest)) = find_copy(disk)? else { return Ok(false) };
@@ -75,7 +75,7 @@ pub fn undo_cut(disk: &mut dyn Disk, identity: Identity, applied: EntryId) -> Re
 }
 
 /// Returns the number of the first segment after the cut, and the copy of the manifest if it is valid.
-fn find_copy(disk: &mut dyn Disk) -> Result<Option<(u64, Option<Manifest>)>, DiskError> {
+fn find_copy(disk: &mut dyn Disk) -> Result<Option<(u64, Option<Manifest>)>, RecoverError> {
     let files = disk.list()?;
     for &(file, _) in &files {
         if let FileName::WalManifestCopy(first_new) = file {

@@ -27,6 +27,9 @@
 //! Reclaim and snapshot import produce chunks in the same format ([`PackedChunk`]). A rewritten chunk covers
 //! the whole range of the chunks that it replaces. Its header keeps their first sequence number and revision
 //! even if that record has been dropped.
+//!
+//! Every format keeps the magic, the format number and the CRC of the header in place, so that a chunk of
+//! another format can be told from a corrupt one.
 
 use std::sync::Arc;
 
@@ -40,7 +43,8 @@ use crate::types::{Revision, Seq};
 /// Default size of a chunk, in bytes. A record that does not fit starts a larger chunk.
 pub const DEFAULT_CHUNK_BYTES: usize = 256 * 1024;
 
-const HEADER_LEN: usize = 32;
+/// The size of a chunk's header, in bytes.
+pub(super) const HEADER_LEN: usize = 32;
 const TRAILER_LEN: usize = 16;
 const ROW_LEN: usize = 12;
 const MAGIC: [u8; 4] = *b"KTKC";
@@ -54,8 +58,11 @@ pub enum ChunkError {
     /// The data is too short for a header, or does not start with the magic number.
     #[error("the data is not a history chunk")]
     NotAChunk,
-    /// The header names a format that this version cannot read.
-    #[error("it has history format {0}, but this version reads format {FORMAT}. Start a newer kontiki")]
+    /// The header is intact, and names a format that this version cannot read.
+    #[error(
+        "it has format {0}, but this version of Kontiki supports only format {FORMAT}; use the version that \
+         wrote it"
+    )]
     UnknownFormat(u16),
     /// The header's checksum does not match.
     #[error("checksum mismatch in the chunk header")]
@@ -573,18 +580,18 @@ fn header_crc(bytes: &[u8]) -> u32 {
 }
 
 /// Returns the region size, first sequence number and first revision from a chunk header.
-fn parse_header(bytes: &[u8]) -> Result<(usize, Seq, Revision), ChunkError> {
+pub(super) fn parse_header(bytes: &[u8]) -> Result<(usize, Seq, Revision), ChunkError> {
     if bytes.len() < HEADER_LEN || bytes[..4] != MAGIC {
         return Err(ChunkError::NotAChunk);
-    }
-    let format = u16::from_le_bytes([bytes[4], bytes[5]]);
-    if format != FORMAT {
-        return Err(ChunkError::UnknownFormat(format));
     }
     let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
     let long = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     if header_crc(bytes) != word(12) {
         return Err(ChunkError::HeaderChecksum);
+    }
+    let format = u16::from_le_bytes([bytes[4], bytes[5]]);
+    if format != FORMAT {
+        return Err(ChunkError::UnknownFormat(format));
     }
     Ok((word(8) as usize, Seq(long(16)), Revision(long(24) as i64)))
 }
@@ -703,7 +710,10 @@ mod tests {
         let mut active = filled(1);
         let mut bytes = active.pad(0).to_vec();
         bytes[4] = 99;
+        assert_eq!(parse_header(&bytes), Err(ChunkError::HeaderChecksum));
+        let crc = header_crc(&bytes);
+        bytes[12..16].copy_from_slice(&crc.to_le_bytes());
         let error = ActiveChunk::reopen(bytes, 1).unwrap_err().to_string();
-        assert!(error.contains("format 99") && error.contains("newer kontiki"), "{error}");
+        assert!(error.contains("format 99") && error.contains("the version that wrote it"), "{error}");
     }
 }

@@ -68,7 +68,7 @@ use storage::disk::{
 use crate::mvcc::CacheMiss;
 use crate::types::{Revision, Seq};
 use buffer_pool::BufferPool;
-use chunk::{ActiveChunk, RecordTable};
+use chunk::{ActiveChunk, ChunkError, RecordTable};
 use chunk_cache::ChunkCache;
 use cold::{LoadRequest, StartedLoad};
 use delta::HistoryDelta;
@@ -211,8 +211,8 @@ impl History {
     /// # Errors
     ///
     /// Returns [`HistoryError::Disk`] if a disk operation fails, and [`HistoryError::Corrupt`] if a segment
-    /// is missing, truncated or zeroed, or if the active chunk is corrupt, has an unknown format, or does not
-    /// end where `mark` says.
+    /// is missing, truncated or zeroed, or if the active chunk is corrupt or does not end where `mark` says.
+    /// Returns [`HistoryError::Format`] if another version of Kontiki wrote what cannot be read.
     ///
     /// # Panics
     ///
@@ -248,12 +248,8 @@ impl History {
             let file = FileName::History(mark.segment);
             let bytes =
                 disk::read(disk, file, mark.offset, mark.written as usize).map_err(HistoryError::Disk)?;
-            let active = ActiveChunk::reopen(bytes.to_vec(), mark.records).map_err(|error| {
-                HistoryError::Corrupt(format!(
-                    "cannot open the chunk in {file} at offset {}: {error}",
-                    mark.offset
-                ))
-            })?;
+            let active = ActiveChunk::reopen(bytes.to_vec(), mark.records)
+                .map_err(|error| HistoryError::in_chunk(file, mark.offset, error))?;
             history.submitted = mark.written as usize;
             history.records.active = Some(active);
         }
@@ -716,9 +712,39 @@ fn check_segments(
     for info in last_chunks.values() {
         let len = RecordTable::tail_len(info.records);
         let tail = disk::read(disk, info.file(), end_of(info) - len as u64, len);
-        parse_table(info, &tail.map_err(HistoryError::Disk)?)?;
+        if let Err(error) = parse_table(info, &tail.map_err(HistoryError::Disk)?) {
+            check_format(disk)?;
+            return Err(error);
+        }
     }
     Ok(lens)
+}
+
+/// Checks that no chunk has an intact header of another format. The headers of each file are followed from
+/// its start up to the first corrupt one, so no index is needed.
+///
+/// # Errors
+///
+/// Returns [`HistoryError::Format`], or a failure of the disk that is not damage.
+pub fn check_format(disk: &mut dyn Disk) -> Result<(), HistoryError> {
+    let files = disk.list().map_err(HistoryError::Disk)?;
+    for (file, len) in files.into_iter().filter(|(file, _)| matches!(file, FileName::History(_))) {
+        let mut offset = 0;
+        while offset + chunk::HEADER_LEN as u64 <= len {
+            let header = match disk::read(disk, file, offset, chunk::HEADER_LEN) {
+                Err(error) if error.is_damage() => break,
+                header => header.map_err(HistoryError::Disk)?,
+            };
+            match chunk::parse_header(&header) {
+                Ok((region, ..)) => offset += region.max(BLOCK_SIZE) as u64,
+                Err(error @ ChunkError::UnknownFormat(_)) => {
+                    return Err(HistoryError::in_chunk(file, offset, error));
+                }
+                Err(_) => break,
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Parses the record table of a finished chunk from the chunk's last bytes, and checks it against `info`.
@@ -754,14 +780,27 @@ pub enum HistoryError {
     /// Stored data failed validation. The message names the file and the offset.
     #[error("{0}")]
     Corrupt(String),
+    /// An intact chunk has a format that this version cannot read. The message names the file and the offset.
+    #[error("{0}")]
+    Format(String),
 }
 
 impl HistoryError {
+    /// Creates the error for the chunk at `offset` of `file`.
+    pub fn in_chunk(file: FileName, offset: u64, error: ChunkError) -> HistoryError {
+        let message = format!("cannot open the chunk in {file} at offset {offset}: {error}");
+        match error {
+            ChunkError::UnknownFormat(_) => HistoryError::Format(message),
+            _ => HistoryError::Corrupt(message),
+        }
+    }
+
     /// Returns whether a history file is corrupt, unreadable, truncated or missing.
     pub fn is_damage(&self) -> bool {
         match self {
             HistoryError::Disk(error) => error.is_damage(),
             HistoryError::Corrupt(_) => true,
+            HistoryError::Format(_) => false,
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::chunk::RecordTable;
+use super::chunk::{ChunkError, RecordTable, parse_header};
 use super::cold::LoadRequest;
 use super::directory::{ChunkInfo, FinishedChunk};
 use super::record::Record;
@@ -109,8 +109,13 @@ impl History {
 ///
 /// # Errors
 ///
-/// Returns [`HistoryError::Corrupt`] if the table or a record is invalid.
+/// Returns [`HistoryError::Corrupt`] if the table or a record is invalid, and [`HistoryError::Format`] if the
+/// chunk has another format.
 pub fn verify(info: &ChunkInfo, data: &[u8]) -> Result<RecordTable, HistoryError> {
+    // A corrupt header does no harm, because the index repeats its fields.
+    if let Err(error @ ChunkError::UnknownFormat(_)) = parse_header(data) {
+        return Err(HistoryError::in_chunk(info.file(), info.offset, error));
+    }
     let tail = data.len() - RecordTable::tail_len(info.records).min(data.len());
     let table = parse_table(info, &data[tail..])?;
     for (position, row) in table.rows_from(info.first_seq).iter().enumerate() {

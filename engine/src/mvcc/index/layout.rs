@@ -43,9 +43,9 @@
 //! - A separator is the shortest key that is greater than every key to its left and not greater than any key
 //!   to its right. The separator in slot 0 of an inner page is empty and sorts before every key.
 //!
-//! Version 1 is the only version so far.
+//! Version 1 is the only version so far. Every version keeps the kind and the format byte in place.
 
-use storage::pager::page::{PAGE_HEADER, PAGE_SIZE, PageNo};
+use storage::pager::page::{PAGE_HEADER, PAGE_SIZE, Page, PageNo};
 
 /// The value of the format byte in every page.
 pub(super) const FORMAT_VERSION: u8 = 1;
@@ -203,4 +203,9 @@ pub(super) fn head(suffix: &[u8]) -> [u8; HEAD] {
 /// Returns the length of the common prefix of `a` and `b`.
 pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
+/// Returns the format of an intact leaf or inner page, if this version cannot read it.
+pub fn unsupported_format(page: &Page) -> Option<u8> {
+    (matches!(page[KIND], LEAF | INNER) && page[FORMAT] != FORMAT_VERSION).then_some(page[FORMAT])
 }

@@ -1,10 +1,11 @@
 //! Tests of a member that loses the start of its log before its first checkpoint.
 
+use storage::wal::EntryId;
+use storage::wal::inspect::cut;
+use storage::wal::recover::Voters;
+
 use super::*;
 use crate::replica::force_new_cluster::force_new_cluster;
-use crate::wal::EntryId;
-use crate::wal::inspect::cut;
-use crate::wal::recover::Voters;
 
 const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(1) };
 

@@ -1,6 +1,7 @@
 //! Tests that damage the files of a member, and compare the results of the offline tools with what the member
 //! then serves.
 
+mod formats;
 mod lost_log;
 mod salvage;
 

@@ -50,8 +50,8 @@ use crate::request::AlarmKind;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
 
-pub(crate) use repair::find_voters_without_index;
 pub use repair::open_or_repair;
+pub(crate) use repair::{check_formats, find_voters_without_index};
 
 /// The reason why a data directory cannot be opened. Each message is meant for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -321,6 +321,7 @@ fn has_history(disk: &mut dyn Disk) -> Result<bool, PagerError> {
 /// Checks that the WAL holds every entry, because opening a blank index initializes it and deletes the
 /// history.
 fn check_wal_replaces_store(config: &Config, disk: &mut dyn Disk) -> Result<(), Error> {
+    history::check_format(disk).map_err(Error::History)?;
     let mut is_last_copy = has_history_without_index(disk).map_err(Error::Index)?;
     seeded!(DiscardFilesWithoutIndex, is_last_copy = false);
     match recover(config, disk, EntryId::default(), None, &|| ()) {

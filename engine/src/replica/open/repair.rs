@@ -16,12 +16,12 @@ use storage::wal::recover::Voters;
 use storage::wal::{self, Recovered};
 
 use super::{Error, OpenedReplica, RestoredState, newest_conf, open, open_raft, start};
-use crate::checkpoint_meta::CheckpointMeta;
+use crate::checkpoint_meta::{CheckpointMeta, MetaError};
 use crate::membership::ClusterMembers;
 use crate::membership::record::Row;
 use crate::mvcc::history;
-use crate::mvcc::index::Index;
 use crate::mvcc::index::table::Table;
+use crate::mvcc::index::{self, Index};
 use crate::quarantine::{self, Marker, StagedIndex};
 use crate::replica::{Config, markers};
 use crate::salvage::{self, Salvage};
@@ -54,6 +54,9 @@ pub fn open_or_repair(
         let mut warning = None;
         let mut was_repaired = false;
         if quarantine::is_active(disk).map_err(Error::Quarantine)? {
+            if found.is_none() {
+                check_formats(disk)?;
+            }
             quarantine::keep_only_index(disk).map_err(Error::Quarantine)?;
             let had_replacement = quarantine::has_replacement(disk).map_err(Error::Quarantine)?;
             let discarded;
@@ -85,6 +88,7 @@ pub fn open_or_repair(
             // The damage may have prevented the installation of a snapshot, which can then serve as the
             // replacement. Each repair leaves a record, and their number is limited, so this loop ends.
             Err(damage) if damage.is_damage() => {
+                check_formats(disk)?;
                 quarantine::begin_at_startup(disk, &damage.to_string()).map_err(Error::Quarantine)?;
                 found = Some(damage);
             }
@@ -94,6 +98,37 @@ pub fn open_or_repair(
                 return Ok(OpenedReplica { was_repaired, ..opened });
             }
         }
+    }
+}
+
+/// Checks that no file has a format that this version cannot read, and ignores all damage.
+///
+/// This must precede a repair or a salvage. They would take such a file for a corrupt one, even if it is
+/// another file that has shown the damage.
+pub(crate) fn check_formats(disk: &mut dyn Disk) -> Result<(), Error> {
+    match check_index_format(disk) {
+        Err(error) if !error.is_damage() => return Err(error),
+        _ => {}
+    }
+    history::check_format(disk).map_err(Error::History)?;
+    wal::recover::check_format(disk).map_err(Error::Wal)
+}
+
+fn check_index_format(disk: &mut dyn Disk) -> Result<(), Error> {
+    let Some(payload) = pager::read_checkpoint_payload(disk).map_err(Error::Index)? else { return Ok(()) };
+    let root = match CheckpointMeta::decode(&payload) {
+        Ok(checkpoint) => checkpoint.root,
+        Err(error @ MetaError::Format(_)) => return Err(Error::Mismatch(error.to_string())),
+        Err(_) => return Ok(()),
+    };
+    // Every change of the tree rewrites its root, so that page has the format of the last writer.
+    let page = pager::read_verified_page(disk, root.page).map_err(Error::Index)?;
+    match index::layout::unsupported_format(&page) {
+        None => Ok(()),
+        Some(format) => Err(Error::Mismatch(format!(
+            "the tree in index.db has format {format}, which this version of Kontiki does not support; use \
+             the version that wrote it"
+        ))),
     }
 }
 
