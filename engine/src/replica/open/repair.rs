@@ -10,7 +10,7 @@ use std::time::Instant;
 use raft::LogIndex;
 use storage::disk::mem::MemDisk;
 use storage::disk::overlay::OverlayDisk;
-use storage::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
+use storage::disk::{Disk, DiskError, FileName};
 use storage::pager;
 use storage::wal::recover::Voters;
 use storage::wal::{self, Recovered};
@@ -244,23 +244,11 @@ fn open_quarantined(
 
 /// Returns the membership as of the quarantined index's checkpoint, if the damage has spared it.
 fn read_members(config: &Config, disk: &mut dyn Disk) -> Option<ClusterMembers> {
-    let disk = &mut WithoutWrites(disk);
+    // Opening the index rewrites its meta pages, and the quarantined file must not change.
+    let disk = &mut OverlayDisk::new(disk).ok()?;
     let opened = pager::open(disk, None, config.index_limits).ok()?;
     let root = CheckpointMeta::from_index(&opened).ok()??.root;
     let (mut index, mut loader) = (Index::new(opened.writer, root), pager::Loader::new());
     let rows = super::read_table(&mut index, &mut loader, disk, Table::Member, Row::parse).ok()?;
     Some(ClusterMembers::from_rows(rows))
-}
-
-/// A disk that skips every operation except reads, because opening the index rewrites its meta pages.
-struct WithoutWrites<'a>(&'a mut dyn Disk);
-
-impl Disk for WithoutWrites<'_> {
-    fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
-        self.0.list()
-    }
-
-    fn run(&mut self, op: Op) -> Outcome {
-        if matches!(op, Op::Read { .. } | Op::Map { .. }) { self.0.run(op) } else { Ok(Output::Done) }
-    }
 }
