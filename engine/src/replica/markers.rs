@@ -249,9 +249,10 @@ impl Markers {
             }
             (op, None) => self.on_removed(op.file()),
             (Op::Create { file, .. } | Op::Rename { to: file, .. }, _) if is_present => self.on_created(file),
-            (Op::Remove { file } | Op::Rename { from: file, .. }, _) if is_absent => self.on_removed(file),
-            (Op::Remove { file: FileName::RollbackOpen }, Some(error)) => return Err(Fatal::Rollback(error)),
+            (Op::Create { file, .. }, Some(error)) => self.on_failed(file, &error),
+            (op, _) if is_absent => self.on_removed(op.file()),
             (Op::Rename { to, .. }, Some(error)) => self.on_failed(to, &error),
+            (op, Some(error)) if op.file() == FileName::RollbackOpen => return Err(Fatal::Rollback(error)),
             (op, Some(error)) => self.on_failed(op.file(), &error),
         }
         Ok(())
