@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use raft::{MemberId, StepError, seeded};
-use storage::disk::{FileName, Outcome, Owner, Token};
+use storage::disk::{Outcome, Owner, Token};
 use storage::pager::{self, PagerError};
 
 use super::message::{HealthBody, MembershipBody, Message, SnapshotBody};
@@ -27,17 +27,18 @@ impl Replica {
     /// Returns the next item of work for the driver, most urgent first. The driver drains this after every
     /// iteration.
     pub fn poll_work(&mut self) -> Option<Work> {
-        if !self.is_wal_waiting_for_marker()
-            && let Some((token, op)) = self.shared.log.wal_mut().poll(!self.writes.has_recently_proposed())
+        let shared = &mut self.shared;
+        let has_participated = shared.raft.has_participated();
+        if !shared.markers.is_closing_rollback(has_participated)
+            && let Some((token, op)) = shared.log.wal_mut().poll(!self.writes.has_recently_proposed())
         {
             return Some(Work::Disk(token, op));
         }
-        let shared = &mut self.shared;
         self.writes.on_wal_idle();
         if let Some((token, op)) = shared.snapshot_receiver.poll_disk() {
             return Some(Work::Disk(token, op));
         }
-        if let Some((token, op)) = shared.markers.poll_disk(shared.raft.has_participated()) {
+        if let Some((token, op)) = shared.markers.poll_disk(has_participated) {
             return Some(Work::Disk(token, op));
         }
         let may_scrub = match shared.mode() {
@@ -72,18 +73,6 @@ impl Replica {
             return Some(Work::Prefault(prefault));
         }
         loader.poll_preload(store)
-    }
-
-    /// Returns whether the WAL must not be written until a marker is durably created or removed.
-    fn is_wal_waiting_for_marker(&self) -> bool {
-        let SharedState { raft, log, markers, .. } = &self.shared;
-        // A recovery in the WAL or a quarantine also makes the next start verify the store. The WAL must
-        // therefore not record the end of a recovery before the marker has taken over.
-        let could_skip_verification = self.integrity.is_verifying_repair()
-            && !markers.has(FileName::UnverifiedRepair)
-            && log.wal().recovery_target().is_none()
-            && !self.mode().is_quarantined();
-        could_skip_verification || markers.is_closing_rollback(raft.has_participated())
     }
 
     /// Handles the completion of a [`Work::Disk`] operation.

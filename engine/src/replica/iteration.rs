@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use raft::LogIndex;
+use storage::disk::FileName;
 use storage::sched::{Budget, Task, Wakeup};
 use storage::seeded;
 
@@ -222,9 +223,12 @@ impl Replica {
             writes.on_appended(&append.entries, append.position);
             shared.log.append(append, membership.conf_index(), &mut shared.raft);
         }
+        // A recovery in the WAL makes the next start verify the store, so it must last until the marker does that.
+        let awaits_marker =
+            integrity.is_verifying_repair() && !shared.markers.has(FileName::UnverifiedRepair);
         // Accepting a snapshot also ends Raft's recovery, but that counts only once the snapshot is
         // installed. A quarantined member may also have lost its configuration, which the snapshot restores.
-        if !shared.raft.is_recovering() && shared.mode() == Mode::Serving {
+        if !shared.raft.is_recovering() && shared.mode() == Mode::Serving && !awaits_marker {
             shared.log.finish_recovery();
         }
         while let Some(state) = shared.raft.poll_read() {

@@ -4,6 +4,7 @@ use storage::deletion::{self, Evidence};
 
 use super::*;
 use crate::quarantine;
+use crate::replica::tests::fixtures;
 
 const REPAIRED: MemberId = MemberId(3);
 const MARKER: FileName = FileName::UnverifiedRepair;
@@ -16,22 +17,34 @@ fn verifies_after_restart(cluster: &mut TestCluster) -> bool {
     opened.replica.integrity().is_verifying_repair()
 }
 
+/// Runs one step in which the verification starts again, so that it stays pending after the recovery has ended.
+fn step_unverified(cluster: &mut TestCluster) {
+    cluster.replica(REPAIRED).integrity.verify_repair();
+    let before = cluster.now;
+    cluster.run_until(|cluster| cluster.now > before);
+}
+
 #[test]
 fn wal_records_the_end_of_a_recovery_only_after_the_marker_is_durable() {
     let mut cluster = TestCluster::new([OLD; 3]);
     cluster.settle();
     cluster.failing_file = Some(MARKER);
     cluster.replica(REPAIRED).peers_mut().report_data_loss().unwrap();
-    // Restarting the verification in every step keeps it pending after the recovery has ended.
     for step in 0.. {
         assert!(step < STEPS_MAX, "the member did not recover");
-        cluster.replica(REPAIRED).integrity.verify_repair();
-        let before = cluster.now;
-        cluster.run_until(|cluster| cluster.now > before);
-        if step > 100 && !cluster.replica(REPAIRED).shared.raft.is_recovering() {
+        step_unverified(&mut cluster);
+        if step > 100 && !cluster.replica(REPAIRED).raft().is_recovering() {
             break;
         }
     }
+
+    // The member stores entries meanwhile, because a quorum may need it.
+    let now = cluster.now;
+    let leader = cluster.replica(MemberId(1));
+    let index = leader.raft().last_index().next();
+    leader.writes_mut().propose(now, CallId::DETACHED, &fixtures::put(b"value"), 0).unwrap();
+    (0..10).for_each(|_| step_unverified(&mut cluster));
+    assert_eq!(cluster.replica(REPAIRED).raft().durable_index(), index);
     assert!(cluster.replica(REPAIRED).integrity().is_verifying_repair());
     assert!(verifies_after_restart(&mut cluster));
 
