@@ -13,6 +13,7 @@ use storage::disk::DiskError;
 use storage::disk::file::FileDisk;
 use storage::pager;
 use storage::wal::recover::RecoverError;
+use storage::wal::recover::Voters;
 use storage::wal::{EntryId, Identity, inspect};
 
 use super::ToolReport;
@@ -125,9 +126,6 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     if report.result == inspect::CheckResult::IndexBehind || open::has_history_without_index(&mut disk)? {
         return Err(WalToolError::NoIndex(dirs));
     }
-    if applied.index == 0 && report.segments.iter().all(|segment| segment.entries == 0) {
-        return Err(WalToolError::NothingLeft(dirs));
-    }
     let backup = dir.path().join("log.bak");
     if backup.exists() {
         return Err(WalToolError::BackupExists(backup));
@@ -138,6 +136,10 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     config.initial_members = initial_members.clone();
     // A single member has to accept the loss. A member of a larger cluster recovers from its peers instead.
     let voters = find_voters(&config, &mut disk)?;
+    let is_empty = applied.index == 0 && report.segments.iter().all(|segment| segment.entries == 0);
+    if is_empty && voters == Voters::Single {
+        return Err(WalToolError::NothingLeft(dirs));
+    }
     let mut copy = FileDisk::with_wal_dir(&backup, backup.join("log")).map_err(WalToolError::CreateBackup)?;
     let identity = Identity { cluster: cluster_id, member: member_id };
     inspect::cut(&mut disk, &mut copy, identity, applied, voters, config.wal, nonce)?;
@@ -156,7 +158,7 @@ mod tests {
     use engine::replica::force_new_cluster::force_new_cluster;
 
     use super::*;
-    use engine::types::MemberId;
+    use engine::types::{Member, MemberId};
 
     /// Creates the data directory of a member with a separate WAL directory, and returns both paths.
     fn create_member(parent: &Path) -> (PathBuf, PathBuf) {
@@ -181,19 +183,26 @@ mod tests {
     }
 
     #[test]
-    fn cut_that_would_leave_nothing_is_refused() {
-        let parent = tempfile::tempdir().unwrap();
-        let (path, wal_dir) = create_member(parent.path());
-        let lost = [path.join("member/index.db"), path.join("member/wal.manifest")];
-        for file in
-            names(&wal_dir).into_iter().filter(|file| file.extension() == Some("log".as_ref())).chain(lost)
-        {
-            fs::remove_file(file).unwrap();
+    fn cut_that_would_leave_nothing_is_refused_unless_peers_have_the_log() {
+        for has_peer in [false, true] {
+            let parent = tempfile::tempdir().unwrap();
+            let (path, wal_dir) = create_member(parent.path());
+            let segments =
+                names(&wal_dir).into_iter().filter(|file| file.extension() == Some("log".as_ref()));
+            for file in segments.chain([path.join("member/index.db"), path.join("member/wal.manifest")]) {
+                fs::remove_file(file).unwrap();
+            }
+            let ids = if has_peer { 2..4 } else { 2..3 };
+            let initial_members = ids.map(|id| Member { id: MemberId(id), ..Member::default() }).collect();
+            let identity = datadir::Identity { cluster_id: 1, member_id: MemberId(2), initial_members };
+            fs::write(path.join("member/identity"), identity.encode()).unwrap();
+            let before = names(parent.path());
+            match cut(&path, Some(&wal_dir)) {
+                Ok(_) => assert!(has_peer),
+                Err(WalToolError::NothingLeft(_)) if !has_peer => assert_eq!(names(parent.path()), before),
+                Err(error) => panic!("{error}"),
+            }
         }
-        let before = names(parent.path());
-        let error = cut(&path, Some(&wal_dir)).unwrap_err();
-        assert!(matches!(error, WalToolError::NothingLeft(_)), "{error}");
-        assert_eq!(names(parent.path()), before);
     }
 
     #[test]

@@ -78,3 +78,12 @@ fn history_that_outlives_the_log_is_kept_and_exported() {
         assert!(exported.revision > Revision(30) && exported.salvaged.is_some(), "{exported:?}");
     }
 }
+
+/// Without syncs, a power cut can leave a history file whose contents were never written.
+#[test]
+fn empty_history_file_does_not_keep_a_member_from_starting() {
+    let mut disk = MemDisk::new();
+    open::open(config(), &mut disk, None, 5 << 40, start_time()).unwrap();
+    disk.run(Op::Create { file: FileName::History(0), len: 0 }).unwrap();
+    assert_eq!(open::open_or_repair(served(), &mut disk, None, 6 << 40, start_time()).err(), None);
+}

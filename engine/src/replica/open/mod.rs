@@ -292,7 +292,7 @@ pub(super) fn open_with_policy(
     // The only voter writes history only for entries of its own log. If that is gone, the history is the last
     // copy.
     let starts_empty = recovered.last().index == 0 && raft.conf_state().voters == [config.member];
-    if starts_empty && config.has_served && has_history(disk).map_err(Error::Index)? {
+    if starts_empty && config.has_served && history_bytes(disk).map_err(Error::Index)? > Some(0) {
         return Err(Error::LogLost);
     }
     // The index, the history and the WAL are now known to belong together. No history or WAL file may be
@@ -310,12 +310,14 @@ pub(super) fn open_with_policy(
 ///
 /// Returns an error if the index cannot be read.
 pub fn has_history_without_index(disk: &mut dyn Disk) -> Result<bool, PagerError> {
-    Ok(has_history(disk)? && pager::is_blank(disk)?)
+    Ok(history_bytes(disk)?.is_some() && pager::is_blank(disk)?)
 }
 
-fn has_history(disk: &mut dyn Disk) -> Result<bool, PagerError> {
+/// Returns the total length of the history files, or `None` if there are none.
+fn history_bytes(disk: &mut dyn Disk) -> Result<Option<u64>, PagerError> {
     let files = disk.list().map_err(PagerError::Disk)?;
-    Ok(files.iter().any(|(file, _)| matches!(file, FileName::History(_))))
+    let lengths = files.iter().filter(|(file, _)| matches!(file, FileName::History(_))).map(|(_, len)| *len);
+    Ok(lengths.reduce(u64::saturating_add))
 }
 
 /// Checks that the WAL holds every entry, because opening a blank index initializes it and deletes the
