@@ -8,8 +8,9 @@
 //! each initial member: ID (8 bytes), length (4 bytes), row (see `engine::membership::record`)
 //! ```
 //!
-//! The format is 2. Integers are little-endian, and the CRC-32 covers every byte before it. The file is
-//! written once, before the member serves its first request.
+//! The format is 2. Integers are little-endian, and the CRC-32 covers every byte before it. Every format keeps the
+//! header and ends with that CRC, so that damage is never taken for another format. The file is written once,
+//! before the member serves its first request.
 //!
 //! The initial members are stored here because the process may stop before they reach the WAL, and the next
 //! start may have different flags. Without the list, one member of three could restart alone and form a
@@ -95,15 +96,10 @@ impl Identity {
     ///
     /// Fails if `bytes` is not an identity file, is corrupt, or has another format.
     pub fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
-        // The format is checked before the length, so that a file from a newer release is reported as such
-        // even if its length is unexpected.
         if !bytes.starts_with(&MAGIC) {
             return Err(IdentityError::Magic);
         }
         let format = le_u32(bytes, FORMAT_AT).ok_or(IdentityError::Length(bytes.len()))?;
-        if format > FORMAT {
-            return Err(IdentityError::Format(format));
-        }
         let crc_at = bytes.len().saturating_sub(CRC_LEN);
         if crc_at < INITIAL_MEMBERS_AT {
             return Err(IdentityError::Length(bytes.len()));
@@ -194,7 +190,8 @@ mod tests {
             for bit in 0..8 {
                 let mut bad = good.clone();
                 bad[at] ^= 1 << bit;
-                assert!(Identity::decode(&bad).is_err(), "byte {at} bit {bit}");
+                let error = Identity::decode(&bad).unwrap_err();
+                assert!(!matches!(error, IdentityError::Format(_)), "byte {at} bit {bit}");
             }
             assert!(Identity::decode(&good[..at]).is_err(), "truncated at {at}");
         }
@@ -205,6 +202,7 @@ mod tests {
         let mut newer = identity().encode();
         newer[FORMAT_AT] = 3;
         newer.extend([0; 100]);
+        newer.put_u32_le(crc32fast::hash(&newer));
         assert_eq!(Identity::decode(&newer), Err(IdentityError::Format(3)));
     }
 }
