@@ -157,8 +157,8 @@ impl RequestError {
                 _ => message.contains("remote error").then_some(closed),
             },
             client::Error::Timeout(_) => Some(
-                "The member may be down, overloaded or without a quorum. To wait longer, raise --dial-timeout \
-                 and --command-timeout.",
+                "The member may be down, overloaded or without a quorum. If it is running, read its log. To wait \
+                 longer, raise --dial-timeout and --command-timeout.",
             ),
             _ if error.is_response_too_large() => Some("Allow larger responses with --max-recv-bytes."),
             client::Error::Http(_) => Some(closed),

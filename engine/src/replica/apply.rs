@@ -91,7 +91,7 @@ pub(super) enum EntryProgress {
     Missed(CacheMiss),
 }
 
-/// What [`ApplyQueue::on_published`] hands over.
+/// The outcome of the entries that have just been published.
 pub(super) struct PublishedBatch {
     /// The results of the published commands, in log order. The caller gives the emptied list back through
     /// [`ApplyQueue::reuse`].

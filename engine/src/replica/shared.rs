@@ -22,7 +22,7 @@ use super::view::{MemberStatus, ViewPublisher};
 use super::{Caller, Config, Event, Fatal, WritableStore};
 use crate::error::ApiError;
 
-/// What a replica can do with its store.
+/// The state of a replica's store, which determines the steps of an iteration.
 ///
 /// A replica leaves [`Mode::Serving`] or [`Mode::Quarantined`] only for [`Mode::Installing`]. All other changes of
 /// the mode happen when the driver opens the data directory again.

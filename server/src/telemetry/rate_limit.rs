@@ -124,8 +124,8 @@ fn remedy(reason: &str) -> &'static str {
         }
         UNKNOWN_PROTOCOL => "check that the client is not using TLS on a plaintext port, or another protocol",
         OTHER_FORMAT => {
-            "compare `kontiki --version` on the two members, upgrade the older one, and start it again with the \
-             same data directory"
+            "upgrade the member whose peer protocol format is lower, and start it again with the same data \
+             directory; the member that dials logs both numbers"
         }
         OTHER_CLUSTER => {
             "find out which of the two members has the data that you want, with `etcdctl endpoint status` or, \

@@ -8,7 +8,7 @@ use bytes::Bytes;
 /// The evidence that a member's files have lost data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// What the WAL lacks, or `None` if nothing shows that it lacks anything.
+    /// The loss in the WAL, or `None` if there is no evidence of one.
     pub wal: Option<WalLoss>,
     /// Whether the index has gone back in time, and the WAL has deleted or lost entries that a later
     /// checkpoint had. The history may still hold them. This can happen with or without a loss in the WAL.

@@ -199,7 +199,8 @@ mod tests {
 
     #[test]
     fn quorum_is_recent_for_half_an_election_timeout() {
-        let (clock, voters) = (Clock::new(), [1, 2, 3].map(MemberId));
+        let clock = Clock::new();
+        let voters = [1, 2, 3].map(MemberId);
         let liveness = active_peers(clock.at(1000), &[MemberId(3)]);
         assert!(liveness.has_recent_quorum(clock.at(1500), &voters));
         assert!(!liveness.has_recent_quorum(clock.at(1501), &voters));
@@ -207,7 +208,8 @@ mod tests {
 
     #[test]
     fn transferee_is_the_longest_active_voter_that_is_not_excluded() {
-        let (clock, raft) = (Clock::new(), leader());
+        let clock = Clock::new();
+        let raft = leader();
         let mut liveness = active_peers(clock.at(0), &[MemberId(3)]);
         liveness.on_message(clock.at(500), MemberId(2));
         assert_eq!(liveness.choose_transferee(clock.at(600), &raft, &[]), Some(MemberId(3)));
@@ -217,7 +219,8 @@ mod tests {
 
     #[test]
     fn voter_that_closed_its_connection_is_not_chosen_until_it_is_heard_again() {
-        let (now, raft) = (Clock::new().at(0), leader());
+        let now = Clock::new().at(0);
+        let raft = leader();
         let mut liveness = active_peers(now, &[MemberId(2), MemberId(3)]);
         liveness.on_disconnected(MemberId(2));
         assert_eq!(liveness.choose_transferee(now, &raft, &[]), Some(MemberId(3)));
@@ -227,7 +230,8 @@ mod tests {
 
     #[test]
     fn voter_that_has_every_committed_entry_is_preferred() {
-        let (clock, mut raft) = (Clock::new(), leader());
+        let clock = Clock::new();
+        let mut raft = leader();
         raft.propose(vec![bytes::Bytes::from_static(b"entry")]).unwrap();
         for _ in 0..3 {
             while let Some(append) = raft.poll_append() {

@@ -1,4 +1,4 @@
-//! What this member knows about the other members, and which of them it may talk to.
+//! Tracks the other members, and decides which of them may connect.
 //!
 //! | module | responsibility |
 //! |---|---|

@@ -36,7 +36,7 @@ pub struct MemberStatus {
     /// Whether the member's data was imported from etcd and is not verified yet. If so, every client request
     /// must be rejected.
     pub is_unverified: bool,
-    /// The newest compaction whose reclaim is urgent; see [`Replica::expedite_reclaim`]. Clients that
+    /// The newest compaction whose reclaim is urgent; see [`expedite_reclaim`](crate::replica::RetentionHandle::expedite_reclaim). Clients that
     /// have stopped reading must not keep older revisions pinned.
     pub urgent_compaction: Option<Revision>,
 }

@@ -234,7 +234,8 @@ mod tests {
 
     #[test]
     fn oversized_and_withdrawn_requests_are_left_out_of_the_batch() {
-        let (mut proposals, deadline) = (Proposals::new(10), Clock::new().at(0));
+        let mut proposals = Proposals::new(10);
+        let deadline = Clock::new().at(0);
         let revoke = Caller::Internal(InternalCall::LeaseRevoke);
         admit(&mut proposals, revoke, deadline, b"a").unwrap();
         assert_eq!(admit(&mut proposals, client(1), deadline, b"large"), Err(ApiError::RequestTooLarge));
@@ -245,7 +246,8 @@ mod tests {
 
     #[test]
     fn requests_that_have_timed_out_do_not_fill_the_batch() {
-        let (mut proposals, deadline) = (Proposals::new(10), Clock::new().at(0));
+        let mut proposals = Proposals::new(10);
+        let deadline = Clock::new().at(0);
         (1..=3).for_each(|call| admit(&mut proposals, client(call), deadline, b"ab").unwrap());
         assert!(proposals.batch_exceeds(4));
         proposals.remove(RequestId(10)).unwrap();
@@ -263,7 +265,8 @@ mod tests {
 
     #[test]
     fn only_client_requests_are_proposed_again_after_a_later_term_is_applied() {
-        let (mut proposals, deadline) = (Proposals::new(10), Clock::new().at(0));
+        let mut proposals = Proposals::new(10);
+        let deadline = Clock::new().at(0);
         admit(&mut proposals, client(1), deadline, b"a").unwrap();
         admit(&mut proposals, Caller::Internal(InternalCall::LeaseRevoke), deadline, b"b").unwrap();
         assert!(!proposals.may_take_effect(RequestId(10)));
@@ -279,7 +282,8 @@ mod tests {
 
     #[test]
     fn requests_stay_intact_whether_or_not_their_length_was_estimated_correctly() {
-        let (mut proposals, deadline) = (Proposals::new(0), Clock::new().at(0));
+        let mut proposals = Proposals::new(0);
+        let deadline = Clock::new().at(0);
         let lens =
             [0, 100, SHARING_REQUEST_BYTES_MAX, SHARING_REQUEST_BYTES_MAX + 1, SHARED_BUFFER_BYTES + 1];
         let mut expected = Vec::new();
