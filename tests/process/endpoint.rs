@@ -9,19 +9,19 @@ use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
 /// The address of a listener.
 #[derive(Debug)]
-pub enum Endpoint {
+pub(crate) enum Endpoint {
     Tcp(SocketAddr),
     Unix(PathBuf),
 }
 
 impl Endpoint {
     /// Returns the endpoint of `port` on 127.0.0.1.
-    pub fn local(port: u16) -> Endpoint {
+    pub(crate) fn local(port: u16) -> Endpoint {
         Endpoint::Tcp((Ipv4Addr::LOCALHOST, port).into())
     }
 
     /// Returns the whole response, including its header, to a `GET` of `path`.
-    pub fn get(&self, path: &str) -> io::Result<String> {
+    pub(crate) fn get(&self, path: &str) -> io::Result<String> {
         match self {
             Endpoint::Tcp(address) => {
                 let stream = TcpStream::connect(address)?;
@@ -38,7 +38,7 @@ impl Endpoint {
 
     /// Asserts that the response to a `GET` of `path` has the status `code` and contains `text`.
     #[track_caller]
-    pub fn assert_response(&self, path: &str, code: u16, text: &str) -> io::Result<()> {
+    pub(crate) fn assert_response(&self, path: &str, code: u16, text: &str) -> io::Result<()> {
         let response = self.get(path)?;
         assert!(
             response.starts_with(&format!("HTTP/1.1 {code}")) && response.contains(text),

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::{fs, io};
 
 /// Reads all files under `directory`, keyed by their relative paths.
-pub fn read_tree(directory: &Path) -> io::Result<BTreeMap<String, Vec<u8>>> {
+pub(crate) fn read_tree(directory: &Path) -> io::Result<BTreeMap<String, Vec<u8>>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;

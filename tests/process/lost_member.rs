@@ -24,7 +24,7 @@ const HAS_RUN_BEFORE: &str = "this member has run before but its data is gone";
 const REFOUNDED: &str = "lost its data and founded a new cluster";
 
 /// Logged by a member whose peer belongs to an unrelated cluster with the same ID.
-pub const OTHER_FOUNDING: &str = "belongs to another founding of the cluster";
+pub(crate) const OTHER_FOUNDING: &str = "belongs to another founding of the cluster";
 
 /// Empties a follower and then the leader, whose successor needs the vote of the repaired follower.
 #[test]
@@ -276,7 +276,7 @@ fn stale_member_does_not_stop_or_join_a_new_cluster() -> Result<()> {
 }
 
 /// Kills a member and deletes its data directory.
-pub fn wipe(cluster: &mut Cluster, index: usize) -> Result<()> {
+pub(crate) fn wipe(cluster: &mut Cluster, index: usize) -> Result<()> {
     cluster.kill(index)?;
     Ok(std::fs::remove_dir_all(cluster.members()[index].dir().join("data"))?)
 }
@@ -291,12 +291,12 @@ fn process(cluster: &mut Cluster, index: usize) -> &mut Process {
 }
 
 /// Counts the log lines of the member's current process that contain `text`.
-pub fn count(cluster: &mut Cluster, index: usize, text: &str) -> usize {
+pub(crate) fn count(cluster: &mut Cluster, index: usize, text: &str) -> usize {
     process(cluster, index).lines().iter().filter(|line| line.contains(text)).count()
 }
 
 #[track_caller]
-pub fn assert_logs(cluster: &mut Cluster, index: usize, text: &str) {
+pub(crate) fn assert_logs(cluster: &mut Cluster, index: usize, text: &str) {
     let process = process(cluster, index);
     assert!(
         process.wait_for_line(text, HANG_TIMEOUT),
@@ -320,11 +320,11 @@ fn expect_refounded_exit(cluster: &mut Cluster, index: usize) -> Result<()> {
     Ok(())
 }
 
-pub fn put(address: SocketAddr, key: &str) -> Result<()> {
+pub(crate) fn put(address: SocketAddr, key: &str) -> Result<()> {
     expect_ok(Client::open(address)?.put(key.as_bytes(), b"value"))?;
     Ok(())
 }
 
-pub fn has_key(address: SocketAddr, key: &str) -> Result<bool> {
+pub(crate) fn has_key(address: SocketAddr, key: &str) -> Result<bool> {
     Ok(!expect_ok(Client::open(address)?.range(&get(key)))?.kvs.is_empty())
 }

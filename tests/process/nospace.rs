@@ -20,12 +20,12 @@ use crate::subject;
 const NOSPACE: i32 = pb::AlarmType::Nospace as i32;
 
 /// Returns whether NOSPACE is active.
-pub fn is_active(client: &mut Client) -> io::Result<bool> {
+pub(crate) fn is_active(client: &mut Client) -> io::Result<bool> {
     Ok(send(client, AlarmAction::Get)?.alarms.iter().any(|alarm| alarm.alarm == NOSPACE))
 }
 
 /// Activates or deactivates NOSPACE for the member that `client` is connected to.
-pub fn set_active(client: &mut Client, is_active: bool) -> io::Result<()> {
+pub(crate) fn set_active(client: &mut Client, is_active: bool) -> io::Result<()> {
     send(client, if is_active { AlarmAction::Activate } else { AlarmAction::Deactivate }).map(drop)
 }
 

@@ -13,18 +13,18 @@ use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 use kontiki_tests::harness::server::Binary;
 
 /// Returns a copy of `binary` that is started by the shell command `script`.
-pub fn via_shell(binary: &Binary, script: String) -> Binary {
+pub(crate) fn via_shell(binary: &Binary, script: String) -> Binary {
     Binary { launcher: vec!["sh".to_owned(), "-c".to_owned(), script], ..binary.clone() }
 }
 
 /// Returns a copy of `binary` that starts under the limit that `ulimit` sets with `arguments`.
-pub fn with_ulimit(binary: &Binary, arguments: &str) -> Binary {
+pub(crate) fn with_ulimit(binary: &Binary, arguments: &str) -> Binary {
     via_shell(binary, format!("ulimit {arguments} && exec \"$0\" \"$@\""))
 }
 
 /// A restriction that the processes started by a thread inherit from it.
 #[derive(Clone, Copy, Debug)]
-pub enum Restriction {
+pub(crate) enum Restriction {
     /// A seccomp filter denies io_uring, as the default profiles of container runtimes do.
     NoIoUring,
     /// `CAP_IPC_LOCK` is dropped, so that the limit on locked memory applies even to root.
@@ -33,7 +33,7 @@ pub enum Restriction {
 
 impl Restriction {
     /// Runs `work` on a new thread, so that every process that it starts has the restriction.
-    pub fn apply_to<T: Send>(self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn apply_to<T: Send>(self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         thread::scope(|scope| scope.spawn(|| self.install().and_then(|()| work())).join())
             .unwrap_or_else(|payload| panic::resume_unwind(payload))
     }

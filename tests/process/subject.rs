@@ -7,12 +7,12 @@ use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::server::Binary;
 
 /// Returns the server under test with the settings that it chooses for this host.
-pub fn default() -> Result<Binary> {
+pub(crate) fn default() -> Result<Binary> {
     Ok(Binary::subject()?)
 }
 
 /// Returns the server under test like [`default`], and fails if it is not Kontiki.
-pub fn kontiki() -> Result<Binary> {
+pub(crate) fn kontiki() -> Result<Binary> {
     let binary = default()?;
     ensure!(
         binary.is_kontiki()?,
@@ -23,34 +23,34 @@ pub fn kontiki() -> Result<Binary> {
 }
 
 /// Returns Kontiki on the io_uring backend.
-pub fn io_uring() -> Result<Binary> {
+pub(crate) fn io_uring() -> Result<Binary> {
     Ok(kontiki()?.with_flags(&["--kontiki-io-backend=io_uring"]))
 }
 
 /// Returns Kontiki on the epoll backend.
-pub fn epoll() -> Result<Binary> {
+pub(crate) fn epoll() -> Result<Binary> {
     Ok(kontiki()?.with_flags(&["--kontiki-io-backend=epoll"]))
 }
 
 /// Returns Kontiki with one frontend thread besides the replica thread.
-pub fn frontend_thread() -> Result<Binary> {
+pub(crate) fn frontend_thread() -> Result<Binary> {
     Ok(kontiki()?.with_flags(&["--kontiki-threads=2"]))
 }
 
 /// Returns `large` if the variable `KONTIKI_TEST_LARGE` is set, and `usual` otherwise.
-pub fn size<T>(usual: T, large: T) -> T {
+pub(crate) fn size<T>(usual: T, large: T) -> T {
     if env::var_os("KONTIKI_TEST_LARGE").is_some() { large } else { usual }
 }
 
 /// Returns the seed for random choices, such as the time of a kill: `KONTIKI_TEST_SEED` if set, and 1
 /// otherwise.
-pub fn seed() -> Result<u64> {
+pub(crate) fn seed() -> Result<u64> {
     env::var("KONTIKI_TEST_SEED")
         .map_or(Ok(1), |seed| seed.parse().context("KONTIKI_TEST_SEED is not a number"))
 }
 
 /// Returns the duration of a long test: `KONTIKI_TEST_MINUTES` if set, and `default_minutes` otherwise.
-pub fn duration(default_minutes: u64) -> Result<Duration> {
+pub(crate) fn duration(default_minutes: u64) -> Result<Duration> {
     let minutes = env::var("KONTIKI_TEST_MINUTES").map_or(Ok(default_minutes), |text| text.parse());
     Ok(Duration::from_secs(60 * minutes.context("KONTIKI_TEST_MINUTES is not a number")?))
 }

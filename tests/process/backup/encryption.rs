@@ -12,12 +12,12 @@ use super::{Check, PROGRESS_TIMEOUT, Variant, etcdutl, text};
 const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/fixtures");
 
 /// Returns the flag that encrypts to the key pair `name`.
-pub fn recipient(name: &str) -> String {
+pub(crate) fn recipient(name: &str) -> String {
     format!("--recipients-file={KEYS}/{name}.recipient")
 }
 
 /// Returns the flag that decrypts with the key pair `name`.
-pub fn identity(name: &str) -> String {
+pub(crate) fn identity(name: &str) -> String {
     format!("--identity={KEYS}/{name}.identity")
 }
 

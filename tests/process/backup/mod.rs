@@ -5,7 +5,7 @@
 //! pass `backup verify`. At the end, members are restored at some of those revisions, and must have the same
 //! hashes.
 
-pub mod encryption;
+pub(crate) mod encryption;
 mod members;
 mod mistakes;
 mod random;
@@ -41,7 +41,7 @@ use crate::subject;
 
 /// The time after which a backup that should have made progress is considered to hang. It exceeds the time
 /// for which a process waits before it takes over from another one.
-pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The flag for frequent snapshots, so that restores start from many different ones.
 const FREQUENT: &str = "--snapshot-interval=3s";
@@ -240,13 +240,13 @@ fn each_chain_restores_its_own_history(check: &mut Check) -> Result<()> {
 }
 
 /// A process of `kontiki backup run`.
-pub struct Backup {
+pub(crate) struct Backup {
     pub process: Process,
     metrics: SocketAddr,
 }
 
 impl Backup {
-    pub fn start(tool: &Binary, to: &str, endpoints: &[SocketAddr], flags: &[&str]) -> Result<Backup> {
+    pub(crate) fn start(tool: &Binary, to: &str, endpoints: &[SocketAddr], flags: &[&str]) -> Result<Backup> {
         let metrics = SocketAddr::from(([127, 0, 0, 1], free_ports::<1>()?[0]));
         let endpoints: Vec<String> = endpoints.iter().map(SocketAddr::to_string).collect();
         let (endpoints, address) = (endpoints.join(","), metrics.to_string());
@@ -269,7 +269,7 @@ impl Backup {
         Ok(())
     }
 
-    pub fn wait_for_revision(&self, revision: i64) -> Result<()> {
+    pub(crate) fn wait_for_revision(&self, revision: i64) -> Result<()> {
         self.wait(&format!("revision {revision}"), || self.metric("revision") >= Some(revision as f64))
     }
 

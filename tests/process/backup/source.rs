@@ -48,7 +48,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub fn new(address: SocketAddr, seed: u64) -> Result<Source> {
+    pub(super) fn new(address: SocketAddr, seed: u64) -> Result<Source> {
         let (mut client, random) = (Client::open(address)?, Random::new(seed));
         let compacted = expect_ok(client.hash_kv(0))?.compact_revision.max(0);
         Ok(Source {
@@ -61,14 +61,14 @@ impl Source {
         })
     }
 
-    pub fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
+    pub(super) fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
         self.revision =
             expect_ok(self.client.put(key.as_bytes(), value))?.header.unwrap_or_default().revision;
         Ok(())
     }
 
     /// Makes `count` random requests, and takes samples at random revisions and at the end.
-    pub fn write(&mut self, count: u64) -> Result<()> {
+    pub(super) fn write(&mut self, count: u64) -> Result<()> {
         for _ in 0..count {
             self.session.run(&mut self.client, 1)?;
             if self.random.percent(10) {
@@ -80,7 +80,7 @@ impl Source {
 
     /// Records the hash of the current revision. A write follows, so that no snapshot of that revision can
     /// have a later compaction than the sample.
-    pub fn sample(&mut self) -> Result<Sample> {
+    pub(super) fn sample(&mut self) -> Result<Sample> {
         let pb::HashKvResponse { header, hash, compact_revision, .. } = expect_ok(self.client.hash_kv(0))?;
         let sample = Sample { revision: header.unwrap_or_default().revision, compact_revision, hash };
         if sample.revision > compact_revision {
@@ -91,7 +91,7 @@ impl Source {
     }
 
     /// Compacts at `revision`, unless that is compacted already.
-    pub fn compact(&mut self, revision: i64) -> Result<()> {
+    pub(super) fn compact(&mut self, revision: i64) -> Result<()> {
         if revision > self.compacted {
             expect_ok(self.client.compact(revision, true))?;
             self.compacted = revision;

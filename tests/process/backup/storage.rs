@@ -33,7 +33,7 @@ struct Minio {
 impl Storage {
     /// Creates a storage in `dir`. `is_mounted` gives it a file system of its own, which needs a private
     /// mount namespace.
-    pub fn start(dir: PathBuf, is_mounted: bool, uses_s3: bool) -> Result<Storage> {
+    pub(super) fn start(dir: PathBuf, is_mounted: bool, uses_s3: bool) -> Result<Storage> {
         fs::create_dir(&dir)?;
         if is_mounted {
             run(Command::new("mount").args(["-t", "tmpfs", "-o", CAPACITY, "tmpfs"]).arg(&dir))?;
@@ -49,7 +49,7 @@ impl Storage {
     }
 
     /// Returns the URL of the backup.
-    pub fn url(&self) -> String {
+    pub(super) fn url(&self) -> String {
         if self.minio.is_some() {
             "s3://bucket/a/b".into()
         } else {
@@ -58,7 +58,7 @@ impl Storage {
     }
 
     /// Returns `binary` with the environment that it needs to reach the storage.
-    pub fn connect(&self, binary: &Binary) -> Binary {
+    pub(super) fn connect(&self, binary: &Binary) -> Binary {
         let Some(Minio { address, .. }) = self.minio else { return binary.clone() };
         let launcher = vec![
             "env".into(),
@@ -70,7 +70,7 @@ impl Storage {
     }
 
     /// Kills or starts MinIO. A directory is replaced with a file instead, and put back.
-    pub fn set_reachable(&mut self, is_reachable: bool) -> Result<()> {
+    pub(super) fn set_reachable(&mut self, is_reachable: bool) -> Result<()> {
         let (bucket, moved) = (self.dir.join("bucket"), self.dir.join("moved"));
         match &mut self.minio {
             None => {
@@ -87,7 +87,7 @@ impl Storage {
     }
 
     /// Deletes all objects behind the back of the backup.
-    pub fn empty(&self) -> Result<()> {
+    pub(super) fn empty(&self) -> Result<()> {
         for file in files(&self.dir.join("bucket")) {
             // MinIO's own files come and go.
             let _ = fs::remove_file(file);
@@ -96,7 +96,7 @@ impl Storage {
     }
 
     /// Shrinks the file system to the space that is in use, or gives it its capacity back.
-    pub fn set_full(&self, is_full: bool) -> Result<()> {
+    pub(super) fn set_full(&self, is_full: bool) -> Result<()> {
         let remount = || {
             let usage = rustix::fs::statvfs(&self.dir)?;
             let size = if is_full {
@@ -111,7 +111,7 @@ impl Storage {
     }
 
     /// Returns the files that belong to unfinished uploads of snapshots.
-    pub fn partial_snapshots(&self) -> Vec<PathBuf> {
+    pub(super) fn partial_snapshots(&self) -> Vec<PathBuf> {
         if self.minio.is_some() {
             return files(&self.dir.join(".minio.sys/multipart"));
         }
@@ -121,7 +121,7 @@ impl Storage {
     }
 
     /// Returns the files of the backup, unless MinIO stores them in its own format.
-    pub fn plain_files(&self) -> Vec<PathBuf> {
+    pub(super) fn plain_files(&self) -> Vec<PathBuf> {
         if self.minio.is_some() { Vec::new() } else { files(&self.dir.join("bucket")) }
     }
 }

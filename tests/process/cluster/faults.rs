@@ -36,11 +36,11 @@ const BULK_COUNT: usize = 160;
 const BULK_DURATION_MAX: Duration = Duration::from_secs(20);
 
 /// The name of the member that has the dedicated disk.
-pub const DISK_OWNER: &str = "m0";
+pub(super) const DISK_OWNER: &str = "m0";
 
 /// The optional host facilities that some faults need.
 #[derive(Debug)]
-pub struct FaultTools {
+pub(super) struct FaultTools {
     /// The dedicated disk of [`DISK_OWNER`], if a fault needs it.
     pub disk: Option<Disk>,
     /// The clock manipulation, if a fault needs it.
@@ -49,7 +49,7 @@ pub struct FaultTools {
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub(super) enum Fault {
     /// The leader is killed with SIGKILL and restarted after a delay.
     KillLeader,
     /// A follower is killed with SIGKILL and restarted after a delay.
@@ -95,7 +95,7 @@ pub enum Fault {
 
 impl Fault {
     /// Returns whether the fault needs a network whose links can be cut.
-    pub fn needs_partitions(self) -> bool {
+    pub(super) fn needs_partitions(self) -> bool {
         matches!(
             self,
             Fault::PartitionLeader
@@ -107,7 +107,7 @@ impl Fault {
     }
 
     /// Returns whether the fault needs the dedicated disk.
-    pub fn needs_disk(self) -> bool {
+    pub(super) fn needs_disk(self) -> bool {
         matches!(
             self,
             Fault::FullDisk | Fault::FullLeaderDisk | Fault::SlowLeaderDisk | Fault::FailingLeaderDisk
@@ -116,7 +116,7 @@ impl Fault {
 
     /// Returns whether the fault is routine in production, so that a call must succeed after at most one
     /// retry.
-    pub fn is_routine(self) -> bool {
+    pub(super) fn is_routine(self) -> bool {
         matches!(
             self,
             Fault::RollingRestart | Fault::ReplaceMember | Fault::GrowAndShrink | Fault::PartitionFollowers
@@ -124,7 +124,7 @@ impl Fault {
     }
 
     /// Returns the retry policy of each client during this fault.
-    pub fn retry_policies(self) -> Vec<RetryPolicy> {
+    pub(super) fn retry_policies(self) -> Vec<RetryPolicy> {
         use RetryPolicy::{Failover, FastFailover, Sticky};
         if self.is_routine() {
             return vec![Failover; 8];
@@ -133,7 +133,12 @@ impl Fault {
     }
 
     /// Injects the fault and then repairs it.
-    pub fn inject(self, cluster: &mut Cluster, tools: &mut FaultTools, workload: &Workload) -> Result<()> {
+    pub(super) fn inject(
+        self,
+        cluster: &mut Cluster,
+        tools: &mut FaultTools,
+        workload: &Workload,
+    ) -> Result<()> {
         let disk = tools.disk.as_mut();
         match self {
             Fault::KillLeader | Fault::KillFollower => {
@@ -352,7 +357,7 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<()> {
 }
 
 /// Writes bulk values until all are written, the disk owner exits, or `BULK_DURATION_MAX` has passed.
-pub fn write_bulk(cluster: &mut Cluster) -> Result<()> {
+pub(super) fn write_bulk(cluster: &mut Cluster) -> Result<()> {
     let (members, index) = (cluster.clients(), disk_owner(cluster));
     let value = vec![b'b'; BULK_LEN];
     let deadline = Instant::now() + BULK_DURATION_MAX;

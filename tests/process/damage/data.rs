@@ -49,7 +49,7 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    pub fn tag(self) -> &'static str {
+    pub(super) fn tag(self) -> &'static str {
         match self {
             Phase::Compacted => "<compacted>",
             Phase::Unchanged => "<unchanged>",
@@ -112,12 +112,12 @@ pub(super) struct Data {
 }
 
 impl Data {
-    pub fn revision(&self) -> i64 {
+    pub(super) fn revision(&self) -> i64 {
         EMPTY_REVISION + self.events.len() as i64
     }
 
     /// Writes the first version of every key, and grants the lease.
-    pub fn write_initial(&mut self, address: SocketAddr) -> Result<()> {
+    pub(super) fn write_initial(&mut self, address: SocketAddr) -> Result<()> {
         retry("grant a lease", address, |client| {
             if time_to_live(client)?.is_ok_and(|lease| lease.granted_ttl == LEASE_TTL) {
                 return Ok(Ok(pb::LeaseGrantResponse::default()));
@@ -132,7 +132,7 @@ impl Data {
     }
 
     /// Deletes two thirds of the keys and compacts, which makes reclaim start a second history segment.
-    pub fn delete_and_compact(&mut self, address: SocketAddr) -> Result<()> {
+    pub(super) fn delete_and_compact(&mut self, address: SocketAddr) -> Result<()> {
         for number in (0..KEYS).filter(|number| number % 3 != 0) {
             self.write(address, &key(number), None, 0)?;
         }
@@ -145,7 +145,7 @@ impl Data {
     }
 
     /// Waits until the member at `address` has reclaimed the compacted data.
-    pub fn wait_reclaimed(&self, address: SocketAddr) -> Result<()> {
+    pub(super) fn wait_reclaimed(&self, address: SocketAddr) -> Result<()> {
         self.hash(address)?;
         let path = "/etcdserverpb.Maintenance/Defragment";
         retry::<pb::DefragmentResponse>("defragment", address, |client| {
@@ -156,7 +156,7 @@ impl Data {
 
     /// Makes `count` writes to a few keys, so that each has several versions. Some are deletes, and some
     /// attach the lease.
-    pub fn write_versions(&mut self, address: SocketAddr, phase: Phase, count: usize) -> Result<()> {
+    pub(super) fn write_versions(&mut self, address: SocketAddr, phase: Phase, count: usize) -> Result<()> {
         for _ in 0..count {
             let revision = self.revision();
             let key = format!("versions/{}", revision % 7);
@@ -201,7 +201,7 @@ impl Data {
     }
 
     /// Returns the hash of the current revision from an intact member, after that member has applied it.
-    pub fn hash(&self, address: SocketAddr) -> Result<u32> {
+    pub(super) fn hash(&self, address: SocketAddr) -> Result<u32> {
         retry("count", address, |client| client.range(&pb::RangeRequest { count_only: true, ..all_keys() }))?;
         Ok(retry("hash", address, |client| client.hash_kv(self.revision()))?.hash)
     }
@@ -226,13 +226,13 @@ impl Data {
     }
 
     /// Checks that the member holds the state of some revision, which may be old, and returns that revision.
-    pub fn check_some_revision(&self, address: SocketAddr) -> Result<i64, ReadError> {
+    pub(super) fn check_some_revision(&self, address: SocketAddr) -> Result<i64, ReadError> {
         self.check_list(&mut connect(address)?, &all_keys())
     }
 
     /// Reads everything that was acknowledged from the member at `address`: the keys at the current and at
     /// old revisions, all events since the compaction, the lease, and the hash, which must equal `hash`.
-    pub fn check_all(&self, address: SocketAddr, hash: u32) -> Result<(), ReadError> {
+    pub(super) fn check_all(&self, address: SocketAddr, hash: u32) -> Result<(), ReadError> {
         let client = &mut connect(address)?;
         // A serializable read may be stale, but it must show a state that existed.
         self.check_list(client, &pb::RangeRequest { serializable: true, ..all_keys() })?;

@@ -54,7 +54,7 @@ pub(super) struct Experiment<'a> {
 
 impl<'a> Experiment<'a> {
     /// Starts `members` on a copy of `template`, and chooses a member that has the role of `cell`.
-    pub fn start(cell: Cell, template: &'a Template, members: &'a mut Members) -> Result<Self> {
+    pub(super) fn start(cell: Cell, template: &'a Template, members: &'a mut Members) -> Result<Self> {
         for (member, image) in template.images.iter().enumerate() {
             image.restore(&members.member_dir(member), Path::new(""))?;
         }
@@ -66,7 +66,7 @@ impl<'a> Experiment<'a> {
     }
 
     /// Damages the member, and checks what it and the other members do.
-    pub fn run(mut self) -> Result<Verdict> {
+    pub(super) fn run(mut self) -> Result<Verdict> {
         let (cell, dir) = (self.cell, self.members.member_dir(self.damaged));
         let older = self.write_recent()?;
         if cell.part == Part::WalUnused {

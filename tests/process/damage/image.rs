@@ -21,7 +21,7 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    pub fn read(path: &Path) -> io::Result<Contents> {
+    pub(super) fn read(path: &Path) -> io::Result<Contents> {
         const ZEROES: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
         const READ_BYTES: u64 = 64 * BLOCK_BYTES;
         let file = File::open(path)?;
@@ -39,19 +39,19 @@ impl Contents {
         Ok(contents)
     }
 
-    pub fn write(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn write(&self, path: &Path) -> io::Result<()> {
         let file = File::create(path)?;
         file.set_len(self.len)?;
         self.blocks.iter().try_for_each(|(&offset, block)| file.write_all_at(block, offset))
     }
 
     /// Returns the block with the given number, or `None` if it is all zeroes or beyond the end.
-    pub fn block(&self, number: u64) -> Option<&[u8]> {
+    pub(super) fn block(&self, number: u64) -> Option<&[u8]> {
         self.blocks.get(&(number * BLOCK_BYTES)).map(Vec::as_slice)
     }
 
     /// Returns the offsets of `text` in ascending order, except where it spans two blocks.
-    pub fn find<'a>(&'a self, text: &'a str) -> impl Iterator<Item = u64> + 'a {
+    pub(super) fn find<'a>(&'a self, text: &'a str) -> impl Iterator<Item = u64> + 'a {
         let text = text.as_bytes();
         self.blocks.iter().flat_map(move |(&offset, block)| {
             let matches = move |&at: &usize| block[at] == text[0] && block[at..].starts_with(text);
@@ -66,7 +66,7 @@ pub(super) struct Image(BTreeMap<PathBuf, Option<Contents>>);
 
 impl Image {
     /// Copies everything below `root`. Files that a running server renames or deletes meanwhile are left out.
-    pub fn capture(root: &Path) -> io::Result<Image> {
+    pub(super) fn capture(root: &Path) -> io::Result<Image> {
         let mut image = Image::default();
         let mut dirs = vec![PathBuf::new()];
         while let Some(dir) = dirs.pop() {
@@ -88,7 +88,7 @@ impl Image {
     }
 
     /// Writes the file or directory `part` to its place below `root`. An empty `part` selects everything.
-    pub fn restore(&self, root: &Path, part: &Path) -> io::Result<()> {
+    pub(super) fn restore(&self, root: &Path, part: &Path) -> io::Result<()> {
         let make_dir = |path: &Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
         make_dir(root)?;
         for (path, contents) in self.0.iter().filter(|(path, _)| path.starts_with(part)) {
@@ -101,11 +101,11 @@ impl Image {
     }
 
     /// Returns the files in the order of their paths.
-    pub fn files(&self) -> impl Iterator<Item = (&Path, &Contents)> {
+    pub(super) fn files(&self) -> impl Iterator<Item = (&Path, &Contents)> {
         self.0.iter().filter_map(|(path, contents)| Some((path.as_path(), contents.as_ref()?)))
     }
 
-    pub fn file(&self, path: &Path) -> Option<&Contents> {
+    pub(super) fn file(&self, path: &Path) -> Option<&Contents> {
         self.0.get(path)?.as_ref()
     }
 }

@@ -36,7 +36,7 @@ pub(super) struct Members {
 
 impl Members {
     /// Prepares a cluster of `count` members, and starts none.
-    pub fn new(binary: &Binary, count: usize) -> io::Result<Members> {
+    pub(super) fn new(binary: &Binary, count: usize) -> io::Result<Members> {
         let scratch = Scratch::new("damage")?;
         let launcher = ["env", "-C", &scratch.path().display().to_string()].map(str::to_owned).to_vec();
         let binary = Binary { launcher, path: binary.path.canonicalize()?, ..binary.clone() };
@@ -45,16 +45,16 @@ impl Members {
         Ok(Members { binary, processes: (0..count).map(|_| None).collect(), clients, scratch })
     }
 
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.clients.len()
     }
 
-    pub fn client(&self, member: usize) -> SocketAddr {
+    pub(super) fn client(&self, member: usize) -> SocketAddr {
         self.clients[member]
     }
 
     /// Returns the directory that holds the member's files.
-    pub fn member_dir(&self, member: usize) -> PathBuf {
+    pub(super) fn member_dir(&self, member: usize) -> PathBuf {
         self.scratch.path().join(format!("m{member}/member"))
     }
 
@@ -72,7 +72,7 @@ impl Members {
 
     /// Exports the data of the first member, which must be the only one that has any, and restores all
     /// members from that snapshot.
-    pub fn restore_all_from_first(&self) -> io::Result<()> {
+    pub(super) fn restore_all_from_first(&self) -> io::Result<()> {
         let run = |args: &[&str]| {
             let exit = self.binary.run(&[&["utl", "snapshot"], args].concat(), WAIT_TIMEOUT)?;
             assert!(exit.status.success(), "{exit:?}");
@@ -90,12 +90,12 @@ impl Members {
     }
 
     /// Returns the log of the member's most recent process.
-    pub fn log(&self, member: usize) -> Vec<String> {
+    pub(super) fn log(&self, member: usize) -> Vec<String> {
         self.processes[member].as_ref().map(Process::lines).unwrap_or_default()
     }
 
     /// Starts a process for `member` with the additional `flags`, and does not wait for it.
-    pub fn launch(&mut self, member: usize, flags: &[&str]) -> io::Result<()> {
+    pub(super) fn launch(&mut self, member: usize, flags: &[&str]) -> io::Result<()> {
         let mut args = self.identity_flags(member);
         args.extend([
             format!("--listen-client-urls=http://{}", self.client(member)),
@@ -108,20 +108,20 @@ impl Members {
     }
 
     /// Starts all members with the additional `flags`, and waits until they are ready.
-    pub fn start_all(&mut self, flags: &[&str]) -> Result<()> {
+    pub(super) fn start_all(&mut self, flags: &[&str]) -> Result<()> {
         (0..self.count()).try_for_each(|member| self.launch(member, flags))?;
         Ok((0..self.count()).try_for_each(|member| self.process(member).wait_ready(WAIT_TIMEOUT))?)
     }
 
     /// Stops a member with SIGTERM, which makes it write a checkpoint.
-    pub fn stop(&mut self, member: usize) -> Result<()> {
+    pub(super) fn stop(&mut self, member: usize) -> Result<()> {
         let status = self.process(member).terminate()?;
         assert!(status.is_some(), "m{member} did not exit after SIGTERM");
         Ok(())
     }
 
     /// Stops all members. The leader is last, so that no election adds an entry that a stopped member lacks.
-    pub fn stop_all(&mut self) -> Result<()> {
+    pub(super) fn stop_all(&mut self) -> Result<()> {
         let mut order: Vec<usize> = (0..self.count()).collect();
         let (leader, _) = self.wait_leader(&order)?;
         order.rotate_left(leader + 1);
@@ -129,22 +129,22 @@ impl Members {
     }
 
     /// Returns the member's most recent process, which may have exited.
-    pub fn process(&mut self, member: usize) -> &mut Process {
+    pub(super) fn process(&mut self, member: usize) -> &mut Process {
         self.processes[member].as_mut().expect("the member has been launched")
     }
 
     /// Returns the exit status of the member's most recent process, or `None` if it is running.
-    pub fn exit_status(&mut self, member: usize) -> io::Result<Option<ExitStatus>> {
+    pub(super) fn exit_status(&mut self, member: usize) -> io::Result<Option<ExitStatus>> {
         let process = self.process(member);
         if process.is_running() { Ok(None) } else { process.wait(Duration::ZERO) }
     }
 
-    pub fn status(&self, member: usize) -> Option<pb::StatusResponse> {
+    pub(super) fn status(&self, member: usize) -> Option<pb::StatusResponse> {
         Client::open(self.client(member)).ok()?.status().ok()?.ok()
     }
 
     /// Returns the HTTP response to a request for the member's metrics.
-    pub fn metrics(&self, member: usize) -> io::Result<String> {
+    pub(super) fn metrics(&self, member: usize) -> io::Result<String> {
         let mut stream = TcpStream::connect(self.client(member))?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
@@ -152,7 +152,7 @@ impl Members {
     }
 
     /// Waits until one of `candidates` is the leader, and returns that member and its term.
-    pub fn wait_leader(&self, candidates: &[usize]) -> Result<(usize, u64)> {
+    pub(super) fn wait_leader(&self, candidates: &[usize]) -> Result<(usize, u64)> {
         let mut leader = None;
         wait_until(WAIT_TIMEOUT, || {
             let statuses = candidates.iter().filter_map(|&member| Some((member, self.status(member)?)));
@@ -166,12 +166,12 @@ impl Members {
     }
 
     /// Runs `kontiki utl verify` on the data directory of a stopped member.
-    pub fn verify(&self, member: usize) -> io::Result<ProcessOutput> {
+    pub(super) fn verify(&self, member: usize) -> io::Result<ProcessOutput> {
         self.binary.run(&["utl", "verify", &format!("m{member}")], WAIT_TIMEOUT)
     }
 
     /// Keeps the data directories, writes each member's log next to them, and returns their parent.
-    pub fn keep(&mut self) -> io::Result<&Path> {
+    pub(super) fn keep(&mut self) -> io::Result<&Path> {
         let dir = self.scratch.keep();
         for (member, process) in self.processes.iter().enumerate() {
             let lines = process.as_ref().map(Process::lines).unwrap_or_default();

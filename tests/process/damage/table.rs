@@ -46,7 +46,7 @@ pub(super) enum Part {
 
 impl Part {
     /// Returns the name of the part in the names of cells, and its description in the documentation.
-    pub fn names(self) -> (&'static str, &'static str) {
+    pub(super) fn names(self) -> (&'static str, &'static str) {
         match self {
             Part::Identity => ("identity", "`identity`"),
             Part::Founding => ("founding", "`founding.*`"),
@@ -91,7 +91,7 @@ pub(super) enum Damage {
 }
 
 impl Damage {
-    pub fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Missing => "missing",
             Empty => "empty",
@@ -239,13 +239,13 @@ pub(super) struct Cell {
 
 impl Cell {
     /// Returns whether the damage leaves a directory that no offline check can tell from an intact one.
-    pub fn is_rollback(&self) -> bool {
+    pub(super) fn is_rollback(&self) -> bool {
         self.damage == Older && matches!(self.part, Part::WalActive | Part::MemberDir)
     }
 
     /// Returns whether `filter` selects this cell. A filter is a list of alternatives separated by commas. An
     /// alternative is a list of texts separated by slashes, each of which must begin a part of the name.
-    pub fn matches(&self, filter: &str) -> bool {
+    pub(super) fn matches(&self, filter: &str) -> bool {
         let name = self.to_string();
         let begins_a_part = |text: &str| name.split('/').any(|part| part.starts_with(text));
         filter.split(',').any(|alternative| alternative.split('/').all(begins_a_part))

@@ -30,7 +30,7 @@ impl Template {
     ///
     /// After an untimely election, a member may catch up by a snapshot and then lack some kinds of files. The
     /// template is built again in that case.
-    pub fn build(binary: &Binary, count: usize) -> Result<Template> {
+    pub(super) fn build(binary: &Binary, count: usize) -> Result<Template> {
         const PARTS: [Part; 3] = [Part::WalObsolete, Part::HistoryOld, Part::IndexTree];
         for _ in 0..ATTEMPTS_MAX {
             let template = Template::populate(binary, count)?;

@@ -12,10 +12,10 @@ use kontiki_tests::harness::workload::{Call, ExpectedErrors, Kind, Mix, ROLE, Se
 use prost::Message;
 
 /// The user whose permissions the load changes. It has the role of the same name.
-pub const LIMITED: &str = ROLE;
+pub(super) const LIMITED: &str = ROLE;
 
 /// Every type of request that etcd writes to its WAL in normal use. Many of the requests fail on purpose.
-pub const MIX: Mix = Mix {
+pub(super) const MIX: Mix = Mix {
     weights: &[
         (Kind::Insert, 20),
         (Kind::Put, 4),
@@ -40,18 +40,18 @@ pub const MIX: Mix = Mix {
 };
 
 /// Inserts one key, which depends only on `seed`. The write must succeed.
-pub fn insert(client: &mut Client, seed: u64) -> Result<Vec<Call>> {
+pub(super) fn insert(client: &mut Client, seed: u64) -> Result<Vec<Call>> {
     let mix = Mix { weights: &[(Kind::Insert, 1)], expected_errors: ExpectedErrors::Unavailable, ..MIX };
     Session::new(mix, seed).run(client, 1)
 }
 
 /// Connects as `root`, or without credentials if authentication is disabled.
-pub fn connect(address: SocketAddr) -> Result<Client> {
+pub(super) fn connect(address: SocketAddr) -> Result<Client> {
     Ok(log_in(address, "root").or_else(|_| Client::open(address))?)
 }
 
 /// Enables authentication, with the users `root` and [`LIMITED`]. Each has a role of the same name.
-pub fn enable_auth(client: &mut Client) -> Result<()> {
+pub(super) fn enable_auth(client: &mut Client) -> Result<()> {
     for name in ["root", LIMITED] {
         let user = pb::AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
         call_auth(client, "UserAdd", &user)?;
@@ -63,7 +63,7 @@ pub fn enable_auth(client: &mut Client) -> Result<()> {
 }
 
 /// Writes one key, and then describes everything that an import must preserve, one item in each line.
-pub fn describe_state(client: &mut Client) -> Result<Vec<String>> {
+pub(super) fn describe_state(client: &mut Client) -> Result<Vec<String>> {
     // etcd responds from a cache if the current revision is that of a compaction.
     let header = expect_ok(client.put(b"last", b""))?.header.unwrap_or_default();
     let mut lines = vec![format!("member {:x} of cluster {:x}", header.member_id, header.cluster_id)];
@@ -72,7 +72,7 @@ pub fn describe_state(client: &mut Client) -> Result<Vec<String>> {
 }
 
 /// Describes the state that all members share, one item in each line.
-pub fn describe_replicated_state(client: &mut Client) -> Result<Vec<String>> {
+pub(super) fn describe_replicated_state(client: &mut Client) -> Result<Vec<String>> {
     fn ask<R: Message + Default>(client: &mut Client, method: &str, request: &impl Message) -> Result<R> {
         Ok(expect_ok(client.call(&format!("/etcdserverpb.{method}"), request))?)
     }
@@ -104,7 +104,7 @@ pub fn describe_replicated_state(client: &mut Client) -> Result<Vec<String>> {
 }
 
 /// Describes the members of the cluster, one in each line.
-pub fn describe_members(client: &mut Client) -> Result<Vec<String>> {
+pub(super) fn describe_members(client: &mut Client) -> Result<Vec<String>> {
     let request = pb::MemberListRequest { linearizable: true };
     let mut list: pb::MemberListResponse =
         expect_ok(client.call("/etcdserverpb.Cluster/MemberList", &request))?;
@@ -116,7 +116,7 @@ pub fn describe_members(client: &mut Client) -> Result<Vec<String>> {
 }
 
 /// Adds two learners that never start, and removes the first. The cluster keeps its quorum.
-pub fn change_members(client: &mut Client) -> Result<()> {
+pub(super) fn change_members(client: &mut Client) -> Result<()> {
     for port in [1, 2] {
         let request =
             pb::MemberAddRequest { peer_ur_ls: vec![format!("http://127.0.0.1:{port}")], is_learner: true };

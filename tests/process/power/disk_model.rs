@@ -33,7 +33,7 @@ type FileId = usize;
 
 /// The files and directory entries of a simulated disk.
 #[derive(Debug, Default)]
-pub struct DiskModel {
+pub(super) struct DiskModel {
     files: Vec<FileState>,
     /// The directory entries that a running server sees.
     visible: BTreeMap<String, FileId>,
@@ -94,11 +94,11 @@ enum Loss {
 }
 
 /// The contents of a data directory, by relative path.
-pub type Image = BTreeMap<String, Vec<u8>>;
+pub(super) type Image = BTreeMap<String, Vec<u8>>;
 
 impl DiskModel {
     /// Creates a disk on which `files` are stable.
-    pub fn new(files: Image) -> DiskModel {
+    pub(super) fn new(files: Image) -> DiskModel {
         let mut disk = DiskModel::default();
         for (path, stable) in files {
             disk.stable.insert(path, disk.files.len());
@@ -114,7 +114,7 @@ impl DiskModel {
     ///
     /// Panics if the recording is inconsistent: an operation ends without having started, refers to a missing
     /// file, or is a durable write that overlaps a write in flight.
-    pub fn handle(&mut self, event: &Event) {
+    pub(super) fn handle(&mut self, event: &Event) {
         match &event.kind {
             EventKind::Begin(op) => {
                 let operation = self.begin(event.id, op);
@@ -200,7 +200,7 @@ impl DiskModel {
     ///
     /// Operations that were in flight take the effect that is found in the files. Everything else must be
     /// exactly as recorded.
-    pub fn reconcile(&mut self, directory: &Path) -> io::Result<Result<(), String>> {
+    pub(super) fn reconcile(&mut self, directory: &Path) -> io::Result<Result<(), String>> {
         let found = read_tree(directory)?;
         for (id, operation) in std::mem::take(&mut self.in_flight) {
             match operation {
@@ -266,7 +266,7 @@ impl DiskModel {
     }
 
     /// Returns one image that a power failure could leave at this point, chosen by `random`.
-    pub fn power_failure(&self, random: &mut Random) -> Image {
+    pub(super) fn power_failure(&self, random: &mut Random) -> Image {
         let mut names = self.stable.clone();
         let in_flight = self.in_flight.values().filter_map(|operation| match operation {
             InFlight::DirChange(change) => Some(change),
@@ -419,7 +419,7 @@ impl DirChange {
 }
 
 /// Writes `image` to the new directory `target`.
-pub fn write_tree(image: &Image, target: &Path) -> io::Result<()> {
+pub(super) fn write_tree(image: &Image, target: &Path) -> io::Result<()> {
     for directory in ["log", "history"] {
         fs::create_dir_all(target.join(directory))?;
     }

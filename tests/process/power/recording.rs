@@ -5,7 +5,7 @@ use std::io;
 
 /// A disk operation. All paths are relative to the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Op {
+pub(super) enum Op {
     /// Writes bytes to a file.
     Write {
         /// The file to write.
@@ -45,7 +45,7 @@ pub enum Op {
 
 /// The start or the completion of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+pub(super) struct Event {
     /// The time of the event, in nanoseconds of `CLOCK_MONOTONIC`.
     pub time_ns: u64,
     /// The ID of the operation, which its start and its completion share.
@@ -56,7 +56,7 @@ pub struct Event {
 
 /// The two kinds of [`Event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum EventKind {
+pub(super) enum EventKind {
     /// The operation was submitted to the kernel.
     Begin(Op),
     /// The operation completed. The flag is true if it succeeded.
@@ -64,7 +64,7 @@ pub enum EventKind {
 }
 
 /// Parses all complete records. An incomplete last record is ignored, because a kill may have truncated it.
-pub fn parse(mut bytes: &[u8]) -> io::Result<Vec<Event>> {
+pub(super) fn parse(mut bytes: &[u8]) -> io::Result<Vec<Event>> {
     let mut events = Vec::new();
     while let Some((len, rest)) = bytes.split_first_chunk() {
         let Some((record, rest)) = rest.split_at_checked(u32::from_le_bytes(*len) as usize) else { break };

@@ -21,20 +21,21 @@ use kontiki_tests::harness::wait::HANG_TIMEOUT;
 use kontiki_tests::harness::watcher::Watcher;
 use kontiki_tests::harness::workload::{Call, Mix, Record, RetryPolicy, Workload};
 
-pub use porcupine::Porcupine;
+pub(crate) use porcupine::Porcupine;
 
 /// Flags that keep Kontiki's Raft log short, so that a follower that was down needs a Raft snapshot to catch
 /// up.
-pub const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=500", "--snapshot-catchup-entries=100"];
+pub(crate) const SHORT_LOG: [&str; 2] =
+    ["--kontiki-checkpoint-entries=500", "--snapshot-catchup-entries=100"];
 /// The prefix of the keys that a test may write besides the workload. Each may be written once in a round.
-pub const BULK_PREFIX: &str = "bulk/";
+pub(crate) const BULK_PREFIX: &str = "bulk/";
 /// The minimum duration of the load before and after a disturbance.
-pub const QUIET_PERIOD: Duration = Duration::from_millis(500);
+pub(crate) const QUIET_PERIOD: Duration = Duration::from_millis(500);
 /// The minimum number of writes in that period, which shows that the cluster serves its clients.
 const QUIET_WRITES_MIN: u64 = 20;
 
 /// A cluster, and the state of its verification.
-pub struct Rounds {
+pub(crate) struct Rounds {
     pub cluster: Cluster,
     /// The operations of the load. The default is [`Mix::CONTENDED`].
     pub mix: Mix,
@@ -43,17 +44,17 @@ pub struct Rounds {
 }
 
 impl Rounds {
-    pub fn new(cluster: Cluster, porcupine: Porcupine) -> Rounds {
+    pub(crate) fn new(cluster: Cluster, porcupine: Porcupine) -> Rounds {
         Rounds { cluster, mix: Mix::CONTENDED, checker: Checker::default(), porcupine }
     }
 
     /// Starts a watcher on each member. The watchers of a round must start before its load.
-    pub fn watch(&self) -> Vec<Watcher> {
+    pub(crate) fn watch(&self) -> Vec<Watcher> {
         Watcher::on_each(&self.cluster.clients(), self.checker.revision())
     }
 
     /// Runs `disturb` under the load of one client for each of `policies`. Each load needs its own `seed`.
-    pub fn under_load(
+    pub(crate) fn under_load(
         &mut self,
         policies: &[RetryPolicy],
         seed: u64,
@@ -72,7 +73,7 @@ impl Rounds {
     }
 
     /// Compacts the revisions of the earlier rounds. They have been verified, so the outcome does not matter.
-    pub fn compact(&self) -> Result<()> {
+    pub(crate) fn compact(&self) -> Result<()> {
         if self.checker.revision() > 1 {
             let _ = self.connect_to_leader()?.compact(self.checker.revision(), false)?;
         }
@@ -80,7 +81,7 @@ impl Rounds {
     }
 
     /// Ends a round: waits until the members agree, and verifies the calls and events against their history.
-    pub fn verify(&mut self, watchers: Vec<Watcher>, calls: &[Call]) -> Result<()> {
+    pub(crate) fn verify(&mut self, watchers: Vec<Watcher>, calls: &[Call]) -> Result<()> {
         let (newest, bulk_revisions) = clear_bulk(&mut self.connect_to_leader()?)?;
         let state = self.checker.state().clone();
         let history = self.checker.verify_round(&self.cluster, watchers, calls, newest, &bulk_revisions)?;
@@ -112,7 +113,7 @@ fn clear_bulk(client: &mut Client) -> Result<(i64, BTreeSet<i64>)> {
 }
 
 /// Stops a member with SIGTERM, starts it through `launcher`, and waits until it has caught up.
-pub fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Result<()> {
+pub(crate) fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Result<()> {
     cluster.stop(index)?;
     cluster.launch_with_wrapper(index, launcher)?;
     cluster.wait_ready(index)?;
@@ -120,7 +121,7 @@ pub fn restart(cluster: &mut Cluster, index: usize, launcher: &[String]) -> Resu
 }
 
 /// Transfers leadership to the member with the given index.
-pub fn make_leader(cluster: &Cluster, index: usize) -> Result<()> {
+pub(crate) fn make_leader(cluster: &Cluster, index: usize) -> Result<()> {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let leader = cluster.wait_leader()?;

@@ -44,13 +44,13 @@ const IDENTIFYING_BYTES: usize = 48;
 
 /// The compiled Porcupine program.
 #[derive(Debug)]
-pub struct Porcupine {
+pub(crate) struct Porcupine {
     program: PathBuf,
 }
 
 impl Porcupine {
     /// Builds the program. The build may download modules, so it cannot run in a private network namespace.
-    pub fn build() -> Result<Porcupine> {
+    pub(crate) fn build() -> Result<Porcupine> {
         let source = workspace().join("tests/borrowed/porcupine");
         let program = workspace().join("target/clients/porcupine");
         // Tests that run in parallel share the program. Only the first of them writes it.
@@ -64,7 +64,7 @@ impl Porcupine {
     }
 
     /// Checks that `calls` are linearizable, starting from `state`. A search that times out is only reported.
-    pub fn verify(&self, state: &State, history: &History, calls: &[Call]) -> Result<()> {
+    pub(crate) fn verify(&self, state: &State, history: &History, calls: &[Call]) -> Result<()> {
         let mut child = Command::new(&self.program).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut text = Vec::new();
         for line in lines(state, history, calls) {

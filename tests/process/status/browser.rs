@@ -48,7 +48,7 @@ pub(super) struct Browser {
 
 impl Browser {
     /// Starts the `chromium` on `PATH`, and opens an empty tab.
-    pub fn start() -> Result<Browser> {
+    pub(super) fn start() -> Result<Browser> {
         let dirs = std::env::var_os("PATH").unwrap_or_default();
         let found = std::env::split_paths(&dirs).map(|dir| dir.join("chromium")).find(|path| path.exists());
         let hint = "install it, for example with `apt install chromium`";
@@ -99,12 +99,12 @@ impl Browser {
     }
 
     /// Loads `url` in the tab.
-    pub fn open(&mut self, url: &str) -> Result<()> {
+    pub(super) fn open(&mut self, url: &str) -> Result<()> {
         self.call("Page.navigate", json!({ "url": url })).map(drop)
     }
 
     /// Runs `script` in the page, waits for it if it is a promise, and returns its value.
-    pub fn evaluate(&mut self, script: &str) -> Result<Value> {
+    pub(super) fn evaluate(&mut self, script: &str) -> Result<Value> {
         let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
         let mut result = self.call("Runtime.evaluate", params)?;
         ensure!(result["exceptionDetails"].is_null(), "{script} failed: {result}");
@@ -112,13 +112,13 @@ impl Browser {
     }
 
     /// Returns the text that the page shows, which is empty while a page is being loaded.
-    pub fn text(&mut self) -> String {
+    pub(super) fn text(&mut self) -> String {
         let text = self.evaluate("document.body.innerText").unwrap_or_default();
         text.as_str().unwrap_or_default().to_owned()
     }
 
     /// Waits until the page shows all of `texts` at once.
-    pub fn wait_for(&mut self, texts: &[&str]) -> Result<()> {
+    pub(super) fn wait_for(&mut self, texts: &[&str]) -> Result<()> {
         let found = wait_until(2 * HANG_TIMEOUT, || {
             std::thread::sleep(std::time::Duration::from_millis(200));
             let shown = self.text();
@@ -129,7 +129,7 @@ impl Browser {
     }
 
     /// Sets the width of the window in pixels, and the preferred color scheme: `light` or `dark`.
-    pub fn set_screen(&mut self, width: u32, scheme: &str) -> Result<()> {
+    pub(super) fn set_screen(&mut self, width: u32, scheme: &str) -> Result<()> {
         let metrics = json!({ "width": width, "height": 640, "deviceScaleFactor": 1, "mobile": false });
         self.call("Emulation.setDeviceMetricsOverride", metrics)?;
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
@@ -137,7 +137,7 @@ impl Browser {
     }
 
     /// Checks that the page is no wider than the window, and writes a picture of all of it to `file`.
-    pub fn screenshot(&mut self, file: &Path) -> Result<()> {
+    pub(super) fn screenshot(&mut self, file: &Path) -> Result<()> {
         // The charts take on a new width with the next report.
         self.evaluate("new Promise(done => setTimeout(done, 1200))")?;
         let size = self.evaluate(
