@@ -12,7 +12,7 @@ use crate::command::RequestId;
 /// The times at which a write passed through its stages on this member.
 ///
 /// Every write carries these times, so the later ones are stored compactly, in microseconds after `submitted_at`.
-/// Unless [writes are traced](super::Replica::begin_traced_iteration), only `submitted_at` and `durable_us` are
+/// Unless [writes are traced](super::WritesHandle::begin_traced_iteration), only `submitted_at` and `durable_us` are
 /// set, and only on the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteTimings {
