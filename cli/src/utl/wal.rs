@@ -12,8 +12,7 @@ use server::datadir::{self, DataDir, DataDirError, LOCK_WAIT};
 use storage::disk::DiskError;
 use storage::disk::file::FileDisk;
 use storage::pager;
-use storage::wal::recover::RecoverError;
-use storage::wal::recover::Voters;
+use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{EntryId, Identity, inspect};
 
 use super::ToolReport;

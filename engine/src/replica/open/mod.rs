@@ -16,6 +16,7 @@ use raft::{
     ConfState, Entry, HardState, LogIndex, MemberId, Raft, RecoveryTarget, RestoreError, Restored, Term,
 };
 use storage::deletion::{self, Evidence};
+use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, DiskError, FileName};
 use storage::pager::{self, PagerError};
 use storage::seeded;
@@ -498,12 +499,14 @@ fn voters(config: &Config, members: Option<&IndexedConfState>) -> Voters {
 }
 
 /// Returns whether the member on `disk` is the only voter, according to its index and its WAL. This also
-/// works on a corrupt WAL, and is meant for the offline tool that truncates one.
+/// works on a corrupt WAL, and is meant for the offline tool that truncates one. It changes no file.
 ///
 /// # Errors
 ///
 /// Returns an error if the index or the WAL cannot be read.
 pub fn find_voters(config: &Config, disk: &mut dyn Disk) -> Result<Voters, Error> {
+    // Opening a blank index initializes it.
+    let disk = &mut OverlayDisk::new(disk).map_err(|error| Error::Index(PagerError::Disk(error)))?;
     let opened = pager::open(disk, None, config.index_limits).map_err(Error::Index)?;
     let (mut applied, mut members) = (EntryId::default(), None);
     if let Some(meta) =
