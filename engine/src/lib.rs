@@ -64,7 +64,7 @@
 //!
 //! let put = Put { key: b"greeting", value: b"hello", ..Put::default() };
 //! let request_bytes = put.key.len() + put.value.len();
-//! replica.propose(Instant::now(), CallId(1), &Write::Put(put), request_bytes)?;
+//! replica.writes_mut().propose(Instant::now(), CallId(1), &Write::Put(put), request_bytes)?;
 //! while !matches!(replica.poll_event(), Some(Event::Applied { .. })) {
 //!     run_once(&mut replica, &mut disk)?;
 //! }
