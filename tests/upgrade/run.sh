@@ -22,7 +22,8 @@ if [ ! -x "$old" ]; then
   rm -rf "$dir"
   mkdir -p "$dir/source"
   git archive "$commit" | tar -x -C "$dir/source"
-  (cd "$dir/source" && KONTIKI_GIT_SHA=${commit:0:8} cargo build --quiet --locked --package kontiki --target-dir target)
+  (cd "$dir/source" && KONTIKI_GIT_SHA=${commit:0:8} cargo build --quiet --locked --package kontiki \
+    --features test-flags --target-dir target)
   mv "$dir/source/target/debug/kontiki" "$old"
   rm -rf "$dir/source"
 fi
