@@ -1,6 +1,6 @@
 //! Reads and writes the little-endian integer fields of on-disk formats, at byte offsets.
 //!
-//! These functions panic if the field is out of bounds, so a caller checks the length of its input first.
+//! Each function panics if the field does not fit in the slice, so callers must check the length first.
 
 /// Reads the `u16` at byte offset `at`.
 ///

@@ -33,6 +33,7 @@ pub(super) fn install(member: &Path) -> Result<(), DataDirError> {
         file.and_then(|mut file| file.write_all(TEXT.as_bytes()).and_then(|()| file.sync_all()))
             .map_err(|error| DataDirError::Io(path, "create", error))?;
     }
-    // An earlier process may have created the file and stopped before this sync.
+    // An earlier process may have created the file and stopped before this sync. It may likewise have removed
+    // `rollback-open`, which must not come back after this process has voted.
     sync_dir(member)
 }
