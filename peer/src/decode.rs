@@ -7,6 +7,7 @@ use engine::mvcc::hash::KvHash;
 use engine::replica::message::{
     HashBody, HashOf, HealthBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
 };
+use engine::replica::{Condition, HealthReport, Majority, StuckCause};
 use engine::types::{LeaseId, Revision, Seq};
 use raft::{
     AppendOutcome, ConfChange, ConfState, Entry, EntryKind, LogIndex, MemberId, Payload, ReadRound,
@@ -73,9 +74,13 @@ fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
         }
         Body::MembershipProbe => member(MembershipBody::Probe),
         Body::MembershipRemoved => member(MembershipBody::Removed),
-        Body::DiskStatus => {
-            health(HealthBody::DiskStatus { is_full: envelope.body_as_disk_status()?.is_full() })
+        Body::HealthReport => health(HealthBody::Report(health_report(envelope.body_as_health_report()?)?)),
+        Body::HealthProbe => {
+            data.take_rest();
+            health(HealthBody::Probe)
         }
+        Body::Resigned => health(HealthBody::Resigned),
+        Body::DiskHasRoom => health(HealthBody::DiskHasRoom),
         Body::TransferDeclined => health(HealthBody::TransferDeclined),
         Body::HashOfCompaction
         | Body::HashOfRevision
@@ -129,6 +134,34 @@ fn rejection(reason: fb::ChangeRejection) -> Option<ChangeRejection> {
         fb::ChangeRejection::NotEnoughStartedMembers => ChangeRejection::NotEnoughStartedMembers,
         fb::ChangeRejection::UnhealthyCluster => ChangeRejection::UnhealthyCluster,
         _ => return None,
+    })
+}
+
+fn health_report(report: fb::HealthReport<'_>) -> Option<HealthReport> {
+    let condition = match report.condition() {
+        fb::Condition::Prompt => Condition::Prompt,
+        fb::Condition::Slow => Condition::Slow,
+        fb::Condition::Repairing => Condition::Repairing,
+        fb::Condition::DiskFull => Condition::Stuck(StuckCause::DiskFull),
+        fb::Condition::DiskWrites => Condition::Stuck(StuckCause::DiskWrites),
+        fb::Condition::DiskReads => Condition::Stuck(StuckCause::DiskReads),
+        fb::Condition::NotReceiving => Condition::Stuck(StuckCause::NotReceiving),
+        fb::Condition::NotForwarding => Condition::Stuck(StuckCause::NotForwarding),
+        fb::Condition::NotCommitting => Condition::Stuck(StuckCause::NotCommitting),
+        _ => return None,
+    };
+    let majority = match report.majority() {
+        fb::Majority::Absent => Majority::Absent,
+        fb::Majority::Slow => Majority::Slow,
+        fb::Majority::Prompt => Majority::Prompt,
+        _ => return None,
+    };
+    Some(HealthReport {
+        condition,
+        majority,
+        commit: report.commit().map(LogIndex),
+        hears_recipient: report.hears_recipient(),
+        is_receiving: report.is_receiving(),
     })
 }
 

@@ -4,8 +4,10 @@ use bytes::Bytes;
 use engine::membership::ChangeRejection;
 use engine::mvcc::hash::KvHash;
 use engine::replica::message::{
-    HashBody, HashOf, HealthBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
+    HashBody, HashOf, HealthBody, LARGE_MESSAGE_BYTES, LeaseBody, LeaseTimes, MembershipBody, Message,
+    SnapshotBody, SpaceShortage,
 };
+use engine::replica::{Condition, HealthReport, Majority, StuckCause};
 use engine::types::Revision;
 use flatbuffers::{FlatBufferBuilder, UnionWIPOffset, WIPOffset};
 use raft::{AppendOutcome, EntryKind, MemberId, Payload, SnapshotMeta, Term};
@@ -15,6 +17,9 @@ use super::frame::{self, Data};
 
 /// Initial capacity of the table builder, in bytes. Only messages with many entries need more.
 const TABLE_LEN: usize = 256;
+
+/// The data section of a health probe.
+static PROBE_PADDING: [u8; LARGE_MESSAGE_BYTES] = [0; LARGE_MESSAGE_BYTES];
 
 type Builder = FlatBufferBuilder<'static>;
 type Body<'a> = (fb::Body, WIPOffset<UnionWIPOffset>, Data<'a>);
@@ -158,8 +163,47 @@ fn lease(builder: &mut Builder, request_id: u64, body: LeaseBody) -> Body<'stati
 
 fn health(builder: &mut Builder, body: HealthBody) -> Body<'static> {
     match body {
-        HealthBody::DiskStatus { is_full } => body!(builder, DiskStatus, DiskStatusArgs { is_full }),
+        HealthBody::Report(report) => {
+            let args = health_report(report);
+            (
+                fb::Body::HealthReport,
+                fb::HealthReport::create(builder, &args).as_union_value(),
+                Data::Many(&[]),
+            )
+        }
+        HealthBody::Probe => {
+            let (body_type, body, _) = body!(builder, HealthProbe, HealthProbeArgs {});
+            (body_type, body, Data::One(Bytes::from_static(&PROBE_PADDING)))
+        }
+        HealthBody::Resigned => body!(builder, Resigned, ResignedArgs {}),
+        HealthBody::DiskHasRoom => body!(builder, DiskHasRoom, DiskHasRoomArgs {}),
         HealthBody::TransferDeclined => body!(builder, TransferDeclined, TransferDeclinedArgs {}),
+    }
+}
+
+fn health_report(report: HealthReport) -> fb::HealthReportArgs {
+    let condition = match report.condition {
+        Condition::Prompt => fb::Condition::Prompt,
+        Condition::Slow => fb::Condition::Slow,
+        Condition::Repairing => fb::Condition::Repairing,
+        Condition::Stuck(StuckCause::DiskFull) => fb::Condition::DiskFull,
+        Condition::Stuck(StuckCause::DiskWrites) => fb::Condition::DiskWrites,
+        Condition::Stuck(StuckCause::DiskReads) => fb::Condition::DiskReads,
+        Condition::Stuck(StuckCause::NotReceiving) => fb::Condition::NotReceiving,
+        Condition::Stuck(StuckCause::NotForwarding) => fb::Condition::NotForwarding,
+        Condition::Stuck(StuckCause::NotCommitting) => fb::Condition::NotCommitting,
+    };
+    let majority = match report.majority {
+        Majority::Absent => fb::Majority::Absent,
+        Majority::Slow => fb::Majority::Slow,
+        Majority::Prompt => fb::Majority::Prompt,
+    };
+    fb::HealthReportArgs {
+        condition,
+        majority,
+        commit: report.commit.map(|index| index.0),
+        hears_recipient: report.hears_recipient,
+        is_receiving: report.is_receiving,
     }
 }
 

@@ -197,12 +197,214 @@ impl<'a> ::flatbuffers::Verifiable for ChangeRejection {
 
 impl ::flatbuffers::SimpleToVerifyInSlice for ChangeRejection {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MIN_BODY: u8 = 0;
+pub const ENUM_MIN_CONDITION: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_BODY: u8 = 40;
+pub const ENUM_MAX_CONDITION: u8 = 8;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_BODY: [Body; 41] = [
+pub const ENUM_VALUES_CONDITION: [Condition; 9] = [
+  Condition::Prompt,
+  Condition::Slow,
+  Condition::Repairing,
+  Condition::DiskFull,
+  Condition::DiskWrites,
+  Condition::DiskReads,
+  Condition::NotReceiving,
+  Condition::NotForwarding,
+  Condition::NotCommitting,
+];
+
+/// The health state of a member. Each value from `DiskFull` on is a reason why the member is stuck.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct Condition(pub u8);
+#[allow(non_upper_case_globals)]
+impl Condition {
+  pub const Prompt: Self = Self(0);
+  pub const Slow: Self = Self(1);
+  pub const Repairing: Self = Self(2);
+  pub const DiskFull: Self = Self(3);
+  pub const DiskWrites: Self = Self(4);
+  pub const DiskReads: Self = Self(5);
+  pub const NotReceiving: Self = Self(6);
+  pub const NotForwarding: Self = Self(7);
+  pub const NotCommitting: Self = Self(8);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 8;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Prompt,
+    Self::Slow,
+    Self::Repairing,
+    Self::DiskFull,
+    Self::DiskWrites,
+    Self::DiskReads,
+    Self::NotReceiving,
+    Self::NotForwarding,
+    Self::NotCommitting,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Prompt => Some("Prompt"),
+      Self::Slow => Some("Slow"),
+      Self::Repairing => Some("Repairing"),
+      Self::DiskFull => Some("DiskFull"),
+      Self::DiskWrites => Some("DiskWrites"),
+      Self::DiskReads => Some("DiskReads"),
+      Self::NotReceiving => Some("NotReceiving"),
+      Self::NotForwarding => Some("NotForwarding"),
+      Self::NotCommitting => Some("NotCommitting"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for Condition {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for Condition {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for Condition {
+    type Output = Condition;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for Condition {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Condition {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Condition {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_MAJORITY: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_MAJORITY: u8 = 2;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_MAJORITY: [Majority; 3] = [
+  Majority::Absent,
+  Majority::Slow,
+  Majority::Prompt,
+];
+
+/// How well a majority of the voters does without the receiver.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(transparent)]
+pub struct Majority(pub u8);
+#[allow(non_upper_case_globals)]
+impl Majority {
+  pub const Absent: Self = Self(0);
+  pub const Slow: Self = Self(1);
+  pub const Prompt: Self = Self(2);
+
+  pub const ENUM_MIN: u8 = 0;
+  pub const ENUM_MAX: u8 = 2;
+  pub const ENUM_VALUES: &'static [Self] = &[
+    Self::Absent,
+    Self::Slow,
+    Self::Prompt,
+  ];
+  /// Returns the variant's name or "" if unknown.
+  pub fn variant_name(self) -> Option<&'static str> {
+    match self {
+      Self::Absent => Some("Absent"),
+      Self::Slow => Some("Slow"),
+      Self::Prompt => Some("Prompt"),
+      _ => None,
+    }
+  }
+}
+impl ::core::fmt::Debug for Majority {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    if let Some(name) = self.variant_name() {
+      f.write_str(name)
+    } else {
+      f.write_fmt(format_args!("<UNKNOWN {:?}>", self.0))
+    }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for Majority {
+  type Inner = Self;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    let b = unsafe { ::flatbuffers::read_scalar_at::<u8>(buf, loc) };
+    Self(b)
+  }
+}
+
+impl ::flatbuffers::Push for Majority {
+    type Output = Majority;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        unsafe { ::flatbuffers::emplace_scalar::<u8>(dst, self.0) };
+    }
+}
+
+impl ::flatbuffers::EndianScalar for Majority {
+  type Scalar = u8;
+  #[inline]
+  fn to_little_endian(self) -> u8 {
+    self.0.to_le()
+  }
+  #[inline]
+  #[allow(clippy::wrong_self_convention)]
+  fn from_little_endian(v: u8) -> Self {
+    let b = u8::from_le(v);
+    Self(b)
+  }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Majority {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    u8::run_verifier(v, pos)
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Majority {}
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MIN_BODY: u8 = 0;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+pub const ENUM_MAX_BODY: u8 = 43;
+#[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
+#[allow(non_camel_case_types)]
+pub const ENUM_VALUES_BODY: [Body; 44] = [
   Body::NONE,
   Body::PreVote,
   Body::PreVoteReply,
@@ -228,7 +430,10 @@ pub const ENUM_VALUES_BODY: [Body; 41] = [
   Body::MembershipRejected,
   Body::MembershipProbe,
   Body::MembershipRemoved,
-  Body::DiskStatus,
+  Body::HealthReport,
+  Body::HealthProbe,
+  Body::Resigned,
+  Body::DiskHasRoom,
   Body::TransferDeclined,
   Body::HashOfCompaction,
   Body::HashOfRevision,
@@ -276,25 +481,28 @@ impl Body {
   pub const MembershipRejected: Self = Self(22);
   pub const MembershipProbe: Self = Self(23);
   pub const MembershipRemoved: Self = Self(24);
-  pub const DiskStatus: Self = Self(25);
-  pub const TransferDeclined: Self = Self(26);
-  pub const HashOfCompaction: Self = Self(27);
-  pub const HashOfRevision: Self = Self(28);
-  pub const HashAfterIndex: Self = Self(29);
-  pub const HashResponse: Self = Self(30);
-  pub const HashCompacted: Self = Self(31);
-  pub const HashUnverified: Self = Self(32);
-  pub const SnapshotRequest: Self = Self(33);
-  pub const SnapshotChunk: Self = Self(34);
-  pub const SnapshotProbe: Self = Self(35);
-  pub const SnapshotAck: Self = Self(36);
-  pub const SnapshotSyncing: Self = Self(37);
-  pub const SnapshotUnknownTransfer: Self = Self(38);
-  pub const SnapshotObsolete: Self = Self(39);
-  pub const SnapshotRefused: Self = Self(40);
+  pub const HealthReport: Self = Self(25);
+  pub const HealthProbe: Self = Self(26);
+  pub const Resigned: Self = Self(27);
+  pub const DiskHasRoom: Self = Self(28);
+  pub const TransferDeclined: Self = Self(29);
+  pub const HashOfCompaction: Self = Self(30);
+  pub const HashOfRevision: Self = Self(31);
+  pub const HashAfterIndex: Self = Self(32);
+  pub const HashResponse: Self = Self(33);
+  pub const HashCompacted: Self = Self(34);
+  pub const HashUnverified: Self = Self(35);
+  pub const SnapshotRequest: Self = Self(36);
+  pub const SnapshotChunk: Self = Self(37);
+  pub const SnapshotProbe: Self = Self(38);
+  pub const SnapshotAck: Self = Self(39);
+  pub const SnapshotSyncing: Self = Self(40);
+  pub const SnapshotUnknownTransfer: Self = Self(41);
+  pub const SnapshotObsolete: Self = Self(42);
+  pub const SnapshotRefused: Self = Self(43);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 40;
+  pub const ENUM_MAX: u8 = 43;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::NONE,
     Self::PreVote,
@@ -321,7 +529,10 @@ impl Body {
     Self::MembershipRejected,
     Self::MembershipProbe,
     Self::MembershipRemoved,
-    Self::DiskStatus,
+    Self::HealthReport,
+    Self::HealthProbe,
+    Self::Resigned,
+    Self::DiskHasRoom,
     Self::TransferDeclined,
     Self::HashOfCompaction,
     Self::HashOfRevision,
@@ -366,7 +577,10 @@ impl Body {
       Self::MembershipRejected => Some("MembershipRejected"),
       Self::MembershipProbe => Some("MembershipProbe"),
       Self::MembershipRemoved => Some("MembershipRemoved"),
-      Self::DiskStatus => Some("DiskStatus"),
+      Self::HealthReport => Some("HealthReport"),
+      Self::HealthProbe => Some("HealthProbe"),
+      Self::Resigned => Some("Resigned"),
+      Self::DiskHasRoom => Some("DiskHasRoom"),
       Self::TransferDeclined => Some("TransferDeclined"),
       Self::HashOfCompaction => Some("HashOfCompaction"),
       Self::HashOfRevision => Some("HashOfRevision"),
@@ -3413,100 +3627,405 @@ impl ::core::fmt::Debug for MembershipRemoved<'_> {
       ds.finish()
   }
 }
-pub enum DiskStatusOffset {}
+pub enum HealthReportOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// Reports that the sender's disk is full, or that it is no reason to keep the NOSPACE alarm.
-pub struct DiskStatus<'a> {
+/// Reports the sender's health. `commit` is absent unless the sender is in contact with a leader.
+pub struct HealthReport<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
 
-impl<'a> ::flatbuffers::Follow<'a> for DiskStatus<'a> {
-  type Inner = DiskStatus<'a>;
+impl<'a> ::flatbuffers::Follow<'a> for HealthReport<'a> {
+  type Inner = HealthReport<'a>;
   #[inline]
   unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
     Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
   }
 }
 
-impl<'a> DiskStatus<'a> {
-  pub const VT_IS_FULL: ::flatbuffers::VOffsetT = 4;
+impl<'a> HealthReport<'a> {
+  pub const VT_CONDITION: ::flatbuffers::VOffsetT = 4;
+  pub const VT_MAJORITY: ::flatbuffers::VOffsetT = 6;
+  pub const VT_COMMIT: ::flatbuffers::VOffsetT = 8;
+  pub const VT_HEARS_RECIPIENT: ::flatbuffers::VOffsetT = 10;
+  pub const VT_IS_RECEIVING: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    DiskStatus { _tab: table }
+    HealthReport { _tab: table }
   }
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args DiskStatusArgs
-  ) -> ::flatbuffers::WIPOffset<DiskStatus<'bldr>> {
-    let mut builder = DiskStatusBuilder::new(_fbb);
-    builder.add_is_full(args.is_full);
+    args: &'args HealthReportArgs
+  ) -> ::flatbuffers::WIPOffset<HealthReport<'bldr>> {
+    let mut builder = HealthReportBuilder::new(_fbb);
+    if let Some(x) = args.commit { builder.add_commit(x); }
+    builder.add_is_receiving(args.is_receiving);
+    builder.add_hears_recipient(args.hears_recipient);
+    builder.add_majority(args.majority);
+    builder.add_condition(args.condition);
     builder.finish()
   }
 
 
   #[inline]
-  pub fn is_full(&self) -> bool {
+  pub fn condition(&self) -> Condition {
     // Safety:
     // Created from valid Table for this object
     // which contains a valid value in this slot
-    unsafe { self._tab.get::<bool>(DiskStatus::VT_IS_FULL, Some(false)).unwrap()}
+    unsafe { self._tab.get::<Condition>(HealthReport::VT_CONDITION, Some(Condition::Prompt)).unwrap()}
+  }
+  #[inline]
+  pub fn majority(&self) -> Majority {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<Majority>(HealthReport::VT_MAJORITY, Some(Majority::Absent)).unwrap()}
+  }
+  #[inline]
+  pub fn commit(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(HealthReport::VT_COMMIT, None)}
+  }
+  #[inline]
+  pub fn hears_recipient(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(HealthReport::VT_HEARS_RECIPIENT, Some(false)).unwrap()}
+  }
+  #[inline]
+  pub fn is_receiving(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(HealthReport::VT_IS_RECEIVING, Some(false)).unwrap()}
   }
 }
 
-impl ::flatbuffers::Verifiable for DiskStatus<'_> {
+impl ::flatbuffers::Verifiable for HealthReport<'_> {
   #[inline]
   fn run_verifier(
     v: &mut ::flatbuffers::Verifier, pos: usize
   ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
     v.visit_table(pos)?
-     .visit_field::<bool>("is_full", Self::VT_IS_FULL, false)?
+     .visit_field::<Condition>("condition", Self::VT_CONDITION, false)?
+     .visit_field::<Majority>("majority", Self::VT_MAJORITY, false)?
+     .visit_field::<u64>("commit", Self::VT_COMMIT, false)?
+     .visit_field::<bool>("hears_recipient", Self::VT_HEARS_RECIPIENT, false)?
+     .visit_field::<bool>("is_receiving", Self::VT_IS_RECEIVING, false)?
      .finish();
     Ok(())
   }
 }
-pub struct DiskStatusArgs {
-    pub is_full: bool,
+pub struct HealthReportArgs {
+    pub condition: Condition,
+    pub majority: Majority,
+    pub commit: Option<u64>,
+    pub hears_recipient: bool,
+    pub is_receiving: bool,
 }
-impl<'a> Default for DiskStatusArgs {
+impl<'a> Default for HealthReportArgs {
   #[inline]
   fn default() -> Self {
-    DiskStatusArgs {
-      is_full: false,
+    HealthReportArgs {
+      condition: Condition::Prompt,
+      majority: Majority::Absent,
+      commit: None,
+      hears_recipient: false,
+      is_receiving: false,
     }
   }
 }
 
-pub struct DiskStatusBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+pub struct HealthReportBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
   fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
   start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
 }
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DiskStatusBuilder<'a, 'b, A> {
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HealthReportBuilder<'a, 'b, A> {
   #[inline]
-  pub fn add_is_full(&mut self, is_full: bool) {
-    self.fbb_.push_slot::<bool>(DiskStatus::VT_IS_FULL, is_full, false);
+  pub fn add_condition(&mut self, condition: Condition) {
+    self.fbb_.push_slot::<Condition>(HealthReport::VT_CONDITION, condition, Condition::Prompt);
   }
   #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DiskStatusBuilder<'a, 'b, A> {
+  pub fn add_majority(&mut self, majority: Majority) {
+    self.fbb_.push_slot::<Majority>(HealthReport::VT_MAJORITY, majority, Majority::Absent);
+  }
+  #[inline]
+  pub fn add_commit(&mut self, commit: u64) {
+    self.fbb_.push_slot_always::<u64>(HealthReport::VT_COMMIT, commit);
+  }
+  #[inline]
+  pub fn add_hears_recipient(&mut self, hears_recipient: bool) {
+    self.fbb_.push_slot::<bool>(HealthReport::VT_HEARS_RECIPIENT, hears_recipient, false);
+  }
+  #[inline]
+  pub fn add_is_receiving(&mut self, is_receiving: bool) {
+    self.fbb_.push_slot::<bool>(HealthReport::VT_IS_RECEIVING, is_receiving, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HealthReportBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
-    DiskStatusBuilder {
+    HealthReportBuilder {
       fbb_: _fbb,
       start_: start,
     }
   }
   #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<DiskStatus<'a>> {
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HealthReport<'a>> {
     let o = self.fbb_.end_table(self.start_);
     ::flatbuffers::WIPOffset::new(o.value())
   }
 }
 
-impl ::core::fmt::Debug for DiskStatus<'_> {
+impl ::core::fmt::Debug for HealthReport<'_> {
   fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("DiskStatus");
-      ds.field("is_full", &self.is_full());
+    let mut ds = f.debug_struct("HealthReport");
+      ds.field("condition", &self.condition());
+      ds.field("majority", &self.majority());
+      ds.field("commit", &self.commit());
+      ds.field("hears_recipient", &self.hears_recipient());
+      ds.field("is_receiving", &self.is_receiving());
+      ds.finish()
+  }
+}
+pub enum HealthProbeOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Tests whether large messages reach the leader. The data section is padding.
+pub struct HealthProbe<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for HealthProbe<'a> {
+  type Inner = HealthProbe<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> HealthProbe<'a> {
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    HealthProbe { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    _args: &'args HealthProbeArgs
+  ) -> ::flatbuffers::WIPOffset<HealthProbe<'bldr>> {
+    let mut builder = HealthProbeBuilder::new(_fbb);
+    builder.finish()
+  }
+
+}
+
+impl ::flatbuffers::Verifiable for HealthProbe<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct HealthProbeArgs {
+}
+impl<'a> Default for HealthProbeArgs {
+  #[inline]
+  fn default() -> Self {
+    HealthProbeArgs {
+    }
+  }
+}
+
+pub struct HealthProbeBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HealthProbeBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HealthProbeBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    HealthProbeBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HealthProbe<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for HealthProbe<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("HealthProbe");
+      ds.finish()
+  }
+}
+pub enum ResignedOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Reports that the sender has stepped down as the leader.
+pub struct Resigned<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for Resigned<'a> {
+  type Inner = Resigned<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> Resigned<'a> {
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    Resigned { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    _args: &'args ResignedArgs
+  ) -> ::flatbuffers::WIPOffset<Resigned<'bldr>> {
+    let mut builder = ResignedBuilder::new(_fbb);
+    builder.finish()
+  }
+
+}
+
+impl ::flatbuffers::Verifiable for Resigned<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct ResignedArgs {
+}
+impl<'a> Default for ResignedArgs {
+  #[inline]
+  fn default() -> Self {
+    ResignedArgs {
+    }
+  }
+}
+
+pub struct ResignedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ResignedBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ResignedBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    ResignedBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<Resigned<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for Resigned<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("Resigned");
+      ds.finish()
+  }
+}
+pub enum DiskHasRoomOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Reports that the sender's disk is no reason to keep the NOSPACE alarm.
+pub struct DiskHasRoom<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for DiskHasRoom<'a> {
+  type Inner = DiskHasRoom<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> DiskHasRoom<'a> {
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    DiskHasRoom { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    _args: &'args DiskHasRoomArgs
+  ) -> ::flatbuffers::WIPOffset<DiskHasRoom<'bldr>> {
+    let mut builder = DiskHasRoomBuilder::new(_fbb);
+    builder.finish()
+  }
+
+}
+
+impl ::flatbuffers::Verifiable for DiskHasRoom<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct DiskHasRoomArgs {
+}
+impl<'a> Default for DiskHasRoomArgs {
+  #[inline]
+  fn default() -> Self {
+    DiskHasRoomArgs {
+    }
+  }
+}
+
+pub struct DiskHasRoomBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DiskHasRoomBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DiskHasRoomBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    DiskHasRoomBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<DiskHasRoom<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for DiskHasRoom<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("DiskHasRoom");
       ds.finish()
   }
 }
@@ -5551,13 +6070,55 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_disk_status(&self) -> Option<DiskStatus<'a>> {
-    if self.body_type() == Body::DiskStatus {
+  pub fn body_as_health_report(&self) -> Option<HealthReport<'a>> {
+    if self.body_type() == Body::HealthReport {
       let u = self.body();
       // Safety:
       // Created from a valid Table for this object
       // Which contains a valid union in this slot
-      Some(unsafe { DiskStatus::init_from_table(u) })
+      Some(unsafe { HealthReport::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_health_probe(&self) -> Option<HealthProbe<'a>> {
+    if self.body_type() == Body::HealthProbe {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { HealthProbe::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_resigned(&self) -> Option<Resigned<'a>> {
+    if self.body_type() == Body::Resigned {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { Resigned::init_from_table(u) })
+    } else {
+      None
+    }
+  }
+
+  #[inline]
+  #[allow(non_snake_case)]
+  pub fn body_as_disk_has_room(&self) -> Option<DiskHasRoom<'a>> {
+    if self.body_type() == Body::DiskHasRoom {
+      let u = self.body();
+      // Safety:
+      // Created from a valid Table for this object
+      // Which contains a valid union in this slot
+      Some(unsafe { DiskHasRoom::init_from_table(u) })
     } else {
       None
     }
@@ -5810,7 +6371,10 @@ impl ::flatbuffers::Verifiable for Envelope<'_> {
           Body::MembershipRejected => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipRejected>>("Body::MembershipRejected", pos),
           Body::MembershipProbe => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipProbe>>("Body::MembershipProbe", pos),
           Body::MembershipRemoved => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipRemoved>>("Body::MembershipRemoved", pos),
-          Body::DiskStatus => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<DiskStatus>>("Body::DiskStatus", pos),
+          Body::HealthReport => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HealthReport>>("Body::HealthReport", pos),
+          Body::HealthProbe => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HealthProbe>>("Body::HealthProbe", pos),
+          Body::Resigned => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<Resigned>>("Body::Resigned", pos),
+          Body::DiskHasRoom => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<DiskHasRoom>>("Body::DiskHasRoom", pos),
           Body::TransferDeclined => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<TransferDeclined>>("Body::TransferDeclined", pos),
           Body::HashOfCompaction => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashOfCompaction>>("Body::HashOfCompaction", pos),
           Body::HashOfRevision => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HashOfRevision>>("Body::HashOfRevision", pos),
@@ -6070,8 +6634,29 @@ impl ::core::fmt::Debug for Envelope<'_> {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
           }
         },
-        Body::DiskStatus => {
-          if let Some(x) = self.body_as_disk_status() {
+        Body::HealthReport => {
+          if let Some(x) = self.body_as_health_report() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::HealthProbe => {
+          if let Some(x) = self.body_as_health_probe() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::Resigned => {
+          if let Some(x) = self.body_as_resigned() {
+            ds.field("body", &x)
+          } else {
+            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
+          }
+        },
+        Body::DiskHasRoom => {
+          if let Some(x) = self.body_as_disk_has_room() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")

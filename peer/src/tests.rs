@@ -7,6 +7,7 @@ use engine::mvcc::hash::KvHash;
 use engine::replica::message::{
     HashBody, HashOf, HealthBody, LeaseBody, LeaseTimes, MembershipBody, Message, SnapshotBody, SpaceShortage,
 };
+use engine::replica::{Condition, HealthReport, Majority, StuckCause};
 use engine::types::{LeaseId, Revision, Seq};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -159,8 +160,22 @@ fn hash() -> impl Strategy<Value = HashBody> {
 }
 
 fn health() -> impl Strategy<Value = HealthBody> {
+    let mut conditions = vec![Condition::Prompt, Condition::Slow, Condition::Repairing];
+    conditions.extend(StuckCause::ALL.map(Condition::Stuck));
+    let majorities = vec![Majority::Absent, Majority::Slow, Majority::Prompt];
+    let fields = (
+        prop::sample::select(conditions),
+        prop::sample::select(majorities),
+        any::<(Option<u64>, bool, bool)>(),
+    );
     prop_oneof![
-        any::<bool>().prop_map(|is_full| HealthBody::DiskStatus { is_full }),
+        fields.prop_map(|(condition, majority, (commit, hears_recipient, is_receiving))| {
+            let commit = commit.map(LogIndex);
+            HealthBody::Report(HealthReport { condition, majority, commit, hears_recipient, is_receiving })
+        }),
+        Just(HealthBody::Probe),
+        Just(HealthBody::Resigned),
+        Just(HealthBody::DiskHasRoom),
         Just(HealthBody::TransferDeclined),
     ]
 }
@@ -421,7 +436,20 @@ fn one_of_each() -> Vec<Message> {
         MembershipBody::Probe,
         MembershipBody::Removed,
     ];
-    let reports = [HealthBody::DiskStatus { is_full: true }, HealthBody::TransferDeclined];
+    let report = HealthReport {
+        condition: Condition::Stuck(StuckCause::DiskReads),
+        majority: Majority::Slow,
+        commit: Some(LogIndex(1000)),
+        hears_recipient: true,
+        is_receiving: false,
+    };
+    let reports = [
+        HealthBody::Report(report),
+        HealthBody::Probe,
+        HealthBody::Resigned,
+        HealthBody::DiskHasRoom,
+        HealthBody::TransferDeclined,
+    ];
     let hashes = [
         HashBody::Request(HashOf::Compaction(Revision(4))),
         HashBody::Request(HashOf::Revision(Revision(5))),
@@ -459,14 +487,14 @@ fn each_message_has_its_own_type_in_the_schema() {
     assert_eq!(types, fb::Body::ENUM_VALUES[1..], "the first value is `NONE`");
 }
 
-/// Every version that uses format 3 must decode `fixtures/messages-v3`.
+/// Every version that uses format 4 must decode `fixtures/messages-v4`.
 ///
 /// The file must never change once its format has been released. If this test fails, fix the decoder, or add
 /// a new format with its own fixture. `KONTIKI_WRITE_FIXTURES` overwrites the file, and is only for a format
 /// that has not been released.
 #[test]
-fn format_3_fixture_decodes() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/messages-v3");
+fn format_4_fixture_decodes() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/messages-v4");
     if std::env::var_os("KONTIKI_WRITE_FIXTURES").is_some() {
         std::fs::write(path, one_of_each().iter().flat_map(bytes_of).collect::<Vec<u8>>()).unwrap();
     }

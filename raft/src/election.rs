@@ -88,6 +88,21 @@ impl Raft {
         Ok(())
     }
 
+    /// Makes a leader a follower of its term, without a successor. Unlike a transfer, this needs no other member to
+    /// have the leader's whole log. The call has no effect on a member that is not the leader.
+    pub fn step_down(&mut self) {
+        if self.is_leader() {
+            self.become_follower(self.term, None);
+        }
+    }
+
+    /// Adds `ticks` to this member's election timeout until the next call, so that other members campaign first.
+    ///
+    /// The delay affects neither the member's votes nor an election that the leader or the caller asks for.
+    pub fn set_campaign_delay(&mut self, ticks: u32) {
+        self.campaign_delay = ticks;
+    }
+
     /// Abandons the leader transfer, and proposes the entries that followers forwarded while it was in
     /// progress.
     pub(crate) fn abort_transfer(&mut self) {
@@ -113,7 +128,8 @@ impl Raft {
         is_target && complete
     }
 
-    /// Reports that `peer` closed its connection, which usually means that its process has exited.
+    /// Reports that `peer` closed its connection, which usually means that its process has exited, or that it
+    /// has said that it no longer leads.
     ///
     /// If `peer` is this member's leader, the member does not wait for a full election timeout. It ends
     /// leader stickiness and shortens its timeout so that the remaining voters campaign in order of ID, two
@@ -141,7 +157,7 @@ impl Raft {
         // Expiry alone does not reset the counter; an election has to start. Otherwise a member that cannot
         // campaign would stay under leader stickiness forever.
         self.election_elapsed = self.election_elapsed.saturating_add(1);
-        if self.election_elapsed >= self.election_timeout {
+        if self.election_elapsed >= self.election_timeout.saturating_add(self.campaign_delay) {
             self.campaign();
         }
     }

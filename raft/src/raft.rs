@@ -54,6 +54,8 @@ pub struct Raft {
     /// The value of `election_elapsed` at which this member campaigns. It is drawn again whenever the role or
     /// the term changes.
     pub(crate) election_timeout: u32,
+    /// See [`Raft::set_campaign_delay`].
+    pub(crate) campaign_delay: u32,
     /// Whether an election is waiting for committed membership changes to be applied.
     pub(crate) campaign_deferred: bool,
     /// See [`Raft::has_participated`].
@@ -137,6 +139,7 @@ impl Raft {
             votes: BTreeMap::new(),
             election_elapsed: 0,
             election_timeout: 0,
+            campaign_delay: 0,
             campaign_deferred: false,
             has_participated: false,
             transfer: None,

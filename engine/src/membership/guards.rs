@@ -7,11 +7,13 @@
 use super::{ChangeRejection, ClusterMembers, MemberChange};
 use crate::types::{Member, MemberId};
 
-/// The health of another member, as observed by the leader.
+/// The health of a member, as observed by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerHealth {
     /// The leader has not received a message from the member recently.
     Down,
+    /// The member reports that it makes no progress. It may still be needed for a quorum, but must not be relied on.
+    Stuck,
     /// The member responds, but has not done so for long enough to count towards a quorum.
     RecentlyUp,
     /// The member has responded for long enough to count towards a quorum.
@@ -20,7 +22,7 @@ pub enum PeerHealth {
 
 /// Checks whether `change` is safe to propose.
 ///
-/// `leader_id` is the ID of this member, and `health` reports the health of each other member.
+/// `health` reports the health of each member, including the leader.
 ///
 /// # Errors
 ///
@@ -28,13 +30,12 @@ pub enum PeerHealth {
 /// the change, and [`ChangeRejection::UnhealthyCluster`] if the healthy voters would not.
 pub fn check(
     membership: &ClusterMembers,
-    leader_id: MemberId,
     change: &MemberChange,
     health: impl Fn(MemberId) -> PeerHealth,
 ) -> Result<(), ChangeRejection> {
     let voters: Vec<&Member> = membership.voters().collect();
     let started = |member: &&&Member| !member.name.is_empty();
-    let is_up = |member: &&&Member| member.id == leader_id || health(member.id) == PeerHealth::Healthy;
+    let is_up = |member: &&&Member| health(member.id) == PeerHealth::Healthy;
     let up = || voters.iter().filter(is_up).count();
     match change {
         MemberChange::Add(member) => {
@@ -64,10 +65,12 @@ pub fn check(
                 return Err(ChangeRejection::NotEnoughStartedMembers);
             }
             // A member that is down does not contribute to the current quorum, so removing it is safe.
-            if *id != leader_id && health(*id) == PeerHealth::Down {
+            if health(*id) == PeerHealth::Down {
                 return Ok(());
             }
-            if up().saturating_sub(1) < 1 + (voters.len() - 1) / 2 {
+            // Like etcd, this assumes that any other member is among the healthy ones, unless it is known to be stuck.
+            let remaining = if health(*id) == PeerHealth::Stuck { up() } else { up().saturating_sub(1) };
+            if remaining < 1 + (voters.len() - 1) / 2 {
                 return Err(ChangeRejection::UnhealthyCluster);
             }
             Ok(())
@@ -84,7 +87,7 @@ fn quorum(voters: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::PeerHealth::{Down, Healthy, RecentlyUp};
+    use super::PeerHealth::{Down, Healthy, RecentlyUp, Stuck};
     use super::*;
     use crate::membership::record::Row;
 
@@ -97,9 +100,7 @@ mod tests {
             Row::Member(Member { id: MemberId(id), name: (*name).into(), is_learner, ..Member::default() })
         };
         let membership = ClusterMembers::from_rows(members.iter().enumerate().map(row).collect());
-        check(&membership, MemberId(1), change, |id| {
-            members.get(id.0 as usize - 1).map_or(Down, |(_, health)| *health)
-        })
+        check(&membership, change, |id| members.get(id.0 as usize - 1).map_or(Down, |(_, health)| *health))
     }
 
     fn add(is_learner: bool) -> MemberChange {
@@ -117,18 +118,18 @@ mod tests {
             assert_eq!(check_change(members, &add(false)), voter, "adding a voter to {members:?}");
             assert_eq!(check_change(members, &add(true)), learner, "adding a learner to {members:?}");
         };
-        check(&[("a", Down)], Ok(()), Ok(()));
-        check(&[("", Down)], NOT_STARTED, Ok(()));
-        check(&[("a", Down), ("b", Healthy)], Ok(()), Ok(()));
-        check(&[("a", Down), ("b", RecentlyUp)], UNHEALTHY, UNHEALTHY);
-        check(&[("a", Down), ("", Healthy)], NOT_STARTED, Ok(()));
-        check(&[("a", Down), ("b", Healthy), ("c", Healthy)], Ok(()), Ok(()));
+        check(&[("a", Healthy)], Ok(()), Ok(()));
+        check(&[("", Healthy)], NOT_STARTED, Ok(()));
+        check(&[("a", Healthy), ("b", Healthy)], Ok(()), Ok(()));
+        check(&[("a", Healthy), ("b", RecentlyUp)], UNHEALTHY, UNHEALTHY);
+        check(&[("a", Healthy), ("", Healthy)], NOT_STARTED, Ok(()));
+        check(&[("a", Healthy), ("b", Healthy), ("c", Healthy)], Ok(()), Ok(()));
         // A cluster of four needs three healthy voters.
-        check(&[("a", Down), ("b", Healthy), ("c", RecentlyUp)], UNHEALTHY, UNHEALTHY);
-        check(&[("a", Down), ("b", Healthy), ("", Healthy)], NOT_STARTED, Ok(()));
-        check(&[("a", Down), ("b", Healthy), ("c", Healthy), ("d", Down)], Ok(()), Ok(()));
+        check(&[("a", Healthy), ("b", Healthy), ("c", RecentlyUp)], UNHEALTHY, UNHEALTHY);
+        check(&[("a", Healthy), ("b", Healthy), ("", Healthy)], NOT_STARTED, Ok(()));
+        check(&[("a", Healthy), ("b", Healthy), ("c", Healthy), ("d", Down)], Ok(()), Ok(()));
         // Learners do not count towards the quorum.
-        check(&[("a", Down), ("b", RecentlyUp), ("c?", Healthy)], UNHEALTHY, UNHEALTHY);
+        check(&[("a", Healthy), ("b", RecentlyUp), ("c?", Healthy)], UNHEALTHY, UNHEALTHY);
     }
 
     #[test]
@@ -140,22 +141,35 @@ mod tests {
                 "removing {id} from {members:?}"
             );
         };
-        check(&[("a", Down)], MemberId(1), NOT_STARTED);
-        check(&[("a", Down), ("b", Healthy)], MemberId(2), Ok(()));
-        check(&[("a", Down), ("b", Healthy)], MemberId(1), Ok(()));
-        check(&[("a", Down), ("b", Down)], MemberId(2), Ok(()));
-        check(&[("a", Down), ("b", RecentlyUp)], MemberId(2), UNHEALTHY);
-        check(&[("a", Down), ("", Down)], MemberId(1), NOT_STARTED);
-        let one_down = [("a", Down), ("b", Healthy), ("c", Down)];
+        check(&[("a", Healthy)], MemberId(1), NOT_STARTED);
+        check(&[("a", Healthy), ("b", Healthy)], MemberId(2), Ok(()));
+        check(&[("a", Healthy), ("b", Healthy)], MemberId(1), Ok(()));
+        check(&[("a", Healthy), ("b", Down)], MemberId(2), Ok(()));
+        check(&[("a", Healthy), ("b", RecentlyUp)], MemberId(2), UNHEALTHY);
+        check(&[("a", Healthy), ("", Down)], MemberId(1), NOT_STARTED);
+        let one_down = [("a", Healthy), ("b", Healthy), ("c", Down)];
         check(&one_down, MemberId(3), Ok(()));
         check(&one_down, MemberId(2), UNHEALTHY);
         check(&one_down, MemberId(1), UNHEALTHY);
-        let all_up = [("a", Down), ("b", Healthy), ("c", Healthy)];
+        let all_up = [("a", Healthy), ("b", Healthy), ("c", Healthy)];
         (1..=3).for_each(|id| check(&all_up, MemberId(id), Ok(())));
         // An unknown ID passes here and is rejected when the entry is applied.
         check(&all_up, MemberId(9), Ok(()));
-        check(&[("a", Down), ("b?", Healthy)], MemberId(2), Ok(()));
-        check(&[("a", Down), ("b?", Healthy)], MemberId(1), NOT_STARTED);
+        check(&[("a", Healthy), ("b?", Healthy)], MemberId(2), Ok(()));
+        check(&[("a", Healthy), ("b?", Healthy)], MemberId(1), NOT_STARTED);
+    }
+
+    #[test]
+    fn stuck_member_can_be_removed_but_is_not_relied_on() {
+        let remove =
+            |members: &[(&str, PeerHealth)], id| check_change(members, &MemberChange::Remove(MemberId(id)));
+        let follower_stuck = [("a", Healthy), ("b", Healthy), ("c", Stuck)];
+        assert_eq!([1, 2, 3].map(|id| remove(&follower_stuck, id)), [UNHEALTHY, UNHEALTHY, Ok(())]);
+        assert_eq!(check_change(&follower_stuck, &add(false)), UNHEALTHY);
+        let leader_stuck = [("a", Stuck), ("b", Healthy), ("c", Healthy)];
+        assert_eq!([1, 2].map(|id| remove(&leader_stuck, id)), [Ok(()), UNHEALTHY]);
+        // The stuck member may still store entries, and the cluster would have no quorum without it.
+        assert_eq!(remove(&[("a", Healthy), ("b", Down), ("c", Stuck)], 3), UNHEALTHY);
     }
 
     #[test]
@@ -164,9 +178,9 @@ mod tests {
             let id = members.len() as u64;
             assert_eq!(check_change(members, &MemberChange::Promote(MemberId(id))), expected, "{members:?}");
         };
-        check(&[("a", Down), ("b?", Down)], Ok(()));
-        check(&[("", Down), ("b?", Down)], NOT_STARTED);
-        check(&[("a", Down), ("", Down), ("c?", Down)], Ok(()));
-        check(&[("a", Down), ("", Down), ("", Down), ("d?", Down)], NOT_STARTED);
+        check(&[("a", Healthy), ("b?", Down)], Ok(()));
+        check(&[("", Healthy), ("b?", Down)], NOT_STARTED);
+        check(&[("a", Healthy), ("", Down), ("c?", Down)], Ok(()));
+        check(&[("a", Healthy), ("", Down), ("", Down), ("d?", Down)], NOT_STARTED);
     }
 }

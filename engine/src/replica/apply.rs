@@ -66,6 +66,10 @@ pub(super) struct ApplyQueue {
     completed: Vec<AppliedCommand>,
     /// Whether applying waits for a load after a cache miss.
     blocked: bool,
+    /// The data for which applying has waited last. A retry that misses the same data again is no progress.
+    last_miss: Option<CacheMiss>,
+    /// The number of times that applying has advanced without completing an entry.
+    partial_step_count: u64,
     /// The results of the commands that are applied but not yet published.
     results: Vec<(RequestId, ApplyResult)>,
     /// Whether an unpublished command has added data without being checked against this member's quota.
@@ -110,6 +114,8 @@ impl ApplyQueue {
             current_started_at: None,
             completed: Vec::new(),
             blocked: false,
+            last_miss: None,
+            partial_step_count: 0,
             results: Vec::new(),
             has_unchecked_growth: false,
             applied,
@@ -183,6 +189,12 @@ impl ApplyQueue {
     /// Returns whether every entry that is known to be committed has been applied.
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
+    }
+
+    /// Returns a number that grows whenever applying advances, or `None` if nothing waits to be applied or published.
+    pub(super) fn progress(&self) -> Option<u64> {
+        let is_pending = !self.is_empty() || !self.is_fully_published();
+        is_pending.then_some(self.applied.index + self.partial_step_count)
     }
 
     /// Returns whether an entry is ready to be applied.
@@ -276,7 +288,10 @@ impl ApplyQueue {
                         self.current = None;
                         progress = EntryProgress::AppliedCommand(request_type);
                     }
-                    Ok(Progress::More) => return Ok(EntryProgress::OutOfBudget),
+                    Ok(Progress::More) => {
+                        self.partial_step_count += 1;
+                        return Ok(EntryProgress::OutOfBudget);
+                    }
                     Err(miss) => return Ok(EntryProgress::Missed(miss)),
                 }
             }
@@ -319,6 +334,7 @@ impl ApplyQueue {
         loader: &mut CacheLoader,
     ) -> Result<(), Fatal> {
         self.blocked = loader.request_load(store, miss)?.is_loading();
+        self.partial_step_count += u64::from(self.last_miss.replace(miss.clone()).as_ref() != Some(miss));
         Ok(())
     }
 

@@ -43,11 +43,13 @@ pub(super) struct CacheLoader {
     /// Calls that wait for the history, by the part that they need. If a thousand calls wait for a thousand
     /// different records, each completed load must not retry all of them.
     history_waiters: BTreeMap<LoadRequest, Vec<Caller>>,
+    /// The number of loads that have completed.
+    completed_count: u64,
 }
 
 impl CacheLoader {
     pub(super) fn new(pages: pager::Loader) -> CacheLoader {
-        CacheLoader { pages, page_waiters: Vec::new(), history_waiters: BTreeMap::new() }
+        CacheLoader { pages, page_waiters: Vec::new(), history_waiters: BTreeMap::new(), completed_count: 0 }
     }
 
     /// Requests the data behind `miss`.
@@ -104,13 +106,21 @@ impl CacheLoader {
 
     /// Resumes every call that waits for an index page.
     pub(super) fn resume_page_waiters(&mut self, events: &mut EventQueue) {
+        self.completed_count += 1;
         events.extend(self.page_waiters.drain(..).map(|call| Event::Resume { call }));
     }
 
     /// Resumes the calls that wait for `part` of the history.
     pub(super) fn resume_history_waiters(&mut self, part: LoadRequest, events: &mut EventQueue) {
+        self.completed_count += 1;
         let calls = self.history_waiters.remove(&part).unwrap_or_default();
         events.extend(calls.into_iter().map(|call| Event::Resume { call }));
+    }
+
+    /// Returns a number that grows with each completed load, or `None` if no call waits for one.
+    pub(super) fn progress(&self) -> Option<u64> {
+        let is_pending = !self.page_waiters.is_empty() || !self.history_waiters.is_empty();
+        is_pending.then_some(self.completed_count)
     }
 
     /// Returns whether a requested load of pages or history has not been handed to the driver yet.

@@ -12,6 +12,9 @@ use crate::membership::version::VersionSupport;
 use crate::mvcc::history;
 use crate::types::Member;
 
+/// Lower bound of [`Config::stuck_timeout`]. A short election timeout does not make a disk any faster.
+const STUCK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
 /// The identity, limits and timeouts of a replica. The code that builds it is responsible for validating it.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -165,6 +168,12 @@ impl Config {
     /// election timeout, which the operator has chosen to be several round trips.
     pub fn retry_interval(&self) -> Duration {
         self.election_timeout() / 2
+    }
+
+    /// Returns how long work must be pending without any progress before the member is
+    /// [stuck](super::StuckCause). It is two election timeouts, and at least two seconds.
+    pub fn stuck_timeout(&self) -> Duration {
+        (2 * self.election_timeout()).max(STUCK_TIMEOUT_MIN)
     }
 
     /// Returns how many writes of its own clients a member should have pending, and their total size in bytes.

@@ -7,6 +7,7 @@ use storage::disk::{DiskError, Op, Token};
 use storage::pager;
 use storage::wal::WalFailure;
 
+use super::condition::StuckCause;
 use super::message::LeaseTimes;
 use super::{CheckpointJob, WriteTimings};
 use crate::apply::ApplyResult;
@@ -115,6 +116,21 @@ pub enum Notice {
         /// Whether the free disk space set that limit, and not the configuration.
         is_disk_short: bool,
     },
+    /// A member, which may be this one, is stuck. The notice is repeated every minute.
+    MemberStuck {
+        /// The ID of the member.
+        member: MemberId,
+        /// The reason that the member reports.
+        cause: StuckCause,
+    },
+    /// The member with this ID is no longer stuck.
+    MemberUnstuck(MemberId),
+    /// This leader has started a leader transfer or has stepped down, because it is stuck.
+    Resigning(StuckCause),
+    /// This member has begun to send its clients elsewhere, because it is stuck.
+    SheddingBegan(StuckCause),
+    /// This member serves clients again.
+    SheddingEnded,
     /// This imported member has voted or followed a leader, so it can no longer be given back to etcd.
     RollbackClosed,
     /// Several attempts to create or remove a [marker](crate::replica::markers) have failed. They continue

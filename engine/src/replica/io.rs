@@ -17,11 +17,6 @@ use super::{
 use crate::command::RequestId;
 use crate::mvcc::history::cold::LoadRequest;
 
-/// A follower stops receiving while its Raft log holds more than this many bytes in memory and it has entries
-/// to apply. It acknowledges entries once they are in its WAL, so while it catches up, the leader's window does
-/// not limit how far applying falls behind.
-const FOLLOWER_LOG_BYTES_MAX: u64 = 32 << 20;
-
 /// The disk.
 impl Replica {
     /// Returns the next item of work for the driver, most urgent first. The driver drains this after every
@@ -88,6 +83,7 @@ impl Replica {
     pub fn on_disk(&mut self, token: Token, outcome: Outcome) -> Result<(), Fatal> {
         let SharedState { raft, log, store, loader, markers, snapshot_receiver, outbox, next_tick, .. } =
             &mut self.shared;
+        self.health.on_disk(token.owner);
         match token.owner {
             Owner::Wal => {
                 log.wal_mut().on_completed(token, outcome).map_err(Fatal::Wal)?;
@@ -223,6 +219,7 @@ impl Replica {
     /// [`Replica::handle_timeout`].
     pub fn poll_notice(&mut self) -> Option<Notice> {
         (self.peers.poll_notice())
+            .or_else(|| self.health.poll_notice())
             .or_else(|| self.wal_reader.poll_notice())
             .or_else(|| self.retention.poll_notice())
             .or_else(|| self.shared.markers.poll_notice())
@@ -257,12 +254,7 @@ impl Replica {
     ///
     /// A leader with a full disk keeps reading, since the requests that free space may be among them.
     pub fn needs_backpressure(&self) -> bool {
-        let shared = &self.shared;
-        if shared.raft.is_leader() {
-            return shared.is_history_behind();
-        }
-        shared.exceeds_unwritten_limit()
-            || (shared.raft.memory_bytes() > FOLLOWER_LOG_BYTES_MAX && !shared.applies.is_empty())
+        self.shared.needs_backpressure()
     }
 
     /// Handles a message from a peer. A message from a removed member is ignored, and the sender is notified
@@ -332,7 +324,10 @@ impl Replica {
                 MembershipBody::Removed => shared.is_removed = true,
             },
             Message::Health { body, .. } => match body {
-                HealthBody::DiskStatus { is_full } => self.space.on_peer_status(now, from, is_full),
+                HealthBody::Report(report) => self.health.on_report(now, from, report, shared),
+                HealthBody::Probe => self.health.on_probe(from),
+                HealthBody::Resigned => self.health.on_resigned(from, shared),
+                HealthBody::DiskHasRoom => self.space.on_peer_has_room(now, from),
                 HealthBody::TransferDeclined => membership.on_transfer_declined(from),
             },
             Message::Snapshot { transfer_id, body, .. } => {
@@ -359,8 +354,10 @@ impl Replica {
             raft::Payload::Propose { kind, .. } if *kind != raft::EntryKind::Normal => {
                 Err(StepError::Malformed)
             }
-            // A member that is shutting down, or whose disk is full, declines a leader transfer.
-            raft::Payload::TimeoutNow if self.membership.is_leaving() || self.space.is_disk_full() => {
+            // A member that is shutting down, or that cannot store or apply, declines a leader transfer.
+            raft::Payload::TimeoutNow
+                if self.membership.is_leaving() || self.health.declines_leadership() =>
+            {
                 self.shared.outbox.send_health(message.from, HealthBody::TransferDeclined);
                 Ok(())
             }
@@ -375,6 +372,9 @@ impl Replica {
         transfer_id: u64,
         body: SnapshotBody,
     ) -> Result<(), StepError> {
+        if matches!(body, SnapshotBody::Chunk { .. }) {
+            self.health.on_receiving(from, &self.shared);
+        }
         let SharedState { snapshot_receiver: receiver, raft, store, outbox, .. } = &mut self.shared;
         let sender = &mut self.snapshot_sender;
         match body {

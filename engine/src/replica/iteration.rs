@@ -98,6 +98,7 @@ impl Replica {
         if now >= shared.next_tick + shared.config.heartbeat {
             peers.on_late_tick(&shared.raft);
         }
+        let is_tick = shared.next_tick <= now;
         while shared.next_tick <= now {
             shared.next_tick += shared.config.heartbeat;
             shared.raft.tick();
@@ -116,11 +117,15 @@ impl Replica {
             self.fail(expired.id, error);
         }
 
-        let Replica { shared, writes, peers, leases, space, retention, snapshot_sender, .. } = self;
+        let is_repairing = self.status().rejection().is_some();
+        let Replica { shared, writes, peers, leases, space, health, retention, snapshot_sender, .. } = self;
         shared.reads.retry(now, shared.config.retry_interval(), &mut shared.raft);
         shared.reads.expire(now, &mut shared.events);
         if space.tick(now, retention.needs_space(), shared, peers, writes) {
             retention.retry_space();
+        }
+        if is_tick {
+            health.tick(now, is_repairing, shared, peers, (space, writes));
         }
         retention.trim_log(now, shared, snapshot_sender, space, peers);
         let lease_timer = leases.handle_timeout(now, &mut shared.events);

@@ -11,10 +11,14 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raft::{ConfChange, LogIndex, Raft, Term};
 
+use super::condition::HealthReport;
 pub use crate::lease::lessor::LeaseTimes;
 use crate::membership::ChangeRejection;
 use crate::mvcc::hash::KvHash;
 use crate::types::{LeaseId, MemberId, Revision, Seq};
+
+/// The size from which a message fills several packets on any network, even one with jumbo frames, in bytes.
+pub const LARGE_MESSAGE_BYTES: usize = 16 << 10;
 
 /// A message from one replica to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,13 +45,13 @@ pub enum Message {
         /// The content of the message.
         body: MembershipBody,
     },
-    /// A report on whether the sender is able to store entries or to lead.
+    /// A message about whether the sender is able to store entries or to lead.
     Health {
         /// The member ID of the sender.
         from: MemberId,
         /// The member ID of the recipient.
         to: MemberId,
-        /// The content of the report.
+        /// The content of the message.
         body: HealthBody,
     },
     /// A request for a hash of the store, or its response. The corruption check and the verification of an
@@ -149,15 +153,19 @@ pub enum MembershipBody {
     Removed,
 }
 
-/// The content of a health report.
+/// The content of a health message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HealthBody {
-    /// Reports the state of the sender's disk. The report expires unless it is repeated.
-    DiskStatus {
-        /// True if a write is waiting for space, which is reported to the leader. False if the disk is no
-        /// reason to keep the NOSPACE alarm, which is reported to all members.
-        is_full: bool,
-    },
+    /// Reports the health of the sender. The report expires unless it is repeated.
+    Report(HealthReport),
+    /// Tests whether large messages reach the leader, which says so in its next report. The transport pads this
+    /// message to [`LARGE_MESSAGE_BYTES`], and sends it behind the forwarded writes.
+    Probe,
+    /// Tells the followers that their leader has stepped down.
+    Resigned,
+    /// Reports that the sender's disk is no reason to keep the NOSPACE alarm. The report expires unless it is
+    /// repeated.
+    DiskHasRoom,
     /// Tells the leader that the sender will not take over, so that it can try another voter at once.
     TransferDeclined,
 }
@@ -261,10 +269,8 @@ impl Message {
     pub fn is_urgent(&self) -> bool {
         match self {
             Message::Raft(message) => message.payload.is_urgent(),
-            Message::Lease { .. }
-            | Message::Membership { .. }
-            | Message::Health { .. }
-            | Message::Hash { .. } => true,
+            Message::Health { body, .. } => *body != HealthBody::Probe,
+            Message::Lease { .. } | Message::Membership { .. } | Message::Hash { .. } => true,
             Message::Snapshot { .. } | Message::SnapshotRequest { .. } => false,
         }
     }
@@ -275,8 +281,8 @@ impl Message {
 pub(super) struct Outbox {
     local_id: MemberId,
     lease: VecDeque<Message>,
-    /// Membership messages and health reports.
-    cluster: VecDeque<Message>,
+    membership: VecDeque<Message>,
+    health: VecDeque<Message>,
     hash: VecDeque<Message>,
     snapshot: VecDeque<Message>,
 }
@@ -291,11 +297,11 @@ impl Outbox {
     }
 
     pub(super) fn send_membership(&mut self, to: MemberId, body: MembershipBody) {
-        self.cluster.push_back(Message::Membership { from: self.local_id, to, body });
+        self.membership.push_back(Message::Membership { from: self.local_id, to, body });
     }
 
     pub(super) fn send_health(&mut self, to: MemberId, body: HealthBody) {
-        self.cluster.push_back(Message::Health { from: self.local_id, to, body });
+        self.health.push_back(Message::Health { from: self.local_id, to, body });
     }
 
     pub(super) fn send_hash(&mut self, to: MemberId, request_id: u64, body: HashBody) {
@@ -315,13 +321,14 @@ impl Outbox {
         self.snapshot.push_back(Message::Raft(message));
     }
 
-    /// Returns the next message. Lease messages come first, then membership messages and health reports, then
-    /// Raft's, then hashes, then snapshots.
+    /// Returns the next message. Lease messages come first, then membership messages, Raft's, health messages, hashes
+    /// and snapshots. A leader's last heartbeat therefore precedes the message that it has stepped down.
     pub(super) fn poll(&mut self, raft: &mut Raft) -> Option<Message> {
         self.lease
             .pop_front()
-            .or_else(|| self.cluster.pop_front())
+            .or_else(|| self.membership.pop_front())
             .or_else(|| raft.poll_message().map(Message::Raft))
+            .or_else(|| self.health.pop_front())
             .or_else(|| self.hash.pop_front())
             .or_else(|| self.snapshot.pop_front())
     }

@@ -28,7 +28,7 @@
 //! # Structure
 //!
 //! `Replica` itself only orders the steps of an iteration and applies entries (`iteration`), and routes inputs
-//! and outputs (`io`). The rules are in seven *parts*, each a folder with private state:
+//! and outputs (`io`). The rules are in eight *parts*, each a folder with private state:
 //!
 //! | part | rules | uses |
 //! |---|---|---|
@@ -37,6 +37,7 @@
 //! | `membership` | membership changes and leader transfers | `writes`, `peers` |
 //! | `leases` | renewals and expiry | `writes`, `peers` |
 //! | `space` | the quota, full disks and the NOSPACE alarm | `writes`, `peers` |
+//! | `health` | stuck members, shedding clients and giving up leadership | `writes`, `peers`, `space` |
 //! | `integrity` | hashes, verification, the scrub and the CORRUPT alarm | `writes`, `peers` |
 //! | `retention` | checkpoints, reclaim and the length of the log | `peers`, `space` |
 //!
@@ -51,6 +52,7 @@
 //! | `shared` | the state that all parts work on, and the [`Mode`] |
 //! | `log`, `catch_up` | writing Raft's appends to the WAL, and reading them back for lagging followers |
 //! | `apply`, `read_index` | the queues of committed entries and of linearizable reads |
+//! | `condition` | the terms in which members describe their health |
 //! | `cache_miss` | loading of data that is not in memory, and the calls that wait for it |
 //! | `snapshot` | sending, receiving and requesting of Raft snapshots |
 //! | [`markers`] | small files that record the founding, and the progress of an import or a repair |
@@ -66,9 +68,11 @@
 mod apply;
 mod cache_miss;
 mod catch_up;
+mod condition;
 mod config;
 mod event;
 pub mod force_new_cluster;
+mod health;
 mod integrity;
 mod io;
 mod iteration;
@@ -115,8 +119,10 @@ pub use crate::auth::tokens::TokenLookup;
 pub use crate::caller::{CallId, Caller, InternalCall};
 pub use apply::AppliedCommand;
 pub use catch_up::CatchUpStats;
+pub use condition::{Condition, HealthReport, Majority, StuckCause};
 pub use config::Config;
 pub use event::{Event, Fatal, Notice, Work};
+pub use health::{Health, HealthHandle};
 pub use integrity::corruption_check::CheckSchedule;
 pub use integrity::scrub::ScrubStatus;
 pub use integrity::{Integrity, IntegrityHandle};
@@ -147,6 +153,7 @@ pub struct Replica {
     membership: Membership,
     leases: Leases,
     space: Space,
+    health: Health,
     integrity: Integrity,
     retention: Retention,
     wal_reader: WalReader,
@@ -216,6 +223,18 @@ impl Replica {
     #[inline]
     pub fn space_mut(&mut self) -> SpaceHandle<'_> {
         SpaceHandle { space: &mut self.space, writes: &mut self.writes, shared: &self.shared }
+    }
+
+    /// Returns which members are stuck, and whether this one sheds its clients.
+    #[inline]
+    pub fn health(&self) -> &Health {
+        &self.health
+    }
+
+    /// Returns the handle through which the transport reports the progress of large messages.
+    #[inline]
+    pub fn health_mut(&mut self) -> HealthHandle<'_> {
+        HealthHandle { health: &mut self.health, shared: &self.shared }
     }
 
     /// Returns the hashes of the compactions, and whether the store is verified.
@@ -303,6 +322,7 @@ impl Replica {
             is_repairing: self.mode().is_quarantined()
                 || (self.integrity.is_verifying_repair() && !raft.is_recovering()),
             is_unverified: self.integrity.is_verifying_import(),
+            shedding: self.health.shedding(),
             urgent_compaction: self.retention.urgent_compaction(),
         }
     }

@@ -22,6 +22,11 @@ use super::view::{MemberStatus, ViewPublisher};
 use super::{Caller, Config, Event, Fatal, WritableStore};
 use crate::error::ApiError;
 
+/// A follower stops receiving while its Raft log holds more than this many bytes in memory and it has entries
+/// to apply. It acknowledges entries once they are in its WAL, so while it catches up, the leader's window does
+/// not limit how far applying falls behind.
+const FOLLOWER_LOG_BYTES_MAX: u64 = 32 << 20;
+
 /// The state of a replica's store, which determines the steps of an iteration.
 ///
 /// A replica leaves [`Mode::Serving`] or [`Mode::Quarantined`] only for [`Mode::Installing`]. All other changes of
@@ -158,6 +163,15 @@ impl SharedState {
     /// get through.
     pub(super) fn is_history_behind(&self) -> bool {
         self.exceeds_unwritten_limit() && !self.store.history().is_full()
+    }
+
+    /// See [`Replica::needs_backpressure`](super::Replica::needs_backpressure).
+    pub(super) fn needs_backpressure(&self) -> bool {
+        if self.raft.is_leader() {
+            return self.is_history_behind();
+        }
+        self.exceeds_unwritten_limit()
+            || (self.raft.memory_bytes() > FOLLOWER_LOG_BYTES_MAX && !self.applies.is_empty())
     }
 
     /// Returns whether an entry is ready and the history can take what it writes. A small entry can write

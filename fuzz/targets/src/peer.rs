@@ -5,7 +5,7 @@ use engine::types::MemberId;
 use peer::{self, Lane};
 
 /// One frame of each kind, in the current format of the protocol.
-const FRAMES: &[u8] = include_bytes!("../../../peer/tests/fixtures/messages-v3");
+const FRAMES: &[u8] = include_bytes!("../../../peer/tests/fixtures/messages-v4");
 
 /// The size of a frame header. Its first eight bytes hold the lengths of the two sections that follow it.
 const HEAD_LEN: usize = 16;

@@ -195,7 +195,7 @@ impl ClusterEventLog {
     }
 
     /// A full disk on one member of a cluster does not raise the NOSPACE alarm, because that would stop
-    /// writes on all members. This warning and the `kontiki_disk_full` metric are the only signs of it.
+    /// writes on all members.
     fn observe_disk(&mut self, now: Instant, is_full: bool) {
         let full = match &mut self.full_disk {
             Some(full) => full,

@@ -1,4 +1,4 @@
-//! Logs the replica's notices about lost data, rejected terms and its markers.
+//! Logs the replica's notices about stuck members, lost data, rejected terms and its markers.
 
 use engine::replica::Notice;
 use engine::types::MemberId;
@@ -54,6 +54,22 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
              disk of the WAL",
             &[("remote-peer-id", &hex(follower)), ("index", index), ("error", reason)],
         ),
+        Notice::MemberStuck { member, cause } => log.warn(
+            &format!("member {member:x} is stuck: {cause}. {}", cause.remedy()),
+            &[("member-id", &hex(member)), ("cause", &cause.name())],
+        ),
+        Notice::MemberUnstuck(member) => {
+            log.info(&format!("member {member:x} is no longer stuck"), &[("member-id", &hex(member))]);
+        }
+        Notice::Resigning(cause) => {
+            log.warn("giving up leadership, because this member is stuck", &[("cause", &cause.name())]);
+        }
+        Notice::SheddingBegan(cause) => log.warn(
+            "sending clients to the other members, because this member is stuck; it refuses gRPC connections until \
+             it has caught up",
+            &[("cause", &cause.name())],
+        ),
+        Notice::SheddingEnded => log.info("serving clients again", &[]),
         Notice::RollbackClosed => {
             log.info("joining a quorum of Kontiki members; rollback to etcd's files is closed", &[]);
         }

@@ -296,17 +296,12 @@ impl ConfChanges {
             }
             match raft.is_in_sync(*id) {
                 None => return Err(ChangeRejection::MemberNotFound),
-                Some(false) => return Err(ChangeRejection::LearnerNotReady),
-                Some(true) => {}
+                Some(true) if liveness.stuck_cause(*id).is_none() => {}
+                Some(_) => return Err(ChangeRejection::LearnerNotReady),
             }
         }
         if self.strict_reconfig {
-            // A member that has just exited has not been silent for long, but it cannot complete a quorum.
-            let health = |id| match liveness.reachable_since(now, id) {
-                Some(_) => liveness.health(now, id),
-                None => guards::PeerHealth::Down,
-            };
-            guards::check(members, self.local_id, change, health)?;
+            guards::check(members, change, |id| liveness.reliability(now, id))?;
         }
         // The entry carries the leader's limit on learners, so that every member applies the change in the
         // same way.

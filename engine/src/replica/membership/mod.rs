@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use raft::{ConfChange, MemberId, Raft, StepError, Term};
 
+use super::condition::StuckCause;
 use super::peers::Peers;
 use super::shared::SharedState;
 use super::writes::{self, Writes};
@@ -225,9 +226,13 @@ impl MembershipHandle<'_> {
     ///
     /// # Errors
     ///
-    /// Returns [`ApiError::NotLeader`], [`ApiError::BadLeaderTransferee`] if `to` is not a voter or is
-    /// recovering, or [`ApiError::TooManyRequests`]. No transfer is started in these cases.
+    /// Returns [`ApiError::NotLeader`], [`ApiError::BadLeaderTransferee`] if `to` is not a voter, is recovering or
+    /// cannot store or apply entries, or [`ApiError::TooManyRequests`]. No transfer is started in these cases.
     pub fn move_leader(&mut self, now: Instant, call: CallId, to: MemberId) -> Result<(), ApiError> {
+        let is_unfit = self.peers.liveness().stuck_cause(to).is_some_and(StuckCause::is_disk);
+        if is_unfit && self.shared.raft.is_leader() && to != self.shared.config.member {
+            return Err(ApiError::BadLeaderTransferee);
+        }
         let deadline = now + self.shared.config.request_timeout;
         self.membership.transfers.begin(call.into(), to, deadline, &mut self.shared.raft)
     }

@@ -25,6 +25,7 @@ use storage::wal::{self, EntryId, Recovered};
 
 use super::cache_miss::CacheLoader;
 use super::catch_up::WalReader;
+use super::health::Health;
 use super::log::{self, RaftLog};
 use super::markers::{self, Markers};
 use super::peers::Peers;
@@ -390,6 +391,7 @@ fn start(
         leases: Leases::new(&config, leases, nonce, now),
         space: Space::new(&config, has_reserve, applied.index > 0),
         integrity: Integrity::new(&config, nonce, now),
+        health: Health::new(&config),
         retention: Retention::new(&config, applied, now),
         wal_reader: WalReader::default(),
         snapshot_sender: SnapshotSender::new(&config, nonce),

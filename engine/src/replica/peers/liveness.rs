@@ -2,15 +2,17 @@
 //!
 //! A peer is down once it has been silent for an election timeout. On the leader, it is also down while it is
 //! recovering from data loss, because it cannot complete a quorum. Membership changes, leader transfers,
-//! lease renewals, the corruption check and the NOSPACE alarm all use this information.
+//! lease renewals, the corruption check and the NOSPACE alarm all use this information. `replica::health` adds
+//! which members are stuck, which their activity does not show.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use raft::{MemberId, Raft};
 
 use crate::membership::guards::PeerHealth;
 use crate::replica::Config;
+use crate::replica::condition::StuckCause;
 
 /// How long a peer must have been active before membership changes rely on it (etcd's `HealthInterval`).
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,6 +29,10 @@ pub(crate) struct PeerLiveness {
     connected_since: BTreeMap<MemberId, Instant>,
     /// When each peer last asked for a snapshot to replace its damaged store.
     damaged_at: BTreeMap<MemberId, Instant>,
+    /// The peers that have closed their connection, and have not opened another.
+    closed: BTreeSet<MemberId>,
+    /// The members that are stuck, including this one.
+    stuck: BTreeMap<MemberId, StuckCause>,
 }
 
 /// A period in which no gap between a peer's messages exceeded the election timeout.
@@ -47,6 +53,8 @@ impl PeerLiveness {
             recovering_at: BTreeMap::new(),
             connected_since: BTreeMap::new(),
             damaged_at: BTreeMap::new(),
+            closed: BTreeSet::new(),
+            stuck: BTreeMap::new(),
         }
     }
 
@@ -73,10 +81,13 @@ impl PeerLiveness {
 
     pub(crate) fn on_connected(&mut self, now: Instant, peer: MemberId) {
         self.connected_since.insert(peer, now);
+        self.closed.remove(&peer);
     }
 
     pub(crate) fn on_disconnected(&mut self, peer: MemberId) {
-        self.connected_since.remove(&peer);
+        if self.connected_since.remove(&peer).is_some() {
+            self.closed.insert(peer);
+        }
         self.recovering_at.remove(&peer);
         if let Some(activity) = self.activity.get_mut(&peer) {
             activity.is_closed = true;
@@ -105,6 +116,32 @@ impl PeerLiveness {
         self.connected_since.contains_key(&peer)
     }
 
+    /// Returns whether `peer` has closed its connection, and has not opened another.
+    pub(crate) fn has_closed(&self, peer: MemberId) -> bool {
+        self.closed.contains(&peer)
+    }
+
+    pub(crate) fn set_stuck(&mut self, stuck: impl Iterator<Item = (MemberId, StuckCause)>) {
+        self.stuck = stuck.collect();
+    }
+
+    /// Returns why `member`, which may be this one, is stuck.
+    pub(crate) fn stuck_cause(&self, member: MemberId) -> Option<StuckCause> {
+        self.stuck.get(&member).copied()
+    }
+
+    /// Returns how far a membership change may rely on `member`, which may be this leader.
+    pub(crate) fn reliability(&self, now: Instant, member: MemberId) -> PeerHealth {
+        if self.stuck.contains_key(&member) {
+            PeerHealth::Stuck
+        } else if member == self.local_id {
+            PeerHealth::Healthy
+        } else {
+            // A member that has just exited has not been silent for long, but it cannot complete a quorum.
+            self.reachable_since(now, member).map_or(PeerHealth::Down, |_| self.health(now, member))
+        }
+    }
+
     pub(crate) fn is_down(&self, now: Instant, peer: MemberId) -> bool {
         self.health(now, peer) == PeerHealth::Down
     }
@@ -128,9 +165,9 @@ impl PeerLiveness {
 
     /// Returns the best voter to take over from this leader, apart from those in `excluded`.
     ///
-    /// The voter must be connected and active, and neither recovering nor waiting for a snapshot. Of those, the
-    /// one that lacks the fewest committed entries is chosen, and then, as in etcd, the one that has been active
-    /// for longest.
+    /// The voter must be connected and active, able to store and apply, and neither recovering nor waiting for a
+    /// snapshot. Those whose link to this leader works come first. Of those, the one that lacks the fewest committed
+    /// entries is chosen, and then, as in etcd, the one that has been active for longest.
     pub(crate) fn choose_transferee(
         &self,
         now: Instant,
@@ -138,10 +175,14 @@ impl PeerLiveness {
         excluded: &[MemberId],
     ) -> Option<MemberId> {
         raft.transfer_candidates()
-            .filter(|(id, _)| !excluded.contains(id))
-            .filter_map(|(id, lag)| Some((lag, self.reachable_since(now, id)?, id)))
+            .filter(|(id, _)| {
+                !excluded.contains(id) && !self.stuck_cause(*id).is_some_and(StuckCause::is_disk)
+            })
+            .filter_map(|(id, lag)| {
+                Some((self.stuck.contains_key(&id), lag, self.reachable_since(now, id)?, id))
+            })
             .min()
-            .map(|(_, _, id)| id)
+            .map(|(_, _, _, id)| id)
     }
 
     /// Returns whether a majority of `voters`, counting the local member, has been active within half an
@@ -215,6 +256,18 @@ mod tests {
         assert_eq!(liveness.choose_transferee(clock.at(600), &raft, &[]), Some(MemberId(3)));
         assert_eq!(liveness.choose_transferee(clock.at(600), &raft, &[MemberId(3)]), Some(MemberId(2)));
         assert_eq!(liveness.choose_transferee(clock.at(2000), &raft, &[]), None);
+    }
+
+    #[test]
+    fn stuck_voter_is_chosen_last_and_never_if_its_disk_is_the_cause() {
+        let now = Clock::new().at(0);
+        let raft = leader();
+        let mut liveness = active_peers(now, &[MemberId(2), MemberId(3)]);
+        for cause in StuckCause::ALL {
+            liveness.set_stuck([(MemberId(2), cause)].into_iter());
+            assert_eq!(liveness.choose_transferee(now, &raft, &[]), Some(MemberId(3)));
+            assert_eq!(liveness.choose_transferee(now, &raft, &[MemberId(3)]).is_none(), cause.is_disk());
+        }
     }
 
     #[test]

@@ -24,7 +24,8 @@ use std::time::Instant;
 use raft::{ConfChange, MemberId, Raft};
 use storage::wal;
 
-use super::message::{HealthBody, Message};
+use super::condition::StuckCause;
+use super::message::Message;
 use super::shared::SharedState;
 use super::{Config, Notice};
 use crate::checkpoint_meta::CONF_CHANGE;
@@ -75,8 +76,9 @@ impl Peers {
 
     /// Takes note of a message from a member that has not been removed, before it is handled.
     pub(super) fn on_message(&mut self, now: Instant, message: &Message) {
-        // This report goes to all members, so it is no evidence that its sender still hears or follows this one.
-        if !matches!(message, Message::Health { body: HealthBody::DiskStatus { is_full: false }, .. }) {
+        // Health messages go to all members, and need no durable term. They are no evidence that their sender still
+        // hears or follows this one.
+        if !matches!(message, Message::Health { .. }) {
             self.liveness.on_message(now, message.from());
         }
         self.local_member.on_message(now, message);
@@ -101,6 +103,11 @@ impl Peers {
     /// Records that `peer` has asked for a snapshot to replace its damaged store.
     pub(super) fn on_damaged(&mut self, now: Instant, peer: MemberId) {
         self.liveness.on_damaged(now, peer);
+    }
+
+    /// Replaces the list of the members that are stuck, which may include this one.
+    pub(super) fn set_stuck(&mut self, stuck: impl Iterator<Item = (MemberId, StuckCause)>) {
+        self.liveness.set_stuck(stuck);
     }
 
     /// Records Raft's current term and leader. Returns whether either has changed since the previous call.

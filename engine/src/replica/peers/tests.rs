@@ -3,17 +3,18 @@
 use super::handshake::{PeerState, Refusal};
 use super::*;
 use crate::membership::version::TooOld;
+use crate::replica::message::HealthBody;
 use crate::replica::tests::fixtures::{Clock, config, follower, leader, peers, shared_state, take_messages};
 
 #[test]
-fn report_of_room_does_not_make_a_follower_active() {
+fn health_message_does_not_make_a_follower_active() {
     let now = Clock::new().at(0);
     let shared = shared_state(config(), leader(), now);
-    let mut peers = peers(now, &[]);
-    for (from, is_full) in [(2, true), (3, false)] {
-        let body = HealthBody::DiskStatus { is_full };
-        peers.on_message(now, &Message::Health { from: MemberId(from), to: MemberId(1), body });
-    }
+    let mut peers = peers(now, &[2]);
+    peers.on_message(
+        now,
+        &Message::Health { from: MemberId(3), to: MemberId(1), body: HealthBody::DiskHasRoom },
+    );
     assert_eq!(PeersView { peers: &peers, shared: &shared }.inactive_followers(now), [MemberId(3)]);
 }
 

@@ -12,12 +12,10 @@
 //! | `quota` | compare the size of the database with the quota |
 //! | `monitor` | track which members' disks are full |
 //! | `reserve` | keep the reserve file, whose space lets a full member recover |
-//! | `stall` | decide when a leader's disk is a reason to transfer leadership |
 
 mod monitor;
 mod quota;
 mod reserve;
-mod stall;
 
 use std::time::Instant;
 
@@ -33,7 +31,6 @@ use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
 use monitor::DiskSpaceMonitor;
 use quota::StorageQuota;
 use reserve::DiskReserve;
-use stall::{DiskStallMonitor, LocalDisk};
 
 /// The part of a replica that owns the quota, the state of the disks, and the NOSPACE alarm.
 #[derive(Debug)]
@@ -41,7 +38,6 @@ pub struct Space {
     quota: StorageQuota,
     monitor: DiskSpaceMonitor,
     reserve: DiskReserve,
-    stall: DiskStallMonitor,
     /// Whether a proposal that activates this member's NOSPACE alarm is pending.
     is_alarm_proposed: bool,
 }
@@ -54,7 +50,6 @@ impl Space {
             quota: StorageQuota::new(config.quota_bytes),
             monitor: DiskSpaceMonitor::new(config),
             reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, has_checkpoint),
-            stall: DiskStallMonitor::new(config),
             is_alarm_proposed: false,
         }
     }
@@ -63,7 +58,7 @@ impl Space {
     /// second.
     #[inline]
     pub fn is_disk_full(&self) -> bool {
-        self.monitor.full_since().is_some()
+        self.monitor.is_full()
     }
 
     /// Returns whether the space that the reserve file occupied may be all that is free.
@@ -97,18 +92,9 @@ impl Space {
         peers: &Peers,
         writes: &mut Writes,
     ) -> bool {
-        self.transfer_if_stalled(now, shared, peers);
         let is_blocked =
             shared.log.wal().needs_space() || shared.store.history().is_full() || is_checkpoint_blocked;
-        let leader_since = self.stall.leader_since();
-        if self.monitor.poll(
-            now,
-            is_blocked,
-            &shared.raft,
-            leader_since,
-            peers.liveness(),
-            &mut shared.outbox,
-        ) {
+        if self.monitor.poll(now, is_blocked, &shared.raft, peers.liveness()) {
             self.raise_alarm(now, shared, writes);
         }
         let should_retry = is_blocked && self.reserve.release(now);
@@ -124,19 +110,6 @@ impl Space {
             self.disarm_if_room(now, shared, writes);
         }
         should_retry
-    }
-
-    /// Transfers leadership if this member's disk is holding up the cluster.
-    fn transfer_if_stalled(&mut self, now: Instant, shared: &mut SharedState, peers: &Peers) {
-        let disk = LocalDisk {
-            full_since: self.monitor.full_since(),
-            has_no_space_alarm: has_own_alarm(shared),
-            unwritten_history_bytes: shared.store.history().unwritten_bytes(),
-        };
-        if let Some(transferee) = self.stall.poll(now, &shared.raft, &disk, peers.liveness()) {
-            // This cannot fail: the monitor names only voters, and only while this member is the leader.
-            let _ = shared.raft.transfer(transferee);
-        }
     }
 
     /// Proposes this member's NOSPACE alarm, unless it is already active or proposed.
@@ -193,9 +166,9 @@ impl Space {
         }
     }
 
-    /// Records a peer's report about its disk.
-    pub(super) fn on_peer_status(&mut self, now: Instant, peer: MemberId, is_full: bool) {
-        self.monitor.on_peer_status(now, peer, is_full);
+    /// Records a peer's report that its disk has room.
+    pub(super) fn on_peer_has_room(&mut self, now: Instant, peer: MemberId) {
+        self.monitor.on_peer_has_room(now, peer);
     }
 
     pub(super) fn on_checkpoint_durable(&mut self) {

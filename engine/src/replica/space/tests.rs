@@ -3,6 +3,7 @@
 use storage::disk::Output;
 
 use super::*;
+use crate::replica::StuckCause;
 use crate::replica::tests::fixtures::{
     Clock, alarm, assert_proposes, config, leader, peers, put, shared_state, take_messages, write_revisions,
 };
@@ -86,9 +87,10 @@ fn full_disk_gives_up_the_reserve_before_writes_are_retried() {
 fn full_disks_raise_the_alarm_when_they_are_a_majority() {
     let now = Clock::new().at(0);
     let mut member = Member::new(config(), now);
-    for (peer, expected) in [(2, vec![]), (3, vec![alarm(Activate, 1, AlarmKind::NoSpace)])] {
-        member.space.on_peer_status(now, MemberId(peer), true);
-        assert!(!member.tick(now, false));
+    for (full, expected) in [(2..3, vec![]), (2..4, vec![alarm(Activate, 1, AlarmKind::NoSpace)])] {
+        let mut peers = peers(now, &[2, 3]);
+        peers.set_stuck(full.map(|peer| (MemberId(peer), StuckCause::DiskFull)));
+        assert!(!member.space.tick(now, false, &mut member.shared, &peers, &mut member.writes));
         member.assert_proposes(&expected);
     }
 }
@@ -105,7 +107,7 @@ fn alarm_is_disarmed_only_when_the_database_has_shrunk_and_most_disks_have_room(
         for now in [0, 3000].map(|millis| clock.at(millis)) {
             member.assert_proposes(&[]);
             if peer_has_room {
-                member.space.on_peer_status(now, MemberId(2), false);
+                member.space.on_peer_has_room(now, MemberId(2));
             }
             assert!(!member.tick(now, false));
             assert_eq!(take_messages(&mut member.shared.outbox).len(), 2, "each peer gets a report");

@@ -12,7 +12,7 @@ use crate::auth::tokens::TokenLookup;
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::view::View;
-use crate::replica::{CallId, Fatal, ReadStart, Replica};
+use crate::replica::{CallId, Fatal, ReadStart, Replica, StuckCause};
 use crate::types::{MemberId, Revision};
 
 use super::{ReadGuard, ReadView};
@@ -36,6 +36,8 @@ pub struct MemberStatus {
     /// Whether the member's data was imported from etcd and is not verified yet. If so, every client request
     /// must be rejected.
     pub is_unverified: bool,
+    /// Why the member must send its clients to other members; see [`Health::shedding`](crate::replica::Health::shedding).
+    pub shedding: Option<StuckCause>,
     /// The newest compaction whose reclaim is urgent; see [`expedite_reclaim`](crate::replica::RetentionHandle::expedite_reclaim). Clients that
     /// have stopped reading must not keep older revisions pinned.
     pub urgent_compaction: Option<Revision>,

@@ -61,6 +61,7 @@ pub struct Writes {
     timings: BatchTimings,
     /// The more detailed timings that are kept for distributed tracing.
     tracer: Option<WriteTracer>,
+    applied_count: u64,
     failed_count: u64,
     /// Whether anything has been proposed since the WAL last had nothing to write.
     has_recently_proposed: bool,
@@ -93,6 +94,7 @@ impl Writes {
             throttle: WriteThrottle::default(),
             timings: BatchTimings::default(),
             tracer: None,
+            applied_count: 0,
             failed_count: 0,
             has_recently_proposed: false,
         }
@@ -102,6 +104,11 @@ impl Writes {
     #[inline]
     pub fn pending_count(&self) -> usize {
         self.proposals.pending_count()
+    }
+
+    /// Returns how many admitted writes have been applied.
+    pub(super) fn applied_count(&self) -> u64 {
+        self.applied_count
     }
 
     /// Returns how many admitted writes have timed out or been rejected before they were applied.
@@ -279,8 +286,9 @@ impl Writes {
         Some((caller, self.tracer.as_mut().map_or_else(|| self.timings.get(id), |tracer| tracer.remove(id))))
     }
 
-    /// Discards the timings of the batches that precede the applied request `id`.
+    /// Counts the applied request `id`, and discards the timings of the batches that precede it.
     pub(super) fn on_applied(&mut self, id: RequestId) {
+        self.applied_count += 1;
         self.timings.discard_before(id);
     }
 

@@ -1,0 +1,324 @@
+//! The health state of this member, and the decisions that follow from it.
+//!
+//! Health is derived from progress and not from heartbeats, which still pass when a disk hangs or a link drops
+//! large packets. A member that is [stuck](StuckCause) says so to its peers. It gets out of the way only if a
+//! majority of the voters does better without it: it then *sheds* its clients, and gives up leadership.
+//! `docs/internals/health.md` describes the design.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `progress` | measure the waits of this member, and derive its [`Condition`] |
+//! | `reports` | exchange conditions with the peers, and find the majorities among them |
+//! | `resignation` | give up leadership, and delay campaigns |
+//! | `notices` | tell the operator |
+
+mod notices;
+mod progress;
+mod reports;
+mod resignation;
+
+use std::time::{Duration, Instant};
+
+use raft::{LogIndex, MemberId};
+use storage::disk::Owner;
+
+use super::condition::{Condition, HealthReport, Majority, StuckCause};
+use super::message::{HealthBody, LARGE_MESSAGE_BYTES};
+use super::peers::Peers;
+use super::shared::SharedState;
+use super::space::Space;
+use super::writes::Writes;
+use super::{Config, Notice};
+use crate::request::AlarmKind;
+use notices::Notices;
+use progress::{FollowerStage, Progress, Stages};
+use reports::Reports;
+use resignation::{Resignation, Successors};
+
+/// The number of stuck timeouts for which a stuck member waits if the other voters are slow themselves. If they
+/// keep making progress for that long and it makes none, it is not merely as slow as they are.
+const SLOW_MAJORITY_TIMEOUTS: u32 = 4;
+
+/// The part of a replica that knows which members are stuck.
+#[derive(Debug)]
+pub struct Health {
+    progress: Progress,
+    reports: Reports,
+    resignation: Resignation,
+    notices: Notices,
+    /// The number of completed operations of the WAL.
+    wal_operation_count: u64,
+    /// The number of times that a large message from the leader, or the storing of its snapshot, has advanced.
+    receive_count: u64,
+    probed_at: Option<Instant>,
+    /// The time for which this member has been stuck while a majority has made progress.
+    outpaced_for: Duration,
+    shedding: Option<Shedding>,
+}
+
+/// A period in which this member sends its clients elsewhere.
+#[derive(Clone, Copy, Debug)]
+struct Shedding {
+    cause: StuckCause,
+    /// The cluster's commit index when the member was last stuck. Clients would wait until it has applied that.
+    catch_up_to: LogIndex,
+}
+
+impl Health {
+    pub(super) fn new(config: &Config) -> Health {
+        Health {
+            progress: Progress::new(config),
+            reports: Reports::new(config),
+            resignation: Resignation::new(config),
+            notices: Notices::default(),
+            wal_operation_count: 0,
+            receive_count: 0,
+            probed_at: None,
+            outpaced_for: Duration::ZERO,
+            shedding: None,
+        }
+    }
+
+    /// Returns the condition of this member as of the last tick.
+    pub fn condition(&self) -> Condition {
+        self.progress.condition()
+    }
+
+    /// Returns the condition of each peer that has reported it within the last one and a half election timeouts,
+    /// in order of ID.
+    pub fn peers(&self) -> impl Iterator<Item = (MemberId, Condition)> {
+        self.reports.conditions()
+    }
+
+    /// Returns why this member must send its clients elsewhere, or `None` if it must serve them.
+    ///
+    /// A member sheds its clients from the time it is stuck until it has caught up again, but only while a majority
+    /// of the voters makes progress without it.
+    #[inline]
+    pub fn shedding(&self) -> Option<StuckCause> {
+        self.shedding.map(|shedding| shedding.cause)
+    }
+
+    /// Returns whether this member declines a leader transfer, because it cannot store or apply entries.
+    pub(super) fn declines_leadership(&self) -> bool {
+        self.condition().stuck().is_some_and(StuckCause::is_disk)
+    }
+
+    /// Records that a disk operation of `owner` has completed.
+    #[inline]
+    pub(super) fn on_disk(&mut self, owner: Owner) {
+        self.wal_operation_count += u64::from(owner == Owner::Wal);
+        self.receive_count += u64::from(owner == Owner::Incoming);
+    }
+
+    /// Records that a large message from `peer` has arrived, in whole or in part.
+    pub(super) fn on_receiving(&mut self, peer: MemberId, shared: &SharedState) {
+        self.reports.on_receiving(peer);
+        self.receive_count += u64::from(shared.raft.leader() == Some(peer) && !shared.raft.is_leader());
+    }
+
+    pub(super) fn on_report(
+        &mut self,
+        now: Instant,
+        peer: MemberId,
+        report: HealthReport,
+        shared: &SharedState,
+    ) {
+        if report.is_receiving && report.hears_recipient && shared.raft.leader() == Some(peer) {
+            self.progress.trust_uplink();
+        }
+        self.reports.on_report(now, peer, report);
+    }
+
+    pub(super) fn on_probe(&mut self, peer: MemberId) {
+        self.reports.on_probe(peer);
+    }
+
+    /// Starts an early election if `peer`, which has stepped down, was this member's leader.
+    pub(super) fn on_resigned(&mut self, peer: MemberId, shared: &mut SharedState) {
+        if shared.raft.leader() == Some(peer) {
+            self.progress.trust_uplink();
+            shared.raft.report_disconnected(peer);
+        }
+    }
+
+    pub(super) fn poll_notice(&mut self) -> Option<Notice> {
+        self.notices.poll()
+    }
+
+    /// Updates the condition of this member, and acts on it. Call this once whenever Raft's ticks are due, however
+    /// many they are. `is_repairing` means that the member has no store that it may serve.
+    pub(super) fn tick(
+        &mut self,
+        now: Instant,
+        is_repairing: bool,
+        shared: &mut SharedState,
+        peers: &mut Peers,
+        (space, writes): (&Space, &Writes),
+    ) {
+        let members = shared.store.members();
+        self.reports.expire(now, |peer| members.is_removed(peer) || peers.liveness().has_closed(peer));
+        let stages = self.observe(is_repairing, space.is_disk_full(), shared, writes);
+        self.progress.tick(&stages);
+        self.act(now, shared, peers);
+    }
+
+    /// Returns the work that is pending in each stage, and how far it has got.
+    fn observe(
+        &self,
+        is_repairing: bool,
+        is_disk_full: bool,
+        shared: &SharedState,
+        writes: &Writes,
+    ) -> Stages {
+        let SharedState { config, raft, log, store, loader, applies, .. } = shared;
+        let is_wal_pending = log.durable() < log.position();
+        // A member that installs a snapshot leaves its store and its log alone until it is reopened.
+        let is_active = !shared.mode().is_installing();
+        let is_behind = (self.reports.commit_index())
+            .is_some_and(|commit| commit > raft.commit_index() || !raft.has_active_leader());
+        let stored = if raft.is_leader() { LogIndex(0) } else { raft.last_index() };
+        let leader = raft.leader().filter(|_| raft.has_active_leader() && !raft.is_leader());
+        let is_unheard = |leader| self.reports.get(leader).is_some_and(|report| !report.hears_recipient);
+        let follower = |&id: &MemberId| {
+            let matched = raft.matched(id).unwrap_or_default();
+            let cause = self.reports.get(id).and_then(|report| report.condition.stuck());
+            FollowerStage {
+                id,
+                replicate: (matched < raft.last_index()).then(|| matched.0 + self.reports.receipt_count(id)),
+                is_not_forwarding: cause == Some(StuckCause::NotForwarding),
+            }
+        };
+        let other_voters = raft.conf_state().voters.iter().filter(|id| **id != config.member);
+        Stages {
+            is_disk_full,
+            is_repairing: is_repairing || raft.is_recovering(),
+            wal_operations: is_wal_pending.then_some(self.wal_operation_count),
+            wal_position: is_wal_pending.then_some(log.durable().0),
+            history: (is_active && shared.exceeds_unwritten_limit())
+                .then(|| store.history().unwritten_bytes() as u64),
+            apply: applies.progress().filter(|_| is_active && !shared.is_history_behind()),
+            loads: loader.progress().filter(|_| is_active),
+            // A member that holds back its input has a reason of its own, which the stages above measure.
+            receive: (is_active && is_behind && !shared.needs_backpressure())
+                .then_some(raft.commit_index().0 + stored.0 + self.receive_count),
+            forward: leader
+                .filter(|leader| is_active && (writes.pending_count() > 0 || is_unheard(*leader)))
+                .map(|_| writes.applied_count()),
+            followers: raft.is_leader().then(|| other_voters.map(follower).collect()),
+        }
+    }
+
+    /// Carries out everything that follows from the conditions of this member and its peers.
+    fn act(&mut self, now: Instant, shared: &mut SharedState, peers: &mut Peers) {
+        let condition = self.condition();
+        let conditions = || self.reports.conditions().chain([(shared.config.member, condition)]);
+        peers.set_stuck(conditions().filter_map(|(member, condition)| Some((member, condition.stuck()?))));
+        conditions().for_each(|(member, condition)| self.notices.observe(now, member, condition.stuck()));
+
+        // While the NOSPACE alarm is active, nothing grows. A full disk then matters only if entries wait for it.
+        let is_tolerable = |cause: &StuckCause| {
+            *cause == StuckCause::DiskFull
+                && shared.store.has_alarm(AlarmKind::NoSpace)
+                && !self.progress.is_holding_up_entries()
+        };
+        let cause = condition.stuck().filter(|cause| !is_tolerable(cause));
+        let is_outpaced = self.tick_outpaced(cause.is_some(), &shared.config);
+        self.update_shedding(cause, is_outpaced, shared);
+        if let Some(cause) = cause.filter(|_| shared.raft.is_leader()) {
+            self.resign(now, cause, is_outpaced, shared, peers);
+        }
+
+        let is_pausing = shared.needs_backpressure();
+        let SharedState { config, raft, outbox, .. } = shared;
+        let has_rival = self.reports.conditions().any(|(peer, condition)| {
+            raft.conf_state().is_voter(peer) && matches!(condition, Condition::Prompt | Condition::Slow)
+        });
+        self.resignation.delay_campaigns(now, condition.stuck().is_some(), has_rival, raft);
+        self.reports.send(now, condition, is_pausing, raft, outbox);
+        if let Some(leader) = raft.leader().filter(|_| self.progress.needs_probe() && !raft.is_leader())
+            && self.probed_at.is_none_or(|at| now >= at + config.retry_interval())
+        {
+            self.probed_at = Some(now);
+            outbox.send_health(leader, HealthBody::Probe);
+        }
+    }
+
+    /// Returns whether this member is stuck, and a majority of the voters clearly does better without it.
+    fn tick_outpaced(&mut self, is_stuck: bool, config: &Config) -> bool {
+        let majority = self.reports.majority();
+        if !is_stuck || majority == Majority::Absent {
+            self.outpaced_for = Duration::ZERO;
+            return false;
+        }
+        self.outpaced_for += config.heartbeat;
+        majority == Majority::Prompt || self.outpaced_for > SLOW_MAJORITY_TIMEOUTS * config.stuck_timeout()
+    }
+
+    fn update_shedding(&mut self, cause: Option<StuckCause>, is_outpaced: bool, shared: &SharedState) {
+        let was_shedding = self.shedding.is_some();
+        let catch_up_to = self.reports.commit_index().unwrap_or_default();
+        self.shedding = match cause {
+            _ if self.reports.majority() == Majority::Absent => None,
+            Some(cause) => (was_shedding || is_outpaced).then_some(Shedding { cause, catch_up_to }),
+            None => {
+                self.shedding.filter(|shedding| shared.applies.published().index < shedding.catch_up_to.0)
+            }
+        };
+        if was_shedding != self.shedding.is_some() {
+            self.notices.push(self.shedding().map_or(Notice::SheddingEnded, Notice::SheddingBegan));
+        }
+    }
+
+    /// Gives up the leadership of this member, which is stuck because of `cause`, if another voter would do better.
+    fn resign(
+        &mut self,
+        now: Instant,
+        cause: StuckCause,
+        is_outpaced: bool,
+        shared: &mut SharedState,
+        peers: &Peers,
+    ) {
+        let SharedState { config, raft, outbox, .. } = shared;
+        // Equal disks fill up at the same time, and a member whose disk is full may be unable to record a vote. A
+        // full leader commits through its followers, so it can afford to see whether they keep their space.
+        if cause == StuckCause::DiskFull && self.outpaced_for <= config.election_timeout() {
+            return;
+        }
+        // If the others are too few to replace this member, only one that is prompt is sure to do better.
+        let is_prompt =
+            |id: &MemberId| self.reports.get(*id).is_some_and(|report| report.condition == Condition::Prompt);
+        let mut excluded = raft.conf_state().voters.clone();
+        excluded.retain(|id| !is_outpaced && !is_prompt(id));
+        let transferee = peers.liveness().choose_transferee(now, raft, &excluded);
+        let successors = Successors { transferee, are_majority: is_outpaced };
+        if self.resignation.advance(now, cause, successors, raft, outbox) {
+            self.notices.push(Notice::Resigning(cause));
+            if cause == StuckCause::NotCommitting {
+                self.progress.distrust_uplink();
+            }
+        }
+    }
+}
+
+/// The driver's access to [`Health`], from [`Replica::health_mut`](super::Replica::health_mut).
+pub struct HealthHandle<'a> {
+    pub(super) health: &'a mut Health,
+    pub(super) shared: &'a SharedState,
+}
+
+impl HealthHandle<'_> {
+    /// Reports that a read on the bulk lane from `peer` has left `received_bytes` of an incomplete message.
+    ///
+    /// This tells a slow link from one that delivers nothing. The first [`LARGE_MESSAGE_BYTES`] do not count,
+    /// because the header of a message can cross a link that drops large packets.
+    #[inline]
+    pub fn on_partial_message(&mut self, peer: MemberId, received_bytes: usize) {
+        if received_bytes >= LARGE_MESSAGE_BYTES {
+            self.health.on_receiving(peer, self.shared);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,262 @@
+//! Measures how long each stage of a member's work has gone without progress, and derives its condition.
+//!
+//! Waits are counted in ticks, and ticks that were missed do not count. A process that was paused, or an event
+//! loop that is overloaded, has not yet seen the completions and messages that wait for it, and must not blame
+//! its disk or its peers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft::MemberId;
+
+use crate::replica::Config;
+use crate::replica::condition::{Condition, StuckCause};
+
+/// The state of one stage at a tick. It is `None` if no work is pending. Otherwise it is a number that changes
+/// whenever any part of that work advances.
+pub(super) type Stage = Option<u64>;
+
+/// The stages of a member at one tick.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Stages {
+    pub is_disk_full: bool,
+    pub is_repairing: bool,
+    /// The operations of the WAL, including the preparation of a segment for which a write may wait.
+    pub wal_operations: Stage,
+    /// The durable position of the WAL.
+    pub wal_position: Stage,
+    /// The writing of the history, once so much is unwritten that it holds up entries.
+    pub history: Stage,
+    pub apply: Stage,
+    /// The loads for which requests wait.
+    pub loads: Stage,
+    /// The arrival of entries that a peer knows to be committed.
+    pub receive: Stage,
+    /// On a follower, the writes that it has forwarded.
+    pub forward: Stage,
+    /// On the leader, the replication to each of the other voters.
+    pub followers: Option<Vec<FollowerStage>>,
+}
+
+/// The replication to one voter.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FollowerStage {
+    pub id: MemberId,
+    pub replicate: Stage,
+    /// Whether the voter reports that its writes do not reach the leader.
+    pub is_not_forwarding: bool,
+}
+
+/// The time for which one stage has had work pending without progress.
+#[derive(Clone, Copy, Debug, Default)]
+struct Wait {
+    stage: Stage,
+    elapsed: Duration,
+}
+
+impl Wait {
+    fn tick(&mut self, interval: Duration, stage: Stage) -> Duration {
+        let is_waiting = stage.is_some() && stage == self.stage;
+        self.elapsed = if is_waiting { self.elapsed + interval } else { Duration::ZERO };
+        self.stage = stage;
+        self.elapsed
+    }
+}
+
+/// The waits of all stages of the local member.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    interval: Duration,
+    stuck_timeout: Duration,
+    wal_operations: Wait,
+    wal_position: Wait,
+    history: Wait,
+    apply: Wait,
+    loads: Wait,
+    receive: Wait,
+    forward: Wait,
+    followers: BTreeMap<MemberId, Wait>,
+    /// Whether the link to the leader counts as broken until a probe has crossed it. Without this, a member that
+    /// has sent its clients away would have nothing pending, and would call them back.
+    is_uplink_broken: bool,
+    /// For how much longer the member counts as slow.
+    slow_for: Duration,
+    condition: Condition,
+}
+
+impl Progress {
+    pub(super) fn new(config: &Config) -> Progress {
+        Progress { interval: config.heartbeat, stuck_timeout: config.stuck_timeout(), ..Progress::default() }
+    }
+
+    pub(super) fn condition(&self) -> Condition {
+        self.condition
+    }
+
+    /// Returns whether entries have waited for the stuck timeout to be stored or applied, for whatever reason.
+    pub(super) fn is_holding_up_entries(&self) -> bool {
+        [self.wal_position, self.history, self.apply].iter().any(|wait| wait.elapsed >= self.stuck_timeout)
+    }
+
+    /// Returns whether the link to the leader must be tested. A forwarded write that gets no answer proves
+    /// nothing, because the leader may have dropped it or may be unable to commit it.
+    pub(super) fn needs_probe(&self) -> bool {
+        self.is_uplink_broken || self.forward.elapsed >= self.slow_timeout()
+    }
+
+    /// Records that the link to the leader works, or that the leader has taken the blame for it.
+    pub(super) fn trust_uplink(&mut self) {
+        self.is_uplink_broken = false;
+        self.forward = Wait::default();
+    }
+
+    /// Makes the link to the next leader count as broken until a probe has crossed it.
+    pub(super) fn distrust_uplink(&mut self) {
+        self.is_uplink_broken = true;
+    }
+
+    /// Advances the waits by one tick, and updates the condition.
+    pub(super) fn tick(&mut self, stages: &Stages) {
+        let interval = self.interval;
+        let timeout = self.stuck_timeout;
+        let write_wait = (self.wal_operations.tick(interval, stages.wal_operations))
+            .max(self.history.tick(interval, stages.history));
+        let read_wait = self.apply.tick(interval, stages.apply).max(self.loads.tick(interval, stages.loads));
+        let is_wal_waiting = !self.wal_position.tick(interval, stages.wal_position).is_zero();
+        // A retry can take seconds to find the disk full again, so only a durable write shows that it is not.
+        let was_full = self.condition == Condition::Stuck(StuckCause::DiskFull);
+        let is_full = stages.is_disk_full || (was_full && is_wal_waiting);
+
+        self.is_uplink_broken |= self.forward.tick(interval, stages.forward) >= timeout;
+        self.is_uplink_broken &= stages.followers.is_none();
+        let causes = [
+            (StuckCause::DiskFull, is_full),
+            (StuckCause::DiskWrites, write_wait >= timeout),
+            (StuckCause::DiskReads, read_wait >= timeout),
+            (StuckCause::NotReceiving, self.receive.tick(interval, stages.receive) >= timeout),
+            (StuckCause::NotForwarding, self.is_uplink_broken),
+            (StuckCause::NotCommitting, self.tick_followers(stages.followers.as_deref().unwrap_or_default())),
+        ];
+
+        let is_slow = is_full || write_wait.max(read_wait) >= self.slow_timeout();
+        self.slow_for = if is_slow { timeout } else { self.slow_for.saturating_sub(interval) };
+        self.condition = match causes.into_iter().find(|(_, applies)| *applies) {
+            Some((cause, _)) => Condition::Stuck(cause),
+            None if stages.is_repairing => Condition::Repairing,
+            None if self.slow_for.is_zero() => Condition::Prompt,
+            None => Condition::Slow,
+        };
+    }
+
+    /// Advances the waits of the other voters. Returns whether the leader and the voters that it reaches, or those
+    /// that reach it, are no majority.
+    fn tick_followers(&mut self, followers: &[FollowerStage]) -> bool {
+        self.followers.retain(|id, _| followers.iter().any(|follower| follower.id == *id));
+        let mut stalled_count = 0;
+        for follower in followers {
+            let wait = self.followers.entry(follower.id).or_default().tick(self.interval, follower.replicate);
+            stalled_count += usize::from(wait >= self.stuck_timeout);
+        }
+        let not_forwarding_count = followers.iter().filter(|follower| follower.is_not_forwarding).count();
+        stalled_count.max(not_forwarding_count) > followers.len() / 2
+    }
+
+    /// Returns the wait from which a member is slow. If all disks are equally slow, then by the time one member is
+    /// stuck, each of the others has waited for half of the stuck timeout. A third leaves time for their reports.
+    fn slow_timeout(&self) -> Duration {
+        self.stuck_timeout / 3
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::config;
+
+    /// Runs `count` ticks of 100 ms with the stages that `stages` returns for each, and returns the last condition.
+    fn run(progress: &mut Progress, count: u64, stages: impl Fn(u64) -> Stages) -> Condition {
+        (0..count).for_each(|tick| progress.tick(&stages(tick)));
+        progress.condition()
+    }
+
+    fn followers(stages: &[Stage], not_forwarding_count: u64) -> Stages {
+        let follower = |(n, replicate): (u64, &Stage)| FollowerStage {
+            id: MemberId(2 + n),
+            replicate: *replicate,
+            is_not_forwarding: n < not_forwarding_count,
+        };
+        Stages { followers: Some((0..).zip(stages).map(follower).collect()), ..Stages::default() }
+    }
+
+    #[test]
+    fn each_stage_is_stuck_after_two_seconds_without_progress_and_never_while_it_advances() {
+        let cases: [(StuckCause, fn(Stage) -> Stages); 7] = [
+            (StuckCause::DiskWrites, |wal_operations| Stages { wal_operations, ..Stages::default() }),
+            (StuckCause::DiskWrites, |history| Stages { history, ..Stages::default() }),
+            (StuckCause::DiskReads, |apply| Stages { apply, ..Stages::default() }),
+            (StuckCause::DiskReads, |loads| Stages { loads, ..Stages::default() }),
+            (StuckCause::NotReceiving, |receive| Stages { receive, ..Stages::default() }),
+            (StuckCause::NotForwarding, |forward| Stages { forward, ..Stages::default() }),
+            (StuckCause::NotCommitting, |stage| followers(&[stage, stage], 0)),
+        ];
+        for (cause, stages) in cases {
+            let mut progress = Progress::new(&config());
+            assert_eq!(run(&mut progress, 100, |_| stages(None)), Condition::Prompt, "{cause:?}");
+            for tick in 0..100 {
+                progress.tick(&stages(Some(tick / 20)));
+                assert_eq!(progress.condition().stuck(), None, "{cause:?} at tick {tick}");
+            }
+            assert_eq!(run(&mut progress, 1, |_| stages(Some(4))), Condition::Stuck(cause));
+        }
+    }
+
+    #[test]
+    fn member_is_slow_from_a_long_wait_for_its_disk_until_two_seconds_after_it() {
+        let mut progress = Progress::new(&config());
+        let waiting = |_| Stages { wal_operations: Some(0), ..Stages::default() };
+        assert_eq!(run(&mut progress, 7, waiting), Condition::Prompt);
+        assert_eq!(run(&mut progress, 1, waiting), Condition::Slow);
+        assert_eq!(run(&mut progress, 19, |_| Stages::default()), Condition::Slow);
+        assert_eq!(run(&mut progress, 1, |_| Stages::default()), Condition::Prompt);
+    }
+
+    #[test]
+    fn disk_stays_full_while_retries_run_until_the_wal_advances() {
+        let mut progress = Progress::new(&config());
+        let retrying = |tick, position| Stages {
+            is_disk_full: tick == 0,
+            wal_operations: Some(tick),
+            wal_position: Some(position),
+            ..Stages::default()
+        };
+        assert_eq!(run(&mut progress, 50, |tick| retrying(tick, 7)), Condition::Stuck(StuckCause::DiskFull));
+        assert!(progress.is_holding_up_entries());
+        assert_eq!(run(&mut progress, 1, |_| retrying(50, 8)), Condition::Slow);
+    }
+
+    #[test]
+    fn broken_uplink_outlasts_the_writes_that_revealed_it() {
+        let mut progress = Progress::new(&config());
+        run(&mut progress, 21, |_| Stages { forward: Some(0), ..Stages::default() });
+        assert_eq!(
+            run(&mut progress, 100, |_| Stages::default()),
+            Condition::Stuck(StuckCause::NotForwarding)
+        );
+        assert!(progress.needs_probe());
+        progress.trust_uplink();
+        assert_eq!(run(&mut progress, 1, |_| Stages::default()), Condition::Prompt);
+    }
+
+    #[test]
+    fn leader_is_stuck_only_without_a_majority() {
+        for (voters, faulty, is_stuck) in
+            [(2, 1, true), (3, 1, false), (3, 2, true), (4, 2, true), (5, 2, false)]
+        {
+            let stalled: Vec<Stage> = (1..voters).map(|n| (n <= faulty).then_some(0)).collect();
+            for stages in [followers(&stalled, 0), followers(&vec![None; stalled.len()], faulty)] {
+                let condition = run(&mut Progress::new(&config()), 30, |_| stages.clone());
+                assert_eq!(condition.stuck().is_some(), is_stuck, "{stages:?}");
+            }
+        }
+    }
+}

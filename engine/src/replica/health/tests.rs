@@ -1,0 +1,202 @@
+//! Tests of [`Health`] without a replica.
+
+use super::*;
+use crate::replica::message::Message;
+use crate::replica::tests::fixtures::{Clock, config, follower, leader, peers, shared_state, take_messages};
+
+const PROMPT: HealthReport = HealthReport {
+    condition: Condition::Prompt,
+    majority: Majority::Prompt,
+    commit: None,
+    hears_recipient: true,
+    is_receiving: false,
+};
+const SLOW: HealthReport = HealthReport { condition: Condition::Slow, majority: Majority::Slow, ..PROMPT };
+const ALONE: HealthReport = HealthReport { majority: Majority::Absent, ..PROMPT };
+
+/// Member 1, whose stages and whose peers' reports the test chooses.
+struct Member {
+    health: Health,
+    shared: SharedState,
+    clock: Clock,
+    millis: u64,
+}
+
+impl Member {
+    fn new(raft: raft::Raft) -> Member {
+        let clock = Clock::new();
+        let shared = shared_state(config(), raft, clock.at(0));
+        Member { health: Health::new(&config()), shared, clock, millis: 0 }
+    }
+
+    /// Runs `count` ticks. Before each, the members 2 and 3 send the first and second of `reports`, if there is one.
+    fn run(&mut self, count: u64, stages: &Stages, reports: &[HealthReport]) {
+        for _ in 0..count {
+            self.millis += 100;
+            let now = self.clock.at(self.millis);
+            for (id, report) in (2..).zip(reports) {
+                self.health.on_report(now, MemberId(id), *report, &self.shared);
+            }
+            self.health.reports.expire(now, |_| false);
+            self.health.progress.tick(stages);
+            self.health.act(now, &mut self.shared, &mut peers(now, &[2, 3][..reports.len()]));
+        }
+    }
+
+    fn transferee(&self) -> Option<MemberId> {
+        self.shared.raft.status().transferring_to
+    }
+
+    /// Returns the health messages that the member has queued for the member `peer`.
+    fn take_messages(&mut self, peer: u64) -> Vec<HealthBody> {
+        let body = |message| match message {
+            Message::Health { to, body, .. } => (to == MemberId(peer)).then_some(body),
+            _ => None,
+        };
+        take_messages(&mut self.shared.outbox).into_iter().filter_map(body).collect()
+    }
+}
+
+fn hung_writes() -> Stages {
+    Stages { wal_operations: Some(0), wal_position: Some(0), ..Stages::default() }
+}
+
+#[test]
+fn stuck_member_sheds_only_while_a_majority_makes_progress_without_it() {
+    let mut member = Member::new(follower());
+    member.run(100, &hung_writes(), &[ALONE]);
+    assert_eq!(member.health.condition(), Condition::Stuck(StuckCause::DiskWrites));
+    assert_eq!(member.health.shedding(), None);
+    member.run(1, &hung_writes(), &[PROMPT, PROMPT]);
+    assert_eq!(member.health.shedding(), Some(StuckCause::DiskWrites));
+    member.run(10, &hung_writes(), &[SLOW, SLOW]);
+    assert_eq!(member.health.shedding(), Some(StuckCause::DiskWrites));
+    member.run(15, &hung_writes(), &[]);
+    assert_eq!(member.health.shedding(), None, "the reports have expired");
+}
+
+#[test]
+fn slow_majority_replaces_a_member_only_after_it_has_been_stuck_for_long() {
+    let mut member = Member::new(leader());
+    member.run(100, &hung_writes(), &[SLOW, SLOW]);
+    assert_eq!((member.health.shedding(), member.transferee()), (None, None));
+    member.run(1, &hung_writes(), &[SLOW, SLOW]);
+    assert_eq!(
+        (member.health.shedding(), member.transferee()),
+        (Some(StuckCause::DiskWrites), Some(MemberId(2)))
+    );
+}
+
+#[test]
+fn member_calls_its_clients_back_only_when_it_has_caught_up() {
+    for (commit, is_behind) in [(0, false), (9, true)] {
+        let mut member = Member::new(follower());
+        let reports = [HealthReport { commit: Some(LogIndex(commit)), ..PROMPT }];
+        member.run(21, &hung_writes(), &reports);
+        member.run(1, &Stages::default(), &reports);
+        assert_eq!(member.health.condition(), Condition::Slow);
+        assert_eq!(member.health.shedding().is_some(), is_behind);
+    }
+}
+
+#[test]
+fn full_leader_sheds_at_once_and_transfers_after_an_election_timeout() {
+    let full = Stages { is_disk_full: true, ..Stages::default() };
+    let mut member = Member::new(leader());
+    member.run(1, &full, &[PROMPT, PROMPT]);
+    assert_eq!(member.health.shedding(), Some(StuckCause::DiskFull));
+    member.run(9, &full, &[PROMPT, PROMPT]);
+    assert_eq!(member.transferee(), None);
+    member.run(1, &full, &[PROMPT, PROMPT]);
+    assert_eq!(member.transferee(), Some(MemberId(2)));
+}
+
+#[test]
+fn full_member_serves_during_the_alarm_unless_entries_wait() {
+    let mut member = Member::new(follower());
+    member.shared.store.set_alarm(MemberId(2), AlarmKind::NoSpace, true).unwrap();
+    member.run(100, &Stages { is_disk_full: true, ..Stages::default() }, &[PROMPT, PROMPT]);
+    assert_eq!(member.health.shedding(), None);
+    member.run(21, &Stages { is_disk_full: true, ..hung_writes() }, &[PROMPT, PROMPT]);
+    assert_eq!(member.health.shedding(), Some(StuckCause::DiskFull));
+}
+
+#[test]
+fn leader_steps_down_if_its_transfer_does_not_complete() {
+    let mut member = Member::new(leader());
+    member.run(25, &hung_writes(), &[PROMPT, PROMPT]);
+    assert_eq!(member.transferee(), Some(MemberId(2)));
+    member.run(1, &hung_writes(), &[PROMPT, PROMPT]);
+    assert!(!member.shared.raft.is_leader());
+    assert!(member.take_messages(3).contains(&HealthBody::Resigned));
+}
+
+#[test]
+fn leader_whose_entries_do_not_arrive_steps_down_and_distrusts_its_link() {
+    let stalled = |id| FollowerStage { id: MemberId(id), replicate: Some(0), is_not_forwarding: false };
+    let stages = Stages { followers: Some(vec![stalled(2), stalled(3)]), ..Stages::default() };
+    let mut member = Member::new(leader());
+    member.run(21, &stages, &[PROMPT, PROMPT]);
+    assert!(!member.shared.raft.is_leader());
+    member.run(1, &Stages::default(), &[PROMPT, PROMPT]);
+    assert_eq!(member.health.shedding(), Some(StuckCause::NotForwarding));
+}
+
+#[test]
+fn leader_with_one_follower_transfers_only_if_it_can_still_store_entries() {
+    let hung_reads = Stages { apply: Some(0), ..Stages::default() };
+    for (stages, transferee) in [(hung_writes(), None), (hung_reads, Some(MemberId(2)))] {
+        let mut member = Member::new(leader());
+        member.run(100, &stages, &[ALONE]);
+        assert!(member.shared.raft.is_leader());
+        assert_eq!((member.transferee(), member.health.shedding()), (transferee, None));
+    }
+}
+
+#[test]
+fn stuck_member_campaigns_last_unless_no_other_voter_is_better() {
+    let stuck = HealthReport { condition: Condition::Stuck(StuckCause::DiskFull), ..ALONE };
+    for (report, expected) in [(PROMPT, 30..40), (stuck, 10..20)] {
+        let mut member = Member::new(follower());
+        member.run(21, &hung_writes(), &[report, report]);
+        let raft = &mut member.shared.raft;
+        let campaigns = |_: &u32| {
+            raft.tick();
+            raft.role() != raft::Role::Follower
+        };
+        let tick = (1..100).find(campaigns).unwrap();
+        assert!(expected.contains(&tick), "campaigned at tick {tick} after {report:?}");
+    }
+}
+
+#[test]
+fn report_names_the_majority_without_its_recipient() {
+    let full = HealthReport { condition: Condition::Stuck(StuckCause::DiskFull), ..PROMPT };
+    let cases = [
+        (vec![full, PROMPT], Majority::Prompt),
+        (vec![full, SLOW], Majority::Slow),
+        (vec![PROMPT, full], Majority::Absent),
+        (vec![PROMPT], Majority::Absent),
+    ];
+    for (reports, expected) in cases {
+        let mut member = Member::new(follower());
+        member.run(1, &Stages::default(), &reports);
+        assert_eq!(
+            member.take_messages(2),
+            [HealthBody::Report(HealthReport { majority: expected, ..PROMPT })]
+        );
+        member.run(10, &Stages::default(), &reports);
+        assert_eq!(member.take_messages(2).len(), 2, "reports are repeated twice per election timeout");
+    }
+}
+
+#[test]
+fn only_more_than_the_header_of_a_message_counts_as_progress() {
+    for (received_bytes, is_receiving) in [(LARGE_MESSAGE_BYTES - 1, false), (LARGE_MESSAGE_BYTES, true)] {
+        let mut member = Member::new(follower());
+        let Member { health, shared, .. } = &mut member;
+        HealthHandle { health, shared }.on_partial_message(MemberId(2), received_bytes);
+        member.run(1, &Stages::default(), &[PROMPT, PROMPT]);
+        assert_eq!(member.take_messages(2), [HealthBody::Report(HealthReport { is_receiving, ..PROMPT })]);
+    }
+}
