@@ -24,6 +24,10 @@ impl PeerSink for ThreadContext<Replica> {
         self.wake();
     }
 
+    fn on_partial_message(&self, member: MemberId, received_bytes: usize) {
+        self.state.borrow_mut().store.health_mut().on_partial_message(member, received_bytes);
+    }
+
     fn handshake_state(&self, member: MemberId) -> Option<PeerState> {
         self.state.borrow().store.peers().handshake_state(member).filter(|_| !self.is_store_closed.get())
     }

@@ -142,6 +142,9 @@ impl<P: PeerSink> InboundConn<'_, P> {
             }
             sink.on_message(message);
         }
+        if hello.lane == Lane::Bulk && !self.input.is_empty() {
+            sink.on_partial_message(hello.from, self.input.len());
+        }
         Ok(())
     }
 

@@ -39,6 +39,10 @@ pub(crate) trait PeerSink: 'static {
     /// Delivers a message from another member.
     fn on_message(&self, message: Message);
 
+    /// Reports that a read on the bulk lane from `member` has left `received_bytes` of an incomplete message.
+    /// This tells a slow link from one that delivers nothing.
+    fn on_partial_message(&self, member: MemberId, received_bytes: usize);
+
     /// Returns the state to send in a handshake with `member`, or `None` if handshakes must wait.
     fn handshake_state(&self, member: MemberId) -> Option<PeerState>;
 
