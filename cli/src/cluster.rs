@@ -4,8 +4,11 @@ use std::fmt;
 use std::io;
 
 use client::{Client, Code, Connection, Endpoint};
+use futures_util::future::join_all;
 use net::gocompat::url::Url;
 use net::pb::etcdserverpb::{Member, StatusRequest, StatusResponse};
+use net::pb::member_health::{HealthRequest, HealthResponse, MemberHealth};
+use service::http::status::{HEALTH_PATH, HealthSummary};
 
 use crate::connection::ConnectionError;
 use crate::output::printable;
@@ -64,6 +67,8 @@ impl From<RequestError> for CommandError {
 pub(crate) struct RequestError {
     pub(crate) endpoint: Endpoint,
     pub(crate) error: client::Error,
+    /// The member's own report, if it refuses gRPC because it cannot serve. See [`RequestError::explained`].
+    pub(crate) refusal: Option<Box<HealthSummary>>,
 }
 
 /// Parts of error messages, and the advice for the first part that a message contains.
@@ -95,21 +100,48 @@ const ADVICE: [(&str, &str); 17] = [
 const CHECK_QUORUM: &str = "The cluster may have lost its quorum. Run `kontiki status` to check its members.";
 const USE_CERTIFIED_NAME: &str =
     "In --endpoints, use a name or an address that the server's certificate lists.";
+const USE_OTHER_MEMBER: &str =
+    "Add the client URL of another member to --endpoints. `kontiki status` then shows the whole cluster.";
 const NO_TLS: &str = "The server does not seem to use TLS on this port. Try an http:// endpoint.";
 
 impl RequestError {
     pub(crate) fn new(endpoint: &Endpoint, error: client::Error) -> RequestError {
-        RequestError { endpoint: endpoint.clone(), error }
+        RequestError { endpoint: endpoint.clone(), error, refusal: None }
+    }
+
+    /// Asks the member over HTTP/1.1 whether the request failed because it refuses gRPC. The error alone does not
+    /// tell that from a mistake in the TLS flags. A member that has not responded is not waited for again.
+    pub(crate) async fn explained(self, client: &Client) -> RequestError {
+        if matches!(self.error.cause(), client::Error::Timeout(_)) {
+            return self;
+        }
+        let report = own_health(client, &self.endpoint).await;
+        RequestError { refusal: report.filter(|report| report.shedding.is_some()).map(Box::new), ..self }
     }
 
     /// Returns the endpoint and the error on one line, without advice.
     pub(crate) fn summary(&self) -> String {
-        printable(format!("{}: {}", self.endpoint, self.error.cause()).as_bytes())
+        let reason = match self.refusal.as_deref() {
+            None => self.error.cause().to_string(),
+            Some(HealthSummary { name, stuck: Some(stuck), .. }) => {
+                format!(
+                    "member {name} refuses gRPC, because it is stuck: {}. {}",
+                    stuck.description, stuck.remedy
+                )
+            }
+            Some(HealthSummary { name, .. }) => format!("member {name} refuses gRPC until it has caught up"),
+        };
+        printable(format!("{}: {reason}", self.endpoint).as_bytes())
     }
 
     /// Returns whether the member responded with one of etcd's errors, which shows that the connection works.
     pub(crate) fn is_from_server(&self) -> bool {
         self.error.server_message().is_some_and(|message| message.starts_with("etcdserver: "))
+    }
+
+    /// Returns whether the member `id` has said that it refuses gRPC at this endpoint.
+    pub(crate) fn is_refusal_by(&self, id: u64) -> bool {
+        self.refusal.as_ref().is_some_and(|report| report.member_id == format!("{id:x}"))
     }
 
     /// Returns whether the request is known to have had no effect. Timeouts and broken connections leave that open.
@@ -132,6 +164,9 @@ impl RequestError {
 
     /// Returns a sentence that says what to try.
     fn advice(&self) -> Option<&'static str> {
+        if self.refusal.is_some() {
+            return Some(USE_OTHER_MEMBER);
+        }
         let error = self.error.cause();
         let message = error.to_string();
         if let Some((_, advice)) = ADVICE.iter().find(|(part, _)| message.contains(part)) {
@@ -196,6 +231,19 @@ pub(crate) async fn member_status(connection: &mut Connection) -> Result<StatusR
     call(connection, "/etcdserverpb.Maintenance/Status", StatusRequest {}).await
 }
 
+/// Asks the member at the other end of `connection` for its own health and that of its peers. etcd reports none.
+pub(crate) async fn member_health(connection: &mut Connection) -> Result<Vec<MemberHealth>, RequestError> {
+    let request = HealthRequest { wants_health: true };
+    let response: HealthResponse = call(connection, "/etcdserverpb.Maintenance/Status", request).await?;
+    Ok(response.members)
+}
+
+/// Asks the member at `endpoint` for its own health over HTTP/1.1, which needs no user. Returns `None` for etcd, and
+/// for a port that serves only gRPC.
+pub(crate) async fn own_health(client: &Client, endpoint: &Endpoint) -> Option<HealthSummary> {
+    serde_json::from_slice(&client.http(endpoint, HEALTH_PATH, None, None).await.ok()?.body).ok()
+}
+
 /// Makes one unary call on `connection`.
 pub(crate) async fn call<Request, Response>(
     connection: &mut Connection,
@@ -229,7 +277,12 @@ pub(crate) async fn connect(client: &Client) -> Result<Connection, CommandError>
             _ => fallback = fallback.or(Some(connection)),
         }
     }
-    fallback.ok_or(CommandError::Request(errors))
+    match fallback {
+        Some(connection) => Ok(connection),
+        None => Err(CommandError::Request(
+            join_all(errors.into_iter().map(|error| error.explained(client))).await,
+        )),
+    }
 }
 
 /// The reason why none of the client URLs that a member advertises can be used.
@@ -273,6 +326,9 @@ pub(crate) fn http_failure(error: &client::Error) -> String {
 mod tests {
     use std::time::Duration;
 
+    use engine::replica::StuckCause;
+    use service::health_report::stuck_report;
+
     use super::*;
 
     fn refused(url: &str) -> RequestError {
@@ -289,6 +345,17 @@ mod tests {
             "no endpoint can be used:\n  http://a:1: connection refused\n  https://b:2: connection refused\n\
              Check that the server is running, and that --endpoints has its client URL."
         );
+    }
+
+    #[test]
+    fn member_that_refuses_grpc_is_named_with_its_cause_and_gets_no_advice_about_tls() {
+        let stuck = Some(stuck_report(StuckCause::DiskFull));
+        let report =
+            HealthSummary { name: "m1".into(), shedding: stuck.clone(), stuck, ..HealthSummary::default() };
+        let closed = RequestError::new(&Endpoint::parse("a:1", false), client::Error::Http("closed".into()));
+        let text = RequestError { refusal: Some(Box::new(report)), ..closed }.to_string();
+        assert!(text.contains("member m1 refuses gRPC, because it is stuck: the disk is full"), "{text}");
+        assert!(text.ends_with(USE_OTHER_MEMBER) && !text.contains("TLS"), "{text}");
     }
 
     #[test]

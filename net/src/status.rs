@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::pb::member_health::StuckReport;
 use crate::tls::expiry::CertificateExpiry;
 use crate::usage::UsageReport;
 
@@ -33,6 +34,8 @@ pub struct StatusReport {
     pub raft: RaftReport,
     /// All members, including this one, in ascending order of ID.
     pub members: Vec<MemberReport>,
+    /// The reason why this member sends its clients to the other members, if it does.
+    pub shedding: Option<StuckReport>,
     /// The active alarms of all members.
     pub alarms: Vec<AlarmReport>,
     /// The size of the store.
@@ -56,6 +59,28 @@ pub struct StatusReport {
     pub backup: Option<ReceivedBackup>,
     /// The expiry of each certificate file, in the version that the member has loaded.
     pub certificates: Vec<CertificateExpiry>,
+}
+
+/// The part of a [`StatusReport`] that anyone may read, as served by `GET /status/health`. It says why a member
+/// cannot serve, even if that member refuses gRPC or cannot check a password.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthSummary {
+    /// The name of this member.
+    pub name: String,
+    /// The ID of this member.
+    pub member_id: String,
+    /// The cause, if this member is stuck.
+    pub stuck: Option<StuckReport>,
+    /// The reason why this member sends its clients to the other members, if it does. It continues to do so while it
+    /// catches up after it was stuck.
+    pub shedding: Option<StuckReport>,
+}
+
+impl From<StatusReport> for HealthSummary {
+    fn from(StatusReport { name, member_id, members, shedding, .. }: StatusReport) -> HealthSummary {
+        let stuck = members.into_iter().find(|member| member.id == member_id).and_then(|own| own.stuck);
+        HealthSummary { name, member_id, stuck, shedding }
+    }
 }
 
 /// The Raft state of one member.
@@ -99,6 +124,8 @@ pub struct MemberReport {
     /// Whether this follower has been silent for an election timeout or is repairing its data. Only the leader
     /// knows it. A process that hangs is inactive although its connections stay open.
     pub is_inactive: bool,
+    /// The cause, if the member has recently reported that it is stuck.
+    pub stuck: Option<StuckReport>,
     /// The number of committed entries that this follower has not acknowledged. Only the leader knows it, and
     /// only after the follower has acknowledged an entry in the current term.
     pub lag_entries: Option<u64>,
@@ -147,8 +174,6 @@ pub struct StoreReport {
     pub in_use_bytes: u64,
     /// The storage quota, or `None` if there is none.
     pub quota_bytes: Option<i64>,
-    /// Whether the member is waiting for free disk space.
-    pub is_disk_full: bool,
 }
 
 /// A Prometheus histogram of durations.

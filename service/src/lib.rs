@@ -41,6 +41,7 @@ mod dispatcher;
 mod error;
 mod fair_queue;
 pub mod forward;
+pub mod health_report;
 pub mod http;
 mod ids;
 pub mod jwt;

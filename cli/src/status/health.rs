@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use net::pb::member_health::StuckReport;
 use net::tls::expiry::ExpiryState;
 
-use super::survey::{Impairment, MemberReport, NoStatus, Survey};
+use super::survey::{MemberReport, NoStatus, Survey};
 use crate::cluster::NoClientUrl;
-use crate::output::printable;
+use crate::output::{counted, printable};
 
 /// The entry in the `errors` of a status with which a member says that it has no leader.
 const NO_LEADER: &str = "etcdserver: no leader";
@@ -42,13 +43,58 @@ impl Alarm {
     }
 }
 
-impl Impairment {
+/// A state in which a member runs, but a quorum cannot count on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Impairment<'a> {
+    Stuck(&'a StuckReport),
+    /// The member was stuck, and refuses gRPC until it has caught up.
+    CatchingUp,
+    Repairing,
+}
+
+impl Impairment<'_> {
     fn describe(self, name: &str) -> String {
-        let state = match self {
-            Impairment::Recovering => "has lost log entries, and is fetching them from the leader",
-            Impairment::FullDisk => "has a full disk, and is waiting for free space",
-        };
-        format!("Member {name} {state}.\nDo not count on it for a quorum in the meantime.")
+        match self {
+            Impairment::Stuck(StuckReport { description, remedy, .. }) => {
+                let [description, remedy] = [description, remedy].map(|text| printable(text.as_bytes()));
+                format!("Member {name} is stuck: {description}.\n{remedy}")
+            }
+            Impairment::CatchingUp => {
+                format!("Member {name} was stuck, and refuses gRPC until it has caught up.")
+            }
+            Impairment::Repairing => format!(
+                "Member {name} is repairing or verifying its data.\n\
+                 Do not count on it for a quorum in the meantime."
+            ),
+        }
+    }
+}
+
+/// The numbers of voters that decide how many more members the cluster can lose.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Voters {
+    total: u64,
+    responding: u64,
+    /// The voters that respond, have a leader, and are neither stuck nor repairing.
+    working: u64,
+}
+
+impl Voters {
+    fn quorum(self) -> u64 {
+        self.total / 2 + 1
+    }
+
+    /// Returns how many of the working voters can fail without costing the quorum.
+    pub(super) fn failure_tolerance(self) -> u64 {
+        self.working.saturating_sub(self.quorum())
+    }
+
+    pub(super) fn describe(self) -> String {
+        let (spare, quorum) = (counted(self.failure_tolerance(), "more member"), self.quorum());
+        let (working, total) = (self.working, counted(self.total, "voter"));
+        format!(
+            "The cluster can lose {spare}: {working} of {total} can store and apply, and a quorum needs {quorum}."
+        )
     }
 }
 
@@ -67,6 +113,7 @@ impl MemberReport {
             Ok(status) if status.is_learner => "learner",
             Ok(_) => "follower",
             Err(NoStatus::NoUrl(NoClientUrl::NotStarted)) => "unstarted",
+            Err(NoStatus::Failed(failure)) if failure.is_refusal_by(self.member.id) => "shedding",
             Err(_) => "unreachable",
         }
     }
@@ -87,28 +134,54 @@ impl Survey {
         Some(committed.saturating_sub(report.status.as_ref().ok()?.raft_applied_index))
     }
 
+    /// Returns why a quorum cannot count on the member of `report`, if it has said so. Its own response is newer
+    /// than what its peers have heard.
+    pub(super) fn impairment<'a>(&'a self, report: &'a MemberReport) -> Option<Impairment<'a>> {
+        let id = report.member.id;
+        if let Err(NoStatus::Failed(failure)) = &report.status
+            && failure.is_refusal_by(id)
+        {
+            let stuck = failure.refusal.as_ref()?.stuck.as_ref();
+            return Some(stuck.map_or(Impairment::CatchingUp, Impairment::Stuck));
+        }
+        let heard = self.members.iter().flat_map(|peer| &peer.health);
+        let health = report.health.iter().chain(heard).find(|health| health.member_id == id)?;
+        health.stuck.as_ref().map(Impairment::Stuck).or(health.is_repairing.then_some(Impairment::Repairing))
+    }
+
+    pub(super) fn voters(&self) -> Voters {
+        let count = |holds: &dyn Fn(&MemberReport) -> bool| {
+            self.members.iter().filter(|report| !report.member.is_learner && holds(report)).count() as u64
+        };
+        let has_leader =
+            |report: &MemberReport| report.status.as_ref().is_ok_and(|status| status.leader != 0);
+        Voters {
+            total: count(&|_| true),
+            responding: count(&|report| report.status.is_ok()),
+            working: count(&|report| has_leader(report) && self.impairment(report).is_none()),
+        }
+    }
+
     /// Returns the reasons why the cluster is unhealthy. Further lines of a reason give advice.
     pub(super) fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        let voters = self.members.iter().filter(|report| !report.member.is_learner);
-        let (total, responding) =
-            (voters.clone().count(), voters.filter(|report| report.status.is_ok()).count());
-        if responding <= total / 2 {
-            let quorum = total / 2 + 1;
-            problems.push(format!(
-                "A quorum needs {quorum} of the {total} voting members, but {responding} responded."
-            ));
+        let voters @ Voters { total, responding, working } = self.voters();
+        let needed = format!("A quorum needs {} of the {total} voting members", voters.quorum());
+        if responding < voters.quorum() {
+            problems.push(format!("{needed}, but {responding} responded."));
+        } else if working < voters.quorum() {
+            problems.push(format!("{needed}, but {working} can store and apply."));
         }
         for report in &self.members {
-            let name = report.name();
-            let impairments = self.impairments.iter().filter(|(id, _)| *id == report.member.id);
-            problems.extend(impairments.map(|(_, impairment)| impairment.describe(&name)));
+            let (name, impairment) = (report.name(), self.impairment(report));
+            problems.extend(impairment.map(|impairment| impairment.describe(&name)));
             match &report.status {
                 Err(_) if self.snapshots.get(&report.member.id).is_some_and(|sent| !sent.is_stalled) => {
                     problems.push(format!(
                         "Member {name} is catching up, and does not serve clients yet. Do not restart it."
                     ));
                 }
+                Err(_) if impairment.is_some() => {}
                 Err(reason) => problems.push(format!("Member {name} is {}: {reason}", report.role())),
                 Ok(status) => {
                     if status.leader == 0 {
@@ -149,13 +222,21 @@ impl Survey {
 #[cfg(test)]
 mod tests {
     use client::Endpoint;
+    use engine::replica::{Condition, StuckCause};
+    use engine::types::MemberId;
     use net::pb::etcdserverpb::{Member, StatusResponse};
-    use net::status::SnapshotReport;
+    use net::status::{HealthSummary, SnapshotReport};
+    use service::health_report::{member_health, stuck_report};
 
     use super::*;
+    use crate::cluster::RequestError;
 
     /// Returns three healthy members, `m1` to `m3`, of which `m1` is the leader.
     fn healthy() -> Survey {
+        cluster_of(3)
+    }
+
+    fn cluster_of(size: u64) -> Survey {
         let report = |id: u64| MemberReport {
             member: Member { id, name: format!("m{id}"), ..Default::default() },
             endpoint: None,
@@ -165,9 +246,10 @@ mod tests {
                 raft_applied_index: 9,
                 ..Default::default()
             }),
+            health: Vec::new(),
             kontiki_version: None,
         };
-        Survey { members: (1..=3).map(report).collect(), ..Survey::default() }
+        Survey { members: (1..=size).map(report).collect(), ..Survey::default() }
     }
 
     fn first_lines(survey: &Survey) -> Vec<String> {
@@ -201,15 +283,80 @@ mod tests {
         }
     }
 
+    /// Makes the member at `index` report that the member `id` is in `condition`.
+    fn tell(survey: &mut Survey, index: usize, id: u64, condition: Condition) {
+        survey.members[index].health.push(member_health((MemberId(id), condition)));
+    }
+
+    fn closed(refusal: Option<HealthSummary>) -> Result<StatusResponse, NoStatus> {
+        let failure = RequestError::new(&Endpoint::parse("a:1", false), client::Error::Http("closed".into()));
+        Err(NoStatus::Failed(RequestError { refusal: refusal.map(Box::new), ..failure }.into()))
+    }
+
     #[test]
-    fn a_member_that_responds_but_cannot_commit_is_a_problem() {
-        let impairments = vec![(2, Impairment::Recovering), (3, Impairment::FullDisk)];
+    fn a_stuck_member_is_named_with_its_cause_whoever_reports_it() {
+        for cause in StuckCause::ALL {
+            let [mut by_itself, mut by_peer, mut over_http] = [healthy(), healthy(), healthy()];
+            tell(&mut by_itself, 0, 1, Condition::Stuck(cause));
+            tell(&mut by_peer, 2, 1, Condition::Stuck(cause));
+            by_peer.members[0].status = closed(None);
+            let stuck = Some(stuck_report(cause));
+            over_http.members[0].status =
+                closed(Some(HealthSummary { member_id: "1".into(), stuck, ..HealthSummary::default() }));
+            for survey in [by_itself, by_peer, over_http] {
+                let remedy = stuck_report(cause).remedy;
+                assert_eq!(survey.problems(), [format!("Member m1 is stuck: {cause}.\n{remedy}")]);
+                assert_eq!(survey.voters().failure_tolerance(), 0);
+            }
+        }
+    }
+
+    #[test]
+    fn the_report_of_a_member_overrides_what_its_peers_have_heard() {
+        let mut survey = healthy();
+        tell(&mut survey, 0, 2, Condition::Stuck(StuckCause::DiskFull));
+        tell(&mut survey, 1, 2, Condition::Slow);
+        assert!(survey.problems().is_empty());
+        survey.members[1].status =
+            closed(Some(HealthSummary { member_id: "2".into(), ..HealthSummary::default() }));
+        assert_eq!(survey.problems(), ["Member m2 was stuck, and refuses gRPC until it has caught up."]);
+    }
+
+    #[test]
+    fn members_that_respond_but_cannot_store_do_not_make_a_quorum() {
+        let mut survey = healthy();
+        tell(&mut survey, 1, 2, Condition::Repairing);
+        tell(&mut survey, 2, 3, Condition::Stuck(StuckCause::DiskFull));
         assert_eq!(
-            first_lines(&Survey { impairments, ..healthy() }),
+            first_lines(&survey),
             [
-                "Member m2 has lost log entries, and is fetching them from the leader.",
-                "Member m3 has a full disk, and is waiting for free space."
+                "A quorum needs 2 of the 3 voting members, but 1 can store and apply.",
+                "Member m2 is repairing or verifying its data.",
+                "Member m3 is stuck: the disk is full."
             ]
+        );
+    }
+
+    #[test]
+    fn only_working_voters_count_towards_the_failure_tolerance() {
+        let faults: [fn(&mut Survey, usize); 4] = [
+            |survey, at| survey.members[at].status = closed(None),
+            |survey, at| survey.members[at].status.as_mut().unwrap().leader = 0,
+            |survey, at| tell(survey, at, at as u64 + 1, Condition::Repairing),
+            |survey, at| tell(survey, at, at as u64 + 1, Condition::Stuck(StuckCause::DiskWrites)),
+        ];
+        for fault in faults {
+            let mut survey = cluster_of(7);
+            survey.members[5..].iter_mut().for_each(|learner| learner.member.is_learner = true);
+            fault(&mut survey, 6);
+            for (at, expected) in [2, 1, 0, 0].into_iter().enumerate() {
+                assert_eq!(survey.voters().failure_tolerance(), expected);
+                fault(&mut survey, at);
+            }
+        }
+        assert_eq!(
+            healthy().voters().describe(),
+            "The cluster can lose 1 more member: 3 of 3 voters can store and apply, and a quorum needs 2."
         );
     }
 

@@ -13,15 +13,17 @@ use std::process::ExitCode;
 
 use clap::Args;
 use client::Client;
+use futures_util::future::join_all;
 use net::tls::expiry::ExpiryState;
 use serde_json::{Value, json};
-use service::http::status::SnapshotReport;
+use service::http::status::{HealthSummary, SnapshotReport};
 
-use crate::cluster::{CommandError, RequestError};
+use crate::cluster::{CommandError, RequestError, own_health};
 use crate::connection::ConnectionArgs;
 use crate::json;
 use crate::output::{Format, OutputArgs, note, print_line, printable, size, table};
 
+use health::Impairment;
 pub(crate) use survey::{MemberReport, NoStatus, Survey, survey};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -85,7 +87,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
 async fn survey_even_without_login(client: &Client) -> Result<(Survey, Vec<String>), CommandError> {
     let has_stalled = |failure: &RequestError| {
         matches!(failure.error, client::Error::Timeout(_))
-            || (failure.is_from_server() && !failure.is_rejection())
+            || (failure.is_from_server() && !failure.is_rejection() && failure.refusal.is_none())
     };
     match survey(client).await {
         Err(CommandError::Request(failures))
@@ -96,16 +98,28 @@ async fn survey_even_without_login(client: &Client) -> Result<(Survey, Vec<Strin
                     Ok((survey, vec!["No member could check the password, which needs a quorum.".into()]))
                 }
                 Err(CommandError::Request(second)) if second.iter().any(RequestError::is_from_server) => {
-                    let state = |failure: &RequestError| match failure.is_from_server() {
-                        true => format!("  {} is running", failure.endpoint),
-                        false => format!("  {}", failure.summary()),
-                    };
-                    Err(CommandError::LoginStalled(second.iter().map(state).collect()))
+                    let states = second.iter().map(|failure| describe_without_login(client, failure));
+                    Err(CommandError::LoginStalled(join_all(states).await))
                 }
                 Err(_) => Err(CommandError::Request(failures)),
             }
         }
         result => Ok((result?, Vec::new())),
+    }
+}
+
+/// Returns a line with what can be learned, without a user, about the member at which a request has failed.
+async fn describe_without_login(client: &Client, failure: &RequestError) -> String {
+    let endpoint = &failure.endpoint;
+    if !failure.is_from_server() {
+        return format!("  {}", failure.summary());
+    }
+    match own_health(client, endpoint).await {
+        Some(HealthSummary { name, stuck: Some(stuck), .. }) => {
+            let state = format!("member {name} is stuck: {}. {}", stuck.description, stuck.remedy);
+            format!("  {endpoint} is running, but {}", printable(state.as_bytes()))
+        }
+        _ => format!("  {endpoint} is running"),
     }
 }
 
@@ -149,6 +163,8 @@ fn to_table(survey: &Survey) -> String {
     table(&header, &[4, 5, 6], survey.members.iter().map(row))
         + &snapshots.collect::<String>()
         + &describe_certificates(survey)
+        + "\n\n"
+        + &survey.voters().describe()
 }
 
 /// Returns a paragraph with the certificates that need to be replaced, or else with the one that expires first.
@@ -170,9 +186,12 @@ fn describe_snapshot(name: &str, snapshot: &SnapshotReport) -> String {
 }
 
 /// Returns the array of `etcdctl endpoint status -w json`, with more fields besides `Endpoint` and `Status`.
+/// `FailureTolerance` describes the cluster, and is the same in every element.
 fn to_json(survey: &Survey) -> Value {
     let element = |report: &MemberReport| {
         let certificates = survey.certificates.iter().filter(|file| file.member_id == report.member.id);
+        let impairment = survey.impairment(report);
+        let stuck = if let Some(Impairment::Stuck(stuck)) = impairment { Some(stuck) } else { None };
         json!({
             "Endpoint": report.endpoint.as_ref().map(ToString::to_string),
             "Status": report.status.as_ref().ok().map(json::status),
@@ -185,6 +204,9 @@ fn to_json(survey: &Survey) -> Value {
             "Snapshot": survey.snapshots.get(&report.member.id),
             "Certificates": certificates.map(|file| &file.expiry).collect::<Vec<_>>(),
             "Alarms": alarms_of(survey, report),
+            "Stuck": stuck,
+            "IsRepairing": impairment == Some(Impairment::Repairing),
+            "FailureTolerance": survey.voters().failure_tolerance(),
         })
     };
     survey.members.iter().map(element).collect()

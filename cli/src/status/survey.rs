@@ -1,6 +1,7 @@
 //! Finds the members of a cluster and asks each of them for its status.
 //!
-//! No request here needs a quorum, except the one that exchanges a password for a token.
+//! No request here needs a quorum, except the one that exchanges a password for a token. A stuck member may
+//! refuse gRPC, so its cause is taken from its peers, or from the member itself over HTTP/1.1.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::sync::Arc;
 use client::{AuthToken, Client, Endpoint};
 use futures_util::future::{join, join_all};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, StatusResponse};
+use net::pb::member_health::MemberHealth;
 use net::tls::expiry::{CertificateExpiry, ExpiryState};
 use serde::Deserialize;
 use service::http::status::{DATA_PATH, SnapshotReport, StatusReport};
@@ -28,15 +30,6 @@ pub(crate) struct Survey {
     pub(crate) snapshots: BTreeMap<u64, SnapshotReport>,
     /// The certificate files of the members, starting with the one that expires first.
     pub(crate) certificates: Vec<MemberCertificate>,
-    /// The IDs of the members that respond but cannot help to commit writes, each with the reason.
-    pub(crate) impairments: Vec<(u64, Impairment)>,
-}
-
-/// A state in which the failure of another member can cost the quorum.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Impairment {
-    Recovering,
-    FullDisk,
 }
 
 /// One certificate file of a member.
@@ -51,7 +44,7 @@ pub(crate) struct MemberCertificate {
 }
 
 impl Survey {
-    /// Adds what etcd's API does not report: the snapshots, impairments and certificates. A member is left out if it
+    /// Adds what etcd's API does not report: the snapshots and certificates. A member is left out if it
     /// is etcd, or if the client may not read its status page.
     pub(super) async fn read_status_pages(&mut self, client: &Client) {
         let token = self.token.as_ref().map(|token| token.0.as_str());
@@ -63,14 +56,9 @@ impl Survey {
         };
         let pages = join_all(self.members.iter().map(&read)).await;
         for (report, page) in self.members.iter().zip(pages) {
-            let Some(StatusReport { members, certificates, time_unix_ms, raft, store, .. }) = page else {
+            let Some(StatusReport { members, certificates, time_unix_ms, .. }) = page else {
                 continue;
             };
-            let impairments = [
-                raft.is_recovering.then_some(Impairment::Recovering),
-                store.is_disk_full.then_some(Impairment::FullDisk),
-            ];
-            self.impairments.extend(impairments.into_iter().flatten().map(|found| (report.member.id, found)));
             if report.role() == "leader" {
                 self.snapshots = members
                     .into_iter()
@@ -95,6 +83,8 @@ pub(crate) struct MemberReport {
     /// The endpoint at which the member was asked, if it has one.
     pub(crate) endpoint: Option<Endpoint>,
     pub(crate) status: Result<StatusResponse, NoStatus>,
+    /// The health of this member and of its peers, as this member has reported it along with its status.
+    pub(crate) health: Vec<MemberHealth>,
     /// The version of Kontiki, or `None` if the member is etcd or did not say.
     pub(crate) kontiki_version: Option<String>,
 }
@@ -127,12 +117,9 @@ struct Contact {
 ///
 /// Fails only if no endpoint returns the list of members.
 pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
-    let (mut contacts, mut failures) = (Vec::new(), Vec::new());
-    for result in join_all(client.endpoints.iter().map(|endpoint| contact(client, endpoint))).await {
-        match result {
-            Ok(contact) => contacts.push(contact),
-            Err(failure) => failures.push(failure),
-        }
+    let (mut contacts, failures) = contact_all(client, &client.endpoints).await;
+    if contacts.is_empty() {
+        (contacts, _) = contact_all(client, &endpoints_of_peers(client, &failures).await).await;
     }
     let Some(cluster_id) = contacts.first().map(|contact| contact.cluster_id) else {
         return Err(CommandError::Request(failures));
@@ -147,7 +134,7 @@ pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
     let known = Known {
         unreachable: failures
             .into_iter()
-            .filter(|failure| !failure.is_from_server())
+            .filter(|failure| !failure.is_from_server() || failure.refusal.is_some())
             .map(Into::into)
             .collect(),
         client,
@@ -157,6 +144,35 @@ pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
     members.sort_by(|a, b| a.member.name.cmp(&b.member.name));
     let foreign_endpoints = foreign.into_iter().map(|contact| contact.endpoint).collect();
     Ok(Survey { members, foreign_endpoints, token: known.client.token, ..Survey::default() })
+}
+
+/// Asks all `endpoints` at once for the list of members.
+async fn contact_all(client: &Client, endpoints: &[Endpoint]) -> (Vec<Contact>, Vec<RequestError>) {
+    let attempt = async |endpoint| match contact(client, endpoint).await {
+        Ok(contact) => Ok(contact),
+        Err(failure) => Err(failure.explained(client).await),
+    };
+    let (mut contacts, mut failures) = (Vec::new(), Vec::new());
+    for result in join_all(endpoints.iter().map(attempt)).await {
+        match result {
+            Ok(contact) => contacts.push(contact),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    (contacts, failures)
+}
+
+/// Returns the advertised endpoints of the peers of a member that has refused gRPC. They are on its status page, so
+/// there are none if the client may not read that page without logging in.
+async fn endpoints_of_peers(client: &Client, failures: &[RequestError]) -> Vec<Endpoint> {
+    let Some(failure) = failures.iter().find(|failure| failure.refusal.is_some()) else { return Vec::new() };
+    let token = client.token.as_ref().map(|token| token.0.as_str());
+    let response = client.http(&failure.endpoint, DATA_PATH, token, None).await.ok();
+    let page = response.and_then(|response| serde_json::from_slice(&response.body).ok());
+    let StatusReport { members, member_id, .. } = page.unwrap_or_default();
+    let peers = members.into_iter().filter(|member| member.id != member_id);
+    let peers = peers.map(|peer| Member { client_ur_ls: peer.client_urls, ..Member::default() });
+    peers.flat_map(|peer| cluster::advertised_endpoints(client, &peer).unwrap_or_default()).collect()
 }
 
 async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, RequestError> {
@@ -189,22 +205,33 @@ impl Known {
     /// host, and otherwise at each of those URLs in turn.
     async fn ask(&self, member: &Member) -> MemberReport {
         let given = self.contacts.iter().find(|contact| contact.member_id == member.id);
-        let endpoints = match given {
-            Some(contact) => Ok(vec![contact.endpoint.clone()]),
-            None => cluster::advertised_endpoints(&self.client, member),
-        };
+        let refused = self.unreachable.iter().find(|failure| failure.is_refusal_by(member.id));
+        let endpoints =
+            match given.map(|contact| &contact.endpoint).or(refused.map(|failure| &failure.endpoint)) {
+                Some(endpoint) => Ok(vec![endpoint.clone()]),
+                None => cluster::advertised_endpoints(&self.client, member),
+            };
         // The first attempt replaces this status, if there is an endpoint.
         let status =
             Err(NoStatus::NoUrl(endpoints.as_ref().err().copied().unwrap_or(NoClientUrl::NotStarted)));
-        let mut report =
-            MemberReport { member: member.clone(), endpoint: None, status, kontiki_version: None };
+        let mut report = MemberReport {
+            member: member.clone(),
+            endpoint: None,
+            status,
+            health: Vec::new(),
+            kontiki_version: None,
+        };
         for endpoint in endpoints.unwrap_or_default() {
-            (report.status, report.kontiki_version) =
+            let (response, kontiki_version) =
                 match self.unreachable.iter().find(|failure| failure.endpoint == endpoint) {
                     Some(failure) => (Err(NoStatus::Failed(failure.clone())), None),
                     None => join(self.status(member.id, &endpoint), self.kontiki_version(&endpoint)).await,
                 };
-            report.endpoint = Some(endpoint);
+            (report.status, report.health) = match response {
+                Ok((status, health)) => (Ok(status), health),
+                Err(reason) => (Err(reason), Vec::new()),
+            };
+            (report.endpoint, report.kontiki_version) = (Some(endpoint), kontiki_version);
             if report.status.is_ok() {
                 break;
             }
@@ -212,14 +239,23 @@ impl Known {
         report
     }
 
-    async fn status(&self, member_id: u64, endpoint: &Endpoint) -> Result<StatusResponse, NoStatus> {
-        let failed = |failure: RequestError| NoStatus::Failed(failure.into());
-        let connection = self.client.connect(endpoint).await;
-        let mut connection = connection.map_err(|error| failed(RequestError::new(endpoint, error)))?;
-        let status = cluster::member_status(&mut connection).await.map_err(failed)?;
-        match status.header.is_some_and(|header| header.member_id == member_id) {
-            true => Ok(status),
-            false => Err(NoStatus::OtherMember(endpoint.clone())),
+    async fn status(
+        &self,
+        member_id: u64,
+        endpoint: &Endpoint,
+    ) -> Result<(StatusResponse, Vec<MemberHealth>), NoStatus> {
+        let ask = async {
+            let connection = self.client.connect(endpoint).await;
+            let mut connection = connection.map_err(|error| RequestError::new(endpoint, error))?;
+            let status = cluster::member_status(&mut connection).await?;
+            Ok::<_, RequestError>((status, cluster::member_health(&mut connection).await?))
+        };
+        match ask.await {
+            Ok((status, health)) if status.header.is_some_and(|header| header.member_id == member_id) => {
+                Ok((status, health))
+            }
+            Ok(_) => Err(NoStatus::OtherMember(endpoint.clone())),
+            Err(failure) => Err(NoStatus::Failed(failure.explained(&self.client).await.into())),
         }
     }
 

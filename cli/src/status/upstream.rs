@@ -64,9 +64,11 @@ impl UpstreamError {
     /// quorum, so a timeout points to the quorum.
     fn during_login(self) -> UpstreamError {
         match self {
-            UpstreamError::Request(RequestError { endpoint, error: error @ client::Error::Timeout(_) }) => {
-                UpstreamError::LoginStalled(endpoint, error.to_string())
-            }
+            UpstreamError::Request(RequestError {
+                endpoint,
+                error: error @ client::Error::Timeout(_),
+                ..
+            }) => UpstreamError::LoginStalled(endpoint, error.to_string()),
             other => other,
         }
     }

@@ -192,7 +192,9 @@ async fn fetch(
     let endpoint = match (&member.status, &member.endpoint) {
         (Ok(_), Some(endpoint)) => endpoint,
         // A member that has rejected the survey's call is asked anyway, because it may accept this one.
-        (Err(NoStatus::Failed(failure)), _) if failure.is_from_server() => &failure.endpoint,
+        (Err(NoStatus::Failed(failure)), _) if failure.is_from_server() || failure.refusal.is_some() => {
+            &failure.endpoint
+        }
         (Err(NoStatus::Failed(failure)), _) => return Err(FetchError::Unreachable(failure.summary())),
         (Err(reason), _) => return Err(FetchError::Unreachable(printable(reason.to_string().as_bytes()))),
         (Ok(_), None) => unreachable!("a member that has responded has an endpoint"),

@@ -7,6 +7,7 @@
 //! responses that contain stored records.
 
 pub mod founding;
+pub mod member_health;
 pub mod reverse;
 pub mod wire;
 

@@ -10,6 +10,7 @@ use engine::replica::{Direction, TransferProgress};
 use engine::types::Member;
 use net::tls::expiry::CertificateExpiry;
 use net::usage::UsageReport;
+use service::health_report::stuck_report;
 use service::http::status::{
     AlarmReport, BackupReport, FlagReport, MemberReport, RaftReport, ReceivedBackup, ScrubReport,
     SnapshotReport, StatusReport, StoreReport,
@@ -95,6 +96,7 @@ impl StatusSource {
                 is_recovering: status.raft.recovering,
             },
             members: status.members.iter().map(member).collect(),
+            shedding: status.shedding.map(stuck_report),
             alarms: alarms
                 .map(|(id, kind)| AlarmReport { member_id: hex(id), kind: kind.name().into() })
                 .collect(),
@@ -105,7 +107,6 @@ impl StatusSource {
                 size_bytes: status.db_size_bytes,
                 in_use_bytes: status.db_size_in_use_bytes,
                 quota_bytes: status.quota_bytes,
-                is_disk_full: status.is_disk_full,
             },
             reads: summary.reads,
             writes: summary.writes,
@@ -134,6 +135,7 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
         Direction::Send => transfer.peer == member.id,
         Direction::Receive => status.member_id == member.id,
     });
+    let condition = status.conditions.iter().find(|(id, _)| *id == member.id);
     MemberReport {
         id: hex(member.id),
         name: member.name.clone(),
@@ -142,6 +144,7 @@ fn member_report(member: &Member, status: &ReplicaStatus, connected_peers: &[Str
         is_learner: member.is_learner,
         is_connected: member.id == status.member_id || connected_peers.contains(&hex(member.id)),
         is_inactive: status.inactive_followers.contains(&member.id),
+        stuck: condition.and_then(|(_, condition)| condition.stuck()).map(stuck_report),
         lag_entries: match_index.map(|index| status.commit_index.saturating_sub(index)),
         snapshot: transfer.map(snapshot_report),
     }

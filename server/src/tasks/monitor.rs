@@ -113,8 +113,7 @@ impl ReplicaMonitor {
     /// Captures the current status. It must not be called from within an event-loop iteration.
     pub(crate) fn status(&self) -> ReplicaStatus {
         let state = self.context.state.borrow();
-        let mut status =
-            ReplicaStatus::capture(&state.store, &state.dispatcher, self.events.borrow().is_disk_full());
+        let mut status = ReplicaStatus::capture(&state.store, &state.dispatcher);
         if let Some(replaced) = &*self.replaced.borrow() {
             status.add_counters(replaced);
         }

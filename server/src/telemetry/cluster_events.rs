@@ -107,11 +107,6 @@ impl ClusterEventLog {
         self.membership_changes = u64::MAX;
     }
 
-    /// Returns whether the disk is currently considered full.
-    pub(crate) fn is_disk_full(&self) -> bool {
-        self.full_disk.is_some()
-    }
-
     /// Returns `true` if there is a leader and it differs from the previous observation. etcd counts leader
     /// changes in the same way.
     fn observe_leader(&mut self, leader: Option<MemberId>, term: u64) -> bool {
@@ -316,10 +311,10 @@ mod tests {
             // The replica does not report a full disk while a write attempt is in progress.
             for (second, is_full) in [(0, true), (1, true), (9, false), (10, true), (60, true), (69, false)] {
                 events.observe_disk(begun + Duration::from_secs(second), is_full);
-                assert!(events.is_disk_full(), "at second {second}");
+                assert!(events.full_disk.is_some(), "at second {second}");
             }
             events.observe_disk(begun + Duration::from_secs(70), false);
-            assert!(!events.is_disk_full());
+            assert!(events.full_disk.is_none());
         });
         let full = r#""disk is full; this member is waiting for free space","local-member-id":"a""#;
         let expected = [

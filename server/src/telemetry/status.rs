@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use engine::replica::{CatchUpStats, Replica, ScrubStatus, TransferProgress};
+use engine::replica::{CatchUpStats, Condition, Replica, ScrubStatus, StuckCause, TransferProgress};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId, Revision};
-use service::Dispatcher;
+use service::{Dispatcher, health_report};
 
 /// The state of the member at one moment.
 ///
@@ -28,6 +28,10 @@ pub(crate) struct ReplicaStatus {
     pub recovering_followers: usize,
     /// On the leader, the IDs of the followers that are silent or are repairing their data.
     pub inactive_followers: Vec<MemberId>,
+    /// The condition of this member, and of each peer from which it has a recent report.
+    pub conditions: Vec<(MemberId, Condition)>,
+    /// The reason why this member sends its clients elsewhere, if it does.
+    pub shedding: Option<StuckCause>,
     /// Peer messages that were rejected because their term was too far ahead.
     pub terms_rejected: u64,
     /// The Raft snapshot transfers in progress.
@@ -60,7 +64,6 @@ pub(crate) struct ReplicaStatus {
     pub db_size_in_use_bytes: u64,
     /// The storage quota, or `None` if there is none.
     pub quota_bytes: Option<i64>,
-    pub is_disk_full: bool,
     pub scrub: ScrubStatus,
     /// `Defragment` calls that are waiting for space to be reclaimed.
     pub defragments_in_flight: usize,
@@ -92,7 +95,7 @@ impl ReplicaStatus {
     }
 
     /// Captures the status of `replica` and of the replica thread's `dispatcher`.
-    pub(crate) fn capture(replica: &Replica, dispatcher: &Dispatcher, is_disk_full: bool) -> ReplicaStatus {
+    pub(crate) fn capture(replica: &Replica, dispatcher: &Dispatcher) -> ReplicaStatus {
         let (raft, store) = (replica.raft(), replica.store());
         let (root, state) = (store.published_root(), store.published_state());
         let stats = replica.stats();
@@ -108,6 +111,8 @@ impl ReplicaStatus {
             is_learner: replica.status().is_learner,
             recovering_followers: stats.recovering_followers,
             inactive_followers: replica.peers().inactive_followers(Instant::now()),
+            conditions: health_report::conditions(replica),
+            shedding: replica.health().shedding(),
             terms_rejected: stats.rejected_terms,
             snapshot_transfers: replica.snapshot_transfers(Instant::now()).collect(),
             is_installing_snapshot: replica.mode().is_installing(),
@@ -128,7 +133,6 @@ impl ReplicaStatus {
             db_size_bytes: store.db_size(),
             db_size_in_use_bytes: store.db_size_in_use(),
             quota_bytes: Some(dispatcher.config().quota_bytes).filter(|quota| *quota > 0),
-            is_disk_full,
             scrub: stats.scrub,
             defragments_in_flight: dispatcher.stats().pending_defragments,
             client_memory_bytes: dispatcher.config().client_memory.used_bytes(),

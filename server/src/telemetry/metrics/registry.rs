@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use engine::types::MemberId;
+use engine::replica::{Condition, StuckCause};
+use engine::types::{Member, MemberId};
 use net::usage::UsageReport;
 use prometheus::core::Collector;
 use prometheus::{
@@ -317,6 +318,13 @@ metrics! {
             "Number of KV requests that took longer than --warning-apply-duration.";
     }
     "Health checks and scrapes" {
+        member_stuck: GaugeVec(labels: &["cause", "member_id", "member_name"]), "kontiki_member_stuck",
+            "1 while the member is stuck for this cause, otherwise 0. Each member exports it for itself and \
+             for the peers that it hears from. The causes are disk_full, disk_writes, disk_reads, \
+             not_receiving, not_forwarding and not_committing.";
+        shedding: OptionalGauge, "kontiki_shedding_clients",
+            "1 while this member sends its clients to the other members, because it is stuck or is catching \
+             up afterwards, otherwise 0.";
         health_success: IntCounter, "etcd_server_health_success", "Number of successful /health requests.";
         health_failures: IntCounter, "etcd_server_health_failures", "Number of failed /health requests.";
         healthchecks: IntCounterVec(labels: &["name", "status", "type"]), "etcd_server_healthchecks_total",
@@ -343,9 +351,6 @@ metrics! {
              because it pauses for WAL writes, but it does not block requests.";
         checkpoint_in_flight: OptionalGauge, "kontiki_checkpoint_inflight",
             "1 while an index checkpoint is being written, otherwise 0.";
-        disk_full: OptionalGauge, "kontiki_disk_full",
-            "1 while this member is waiting for free disk space, otherwise 0. A full disk on only one \
-             member of a cluster does not raise the NOSPACE alarm.";
         backend_snapshot: Histogram(buckets: SNAPSHOT), "etcd_disk_backend_snapshot_duration_seconds",
             "Duration of successful Snapshot calls, in seconds.";
         defragmentation: Histogram(buckets: DEFRAGMENTATION), "etcd_disk_backend_defrag_duration_seconds",
@@ -518,7 +523,7 @@ impl Metrics {
         self.db_total_size.set(status.db_size_bytes as f64);
         self.db_in_use_size.set(status.db_size_in_use_bytes as f64);
         self.quota_backend_bytes.set_or_omit(status.quota_bytes.map(|bytes| bytes as f64));
-        self.disk_full.set_flag(status.is_disk_full);
+        self.shedding.set_flag(status.shedding.is_some());
         self.defragments_in_flight.set(status.defragments_in_flight as f64);
         self.client_memory.set(status.client_memory_bytes as f64);
         self.client_memory_limit.set(status.client_memory_limit_bytes as f64);
@@ -544,6 +549,20 @@ impl Metrics {
         set_total(&self.leases_revoked, status.leases_revoked);
         set_total(&self.leases_renewed, status.leases_renewed);
         set_total(&self.leases_expired, status.leases_expired);
+    }
+
+    /// Replaces the series that say who is stuck with those of the `members` whose condition is known. The caller
+    /// must hold the lock.
+    pub(super) fn set_conditions(&self, members: &[Member], conditions: &[(MemberId, Condition)]) {
+        self.member_stuck.reset();
+        for (id, condition) in conditions {
+            let Some(member) = members.iter().find(|member| member.id == *id) else { continue };
+            let id = format!("{id:x}");
+            for cause in StuckCause::ALL {
+                let gauge = self.member_stuck.with_label_values(&[cause.name(), &id, &member.name]);
+                gauge.set(f64::from(u8::from(condition.stuck() == Some(cause))));
+            }
+        }
     }
 
     /// Sets the number of lines that the audit log has dropped. Any thread may call this.

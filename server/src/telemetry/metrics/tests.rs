@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use engine::replica::{Condition, StuckCause};
 use engine::request::AlarmKind;
-use engine::types::MemberId;
+use engine::types::{Member, MemberId};
 use net::grpc::stats::{CallTimings, CompletedCall};
 use net::grpc::{Code, MethodId};
 use net::usage::{ClientUsage, UsageReport};
@@ -129,6 +130,28 @@ fn successful_maintenance_calls_are_recorded_in_their_own_histograms() {
             r#"grpc_server_handling_seconds_sum{grpc_method="Snapshot",grpc_service="etcdserverpb.Maintenance",grpc_type="server_stream"} 1"#,
         ],
     );
+}
+
+#[test]
+fn stuck_member_is_named_with_its_cause_only_while_it_reports() {
+    let (metrics, id) = (Metrics::default(), MemberId(0x1f));
+    let members = [Member { id, name: "m1".into(), ..Member::default() }];
+    let series = |conditions: &[_]| -> Vec<String> {
+        metrics.set_conditions(&members, conditions);
+        let text = metrics.render();
+        text.lines().filter_map(|line| line.strip_prefix("kontiki_member_stuck")).map(str::to_owned).collect()
+    };
+    for cause in StuckCause::ALL {
+        let mut raised = series(&[(id, Condition::Stuck(cause))]);
+        raised.retain(|line| !line.ends_with(" 0"));
+        assert_eq!(raised, [format!(r#"{{cause="{}",member_id="1f",member_name="m1"}} 1"#, cause.name())]);
+        assert!(
+            metrics.render().lines().any(|line| line.starts_with("# HELP") && line.contains(cause.name()))
+        );
+    }
+    let cleared = series(&[(id, Condition::Slow)]);
+    assert_eq!(cleared.iter().filter(|line| line.ends_with(" 0")).count(), StuckCause::ALL.len());
+    assert!(series(&[]).is_empty());
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `GET /status` | The page. Its files, in the directory `page`, contain no data. | No |
 //! | `GET /status/data` | This member's [`StatusReport`]. | Yes |
+//! | `GET /status/health` | This member's [`HealthSummary`]. | No |
 //! | `GET /status/config` | This member's flags without secrets, as a list of [`FlagReport`]. | Yes |
 //! | `POST /status/backup` | Stores a [`BackupReport`], and responds with 204. | Yes |
 //! | `POST /status/login` | Works like `/v3/auth/authenticate`, even if the JSON gateway is disabled. | No |
@@ -25,8 +26,8 @@ use engine::error::ApiError;
 use serde::Serialize;
 
 pub use net::status::{
-    AlarmReport, BackupReport, FlagReport, HistogramReport, MemberReport, RaftReport, ReceivedBackup,
-    ScrubReport, SnapshotReport, StatusReport, StoreReport, WatchReport,
+    AlarmReport, BackupReport, FlagReport, HealthSummary, HistogramReport, MemberReport, RaftReport,
+    ReceivedBackup, ScrubReport, SnapshotReport, StatusReport, StoreReport, WatchReport,
 };
 
 use assets::{ASSETS, Asset};
@@ -39,6 +40,8 @@ use super::gateway::{self, GatewayResponse, Host};
 
 /// The path of the [`StatusReport`].
 pub const DATA_PATH: &str = "/status/data";
+/// The path of the [`HealthSummary`].
+pub const HEALTH_PATH: &str = "/status/health";
 /// The path of the list of [`FlagReport`]s.
 pub const CONFIG_PATH: &str = "/status/config";
 /// The path to which a [`BackupReport`] is posted.
@@ -80,6 +83,7 @@ enum Resource {
     /// The page with a trailing slash, under which its relative URLs would not work.
     Directory,
     Data,
+    Health,
     Config,
     Backup,
     Login,
@@ -99,6 +103,7 @@ impl<'a> StatusRequest<'a> {
         let Port::Client(access, _) = port else { return None };
         let resource = match request.path {
             DATA_PATH => Resource::Data,
+            HEALTH_PATH => Resource::Health,
             CONFIG_PATH => Resource::Config,
             BACKUP_PATH => Resource::Backup,
             LOGIN_PATH => Resource::Login,
@@ -147,14 +152,18 @@ impl<'a> StatusRequest<'a> {
             let too_large = || format!("the request body must be at most {BODY_BYTES_MAX} bytes long");
             body().await.ok_or_else(|| Response::text(413, &too_large()))
         };
+        let report = async || {
+            call.admit_report().await.map_err(|status| gateway::call_error_response(&status))?;
+            backend.report().await.ok_or_else(|| rejection(ApiError::Stopped))
+        };
         match self.resource {
             Resource::Asset(asset) => Ok(asset.response()),
             Resource::Directory => Ok(Response::new(307, "").with("location", "../status")),
             Resource::Data => {
                 authorize().await?;
-                call.admit_report().await.map_err(|status| gateway::call_error_response(&status))?;
-                Ok(json(&backend.report().await.ok_or_else(|| rejection(ApiError::Stopped))?))
+                Ok(json(&report().await?))
             }
+            Resource::Health => Ok(json(&HealthSummary::from(report().await?))),
             Resource::Config => authorize().await.map(|()| json(&backend.flags())),
             Resource::Backup => {
                 authorize().await?;

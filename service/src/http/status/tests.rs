@@ -67,6 +67,13 @@ fn only_root_may_read_or_report() {
 }
 
 #[test]
+fn anyone_may_read_the_health_of_this_member_and_nothing_else() {
+    let output = exchange_on(&client_port(), "GET /status/health HTTP/1.1\r\nHost: a\r\n\r\n", "");
+    assert!(output.ends_with(r#"{"name":"","member_id":"","stuck":null,"shedding":null}"#), "{output}");
+    assert_eq!(status_of(&client_port(), "GET /status/health", &["Origin: http://b\r\n"], ""), 403);
+}
+
+#[test]
 fn other_ports_and_other_hosts_are_not_served() {
     let whitelist = AccessPolicy { hosts: vec!["localhost".into()], ..AccessPolicy::default() };
     for (port, expected) in

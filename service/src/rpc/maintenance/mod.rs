@@ -22,6 +22,7 @@ use net::pb::etcdserverpb::{
     downgrade_request::DowngradeAction,
 };
 use net::pb::founding::{FoundingRequest, FoundingResponse};
+use net::pb::member_health::{HealthRequest, HealthResponse};
 use net::pb::wire::Malformed;
 use prost::Message;
 
@@ -29,6 +30,7 @@ use super::header::{Header, HeaderIds};
 use super::scan::ScanKind;
 use super::{Action, Condition, Context, Job, Stage, Stop, Submission};
 use crate::error::RpcError;
+use crate::health_report::{conditions, member_health};
 use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 use snapshot::Snapshot;
 
@@ -62,6 +64,10 @@ pub(super) fn status(
         let founding = replica.members().attributes().founding_id().filter(|id| !id.is_provisional());
         let founding_id = FoundingId::encode(founding);
         response.extend(FoundingResponse { founding_id, ..FoundingResponse::default() }.encode_to_vec());
+    }
+    if HealthRequest::decode(message).is_ok_and(|request| request.wants_health) {
+        let members = conditions(replica).into_iter().map(member_health).collect();
+        response.extend(HealthResponse { members }.encode_to_vec());
     }
     Ok(Action::message(response))
 }

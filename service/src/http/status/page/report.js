@@ -37,7 +37,7 @@ function roleOf(report, member) {
 
 /** Returns the lines of the banner as [style, headline, detail], with the most serious first. */
 export function findings(report) {
-  const { raft, store, members, name } = report;
+  const { raft, members, name } = report;
   const voters = members.filter(member => !member.is_learner);
   const reached = voters.filter(member => member.is_connected).length;
   const reach = `${name} is connected to ${reached} of ${count(voters.length, 'voting member')}, counting itself.`;
@@ -46,13 +46,19 @@ export function findings(report) {
   for (const { kind, member_id } of report.alarms) {
     found.push(['critical', `${kind} alarm on ${nameOf(report, member_id)}.`, ALARM_ADVICE[kind] ?? '']);
   }
-  if (store.is_disk_full) found.push(['critical', 'The disk is full.', `${name} is waiting for free space.`]);
+  for (const { id, stuck } of members) {
+    if (stuck) found.push(['critical', `${nameOf(report, id)} is stuck: ${stuck.description}.`, stuck.remedy]);
+  }
+  if (report.shedding) {
+    found.push(['warning', `${name} sends its clients elsewhere.`, 'It refuses gRPC until it has caught up.']);
+  }
   const lost = members.filter(member => !member.is_connected).map(member => nameOf(report, member.id)).sort();
   if (lost.length > 0) {
     const headline = `${new Intl.ListFormat('en').format(lost)} ${lost.length > 1 ? 'are' : 'is'} unreachable.`;
     found.push(['warning', headline, raft.leader_id ? reach : '']);
   }
-  for (const { id, is_connected, is_inactive, lag_entries, snapshot } of members) {
+  for (const { id, is_connected, is_inactive, lag_entries, snapshot, stuck } of members) {
+    if (stuck) continue;
     if (snapshot) {
       const state = snapshot.is_stalled ? 'is waiting for a snapshot that has stalled' : 'is receiving a snapshot';
       const progress = `It has ${bytes(snapshot.bytes)} of about ${bytes(snapshot.size_bytes)}.`;
@@ -164,7 +170,8 @@ function showMembers(report) {
     const name = member.name || 'Not started';
     const isSelf = member.id === report.member_id;
     const role = roleOf(report, member);
-    const [style, state] = !member.is_connected ? ['critical', 'Unreachable']
+    const [style, state] = member.stuck ? ['critical', 'Stuck']
+      : !member.is_connected ? ['critical', 'Unreachable']
       : member.is_inactive ? ['warning', 'Inactive'] : ['good', 'Connected'];
     return element('tr', '',
       element('td', '', ...isSelf ? [name, element('span', 'note', 'this member')] : [pageLink(member, name)]),
