@@ -134,19 +134,25 @@ tests:
               summary: kontiki has a CORRUPT alarm, because its members hold different data.
               runbook: docs/guides/disaster-recovery.md#d-clear-a-corrupt-alarm
 
-  - name: a full disk is reported
+  - name: a member that stays stuck is reported once, however many members know of it
     interval: 1m
     input_series:
-      - {series: 'kontiki_disk_full{job="kontiki", instance="a"}', values: 1 1}
-      - {series: 'kontiki_disk_full{job="kontiki", instance="b"}', values: 0 0}
+      - series: 'kontiki_member_stuck{job="kontiki", instance="a", member_id="3", member_name="m3", cause="disk_full"}'
+        values: 1 1
+      - series: 'kontiki_member_stuck{job="kontiki", instance="b", member_id="3", member_name="m3", cause="disk_full"}'
+        values: 1 1
+      - series: 'kontiki_member_stuck{job="kontiki", instance="a", member_id="3", member_name="m3", cause="disk_writes"}'
+        values: 0 0
+      - series: 'kontiki_member_stuck{job="kontiki", instance="a", member_id="1", member_name="m1", cause="disk_writes"}'
+        values: 0 1
     alert_rule_test:
-      - alertname: KontikiDiskFull
+      - alertname: KontikiMemberStuck
         eval_time: 1m
         exp_alerts:
-          - exp_labels: {job: kontiki, instance: a, severity: critical}
+          - exp_labels: {job: kontiki, member_id: "3", member_name: m3, cause: disk_full, severity: critical}
             exp_annotations:
-              summary: The disk of a is full.
-              runbook: docs/guides/full-disk.md#free-space-on-the-disk
+              summary: Member m3 of kontiki is stuck (disk_full).
+              runbook: docs/guides/troubleshooting.md#a-member-is-stuck
 
   - name: a repair is reported for an hour, even if the counter was never seen at zero
     interval: 1m

@@ -76,13 +76,14 @@ groups:
           summary: "{{ $labels.job }} has a CORRUPT alarm, because its members hold different data."
           runbook: docs/guides/disaster-recovery.md#d-clear-a-corrupt-alarm
 
-      - alert: KontikiDiskFull
-        expr: kontiki_disk_full{job="kontiki"} == 1
+      # Every member reports its peers too, so this rule also finds a stuck member that cannot be scraped.
+      - alert: KontikiMemberStuck
+        expr: max by (job, member_id, member_name, cause) (kontiki_member_stuck{job="kontiki"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full."
-          runbook: docs/guides/full-disk.md#free-space-on-the-disk
+          summary: "Member {{ $labels.member_name }} of {{ $labels.job }} is stuck ({{ $labels.cause }})."
+          runbook: docs/guides/troubleshooting.md#a-member-is-stuck
 
       - alert: KontikiCertificateExpiring
         expr: kontiki_certificate_expiring{job="kontiki"} == 1
