@@ -8,8 +8,8 @@ use net::pb::etcdserverpb::{
 };
 
 use super::error::ChartError;
-use super::plan::{Change, PodMember};
-use crate::cluster::{RequestError, member_status};
+use super::plan::{self, Change, PodMember};
+use crate::cluster::{RequestError, member_health, member_status};
 use crate::connection::ConnectionArgs;
 use crate::output::note;
 
@@ -71,12 +71,13 @@ impl Membership {
         Ok(join_all(pods).await.into_iter().flatten().collect())
     }
 
-    /// Returns the ID of the member at `endpoint` if it serves linearizable reads. Its status alone would not do,
-    /// because a member that is recovering from data loss reports a leader although it cannot vote.
+    /// Returns the ID of the member at `endpoint` if it is healthy.
     async fn ready_member(&self, endpoint: &Endpoint) -> Option<u64> {
-        let status = member_status(&mut self.client.connect(endpoint).await.ok()?).await.ok()?;
+        let mut connection = self.client.connect(endpoint).await.ok()?;
+        let id = member_status(&mut connection).await.ok()?.header?.member_id;
+        let health = member_health(&mut connection).await.ok()?;
         let ready = self.client.http(endpoint, "/readyz?exclude=non_learner", None, None).await.ok()?;
-        (ready.status == 200).then_some(status.header?.member_id)
+        plan::is_healthy(id, ready.status == 200, &health).then_some(id)
     }
 
     /// Makes `change`, and logs it.

@@ -2,6 +2,8 @@
 //!
 //! Each decision depends only on what the cluster reports now, so a command can be interrupted and repeated.
 
+use net::pb::member_health::MemberHealth;
+
 /// A member that runs in a pod of the chart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PodMember {
@@ -10,8 +12,15 @@ pub(super) struct PodMember {
     pub id: u64,
     pub is_learner: bool,
     pub is_leader: bool,
-    /// Whether the member responds, has a leader, and has caught up.
+    /// Whether the member responds, has a leader, has caught up, and can store and apply.
     pub is_healthy: bool,
+}
+
+/// Returns whether a quorum can count on the member `id`, given its readiness and the `health` that it reports.
+///
+/// Readiness alone would not do, because a stuck member stays ready while too few others can take its clients.
+pub(super) fn is_healthy(id: u64, is_ready: bool, health: &[MemberHealth]) -> bool {
+    is_ready && health.iter().filter(|health| health.member_id == id).all(MemberHealth::is_working)
 }
 
 /// One change to the cluster.
@@ -26,7 +35,9 @@ pub(super) enum Change {
 /// The reason why nothing can be done safely at the moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Obstacle {
-    #[error("the member in pod {0} is not running or has not caught up; check that pod and its log")]
+    #[error(
+        "the member in pod {0} is not running, is stuck or has not caught up; check that pod and its log"
+    )]
     Unhealthy(usize),
     #[error("none of the remaining pods is a voter; upgrade with the previous number of members first")]
     NoVoterRemains,

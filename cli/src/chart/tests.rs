@@ -1,5 +1,9 @@
 //! Tests of the decisions in `plan` and `state`. `tests/deploy` and `tests/kubeadm` run the commands.
 
+use engine::replica::{Condition, StuckCause};
+use engine::types::MemberId;
+use service::health_report::member_health;
+
 use super::plan::{self, Change, ListedIds, Obstacle, PodMember, StartMode, StoredIds};
 use super::state::{Rejection, ReleaseState, ReleaseValues};
 
@@ -53,6 +57,19 @@ fn converge(
 
 fn voters(members: &[PodMember]) -> Vec<usize> {
     (0..5).filter(|&ordinal| members.iter().any(|one| one.ordinal == ordinal && !one.is_learner)).collect()
+}
+
+#[test]
+fn ready_member_is_healthy_only_if_it_can_store_and_apply() {
+    let stuck_peer = (MemberId(2), Condition::Stuck(StuckCause::DiskFull));
+    let conditions = [(Condition::Prompt, true), (Condition::Slow, true), (Condition::Repairing, false)];
+    for (condition, expected) in
+        conditions.into_iter().chain(StuckCause::ALL.map(|cause| (Condition::Stuck(cause), false)))
+    {
+        let health = [stuck_peer, (MemberId(1), condition)].map(member_health);
+        assert_eq!(plan::is_healthy(1, true, &health), expected, "{condition:?}");
+        assert!(!plan::is_healthy(1, false, &health), "{condition:?}");
+    }
 }
 
 #[test]
