@@ -1,15 +1,18 @@
-//! Checks `status`, `watch` and `put` while the members of a cluster fail one after the other.
+//! Checks `status`, `watch` and `put` while the members of a cluster fail one after the other, and `status`
+//! while a member is stuck.
 
 use anyhow::Result;
 
+use kontiki_tests::harness::client::{Client, http_get};
 use kontiki_tests::harness::cluster::Cluster;
-use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::disk::Disk;
+use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
-use kontiki_tests::harness::wait::HANG_TIMEOUT;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 
 use super::security::{enable_auth, reader_token};
-use super::{Outcome, Tools};
+use super::{Outcome, Tools, without_fsync};
 
 test_against_each_server!(commands_fail_over_and_explain_a_lost_quorum);
 
@@ -31,6 +34,7 @@ fn commands_fail_over_and_explain_a_lost_quorum(tools: &Tools, binary: &Binary) 
     for index in 0..3 {
         assert_eq!(members[index]["Name"], format!("m{index}"));
         assert_eq!(members[index]["KontikiVersion"].is_string(), is_kontiki, "{members}");
+        assert_eq!(members[index]["FailureTolerance"], 1, "{members}");
     }
 
     let mut watch = all.spawn("watch k --rev 1")?;
@@ -59,4 +63,54 @@ fn commands_fail_over_and_explain_a_lost_quorum(tools: &Tools, binary: &Binary) 
     })?;
     with_token
         .kontiki_until("put k lost --command-timeout 500ms", |put| put.has_failed_with("may or may not"))
+}
+
+#[test]
+#[ignore = "needs root and a loop device"]
+fn status_names_a_stuck_member_and_its_cause_to_any_user() -> Result<()> {
+    const STUCK: &str = "Member m0 is stuck: the disk is full";
+    network::enter()?;
+    let (tools, scratch) = (Tools::find()?, Scratch::new("commands-stuck")?);
+    let disk = Disk::mount(&scratch.path().join("m0"))?;
+    let binary = without_fsync(tools.kontiki.clone()).with_flags(&["--bcrypt-cost=4"]);
+    let cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
+    let (full, other) = (cluster.clients()[0], cluster.clients()[1]);
+    let [at_full, at_other] = [full, other].map(|address| tools.with(format!("--endpoints {address}")));
+    at_other.kontiki_until("status", Outcome::has_succeeded)?;
+
+    disk.fill()?;
+    let (mut writer, value) = (Client::open(other)?, vec![b'v'; 1 << 20]);
+    let is_reported = || {
+        // A write may fail while the leader changes.
+        let _ = writer.put(b"k", &value);
+        let metrics = http_get(other, "/metrics").unwrap_or_default();
+        let mut series =
+            metrics.lines().filter(|line| line.starts_with(r#"kontiki_member_stuck{cause="disk_full""#));
+        series.any(|line| line.ends_with(r#"member_name="m0"} 1"#))
+    };
+    assert!(wait_until(HANG_TIMEOUT, is_reported).is_some(), "no peer reports the full disk");
+    // The stuck member alone leads to the others.
+    at_full.kontiki_until("status", |status| {
+        status.has_failed_with(STUCK)
+            && status.contains("shedding")
+            && status.contains("0 more members: 2 of 3")
+    })?;
+
+    enable_auth(&at_other)?;
+    for endpoints in [format!("{other}"), format!("{full},{other}")] {
+        let reader = tools.with(format!("--endpoints {endpoints} --user reader:pw"));
+        reader.kontiki_until("status", |status| status.has_failed_with(STUCK))?;
+        let members = reader.kontiki("status -w json")?.fails_with(STUCK).json()?;
+        assert_eq!(members[0]["Stuck"]["cause"], "disk_full", "{members}");
+        assert_eq!(members[0]["FailureTolerance"], 0, "{members}");
+        reader.kontiki("get k --keys-only")?.succeeds();
+    }
+    for line in ["status --user reader:pw", "get k --user reader:pw"] {
+        at_full.kontiki(line)?.fails_with("member m0 refuses gRPC, because it is stuck: the disk is full");
+    }
+
+    disk.free()?;
+    at_full.kontiki_until("status --user reader:pw", |status| {
+        status.has_succeeded() && status.contains("can lose 1 more member")
+    })
 }
