@@ -107,6 +107,13 @@ api_errors! {
     Repairing, Unavailable, "etcdserver: member is repairing its data from its peers; use another member";
     /// The member was imported from etcd and has not verified its data yet. etcd has no such error.
     Switching, Unavailable, "etcdserver: member is being switched from etcd; use another member";
+    /// The member is stuck and sends its clients to the others. The service layer appends the cause. etcd has no
+    /// such error.
+    Stuck, Unavailable, "etcdserver: member is stuck; use another member";
+    /// The member became stuck while the request was in progress. The outcome of a write is unknown. The service
+    /// layer appends the cause. etcd has no such error.
+    TimeoutStuck, Unavailable,
+        "etcdserver: request timed out, because the member is stuck; its outcome is unknown";
     /// A write took effect, but its response needed too much memory. etcd has no such error.
     ResponseDropped, ResourceExhausted,
         "etcdserver: the request was applied, but its response is too large; read fewer keys in one request";

@@ -24,6 +24,7 @@ use crate::route::Method;
 use crate::rpc::Stage;
 use crate::rpc::auth::OwnedAuthRequest;
 use crate::rpc::concurrency::cancel::CancelGuard;
+use crate::rpc::health::HealthWatch;
 use crate::rpc::lease::keep_alive::KeepAlive;
 use crate::rpc::scan::ScanKind;
 use crate::watch::WatchCall;
@@ -51,7 +52,7 @@ pub(crate) enum CallState {
     /// An open `LeaseKeepAlive` stream.
     KeepAlive(Box<KeepAlive>),
     /// An open `Health/Watch` call.
-    HealthWatch,
+    HealthWatch(HealthWatch),
     /// A task of the event loop serves a Lock or Election call. Dropping the guard cancels the task.
     Concurrency { request_bytes: usize, _guard: CancelGuard },
     /// The replica thread serves the call.
@@ -71,7 +72,7 @@ impl CallState {
             CallState::AwaitingAuth(_) => "AwaitingAuth",
             CallState::Watch(_) => "Watch",
             CallState::KeepAlive(_) => "KeepAlive",
-            CallState::HealthWatch => "HealthWatch",
+            CallState::HealthWatch(_) => "HealthWatch",
             CallState::Concurrency { .. } => "Concurrency",
             CallState::Forwarded(_) => "Forwarded",
         }
@@ -265,6 +266,11 @@ impl Calls {
         self.waits.get(Key::from_u64(id.0))
     }
 
+    /// Returns the IDs of all waits.
+    pub(crate) fn wait_ids(&self) -> impl Iterator<Item = CallId> {
+        self.waits.keys().map(|key| CallId(key.to_u64()))
+    }
+
     /// Ends and returns the wait with this ID. Returns `None` if it has already ended.
     pub(crate) fn end_wait(&mut self, id: CallId) -> Option<Wait> {
         let wait = self.waits.remove(Key::from_u64(id.0))?;
@@ -297,6 +303,10 @@ mod tests {
         CallKey::from_map_key((conn << 32 | 1, call))
     }
 
+    fn health_watch() -> CallState {
+        CallState::HealthWatch(HealthWatch::new(b"", true).unwrap())
+    }
+
     fn start(calls: &mut Calls, wait: Wait) -> CallId {
         let mut started = None;
         assert_eq!(calls.wait(wait, |id| started.replace(id).map_or(Ok(()), Err)), Ok(()));
@@ -307,9 +317,9 @@ mod tests {
     fn states_are_found_by_connection_and_by_kind_until_they_are_taken() {
         let mut calls = Calls::default();
         let waiter = ReclaimWaiter { compacted: Revision(5), response: None };
-        calls.insert(call(1, 1), CallState::HealthWatch);
+        calls.insert(call(1, 1), health_watch());
         calls.insert(call(2, 1), CallState::AwaitingReclaim(Box::new(waiter)));
-        calls.insert(call(2, 3), CallState::HealthWatch);
+        calls.insert(call(2, 3), health_watch());
         assert_eq!(calls.calls_of(call(2, 0).conn), [call(2, 1), call(2, 3)]);
         assert!(calls.awaiting_reclaim().map(|(call_key, _)| call_key).eq([call(2, 1)]));
         assert!(calls.take(call(2, 1)).is_some() && calls.take(call(2, 1)).is_none());
@@ -350,6 +360,6 @@ mod tests {
     #[should_panic(expected = "already has a state")]
     fn call_cannot_have_two_states() {
         let mut calls = Calls::default();
-        (0..2).for_each(|_| calls.insert(call(1, 1), CallState::HealthWatch));
+        (0..2).for_each(|_| calls.insert(call(1, 1), health_watch()));
     }
 }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use engine::error::ApiError;
+use engine::replica::StuckCause;
 use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
 
@@ -18,6 +19,18 @@ pub struct RpcError {
 impl RpcError {
     pub(crate) fn new(code: Code, message: impl Into<Cow<'static, str>>) -> RpcError {
         RpcError { code, message: message.into() }
+    }
+
+    /// Returns `error` with the reason why this member is stuck appended in parentheses.
+    pub(crate) fn with_cause(error: ApiError, cause: StuckCause) -> RpcError {
+        RpcError { message: format!("{error} ({cause})").into(), ..error.into() }
+    }
+
+    /// Returns the error of the engine that a status `message` stands for, if there is one. The reason why a
+    /// member is stuck may follow its text.
+    pub fn parse(message: &str) -> Option<ApiError> {
+        let text = message.split_once(" (").map_or(message, |(text, _)| text);
+        ApiError::ALL.iter().copied().find(|error| error.text() == text)
     }
 
     /// Returns the error for a malformed message in a request stream. grpc-go uses a different text here than
@@ -48,6 +61,16 @@ impl From<Malformed> for RpcError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_error_is_found_by_its_message_with_and_without_a_cause() {
+        for &error in ApiError::ALL {
+            assert_eq!(RpcError::parse(error.text()), Some(error));
+            for cause in StuckCause::ALL {
+                assert_eq!(RpcError::parse(&RpcError::with_cause(error, cause).message), Some(error));
+            }
+        }
+    }
 
     #[test]
     fn every_error_of_the_engine_keeps_its_status_code() {

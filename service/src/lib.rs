@@ -27,6 +27,7 @@
 //! | `Reads` | scans, and the revisions that reads have pinned |
 //! | `Responder` | sending responses, in turns if they are large |
 //! | `Watches` | the watchers of all `Watch` streams |
+//! | `Shedding` | which calls end while the member sends its clients elsewhere |
 //! | `Authenticator` | turning credentials into users |
 //! | `Auditor` | the records of open calls for the [audit log](audit) |
 //! | `Forwarder` | [forwarding](forward) from a frontend thread to the replica thread |
@@ -54,6 +55,7 @@ mod responder;
 mod response;
 pub mod route;
 pub mod rpc;
+mod shedding;
 pub mod stats;
 mod streams;
 #[cfg(test)]

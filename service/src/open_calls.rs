@@ -7,8 +7,8 @@
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
-use engine::replica::Replica;
 use engine::replica::view::ReadStore;
+use engine::replica::{Replica, StuckCause};
 use net::grpc::stats::CallTimings;
 use net::grpc::{Code, Status};
 
@@ -119,6 +119,21 @@ impl OpenCalls {
         self.with_call(call_key, |_, server| server.finish(call_key.call, status));
     }
 
+    /// Releases a call that has had no effect and no response, and tells its client to use another member.
+    #[cold]
+    pub(crate) fn refuse(&mut self, call_key: CallKey, cause: StuckCause, server: &mut Transport) {
+        let status = RpcError::with_cause(ApiError::Stuck, cause).into();
+        self.audit_status(call_key, &status);
+        self.release(call_key);
+        server.refuse(call_key.call, &status);
+    }
+
+    /// Ends a call like [`OpenCalls::end`], although it may be in the middle of a response message.
+    pub(crate) fn cut_short(&mut self, call_key: CallKey, status: &Status) {
+        self.with_call(call_key, |_, server| refuse_partly_sent_read(call_key, server));
+        self.end(call_key, status);
+    }
+
     /// Ends the calls whose state satisfies `select` with `error`.
     pub(crate) fn end_where(&mut self, error: ApiError, select: impl FnMut(&mut CallState) -> bool) {
         let status = RpcError::from(error).into();
@@ -152,7 +167,7 @@ impl OpenCalls {
                 self.forwarder.as_ref().map_or((0, false), |forwarder| forwarder.charge_of(*call))
             }
             // The fixed cost of a stream covers these.
-            Some(CallState::AwaitingReclaim(_) | CallState::HealthWatch) | None => (0, false),
+            Some(CallState::AwaitingReclaim(_) | CallState::HealthWatch(_)) | None => (0, false),
         };
         server.charge(call_key.call, bytes, is_working_memory);
     }
@@ -229,7 +244,7 @@ impl OpenCalls {
     pub(crate) fn interrupt(&mut self, was_suspended: bool) {
         let mut failed = self.calls.select(|state| match state {
             CallState::Suspended(_)
-            | CallState::HealthWatch
+            | CallState::HealthWatch(_)
             | CallState::Concurrency { .. }
             | CallState::Forwarded(_) => false,
             CallState::AwaitingAuth(_) => !was_suspended,
@@ -244,10 +259,7 @@ impl OpenCalls {
             }
         }
         let status = RpcError::from(ApiError::Reopening).into();
-        for call_key in failed {
-            self.with_call(call_key, |_, server| refuse_partly_sent_read(call_key, server));
-            self.end(call_key, &status);
-        }
+        failed.into_iter().for_each(|call_key| self.cut_short(call_key, &status));
         self.watches.suspend();
     }
 
@@ -347,6 +359,16 @@ impl OpenCalls {
                 (Some(Status::OK), timings)
             }
             ForwardedResponse::End(status, timings) => (Some(status), timings),
+            ForwardedResponse::Refused(status) => {
+                // This thread may not have noticed the shedding yet. The GOAWAY frame must come first, or the
+                // client would spend its only transparent retry on the same connection.
+                if let Some(server) = server.http2() {
+                    server.shutdown(now);
+                }
+                self.forwarder().on_end(call);
+                self.calls.take(call_key);
+                return server.refuse(id, &status);
+            }
         };
         if let Some(stages) = server.timings(id) {
             let (responded, slowed_by) =

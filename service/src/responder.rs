@@ -79,9 +79,9 @@ impl Responder {
                 Some(state) => state,
                 None => return,
             },
-            Reply::HealthWatch(message) => {
-                server.send_message(call, |out| out.extend_from_slice(&message));
-                CallState::HealthWatch
+            Reply::HealthWatch(watch) => {
+                server.send_message(call, |out| out.extend_from_slice(&watch.message()));
+                CallState::HealthWatch(watch)
             }
             Reply::Snapshot(snapshot) => {
                 server.want_writable(call);

@@ -198,6 +198,11 @@ impl Method {
         matches!(self, Method::Lock | Method::ElectionCampaign | Method::ElectionObserve)
     }
 
+    /// Returns whether this method belongs to the gRPC health service, which needs neither credentials nor data.
+    pub fn is_health_check(self) -> bool {
+        matches!(self, Method::HealthCheck | Method::HealthList | Method::HealthWatch)
+    }
+
     /// Returns whether a learner serves this method.
     pub fn on_learner(self) -> OnLearner {
         match self {

@@ -14,6 +14,7 @@ use super::AuditLog;
 use super::record::{AuditRecord, CallOutcome, Category, ClientText};
 use super::request::Describer;
 use crate::authn::Caller;
+use crate::error::RpcError;
 use crate::route::Method;
 use crate::rpc::Reply;
 
@@ -99,7 +100,8 @@ impl AuditedCall {
     /// several denials have the code `INVALID_ARGUMENT`.
     fn outcome_of(&self, message: &str) -> CallOutcome {
         use ApiError::*;
-        match ApiError::ALL.iter().find(|error| message.ends_with(error.text())) {
+        let suffix = ApiError::ALL.iter().copied().find(|error| message.ends_with(error.text()));
+        match suffix.or_else(|| RpcError::parse(message)) {
             // etcd has the same errors for the caller and for the user that an administrator names.
             Some(UserEmpty | UserNotFound) if self.is_admin && self.record.target_user.is_some() => {
                 CallOutcome::Failed
@@ -110,6 +112,7 @@ impl AuditedCall {
             Some(NoPasswordUser) if self.record.category == Category::Login => CallOutcome::Denied,
             Some(
                 Timeout
+                | TimeoutStuck
                 | TimeoutLeaderFailed
                 | TimeoutWaitingForApplied
                 | DeadlineExceeded

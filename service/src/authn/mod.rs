@@ -205,10 +205,7 @@ impl Authenticator {
     ) -> Result<AuthnResult, ApiError> {
         // Clients send their old token when they request a new one, so `Authenticate` must ignore it. Health
         // checks need no credentials.
-        let needs_auth = !matches!(
-            method,
-            Method::Authenticate | Method::HealthCheck | Method::HealthList | Method::HealthWatch
-        );
+        let needs_auth = method != Method::Authenticate && !method.is_health_check();
         let revision = match users.auth_revision() {
             _ if credentials.is_member => return Ok(AuthnResult::Resolved(Caller::Member)),
             Some(revision) if needs_auth => revision,

@@ -20,6 +20,8 @@ pub(crate) struct Connection {
     pub is_internal: bool,
     /// Whether this is a local call by [`LocalCaller::Member`](super::LocalCaller::Member).
     pub is_member: bool,
+    /// Whether this is an HTTP/2 connection that may carry gRPC calls.
+    pub(super) serves_grpc: bool,
     /// Whether this is a local call for which a shutdown waits.
     pub(super) delays_shutdown: bool,
     /// Common name of the client certificate, if client certificate authentication is enabled. For a
@@ -83,6 +85,7 @@ impl Connection {
             server,
             is_internal,
             is_member: false,
+            serves_grpc: false,
             delays_shutdown: false,
             common_name: None,
             user_label: UserLabel::default(),

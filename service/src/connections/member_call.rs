@@ -12,10 +12,12 @@ use net::pb::etcdserverpb::{CompactionRequest, MemberListRequest};
 use prost::Message;
 
 use super::{Connections, LocalCaller};
+use crate::error::RpcError;
 
 /// A call by [`LocalCaller::Member`]. It is a future of the call's outcome, and dropping it cancels the call.
 ///
-/// The call fails with [`ApiError::Reopening`] if the store is being replaced.
+/// The call fails with [`ApiError::Reopening`] if the store is being replaced, and with [`ApiError::Stuck`]
+/// while the member sends its clients elsewhere.
 #[derive(Debug)]
 pub struct MemberCall(pub(crate) LocalCall);
 
@@ -23,10 +25,8 @@ impl Future for MemberCall {
     type Output = Result<(), ApiError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), ApiError>> {
-        self.0.poll_unary(context).map_ok(drop).map_err(|status| {
-            let error = ApiError::ALL.iter().find(|error| error.text() == status.message);
-            error.copied().unwrap_or(ApiError::Stopped)
-        })
+        let outcome = self.0.poll_unary(context).map_ok(drop);
+        outcome.map_err(|status| RpcError::parse(&status.message).unwrap_or(ApiError::Stopped))
     }
 }
 

@@ -58,6 +58,8 @@ pub struct Connections {
     local: LocalCalls,
     admission: Admission,
     call_stats: Rc<grpc::CallStats>,
+    /// Whether every connection that may carry gRPC calls is shut down gracefully.
+    is_shedding: bool,
 }
 
 impl Connections {
@@ -70,11 +72,16 @@ impl Connections {
             local: LocalCalls::default(),
             admission: Admission::new(config),
             call_stats: Rc::default(),
+            is_shedding: false,
         }
     }
 
     /// Registers a newly accepted connection that has been identified as HTTP/2. `remote` is the address of
     /// its client, or `None` for a Unix socket.
+    ///
+    /// A connection that may carry gRPC calls should be registered only if
+    /// [`Dispatcher::accepts_grpc`](crate::Dispatcher::accepts_grpc) allows it. While the member sends its
+    /// clients elsewhere, such a connection begins with a GOAWAY frame.
     pub fn accept(&mut self, now: Instant, kind: ConnKind, remote: Option<SocketAddr>) -> ConnId {
         let mut config = self.grpc;
         config.http.serves_http = matches!(kind, ConnKind::GrpcAndHttp | ConnKind::Http);
@@ -84,8 +91,29 @@ impl Connections {
         let mut server = grpc::Server::with_stats(config, now, Rc::clone(&self.call_stats));
         server.update_client(|client| client.address = remote);
         let mut connection = Box::new(Connection::new(Transport::Http2(server), false, remote));
+        connection.serves_grpc = kind != ConnKind::Http;
         self.admission.on_opened(&mut connection);
-        ConnId(self.conns.insert(connection))
+        let conn = ConnId(self.conns.insert(connection));
+        if self.is_shedding && kind != ConnKind::Http {
+            self.shutdown(now, conn);
+        }
+        conn
+    }
+
+    /// Sets whether the member sends its clients elsewhere. If so, the graceful shutdown of all connections that
+    /// may carry gRPC calls begins. It cannot be taken back, so their clients must connect again later.
+    pub(crate) fn set_shedding(&mut self, now: Instant, is_shedding: bool) {
+        self.is_shedding = is_shedding;
+        if is_shedding {
+            let conns = self.iter().filter(|(_, connection)| connection.serves_grpc);
+            let conns: Vec<ConnId> = conns.map(|(conn, _)| conn).collect();
+            conns.into_iter().for_each(|conn| self.shutdown(now, conn));
+        }
+    }
+
+    /// Returns whether `conn` is a local call that the member makes on its own behalf.
+    pub(crate) fn is_member_call(&self, conn: ConnId) -> bool {
+        self.conns.get(conn.0).is_some_and(|connection| connection.is_member)
     }
 
     /// Registers a frontend thread with the replica thread, and returns the ID under which its batches are

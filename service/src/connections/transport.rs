@@ -100,6 +100,16 @@ impl Transport {
         }
     }
 
+    /// Ends a call that has had no effect and no response, so that its client can repeat it on another member.
+    /// A gRPC client does that by itself, even for a write, if the stream is refused. A local call gets `status`.
+    pub(crate) fn refuse(&mut self, id: CallId, status: &Status) {
+        match self {
+            Http2(server) => server.refuse(id),
+            Local(local, _) => _ = local.finish(status),
+            Frontend(frontend) => frontend.refuse(id, status),
+        }
+    }
+
     pub(crate) fn abort(&mut self, id: CallId, status: &Status) {
         match self {
             Http2(server) => server.abort(id, status),

@@ -104,6 +104,7 @@ impl Dispatcher {
     pub fn serve_closed(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         replica.scheduler().begin(now, 0);
         self.handle_local_input(now, replica)?;
+        self.shedding.advance(now, replica.status().shedding, &mut self.open);
         self.open.balance_memory();
         Ok(())
     }
@@ -199,10 +200,13 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Continues the scans and the watches, and responds to the calls for which reclaim has finished.
+    /// Continues the scans and the watches, and responds to the calls for which reclaim has finished. While the
+    /// member sends its clients elsewhere, it first ends the calls that would wait for a long time.
     fn serve_reads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.respond_to_reclaim_waiters(store);
-        if let Some(revision) = store.status().urgent_compaction {
+        let status = store.status();
+        self.shedding.advance(now, status.shedding, &mut self.open);
+        if let Some(revision) = status.urgent_compaction {
             self.reads.set_urgent_compaction(now, revision, &mut self.open);
         }
         while let Some((call_key, reply)) = self.reads.poll(now, &mut self.open, store)? {
@@ -230,7 +234,8 @@ impl Dispatcher {
     /// [`ApiError::Reopening`]. The caller must pass no further events from the old store.
     ///
     /// A *suspended* dispatcher reads nothing from the index or the history, and gives the replica no work.
-    /// New calls wait in the call table, where they are charged to their client and end at their deadline.
+    /// New calls wait in the call table, where they are charged to their client and end at their deadline,
+    /// unless they are health checks or the member sends its clients elsewhere.
     /// Watch streams stay open but send nothing. An open stream that asks for a new watcher is ended.
     pub fn suspend(&mut self) {
         self.open.interrupt(std::mem::replace(&mut self.is_suspended, true));
@@ -272,7 +277,7 @@ impl Dispatcher {
     pub fn shutdown(&mut self, now: Instant) {
         self.is_stopping = true;
         self.open.end_where(ApiError::Stopped, |state| match state {
-            CallState::Watch(_) | CallState::HealthWatch => true,
+            CallState::Watch(_) | CallState::HealthWatch(_) => true,
             CallState::AwaitingAuth(stream) => stream.method == Method::Watch,
             _ => false,
         });

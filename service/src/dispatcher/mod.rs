@@ -6,9 +6,10 @@
 //! one batch per connection and iteration.
 //!
 //! The dispatcher only decides the order of steps; its components hold the state. This file has the type and
-//! its interface to the tasks of the event loop. `serve` takes a call from its arrival to its response, and
-//! `iteration` lists the steps that run in every iteration.
+//! its interface to the tasks of the event loop. `admit` checks a new call, `serve` takes it from there to its
+//! response, and `iteration` lists the steps that run in every iteration.
 
+mod admit;
 mod audit;
 mod iteration;
 mod serve;
@@ -40,6 +41,7 @@ use crate::responder::Responder;
 use crate::route::Method;
 use crate::rpc::StreamAction;
 use crate::rpc::concurrency::cancel::CancelToken;
+use crate::shedding::Shedding;
 use crate::stats::{Counters, Stats, Usage};
 use crate::write_queue::WriteQueue;
 
@@ -80,6 +82,7 @@ pub struct Dispatcher {
     authn: Authenticator,
     passwords: PasswordQueue,
     writes: WriteQueue,
+    shedding: Shedding,
     counters: Counters,
     /// The units of work that decoding has taken since they were last charged.
     decode_units: u32,
@@ -102,6 +105,7 @@ impl Dispatcher {
             authn: Authenticator::new(&config),
             passwords: PasswordQueue::default(),
             writes: WriteQueue::default(),
+            shedding: Shedding::default(),
             counters: Counters::default(),
             decode_units: 0,
             concurrency_calls: VecDeque::new(),
@@ -135,6 +139,17 @@ impl Dispatcher {
     /// Returns the connections, for the operations that involve neither a call nor the store.
     pub fn connections_mut(&mut self) -> &mut Connections {
         &mut self.open.connections
+    }
+
+    /// Returns whether a new HTTP/2 connection may carry gRPC calls. If not, the event loop must close it without
+    /// sending anything, so that the client never counts it as ready.
+    ///
+    /// That is so while the member sends its clients elsewhere, and while its imported store is unverified.
+    /// Either can last long. etcd's client does not retry a write that has failed, but it avoids an endpoint to
+    /// which it cannot connect.
+    pub fn accepts_grpc(&self, store: &impl ReadStore) -> bool {
+        let status = store.status();
+        !status.is_unverified && status.shedding.or(self.shedding.cause()).is_none()
     }
 
     /// Returns the figures for the metrics.

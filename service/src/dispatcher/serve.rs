@@ -18,9 +18,9 @@ use engine::request::{Compact, Write};
 use engine::response::Response;
 use engine::types::Revision;
 use engine::validate;
+use net::grpc;
 use net::grpc::local::LOCAL_CALL_ID;
 use net::grpc::stats::{CallProgress, Resource};
-use net::grpc::{self, Metadata, MethodId};
 use net::h2::ConnectionError;
 use net::pb::wire::Malformed;
 use storage::sched::BYTES_PER_UNIT;
@@ -78,6 +78,8 @@ enum Outcome {
     Waiting(Option<Resource>),
     /// The call waits for its write to be applied, and holds nothing.
     Proposed,
+    /// The call has had no effect, and its client must use another member.
+    Refused,
 }
 
 impl<E: Into<RpcError>> From<E> for Outcome {
@@ -178,6 +180,7 @@ impl Dispatcher {
                                 user_label.prepare(caller)
                             })?
                         }
+                        Err(ApiError::Stuck) => Outcome::Refused,
                         Err(error) => error.into(),
                     };
                     user_label.apply(server, call);
@@ -204,7 +207,7 @@ impl Dispatcher {
                     identity.authenticated.iter().for_each(|(caller, _)| user_label.prepare(caller));
                     user_label.apply(server, call);
                     match admitted {
-                        Err(error) => self.open.apply(call_key, StreamAction::fail(error), server),
+                        Err(error) => self.reject(call_key, error, server),
                         Ok(()) if self.open.forwarder.is_some() && method != Method::Watch => {
                             self.open.forward(call_key, head, identity, None);
                         }
@@ -321,6 +324,11 @@ impl Dispatcher {
                 self.conclude(call_key, outcome, server, replica);
                 return Ok(());
             }
+            ForwardedRequest::Open(head) if self.shedding.cause().is_some() => {
+                frontend.open(id, head, data);
+                self.reject(call_key, ApiError::Stuck, server);
+                return Ok(());
+            }
             ForwardedRequest::Open(head) => {
                 let (method, is_suspended) = (route::method_of(head.method), self.is_suspended);
                 frontend.open(id, head, data);
@@ -344,39 +352,6 @@ impl Dispatcher {
         };
         self.open.charge(call_key, server);
         self.open.apply(call_key, action, server);
-        Ok(())
-    }
-
-    /// Applies the checks that precede every handler: the state of the member, the restrictions on learners,
-    /// the client API version, and the client's request for a leader. Also counts the call under its client
-    /// API version. An internal call is part of one that has passed these checks, or belongs to the member
-    /// itself.
-    #[inline]
-    fn admit(
-        &mut self,
-        is_internal: bool,
-        id: MethodId,
-        metadata: &Metadata,
-        message: &[u8],
-        store: &impl ReadStore,
-    ) -> Result<(), ApiError> {
-        let (status, method) = (store.status(), route::method_of(id));
-        status.rejection().map_or(Ok(()), Err)?;
-        if self.is_stopping && method == Method::Watch {
-            return Err(ApiError::Stopped);
-        }
-        if is_internal {
-            return Ok(());
-        }
-        if status.is_learner && !rpc::learner_serves(method, message) {
-            return Err(ApiError::NotSupportedForLearner);
-        }
-        let version = metadata.client_api_version().map(std::str::from_utf8).transpose();
-        let version = version.map_err(|_| ApiError::InvalidClientApiVersion)?;
-        self.counters.client_versions.count(version, route::kind_of(id));
-        if metadata.requires_leader() && status.leader.is_none() {
-            return Err(ApiError::NoLeader);
-        }
         Ok(())
     }
 
@@ -428,8 +403,11 @@ impl Dispatcher {
         on_caller: impl FnOnce(&Caller),
     ) -> Result<Outcome, Fatal> {
         let Step { now, call_key, method, .. } = step;
-        if self.is_suspended {
-            // A health check must report the interruption instead of waiting for its end.
+        if self.is_suspended && !method.is_health_check() {
+            if self.shedding.cause().is_some() {
+                return Ok(Outcome::Refused);
+            }
+            // A probe must report the interruption instead of waiting for its end.
             if credentials.is_member() {
                 return Ok(ApiError::Reopening.into());
             }
@@ -441,6 +419,7 @@ impl Dispatcher {
                 on_caller(&caller);
                 self.run(step, &caller, request, store)
             }
+            Ok(AuthnResult::NeedsReadIndex) if self.shedding.cause().is_some() => Ok(Outcome::Refused),
             Ok(AuthnResult::NeedsReadIndex)
                 if self
                     .open
@@ -510,6 +489,9 @@ impl Dispatcher {
         store: &mut impl ReadStore,
     ) -> Result<Option<Outcome>, Fatal> {
         let Step { now, call_key, method, .. } = step;
+        if self.shedding.cause().is_some() && action.as_ref().is_ok_and(|action| !action.is_local()) {
+            return Ok(Some(Outcome::Refused));
+        }
         let calls = &mut self.open.calls;
         let state = match action {
             Err(Stop::Rejected(error)) => return Ok(Some(error.into())),
@@ -675,6 +657,7 @@ impl Dispatcher {
             Outcome::Reply(reply) => {
                 return self.responder.reply(call_key, reply, &mut self.open, server, store);
             }
+            Outcome::Refused => return self.reject(call_key, ApiError::Stuck, server),
             Outcome::Waiting(slowed_by) => {
                 self.open.charge(call_key, server);
                 set_slowed(server, call_key.call, slowed_by);

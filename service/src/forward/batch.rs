@@ -107,6 +107,8 @@ pub enum Response {
     },
     /// The call has ended.
     End(Status, CallTimings),
+    /// The call has ended without an effect or a response, because the member sends its clients elsewhere.
+    Refused(Status),
 }
 
 #[derive(Debug)]

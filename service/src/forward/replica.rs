@@ -189,6 +189,12 @@ impl FrontendServer {
         true
     }
 
+    pub(crate) fn refuse(&mut self, id: CallId, status: &Status) {
+        if self.remove(id).is_some() {
+            self.backlog.push(id, Response::Refused(status.clone()), &[]);
+        }
+    }
+
     pub(crate) fn abort(&mut self, id: CallId, status: &Status) {
         if self.finish(id, status) {
             self.cancelled.push(id);

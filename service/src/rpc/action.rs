@@ -21,6 +21,7 @@ use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
 
 use super::auth::OwnedAuthRequest;
+use super::health::HealthWatch;
 use super::maintenance::snapshot::Snapshot;
 use super::scan::ScanKind;
 use crate::authn::Caller;
@@ -75,6 +76,16 @@ impl Action<'_> {
     pub fn message(message: Vec<u8>) -> Action<'static> {
         Action::Reply(Reply::Message(message))
     }
+
+    /// Returns whether the action can be carried out while the member neither stores nor applies anything.
+    pub(crate) fn is_local(&self) -> bool {
+        match self {
+            Action::Reply(_) | Action::Scan(_) | Action::Await(Condition::CompactionHash(_)) => true,
+            Action::Submit(_)
+            | Action::Await(Condition::ReadIndex | Condition::Lease(..))
+            | Action::Defer(_) => false,
+        }
+    }
 }
 
 /// The response to a call with a single request message.
@@ -88,8 +99,8 @@ pub enum Reply {
     Snapshot(Box<Snapshot>),
     /// The source of the messages of a `RangeStream` response.
     RangeStream(Box<RangeStream>),
-    /// The encoded first message of a `Health/Watch` call, which stays open.
-    HealthWatch(Vec<u8>),
+    /// The first status of a `Health/Watch` call, which stays open.
+    HealthWatch(HealthWatch),
     /// The call fails.
     Error(RpcError),
 }

@@ -1,17 +1,31 @@
 //! The standard gRPC health service (`grpc.health.v1`).
 //!
-//! `Watch` sends the current status and then every change of it. The server counts as serving for as long as it
-//! accepts calls, so each such call receives one message and then stays open until shutdown.
+//! `Watch` sends the current status and then every change of it. The server counts as serving unless it
+//! sends its clients elsewhere. Such a call stays open until shutdown.
 //!
 //! The only known service name is the empty string, which stands for the whole server.
 
+use engine::replica::Replica;
 use net::grpc::Code;
 use net::pb::health::health_check_response::ServingStatus;
 use net::pb::health::{HealthCheckResponse, HealthListResponse};
 use net::pb::wire::{Fields, Malformed};
 use prost::Message;
 
+use super::{Action, Reply, Stop};
 use crate::error::RpcError;
+use crate::route::Method;
+
+/// Handles `Check`, `List` and `Watch`.
+pub(super) fn handle(method: Method, message: &[u8], replica: &Replica) -> Result<Action<'static>, Stop> {
+    let serving = replica.status().shedding.is_none();
+    Ok(match method {
+        Method::HealthCheck => Action::message(check(message, serving)?),
+        Method::HealthList => Action::message(list(serving)),
+        Method::HealthWatch => Action::Reply(Reply::HealthWatch(HealthWatch::new(message, serving)?)),
+        method => unreachable!("{method:?} is not a method of the health service"),
+    })
+}
 
 /// Decodes a `Check` request and encodes its response. `serving` is the status of the whole server.
 ///
@@ -25,26 +39,36 @@ pub fn check(message: &[u8], serving: bool) -> Result<Vec<u8>, RpcError> {
     Ok(response(status(serving)))
 }
 
-/// A decoded `Health/Watch` request.
+/// An open `Health/Watch` call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthWatch {
-    names_server: bool,
+    /// The status that the client has last been told. An unknown service always has `SERVICE_UNKNOWN`.
+    status: ServingStatus,
 }
 
 impl HealthWatch {
-    /// Decodes a `Watch` request.
+    /// Decodes a `Watch` request. `serving` is the status of the whole server.
     ///
     /// # Errors
     ///
     /// Returns [`RpcError`] if the message is malformed. An unknown service name is not an error.
-    pub fn new(message: &[u8]) -> Result<HealthWatch, RpcError> {
-        Ok(HealthWatch { names_server: names_server(message)? })
+    pub fn new(message: &[u8], serving: bool) -> Result<HealthWatch, RpcError> {
+        let status = if names_server(message)? { status(serving) } else { ServingStatus::ServiceUnknown };
+        Ok(HealthWatch { status })
     }
 
-    /// Encodes the message to send initially and whenever `serving` changes. An unknown service is always
-    /// reported as `SERVICE_UNKNOWN`.
-    pub fn message(self, serving: bool) -> Vec<u8> {
-        response(if self.names_server { status(serving) } else { ServingStatus::ServiceUnknown })
+    /// Encodes the message that reports the current status.
+    pub fn message(self) -> Vec<u8> {
+        response(self.status)
+    }
+
+    /// Records the status of the whole server, and returns the message to send if that is news to the client.
+    pub(crate) fn update(&mut self, serving: bool) -> Option<Vec<u8>> {
+        if self.status == ServingStatus::ServiceUnknown || self.status == status(serving) {
+            return None;
+        }
+        self.status = status(serving);
+        Some(self.message())
     }
 }
 
@@ -95,9 +119,16 @@ mod tests {
 
     #[test]
     fn watching_an_unknown_service_is_not_an_error() {
-        assert_eq!(HealthWatch::new(b"").unwrap().message(true), b"\x08\x01");
-        assert_eq!(HealthWatch::new(b"").unwrap().message(false), b"\x08\x02");
-        assert_eq!(HealthWatch::new(b"\x0a\x01a").unwrap().message(true), b"\x08\x03");
+        let mut watch = HealthWatch::new(b"\x0a\x01a", true).unwrap();
+        assert_eq!((watch.message(), watch.update(false)), (b"\x08\x03".to_vec(), None));
+    }
+
+    #[test]
+    fn watch_reports_only_changes() {
+        let mut watch = HealthWatch::new(b"", true).unwrap();
+        assert_eq!(watch.message(), b"\x08\x01");
+        let sent = [true, false, false, true].map(|serving| watch.update(serving));
+        assert_eq!(sent, [None, Some(b"\x08\x02".to_vec()), None, Some(b"\x08\x01".to_vec())]);
     }
 
     #[test]

@@ -182,11 +182,7 @@ pub fn on_replica<'a>(
         | AuthRoleRevokePermission => auth::handle(context, method, message, replica),
         Lock | Unlock | ElectionCampaign | ElectionProclaim | ElectionLeader | ElectionObserve
         | ElectionResign => concurrency::begin(context, message, replica),
-        HealthCheck => Ok(Action::message(health::check(message, true)?)),
-        HealthList => Ok(Action::message(health::list(true))),
-        HealthWatch => {
-            Ok(Action::Reply(Reply::HealthWatch(health::HealthWatch::new(message)?.message(true))))
-        }
+        HealthCheck | HealthList | HealthWatch => health::handle(method, message, replica),
         Kv(KvMethod::Range | KvMethod::RangeStream | KvMethod::Txn) | Watch | LeaseKeepAlive => {
             unreachable!("{method:?} is not classified as an encoded request")
         }

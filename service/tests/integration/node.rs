@@ -140,6 +140,8 @@ struct Client {
     /// Whether the connection is never flushed, as in the server while its socket is full.
     is_socket_full: bool,
     closed: bool,
+    /// Whether a graceful GOAWAY frame has arrived, or `None` if the test expects none.
+    has_goaway: Option<bool>,
     /// The request bodies of each stream that wait for credit, each with whether it ends the request.
     unsent: BTreeMap<u32, VecDeque<(Bytes, bool)>>,
     /// The bytes that have been sent and that the dispatcher has not consumed.
@@ -259,6 +261,7 @@ impl Node {
             sends_window_updates: true,
             is_socket_full: false,
             closed: false,
+            has_goaway: None,
             unsent: BTreeMap::new(),
             unread: Vec::new(),
         });
@@ -417,6 +420,16 @@ impl Node {
     /// Sets whether a client replenishes its flow-control windows as it receives data.
     pub(crate) fn set_window_updates(&mut self, client: usize, sends_window_updates: bool) {
         self.clients[client].sends_window_updates = sends_window_updates;
+    }
+
+    /// Lets a client receive a graceful GOAWAY frame, and returns whether it has.
+    pub(crate) fn expect_goaway(&mut self, client: usize) -> bool {
+        *self.clients[client].has_goaway.get_or_insert(false)
+    }
+
+    /// Returns whether the clients' thread accepts a new gRPC connection.
+    pub(crate) fn accepts_grpc(&mut self) -> bool {
+        with_dispatcher!(self, |dispatcher, store| dispatcher.accepts_grpc(store))
     }
 
     /// Stops flushing a client's connection.
@@ -725,7 +738,14 @@ impl Client {
     /// Handles the frames in `output`, and queues the replies.
     fn receive(&mut self, output: &[u8]) {
         for frame in frame::split(output) {
-            assert_ne!(frame.kind, FrameKind::GoAway, "{}", frame.payload.escape_ascii());
+            if frame.kind == FrameKind::GoAway {
+                let is_graceful = frame.payload[4..8] == [0; 4];
+                assert!(self.has_goaway.is_some() && is_graceful, "{}", frame.payload.escape_ascii());
+                self.has_goaway = Some(true);
+            }
+            let is_refusal = frame.kind == FrameKind::RstStream
+                && frame.payload[..] == (h2::Reason::RefusedStream as u32).to_be_bytes();
+            assert!(!is_refusal || self.has_goaway != Some(false), "a stream was refused before the GOAWAY");
             self.http2.handle_frame(&frame).unwrap();
             if frame.kind == FrameKind::Data && self.sends_window_updates {
                 grant_both(&mut self.http2, frame.stream, frame.payload.len() as u32);

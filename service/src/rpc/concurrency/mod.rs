@@ -30,6 +30,7 @@ use session::Session;
 pub(crate) use session::{key_prefix, prefix_end};
 
 use super::{Action, Context, Job, Stop};
+use crate::error::RpcError;
 use crate::route::Method;
 
 /// The services that locks and elections need from the event loop.
@@ -66,8 +67,8 @@ pub(super) fn begin(
 /// # Errors
 ///
 /// Returns the status with which the call fails. As in etcd, an underlying error keeps its text but has the
-/// code `UNKNOWN`. The exceptions are server shutdown, which is `UNAVAILABLE`, and the limit on client
-/// memory, which is `RESOURCE_EXHAUSTED` as for every other method.
+/// code `UNKNOWN`. The exceptions are server shutdown and a stuck member, which are `UNAVAILABLE`, and the limit
+/// on client memory, which is `RESOURCE_EXHAUSTED` as for every other method.
 ///
 /// # Panics
 ///
@@ -109,9 +110,12 @@ fn to_status(error: ConcurrencyError) -> Status {
         ConcurrencyError::Call(status) if is_eviction(&status) => return status,
         error => error.to_string(),
     };
-    // When etcd stops, the connection breaks and clients that wait for a lock retry on another member.
-    // `UNAVAILABLE` has the same effect.
-    let code = if text == ApiError::Stopped.text() { Code::Unavailable } else { Code::Unknown };
+    // When etcd stops or loses its disk, the connection breaks and clients that wait for a lock retry on another
+    // member. `UNAVAILABLE` has the same effect.
+    let code = match RpcError::parse(&text) {
+        Some(ApiError::Stopped | ApiError::Stuck | ApiError::TimeoutStuck) => Code::Unavailable,
+        _ => Code::Unknown,
+    };
     Status::new(code, text)
 }
 

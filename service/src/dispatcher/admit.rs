@@ -1,0 +1,60 @@
+//! The checks that a new call must pass before it is forwarded or authenticated.
+
+use engine::error::ApiError;
+use engine::replica::view::ReadStore;
+use net::grpc::{Metadata, MethodId};
+
+use super::Dispatcher;
+use crate::connections::Transport;
+use crate::ids::CallKey;
+use crate::route::{self, Method, RpcKind};
+use crate::rpc::{self, StreamAction};
+
+impl Dispatcher {
+    /// Applies the checks that precede every handler: the state of the member, the restrictions on learners,
+    /// the client API version, and the client's request for a leader. Also counts the call under its client
+    /// API version. An internal call is part of one that has passed these checks, or belongs to the member
+    /// itself.
+    #[inline]
+    pub(super) fn admit(
+        &mut self,
+        is_internal: bool,
+        id: MethodId,
+        metadata: &Metadata,
+        message: &[u8],
+        store: &impl ReadStore,
+    ) -> Result<(), ApiError> {
+        let (status, method) = (store.status(), route::method_of(id));
+        status.rejection().map_or(Ok(()), Err)?;
+        if self.is_stopping && method == Method::Watch {
+            return Err(ApiError::Stopped);
+        }
+        // A client that requires a leader would rather fail than read from a member that has fallen behind.
+        if self.shedding.cause().is_some()
+            && (route::kind_of(id) == RpcKind::BidiStream || metadata.requires_leader())
+        {
+            return Err(ApiError::Stuck);
+        }
+        if is_internal {
+            return Ok(());
+        }
+        if status.is_learner && !rpc::learner_serves(method, message) {
+            return Err(ApiError::NotSupportedForLearner);
+        }
+        let version = metadata.client_api_version().map(std::str::from_utf8).transpose();
+        let version = version.map_err(|_| ApiError::InvalidClientApiVersion)?;
+        self.counters.client_versions.count(version, route::kind_of(id));
+        if metadata.requires_leader() && status.leader.is_none() {
+            return Err(ApiError::NoLeader);
+        }
+        Ok(())
+    }
+
+    /// Ends a new call that has not been admitted because of `error`.
+    pub(super) fn reject(&mut self, call_key: CallKey, error: ApiError, server: &mut Transport) {
+        match self.shedding.cause() {
+            Some(cause) if error == ApiError::Stuck => self.open.refuse(call_key, cause, server),
+            _ => self.open.apply(call_key, StreamAction::fail(error), server),
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! Tests what clients see while a stuck member sends them elsewhere.
+
+use std::cell::RefCell;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use engine::error::ApiError;
+use net::grpc::{Code, LocalCall, Metadata, Status};
+use net::h2::Reason;
+use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use net::pb::health::{self, health_check_response::ServingStatus};
+use net::pb::v3lockpb::LockRequest;
+use prost::Message;
+use test_client::StreamEnd;
+
+use super::cluster::TestCluster;
+use super::node::{Node, ON_FRONTEND};
+use super::{PUT, RANGE, WINDOW, get, put};
+use service::route::Method;
+use service::rpc::concurrency::{self, cancel::CancelGuard};
+use service::{ConnKind, Delegation, LocalCaller, MemberCall};
+
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const STUCK: &str = "etcdserver: member is stuck; use another member (writes to the disk do not complete)";
+const TIMED_OUT: &str = "etcdserver: request timed out, because the member is stuck; its outcome is unknown \
+                         (writes to the disk do not complete)";
+const REFUSED: Option<StreamEnd> = Some(StreamEnd::Reset(Reason::RefusedStream as u32));
+const STEP: Duration = Duration::from_millis(100);
+
+/// A cluster of three, with a client of its leader and one of the follower whose disk will hang.
+struct Scene {
+    cluster: TestCluster,
+    writer: usize,
+    client: usize,
+}
+
+/// Runs `test` with the clients on the replica threads, and then on frontend threads.
+fn on_both_threads(test: impl Fn(Scene)) {
+    for on_frontend in [false, true] {
+        ON_FRONTEND.set(on_frontend);
+        let mut cluster = TestCluster::led_by_first(3);
+        let (writer, client) = (cluster.connect(0), cluster.connect(1));
+        cluster.nodes[1].expect_goaway(client);
+        test(Scene { cluster, writer, client });
+    }
+}
+
+impl Scene {
+    fn follower(&mut self) -> &mut Node {
+        &mut self.cluster.nodes[1]
+    }
+
+    fn write(&mut self, key: &str, value: &str) {
+        self.cluster.call::<pb::PutResponse>(0, self.writer, PUT, &put(key, value)).unwrap();
+    }
+
+    /// Hangs the follower's WAL, and runs the cluster until the follower sheds its clients.
+    ///
+    /// `start` runs before each tick. Its last result is returned, and no peer has seen its calls by then.
+    fn hang_with<T>(&mut self, mut start: impl FnMut(&mut Node) -> T) -> T {
+        self.follower().block_wal(true);
+        self.write("pending", "");
+        for _ in 0..100 {
+            self.cluster.run_until_idle();
+            let started = start(self.follower());
+            self.follower().run_until_idle();
+            self.cluster.nodes.iter_mut().for_each(|node| node.advance_time(STEP));
+            if self.follower().replica.status().shedding.is_some() {
+                return started;
+            }
+        }
+        panic!("the follower does not shed its clients");
+    }
+
+    fn hang(&mut self) {
+        self.hang_with(|_| ());
+        self.cluster.run_until_idle();
+    }
+
+    fn recover(&mut self) {
+        self.follower().block_wal(false);
+        self.cluster.run_for(Duration::from_secs(1));
+        assert!(self.follower().accepts_grpc());
+    }
+
+    /// Lets a second pass for the follower, in which it exchanges no messages.
+    fn wait_alone(&mut self) {
+        for _ in 0..10 {
+            self.follower().advance_time(STEP);
+            self.follower().run_until_idle();
+        }
+    }
+
+    /// Makes a call to the follower as the JSON gateway does, and returns its result, which must be there at
+    /// once.
+    fn call_local<M: Message + Default>(&mut self, path: &str, request: &impl Message) -> Result<M, Status> {
+        next(&mut start_local(self.follower(), path, request)).expect("the call has completed")
+    }
+}
+
+fn start_local(node: &mut Node, path: &str, request: &impl Message) -> LocalCall {
+    let caller = LocalCaller::Client(Metadata::default(), None);
+    let call = node.dispatcher.connections_mut().call_local(node.now, path, caller).unwrap();
+    call.send(request.encode_to_vec());
+    node.run_until_idle();
+    call
+}
+
+/// Returns the next message or error of a call, or `None` if it has nothing to report now.
+fn next<M: Message + Default>(call: &mut LocalCall) -> Option<Result<M, Status>> {
+    let Poll::Ready(next) = call.poll_message(&mut Context::from_waker(Waker::noop())) else { return None };
+    Some(next?.map(|message| M::decode(&message[..]).unwrap()))
+}
+
+fn watch(key: &str) -> pb::WatchRequest {
+    let create = pb::WatchCreateRequest { key: key.to_owned().into(), ..Default::default() };
+    pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+fn stuck() -> Status {
+    Status::new(Code::Unavailable, STUCK)
+}
+
+#[test]
+fn streams_end_with_the_reason_and_the_connection_drains() {
+    on_both_threads(|mut scene| {
+        let (client, node) = (scene.client, scene.follower());
+        let streams = [WATCH, KEEP_ALIVE].map(|path| node.open_stream(client, path, &[]));
+        node.send_message(client, streams[0], &watch("a"));
+        let mut gateway = start_local(node, WATCH, &watch("a"));
+        assert!(next::<pb::WatchResponse>(&mut gateway).unwrap().unwrap().created);
+        // A GOAWAY frame would fail the test, because this connection expects none.
+        node.connect_as(ConnKind::Http, WINDOW);
+        assert!(node.accepts_grpc());
+
+        scene.hang();
+        let node = scene.follower();
+        assert!(node.expect_goaway(client) && !node.accepts_grpc());
+        for stream in streams {
+            assert_eq!(node.take_response::<()>(client, stream), Err((14, STUCK.to_owned())));
+            node.cancel(client, stream);
+        }
+        assert_eq!(next::<()>(&mut gateway), Some(Err(stuck())));
+        node.run_until_idle();
+        let conn = node.conn(client);
+        assert!(node.dispatcher.connections_mut().is_drained(conn));
+        assert_eq!(node.open_calls(), 0);
+
+        scene.recover();
+        let client = scene.cluster.connect(1);
+        scene.cluster.call::<pb::PutResponse>(1, client, PUT, &put("a", "1")).unwrap();
+    });
+}
+
+#[test]
+fn calls_without_an_effect_are_refused_and_a_proposed_write_may_complete() {
+    on_both_threads(|mut scene| {
+        let client = scene.client;
+        let (write, read) = scene
+            .hang_with(|node| (node.send(client, PUT, &put("a", "1")), node.send(client, RANGE, &get("a"))));
+        let node = scene.follower();
+        // The replica thread has begun to shed, and the client sends these calls before it sees the GOAWAY.
+        let now = node.now;
+        let (dispatcher, replica) = node.replica_thread();
+        dispatcher.serve_replica(now, replica).unwrap();
+        let late = [node.send(client, PUT, &put("late", "1")), node.open_stream(client, KEEP_ALIVE, &[])];
+        node.run_until_idle();
+        for stream in [read, late[0], late[1]] {
+            assert_eq!(node.stream(client, stream).end, REFUSED);
+        }
+        assert_eq!(node.stream(client, write).end, None);
+
+        scene.cluster.run_until_idle();
+        scene.follower().take_response::<pb::PutResponse>(client, write).unwrap();
+        let found = scene.cluster.call::<pb::RangeResponse>(0, scene.writer, RANGE, &get("late")).unwrap();
+        assert_eq!(found.count, 0);
+    });
+}
+
+#[test]
+fn proposed_write_that_does_not_complete_fails_with_an_unknown_outcome() {
+    on_both_threads(|mut scene| {
+        let client = scene.client;
+        let write = scene.hang_with(|node| node.send(client, PUT, &put("a", "1")));
+        scene.wait_alone();
+        assert_eq!(scene.follower().take_response::<()>(client, write), Err((14, TIMED_OUT.to_owned())));
+        scene.recover();
+        assert_eq!(scene.follower().replica_thread().0.usage().waiting_calls, 0);
+    });
+}
+
+#[test]
+fn local_calls_fail_at_once_unless_they_need_only_this_member() {
+    on_both_threads(|mut scene| {
+        scene.write("a", "1");
+        scene.hang();
+        assert_eq!(scene.call_local::<()>(PUT, &put("a", "2")), Err(stuck()));
+        assert_eq!(scene.call_local::<()>(RANGE, &get("a")), Err(stuck()));
+        for path in [
+            WATCH,
+            KEEP_ALIVE,
+            "/etcdserverpb.Lease/LeaseTimeToLive",
+            "/etcdserverpb.Maintenance/Defragment",
+            "/v3lockpb.Lock/Lock",
+        ] {
+            assert_eq!(scene.call_local::<()>(path, &()), Err(stuck()), "{path}");
+        }
+        let serializable = pb::RangeRequest { serializable: true, ..get("a") };
+        assert_eq!(scene.call_local::<pb::RangeResponse>(RANGE, &serializable).unwrap().count, 1);
+        for path in ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Cluster/MemberList"] {
+            assert_eq!(scene.call_local(path, &()), Ok(()), "{path}");
+        }
+    });
+}
+
+#[test]
+fn waiting_probe_fails_as_soon_as_shedding_begins() {
+    on_both_threads(|mut scene| {
+        let mut probe = scene
+            .hang_with(|node| MemberCall::linearizable_read(node.dispatcher.connections_mut(), node.now));
+        scene.follower().run_until_idle();
+        let outcome = Pin::new(&mut probe).poll(&mut Context::from_waker(Waker::noop()));
+        assert_eq!(outcome, Poll::Ready(Err(ApiError::Stuck)));
+    });
+}
+
+#[test]
+fn health_service_reports_the_beginning_and_the_end() {
+    use ServingStatus::{NotServing, Serving};
+    let check = |scene: &mut Scene| {
+        let list =
+            scene.call_local::<health::HealthListResponse>("/grpc.health.v1.Health/List", &()).unwrap();
+        let check =
+            scene.call_local::<health::HealthCheckResponse>("/grpc.health.v1.Health/Check", &()).unwrap();
+        assert_eq!(list.statuses[""], check);
+        check.status()
+    };
+    on_both_threads(|mut scene| {
+        let client = scene.client;
+        let stream = scene.follower().send(client, "/grpc.health.v1.Health/Watch", &());
+        assert_eq!(check(&mut scene), Serving);
+        scene.hang();
+        assert_eq!(check(&mut scene), NotServing);
+        scene.recover();
+        assert_eq!(check(&mut scene), Serving);
+        let sent = scene.follower().messages::<health::HealthCheckResponse>(client, stream);
+        assert!(sent.iter().map(|message| message.status()).eq([Serving, NotServing, Serving]), "{sent:?}");
+        scene.follower().dispatchers().for_each(|dispatcher| dispatcher.suspend());
+        assert_eq!(check(&mut scene), Serving);
+    });
+}
+
+#[test]
+fn suspended_dispatcher_holds_no_call_while_it_sheds() {
+    on_both_threads(|mut scene| {
+        scene.hang();
+        scene.follower().dispatchers().for_each(|dispatcher| dispatcher.suspend());
+        assert_eq!(scene.call_local::<()>(RANGE, &get("a")), Err(stuck()));
+        assert_eq!(scene.call_local::<()>("/etcdserverpb.Maintenance/Status", &()), Err(stuck()));
+    });
+}
+
+#[test]
+fn snapshot_download_continues() {
+    on_both_threads(|mut scene| {
+        (0..10).for_each(|key| scene.write(&key.to_string(), &"v".repeat(50_000)));
+        let (client, node) = (scene.client, scene.follower());
+        node.set_window_updates(client, false);
+        let stream = node.send(client, "/etcdserverpb.Maintenance/Snapshot", &());
+        scene.hang();
+        scene.cluster.run_for(Duration::from_secs(2));
+        let node = scene.follower();
+        assert!(node.expect_goaway(client) && node.stream(client, stream).end.is_none());
+        node.open_windows(client, stream, 1 << 24);
+        node.drain(client);
+        assert_eq!(node.stream(client, stream).status, Some(0));
+    });
+}
+
+#[test]
+fn member_without_a_quorum_keeps_its_clients() {
+    on_both_threads(|mut scene| {
+        let client = scene.client;
+        let stream = scene.follower().open_stream(client, WATCH, &[]);
+        scene.cluster.nodes.iter_mut().for_each(|node| node.block_wal(true));
+        scene.follower().send(client, PUT, &put("a", "1"));
+        scene.cluster.run_for(Duration::from_secs(12));
+        let node = scene.follower();
+        assert!(node.accepts_grpc() && !node.expect_goaway(client));
+        assert_eq!(node.stream(client, stream).end, None);
+    });
+}
+
+/// The client may repeat its call through another member, with the same key. A deletion by this member could
+/// then release a lock that the client holds.
+#[test]
+fn waiting_contender_fails_and_leaves_its_key_alone() {
+    struct Host<'a>(&'a RefCell<Scene>);
+
+    impl concurrency::Host for Host<'_> {
+        fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
+            let scene = &mut *self.0.borrow_mut();
+            let (now, caller) = (scene.follower().now, LocalCaller::Delegated(Delegation::default()));
+            scene.follower().replica_thread().0.connections_mut().call_local(now, path, caller)
+        }
+
+        async fn sleep(&self, _: Duration) {}
+    }
+
+    on_both_threads(|mut scene| {
+        scene.write("lock/holder", "");
+        let (scene, guard) = (RefCell::new(scene), CancelGuard::default());
+        let request = LockRequest { name: "lock".into(), lease: 0 }.encode_to_vec();
+        let (host, cancel) = (Host(&scene), guard.token());
+        let mut lock = pin!(concurrency::serve(Method::Lock, &request, &host, &cancel, |_| panic!("locked")));
+        let mut run = || {
+            (0..10).find_map(|_| {
+                scene.borrow_mut().cluster.run_until_idle();
+                match lock.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+                    Poll::Ready(outcome) => Some(outcome),
+                    Poll::Pending => None,
+                }
+            })
+        };
+        assert_eq!(run(), None);
+        scene.borrow_mut().hang();
+        assert_eq!(run(), Some(Err(stuck())));
+        let scene = &mut *scene.borrow_mut();
+        scene.recover();
+        let found =
+            scene.cluster.call::<pb::RangeResponse>(0, scene.writer, RANGE, &super::range("lock/", "lock0"));
+        assert_eq!(found.unwrap().count, 2);
+    });
+}
