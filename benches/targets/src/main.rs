@@ -8,6 +8,7 @@ mod catch_up;
 mod interference;
 mod large_store;
 mod lifecycle;
+mod outages;
 mod peer_latency;
 mod report;
 mod round_trips;
@@ -52,7 +53,8 @@ struct Args {
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
 
-    /// For soak: the file for a copy of the table [default: soak.md in the test data directory]
+    /// For soak and outages: the file for a copy of the table [default: soak.md or outages.md in the test data
+    /// directory]
     #[arg(long, value_name = "FILE")]
     table: Option<PathBuf>,
 
@@ -67,6 +69,9 @@ struct Args {
 
     #[command(flatten)]
     large_store: large_store::Options,
+
+    #[command(flatten)]
+    outages: outages::Options,
 
     /// Flags for the server, such as --kontiki-io-backend=epoll
     #[arg(last = true, value_name = "SERVER_FLAG")]
@@ -100,10 +105,12 @@ enum Measurement {
     Stall,
     /// Puts, leader transfers and failover with a 1 ms round trip between members
     PeerLatency,
-    /// The gaps between writes while members are killed, paused, restarted and replaced
+    /// The gaps between writes while members are restarted and replaced
     Cluster,
-    /// The gaps between writes during network partitions (needs root)
+    /// The gaps between writes during one-way network partitions (needs root)
     Partitions,
+    /// What the Go client sees of a fault on one of three members (needs root, etcd and Go)
+    Outages,
     /// Slow requests during hours of Kubernetes-like load
     Soak,
     /// The pause in writes during a switch from etcd, which has no target (needs etcd)
@@ -124,9 +131,9 @@ impl Measurement {
     /// Returns whether the measurement runs when none is named.
     fn is_default(&self) -> bool {
         use Measurement::{
-            CatchUp, LargeStore, LogMemory, Partitions, RoundTrips, SlowLink, Soak, SwitchOutage,
+            CatchUp, LargeStore, LogMemory, Outages, Partitions, RoundTrips, SlowLink, Soak, SwitchOutage,
         };
-        let needs_etcd = matches!(self, SwitchOutage | RoundTrips | CatchUp | LogMemory | SlowLink);
+        let needs_etcd = matches!(self, Outages | SwitchOutage | RoundTrips | CatchUp | LogMemory | SlowLink);
         !needs_etcd && !matches!(self, Partitions | Soak | LargeStore)
     }
 
@@ -142,8 +149,12 @@ impl Measurement {
             Measurement::Floods => interference::floods(binary, args.full, report),
             Measurement::Stall => interference::stalled_reads(binary, report),
             Measurement::PeerLatency => peer_latency::run(binary, args.full, report),
-            Measurement::Cluster => write_gap::member_faults(binary, args.full, report),
+            Measurement::Cluster => write_gap::member_faults(binary, report),
             Measurement::Partitions => write_gap::partitions(binary, report),
+            Measurement::Outages => {
+                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("outages.md"));
+                outages::run(binary, &args.outages, &table, report)
+            }
             Measurement::Soak => {
                 let table = args.table.clone().unwrap_or_else(|| scratch_root().join("soak.md"));
                 scenarios::soak(
@@ -175,6 +186,9 @@ fn main() -> Result<ExitCode> {
             .extend(Measurement::value_variants().iter().copied().filter(Measurement::is_default));
     }
     let binary = Binary { flags: args.server_flags.clone(), ..Binary::subject()? };
+    if let Some(outcome) = outages::run_as_child(&binary, &args.outages) {
+        return outcome.map(|()| ExitCode::SUCCESS);
+    }
     let mut report = Report::default();
     for measurement in &args.measurements {
         report.begin(measurement.to_possible_value().expect("no variant is skipped").get_name());

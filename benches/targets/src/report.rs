@@ -24,9 +24,14 @@ impl Report {
         if measured <= target {
             println!("  met     {figure}");
         } else {
-            println!("  MISSED  {figure}");
-            self.problems.push(format!("{}: {figure}", self.measurement));
+            self.miss(&figure);
         }
+    }
+
+    /// Prints and records a miss. `figure` names the figure, its value and its target.
+    pub(crate) fn miss(&mut self, figure: &str) {
+        println!("  MISSED  {figure}");
+        self.problems.push(format!("{}: {figure}", self.measurement));
     }
 
     /// Records that the current measurement could not be completed.

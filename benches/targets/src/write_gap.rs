@@ -1,6 +1,7 @@
 //! Measures the longest time without an acknowledged write while a cluster of three suffers a fault.
 //!
 //! The clients move to another member after half a second, so the gap shows how soon any member serves again.
+//! The module `outages` covers the kill, the pause and the complete partition of one member.
 
 use std::thread;
 use std::time::Duration;
@@ -19,40 +20,25 @@ const MEMBERS: usize = 3;
 const CLIENTS: usize = 6;
 /// Small puts at a limited rate. Errors only lengthen the gap.
 const PUTS: Mix = Mix { weights: &[(Kind::Put, 1)], expected_errors: ExpectedErrors::All, ..Mix::CONTENDED };
-/// Keeps the Raft log short, so that a follower that was down needs a Raft snapshot to catch up.
+/// Keeps the Raft log short, so that a new member needs a Raft snapshot to catch up.
 const FLAGS: [&str; 2] = ["--kontiki-checkpoint-entries=500", "--snapshot-catchup-entries=100"];
-/// The duration of a fault. It is longer than two election timeouts.
+/// The duration of a partition. It is longer than two election timeouts.
 const FAULT_DURATION: Duration = Duration::from_millis(2_500);
 /// The target for the gap during any fault. An idle machine is far below it.
 const GAP_TARGET: Duration = Duration::from_secs(10);
-/// The target for the median gap after the leader was killed, which is 1.5 default election timeouts.
-const FAILOVER_TARGET: Duration = Duration::from_millis(1_500);
 
 /// Injects a fault and repairs it. The second argument holds the indexes of the members, with the leader
 /// first.
 type Fault = fn(&mut Cluster, [usize; MEMBERS]) -> Result<()>;
 
 /// Measures the faults that affect the members' processes.
-pub(crate) fn member_faults(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
+pub(crate) fn member_faults(binary: &Binary, report: &mut Report) -> Result<()> {
     let scratch = Scratch::new("write-gap")?;
     let mut cluster = start(binary, Network::Loopback, &scratch)?;
-    let kills = (0..if full { 21 } else { 5 })
-        .map(|_| measure(&mut cluster, |cluster, [leader, ..]| kill(cluster, leader)));
-    let mut gaps = kills.collect::<Result<Vec<_>>>()?;
-    gaps.sort_unstable();
-    report.at_most("median gap (leader killed)", gaps[gaps.len() / 2], FAILOVER_TARGET);
-    report.at_most("longest gap (leader killed)", gaps[gaps.len() - 1], GAP_TARGET);
-
-    let faults: [(&str, Fault); 5] = [
-        ("follower killed", |cluster, [_, follower, _]| kill(cluster, follower)),
+    let faults: [(&str, Fault); 3] = [
         ("all killed", |cluster, all| {
             all.iter().try_for_each(|&index| cluster.kill(index))?;
             launch(cluster, &all)
-        }),
-        ("leader paused", |cluster, [leader, ..]| {
-            cluster.pause(leader, true)?;
-            thread::sleep(FAULT_DURATION);
-            Ok(cluster.pause(leader, false)?)
         }),
         ("rolling restart", |cluster, all| {
             all.into_iter().try_for_each(|index| {
@@ -72,10 +58,7 @@ pub(crate) fn member_faults(binary: &Binary, full: bool, report: &mut Report) ->
 pub(crate) fn partitions(binary: &Binary, report: &mut Report) -> Result<()> {
     let scratch = Scratch::new("write-gap")?;
     let mut cluster = start(binary, Network::bridge()?, &scratch)?;
-    let faults: [(&str, Fault); 4] = [
-        ("leader partitioned", |cluster, [leader, a, b]| {
-            cut(cluster, &[(leader, a), (leader, b), (a, leader), (b, leader)])
-        }),
+    let faults: [(&str, Fault); 3] = [
         ("leader cannot send", |cluster, [leader, a, b]| cut(cluster, &[(leader, a), (leader, b)])),
         ("leader cannot receive", |cluster, [leader, a, b]| cut(cluster, &[(a, leader), (b, leader)])),
         ("one-way follower partition", |cluster, [_, a, b]| cut(cluster, &[(a, b)])),
@@ -119,13 +102,6 @@ fn measure(cluster: &mut Cluster, fault: Fault) -> Result<Duration> {
         fault(cluster, [0, 1, 2].map(|offset| (leader + offset) % MEMBERS))?;
         Ok(cluster.wait_applied(0)?)
     })
-}
-
-/// Kills one member, and starts it again after the duration of a fault.
-fn kill(cluster: &mut Cluster, index: usize) -> Result<()> {
-    cluster.kill(index)?;
-    thread::sleep(FAULT_DURATION);
-    launch(cluster, &[index])
 }
 
 fn launch(cluster: &mut Cluster, indexes: &[usize]) -> Result<()> {

@@ -1,0 +1,181 @@
+//! Measures what etcd's Go client sees when one of three members has a fault, for Kontiki and for etcd.
+//!
+//! This module schedules the tries and writes the report. `single_try` runs one of them, `fault` injects its
+//! fault, and `table` checks the targets. The client is `tests/clients/go/outage`.
+//!
+//! Each try runs in a child process with its own namespaces. All clusters have the same addresses, and the
+//! harness finds the certificates for an address in a table that belongs to the process.
+
+mod fault;
+mod read_throttle;
+mod row;
+mod single_try;
+mod table;
+
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kontiki_tests::harness::scratch::scratch_root;
+use kontiki_tests::harness::server::Binary;
+
+use crate::report::Report;
+use fault::output_of;
+use row::{Column, FAULT_DURATION, Figures, Row, parse_numbers};
+use table::{Contender, Table};
+
+/// The time between the starts of the first tries, so that their clusters do not all start at once.
+const STAGGER: Duration = Duration::from_secs(3);
+
+/// The command-line options of the measurement.
+#[derive(Debug, clap::Args)]
+#[group(id = "outages")]
+pub(crate) struct Options {
+    /// For outages: only the rows whose name contains one of these texts, such as kill-leader, disk or follower
+    #[arg(long, value_name = "TEXT", value_delimiter = ',')]
+    rows: Vec<String>,
+
+    /// For outages: the number of tries for each row and server
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    tries: u32,
+
+    /// For outages: the number of tries that run at the same time
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    jobs: u32,
+
+    /// For outages: the time between two writes, and between two reads, which is the resolution of the gaps
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
+    interval_ms: u64,
+
+    /// Run one try of the first selected row against this server, and print its figures
+    #[arg(long, hide = true)]
+    single_try: Option<Contender>,
+}
+
+impl Options {
+    fn selected_rows(&self) -> Result<Vec<Row>> {
+        let rows = Row::select(&self.rows);
+        let all: Vec<_> = Row::select(&[]).iter().map(Row::to_string).collect();
+        ensure!(!rows.is_empty(), "--rows selects none of {}", all.join(", "));
+        Ok(rows)
+    }
+}
+
+/// Runs one try if this process is the child that [`run`] has started for it, and returns `None` otherwise.
+pub(crate) fn run_as_child(subject: &Binary, options: &Options) -> Option<Result<()>> {
+    let measure = |contender| {
+        let binary = if contender == Contender::Etcd { Binary::etcd()? } else { subject.clone() };
+        let interval = Duration::from_millis(options.interval_ms);
+        let figures = single_try::run(&binary, options.selected_rows()?[0], interval)?;
+        println!("{}", figures.0.map(|value| value.to_string()).join(" "));
+        Ok(())
+    };
+    options.single_try.map(measure)
+}
+
+/// Measures the selected rows, with the two servers alternating, and writes the report to `path`.
+pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut Report) -> Result<()> {
+    let rows = options.selected_rows()?;
+    let mut text = introduction(subject, options)?;
+    single_try::build_client()?;
+    let logs = scratch_root().join("outages");
+    fs::create_dir_all(&logs)?;
+    println!("  The log of each try is in {}.", logs.display());
+
+    let mut queue = Vec::new();
+    for number in 1..=options.tries {
+        for &row in &rows {
+            queue.extend([Contender::Etcd, Contender::Kontiki].map(|contender| (row, contender, number)));
+        }
+    }
+    let mut table = Table { rows, interval: Duration::from_millis(options.interval_ms), tries: Vec::new() };
+    let (next, (sender, outcomes)) = (AtomicUsize::new(0), mpsc::channel());
+    thread::scope(|scope| {
+        for job in 0..options.jobs {
+            let (sender, queue, next, logs) = (sender.clone(), &queue, &next, &logs);
+            scope.spawn(move || {
+                thread::sleep(STAGGER * job);
+                while let Some(&(row, contender, number)) = queue.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    let name = format!("{row}-{contender:?}-{number}").to_lowercase();
+                    let figures =
+                        run_child(subject, options, row, contender, &logs.join(format!("{name}.log")));
+                    sender.send((name, row, contender, figures)).expect("the receiver outlives the jobs");
+                }
+            });
+        }
+        drop(sender);
+        for (name, row, contender, figures) in outcomes {
+            match figures {
+                Ok(figures) => {
+                    let cells =
+                        Column::ALL.map(|column| format!("{:>10}", column.format(figures.get(column))));
+                    println!("  {name:36}{}", cells.concat());
+                    table.tries.push((row, contender, figures));
+                }
+                Err(error) => {
+                    text += &format!("The try `{name}` has failed, and is not included.\n\n");
+                    report.fail(&error);
+                }
+            }
+        }
+    });
+
+    text += &table.to_markdown();
+    println!("\n{text}");
+    table.misses().into_iter().for_each(|miss| report.miss(&miss));
+    fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
+}
+
+/// Runs one try in a child process, whose standard error goes to the file `log`.
+fn run_child(
+    subject: &Binary,
+    options: &Options,
+    row: Row,
+    contender: Contender,
+    log: &Path,
+) -> Result<Figures> {
+    let output = Command::new(std::env::current_exe()?)
+        .arg(format!("--single-try={contender:?}").to_lowercase())
+        .args([format!("--rows={row}"), format!("--interval-ms={}", options.interval_ms)])
+        .arg("--")
+        .args(&subject.flags)
+        .stderr(File::create(log)?)
+        // Ctrl-C must not reach the child, which would then leave a frozen file system behind.
+        .process_group(0)
+        .output()?;
+    ensure!(output.status.success(), "a try has failed; the reason is at the end of {}", log.display());
+    parse_numbers(&String::from_utf8_lossy(&output.stdout)).map(Figures)
+}
+
+/// Returns the title of the report, and the description of the setup.
+fn introduction(subject: &Binary, options: &Options) -> Result<String> {
+    let version = |binary: &Binary| -> Result<String> {
+        let text = output_of(&[binary.path.display().to_string(), "--version".into()])?;
+        let line = text.lines().find(|line| line.starts_with("Kontiki")).or(text.lines().next());
+        Ok(line.unwrap_or_default().replace(" Version:", ""))
+    };
+    Ok(format!(
+        "# Outages\n\n\
+         `cargo xtask targets outages` wrote this report. [The method](../../README.md#outages) explains the columns.\n\n\
+         | Setup | |\n|---|---|\n\
+         | Date | {} |\n\
+         | Host | Linux {}, {} CPUs |\n\
+         | Servers | {}, {} |\n\
+         | Tries | {} for each row and server, {} at a time |\n\
+         | Load | A write and a read every {} ms, during {FAULT_DURATION:?} of each fault |\n\n",
+        output_of(&["date".into(), "+%F".into()])?,
+        fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),
+        thread::available_parallelism()?,
+        [vec![version(subject)?], subject.flags.clone()].concat().join(" "),
+        version(&Binary::etcd()?)?,
+        options.tries,
+        options.jobs,
+        options.interval_ms,
+    ))
+}
