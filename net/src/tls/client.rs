@@ -10,11 +10,12 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error};
 
 use super::certificate::Purpose;
+use super::crl::Crl;
 use super::ecdsa::ALGORITHMS;
 use super::names::CertNames;
 use super::protocol::Protocol;
 use super::trust::{self, TrustStore};
-use super::verifier::AllowedNames;
+use super::verifier::{AllowedNames, CertError};
 
 /// A TLS client configuration. Cloning is cheap.
 #[derive(Clone, Debug)]
@@ -25,6 +26,16 @@ pub struct Client(Arc<ClientConfig>);
 pub enum Trust {
     /// Accepts a certificate that chains to one of these CAs and is valid for the host being connected to.
     Roots(Arc<TrustStore>),
+    /// Applies the CAs and the revocation list of a listener that requires certificates. A member receives
+    /// messages from the peers that it dials, so it must not accept one there that its listener would reject.
+    Peers {
+        /// The CAs to which the certificate must chain.
+        roots: Arc<TrustStore>,
+        /// The certificates that are rejected nevertheless.
+        revoked: Crl,
+        /// Whether the certificate must be valid for the host being connected to. A generated one need not be.
+        checks_host: bool,
+    },
     /// Accepts a certificate from any issuer. Members with self-signed certificates have no common CA to
     /// verify against.
     Any,
@@ -135,6 +146,14 @@ impl ServerCertVerifier for ServerVerifier {
                 roots.verify(certificate, chain, Purpose::Server, now)?;
                 CertNames::of(certificate).check_host(host)?;
             }
+            Trust::Peers { roots, revoked, checks_host } => {
+                roots.verify(certificate, chain, Purpose::Server, now)?;
+                if *checks_host {
+                    CertNames::of(certificate).check_host(host)?;
+                }
+                let all = std::iter::once(certificate).chain(chain);
+                revoked.check(all).map_err(|error| CertError::new(error.to_string(), certificate))?;
+            }
             Trust::Any => {}
             Trust::NoRoots => return Err(CertificateError::UnknownIssuer.into()),
         }
@@ -186,6 +205,27 @@ mod tests {
                 verifier.verify_server_cert(&server.der(), &[], &host, &[], UnixTime::now()).is_ok()
             };
             assert!(is_valid_for("a") && !is_valid_for("server"));
+        }
+    }
+
+    #[test]
+    fn dialled_peer_must_be_trusted_allowed_and_not_revoked() {
+        let authority = TestCa::new("ca");
+        let [valid, revoked, other_name] = ["m1", "m1", "client"].map(|name| authority.issue(name, &["a"]));
+        let (other_host, foreign) = (authority.issue("m1", &["b"]), TestCa::new("other").issue("m1", &["a"]));
+        for checks_host in [true, false] {
+            let trust = Trust::Peers {
+                roots: read_ca_bundle(authority.pem().as_bytes()).unwrap(),
+                revoked: Crl::read(authority.revoke(&[&revoked]).der()).unwrap(),
+                checks_host,
+            };
+            let verifier =
+                ServerVerifier { trust, allowed: AllowedNames::CommonNames(vec!["m1".to_owned()]) };
+            let host = ServerName::try_from("a").unwrap();
+            let is_accepted = [&valid, &revoked, &other_name, &foreign, &other_host].map(|issued| {
+                verifier.verify_server_cert(&issued.der(), &[], &host, &[], UnixTime::now()).is_ok()
+            });
+            assert_eq!(is_accepted, [true, false, false, false, !checks_host]);
         }
     }
 

@@ -30,7 +30,7 @@ pub struct TlsInfo {
     /// The CAs that the other side's certificate must chain to. Setting this makes listeners require a client
     /// certificate.
     pub trusted_ca_file: String,
-    /// The certificate revocation list that listeners check.
+    /// The certificate revocation list, which applies in both directions if listeners require a certificate.
     pub crl_file: String,
     /// Whether listeners require a client certificate even if `trusted_ca_file` is not set.
     pub client_cert_auth: bool,
@@ -39,7 +39,8 @@ pub struct TlsInfo {
     /// Whether listeners accept a connection whose source address does not match the subject alternative
     /// names (SANs) of its certificate. This is always true for client listeners.
     pub skip_client_san_verification: bool,
-    /// Whether outgoing connections accept any server certificate.
+    /// Whether outgoing connections accept any server certificate. If listeners require a certificate, only the
+    /// check of the host name is skipped.
     pub skip_server_verification: bool,
     /// The certificate to generate at startup, if automatic TLS is on and no certificate is configured.
     pub self_signed: Option<SelfSignedCert>,

@@ -155,9 +155,15 @@ impl TlsFiles {
                 bundle => bundle.map_err(invalid(file))?,
             }),
         };
+        let listener_trust = match server_cert {
+            Some(_) => self.listener_trust(cas.clone(), fallback)?,
+            None => None,
+        };
         let server = match server_cert {
             Some(server_cert) => {
-                let verifier = self.client_verifier(cas.clone(), fallback)?;
+                let verifier = listener_trust
+                    .clone()
+                    .map(|(cas, revoked)| ClientVerifier::new(cas, allowed.clone(), revoked));
                 Some(
                     Server::new(&self.protocol, server_cert, verifier)
                         .map_err(|error| TlsError::Config(error.to_string()))?,
@@ -165,12 +171,14 @@ impl TlsFiles {
             }
             None => None,
         };
-        let trust = match cas {
+        let checks_host = !self.tls_info.skip_server_verification;
+        let trust = match (listener_trust, cas) {
+            (Some((roots, revoked)), _) => Trust::Peers { roots, revoked, checks_host },
             _ if self.tls_info.skip_server_verification => Trust::Any,
-            Some(cas) => Trust::Roots(cas),
+            (None, Some(cas)) => Trust::Roots(cas),
             // A missing system CA store is not an error here. Most configurations make no outgoing
             // connections, and container images often have no CA certificates.
-            None => system_cas().map_or(Trust::NoRoots, Trust::Roots),
+            (None, None) => system_cas().map_or(Trust::NoRoots, Trust::Roots),
         };
         let client = Client::new(&self.protocol, client_cert, trust, allowed.clone())
             .map_err(|error| TlsError::Config(error.to_string()))?;
@@ -181,12 +189,12 @@ impl TlsFiles {
         Ok(TlsConfigs { server, client, expiries })
     }
 
-    /// Returns the verifier for client certificates, or `None` if listeners do not require one.
-    fn client_verifier(
+    /// Returns the CAs and the revocation list for client certificates, or `None` if listeners do not require one.
+    fn listener_trust(
         &self,
         cas: Option<Arc<TrustStore>>,
         fallback: TrustFallback<'_>,
-    ) -> Result<Option<ClientVerifier>, TlsError> {
+    ) -> Result<Option<(Arc<TrustStore>, Crl)>, TlsError> {
         if !self.tls_info.requires_client_cert() {
             return Ok(None);
         }
@@ -198,7 +206,7 @@ impl TlsFiles {
             (Ok(cas), Ok(revoked)) => (cas, revoked),
             (Err(error), _) | (_, Err(error)) => (fallback(error)?, Crl::default()),
         };
-        Ok(Some(ClientVerifier::new(cas, self.tls_info.allowed.clone(), revoked)))
+        Ok(Some((cas, revoked)))
     }
 }
 

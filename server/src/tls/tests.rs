@@ -306,3 +306,41 @@ fn member_that_cannot_verify_certificates_starts_and_rejects_them_until_its_file
         assert!(accepts_itself(&files.reload_if_changed().unwrap().unwrap()), "{name}: {contents:?}");
     }
 }
+
+/// The listener in this test has no revocation list, so only the dialer can reject the connection.
+#[test]
+fn dialer_rejects_a_listener_whose_certificate_is_revoked() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: String| {
+        std::fs::write(dir.path().join(name), text).unwrap();
+        dir.path().join(name).display().to_string()
+    };
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    params.serial_number = Some(7.into());
+    let cert_file = write("cert", params.self_signed(&key).unwrap().pem());
+    let key_file = write("key", key.serialize_pem());
+    let tls_info = TlsInfo { trusted_ca_file: cert_file.clone(), cert_file, key_file, ..TlsInfo::default() };
+    let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
+    let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
+    let (_, listener) = TlsFiles::open(&tls_info, &protocol, &log).unwrap();
+    for (revoked_serial, is_accepted) in [(8_u64, true), (7, false)] {
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: rcgen::date_time_ymd(2020, 1, 1),
+            next_update: rcgen::date_time_ymd(2100, 1, 1),
+            crl_number: rcgen::SerialNumber::from(1),
+            issuing_distribution_point: None,
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: revoked_serial.into(),
+                revocation_time: rcgen::date_time_ymd(2020, 1, 1),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        let list = list.signed_by(&rcgen::Issuer::from_params(&params, &key)).unwrap().pem().unwrap();
+        let tls_info = TlsInfo { crl_file: write("crl", list), ..tls_info.clone() };
+        let (_, dialer) = TlsFiles::open(&tls_info, &protocol, &log).unwrap();
+        assert_eq!(accepts_itself(&TlsConfigs { client: dialer.client, ..listener.clone() }), is_accepted);
+    }
+}

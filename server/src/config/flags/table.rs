@@ -295,7 +295,7 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Path of the CA certificates that verify other members. Setting this flag makes certificates \
              mandatory for connecting members."),
         define("peer-crl-file", Text, "", Supported,
-            "Path of the revocation list for the certificates of connecting members, in DER or PEM format."),
+            "Path of the revocation list for the certificates of other members, in DER or PEM format."),
         define("peer-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. Another member's certificate must have one of them."),
         define("peer-cert-allowed-hostname", List, "", Supported,
