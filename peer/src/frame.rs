@@ -24,12 +24,8 @@ use super::Malformed;
 /// Length of the frame header, in bytes.
 const HEAD_LEN: usize = 16;
 
-/// The keepalive of the member that has opened a connection, which is an empty frame.
-pub const DIALER_KEEPALIVE: [u8; HEAD_LEN] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x5d, 0xb5, 0x60, 0x2b];
-
-/// The keepalive of the member that has accepted a connection. That member sends no frames, and a single byte
-/// is never written in part.
-pub const LISTENER_KEEPALIVE: [u8; 1] = [0];
+/// The keepalive, which is an empty frame.
+pub const KEEPALIVE: [u8; HEAD_LEN] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x5d, 0xb5, 0x60, 0x2b];
 
 /// Maximum length of a frame, in bytes.
 ///
@@ -112,7 +108,7 @@ pub(crate) fn write(table: &[u8], data: &Data<'_>, out: &mut Vec<Bytes>) -> bool
 /// Returns [`Malformed::Checksum`] if either checksum is wrong, and [`Malformed::TooLong`] if the frame
 /// exceeds [`FRAME_LEN_MAX`].
 pub(crate) fn read(input: &mut BytesMut) -> Result<Option<(Bytes, Bytes)>, Malformed> {
-    while input.starts_with(&DIALER_KEEPALIVE) {
+    while input.starts_with(&KEEPALIVE) {
         input.advance(HEAD_LEN);
     }
     let Some(head) = input.first_chunk::<HEAD_LEN>() else { return Ok(None) };
@@ -150,7 +146,7 @@ mod tests {
             assert!(write(table, &Data::Many(&[]), &mut chunks));
             chunks.concat()
         };
-        assert_eq!(encode(b""), DIALER_KEEPALIVE);
+        assert_eq!(encode(b""), KEEPALIVE);
         let bytes = [&b""[..], b"", b"table", b""].map(encode).concat();
         for piece_len in 1..=bytes.len() {
             let (mut input, mut tables) = (BytesMut::new(), Vec::new());

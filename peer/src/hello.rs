@@ -7,7 +7,7 @@
 //! ```text
 //!  offset  size
 //!       0     8  magic "\0kontiki", which cannot be the start of HTTP or TLS
-//!       8     2  format number of the handshake and of all later frames, currently 3
+//!       8     2  format number of the handshake and of all later frames, currently 4
 //!      10     2  length of the body
 //!      12     -  body (field sizes in parentheses)
 //!                  hello:    cluster ID (8), from (8), to (8), supported cluster version (4),
@@ -48,7 +48,7 @@ use engine::types::MemberId;
 use super::{Lane, Malformed};
 
 /// The format number of the peer protocol that this version uses.
-pub const FORMAT: u16 = 3;
+pub const FORMAT: u16 = 4;
 
 /// The first bytes of a handshake, by which a listener tells this protocol from HTTP and TLS.
 pub const MAGIC: [u8; 8] = *b"\0kontiki";
@@ -106,7 +106,7 @@ pub struct Hello {
 /// The listener's response to a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HelloResponse {
-    /// The listener accepts the connection, and the dialer may send messages.
+    /// The listener accepts the connection, and both ends may send messages.
     Accepted {
         /// The etcd version that the listener reports.
         version: String,
@@ -477,11 +477,11 @@ mod tests {
         }
     }
 
-    /// The fields of format 3 must never change, because members of different versions need them to tell each
+    /// The fields of format 4 must never change, because members of different versions need them to tell each
     /// other why they are incompatible.
     #[test]
-    fn format_3_encoding_is_stable() {
-        let expected = b"\0kontiki\x03\0\x5f\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
+    fn format_4_encoding_is_stable() {
+        let expected = b"\0kontiki\x04\0\x5f\0\xc1\0\0\0\0\0\0\0\x0a\0\0\0\0\0\0\0\x0b\0\0\0\0\0\0\0\x05\0\0\0\x01\x06\x00\
                          3.6.16\x01\x0a\0http://a:1\x0a\0http://b:1\x04\0\0\0\x0f\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\x05\
                          \x1c\0\0\0\0\0\0\0\xf4\x01\0\0";
         let bytes = hello().encode();
@@ -507,7 +507,7 @@ mod tests {
             bytes[at] ^= 1;
             decode_hello(&bytes)
         };
-        assert_eq!(corrupted(8), Err(Malformed::Format { theirs: 2 }));
+        assert_eq!(corrupted(8), Err(Malformed::Format { theirs: 5 }));
         assert_eq!(decode_hello(b"\0kontiki\x01\0\x32\0"), Err(Malformed::Format { theirs: 1 }));
         for at in HEAD_LEN..bytes.len() {
             assert_eq!(corrupted(at), Err(Malformed::Handshake), "{at}");
@@ -515,12 +515,15 @@ mod tests {
     }
 
     #[test]
-    fn dialer_of_format_2_is_rejected_in_a_response_that_it_can_read() {
-        let hello = include_bytes!("../tests/fixtures/hello-v2");
-        assert_eq!(decode_hello(hello), Err(Malformed::Format { theirs: 2 }));
-        let expected = b"\0kontiki\x02\0\x0b\0\x05\x03\0\0\0\0\0\0\0\0\0";
-        let expected = [&expected[..], &crc32c::crc32c(expected).to_le_bytes()].concat();
-        assert_eq!(HelloResponse::encode_format_rejection(2), expected);
+    fn dialer_of_an_earlier_format_is_rejected_in_a_response_that_it_can_read() {
+        let hellos: [&[u8]; 2] =
+            [include_bytes!("../tests/fixtures/hello-v2"), include_bytes!("../tests/fixtures/hello-v3")];
+        for (format, hello) in (2_u8..).zip(hellos) {
+            assert_eq!(decode_hello(hello), Err(Malformed::Format { theirs: format.into() }));
+            let expected = [&MAGIC[..], &[format], b"\0\x0b\0\x05\x04\0\0\0\0\0\0\0\0\0"].concat();
+            let expected = [&expected[..], &crc32c::crc32c(&expected).to_le_bytes()].concat();
+            assert_eq!(HelloResponse::encode_format_rejection(format.into()), expected);
+        }
     }
 
     #[test]
@@ -528,7 +531,7 @@ mod tests {
         let rejection = HelloResponse::Rejected { reason: HandshakeError::Format { theirs: 2 } };
         let text = decode_hello_response(&rejection.encode_as(2)).unwrap_err().to_string();
         assert!(
-            text.contains("format 2, but this member uses format 3") && text.contains("upgrade"),
+            text.contains("format 2, but this member uses format 4") && text.contains("upgrade"),
             "{text}"
         );
         assert_eq!(text, HandshakeError::Format { theirs: 2 }.to_string());

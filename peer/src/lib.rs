@@ -8,7 +8,8 @@
 //! Every member opens two connections to every other member, one for each [`Lane`], so that votes and
 //! heartbeats never wait behind large log entries. The member that connects is the *dialer*, and the other is
 //! the *listener*. The dialer sends a [`Hello`], and the listener replies with one [`HelloResponse`]. After
-//! that, messages flow only from the dialer to the listener, and keepalives in both directions.
+//! that, the two ends are equal: each may send messages, and each sends keepalives. Two members can therefore
+//! talk as long as one of them can dial the other.
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
@@ -31,10 +32,10 @@ use engine::replica::message::Message;
 
 pub use decode::decode;
 pub use encode::encode;
-pub use frame::{DIALER_KEEPALIVE, FRAME_LEN_MAX, LISTENER_KEEPALIVE};
+pub use frame::{FRAME_LEN_MAX, KEEPALIVE};
 pub use hello::{HandshakeError, Hello, HelloResponse, Liveness, decode_hello, decode_hello_response};
 
-/// Identifies one of the two connections from one member to another.
+/// One of the two independent streams of messages from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Carries small, latency-sensitive messages such as votes and heartbeats.

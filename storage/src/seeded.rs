@@ -172,6 +172,12 @@ raft::seeded_bugs! {
     FixedHandshakeLimit,
     /// Each attempt to connect to a peer starts a lookup, even if one of the same name is in flight.
     LookUpNameTwice,
+    /// A member sends no messages on a connection that its peer has dialled.
+    SendOnlyOnDialledSockets,
+    /// A failed attempt to dial a peer counts as a loss of messages, even if another socket carries the lane.
+    CountFailedDialAsLoss,
+    /// A lane leaves a socket that is still open, so that its messages can overtake each other.
+    MoveLaneToNewestSocket,
     /// An empty member votes and campaigns although a peer shows that the cluster was restored or imported.
     IgnoreRestoredPeer,
     /// An imported member has no founding.

@@ -27,7 +27,7 @@ use crate::subject;
 const MEMBERS: usize = 3;
 const MAGIC: &[u8] = b"\0kontiki";
 /// The format number of the peer protocol.
-const FORMAT: u16 = 3;
+const FORMAT: u16 = 4;
 /// The Kontiki cluster version of this release.
 const CLUSTER_VERSION: u32 = 2;
 /// The length in bytes of the handshake header: magic, format and body length.

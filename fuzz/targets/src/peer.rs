@@ -102,7 +102,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let rejected = peer::HelloResponse::Rejected { reason: peer::HandshakeError::Cluster { theirs: 5 } };
     let mut seeds = vec![[&[0], &hello.encode()[..]].concat()];
     seeds.extend([welcome, rejected].map(|reply| [&[1], &reply.encode()[..]].concat()));
-    seeds.push([&[2], &peer::DIALER_KEEPALIVE[..], &FRAMES[..frame_len(FRAMES)]].concat());
+    seeds.push([&[2], &peer::KEEPALIVE[..], &FRAMES[..frame_len(FRAMES)]].concat());
     let frames = frame_offsets(FRAMES).into_iter().map(|at| &FRAMES[at..][..frame_len(&FRAMES[at..])]);
     seeds.extend(frames.map(|frame| [&[3], frame].concat()));
     seeds

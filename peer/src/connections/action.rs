@@ -47,7 +47,17 @@ pub enum Action {
     SendKeepalive(SocketId),
     /// Close this socket. The state machine has already forgotten it.
     Close(SocketId, CloseReason),
-    /// Discard the queue of a lane, because an attempt has failed before it had an address to dial.
+    /// Send the messages of a lane on another socket from now on. What the previous socket has not sent yet
+    /// is lost with it, because it may begin in the middle of a frame.
+    SetCarrier {
+        /// The member that the lane leads to.
+        to: MemberId,
+        /// The lane.
+        lane: Lane,
+        /// The established socket, or `None` if messages must wait for one.
+        socket: Option<SocketId>,
+    },
+    /// Log that an attempt has failed before it had an address to dial.
     ReportUnresolved {
         /// The member that the lane leads to.
         to: MemberId,
@@ -56,6 +66,29 @@ pub enum Action {
         /// The reason, for the log.
         error: String,
     },
+}
+
+/// A change that the caller of [`Connections`](super::Connections) passes on to the replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// This socket is the first urgent connection with the member, whichever end has dialled.
+    Connected(MemberId, SocketId),
+    /// The last urgent connection with the member has ended, or the member has restarted.
+    Disconnected(MemberId),
+    /// Messages on the lane to the member may have been lost. Either its carrier has ended, or it has none and
+    /// an attempt has failed. The messages that wait for a carrier are stale, and must be discarded.
+    MessagesLost(MemberId, Lane),
+}
+
+/// The state of the urgent connections with a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reachability {
+    /// There is no connection.
+    Disconnected,
+    /// There is a connection. If the peer has dialled it, this member may yet succeed in dialling too.
+    Connected,
+    /// The peer has been connected for a while, but this member has not been able to dial it.
+    OneWay,
 }
 
 /// The reason for which the state machine closes a socket.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use engine::types::MemberId;
 use storage::seeded;
 
-use super::action::{Action, CloseReason, Dial, PeerUrl, SocketId};
+use super::action::{Action, CloseReason, Dial, Event, PeerUrl, SocketId};
 use super::names::Names;
 use super::timeouts::{AdaptiveLimit, Timeouts};
 use crate::Lane;
@@ -27,11 +27,12 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// connections and close them again repeatedly.
 const STABLE_CONNECTION_MIN: Duration = Duration::from_secs(1);
 
-/// The state that all dialers share.
+/// The state that all dialers share, and the output of the state machine.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     pub names: Names,
     pub actions: VecDeque<Action>,
+    pub events: VecDeque<Event>,
     last_socket: u64,
 }
 
@@ -66,6 +67,8 @@ pub(super) struct Dialer {
     /// The number of failed attempts. Each moves on to the next URL, and each pass through the URLs moves on
     /// to the next address of their host names.
     failures: usize,
+    /// Whether an attempt has failed since the last call of [`Dialer::take_failure`].
+    has_new_failure: bool,
     /// The name and the last known address that the attempt has dialled without waiting for the lookup.
     unconfirmed: Option<(String, SocketAddr)>,
     /// Whether the previous attempt was abandoned because its name had moved. The current one is then left to
@@ -86,6 +89,7 @@ impl Dialer {
             backoff: BACKOFF_MIN,
             retries_early: false,
             failures: 0,
+            has_new_failure: false,
             unconfirmed: None,
             follows_move: false,
             dial_limit: timeouts.dial_limit(),
@@ -100,6 +104,11 @@ impl Dialer {
             | State::Handshaking { socket, .. }
             | State::Connected { socket, .. } => Some(socket),
         }
+    }
+
+    /// Returns whether an attempt has failed since the previous call.
+    pub(super) fn take_failure(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_failure)
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
@@ -230,7 +239,10 @@ impl Dialer {
                 self.backoff = BACKOFF_MIN;
             }
             State::Connected { .. } => {}
-            _ => self.failures += 1,
+            _ => {
+                self.failures += 1;
+                self.has_new_failure = true;
+            }
         }
         let backoff = if std::mem::take(&mut self.retries_early) { BACKOFF_MIN } else { self.backoff };
         self.state = State::Waiting { until: self.started_at + backoff };

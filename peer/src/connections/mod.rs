@@ -5,6 +5,10 @@
 //! slow, distant and proxied links. The state machine sees no message, and does not decide which peers are
 //! acceptable: the replica does.
 //!
+//! Both members of a pair dial, and a connection carries messages in both directions. A peer therefore counts
+//! as connected while there is an urgent connection with it, and a failed attempt matters only to a lane that has
+//! no socket.
+//!
 //! TCP cannot tell whether a peer is alive, because a proxy acknowledges data that it will never deliver.
 //! Both ends of a connection therefore send keepalives, and close it when nothing arrives. Any byte counts,
 //! so a large frame on a slow link is not silence. A peer that has restarted need not wait for that: its
@@ -13,6 +17,7 @@
 
 mod action;
 mod dialer;
+mod member;
 mod names;
 mod socket;
 mod timeouts;
@@ -29,23 +34,17 @@ use engine::types::MemberId;
 use storage::seeded;
 
 use crate::{Lane, Liveness};
-pub use action::{Action, CloseReason, Dial, PeerUrl, SocketId};
+pub use action::{Action, CloseReason, Dial, Event, PeerUrl, Reachability, SocketId};
 use dialer::{Dialer, Shared};
+use member::Peer;
 use socket::{Established, next_multiple};
 pub use timeouts::Timeouts;
 
-/// A member to which connections are wanted.
-#[derive(Debug)]
-struct Peer {
-    dialers: [Dialer; 2],
-    /// The incarnation in the peer's latest handshake.
-    incarnation: Option<u64>,
-}
-
 /// The state of all connections to and from the other members.
 ///
-/// After any method that takes the time, the caller drains [`Connections::poll_action`] and sets its timer to
-/// [`Connections::next_timeout`]. Reports about a socket that has been closed are ignored.
+/// After any method that takes the time, the caller drains [`Connections::poll_action`] and
+/// [`Connections::poll_event`], and sets its timer to [`Connections::next_timeout`]. Reports about a socket that
+/// has been closed are ignored.
 #[derive(Debug)]
 pub struct Connections {
     timeouts: Timeouts,
@@ -56,6 +55,8 @@ pub struct Connections {
     check_due: Instant,
     peers: BTreeMap<MemberId, Peer>,
     established: BTreeMap<SocketId, Established>,
+    /// The members whose latest event is [`Event::Connected`]. They need not be in `peers`.
+    connected: BTreeSet<MemberId>,
     shared: Shared,
 }
 
@@ -69,6 +70,7 @@ impl Connections {
             check_due: now,
             peers: BTreeMap::new(),
             established: BTreeMap::new(),
+            connected: BTreeSet::new(),
             shared: Shared::default(),
         }
     }
@@ -85,28 +87,27 @@ impl Connections {
     /// Keeps both lanes to `member` connected from now on, at one of `urls`. A connection that is established
     /// is not affected by a change of the URLs.
     pub fn set_peer(&mut self, now: Instant, member: MemberId, urls: &[PeerUrl]) {
-        let peer = self.peers.entry(member).or_insert_with(|| Peer {
-            dialers: Lane::ALL.map(|lane| Dialer::new(now, member, lane, self.timeouts)),
-            incarnation: None,
-        });
+        let peer = self.peers.entry(member).or_insert_with(|| Peer::new(now, member, self.timeouts));
         peer.dialers.iter_mut().for_each(|dialer| dialer.urls = urls.to_vec());
+        self.update_lanes(now);
     }
 
-    /// Closes the connections to `member`, and stops dialling it. Its own connections stay open.
-    pub fn remove_peer(&mut self, member: MemberId) {
-        let Some(peer) = self.peers.remove(&member) else { return };
-        for socket in peer.dialers.iter().filter_map(Dialer::socket) {
-            self.established.remove(&socket);
+    /// Closes the connections with `member`, whichever end has dialled them, and stops dialling it.
+    pub fn remove_peer(&mut self, now: Instant, member: MemberId) {
+        let peer = self.peers.remove(&member);
+        let dialled = peer.iter().flat_map(|peer| &peer.dialers).filter_map(Dialer::socket);
+        for socket in dialled.filter(|socket| !self.established.contains_key(socket)) {
             self.shared.actions.push_back(Action::Close(socket, CloseReason::Unwanted));
         }
+        self.close_if(now, CloseReason::Unwanted, |_, socket| socket.peer == member);
     }
 
     /// Closes every connection and removes every peer.
     pub fn close_all(&mut self, now: Instant) {
         while let Some(&member) = self.peers.keys().next() {
-            self.remove_peer(member);
+            self.remove_peer(now, member);
         }
-        self.close_if(now, CloseReason::Unwanted, |_| true);
+        self.close_if(now, CloseReason::Unwanted, |_, _| true);
     }
 
     /// Reports the outcome of an [`Action::LookUp`].
@@ -124,6 +125,7 @@ impl Connections {
         }
         let urls = || self.peers.values().flat_map(|peer| &peer.dialers[0].urls);
         self.shared.names.retain(|name| urls().any(|url| url.name.as_deref() == Some(name)));
+        self.update_lanes(now);
     }
 
     /// Reports that the socket of an [`Action::Dial`] is open, so that TLS or the handshake begins.
@@ -143,15 +145,12 @@ impl Connections {
         let (peer, lane) = (dialer.on_established(now), dialer.lane);
         self.on_handshake(now, peer, liveness);
         self.established.insert(socket, Established::new(now, peer, lane, false, liveness));
+        self.update_lanes(now);
     }
 
     /// Reports that this member has accepted a handshake in which `peer` sent `liveness`. Returns the
-    /// identifier of the socket, which replaces any earlier one of the same lane.
+    /// identifier of the socket, which replaces any earlier one that the peer has dialled for the same lane.
     pub fn on_accepted(&mut self, now: Instant, peer: MemberId, lane: Lane, liveness: Liveness) -> SocketId {
-        // The peer may have given up on a connection that looks healthy from here.
-        self.close_if(now, CloseReason::Replaced, |old| {
-            old.is_inbound && old.peer == peer && old.lane == lane
-        });
         self.on_handshake(now, peer, liveness);
         self.peers
             .get_mut(&peer)
@@ -160,13 +159,18 @@ impl Connections {
             .for_each(Dialer::retry_early);
         let socket = self.shared.new_socket();
         self.established.insert(socket, Established::new(now, peer, lane, true, liveness));
+        // The peer may have given up on a connection that looks healthy from here. The new socket is already
+        // in place, so the peer stays connected.
+        self.close_if(now, CloseReason::Replaced, |id, old| {
+            id != socket && old.is_inbound && old.peer == peer && old.lane == lane
+        });
         socket
     }
 
     /// Closes the connections with any other process of `member` than the one that has sent `liveness`.
     fn on_handshake(&mut self, now: Instant, member: MemberId, liveness: Liveness) {
         let incarnation = liveness.incarnation;
-        self.close_if(now, CloseReason::Replaced, |old| {
+        self.close_if(now, CloseReason::Replaced, |_, old| {
             seeded!(KeepConnectionsOfOldProcess, return false);
             old.peer == member && old.liveness.incarnation != incarnation
         });
@@ -194,17 +198,17 @@ impl Connections {
 
     /// Reports that `socket` could not be opened, was rejected, or has ended.
     pub fn on_closed(&mut self, now: Instant, socket: SocketId) {
-        self.established.remove(&socket);
-        if let Some(dialer) = self.dialer_of(socket) {
-            dialer.on_ended(now);
-        }
+        self.forget(now, socket);
+        self.update_lanes(now);
     }
 
-    /// Returns whether `peer` has an established connection to this member on `lane`.
-    pub fn has_inbound(&self, peer: MemberId, lane: Lane) -> bool {
-        self.established
-            .values()
-            .any(|socket| socket.is_inbound && (socket.peer, socket.lane) == (peer, lane))
+    /// Returns whether there is an urgent connection with `peer`, and whether only the peer can open one.
+    pub fn reachability(&self, now: Instant, peer: MemberId) -> Reachability {
+        match self.peers.get(&peer).and_then(|peer| peer.one_way_since) {
+            Some(since) if now >= since + self.timeouts.one_way_min() => Reachability::OneWay,
+            _ if self.connected.contains(&peer) => Reachability::Connected,
+            _ => Reachability::Disconnected,
+        }
     }
 
     /// Returns the time at which [`Connections::handle_timeout`] must be called, if there is one.
@@ -221,7 +225,7 @@ impl Connections {
             let busy =
                 self.established.values().filter(|socket| socket.lane == Lane::Bulk && socket.is_busy());
             let congested: BTreeSet<MemberId> = busy.map(|socket| socket.peer).collect();
-            self.close_if(now, CloseReason::Silent, |socket| {
+            self.close_if(now, CloseReason::Silent, |_, socket| {
                 let is_silent = socket.check_silence(congested.contains(&socket.peer));
                 seeded!(IgnoreSilence, return false);
                 is_silent
@@ -235,6 +239,7 @@ impl Connections {
         for dialer in self.peers.values_mut().flat_map(|peer| &mut peer.dialers) {
             dialer.handle_timeout(now, &mut self.shared);
         }
+        self.update_lanes(now);
     }
 
     /// Returns the next piece of work for the caller.
@@ -242,17 +247,45 @@ impl Connections {
         self.shared.actions.pop_front()
     }
 
-    /// Closes the established sockets that `select` chooses.
+    /// Returns the next change that the replica must learn of.
+    pub fn poll_event(&mut self) -> Option<Event> {
+        self.shared.events.pop_front()
+    }
+
+    /// Closes the established sockets that `select` chooses, and then updates the lanes.
     fn close_if(
         &mut self,
         now: Instant,
         reason: CloseReason,
-        mut select: impl FnMut(&mut Established) -> bool,
+        mut select: impl FnMut(SocketId, &mut Established) -> bool,
     ) {
-        let selected = self.established.extract_if(.., |_, socket| select(socket));
+        let selected = self.established.extract_if(.., |id, socket| select(*id, socket));
         for socket in selected.map(|(id, _)| id).collect::<Vec<_>>() {
             self.shared.actions.push_back(Action::Close(socket, reason));
-            self.on_closed(now, socket);
+            self.forget(now, socket);
+        }
+        self.update_lanes(now);
+    }
+
+    fn forget(&mut self, now: Instant, socket: SocketId) {
+        self.established.remove(&socket);
+        if let Some(dialer) = self.dialer_of(socket) {
+            dialer.on_ended(now);
+        }
+    }
+
+    /// Derives the carriers and the connected peers from the sockets, and reports what has changed.
+    fn update_lanes(&mut self, now: Instant) {
+        for peer in self.peers.values_mut() {
+            peer.update_lanes(now, &self.established, &mut self.shared);
+        }
+        let urgent = || self.established.iter().filter(|(_, socket)| socket.lane == Lane::Urgent);
+        let gone = self.connected.extract_if(.., |peer| urgent().all(|(_, socket)| socket.peer != *peer));
+        self.shared.events.extend(gone.map(Event::Disconnected));
+        for (id, socket) in urgent() {
+            if self.connected.insert(socket.peer) {
+                self.shared.events.push_back(Event::Connected(socket.peer, *id));
+            }
         }
     }
 

@@ -34,6 +34,7 @@ impl Script {
             script.connections.on_established(script.now, *socket, liveness);
         }
         let accepted = Lane::ALL.map(|lane| script.accept(lane, liveness));
+        script.events();
         (script, dialled.try_into().unwrap(), accepted)
     }
 
@@ -59,6 +60,19 @@ impl Script {
             _ => None,
         });
         closed.collect()
+    }
+
+    fn events(&mut self) -> Vec<Event> {
+        std::iter::from_fn(|| self.connections.poll_event()).collect()
+    }
+
+    /// Returns the changes of the carrier of `lane` among the pending actions.
+    fn carriers(&mut self, lane: Lane) -> Vec<Option<SocketId>> {
+        let carriers = self.run(Duration::ZERO).into_iter().filter_map(|action| match action {
+            Action::SetCarrier { lane: found, socket, .. } if found == lane => Some(socket),
+            _ => None,
+        });
+        carriers.collect()
     }
 
     /// Ends the lookup of `name`, fails the attempts that follow, and returns those of the urgent lane.
@@ -124,7 +138,9 @@ fn keepalives_are_sent_at_the_interval_that_the_peer_asks_for() {
 #[test]
 fn handshake_of_a_new_process_replaces_all_connections_of_the_old_one() {
     let (mut script, outbound, inbound) = Script::connected(FIRST_PROCESS);
-    script.accept(Lane::Urgent, SECOND_PROCESS);
+    let new = script.accept(Lane::Urgent, SECOND_PROCESS);
+    let [urgent, bulk] = Lane::ALL.map(|lane| Event::MessagesLost(PEER, lane));
+    assert_eq!(script.events(), [urgent, bulk, Event::Disconnected(PEER), Event::Connected(PEER, new)]);
     let mut closed = script.closed(Duration::ZERO, CloseReason::Replaced);
     closed.sort();
     assert_eq!(closed, [outbound, inbound].concat());
@@ -134,14 +150,75 @@ fn handshake_of_a_new_process_replaces_all_connections_of_the_old_one() {
 /// Regression test: a leader that had reconnected was considered down when its old connection closed.
 #[test]
 fn closing_a_replaced_connection_does_not_disconnect_the_peer() {
-    let (mut script, _, [first, _]) = Script::connected(FIRST_PROCESS);
+    let mut script = Script::new(&[None]);
+    let first = script.accept(Lane::Urgent, FIRST_PROCESS);
+    script.accept(Lane::Bulk, FIRST_PROCESS);
     let second = script.accept(Lane::Urgent, FIRST_PROCESS);
     assert_eq!(script.closed(Duration::ZERO, CloseReason::Replaced), [first]);
     script.connections.on_closed(script.now, first);
-    assert!(script.connections.has_inbound(PEER, Lane::Urgent));
+    let lost = Event::MessagesLost(PEER, Lane::Urgent);
+    assert_eq!(script.events(), [Event::Connected(PEER, first), lost]);
     script.connections.on_closed(script.now, second);
-    assert!(!script.connections.has_inbound(PEER, Lane::Urgent));
-    assert!(script.connections.has_inbound(PEER, Lane::Bulk));
+    assert_eq!(script.events(), [lost, Event::Disconnected(PEER)]);
+}
+
+#[test]
+fn lane_keeps_its_carrier_until_that_ends() {
+    let (mut script, [dialled, _], [accepted, _]) = Script::connected(FIRST_PROCESS);
+    let lost = Event::MessagesLost(PEER, Lane::Urgent);
+    assert_eq!(script.carriers(Lane::Urgent), [Some(dialled)]);
+    script.connections.on_closed(script.now, dialled);
+    assert_eq!((script.carriers(Lane::Urgent), script.events()), (vec![Some(accepted)], vec![lost]));
+
+    let redialled = dials(script.run(SECOND))[0].socket;
+    script.connections.on_dialled(script.now, redialled);
+    script.connections.on_established(script.now, redialled, FIRST_PROCESS);
+    script.connections.on_closed(script.now, redialled);
+    assert_eq!((script.carriers(Lane::Urgent), script.events()), (vec![], vec![]));
+
+    script.connections.on_closed(script.now, accepted);
+    assert_eq!(script.carriers(Lane::Urgent), [None]);
+    assert_eq!(script.events(), [lost, Event::Disconnected(PEER)]);
+}
+
+#[test]
+fn failed_dials_lose_messages_only_on_a_lane_without_a_socket() {
+    for (name, is_refused) in [(None, true), (None, false), (Some("lost:1"), false)] {
+        let mut script = Script::new(&[name]);
+        assert_eq!(script.connections.reachability(script.now, PEER), Reachability::Disconnected);
+        let urgent = script.accept(Lane::Urgent, FIRST_PROCESS);
+        assert_eq!(script.events(), [Event::Connected(PEER, urgent)]);
+        for _ in 0..10 {
+            assert_eq!(script.connections.reachability(script.now, PEER), Reachability::Connected);
+            script.connections.on_received(urgent, 1);
+            for dial in dials(script.run(SECOND / 2)).iter().filter(|_| is_refused) {
+                script.connections.on_closed(script.now, dial.socket);
+            }
+        }
+        assert_eq!(script.connections.reachability(script.now, PEER), Reachability::OneWay);
+        let mut events = script.events();
+        events.dedup();
+        assert_eq!(events, [Event::MessagesLost(PEER, Lane::Bulk)], "{name:?}, refused: {is_refused}");
+    }
+}
+
+/// A joining member learns the URL of the leader only from the leader's handshake.
+#[test]
+fn socket_that_was_accepted_before_its_peer_was_known_carries_the_lane() {
+    let mut script = Script::new(&[None]);
+    script.connections.remove_peer(script.now, PEER);
+    let accepted = script.accept(Lane::Bulk, FIRST_PROCESS);
+    assert_eq!(script.carriers(Lane::Bulk), []);
+    script.connections.set_peer(script.now, PEER, &[]);
+    assert_eq!(script.carriers(Lane::Bulk), [Some(accepted)]);
+}
+
+#[test]
+fn removing_a_peer_closes_its_connections_in_both_directions() {
+    let (mut script, outbound, inbound) = Script::connected(FIRST_PROCESS);
+    script.connections.remove_peer(script.now, PEER);
+    assert_eq!(script.closed(Duration::ZERO, CloseReason::Unwanted), [outbound, inbound].concat());
+    assert_eq!(script.events(), [Event::Disconnected(PEER)]);
 }
 
 #[test]

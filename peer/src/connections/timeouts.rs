@@ -40,6 +40,12 @@ impl Timeouts {
         10 * self.election_timeout
     }
 
+    /// Returns the time for which dials to a connected peer must have failed before that counts as a fault of
+    /// the network. It covers an attempt that began before the peer was up, and attempts at further addresses.
+    pub(super) fn one_way_min(self) -> Duration {
+        5 * self.election_timeout
+    }
+
     /// Returns the limit for opening a socket, which takes one round trip.
     ///
     /// The packet loss that broke a connection often drops the SYN of the next one as well. The kernel

@@ -36,10 +36,6 @@ impl PeerSink for ThreadContext<Replica> {
         self.state.borrow_mut().store.peers_mut().check(member, state)
     }
 
-    fn is_of_other_founding(&self, state: &PeerState) -> bool {
-        self.state.borrow().store.peers().is_of_other_founding(state)
-    }
-
     fn on_other_cluster(&self, member: MemberId, state: &PeerState) -> bool {
         self.state.borrow_mut().store.peers_mut().check_other_cluster(member, state)
     }

@@ -2,12 +2,11 @@
 //!
 //! Each member opens two connections, called *lanes*, to every other member. The urgent lane carries votes,
 //! heartbeats, read-index requests and lease messages, so that they never queue behind the entries and
-//! snapshots on the bulk lane. After the handshake, a connection carries messages in one direction only, from
-//! the member that opened it. The two directions therefore fail independently, and each sender reconnects by
-//! itself.
+//! snapshots on the bulk lane. After the handshake, a connection carries messages in both directions, so it is
+//! enough that one of two members can dial the other.
 //!
 //! This module owns the sockets and the queues. The state machine in [`peer::connections`] decides when a
-//! socket is opened, gets a keepalive or is closed.
+//! socket is opened, gets a keepalive or is closed, and which socket carries a lane.
 //!
 //! Delivery is not guaranteed. A message is dropped if its connection fails or its queue is full. The replica
 //! is then told that the member is unreachable, and Raft resends what is still needed.
@@ -18,13 +17,17 @@
 //! handshakes. Announced URLs are also tried later on, after those from the membership, so that a member that
 //! is behind can still reply to a leader whose address has changed.
 
+mod connection_log;
+mod context;
 mod driver;
-mod inbound;
+mod handshake;
+mod lanes;
 mod local_peer;
-mod outbound;
 mod piggyback;
+mod send_buffer;
 mod signals;
 mod sink;
+mod socket;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,15 +38,16 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use context::SocketContext;
 use driver::Driver;
 use engine::membership::ClusterMembers;
 use engine::membership::attributes::FoundingId;
 use engine::replica::handshake::{PeerState, Refusal, StopReason};
 use engine::replica::message::Message;
 use engine::types::{Member, MemberId};
-use inbound::PeerReceiver;
+use handshake::{Handshake, handshake_error, peer_url};
+use lanes::Lanes;
 use local_peer::LocalPeer;
-use outbound::{Lanes, OutboundConn, PeerConnector, peer_url};
 use peer::connections::{Connections, Timeouts};
 use peer::{self, HandshakeError, Hello, HelloResponse, Lane};
 
@@ -95,16 +99,14 @@ pub(crate) struct TransportDeps<P> {
 
 /// All connections to and from the other members.
 pub(crate) struct Transport<P> {
-    local: Rc<LocalPeer>,
-    sink: Rc<P>,
     authenticates_peers: bool,
+    timeouts: Timeouts,
     driver: Rc<Driver<P>>,
-    receiver: PeerReceiver<P>,
     /// URLs from bootstrap or from handshakes that differ from those in the membership.
     announced: RefCell<PeerUrls>,
-    /// Whether `announced` has changed since the outbound connections were last updated.
+    /// Whether `announced` has changed since the lanes were last updated.
     has_new_announcements: Cell<bool>,
-    /// The membership change count that the outbound connections reflect.
+    /// The membership change count that the lanes reflect.
     membership_changes: Cell<u64>,
     /// Scratch space for encoding a message.
     chunks: RefCell<Vec<Bytes>>,
@@ -128,31 +130,14 @@ impl<P: PeerSink> Transport<P> {
         let incarnation = NonZeroU64::new(u64::from_le_bytes(random())).unwrap_or(NonZeroU64::MIN);
         let connections = Connections::new(Instant::now(), timeouts, incarnation);
         let (liveness, peer_urls) = (connections.liveness(), RefCell::new(peer_urls));
-        let local = Rc::new(LocalPeer { cluster_id, member_id, etcd_version, liveness, peer_urls });
+        let local = LocalPeer { cluster_id, member_id, etcd_version, liveness, peer_urls };
+        let rejections = RejectionLog::new(log.clone());
+        let shared = SocketContext { runtime, log, rejections, metrics, read_buffer, local, tls, sink };
         let others = initial_members.into_iter().filter(|member| member.id != member_id);
         Transport {
-            receiver: PeerReceiver {
-                runtime,
-                rejections: RejectionLog::new(log.clone()),
-                metrics: Rc::clone(&metrics),
-                read_buffer,
-                sink: Rc::clone(&sink),
-            },
-            driver: Driver::start(
-                PeerConnector {
-                    runtime,
-                    log,
-                    metrics,
-                    local: Rc::clone(&local),
-                    tls,
-                    timeouts,
-                    sink: Rc::clone(&sink),
-                },
-                connections,
-            ),
-            local,
-            sink,
             authenticates_peers,
+            timeouts,
+            driver: Driver::start(shared, connections),
             announced: RefCell::new(others.map(|member| (member.id, member.peer_urls)).collect()),
             has_new_announcements: Cell::new(true),
             membership_changes: Cell::new(0),
@@ -175,30 +160,29 @@ impl<P: PeerSink> Transport<P> {
         if self.membership_changes.replace(changes) == changes && !self.has_new_announcements.take() {
             return;
         }
-        if let Some(member) = members.get(self.local.member_id).filter(|member| !member.peer_urls.is_empty())
-        {
-            self.local.peer_urls.borrow_mut().clone_from(&member.peer_urls);
+        let local = &self.driver.shared.local;
+        if let Some(member) = members.get(local.member_id).filter(|member| !member.peer_urls.is_empty()) {
+            local.peer_urls.borrow_mut().clone_from(&member.peer_urls);
         }
         let mut peers = merge_urls(members, &mut self.announced.borrow_mut());
-        peers.remove(&self.local.member_id);
-        let is_stale = |lanes: &Lanes| {
-            lanes.both().into_iter().filter_map(OutboundConn::peer_state).any(|state| is_unrelated(&state))
-        };
+        peers.remove(&local.member_id);
+        let mut unwanted = self.driver.select_peers(is_unrelated);
         self.driver.update(|connections, now| {
-            let mut outbound = self.driver.lanes.borrow_mut();
-            for (id, _) in outbound.extract_if(.., |id, lanes| !peers.contains_key(id) || is_stale(lanes)) {
-                connections.remove_peer(id);
+            let mut lanes = self.driver.lanes.borrow_mut();
+            unwanted.extend(lanes.keys().filter(|id| !peers.contains_key(id)));
+            for id in unwanted {
+                lanes.remove(&id);
+                connections.remove_peer(now, id);
             }
             for (id, urls) in &peers {
-                let lanes = outbound.entry(*id).or_insert_with(|| Lanes::new(*id, &self.receiver.metrics));
-                lanes.both().into_iter().for_each(|conn| conn.set_urls(urls));
+                lanes.entry(*id).or_insert_with(|| Lanes::new(*id)).log.set_urls(urls);
                 connections.set_peer(now, *id, &urls.iter().map(|url| peer_url(url)).collect::<Vec<_>>());
             }
         });
     }
 
     /// Closes every connection, so that a replica that replaces the current one takes part in new
-    /// handshakes. The next call of [`Transport::update_peers`] opens the outbound connections again.
+    /// handshakes. The next call of [`Transport::update_peers`] opens the connections again.
     pub(crate) fn disconnect(&self) {
         self.driver.update(Connections::close_all);
         self.driver.lanes.take();
@@ -208,24 +192,24 @@ impl<P: PeerSink> Transport<P> {
     /// Queues `message` for the next [`Transport::flush`]. Returns `false` if it was dropped because the
     /// recipient is unknown or its queue is full.
     pub(crate) fn send(&self, message: &Message) -> bool {
-        let outbound = self.driver.lanes.borrow();
-        let conn = outbound.get(&message.to()).map(|lanes| lanes.get(Lane::of(message)));
-        let Some(conn) = conn.filter(|conn| conn.has_capacity()) else {
-            self.receiver.metrics.on_send_failure(message.to());
+        let mut lanes = self.driver.lanes.borrow_mut();
+        let lane = lanes.get_mut(&message.to()).map(|lanes| lanes.get_mut(Lane::of(message)));
+        let Some(lane) = lane.filter(|lane| lane.has_capacity()) else {
+            self.driver.shared.metrics.on_send_failure(message.to());
             return false;
         };
         let mut chunks = self.chunks.borrow_mut();
         peer::encode(message, &mut chunks);
-        conn.push(chunks.drain(..));
+        lane.push(chunks.drain(..));
         true
     }
 
     /// Writes the queued messages to their sockets. Small messages to the same connection share one send.
     pub(crate) fn flush(&self) {
-        self.driver.lanes.borrow().values().flat_map(Lanes::both).for_each(OutboundConn::flush);
+        self.driver.lanes.borrow_mut().values_mut().for_each(Lanes::flush);
     }
 
-    /// Performs the handshake of an inbound peer connection, then delivers its messages until it closes.
+    /// Performs the handshake of a connection that a peer has dialled, and then uses it until it closes.
     /// `head` holds the bytes that have already been read from `stream`.
     ///
     /// # Errors
@@ -238,61 +222,51 @@ impl<P: PeerSink> Transport<P> {
         head: &[u8],
     ) -> io::Result<()> {
         let is_trusted = !self.authenticates_peers || stream.peer_certificate().is_some();
-        let mut conn = self.receiver.accept(stream, remote, head);
-        let (runtime, limit) = (self.receiver.runtime, self.driver.connector.timeouts.handshake_max());
-        let hello = runtime.timeout(limit, conn.read_hello()).await.ok_or(io::ErrorKind::TimedOut)?;
+        let mut handshake = Handshake { stream, input: head.to_vec() };
+        let shared = &self.driver.shared;
+        let (runtime, limit) = (shared.runtime, self.timeouts.handshake_max());
+        let hello = runtime
+            .timeout(limit, handshake.read_hello(shared, remote))
+            .await
+            .ok_or(io::ErrorKind::TimedOut)?;
         let Some(hello) = hello? else { return Ok(()) };
-        let ready = runtime.timeout(limit, wait_for_handshake_state(runtime, &*self.sink, hello.from));
+        let ready = runtime.timeout(limit, wait_for_handshake_state(runtime, &*shared.sink, hello.from));
         let state = ready.await.ok_or(io::ErrorKind::TimedOut)?;
         if let Err(reason) = self.validate_hello(&hello, is_trusted) {
             if matches!(reason, HandshakeError::Founding { .. }) {
-                self.receiver.rejections.record(OTHER_FOUNDING, remote);
+                shared.rejections.record(OTHER_FOUNDING, remote);
             } else if matches!(reason, HandshakeError::Cluster { .. }) {
-                self.receiver.rejections.record(OTHER_CLUSTER, remote);
+                shared.rejections.record(OTHER_CLUSTER, remote);
             } else if matches!(reason, HandshakeError::Member { .. }) {
                 self.log_id_mismatch(&hello, state.founding);
             }
-            return conn.reply(HelloResponse::Rejected { reason }).await;
+            return handshake.stream.send(&HelloResponse::Rejected { reason }.encode()).await;
         }
         self.record_urls(&hello);
-        self.sink.on_handshake(hello.from, &hello.state);
         if remote.is_none_or(|remote| remote.ip().is_loopback()) {
             // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
             // the one that handles the disk's interrupts, so pinning would make them compete for it.
             reset_affinity();
         }
-        let (socket, signals) = self.driver.on_accepted(&hello);
-        if hello.lane == Lane::Urgent {
-            self.sink.on_connected(hello.from, hello.state.supported_version);
-        }
-        let serve = async {
-            let (version, liveness) = (self.local.etcd_version.release().to_owned(), self.local.liveness);
-            conn.reply(HelloResponse::Accepted { version, state, liveness }).await?;
-            conn.receive_messages(&hello, socket, &signals, &self.driver.connections).await
-        };
-        let outcome = signals.until_closed(serve).await;
-        self.driver.on_closed(socket);
-        // The end of a connection that has been replaced must not be mistaken for the peer going away.
-        let is_replaced = self.driver.connections.borrow().has_inbound(hello.from, hello.lane);
-        if hello.lane == Lane::Urgent && !is_replaced && !signals.is_unwanted() {
-            self.sink.on_disconnected(hello.from);
-        }
-        outcome
+        let (version, liveness) = (shared.local.etcd_version.release().to_owned(), shared.local.liveness);
+        let response = HelloResponse::Accepted { version, state, liveness };
+        Err(self.driver.run_accepted(handshake, remote, &hello, &response).await)
     }
 
     /// Checks the handshake of a peer. One that `is_trusted` has presented a certificate, or needs none.
     fn validate_hello(&self, hello: &Hello, is_trusted: bool) -> Result<(), HandshakeError> {
+        let SocketContext { local, sink, .. } = &self.driver.shared;
         // A peer that has dialled another URL has merely reached an address that was reassigned.
-        if hello.cluster != self.local.cluster_id
+        if hello.cluster != local.cluster_id
             && is_trusted
-            && self.local.peer_urls.borrow().contains(&hello.dialled_url)
-            && self.sink.on_other_cluster(hello.from, &hello.state)
+            && local.peer_urls.borrow().contains(&hello.dialled_url)
+            && sink.on_other_cluster(hello.from, &hello.state)
         {
             // The peer holds the good data, so it must not log a cluster ID mismatch.
             return Err(handshake_error(Refusal::MustStop(StopReason::Refounded { peer: hello.from })));
         }
-        self.local.validate_hello(hello)?;
-        self.sink.check_peer(hello.from, &hello.state).map_err(handshake_error)
+        local.validate_hello(hello)?;
+        sink.check_peer(hello.from, &hello.state).map_err(handshake_error)
     }
 
     /// Logs etcd's warning that a peer expected another member at this address. `founding` is this member's.
@@ -301,6 +275,7 @@ impl<P: PeerSink> Transport<P> {
     /// only for a known peer. A peer of another founding says nothing about this member's place in its own
     /// cluster. Neither does a peer that expected another current member: it has dialled an outdated address.
     fn log_id_mismatch(&self, hello: &Hello, founding: Option<FoundingId>) {
+        let SocketContext { local, log, .. } = &self.driver.shared;
         let is_other_founding =
             founding.zip(hello.state.founding).is_some_and(|(ours, theirs)| !ours.is_related_to(theirs));
         let is_peer = |id| self.driver.lanes.borrow().contains_key(&id);
@@ -309,13 +284,13 @@ impl<P: PeerSink> Transport<P> {
             && !is_other_founding
             && self.id_mismatches.borrow_mut().check(Instant::now(), ()).is_some()
         {
-            self.driver.connector.log.warn(
+            log.warn(
                 "ignored streaming request; ID mismatch",
                 &[
-                    ("local-member-id", &format!("{:x}", self.local.member_id)),
+                    ("local-member-id", &format!("{:x}", local.member_id)),
                     ("remote-peer-id-header", &format!("{:x}", hello.to)),
                     ("remote-peer-id-from", &format!("{:x}", hello.from)),
-                    ("cluster-id", &format!("{:x}", self.local.cluster_id)),
+                    ("cluster-id", &format!("{:x}", local.cluster_id)),
                 ],
             );
         }
@@ -325,37 +300,11 @@ impl<P: PeerSink> Transport<P> {
     fn record_urls(&self, hello: &Hello) {
         let mut announced = self.announced.borrow_mut();
         let has_capacity = announced.len() < ANNOUNCED_PEERS_MAX || announced.contains_key(&hello.from);
-        if (has_capacity || self.sink.is_member(hello.from)) && !hello.peer_urls.is_empty() {
+        if (has_capacity || self.driver.shared.sink.is_member(hello.from)) && !hello.peer_urls.is_empty() {
             announced.insert(hello.from, hello.peer_urls.clone());
             self.has_new_announcements.set(true);
         }
     }
-}
-
-/// Returns the rejection that tells a peer why this member does not accept its messages.
-fn handshake_error(refusal: Refusal) -> HandshakeError {
-    let text = match refusal {
-        Refusal::Removed => return HandshakeError::Removed,
-        Refusal::PeerTooOld(cluster) => return HandshakeError::TooOld { cluster },
-        Refusal::OtherFounding(theirs) => return HandshakeError::Founding { theirs },
-        Refusal::RestoredPeer => {
-            "this member was restored or imported, but the peer started empty and has already founded a cluster \
-             with other empty members. Stop those members, move their data directories away, and restore the same \
-             snapshot on them"
-        }
-        Refusal::UnknownPeer => {
-            "the peer does not list this member; either the peer has not caught up yet, or it has lost its \
-             data or belongs to another founding of the cluster"
-        }
-        Refusal::MustStop(StopReason::TooOld(_)) => {
-            "the peer's release is too old for the cluster, so the peer is stopping; upgrade it"
-        }
-        Refusal::MustStop(StopReason::Refounded { .. }) => {
-            "the peer lost its data and founded a new cluster, so it is stopping; its log says how to \
-             repair it"
-        }
-    };
-    HandshakeError::Other(text.to_owned())
 }
 
 /// Returns the URLs to try for each peer: first those in the membership, then any others that it has

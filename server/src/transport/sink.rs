@@ -50,9 +50,6 @@ pub(crate) trait PeerSink: 'static {
     /// outcome can change while the connection is open.
     fn check_peer(&self, member: MemberId, state: &PeerState) -> Result<(), Refusal>;
 
-    /// Returns whether the member that answered a handshake with `state` has an unrelated log.
-    fn is_of_other_founding(&self, state: &PeerState) -> bool;
-
     /// Reports that `member` of another cluster has dialled one of this member's peer URLs and sent `state`.
     /// Returns whether this member stops for that reason.
     fn on_other_cluster(&self, member: MemberId, state: &PeerState) -> bool;
@@ -62,11 +59,11 @@ pub(crate) trait PeerSink: 'static {
     /// `update_peers`.
     fn on_handshake(&self, member: MemberId, state: &PeerState);
 
-    /// Reports that `member` has opened its urgent connection to this member, and the highest cluster version
-    /// that it supports.
+    /// Reports the first urgent connection with `member`, whichever end has dialled it, and the highest cluster
+    /// version that `member` supports.
     fn on_connected(&self, member: MemberId, supported: ClusterVersion);
 
-    /// Reports that the urgent connection from `member` has closed and has not been replaced.
+    /// Reports that the last urgent connection with `member` has ended, or that `member` has restarted.
     fn on_disconnected(&self, member: MemberId);
 
     /// Reports that messages to `member` may have been lost.

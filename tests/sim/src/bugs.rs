@@ -80,6 +80,9 @@ const LINK_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::KeepConnectionsOfOldProcess),
     SeededBug::Engine(Bug::FixedHandshakeLimit),
     SeededBug::Engine(Bug::LookUpNameTwice),
+    SeededBug::Engine(Bug::SendOnlyOnDialledSockets),
+    SeededBug::Engine(Bug::CountFailedDialAsLoss),
+    SeededBug::Engine(Bug::MoveLaneToNewestSocket),
 ];
 
 /// Bugs that only have an effect while a hostile client competes with a well-behaved one.

@@ -60,6 +60,9 @@ pub enum Network {
     Limited(usize, Downlink),
     /// Ports on 127.0.0.1, with peer traffic passing through proxies whose connections can be made silent.
     Proxied(Silencer),
+    /// Ports on 127.0.0.1, where nothing listens at the peer URL of the member with this number. That member can
+    /// dial the others, but they cannot dial it.
+    OneWay(usize),
 }
 
 /// The addresses of one member.
@@ -102,7 +105,8 @@ impl Network {
             | Network::Delayed(_)
             | Network::Recorded(_)
             | Network::Limited(..)
-            | Network::Proxied(_) => {
+            | Network::Proxied(_)
+            | Network::OneWay(_) => {
                 let [client, peer_listen] =
                     free_ports()?.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
                 let peer = match self {
@@ -114,6 +118,9 @@ impl Network {
                         relay::open_with_downlink(peer_listen, link.clone(), number == *member)?
                     }
                     Network::Proxied(silencer) => relay::open_with_silencer(peer_listen, silencer.clone())?,
+                    Network::OneWay(member) if number == *member => {
+                        (Ipv4Addr::LOCALHOST, free_ports::<1>()?[0]).into()
+                    }
                     _ => peer_listen,
                 };
                 Ok(MemberAddrs { number, client, peer, peer_listen })

@@ -67,9 +67,8 @@ const BURST_TIME: Duration = Duration::from_millis(5);
 
 /// The link over which one member receives from all others. Clones share the link.
 ///
-/// The limit covers every byte that the member receives, whichever side has opened the connection. That
-/// matters for a comparison: Kontiki's leader connects to a follower to send it entries, whereas etcd's
-/// follower connects to the leader to fetch them.
+/// The limit covers every byte that the member receives, whichever side has opened the connection, because
+/// entries may arrive on either.
 #[derive(Clone, Debug, Default)]
 pub struct Downlink(Arc<Mutex<Option<DownlinkLimit>>>);
 

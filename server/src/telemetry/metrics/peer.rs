@@ -72,12 +72,12 @@ impl PeerMetrics {
         self.receive_failures.get([format!("{member:x}")], create).inc();
     }
 
-    /// Records that this member, `local`, has established its urgent connection to `remote`.
+    /// Records that this member, `local`, has gained its first urgent connection with `remote`.
     pub(crate) fn on_connected(&self, local: MemberId, remote: MemberId) {
         self.shared.active_peers.with_label_values(&pair_labels(local, remote)).inc();
     }
 
-    /// Records the end of a connection that was passed to [`PeerMetrics::on_connected`].
+    /// Records that this member, `local`, has lost its last urgent connection with `remote`.
     pub(crate) fn on_disconnected(&self, local: MemberId, remote: MemberId) {
         let labels = pair_labels(local, remote);
         self.shared.active_peers.with_label_values(&labels).dec();

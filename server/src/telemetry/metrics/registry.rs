@@ -244,9 +244,9 @@ metrics! {
         known_peers: GaugeVec(labels: MEMBER_PAIR), "etcd_network_known_peers",
             "1 for each member of the cluster, including this one, and 0 after it has been removed.";
         active_peers: GaugeVec(labels: MEMBER_PAIR), "etcd_network_active_peers",
-            "1 while the connection that carries heartbeats to another member is established, otherwise 0.";
+            "1 while a connection can carry heartbeats to another member, otherwise 0.";
         disconnected_peers: IntCounterVec(labels: MEMBER_PAIR), "etcd_network_disconnected_peers_total",
-            "Number of times that the connection that carries heartbeats to another member has ended.";
+            "Number of times that the last connection for heartbeats to another member has ended.";
     }
     "Raft snapshots" {
         snapshots_sent: IntCounterVec(labels: &["To"]), "etcd_network_snapshot_send_success",

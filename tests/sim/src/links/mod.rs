@@ -2,7 +2,8 @@
 //!
 //! A run has no replicas and no messages, only sockets, name lookups and amounts of data. It alternates
 //! between a fault, after which all running members must connect again, and a burden that is no fault, during
-//! which no connection may be closed.
+//! which no connection may be closed and no message may be lost. Firewalls may leave one member able only to
+//! dial, or only to be dialled, and they stay in place during the faults and burdens that follow.
 
 mod network;
 
@@ -14,7 +15,7 @@ use storage::disk::pcg::Pcg;
 use crate::outcome::Outcome;
 use crate::trace::Trace;
 use crate::world::RunError;
-use network::{Host, LOOKUP_TIMEOUT, Links, Network, Socket};
+use network::{Firewall, Host, LOOKUP_TIMEOUT, Links, Network};
 
 /// The number of faults in a run.
 const FAULTS: usize = 6;
@@ -57,6 +58,7 @@ impl Scenario<'_> {
 
     fn run(&mut self) -> Result<(), String> {
         self.choose_links();
+        self.choose_firewalls();
         (0..self.network.hosts.len()).for_each(|host| self.network.start(host));
         self.wait_until_connected(Duration::ZERO)?;
         (0..FAULTS).try_for_each(|_| self.inject_fault().and_then(|()| self.apply_burden()))
@@ -73,16 +75,34 @@ impl Scenario<'_> {
         self.network.trace.record(format_args!("{:?}\n", self.network.links));
     }
 
+    /// Removes all firewalls, and half of the time blocks the dials to or from one member.
+    fn choose_firewalls(&mut self) {
+        self.network.firewalls.clear();
+        if self.rng.one_in(2) {
+            let count = self.network.hosts.len();
+            let (victim, can_dial) = (self.rng.below(count as u64) as usize, self.rng.one_in(2));
+            let firewall = if self.rng.one_in(2) { Firewall::Refuses } else { Firewall::Drops };
+            for other in (0..count).filter(|other| *other != victim) {
+                self.network
+                    .firewalls
+                    .insert(if can_dial { [other, victim] } else { [victim, other] }, firewall);
+            }
+        }
+        self.network.trace.record(format_args!("{:?}\n", self.network.firewalls));
+    }
+
     fn inject_fault(&mut self) -> Result<(), String> {
         let count = self.network.hosts.len();
         let victim = self.rng.below(count as u64) as usize;
-        match self.rng.below(5) {
+        match self.rng.below(6) {
             0 => {
                 self.note("a proxy stops delivering on some connections");
-                self.network.sockets.values_mut().for_each(|socket| socket.is_dead = self.rng.one_in(3));
+                self.network.sockets.values_mut().for_each(|socket| socket.is_dead |= self.rng.one_in(3));
                 let silence = self.network.hosts.iter().map(|host| host.timeouts.silence_max()).max();
                 self.network.run_for(silence.unwrap_or_default() + 3 * self.election_timeout)?;
-                if let Some(socket) = self.network.sockets.values().find(|socket| socket.is_dead) {
+                if let Some(socket) =
+                    self.network.sockets.values().find(|socket| socket.is_dead && !socket.is_blocked)
+                {
                     return Err(format!("a silent connection is still open: {socket:?}"));
                 }
             }
@@ -111,6 +131,13 @@ impl Scenario<'_> {
                 self.network.hosts.iter_mut().for_each(|host| host.name_times_out = false);
                 return self.network.run_for(LOOKUP_TIMEOUT);
             }
+            4 => {
+                self.note("the firewalls open, and then they change and all connections are reset");
+                self.network.firewalls.clear();
+                self.wait_until_connected(Duration::ZERO)?;
+                self.choose_firewalls();
+                self.network.reset_all();
+            }
             _ => {
                 self.note("the links change, and all connections are reset");
                 self.choose_links();
@@ -121,7 +148,8 @@ impl Scenario<'_> {
     }
 
     fn apply_burden(&mut self) -> Result<(), String> {
-        let (closures, count) = (self.network.closures, self.network.hosts.len());
+        let (closures, losses, count) =
+            (self.network.closures, self.network.losses, self.network.hosts.len());
         let host = self.rng.below(count as u64) as usize;
         match self.rng.below(3) {
             0 => {
@@ -144,22 +172,30 @@ impl Scenario<'_> {
         }
         self.network.run_for(12 * self.election_timeout)?;
         self.network.hosts[host].is_paused = false;
-        if self.network.closures == closures {
-            Ok(())
-        } else {
-            Err("a healthy connection was closed".to_owned())
+        if self.network.closures != closures {
+            return Err("a healthy connection was closed".to_owned());
         }
+        if self.network.losses != losses {
+            return Err("messages were reported as lost on a healthy lane".to_owned());
+        }
+        Ok(())
     }
 
-    /// Runs until every running member has both lanes to every other. That may take `extra` longer.
+    /// Runs until every running member can send to every other, and has dialled both lanes unless a firewall
+    /// prevents that. That may take `extra` longer.
     fn wait_until_connected(&mut self, extra: Duration) -> Result<(), String> {
         let deadline = self.network.time + extra + CONNECT_TIMEOUTS_MAX * self.election_timeout;
-        let running = self.network.hosts.iter().filter(|host| host.process.is_some()).count();
-        let is_working =
-            |socket: &&Socket| socket.is_established && !socket.is_dead && !socket.ids.contains(&None);
+        let hosts = &self.network.hosts;
+        let running = || (0..hosts.len()).filter(|host| hosts[*host].process.is_some());
+        let pairs =
+            running().flat_map(|from| running().filter(move |to| *to != from).map(move |to| [from, to]));
+        let pairs: Vec<[usize; 2]> = pairs.collect();
+        let open_count = pairs.iter().filter(|pair| !self.network.firewalls.contains_key(*pair)).count();
         while self.network.time < deadline {
             self.network.run_for(self.election_timeout)?;
-            if self.network.sockets.values().filter(is_working).count() == 2 * running * (running - 1) {
+            if self.network.sockets.values().filter(|socket| socket.is_working()).count() == 2 * open_count
+                && pairs.iter().all(|[from, to]| self.network.can_send(*from, *to))
+            {
                 return Ok(());
             }
         }

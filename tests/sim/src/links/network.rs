@@ -6,8 +6,8 @@ use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
 use engine::types::MemberId;
-use peer::connections::{Action, Connections, Dial, PeerUrl, SocketId, Timeouts};
-use peer::{DIALER_KEEPALIVE, Lane, Liveness};
+use peer::connections::{self, Action, Connections, Dial, PeerUrl, SocketId, Timeouts};
+use peer::{KEEPALIVE, Lane, Liveness};
 
 use crate::trace::Trace;
 
@@ -29,22 +29,42 @@ pub(super) struct Links {
     pub is_proxied: bool,
 }
 
+/// What a firewall does with an attempt to open a connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Firewall {
+    Refuses,
+    Drops,
+}
+
 #[derive(Debug)]
 pub(super) struct Host {
     pub timeouts: Timeouts,
     pub name_times_out: bool,
-    /// Whether backpressure keeps the host from reading its inbound bulk connections.
+    /// Whether backpressure keeps the host from reading its bulk connections.
     pub is_paused: bool,
     pub process: Option<Connections>,
     /// The number of starts so far. The host moves to a new address at each.
     starts: u16,
     lookups: BTreeSet<String>,
+    /// The socket on which the process sends each lane to each other host.
+    carriers: BTreeMap<(usize, Lane), SocketId>,
+    /// The hosts that the process has reported as connected.
+    connected: BTreeSet<usize>,
 }
 
 impl Host {
     pub(super) fn new(timeouts: Timeouts) -> Host {
-        let lookups = BTreeSet::new();
-        Host { timeouts, name_times_out: false, is_paused: false, process: None, starts: 0, lookups }
+        let (lookups, carriers, connected) = Default::default();
+        Host {
+            timeouts,
+            name_times_out: false,
+            is_paused: false,
+            process: None,
+            starts: 0,
+            lookups,
+            carriers,
+            connected,
+        }
     }
 }
 
@@ -55,11 +75,19 @@ pub(super) struct Socket {
     pub lane: Lane,
     /// Whether the socket delivers nothing any more, not even its closure.
     pub is_dead: bool,
+    /// Whether a firewall has kept the socket from being opened.
+    pub is_blocked: bool,
     pub is_established: bool,
     /// The identifier at each end that has the socket open.
     pub ids: [Option<SocketId>; 2],
     /// The start of each host to which the socket belongs.
     starts: [u16; 2],
+}
+
+impl Socket {
+    pub(super) fn is_working(&self) -> bool {
+        self.is_established && !self.is_dead && !self.ids.contains(&None)
+    }
 }
 
 #[derive(Debug)]
@@ -81,11 +109,15 @@ enum Event {
 pub(super) struct Network<'a> {
     pub hosts: Vec<Host>,
     pub links: Links,
+    /// The firewalls, by the host that dials and the host that listens. They do not affect open connections.
+    pub firewalls: BTreeMap<[usize; 2], Firewall>,
     pub sockets: BTreeMap<u64, Socket>,
     pub trace: &'a mut Trace,
     pub time: Duration,
-    /// The number of sockets that a state machine has closed.
+    /// The number of sockets that a state machine has closed, apart from those that a firewall has blocked.
     pub closures: u64,
+    /// The number of times that a state machine has reported lost messages.
+    pub losses: u64,
     epoch: Instant,
     events: BTreeMap<(Duration, u64), Event>,
     last_number: u64,
@@ -98,10 +130,12 @@ impl Network<'_> {
         Network {
             hosts,
             links: Links::default(),
+            firewalls: BTreeMap::new(),
             sockets: BTreeMap::new(),
             trace,
             time: Duration::ZERO,
             closures: 0,
+            losses: 0,
             epoch: Instant::now(),
             events: BTreeMap::new(),
             last_number: 0,
@@ -126,6 +160,8 @@ impl Network<'_> {
     pub(super) fn stop(&mut self, host: usize, is_silent: bool) {
         self.hosts[host].process = None;
         self.hosts[host].lookups.clear();
+        self.hosts[host].carriers.clear();
+        self.hosts[host].connected.clear();
         for number in Vec::from_iter(self.sockets.keys().copied()) {
             let socket = self.sockets.get_mut(&number).expect("the socket was just listed");
             if let Some(end) = socket.hosts.iter().position(|other| *other == host) {
@@ -144,13 +180,26 @@ impl Network<'_> {
         }
     }
 
-    /// Queues `count` segments of `len` bytes on the bulk lane between `hosts`.
-    pub(super) fn send_bulk(&mut self, hosts: [usize; 2], count: u64, len: usize) {
-        let found =
-            self.sockets.iter().rfind(|(_, socket)| socket.hosts == hosts && socket.lane == Lane::Bulk);
-        if let Some((&number, _)) = found {
-            (0..count).for_each(|_| self.send(number, DIALER, Packet::Data(len)));
+    /// Queues `count` segments of `len` bytes on the bulk lane from one host to another.
+    pub(super) fn send_bulk(&mut self, [from, to]: [usize; 2], count: u64, len: usize) {
+        if let Some((number, end)) = self.carrier(from, to, Lane::Bulk) {
+            (0..count).for_each(|_| self.send(number, end, Packet::Data(len)));
         }
+    }
+
+    /// Returns whether `from` has reported `to` as connected, and sends both lanes on sockets that lead there.
+    pub(super) fn can_send(&self, from: usize, to: usize) -> bool {
+        let is_carried = |lane| {
+            self.carrier(from, to, lane).is_some_and(|(number, end)| {
+                let socket = &self.sockets[&number];
+                socket.is_working() && (socket.hosts[1 - end], socket.lane) == (to, lane)
+            })
+        };
+        self.hosts[from].connected.contains(&to) && Lane::ALL.into_iter().all(is_carried)
+    }
+
+    fn carrier(&self, from: usize, to: usize, lane: Lane) -> Option<(u64, usize)> {
+        self.find(from, *self.hosts[from].carriers.get(&(to, lane))?).ok()
     }
 
     /// Runs the timers and delivers the packets of the next `span`.
@@ -182,23 +231,25 @@ impl Network<'_> {
     }
 
     fn handle_timeout(&mut self, host: usize) -> Result<(), String> {
+        let paused = self.sockets.values().filter(|socket| self.is_paused(socket, host));
         let paused =
-            self.sockets.values().filter(|socket| self.is_paused(socket) && socket.hosts[LISTENER] == host);
-        let paused: Vec<SocketId> = paused.filter_map(|socket| socket.ids[LISTENER]).collect();
+            paused.filter_map(|socket| socket.ids[socket.hosts.iter().position(|end| *end == host)?]);
+        let paused: Vec<SocketId> = paused.collect();
         self.update(host, |process, now| {
             paused.into_iter().for_each(|id| process.on_paused(id));
             process.handle_timeout(now);
         })
     }
 
-    fn is_paused(&self, socket: &Socket) -> bool {
-        socket.lane == Lane::Bulk && self.hosts[socket.hosts[LISTENER]].is_paused
+    fn is_paused(&self, socket: &Socket, host: usize) -> bool {
+        socket.lane == Lane::Bulk && self.hosts[host].is_paused
     }
 
     /// Passes an event to the process of `host`, if it has one, and carries out the actions that result.
     fn update(&mut self, host: usize, event: impl FnOnce(&mut Connections, Instant)) -> Result<(), String> {
         let Some(process) = &mut self.hosts[host].process else { return Ok(()) };
         event(process, self.epoch + self.time);
+        let events = Vec::from_iter(std::iter::from_fn(|| process.poll_event()));
         for action in Vec::from_iter(std::iter::from_fn(|| process.poll_action())) {
             if !matches!(action, Action::SendKeepalive(_)) {
                 self.trace.record(format_args!("{:?} m{host}: {action:?}\n", self.time));
@@ -208,17 +259,43 @@ impl Network<'_> {
                 Action::Dial(dial) => self.dial(host, &dial),
                 Action::SendKeepalive(id) => {
                     let (number, end) = self.find(host, id)?;
-                    self.send(number, end, Packet::Data(DIALER_KEEPALIVE.len()));
+                    self.send(number, end, Packet::Data(KEEPALIVE.len()));
                 }
                 Action::Close(id, _) => {
                     let (number, end) = self.find(host, id)?;
-                    self.closures += 1;
+                    self.closures += u64::from(!self.sockets[&number].is_blocked);
                     self.close(number, end);
+                }
+                Action::SetCarrier { to, lane, socket } => {
+                    if self.carrier(host, to.0 as usize, lane).is_some() {
+                        return Err(format!(
+                            "m{host} moved the {lane:?} lane to m{} off an open socket",
+                            to.0
+                        ));
+                    }
+                    let (carriers, key) = (&mut self.hosts[host].carriers, (to.0 as usize, lane));
+                    carriers.remove(&key);
+                    carriers.extend(socket.map(|socket| (key, socket)));
                 }
                 Action::ReportUnresolved { .. } => {}
             }
         }
-        Ok(())
+        events.into_iter().try_for_each(|event| self.record_event(host, event))
+    }
+
+    /// Records what the process of `host` reports, and checks that connections and disconnections alternate.
+    fn record_event(&mut self, host: usize, event: connections::Event) -> Result<(), String> {
+        self.trace.record(format_args!("{:?} m{host}: {event:?}\n", self.time));
+        let connected = &mut self.hosts[host].connected;
+        let is_change = match event {
+            connections::Event::Connected(peer, _) => connected.insert(peer.0 as usize),
+            connections::Event::Disconnected(peer) => connected.remove(&(peer.0 as usize)),
+            connections::Event::MessagesLost(..) => {
+                self.losses += 1;
+                true
+            }
+        };
+        if is_change { Ok(()) } else { Err(format!("m{host} reported {event:?} twice in a row")) }
     }
 
     fn find(&self, host: usize, id: SocketId) -> Result<(u64, usize), String> {
@@ -242,15 +319,23 @@ impl Network<'_> {
 
     fn dial(&mut self, host: usize, dial: &Dial) {
         let (to, port) = (dial.to.0 as usize, dial.address.map_or(0, |address| address.port()));
-        let is_dead = self.hosts[to].process.is_none() || self.hosts[to].starts != port;
+        let firewall = self.firewalls.get(&[host, to]).copied();
+        let is_blocked = firewall.is_some();
+        let is_dead = is_blocked || self.hosts[to].process.is_none() || self.hosts[to].starts != port;
         let (hosts, starts, ids) = ([host, to], [self.hosts[host].starts, port], [Some(dial.socket), None]);
         self.last_number += 1;
         let socket = self.last_number;
-        self.sockets
-            .insert(socket, Socket { hosts, lane: dial.lane, is_dead, is_established: false, ids, starts });
+        self.sockets.insert(
+            socket,
+            Socket { hosts, lane: dial.lane, is_dead, is_blocked, is_established: false, ids, starts },
+        );
         if self.links.is_proxied || !is_dead {
             let due = self.time + self.links.delay * if self.links.is_proxied { 0 } else { 2 };
             self.schedule(due, Event::Arrival { socket, end: DIALER, packet: Packet::Dialled });
+        }
+        if matches!(firewall, Some(Firewall::Refuses)) {
+            let due = self.time + 2 * self.links.delay;
+            self.schedule(due, Event::Arrival { socket, end: DIALER, packet: Packet::Closed });
         }
     }
 
@@ -291,7 +376,7 @@ impl Network<'_> {
     fn deliver(&mut self, number: u64, end: usize, packet: Packet) -> Result<(), String> {
         let Some(socket) = self.sockets.get(&number) else { return Ok(()) };
         let (host, peer, lane) = (socket.hosts[end], socket.hosts[1 - end], socket.lane);
-        let is_unread = end == LISTENER && self.is_paused(socket);
+        let is_unread = self.is_paused(socket, host);
         let is_usable = !socket.is_dead && socket.ids[DIALER].is_some();
         match (packet, socket.ids[end]) {
             (Packet::Dialled, Some(id)) => {
