@@ -229,12 +229,12 @@ impl PeersHandle<'_> {
         PeersView { peers: self.peers, shared: self.shared }
     }
 
-    /// Reports that `member` has opened its connection to this member.
+    /// Reports that `member` is connected, whichever of the two has dialled.
     pub fn on_connected(&mut self, now: Instant, member: MemberId) {
         self.peers.liveness.on_connected(now, member);
     }
 
-    /// Reports that `member` has closed its connection to this member. If it was the leader, an election
+    /// Reports that the last connection with `member` has ended. If it was the leader, an election
     /// starts without waiting for the election timeout.
     pub fn on_disconnected(&mut self, member: MemberId) {
         self.peers.liveness.on_disconnected(member);

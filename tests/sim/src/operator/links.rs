@@ -1,6 +1,6 @@
 //! The peer connections of a [`Site`], with the handshake that the server's transport performs.
 //!
-//! A connection carries messages in one direction, from the *dialer* to the *listener*. Each stage of its
+//! In this model, a connection carries messages only from the *dialer* to the *listener*. Each stage of its
 //! handshake takes at least one step, so either end may change between the moment at which it describes
 //! itself and the moment at which the other end checks that description.
 
@@ -142,11 +142,11 @@ impl Site {
                     self.links[from][to].stage = Stage::Answered { dialer, listener };
                 }
             }
-            Stage::Answered { listener, .. } if dialer.peers().is_of_other_founding(&listener) => {
-                self.reject(from, to)
-            }
             Stage::Answered { dialer, listener } => {
-                if self.on_handshake(from, to, &listener)? {
+                let replica = self.hosts[from].replica_mut().expect("it runs");
+                if replica.peers_mut().check(MemberId(id_of(to)), &listener).is_err() {
+                    self.reject(from, to);
+                } else if self.on_handshake(from, to, &listener)? {
                     self.links[from][to].stage = Stage::Open { dialer, listener };
                 }
             }

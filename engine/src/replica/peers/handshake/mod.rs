@@ -1,8 +1,7 @@
 //! Decides whether two members with the same cluster ID may exchange messages.
 //!
-//! Both ends of a connection send their [`PeerState`] in the handshake. The listener checks the dialer's with
-//! [`PeersHandle::check`] before it reads any message, and the dialer checks the listener's with
-//! [`PeersView::is_of_other_founding`] before it sends any. The checks compare the foundings and the versions
+//! Both ends of a connection send their [`PeerState`] in the handshake, and each checks the other's with
+//! [`PeersHandle::check`] before it reads or sends any message. The check compares the foundings and the versions
 //! of the two members. `docs/internals/cluster-identity.md` gives the reasons for each rule.
 
 use storage::seeded;
