@@ -206,6 +206,8 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("with an earlier process", "a restart replaces connections"),
     ("the members did not connect", "members connect"),
     ("two lookups in flight", "one lookup per name"),
+    ("reported as lost on a healthy lane", "healthy lanes lose nothing"),
+    ("off an open socket", "a lane keeps its order"),
     ("client memory exceeds", "client memory is limited"),
     ("all clients have gone", "client memory is released"),
     ("an ordinary client was refused", "hostile clients harm only themselves"),
