@@ -1,4 +1,8 @@
 //! Accepts connections and routes each one according to its protocol.
+//!
+//! While the member refuses gRPC, it closes new HTTP/2 connections to the gRPC port before it sends its SETTINGS
+//! frame. Probes and scrapes on that port must keep working, and many of them offer HTTP/2 over TLS. Unlike gRPC
+//! clients they also offer HTTP/1.1, which the handshake then selects.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,6 +36,7 @@ pub(crate) async fn accept<H: ConnectionHandler>(
     role: ListenerRole,
 ) {
     let is_for_clients = role.is_for_clients();
+    let is_for_grpc = matches!(role.plain, Port::Client(_, Traffic::Both | Traffic::Grpc));
     let (schemes, ports) = (role.schemes, [role.plain, role.tls].map(Rc::new));
     let connections = handler.connections();
     let context = &connections.context;
@@ -45,8 +50,10 @@ pub(crate) async fn accept<H: ConnectionHandler>(
                     continue;
                 };
                 let opening = is_for_clients.then(|| connections.begin_opening());
+                // This is decided once, so that a probe is never refused the protocol that it has negotiated.
+                let refuses_http2 = is_for_grpc && !connections.accepts_grpc();
                 let (handler, acceptor, [plain, tls]) =
-                    (Rc::clone(&handler), acceptor.clone(), ports.clone());
+                    (Rc::clone(&handler), acceptor.preferring_http1(refuses_http2), ports.clone());
                 context.runtime.spawn_local(async move {
                     // An error means that the client disconnected or violated the protocol. Anything worth
                     // reporting has been reported where it was detected.
@@ -54,7 +61,8 @@ pub(crate) async fn accept<H: ConnectionHandler>(
                     let secured = Box::pin(secure(&*handler, stream, remote, schemes, &acceptor)).await;
                     if let Ok((stream, head)) = secured {
                         let port = if matches!(stream, Stream::Tls(_)) { tls } else { plain };
-                        let _ = serve_stream(handler, stream, head, remote, port, opening).await;
+                        let _ =
+                            serve_stream(handler, stream, head, remote, port, opening, refuses_http2).await;
                     }
                     drop(permit);
                 });
@@ -113,6 +121,7 @@ async fn serve_stream<H: ConnectionHandler>(
     remote: Option<SocketAddr>,
     port: Rc<Port>,
     opening: Option<Opening>,
+    refuses_http2: bool,
 ) -> io::Result<()> {
     stream.set_nodelay();
     let deadline = handler.connections().http1_timeouts.register(Instant::now(), remote);
@@ -127,6 +136,7 @@ async fn serve_stream<H: ConnectionHandler>(
         Ok(())
     };
     match (protocol, http2_kind(&port, matches!(stream, Stream::Tls(_)))) {
+        (Protocol::Http2, Some(_)) if refuses_http2 => Ok(()),
         (Protocol::Http2, Some(kind)) => {
             // The dispatcher enforces the timeouts of HTTP/2 connections.
             drop(deadline);

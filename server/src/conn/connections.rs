@@ -58,6 +58,14 @@ impl<S: StoreHandle> Connections<S> {
         Rc::clone(&self.opening)
     }
 
+    /// Returns whether a new connection may carry gRPC calls.
+    pub(super) fn accepts_grpc(&self) -> bool {
+        let LoopState { store, dispatcher } = &mut *self.context.state.borrow_mut();
+        // The event loop releases what the pin takes.
+        self.context.wake();
+        dispatcher.accepts_grpc(&store.pin())
+    }
+
     /// Registers a new HTTP/2 connection with the dispatcher.
     pub(super) fn open(&self, stream: Stream, remote: Option<SocketAddr>, kind: ConnKind) -> Rc<Http2Socket> {
         let dispatcher = &mut self.context.state.borrow_mut().dispatcher;

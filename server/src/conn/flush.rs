@@ -90,12 +90,19 @@ impl<S: StoreHandle> Flusher<S> {
         if self.try_send(socket, state)? == SendOutcome::SocketFull {
             socket.is_blocked.set(true);
             self.context.runtime.spawn_local(Rc::clone(self).wait_until_writable(Rc::clone(socket)));
-        } else if socket.is_closing()
-            || self.context.is_draining.get() && state.dispatcher.connections_mut().is_drained(socket.id)
-        {
-            socket.shutdown();
+        } else {
+            Self::close_if_finished(socket, state);
         }
         Ok(())
+    }
+
+    /// Closes a connection that has failed, or whose graceful shutdown is complete.
+    fn close_if_finished(socket: &Http2Socket, state: &mut LoopState<S>) {
+        if socket.is_closing() {
+            socket.shutdown();
+        } else if state.dispatcher.connections_mut().is_drained(socket.id) {
+            socket.end_output();
+        }
     }
 
     /// Sends as much as the socket accepts now, without asking to be woken when it accepts more.
@@ -140,9 +147,7 @@ impl<S: StoreHandle> Flusher<S> {
         } else {
             socket.is_blocked.set(false);
         }
-        if socket.is_closing() {
-            socket.shutdown();
-        }
+        Self::close_if_finished(&socket, &mut self.context.state.borrow_mut());
         self.context.wake();
     }
 }

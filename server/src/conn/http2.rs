@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use engine::replica::view::{ReadStore, StoreHandle};
+use engine::replica::view::StoreHandle;
 use service::ConnKind;
 use service::http::endpoints::Port;
 
@@ -28,6 +28,10 @@ const READS_BEFORE_YIELD: usize = 4;
 /// A read counts as one more read for each multiple of this size, because it can contain thousands of frames.
 const BYTES_PER_COUNTED_READ: usize = 32 << 10;
 
+/// Maximum number of bytes that are discarded after the server has ended its side of a connection. A client only
+/// sends flow-control credit and PING frames while it reads the rest.
+const DISCARDED_BYTES_MAX: usize = 256 << 10;
+
 /// Serves an HTTP/2 connection until it closes. `head` holds the bytes that have already been read from it.
 pub(super) async fn serve<H: ConnectionHandler>(
     handler: Rc<H>,
@@ -37,13 +41,6 @@ pub(super) async fn serve<H: ConnectionHandler>(
     kind: ConnKind,
     head: Vec<u8>,
 ) -> io::Result<()> {
-    let context = &handler.connections().context;
-    if kind != ConnKind::Http && context.state.borrow_mut().store.pin().status().is_unverified {
-        // The member may wait for a long time. etcd's client does not retry a write that has failed, but it
-        // avoids an endpoint to which it cannot connect. The event loop releases what the pin has taken.
-        context.wake();
-        return Ok(());
-    }
     let socket = handler.connections().open(stream, remote, kind);
     let mut reader = Reader { handler, socket, port, unconsumed: head };
     let outcome = reader.run().await;
@@ -65,7 +62,7 @@ impl<H: ConnectionHandler> Reader<H> {
     async fn run(&mut self) -> io::Result<()> {
         let context = Rc::clone(&self.handler.connections().context);
         let mut wants_input = self.dispatch(0)?;
-        let mut reads_without_wait = 0;
+        let (mut reads_without_wait, mut discarded_bytes) = (0, 0);
         let slow_start = &self.handler.connections().slow_start;
         let mut throttled_until =
             self.socket.remote.and_then(|remote| slow_start.borrow().until(remote.ip()));
@@ -90,6 +87,13 @@ impl<H: ConnectionHandler> Reader<H> {
             }
             reads_without_wait =
                 if waited { 0 } else { reads_without_wait + 1 } + len / BYTES_PER_COUNTED_READ;
+            if self.socket.has_ended_output() {
+                discarded_bytes += len;
+                if discarded_bytes > DISCARDED_BYTES_MAX {
+                    return Ok(());
+                }
+                continue;
+            }
             wants_input = self.dispatch(len)?;
             if len == len_max {
                 context.runtime.sleep(slow_start::READ_DELAY).await;

@@ -38,6 +38,7 @@ pub(super) struct Http2Socket {
     unflushed_bytes: Cell<usize>,
     /// Whether the connection closes once its output has been sent.
     is_closing: Cell<bool>,
+    has_ended_output: Cell<bool>,
     is_shut_down: Cell<bool>,
     /// Notified when all output has been sent, paused input may continue, or the socket is shut down.
     input_unblocked: LocalNotify,
@@ -52,6 +53,7 @@ impl Http2Socket {
             stream: RefCell::new(stream),
             unflushed_bytes: Cell::new(0),
             is_closing: Cell::new(false),
+            has_ended_output: Cell::new(false),
             is_shut_down: Cell::new(false),
             input_unblocked: LocalNotify::default(),
         }
@@ -131,6 +133,21 @@ impl Http2Socket {
         if self.is_blocked.get() {
             self.shutdown();
         }
+    }
+
+    /// Ends the server's side of the connection, and leaves it to the client to close the other.
+    ///
+    /// The kernel may still hold the end of a large response, such as a snapshot. If both directions were shut
+    /// down, the client's next frame would reset the connection and discard that data.
+    pub(super) fn end_output(&self) {
+        if !self.has_ended_output.replace(true) {
+            self.stream.borrow_mut().shutdown_write();
+        }
+    }
+
+    /// Returns whether [`Http2Socket::end_output`] has been called. Further input must then be discarded.
+    pub(super) fn has_ended_output(&self) -> bool {
+        self.has_ended_output.get()
     }
 
     /// Shuts down both directions, which makes the reading task exit.

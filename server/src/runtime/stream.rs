@@ -119,14 +119,23 @@ impl Stream {
 
     /// Shuts down both directions. A task that is reading from this stream then sees the end of the stream.
     pub fn shutdown(&mut self) {
+        self.shut_down(Shutdown::Both);
+    }
+
+    /// Shuts down the sending direction. The other side sees the end of the stream after all data sent so far.
+    pub fn shutdown_write(&mut self) {
+        self.shut_down(Shutdown::Write);
+    }
+
+    fn shut_down(&mut self, how: Shutdown) {
         // An error only means that the peer has already closed the connection.
         let _ = match self {
-            Stream::Uring(stream) => stream.inner().shutdown(Shutdown::Both).is_ok(),
-            Stream::Epoll(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
-            Stream::EpollUnix(stream) => SockRef::from(&*stream).shutdown(Shutdown::Both).is_ok(),
+            Stream::Uring(stream) => stream.inner().shutdown(how).is_ok(),
+            Stream::Epoll(stream) => SockRef::from(&*stream).shutdown(how).is_ok(),
+            Stream::EpollUnix(stream) => SockRef::from(&*stream).shutdown(how).is_ok(),
             Stream::Tls(tls) => {
                 tls.send_close_notify();
-                return tls.socket.shutdown();
+                return tls.socket.shut_down(how);
             }
         };
     }

@@ -21,21 +21,30 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Performs the TLS handshake on accepted connections, or passes them through if TLS is not configured. It is
 /// cheap to clone.
 #[derive(Clone)]
-pub struct TlsAcceptor(Option<Rc<TlsState>>);
+pub struct TlsAcceptor {
+    state: Option<Rc<TlsState>>,
+    prefers_http1: bool,
+}
 
 impl TlsAcceptor {
     /// Creates an acceptor that returns connections unchanged.
     pub fn plain() -> TlsAcceptor {
-        TlsAcceptor(None)
+        TlsAcceptor { state: None, prefers_http1: false }
     }
 
     pub(super) fn with_tls(state: &Rc<TlsState>) -> TlsAcceptor {
-        TlsAcceptor(Some(Rc::clone(state)))
+        TlsAcceptor { state: Some(Rc::clone(state)), prefers_http1: false }
+    }
+
+    /// Returns a copy that, if `prefers_http1` is set, negotiates HTTP/2 only with clients that do not offer
+    /// HTTP/1.1.
+    pub(crate) fn preferring_http1(&self, prefers_http1: bool) -> TlsAcceptor {
+        TlsAcceptor { state: self.state.clone(), prefers_http1 }
     }
 
     /// Returns the expiry of each certificate file that new connections use.
     pub fn expiries(&self) -> Vec<CertificateExpiry> {
-        self.0.as_ref().map(|tls| tls.configs.borrow().expiries.clone()).unwrap_or_default()
+        self.state.as_ref().map(|tls| tls.configs.borrow().expiries.clone()).unwrap_or_default()
     }
 
     /// Runs the handshake on `stream` and returns the stream to use from now on. `head` is the start of the
@@ -46,12 +55,12 @@ impl TlsAcceptor {
     /// Fails if the handshake fails or times out, or if a peer's address does not match its certificate. The
     /// rejection has already been logged, so the caller does not need to report it.
     pub async fn accept(&self, stream: Stream, head: &[u8]) -> io::Result<Stream> {
-        let Some(tls) = &self.0 else { return Ok(stream) };
+        let Some(tls) = &self.state else { return Ok(stream) };
         stream.set_nodelay();
         let remote = stream.peer_addr();
         let accept_and_verify = async {
-            let result =
-                tls.runtime.timeout(tls.handshake_timeout, handshake::accept(tls, stream, head)).await;
+            let handshake = handshake::accept(tls, stream, head, self.prefers_http1);
+            let result = tls.runtime.timeout(tls.handshake_timeout, handshake).await;
             let stream = result.ok_or_else(timed_out)??;
             check_address(tls, &stream, remote).await?;
             Ok(stream)

@@ -243,7 +243,7 @@ fn accepts_itself(configs: &TlsConfigs) -> bool {
     client.write_tls(&mut bytes).unwrap();
     acceptor.read_tls(&mut &bytes[..]).unwrap();
     let Ok(Some(accepted)) = acceptor.accept() else { panic!("the hello is complete") };
-    let config = configs.server.as_ref().unwrap().config_for(&accepted.client_hello());
+    let config = configs.server.as_ref().unwrap().config_for(&accepted.client_hello(), false);
     let Ok(server) = accepted.into_connection(config) else { panic!("the hello is valid") };
     let (mut server, mut client) = (rustls::Connection::from(server), rustls::Connection::from(client));
     let (mut sender, mut receiver) = (&mut server, &mut client);
