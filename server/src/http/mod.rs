@@ -11,5 +11,5 @@ mod status;
 
 pub(crate) use gateway::{Gateway, GatewayHost};
 pub(crate) use http2::serve_http2_request;
-pub(crate) use probes::{HealthProbes, ReplicaQueries};
+pub(crate) use probes::{HealthProbes, ProbeTimeouts, ReplicaQueries};
 pub(crate) use status::StatusSource;

@@ -2,17 +2,19 @@
 //!
 //! The endpoints run on the thread that accepted the connection. They see the replica only through
 //! one `ReplicaStatus` for each request (see [`ReplicaQueries`]), and through the local call with which some
-//! health checks make a linearizable read.
+//! health checks make a linearizable read. Both waits are bounded by [`ProbeTimeouts`].
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
-use engine::replica::view::StoreHandle;
+use engine::replica::StuckCause;
+use engine::replica::view::{ReadStore, StoreHandle};
 use engine::request::AlarmKind;
+use futures_lite::future;
 use service::RootCheck;
 use service::http::endpoints::{Cluster, Probe, Versions};
-use service::http::serve;
+use service::http::serve::{self, ProbeError};
 use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
 
 use super::gateway::GatewayHost;
@@ -22,6 +24,21 @@ use crate::context::LoopState;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::ReplicaStatus;
 use crate::version;
+
+/// How often a health check that has waited for [`ProbeTimeouts::stuck`] looks whether the member still works.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The times for which the endpoints wait for the replica.
+///
+/// A member that is only busy gets as long as in etcd, because all members tend to be busy at once, and must
+/// not all become unready.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProbeTimeouts {
+    /// The limit for a readiness check if the member is stuck, has no leader, or does not respond.
+    pub stuck: Duration,
+    /// The limit in all other cases, which is the server's request timeout.
+    pub request: Duration,
+}
 
 /// The queries that the HTTP endpoints of a thread make to the replica thread.
 pub(crate) trait ReplicaQueries {
@@ -35,12 +52,32 @@ pub(crate) struct HealthProbes<H> {
     /// Opens the local calls of the requests, and runs their background work.
     pub host: GatewayHost<H>,
     pub status: Arc<StatusSource>,
+    pub timeouts: ProbeTimeouts,
 }
 
 impl<H: ConnectionHandler> HealthProbes<H> {
     fn registry(&self) -> &Metrics {
         &self.host.handler.connections().context.metrics.shared
     }
+}
+
+impl<H: ConnectionHandler + ReplicaQueries> HealthProbes<H> {
+    /// Works like [`ReplicaQueries::status`], but waits for at most `limit`.
+    async fn status_within(
+        &self,
+        limit: Duration,
+        update_metrics: bool,
+    ) -> Result<ReplicaStatus, ProbeError> {
+        let handler = &self.host.handler;
+        let status =
+            handler.connections().context.runtime.timeout(limit, handler.status(update_metrics)).await;
+        status.ok_or(ProbeError::Unresponsive)?.ok_or(ProbeError::Stopped)
+    }
+}
+
+/// Returns why the member that `status` describes is stuck, if it is.
+fn stuck_cause(status: &ReplicaStatus) -> Option<StuckCause> {
+    status.conditions.iter().find(|(member, _)| *member == status.member_id)?.1.stuck()
 }
 
 /// The state of the server from which one request is answered.
@@ -60,6 +97,15 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
 
     fn is_learner(&self) -> bool {
         self.status.is_learner
+    }
+
+    fn stuck_cause(&self) -> Option<StuckCause> {
+        // The member may have begun to shed while the request waited for its read.
+        let context = &self.server.host.handler.connections().context;
+        let shedding = context.state.borrow_mut().store.pin().status().shedding;
+        // The event loop releases what the pin has taken.
+        context.wake();
+        shedding.or_else(|| stuck_cause(&self.status))
     }
 
     fn serializable_read(&self) -> Result<(), ApiError> {
@@ -119,13 +165,25 @@ impl<H: ConnectionHandler + ReplicaQueries> serve::HttpBackend for HealthProbes<
         self
     }
 
-    async fn probe(&self, path: &str) -> Option<impl Probe> {
-        let status = self.host.handler.status(path == "/metrics").await?;
-        Some(StatusProbe { server: self, status })
+    async fn probe(&self, path: &str) -> Result<impl Probe, ProbeError> {
+        let limit = if path.starts_with("/readyz") { self.timeouts.stuck } else { self.timeouts.request };
+        let status = self.status_within(limit, path == "/metrics").await?;
+        Ok(StatusProbe { server: self, status })
     }
 
     async fn linearizable_read(&self) -> Result<(), ApiError> {
-        self.host.handler.connections().context.linearizable_read().await
+        let (context, ProbeTimeouts { stuck, request }) =
+            (&self.host.handler.connections().context, self.timeouts);
+        let may_succeed = |status: ReplicaStatus| status.has_leader && stuck_cause(&status).is_none();
+        let give_up = async {
+            context.runtime.sleep(stuck).await;
+            while self.status_within(stuck, false).await.is_ok_and(may_succeed) {
+                context.runtime.sleep(RECHECK_INTERVAL).await;
+            }
+            Err(ApiError::Timeout)
+        };
+        let read = future::or(context.linearizable_read(), give_up);
+        context.runtime.timeout(request, read).await.unwrap_or(Err(ApiError::Timeout))
     }
 
     fn on_response(&self, path: &str, status: u16) {
@@ -164,7 +222,7 @@ impl<H: ConnectionHandler + ReplicaQueries> StatusBackend for HealthProbes<H> {
     }
 
     async fn report(&self) -> Option<StatusReport> {
-        let status = self.host.handler.status(true).await?;
+        let status = self.status_within(self.timeouts.request, true).await.ok()?;
         let usage = self.host.handler.connections().context.usage.member_report(Instant::now());
         Some(self.status.report(&status, self.registry(), usage))
     }

@@ -32,7 +32,7 @@ use crate::config::{Config, MetricsDetail};
 use crate::conn::{self, AcceptBalancer, ListenerRole, Schemes};
 use crate::context::LoopState;
 use crate::damage::DamageHandler;
-use crate::http::StatusSource;
+use crate::http::{ProbeTimeouts, StatusSource};
 use crate::runtime::Runtime;
 use crate::tasks::rolling_switch::wait_for_verification;
 use crate::tasks::{free_space, maintenance};
@@ -71,7 +71,9 @@ pub(super) async fn serve(
         .tracing
         .as_ref()
         .map(|tracing| Tracer::start(tracing, config.etcd_version, config.key_prefix_depth, &metrics, log));
+    let limits = storage.opened.replica.config();
     let template = ThreadTemplate {
+        probe_timeouts: ProbeTimeouts { stuck: limits.stuck_timeout(), request: limits.request_timeout },
         client_memory: Arc::new(client_memory(config)),
         config,
         log,
@@ -197,6 +199,7 @@ struct ThreadTemplate<'a> {
     tracer: Option<Tracer>,
     damage: Arc<DamageHandler>,
     status: Arc<StatusSource>,
+    probe_timeouts: ProbeTimeouts,
     /// Maximum number of client connections per thread.
     clients_max: u64,
 }
@@ -222,6 +225,7 @@ impl ThreadTemplate<'_> {
             clients_max: self.clients_max,
             gateway_request_bytes_max: gateway_request_bytes_max(config),
             status: Arc::clone(&self.status),
+            probe_timeouts: self.probe_timeouts,
         }
     }
 }

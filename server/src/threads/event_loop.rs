@@ -12,7 +12,7 @@ use storage::sched::Wakeup;
 
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;
-use crate::http::StatusSource;
+use crate::http::{ProbeTimeouts, StatusSource};
 use crate::runtime::Runtime;
 use crate::telemetry::audit::JsonAuditLog;
 use crate::telemetry::logging::Logger;
@@ -52,6 +52,7 @@ pub(crate) struct ThreadSettings {
     /// Maximum size of a JSON gateway request, or `None` if the gateway is disabled.
     pub gateway_request_bytes_max: Option<usize>,
     pub status: Arc<StatusSource>,
+    pub probe_timeouts: ProbeTimeouts,
 }
 
 /// The part of an event loop that does not depend on the kind of thread.

@@ -58,13 +58,14 @@ impl FrontendThread {
         let FrontendDeps { settings, listeners, balancer, tls } = deps;
         let (runtime, clients_max) = (settings.runtime, settings.clients_max);
         let gateway = Gateway::new(settings.gateway_request_bytes_max);
-        let status = Arc::clone(&settings.status);
+        let (status, probe_timeouts) = (Arc::clone(&settings.status), settings.probe_timeouts);
         let (tls_acceptor, _) = tls::open(runtime, &settings.log, ConnectionKind::Client, tls);
         let event_loop = EventLoop::new(settings, view);
         let context = Rc::clone(&event_loop.context);
         context.state.borrow_mut().dispatcher.start_forwarding();
         let connections = Connections::new(Rc::clone(&context), clients_max);
-        let handler = Rc::new(FrontendHandler { connections, gateway, status, balancer, replica });
+        let handler =
+            Rc::new(FrontendHandler { connections, gateway, status, probe_timeouts, balancer, replica });
         let thread = Rc::new(FrontendThread {
             event_loop,
             handler: Rc::clone(&handler),

@@ -19,7 +19,9 @@ use service::http::sniff::Protocol;
 use super::forward::ReplicaHandle;
 use super::peers::ReplicaTransport;
 use crate::conn::{AcceptBalancer, ConnectionHandler, Connections, SniffedConn, http1};
-use crate::http::{Gateway, GatewayHost, HealthProbes, ReplicaQueries, StatusSource, serve_http2_request};
+use crate::http::{
+    Gateway, GatewayHost, HealthProbes, ProbeTimeouts, ReplicaQueries, StatusSource, serve_http2_request,
+};
 use crate::tasks::ReplicaMonitor;
 use crate::telemetry::status::ReplicaStatus;
 
@@ -28,6 +30,7 @@ pub(crate) struct ReplicaHandler {
     pub(super) connections: Connections<Replica>,
     pub(super) gateway: Gateway,
     pub(super) status: Arc<StatusSource>,
+    pub(super) probe_timeouts: ProbeTimeouts,
     pub(super) transport: Rc<ReplicaTransport>,
     pub(super) monitor: Rc<ReplicaMonitor>,
 }
@@ -41,7 +44,7 @@ impl ReplicaHandler {
         let common_name = common_name.map(Rc::from);
         let host =
             GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote, common_name };
-        HealthProbes { host, status: Arc::clone(&self.status) }
+        HealthProbes { host, status: Arc::clone(&self.status), timeouts: self.probe_timeouts }
     }
 }
 
@@ -85,6 +88,7 @@ pub(super) struct FrontendHandler {
     pub connections: Connections<ReadView>,
     pub gateway: Gateway,
     pub status: Arc<StatusSource>,
+    pub probe_timeouts: ProbeTimeouts,
     pub balancer: AcceptBalancer,
     pub replica: ReplicaHandle,
 }
@@ -98,7 +102,7 @@ impl FrontendHandler {
         let common_name = common_name.map(Rc::from);
         let host =
             GatewayHost { handler: Rc::clone(self), gateway: self.gateway.clone(), remote, common_name };
-        HealthProbes { host, status: Arc::clone(&self.status) }
+        HealthProbes { host, status: Arc::clone(&self.status), timeouts: self.probe_timeouts }
     }
 }
 

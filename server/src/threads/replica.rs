@@ -80,7 +80,7 @@ impl ReplicaThread {
 
     fn new(deps: ReplicaDeps) -> ReplicaThread {
         let (clients_max, gateway) = (deps.settings.clients_max, deps.settings.gateway_request_bytes_max);
-        let status = Arc::clone(&deps.settings.status);
+        let (status, probe_timeouts) = (Arc::clone(&deps.settings.status), deps.settings.probe_timeouts);
         let is_tracing = deps.settings.tracer.is_some();
         let event_loop = EventLoop::new(deps.settings, deps.replica);
         let context = || Rc::clone(&event_loop.context);
@@ -100,6 +100,7 @@ impl ReplicaThread {
             connections: Connections::new(context(), clients_max),
             gateway: Gateway::new(gateway),
             status,
+            probe_timeouts,
             transport: Rc::clone(&transport),
             monitor: Rc::clone(&monitor),
         });

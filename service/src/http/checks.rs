@@ -1,7 +1,6 @@
 //! The checks behind `/livez` and `/readyz`. Every selected check runs, even after one has failed, and each
 //! result is reported.
 
-use engine::error::ApiError;
 use engine::request::AlarmKind;
 use net::gocompat::query;
 
@@ -29,7 +28,7 @@ enum CheckError {
     #[error("not supported for learner")]
     Learner,
     #[error("{0}")]
-    Read(ApiError),
+    Read(String),
 }
 
 impl Check {
@@ -48,7 +47,9 @@ impl Check {
             Check::DataCorruption if probe.alarms().contains(&AlarmKind::Corrupt) => Err(CheckError::Corrupt),
             Check::NonLearner if probe.is_learner() => Err(CheckError::Learner),
             Check::DataCorruption | Check::NonLearner => Ok(()),
-            Check::SerializableRead => probe.serializable_read().map_err(CheckError::Read),
+            Check::SerializableRead => {
+                probe.serializable_read().map_err(|error| CheckError::Read(error.to_string()))
+            }
             Check::LinearizableRead => {
                 unreachable!("the linearizable read check is asynchronous and is completed by the caller")
             }
@@ -131,8 +132,9 @@ pub(super) struct PendingChecks {
 }
 
 impl PendingChecks {
-    /// Builds the response from the stored results and the result of the linearizable read.
-    pub(super) fn resume(self, read: Result<(), ApiError>, probe: &impl Probe) -> Response {
+    /// Builds the response from the stored results and the result of the linearizable read, whose error is the
+    /// text to show.
+    pub(super) fn resume(self, read: Result<(), String>, probe: &impl Probe) -> Response {
         let PendingChecks { before: mut report, after, verbose } = self;
         report.add(Check::LinearizableRead, read.map_err(CheckError::Read), probe);
         report.lines.push_str(&after.lines);

@@ -22,6 +22,7 @@
 use std::borrow::Cow;
 
 use engine::error::ApiError;
+use engine::replica::StuckCause;
 use engine::request::AlarmKind;
 use engine::types::Member;
 use net::gocompat::query;
@@ -41,6 +42,12 @@ pub trait Probe {
 
     /// Returns whether this member is a learner.
     fn is_learner(&self) -> bool;
+
+    /// Returns why this member is stuck or sends its clients elsewhere. This fails no check, but is added to
+    /// the reason why a linearizable read has failed.
+    fn stuck_cause(&self) -> Option<StuckCause> {
+        None
+    }
 
     /// Checks that this member can serve a read from its local state.
     ///
@@ -328,15 +335,20 @@ fn health<P: Probe>(request: &Request<'_>, probe: &P) -> Reply {
         return Reply::Done(unhealthy(&format!("ALARM {name}")));
     }
     if query::values(request.query, "serializable").next().as_deref() == Some("true") {
-        return Reply::Done(health_after_read(probe.serializable_read()));
+        return Reply::Done(health_after_read(probe.serializable_read().map_err(|error| error.to_string())));
     }
     if !probe.has_leader() {
-        return Reply::Done(unhealthy("RAFT NO LEADER"));
+        return Reply::Done(unhealthy(&with_cause("RAFT NO LEADER", probe)));
     }
     Reply::NeedsRead(PendingResponse { cors: None, continuation: Continuation::Health })
 }
 
-fn health_after_read(read: Result<(), ApiError>) -> Response {
+/// Appends to `reason` why the member is stuck, if it is.
+fn with_cause(reason: &str, probe: &impl Probe) -> String {
+    probe.stuck_cause().map_or_else(|| reason.to_owned(), |cause| format!("{reason} ({cause})"))
+}
+
+fn health_after_read(read: Result<(), String>) -> Response {
     match read {
         Ok(()) => Response::new(200, r#"{"health":"true","reason":""}"#).with("content-type", PLAIN),
         Err(error) => unhealthy(&format!("RANGE ERROR:{error}")),
@@ -351,6 +363,7 @@ fn unhealthy(reason: &str) -> Response {
 impl PendingResponse {
     /// Builds the response from the result of the linearizable read.
     pub fn resume(self, read: Result<(), ApiError>, probe: &impl Probe) -> Response {
+        let read = read.map_err(|error| with_cause(error.text(), probe));
         let response = match self.continuation {
             Continuation::Health => health_after_read(read),
             Continuation::Checks(pending) => pending.resume(read, probe),
@@ -402,6 +415,7 @@ pub(crate) mod tests {
         pub alarms: Vec<AlarmKind>,
         pub has_leader: bool,
         pub is_learner: bool,
+        pub stuck_cause: Option<StuckCause>,
         pub serializable_read: Result<(), ApiError>,
         pub cluster: Option<String>,
     }
@@ -413,6 +427,7 @@ pub(crate) mod tests {
                 alarms: vec![],
                 has_leader: true,
                 is_learner: false,
+                stuck_cause: None,
                 serializable_read: Ok(()),
                 cluster,
             }
@@ -430,6 +445,10 @@ pub(crate) mod tests {
 
         fn is_learner(&self) -> bool {
             self.is_learner
+        }
+
+        fn stuck_cause(&self) -> Option<StuckCause> {
+            self.stuck_cause
         }
 
         fn serializable_read(&self) -> Result<(), ApiError> {
@@ -497,6 +516,26 @@ pub(crate) mod tests {
     const NOT_FOUND: &str = "404 page not found\n";
     const NOT_ALLOWED: &str = "Method Not Allowed\n";
     const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
+
+    #[test]
+    fn cause_of_a_stuck_member_explains_a_failed_read_but_fails_no_check() {
+        let probe = FakeProbe { stuck_cause: Some(StuckCause::DiskFull), ..FakeProbe::default() };
+        let get = |target, read, probe: &FakeProbe| match client().respond(&request("GET", target), probe) {
+            Reply::NeedsRead(pending) => pending.resume(read, probe),
+            reply => finish(reply, read).0,
+        };
+        let reason = "etcdserver: member is stuck; use another member (the disk is full)";
+        for target in ["/readyz", "/readyz/linearizable_read", "/health"] {
+            assert_eq!(get(target, Ok(()), &probe).status, 200, "{target}");
+            let response = get(target, Err(ApiError::Stuck), &probe);
+            assert!(response.status == 503 && response.body_text().contains(reason), "{response:?}");
+        }
+        for target in ["/livez", "/health?serializable=true"] {
+            assert_eq!(get(target, Err(ApiError::Stuck), &probe).status, 200, "{target}");
+        }
+        let response = get("/health", Ok(()), &FakeProbe { has_leader: false, ..probe });
+        assert!(response.body_text().contains("RAFT NO LEADER (the disk is full)"), "{response:?}");
+    }
 
     #[test]
     fn healthy_member_passes_all_checks() {

@@ -4,7 +4,6 @@
 //! [`respond`] is the only way to an endpoint. It needs the [`RequestCall`] of the request, so a new endpoint
 //! is charged to its client without doing anything itself.
 
-use engine::error::ApiError;
 use net::grpc::{LocalCall, Status, gzip};
 
 use super::access::AccessPolicy;
@@ -110,8 +109,8 @@ async fn call_endpoint(
         return gateway::call_error_response(&status);
     }
     let response = match backend.probe(&path).await {
-        None => Response::text(503, &ApiError::Stopped.to_string()),
-        Some(probe) => match port.respond(request, &probe) {
+        Err(error) => Response::text(503, &error.to_string()),
+        Ok(probe) => match port.respond(request, &probe) {
             Reply::Done(response) => response,
             Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
             Reply::NeedsMetrics(head) => {

@@ -38,16 +38,30 @@ pub const HEAD_LEN_MAX: usize = 64 << 10;
 /// A response body is passed to `hyper` in parts of this many bytes. The rest stays charged to its call.
 const BODY_PART_LEN: usize = 64 << 10;
 
+/// The reason why the state of the server is not available to an endpoint. The response shows the text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProbeError {
+    /// The server is shutting down.
+    #[error("{}", ApiError::Stopped)]
+    Stopped,
+    /// The thread that owns the replica has not answered in time.
+    #[error("the replica thread does not respond; check the member's disk, CPU and memory")]
+    Unresponsive,
+}
+
 /// The server behind the HTTP endpoints. It provides a [`Probe`], linearizable reads and the JSON gateway.
 pub trait HttpBackend {
     /// The environment in which the JSON gateway runs.
     type Host: Host;
 
-    /// Returns the state of the server for one request to `path`, or `None` if the server is stopping. This
-    /// may wait for another thread.
-    fn probe(&self, path: &str) -> impl Future<Output = Option<impl Probe>>;
+    /// Returns the state of the server for one request to `path`. This may wait for another thread.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server is stopping, or if that thread does not answer in time.
+    fn probe(&self, path: &str) -> impl Future<Output = Result<impl Probe, ProbeError>>;
 
-    /// Performs a linearizable read, subject to the server's request timeout.
+    /// Performs a linearizable read for a health check, which must end within the server's request timeout.
     ///
     /// # Errors
     ///
@@ -479,8 +493,8 @@ pub(crate) mod tests {
             &FakeStatus
         }
 
-        async fn probe(&self, _: &str) -> Option<impl Probe> {
-            Some(self.clone())
+        async fn probe(&self, _: &str) -> Result<impl Probe, ProbeError> {
+            Ok(self.clone())
         }
 
         async fn linearizable_read(&self) -> Result<(), ApiError> {

@@ -6,7 +6,7 @@ use net::grpc::HttpRequest;
 use net::grpc::local::LOCAL_CALL_ID;
 use service::http::access::AccessPolicy;
 use service::http::endpoints::{Cluster, Port, Probe, Traffic, Versions};
-use service::http::serve::HttpBackend;
+use service::http::serve::{HttpBackend, ProbeError};
 use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
 
 use super::node::Member;
@@ -37,8 +37,8 @@ pub(crate) fn http2_request(target: &str, token: Option<&str>) -> HttpRequest {
 impl HttpBackend for Member {
     type Host = Member;
 
-    async fn probe(&self, _: &str) -> Option<impl Probe> {
-        Some(self.clone())
+    async fn probe(&self, _: &str) -> Result<impl Probe, ProbeError> {
+        Ok(self.clone())
     }
 
     async fn linearizable_read(&self) -> Result<(), ApiError> {

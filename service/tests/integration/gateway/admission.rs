@@ -13,7 +13,7 @@ use engine::error::ApiError;
 use net::grpc::{LocalCall, Metadata, Status};
 use service::http::endpoints::{Port, Probe};
 use service::http::gateway::{GatewayResponse, Host};
-use service::http::serve::{HttpBackend, RequestPhase, respond_http2, serve};
+use service::http::serve::{HttpBackend, ProbeError, RequestPhase, respond_http2, serve};
 use service::http::status::StatusBackend;
 use service::{ClientMemory, Config, LocalCaller};
 
@@ -107,7 +107,7 @@ impl Host for Backend {
 impl HttpBackend for Backend {
     type Host = Backend;
 
-    async fn probe(&self, path: &str) -> Option<impl Probe> {
+    async fn probe(&self, path: &str) -> Result<impl Probe, ProbeError> {
         self.member.probe(path).await
     }
 

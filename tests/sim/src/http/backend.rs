@@ -13,7 +13,7 @@ use net::grpc::{LocalCall, Metadata, Status};
 use service::LocalCaller;
 use service::http::endpoints::{Cluster, Probe, Versions};
 use service::http::gateway::Host;
-use service::http::serve::HttpBackend;
+use service::http::serve::{HttpBackend, ProbeError};
 use service::http::status::{BackupReport, FlagReport, StatusBackend, StatusReport};
 
 use crate::settings::REQUEST_BYTES_MAX;
@@ -39,8 +39,8 @@ impl Host for Backend {
 impl HttpBackend for Backend {
     type Host = Backend;
 
-    async fn probe(&self, _: &str) -> Option<impl Probe> {
-        None::<NoProbe>
+    async fn probe(&self, _: &str) -> Result<impl Probe, ProbeError> {
+        Err::<NoProbe, _>(ProbeError::Stopped)
     }
 
     async fn linearizable_read(&self) -> Result<(), ApiError> {
