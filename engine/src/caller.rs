@@ -42,6 +42,8 @@ pub enum InternalCall {
     LeaseCheckpoint,
     /// The activation of this member's NOSPACE alarm.
     NoSpaceAlarm,
+    /// A read index that precedes the decision that the quota is exceeded.
+    Quota,
     /// A read index for the verification of an imported or repaired store.
     Verification,
     /// A peer's lease request that has to wait, or a leadership check, numbered by the lease forwarder.

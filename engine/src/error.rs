@@ -114,6 +114,11 @@ api_errors! {
     /// layer appends the cause. etcd has no such error.
     TimeoutStuck, Unavailable,
         "etcdserver: request timed out, because the member is stuck; its outcome is unknown";
+    /// A write has no effect, because it does not fit within the quota and reclaim has not made room for it in time.
+    /// etcd has no such error.
+    AwaitingReclaim, Unavailable,
+        "etcdserver: request timed out, because the database is at its quota and compacted data is not freed yet; \
+         try again, and check for slow readers and a slow disk";
     /// A write took effect, but its response needed too much memory. etcd has no such error.
     ResponseDropped, ResourceExhausted,
         "etcdserver: the request was applied, but its response is too large; read fewer keys in one request";

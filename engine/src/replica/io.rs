@@ -200,6 +200,8 @@ impl Replica {
                 Event::Failed { call: Internal(InternalCall::Verification), .. } => {
                     self.integrity.on_read(false)
                 }
+                Event::Resume { call: Internal(InternalCall::Quota) } => self.space.on_read(true),
+                Event::Failed { call: Internal(InternalCall::Quota), .. } => self.space.on_read(false),
                 Event::Applied { call, .. } | Event::Resume { call } => self.leases.on_call_resumed(call),
                 Event::Failed { call, .. } => self.leases.on_call_failed(call),
                 Event::Lease { call, times } => self.leases.on_call_completed(call, times, outbox),

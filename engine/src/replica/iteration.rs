@@ -63,6 +63,7 @@ impl Replica {
         self.track_leadership(now);
         self.writes.on_durable(now, self.shared.log.durable());
         self.leases.propose_due(now, &self.shared, &mut self.writes);
+        self.space.advance(now, self.integrity.is_hashing(), &mut self.shared, &mut self.writes);
         self.propose_batch(now);
         self.apply(now)?;
         self.advance_membership(now);
@@ -148,6 +149,7 @@ impl Replica {
                 scheduled.min(self.retention.next_wakeup()).min(self.writes.next_wakeup()).or_now(
                     self.leases.has_work(shared)
                         || self.integrity.has_work()
+                        || self.space.has_work()
                         || shared.can_apply()
                         || shared.loader.has_work(&shared.store),
                 )
@@ -419,7 +421,7 @@ impl Replica {
         }
         self.shared.applies.reuse(batch.results);
         if batch.has_unchecked_growth {
-            self.space.on_unchecked_growth(now, &self.shared, &mut self.writes);
+            self.space.on_unchecked_growth(&self.shared.store);
         }
         for id in self.writes.detect_lost(published.term) {
             self.fail(id, ApiError::Timeout);

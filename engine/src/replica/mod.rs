@@ -135,7 +135,7 @@ pub use retention::RetentionHandle;
 pub use retention::checkpoint::{CheckpointJob, Urgency};
 pub use shared::Mode;
 pub use snapshot::transfers::{Direction, EndedTransfer, TransferProgress};
-pub use space::{Space, SpaceHandle};
+pub use space::{QuotaCheck, Space, SpaceHandle};
 pub use stats::ReplicaStats;
 pub use writes::timings::WriteTimings;
 pub use writes::{Writes, WritesHandle};

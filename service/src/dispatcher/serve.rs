@@ -522,6 +522,10 @@ impl Dispatcher {
                     (Condition::CompactionHash(revision), Some(replica)) => {
                         replica.integrity_mut().wait_for_hash(revision, id)
                     }
+                    (Condition::Room(bytes), Some(replica)) => {
+                        replica.space_mut().wait_for_room(now, id, bytes);
+                        true
+                    }
                     (Condition::Lease(lease, blocker), Some(replica)) => {
                         match blocker {
                             RenewalBlocker::ForwardToLeader => {
@@ -536,8 +540,10 @@ impl Dispatcher {
                 // Most reads do not wait, so the message is copied only when this one does.
                 match condition {
                     _ if !is_waiting => return Ok(None),
-                    // The end of one computation can be the start of the next.
-                    Condition::CompactionHash(_) => CallState::Held(step.hold(Stage::New)),
+                    // By the time that the call resumes, another hash may have begun or the room may be taken.
+                    Condition::CompactionHash(_) | Condition::Room(_) => {
+                        CallState::Held(step.hold(Stage::New))
+                    }
                     _ => CallState::Held(step.hold(Stage::Ready)),
                 }
             }

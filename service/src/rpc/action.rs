@@ -82,7 +82,7 @@ impl Action<'_> {
         match self {
             Action::Reply(_) | Action::Scan(_) | Action::Await(Condition::CompactionHash(_)) => true,
             Action::Submit(_)
-            | Action::Await(Condition::ReadIndex | Condition::Lease(..))
+            | Action::Await(Condition::ReadIndex | Condition::Lease(..) | Condition::Room(_))
             | Action::Defer(_) => false,
         }
     }
@@ -133,6 +133,8 @@ pub enum Condition {
     Lease(LeaseId, RenewalBlocker),
     /// The hash of the compaction at this revision is not being computed.
     CompactionHash(i64),
+    /// The quota has room for a write that adds this many bytes.
+    Room(u64),
 }
 
 /// Work that happens outside the dispatcher.

@@ -26,6 +26,7 @@ mod member_calls;
 mod members;
 mod memory;
 mod node;
+mod quota;
 mod shedding;
 mod suspend;
 mod urgent_reclaim;

@@ -184,7 +184,25 @@ impl Node {
         *self = Node::open(disk, 1 << 42, self.now, |to| *to = config);
     }
 
-    fn open(mut disk: MemDisk, nonce: u64, now: Instant, change: impl FnOnce(&mut replica::Config)) -> Node {
+    /// Reopens the member as after a crash, and returns a client that has connected before the first iteration.
+    pub(crate) fn reopen_with_one_client(&mut self) -> usize {
+        let (disk, config) = (std::mem::take(&mut self.disk), self.config.clone());
+        *self = Node::open_without_running(disk, 1 << 42, self.now, |to| *to = config);
+        self.connect_without_running(ConnKind::Grpc, super::WINDOW, None)
+    }
+
+    fn open(disk: MemDisk, nonce: u64, now: Instant, change: impl FnOnce(&mut replica::Config)) -> Node {
+        let mut node = Node::open_without_running(disk, nonce, now, change);
+        node.run_until_idle();
+        node
+    }
+
+    fn open_without_running(
+        mut disk: MemDisk,
+        nonce: u64,
+        now: Instant,
+        change: impl FnOnce(&mut replica::Config),
+    ) -> Node {
         let mut config = replica::Config::new(7, MemberId(8), 9);
         change(&mut config);
         let mut replica = open::open(config.clone(), &mut disk, None, nonce, now).unwrap().replica;
@@ -222,7 +240,7 @@ impl Node {
                 is_queue_full: (false, false),
             }
         });
-        let mut node = Node {
+        Node {
             replica,
             dispatcher,
             frontend,
@@ -234,9 +252,7 @@ impl Node {
             holds_passwords: false,
             history_reads: Vec::new(),
             config,
-        };
-        node.run_until_idle();
-        node
+        }
     }
 
     /// Opens a gRPC connection and completes the handshake. `window` is the initial window of its streams, in
@@ -252,6 +268,12 @@ impl Node {
 
     /// Opens a connection from the address `remote`, and completes the handshake.
     pub(crate) fn connect_from(&mut self, kind: ConnKind, window: u32, remote: Option<SocketAddr>) -> usize {
+        let client = self.connect_without_running(kind, window, remote);
+        self.run_until_idle();
+        client
+    }
+
+    fn connect_without_running(&mut self, kind: ConnKind, window: u32, remote: Option<SocketAddr>) -> usize {
         let (client, conn) =
             (self.clients.len(), self.dispatcher.connections_mut().accept(self.now, kind, remote));
         let http2 = test_client::Client::new(&[(setting::INITIAL_WINDOW_SIZE, window)]);
@@ -266,7 +288,6 @@ impl Node {
             unread: Vec::new(),
         });
         self.write(client, |_| ());
-        self.run_until_idle();
         client
     }
 

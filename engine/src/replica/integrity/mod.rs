@@ -217,6 +217,12 @@ impl Integrity {
         self.verification.has_work()
     }
 
+    /// Returns whether a hash that may hold up reclaim is ready for its next slice.
+    #[inline]
+    pub(super) fn is_hashing(&self) -> bool {
+        self.hasher.has_work() || self.checker.has_work()
+    }
+
     /// Returns when the next read of a running scrub is due.
     pub(super) fn next_timeout(&self, now: Instant) -> Option<Instant> {
         self.scrubber.next_timeout(now)

@@ -63,7 +63,8 @@ impl Retention {
         shared: &mut SharedState,
         space: &Space,
     ) -> Result<(), Fatal> {
-        if shared.store.awaits_reclaim() && shared.store.has_alarm(AlarmKind::NoSpace) {
+        let has_alarm = || shared.store.has_alarm(AlarmKind::NoSpace);
+        if space.awaits_reclaim() || shared.store.awaits_reclaim() && has_alarm() {
             self.reclaim.expedite(shared.store.published_state().compacted, &mut shared.store);
         }
         // The driver cannot pin the revisions of a response that it has not taken yet. A read that is about
@@ -280,8 +281,8 @@ impl RetentionHandle<'_> {
     }
 
     /// Declares that a client is waiting for the reclaim of the compaction at `revision`. Every thread learns
-    /// this from [`MemberStatus::urgent_compaction`](super::view::MemberStatus::urgent_compaction). While a
-    /// NOSPACE alarm is active, all compactions are urgent without this call.
+    /// this from [`MemberStatus::urgent_compaction`](super::view::MemberStatus::urgent_compaction). While the
+    /// database is at its quota or a NOSPACE alarm is active, all compactions are urgent without this call.
     pub fn expedite_reclaim(&mut self, revision: Revision) {
         self.retention.reclaim.expedite(revision, &mut self.shared.store);
     }

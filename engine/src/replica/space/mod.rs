@@ -7,15 +7,22 @@
 //! | raised | full disks leave the cluster without a quorum that can write; see `monitor`. |
 //! | disarmed | by an operator, or, if that is configured, when the database and most disks have room again. |
 //!
+//! The first two hold only if the database is not about to shrink by itself; see `excess`.
+//!
 //! | module | responsibility |
 //! |---|---|
 //! | `quota` | compare the size of the database with the quota |
+//! | `excess`, `waiters` | let writes wait until it is certain that the quota is exceeded |
+//! | `progress` | record when reclaim last advanced |
 //! | `monitor` | track which members' disks are full |
 //! | `reserve` | keep the reserve file, whose space lets a full member recover |
 
+mod excess;
 mod monitor;
+mod progress;
 mod quota;
 mod reserve;
+mod waiters;
 
 use std::time::Instant;
 
@@ -25,10 +32,13 @@ use storage::disk::{Op, Outcome, Token};
 use super::peers::Peers;
 use super::shared::SharedState;
 use super::writes::Writes;
-use super::{Config, Fatal, InternalCall, WritableStore};
+use super::{CallId, Config, Fatal, InternalCall, WritableStore};
 use crate::error::ApiError;
+use crate::mvcc::reclaim::ReclaimMode;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
+use excess::ExcessCheck;
 use monitor::DiskSpaceMonitor;
+use progress::ReclaimProgress;
 use quota::StorageQuota;
 use reserve::DiskReserve;
 
@@ -36,6 +46,8 @@ use reserve::DiskReserve;
 #[derive(Debug)]
 pub struct Space {
     quota: StorageQuota,
+    excess: ExcessCheck,
+    progress: ReclaimProgress,
     monitor: DiskSpaceMonitor,
     reserve: DiskReserve,
     /// Whether a proposal that activates this member's NOSPACE alarm is pending.
@@ -48,6 +60,8 @@ impl Space {
     pub(super) fn new(config: &Config, has_reserve_file: bool, has_checkpoint: bool) -> Space {
         Space {
             quota: StorageQuota::new(config.quota_bytes),
+            excess: ExcessCheck::default(),
+            progress: ReclaimProgress::default(),
             monitor: DiskSpaceMonitor::new(config),
             reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, has_checkpoint),
             is_alarm_proposed: false,
@@ -143,12 +157,63 @@ impl Space {
         }
     }
 
-    /// Raises the alarm if the database has reached its quota, after writes were published that this member has
-    /// not checked against it.
-    pub(super) fn on_unchecked_growth(&mut self, now: Instant, shared: &SharedState, writes: &mut Writes) {
-        if self.quota.is_reached(shared.store.db_size()) {
-            self.raise_alarm(now, shared, writes);
+    /// Returns whether a write, or the decision to raise the alarm, waits for reclaim to free what it can.
+    #[inline]
+    pub(super) fn awaits_reclaim(&self) -> bool {
+        self.excess.is_active()
+    }
+
+    /// Returns whether [`Space::advance`] has an input to handle.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        self.excess.has_work()
+    }
+
+    /// Continues the writes that wait for room, and raises the alarm once it is certain that the quota is exceeded.
+    /// It must follow reclaim in an iteration. `is_hashing` means that a hash which holds up reclaim is advancing.
+    #[inline]
+    pub(super) fn advance(
+        &mut self,
+        now: Instant,
+        is_hashing: bool,
+        shared: &mut SharedState,
+        writes: &mut Writes,
+    ) {
+        if !self.excess.is_active() {
+            return;
         }
+        // Reclaim does not run while the replay of the WAL leaves entries unpublished.
+        let awaits_entries = self.excess.awaits_entries() || !shared.applies.is_fully_published();
+        self.progress.observe(now, is_hashing || awaits_entries && shared.can_apply(), &shared.store);
+        let is_reclaimed = !shared.store.awaits_reclaim() && !self.awaits_reserve(&shared.store);
+        if self.excess.advance(now, is_reclaimed, &self.quota, &self.progress, shared) {
+            self.on_quota_exceeded(now, shared, writes);
+        }
+    }
+
+    /// Returns whether reclaim is leaving work undone only until the reserve file exists. That is the case right after
+    /// a restore or an import.
+    fn awaits_reserve(&self, store: &WritableStore) -> bool {
+        store.reclaim_state().mode() == ReclaimMode::LowSpace
+            && !self.reserve.lacks_room()
+            && !self.is_disk_full()
+    }
+
+    fn on_quota_exceeded(&mut self, now: Instant, shared: &SharedState, writes: &mut Writes) {
+        self.quota.on_exceeded(shared.store.db_size());
+        self.raise_alarm(now, shared, writes);
+    }
+
+    /// Checks whether the quota is exceeded, after writes were published that this member has not checked against it.
+    pub(super) fn on_unchecked_growth(&mut self, store: &WritableStore) {
+        if self.quota.is_reached(store.db_size()) {
+            self.excess.on_growth();
+        }
+    }
+
+    /// Records the outcome of the read index for [`InternalCall::Quota`].
+    pub(super) fn on_read(&mut self, is_reached: bool) {
+        self.excess.on_read(is_reached);
     }
 
     /// Records that the proposal of this member's alarm has its result, whatever that is.
@@ -190,6 +255,19 @@ fn has_own_alarm(shared: &SharedState) -> bool {
     shared.store.alarms().any(|alarm| alarm == (shared.config.member, AlarmKind::NoSpace))
 }
 
+/// The result of [`SpaceHandle::check_quota`] for a write that is not rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum QuotaCheck {
+    /// The write may be proposed.
+    Fits,
+    /// The write does not fit now, and must wait with [`SpaceHandle::wait_for_room`].
+    MustWait {
+        /// The estimated number of bytes that the write adds.
+        cost_bytes: u64,
+    },
+}
+
 /// The driver's access to [`Space`], from [`Replica::space_mut`](super::Replica::space_mut).
 pub struct SpaceHandle<'a> {
     pub(super) space: &'a mut Space,
@@ -198,21 +276,32 @@ pub struct SpaceHandle<'a> {
 }
 
 impl SpaceHandle<'_> {
-    /// Checks that a write fits within the storage quota, and raises the NOSPACE alarm if it does not.
+    /// Checks whether a write fits within the storage quota. Deletes and compactions always do.
     ///
-    /// The alarm stays active until it is disarmed. A full store still accepts deletes and compactions. This
-    /// check is separate from the admission of the write because it must precede the validation of the request.
+    /// This check is separate from the admission of the write because it must precede the validation of the request.
     ///
     /// # Errors
     ///
-    /// Returns [`ApiError::NoSpace`] if the write does not fit.
-    pub fn check_quota(&mut self, now: Instant, write: &Write<'_>) -> Result<(), ApiError> {
-        let cost = crate::apply::quota::cost(write);
-        if cost == 0 || self.space.quota.admits(self.shared.store.db_size(), cost) {
-            return Ok(());
+    /// Returns [`ApiError::NoSpace`], and raises the NOSPACE alarm, if the write would not even fit an empty database.
+    pub fn check_quota(&mut self, now: Instant, write: &Write<'_>) -> Result<QuotaCheck, ApiError> {
+        let cost_bytes = crate::apply::quota::cost(write);
+        if cost_bytes == 0 || cost_bytes <= self.space.quota.room_bytes(self.shared.store.db_size()) {
+            return Ok(QuotaCheck::Fits);
         }
-        self.space.raise_alarm(now, self.shared, self.writes);
+        if !self.space.quota.is_reached(cost_bytes) {
+            return Ok(QuotaCheck::MustWait { cost_bytes });
+        }
+        self.space.on_quota_exceeded(now, self.shared, self.writes);
         Err(ApiError::NoSpace)
+    }
+
+    /// Makes `call` wait after [`QuotaCheck::MustWait`].
+    ///
+    /// The call is resumed when there is room, and must then be checked again. It fails with [`ApiError::NoSpace`] once
+    /// it is certain that there will be none, which raises the NOSPACE alarm. It times out if neither happens and the
+    /// work that frees space makes no progress for the request timeout.
+    pub fn wait_for_room(&mut self, now: Instant, call: CallId, cost_bytes: u64) {
+        self.space.excess.wait(now, call.into(), cost_bytes);
     }
 }
 

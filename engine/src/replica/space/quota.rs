@@ -9,7 +9,7 @@ const ROOM_PERCENT: u64 = 90;
 /// attempts. It lets the other members reclaim their space too.
 const DISARM_DELAY: Duration = Duration::from_secs(3);
 
-/// Decides whether writes that add data are admitted.
+/// Decides whether writes that add data fit.
 #[derive(Debug)]
 pub(super) struct StorageQuota {
     limit_bytes: Option<u64>,
@@ -27,17 +27,19 @@ impl StorageQuota {
         StorageQuota { limit_bytes, exceeded_at_bytes: None, alarm_peak_bytes: 0, disarm_at: None }
     }
 
-    /// Returns whether a write of `cost` bytes may be added to a database of `size` bytes.
-    ///
-    /// After one rejection, even writes that would fit are rejected until the database shrinks or the alarm
-    /// is disarmed.
-    pub(super) fn admits(&mut self, size: u64, cost: u64) -> bool {
-        let Some(limit) = self.limit_bytes else { return true };
-        let fits = size + cost < limit && self.exceeded_at_bytes.is_none_or(|exceeded_at| size < exceeded_at);
-        if !fits {
-            self.exceeded_at_bytes = Some(size);
+    /// Returns the largest cost in bytes of a write that may be added to a database of `size` bytes.
+    #[inline]
+    pub(super) fn room_bytes(&self, size: u64) -> u64 {
+        if self.exceeded_at_bytes.is_some_and(|exceeded_at| size >= exceeded_at) {
+            return 0;
         }
-        fits
+        self.limit_bytes.map_or(u64::MAX, |limit| limit.saturating_sub(size + 1))
+    }
+
+    /// Records a rejection by a database of `size` bytes. There is no room even for small writes until the database
+    /// shrinks or the alarm is disarmed.
+    pub(super) fn on_exceeded(&mut self, size: u64) {
+        self.exceeded_at_bytes = Some(size);
     }
 
     /// Returns whether a database of `size` bytes has reached the quota.
@@ -107,11 +109,10 @@ mod tests {
     #[test]
     fn exceeded_quota_rejects_small_writes_until_space_is_freed_or_the_alarm_is_disarmed() {
         let mut quota = StorageQuota::new(Some(100));
-        assert!(quota.admits(80, 19));
-        assert!(!quota.admits(80, 20));
-        assert!(!quota.admits(80, 1));
-        assert!(quota.admits(79, 1));
+        assert_eq!([80, 99, 200].map(|size| quota.room_bytes(size)), [19, 0, 0]);
+        quota.on_exceeded(80);
+        assert_eq!([80, 79].map(|size| quota.room_bytes(size)), [0, 20]);
         quota.on_alarm_disarmed();
-        assert!(quota.admits(80, 1));
+        assert_eq!(quota.room_bytes(80), 19);
     }
 }

@@ -64,6 +64,11 @@ impl DiskReserve {
         self.is_space_scarce
     }
 
+    /// Returns whether the file is absent because the disk had no room for it, as opposed to not having been tried.
+    pub(super) fn lacks_room(&self) -> bool {
+        matches!(self.state, FileState::Absent(Some(_)))
+    }
+
     /// Returns whether a checkpoint is due in order to free WAL segments.
     pub(super) fn needs_checkpoint(&self) -> bool {
         self.checkpoints_due > 0

@@ -3,9 +3,11 @@
 use storage::disk::Output;
 
 use super::*;
+use crate::mvcc::reclaim::ReclaimBudget;
 use crate::replica::StuckCause;
 use crate::replica::tests::fixtures::{
-    Clock, alarm, assert_proposes, config, leader, peers, put, shared_state, take_messages, write_revisions,
+    Clock, alarm, assert_proposes, config, leader, peers, put, shared_state, take_messages, take_outcomes,
+    write_revisions,
 };
 use crate::request::AlarmAction::{Activate, Deactivate};
 use crate::request::Compact;
@@ -23,9 +25,37 @@ impl Member {
         Member { space, writes: Writes::new(1), shared: shared_state(config, leader(), now) }
     }
 
-    fn check_quota(&mut self, now: Instant, write: &Write<'_>) -> Result<(), ApiError> {
+    fn check_quota(&mut self, now: Instant, write: &Write<'_>) -> Result<QuotaCheck, ApiError> {
         let Member { space, writes, shared } = self;
         SpaceHandle { space, writes, shared }.check_quota(now, write)
+    }
+
+    /// Makes a write wait that does not fit.
+    fn wait_for_room(&mut self, now: Instant, write: &Write<'_>) {
+        let Ok(QuotaCheck::MustWait { cost_bytes }) = self.check_quota(now, write) else { panic!("no wait") };
+        let Member { space, writes, shared } = self;
+        SpaceHandle { space, writes, shared }.wait_for_room(now, CallId(1), cost_bytes);
+    }
+
+    /// Lets reclaim finish its work.
+    fn reclaim(&mut self) {
+        let store = &mut self.shared.store;
+        let mut budget = ReclaimBudget { steps: 1000, bytes: 1 << 20 };
+        assert_eq!(store.reclaim(store.published_state().compacted, &mut budget), Ok(false));
+    }
+
+    /// Runs the part's step of an iteration, and returns the outcomes of the writes that no longer wait.
+    fn advance(&mut self, now: Instant, is_hashing: bool) -> Vec<Result<(), ApiError>> {
+        self.space.advance(now, is_hashing, &mut self.shared, &mut self.writes);
+        take_outcomes(&mut self.shared.events).into_iter().map(|(_, outcome)| outcome).collect()
+    }
+
+    /// Runs the steps before and after a read index, and returns the outcomes of the second.
+    fn advance_past_read_index(&mut self, now: Instant) -> Vec<Result<(), ApiError>> {
+        assert_eq!(self.advance(now, false), []);
+        self.assert_proposes(&[]);
+        self.space.on_read(true);
+        self.advance(now, false)
     }
 
     fn tick(&mut self, now: Instant, is_blocked: bool) -> bool {
@@ -42,16 +72,21 @@ impl Member {
 fn writes_beyond_the_quota_propose_one_alarm_and_compactions_still_pass() {
     let now = Clock::new().at(0);
     let mut member = Member::new(Config { quota_bytes: Some(64 << 10), ..config() }, now);
-    assert_eq!(member.check_quota(now, &put(b"small")), Ok(()));
+    assert_eq!(member.check_quota(now, &put(b"small")), Ok(QuotaCheck::Fits));
     for _ in 0..2 {
         assert_eq!(member.check_quota(now, &put(&[0; 64 << 10])), Err(ApiError::NoSpace));
     }
-    assert_eq!(member.check_quota(now, &Write::Compact(Compact { physical: false, revision: 1 })), Ok(()));
+    assert_eq!(
+        member.check_quota(now, &Write::Compact(Compact { physical: false, revision: 1 })),
+        Ok(QuotaCheck::Fits)
+    );
     member.assert_proposes(&[alarm(Activate, 1, AlarmKind::NoSpace)]);
 
     // The proposal has failed, so the next write proposes the alarm again.
     member.space.on_alarm_completed();
-    assert_eq!(member.check_quota(now, &put(b"small")), Err(ApiError::NoSpace));
+    member.reclaim();
+    member.wait_for_room(now, &put(b"small"));
+    assert_eq!(member.advance_past_read_index(now), [Err(ApiError::NoSpace)]);
     member.assert_proposes(&[alarm(Activate, 1, AlarmKind::NoSpace)]);
 }
 
@@ -61,9 +96,66 @@ fn writes_of_other_members_raise_the_alarm_only_at_the_quota() {
     for (quota_bytes, expected) in [(1 << 20, vec![]), (1, vec![alarm(Activate, 1, AlarmKind::NoSpace)])] {
         let mut member = Member::new(Config { quota_bytes: Some(quota_bytes), ..config() }, now);
         write_revisions(&mut member.shared.store, 1);
-        member.space.on_unchecked_growth(now, &member.shared, &mut member.writes);
+        member.reclaim();
+        member.space.on_unchecked_growth(&member.shared.store);
+        assert_eq!(member.advance_past_read_index(now), []);
         member.assert_proposes(&expected);
     }
+}
+
+/// Returns a member with a write that waits, because it exceeds the quota by one byte.
+fn member_with_waiting_write(now: Instant) -> Member {
+    let write = put(b"value");
+    let mut member = Member::new(config(), now);
+    write_revisions(&mut member.shared.store, 1);
+    let quota_bytes = member.shared.store.db_size() + crate::apply::quota::cost(&write);
+    member.space.quota = StorageQuota::new(Some(quota_bytes));
+    member.wait_for_room(now, &write);
+    member
+}
+
+#[test]
+fn write_times_out_without_an_alarm_when_the_work_that_frees_space_stalls() {
+    let clock = Clock::new();
+    let mut member = member_with_waiting_write(clock.at(0));
+    for (millis, is_hashing) in [(0, false), (6999, false), (7000, true), (13_999, false)] {
+        assert_eq!(member.advance(clock.at(millis), is_hashing), [], "at {millis} ms");
+    }
+    assert_eq!(member.advance(clock.at(14_000), false), [Err(ApiError::AwaitingReclaim)]);
+    member.assert_proposes(&[]);
+}
+
+#[test]
+fn write_times_out_without_an_alarm_when_there_is_no_read_index() {
+    let clock = Clock::new();
+    let mut member = member_with_waiting_write(clock.at(0));
+    member.reclaim();
+    assert_eq!(member.advance(clock.at(0), false), []);
+    member.space.on_read(false);
+    assert_eq!(member.advance(clock.at(7000), false), [Err(ApiError::DeadlineExceeded)]);
+    member.assert_proposes(&[]);
+}
+
+#[test]
+fn reclaim_that_is_restricted_by_a_missing_reserve_is_final_only_if_the_disk_has_no_room_for_it() {
+    let now = Clock::new().at(0);
+    let mut member = member_with_waiting_write(now);
+    member.space.reserve = DiskReserve::new(4096, false, true);
+    member.shared.store.set_reclaim_mode(ReclaimMode::LowSpace);
+    member.reclaim();
+    assert_eq!(member.advance_past_read_index(now), []);
+    assert!(!member.tick(now, false));
+    assert!(matches!(member.space.poll_disk(), Some((_, Op::Create { .. }))));
+    member.space.on_disk(now, crate::replica::tests::fixtures::disk_full()).unwrap();
+    assert_eq!(member.advance_past_read_index(now), [Err(ApiError::NoSpace)]);
+}
+
+#[test]
+fn shutdown_ends_the_wait_for_room() {
+    let now = Clock::new().at(0);
+    let mut member = member_with_waiting_write(now);
+    member.shared.is_stopping = true;
+    assert_eq!(member.advance(now, false), [Err(ApiError::Stopped)]);
 }
 
 #[test]

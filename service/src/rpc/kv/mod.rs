@@ -15,8 +15,8 @@ use engine::auth::permission::Access;
 use engine::error::ApiError;
 use engine::mvcc::range::{RangeTask, is_single, read_one};
 use engine::mvcc::range_stream::RangeStream;
-use engine::replica::Replica;
 use engine::replica::view::ReadStore;
+use engine::replica::{QuotaCheck, Replica};
 use engine::request::{Range, SortOrder, SortTarget, Txn, Write};
 use engine::response::{
     DeleteResponse, KvList, Kvs, OpResponse, Pairs, PrevKv, RangeResponse, Response, TxnResponse,
@@ -103,7 +103,8 @@ pub fn read(context: &Context<'_>, read: &Read<'_>, store: &impl ReadStore) -> R
     })
 }
 
-/// Handles a write. `is_validated` is set if it has already passed [`check_write`].
+/// Handles a write. `is_validated` is set if it has already passed [`check_write`]. A write that does not fit within
+/// the quota waits until it does, or until it is certain that it will not.
 ///
 /// # Errors
 ///
@@ -115,7 +116,9 @@ pub fn write<'a>(
     is_validated: bool,
     replica: &mut Replica,
 ) -> Result<Action<'a>, Stop> {
-    replica.space_mut().check_quota(context.now, &write)?;
+    if let QuotaCheck::MustWait { cost_bytes } = replica.space_mut().check_quota(context.now, &write)? {
+        return Ok(Action::Await(Condition::Room(cost_bytes)));
+    }
     if !is_validated {
         check_write(&write, context.config.txn_ops_max)?;
     }
