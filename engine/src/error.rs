@@ -119,6 +119,10 @@ api_errors! {
     AwaitingReclaim, Unavailable,
         "etcdserver: request timed out, because the database is at its quota and compacted data is not freed yet; \
          try again, and check for slow readers and a slow disk";
+    /// `Defragment` could not make room on the member's full disk. etcd has no such error.
+    DiskStillFull, ResourceExhausted,
+        "etcdserver: the disk of this member is full, and defragmenting cannot make room on it; \
+         delete other files on that disk or enlarge it, or delete keys and compact, and then try again";
     /// A write took effect, but its response needed too much memory. etcd has no such error.
     ResponseDropped, ResourceExhausted,
         "etcdserver: the request was applied, but its response is too large; read fewer keys in one request";

@@ -8,6 +8,7 @@
 //! structures, such as the queue of scans, also refer to a call only by its key.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
 use bytes::Bytes;
 use engine::replica::CallId;
@@ -95,6 +96,8 @@ pub(crate) struct ReclaimWaiter {
     pub compacted: Revision,
     /// The response of a compaction, or `None` for `Defragment`.
     pub response: Option<Response>,
+    /// When the wait began.
+    pub since: Instant,
 }
 
 /// A streaming call whose token cannot be resolved until a read index is reached, with its buffered messages.
@@ -316,7 +319,7 @@ mod tests {
     #[test]
     fn states_are_found_by_connection_and_by_kind_until_they_are_taken() {
         let mut calls = Calls::default();
-        let waiter = ReclaimWaiter { compacted: Revision(5), response: None };
+        let waiter = ReclaimWaiter { compacted: Revision(5), response: None, since: Instant::now() };
         calls.insert(call(1, 1), health_watch());
         calls.insert(call(2, 1), CallState::AwaitingReclaim(Box::new(waiter)));
         calls.insert(call(2, 3), health_watch());

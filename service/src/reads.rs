@@ -4,8 +4,10 @@
 //! After a cache miss, a scan leaves the queue until the data has been loaded. The queue holds only call
 //! keys; the scans themselves are in the call table.
 
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use engine::error::ApiError;
 use engine::mvcc::scan::Budget;
 use engine::replica::Fatal;
 use engine::replica::view::ReadStore;
@@ -13,7 +15,7 @@ use engine::types::Revision;
 use net::grpc::{Code, Status};
 use storage::sched::{BYTES_PER_UNIT, QUANTUM, Task};
 
-use crate::calls::{CallState, Calls, Wait};
+use crate::calls::{CallState, Calls, ReclaimWaiter, Wait};
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 use crate::open_calls::OpenCalls;
@@ -136,18 +138,28 @@ impl Reads {
         Ok(None)
     }
 
-    /// Returns the calls for which reclaim has finished, with their responses, and makes it urgent for the
-    /// others.
-    pub(crate) fn take_reclaimed(calls: &mut Calls, store: &mut impl ReadStore) -> Vec<(CallKey, Reply)> {
+    /// Returns the calls for which reclaim has finished or cannot help, with their responses, and makes it urgent
+    /// for the others.
+    pub(crate) fn take_reclaimed(
+        now: Instant,
+        calls: &mut Calls,
+        store: &mut impl ReadStore,
+    ) -> Vec<(CallKey, Reply)> {
         let newest = calls.awaiting_reclaim().map(|(_, waiter)| waiter.compacted).max();
         let (Some(newest), Some(replica)) = (newest, store.as_replica()) else { return Vec::new() };
         replica.retention_mut().expedite_reclaim(newest);
-        let finished =
-            calls.awaiting_reclaim().filter(|(_, waiter)| replica.store().is_reclaimed(waiter.compacted));
-        let finished: Vec<CallKey> = finished.map(|(call_key, _)| call_key).collect();
-        let reply = |call_key| match calls.take(call_key)? {
+        let poll = |(call_key, waiter): (CallKey, &ReclaimWaiter)| match waiter.response {
+            Some(_) => replica.store().is_reclaimed(waiter.compacted).then_some((call_key, Ok(()))),
+            None => match replica.space_mut().poll_defragment(now, waiter.since, waiter.compacted) {
+                Poll::Ready(outcome) => Some((call_key, outcome)),
+                Poll::Pending => None,
+            },
+        };
+        let finished: Vec<_> = calls.awaiting_reclaim().filter_map(poll).collect();
+        let reply = |(call_key, outcome): (CallKey, Result<(), ApiError>)| match calls.take(call_key)? {
             CallState::AwaitingReclaim(waiter) => {
-                Some((call_key, waiter.response.map_or(Reply::Message(Vec::new()), Reply::Response)))
+                let success = waiter.response.map_or(Reply::Message(Vec::new()), Reply::Response);
+                Some((call_key, outcome.map_or_else(Reply::from, |()| success)))
             }
             state => unreachable!("a call in state {state:?} is listed as waiting for reclaim"),
         };

@@ -203,7 +203,7 @@ impl Dispatcher {
     /// Continues the scans and the watches, and responds to the calls for which reclaim has finished. While the
     /// member sends its clients elsewhere, it first ends the calls that would wait for a long time.
     fn serve_reads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
-        self.respond_to_reclaim_waiters(store);
+        self.respond_to_reclaim_waiters(now, store);
         let status = store.status();
         self.shedding.advance(now, status.shedding, &mut self.open);
         if let Some(revision) = status.urgent_compaction {
@@ -223,8 +223,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    pub(super) fn respond_to_reclaim_waiters(&mut self, store: &mut impl ReadStore) {
-        for (call_key, reply) in Reads::take_reclaimed(&mut self.open.calls, store) {
+    pub(super) fn respond_to_reclaim_waiters(&mut self, now: Instant, store: &mut impl ReadStore) {
+        for (call_key, reply) in Reads::take_reclaimed(now, &mut self.open.calls, store) {
             self.deliver(call_key, reply, store);
         }
     }

@@ -562,7 +562,7 @@ impl Dispatcher {
                 CallState::Concurrency { request_bytes, _guard: guard }
             }
             Ok(Action::Defer(Job::Reclaim(compacted))) => {
-                CallState::AwaitingReclaim(Box::new(ReclaimWaiter { compacted, response: None }))
+                CallState::AwaitingReclaim(Box::new(ReclaimWaiter { compacted, response: None, since: now }))
             }
         };
         calls.insert(call_key, state);
@@ -730,10 +730,11 @@ impl Dispatcher {
                 Reply::Message(rpc::cluster::member_add(HeaderIds::of(store), &added, &members))
             }
             (ReplyKind::PhysicalCompaction(compacted), Ok(response)) => {
-                let state = CallState::AwaitingReclaim(Box::new(ReclaimWaiter { compacted, response }));
+                let waiter = ReclaimWaiter { compacted, response, since: now };
+                let state = CallState::AwaitingReclaim(Box::new(waiter));
                 // The call may have ended while the compaction was being applied.
                 self.open.with_call(call_key, |open, _| open.calls.insert(call_key, state));
-                self.respond_to_reclaim_waiters(store);
+                self.respond_to_reclaim_waiters(now, store);
                 return Ok(());
             }
             (_, Ok(Some(response))) => {

@@ -13,6 +13,7 @@ mod client_memory;
 mod cluster;
 mod cold_store;
 mod corruption;
+mod defragment;
 mod fairness;
 mod forward;
 mod frontend;

@@ -513,6 +513,11 @@ impl Node {
         bytes
     }
 
+    /// Removes the limit of [`Node::fill_disk`].
+    pub(crate) fn enlarge_disk(&mut self) {
+        self.disk.set_capacity(None);
+    }
+
     /// Returns the total size of all files in bytes.
     pub(crate) fn disk_bytes(&mut self) -> u64 {
         self.disk.list().unwrap().iter().map(|(_, len)| len).sum()

@@ -24,7 +24,8 @@ mod quota;
 mod reserve;
 mod waiters;
 
-use std::time::Instant;
+use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use raft::MemberId;
 use storage::disk::{Op, Outcome, Token};
@@ -36,11 +37,16 @@ use super::{CallId, Config, Fatal, InternalCall, WritableStore};
 use crate::error::ApiError;
 use crate::mvcc::reclaim::ReclaimMode;
 use crate::request::{Alarm, AlarmAction, AlarmKind, Write};
+use crate::types::Revision;
 use excess::ExcessCheck;
 use monitor::DiskSpaceMonitor;
 use progress::ReclaimProgress;
 use quota::StorageQuota;
 use reserve::DiskReserve;
+
+/// `Defragment` fails if the disk is full and reclaim has not advanced for this long. A disk that has room again stops
+/// counting as full sooner, and `etcdctl` gives up later.
+const DEFRAGMENT_STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The part of a replica that owns the quota, the state of the disks, and the NOSPACE alarm.
 #[derive(Debug)]
@@ -48,6 +54,8 @@ pub struct Space {
     quota: StorageQuota,
     excess: ExcessCheck,
     progress: ReclaimProgress,
+    /// The largest size of the history since space became scarce, in bytes, or 0 if it is not scarce.
+    scarce_peak_bytes: u64,
     monitor: DiskSpaceMonitor,
     reserve: DiskReserve,
     /// Whether a proposal that activates this member's NOSPACE alarm is pending.
@@ -62,6 +70,7 @@ impl Space {
             quota: StorageQuota::new(config.quota_bytes),
             excess: ExcessCheck::default(),
             progress: ReclaimProgress::default(),
+            scarce_peak_bytes: 0,
             monitor: DiskSpaceMonitor::new(config),
             reserve: DiskReserve::new(config.reserve_bytes, has_reserve_file, has_checkpoint),
             is_alarm_proposed: false,
@@ -179,7 +188,9 @@ impl Space {
         shared: &mut SharedState,
         writes: &mut Writes,
     ) {
-        if !self.excess.is_active() {
+        self.scarce_peak_bytes =
+            if self.is_scarce() { self.scarce_peak_bytes.max(shared.store.history().size()) } else { 0 };
+        if !self.excess.is_active() && !self.is_disk_full() {
             return;
         }
         // Reclaim does not run while the replay of the WAL leaves entries unpublished.
@@ -302,6 +313,42 @@ impl SpaceHandle<'_> {
     /// work that frees space makes no progress for the request timeout.
     pub fn wait_for_room(&mut self, now: Instant, call: CallId, cost_bytes: u64) {
         self.space.excess.wait(now, call.into(), cost_bytes);
+    }
+
+    /// Returns the outcome of a `Defragment` call that began at `started_at`, when the newest compaction was at
+    /// `compacted`. The call succeeds once reclaim has freed everything up to there, whatever the quota and the alarms.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ApiError::DiskStillFull`] if writes keep waiting for disk space, or if the member lives on the space
+    /// of its reserve file, has freed nothing, and has no room for a new reserve.
+    pub fn poll_defragment(
+        &mut self,
+        now: Instant,
+        started_at: Instant,
+        compacted: Revision,
+    ) -> Poll<Result<(), ApiError>> {
+        let (space, store) = (&mut *self.space, &self.shared.store);
+        if space.is_disk_full() {
+            // Such a member may not even have applied the compaction that its operator has just made.
+            let is_stalled = space.progress.is_stalled(now, started_at, DEFRAGMENT_STALL_TIMEOUT);
+            return if is_stalled { Poll::Ready(Err(ApiError::DiskStillFull)) } else { Poll::Pending };
+        }
+        if !store.is_reclaimed(compacted) {
+            return Poll::Pending;
+        }
+        if !space.is_scarce() {
+            return if space.awaits_reserve(store) { Poll::Pending } else { Poll::Ready(Ok(())) };
+        }
+        // While space is scarce, reclaim shrinks the history only by emptying files.
+        if store.history().size() < space.scarce_peak_bytes {
+            return Poll::Ready(Ok(()));
+        }
+        if space.reserve.probe(now, started_at) {
+            Poll::Pending
+        } else {
+            Poll::Ready(Err(ApiError::DiskStillFull))
+        }
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! The file contains no data, and is deleted when the disk fills up. The freed space is enough for deletes, a
 //! compaction, the checkpoint that makes the compaction durable, and rewritten history chunks until their old
-//! files are deleted. The file is created again when the NOSPACE alarm is disarmed.
+//! files are deleted. The file is created again when the NOSPACE alarm is disarmed, or by a `Defragment` call that
+//! must find out whether the disk has room.
 //!
 //! In between, space is *scarce*: reclaim frees history files one at a time, each with its own checkpoints,
 //! before it rewrites anything more.
@@ -32,6 +33,8 @@ pub(super) struct DiskReserve {
     is_space_scarce: bool,
     /// Number of checkpoints still to be written in order to free WAL segments.
     checkpoints_due: u8,
+    /// When [`DiskReserve::probe`] last scheduled the creation of the file.
+    probed_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +59,7 @@ impl DiskReserve {
             last_token_id: 0,
             is_space_scarce,
             checkpoints_due: if is_space_scarce { CHECKPOINTS_TO_FREE_FILES } else { 0 },
+            probed_at: None,
         }
     }
 
@@ -86,6 +90,15 @@ impl DiskReserve {
         {
             self.state = FileState::ToCreate;
         }
+    }
+
+    /// Schedules the creation of the absent file at once, unless that has been tried at or after `since`. Returns false
+    /// if it has, and the disk had no room.
+    pub(super) fn probe(&mut self, now: Instant, since: Instant) -> bool {
+        if matches!(self.state, FileState::Absent(_)) && self.probed_at.is_none_or(|at| at < since) {
+            (self.state, self.probed_at) = (FileState::ToCreate, Some(now.max(since)));
+        }
+        !matches!(self.state, FileState::Absent(_))
     }
 
     /// Schedules the deletion of the file. Returns true once the file is absent, so that blocked writes can

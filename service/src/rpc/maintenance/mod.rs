@@ -74,7 +74,7 @@ pub(super) fn status(
 
 /// Handles `Defragment`. Reclaim frees space continuously, so the call only waits until the space of everything
 /// compacted so far has been freed. It waits even if reclaim has finished, because a waiting call makes reclaim
-/// do the work that it has postponed.
+/// do the work that it has postponed. It fails if the disk is full and reclaim cannot change that.
 pub(super) fn defragment(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, Stop> {
     replica.auth().check_admin(context.caller.principal())?;
     Ok(Action::Defer(Job::Reclaim(replica.store().published_state().compacted)))
