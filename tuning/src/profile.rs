@@ -75,9 +75,7 @@ impl Host {
             parallelism: std::thread::available_parallelism().map_or(1, Into::into),
             disk_interrupt: cpus::disk_interrupt(log_dir),
             flush: direct_unit.is_ok().then(|| flush::measure(log_dir, FLUSH_BUDGET).ok()).flatten(),
-            disk_bytes: rustix::fs::statvfs(log_dir)
-                .ok()
-                .map(|stats| stats.f_blocks.saturating_mul(stats.f_frsize)),
+            disk_bytes: disk_bytes(log_dir),
             direct_unit,
         }
     }
@@ -262,6 +260,12 @@ pub fn wal_sync(host: &Host, backend: IoBackendKind, requested: Option<WalSync>)
     )
 }
 
+/// Returns the size in bytes of the file system that contains `dir`, or `None` if it reports none.
+fn disk_bytes(dir: &Path) -> Option<u64> {
+    let stats = rustix::fs::statvfs(dir).ok()?;
+    Some(stats.f_blocks.saturating_mul(stats.f_frsize)).filter(|bytes| *bytes > 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -372,5 +376,10 @@ mod tests {
         );
         // A low limit on open files is a problem for either backend.
         assert_eq!(Host { open_files: Some(100), ..host() }.errors().len(), 1);
+    }
+
+    #[test]
+    fn file_system_that_reports_no_size_is_not_small() {
+        assert_eq!(disk_bytes(Path::new("/proc")), None);
     }
 }

@@ -297,18 +297,18 @@ impl DataDir {
     pub fn has_space_for_snapshot(&self) -> bool {
         const FREE_BYTES_MIN: u64 = 1 << 20;
         !self.path.join(FileName::Incoming.path()).exists()
-            || self.free_bytes().is_some_and(|free| free >= FREE_BYTES_MIN)
+            || self.free_bytes().is_none_or(|free| free >= FREE_BYTES_MIN)
     }
 
     /// Returns the free space on the disk of the index and the history in bytes, or `None` if it cannot be
     /// found.
     pub fn free_bytes(&self) -> Option<u64> {
-        File::open(&self.path).and_then(|dir| free_bytes(&dir)).ok()
+        File::open(&self.path).and_then(|dir| free_bytes(&dir)).ok().flatten()
     }
 
     /// Returns the free space on the disk of the WAL in bytes, or `None` if it cannot be found.
     pub fn free_wal_bytes(&self) -> Option<u64> {
-        File::open(self.wal_dir()).and_then(|dir| free_bytes(&dir)).ok()
+        File::open(self.wal_dir()).and_then(|dir| free_bytes(&dir)).ok().flatten()
     }
 
     /// Returns the identity of the member.

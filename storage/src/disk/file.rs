@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use bytes::BytesMut;
 use rustix::fs::{Advice, OFlags, fadvise, fstatvfs};
+use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use super::mapped::{self, TruncationGuard};
@@ -337,21 +338,27 @@ impl FileDisk {
 /// Returns the number of bytes that this process can still write to the file system that contains `file`. For
 /// root, this includes the reserved blocks.
 ///
+/// The result is `None` if the file system does not report its size, as is the case for ramfs and for some FUSE and
+/// network file systems. They report no free blocks either, but are not full.
+///
 /// # Errors
 ///
 /// Returns the error of `fstatvfs`.
-pub fn free_bytes(file: &File) -> io::Result<u64> {
-    let found = fstatvfs(file)?;
+pub fn free_bytes(file: &File) -> io::Result<Option<u64>> {
+    let found = match fstatvfs(file) {
+        Err(Errno::NOSYS | Errno::OPNOTSUPP) => return Ok(None),
+        found => found?,
+    };
     let blocks = if geteuid().is_root() { found.f_bfree } else { found.f_bavail };
-    Ok(blocks.saturating_mul(found.f_frsize))
+    Ok((found.f_blocks > 0 && found.f_frsize > 0).then(|| blocks.saturating_mul(found.f_frsize)))
 }
 
-/// Fails with `StorageFull` unless the file system has `len` free bytes.
+/// Fails with `StorageFull` if the file system is known to have less than `len` free bytes.
 ///
 /// A caller that is waiting for free space retries repeatedly. Without this check, every attempt would fill
 /// the remaining space before failing.
 fn check_free_space(file: &File, len: u64) -> io::Result<()> {
-    match free_bytes(file)? < len {
+    match free_bytes(file)?.is_some_and(|free| free < len) {
         true => Err(io::ErrorKind::StorageFull.into()),
         false => Ok(()),
     }
@@ -574,5 +581,14 @@ mod tests {
             assert_eq!(error.kind, kind, "{op:?}");
             assert!(error.to_string().contains(expected_text), "{error}");
         }
+    }
+
+    #[test]
+    fn file_system_that_reports_no_size_is_not_full() {
+        let without_size = File::open("/proc").unwrap();
+        assert_eq!(free_bytes(&without_size).unwrap(), None);
+        check_free_space(&without_size, u64::MAX).unwrap();
+        let with_size = File::open(std::env::temp_dir()).unwrap();
+        assert_eq!(check_free_space(&with_size, u64::MAX).unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 }

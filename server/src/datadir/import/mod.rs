@@ -214,23 +214,31 @@ impl Progress<'_> {
     }
 }
 
-/// Checks that Kontiki's files fit beside etcd's. Returns their estimated size in bytes.
-fn check_import_space(paths: &Paths, source: &EtcdMember, database_bytes: u64) -> Result<u64, ImportError> {
+/// Checks that Kontiki's files fit beside etcd's. Returns their estimated size in bytes, and whether that
+/// space is known to be free.
+fn check_import_space(
+    paths: &Paths,
+    source: &EtcdMember,
+    database_bytes: u64,
+) -> Result<(u64, bool), ImportError> {
     let entry_bytes: u64 = source.entries.iter().map(|entry| entry.data.len() as u64).sum();
     let wal_bytes = 2 * entry_bytes + WAL_OVERHEAD_BYTES;
-    check_space(&paths.member, database_bytes + wal_bytes)?;
-    check_space(&paths.etcd_wal, wal_bytes)?;
-    Ok(database_bytes + wal_bytes)
+    let is_data_known = check_space(&paths.member, database_bytes + wal_bytes)?;
+    let is_wal_known = check_space(&paths.etcd_wal, wal_bytes)?;
+    Ok((database_bytes + wal_bytes, is_data_known && is_wal_known))
 }
 
-fn check_space(dir: &Path, needed_bytes: u64) -> Result<(), ImportError> {
+/// Checks that `dir` has `needed_bytes` of free space. Returns false if its file system reports no size.
+fn check_space(dir: &Path, needed_bytes: u64) -> Result<bool, ImportError> {
     let free = File::open(dir).and_then(|dir| free_bytes(&dir));
     let free_bytes =
         free.map_err(|error| DataDirError::Io(dir.to_owned(), "find the free space of", error))?;
-    if free_bytes < needed_bytes {
-        return Err(ImportError::NoSpace { path: dir.to_owned(), needed_bytes, free_bytes });
+    match free_bytes {
+        Some(free_bytes) if free_bytes < needed_bytes => {
+            Err(ImportError::NoSpace { path: dir.to_owned(), needed_bytes, free_bytes })
+        }
+        known => Ok(known.is_some()),
     }
-    Ok(())
 }
 
 /// Performs step 2.

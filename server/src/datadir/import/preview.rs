@@ -116,12 +116,13 @@ impl ImportPreview {
     }
 
     /// Checks that there is space to import a database of `database_bytes`. Returns the number of bytes that
-    /// the import needs in the data directory.
+    /// the import needs in the data directory, and whether they are known to be free. They are not on a file
+    /// system that reports no size.
     ///
     /// # Errors
     ///
     /// Returns [`ImportError::NoSpace`] if there is too little, and another error if it cannot be determined.
-    pub fn check_space(&self, database_bytes: u64) -> Result<u64, ImportError> {
+    pub fn check_space(&self, database_bytes: u64) -> Result<(u64, bool), ImportError> {
         check_import_space(&self.paths, &self.source, database_bytes)
     }
 }

@@ -619,6 +619,7 @@ fn members_must_agree_with_raft() {
 fn lack_of_space_is_reported() {
     let dir = EtcdDir::typical();
     assert!(matches!(check_space(&dir.member(), u64::MAX), Err(ImportError::NoSpace { .. })));
+    assert!(!check_space("/proc".as_ref(), u64::MAX).unwrap(), "a file system without a size is not full");
 }
 
 #[test]

@@ -192,7 +192,14 @@ fn check_database(config: &Config, preview: &ImportPreview, report: ReportCheck<
         report(CheckResult::warning(SUBJECT, detail));
     }
     report(match preview.check_space(summary.size_bytes) {
-        Ok(needed) => CheckResult::passed(
+        Ok((needed, false)) => CheckResult::warning(
+            "Free space",
+            format!(
+                "the import needs about {} MiB, and the file system does not report its free space",
+                mebibytes(needed)
+            ),
+        ),
+        Ok((needed, true)) => CheckResult::passed(
             "Free space",
             format!("the import needs about {} MiB, which are free", mebibytes(needed)),
         ),
