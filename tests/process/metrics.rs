@@ -23,6 +23,9 @@ use crate::subject;
 /// The flags of both servers. The long election timeout keeps the first leader in office on a busy machine.
 const FLAGS: [&str; 3] = ["--metrics=extensive", "--snapshot-catchup-entries=5", "--election-timeout=2000"];
 
+/// The series from which etcd's standard dashboard and alert take the latency of the data disk.
+const BACKEND_COMMITS: &str = "etcd_disk_backend_commit_duration_seconds_count";
+
 /// The heading in the reference page below which the metrics that are not exported are listed.
 const ABSENT_HEADING: &str = "## etcd metrics that are not exported";
 
@@ -45,8 +48,8 @@ fn metrics_have_the_types_labels_buckets_and_counts_of_etcd() -> Result<()> {
     let (kontiki, etcd) = (subject::kontiki()?, Binary::etcd()?);
     // Both clusters spend most of their time waiting before they accept a new member.
     let (theirs, ours) = std::thread::scope(|scope| {
-        let theirs = scope.spawn(|| run_scenario(&etcd, "--snapshot-count=20"));
-        let ours = run_scenario(&kontiki, "--kontiki-checkpoint-entries=20");
+        let theirs = scope.spawn(|| run_scenario(&etcd, "--snapshot-count=20", BACKEND_COMMITS));
+        let ours = run_scenario(&kontiki, "--kontiki-checkpoint-entries=20", "kontiki_checkpoints_total");
         (theirs.join().expect("the scenario failed on etcd"), ours)
     });
     let (theirs, ours) = (theirs?, ours?);
@@ -79,6 +82,18 @@ fn metrics_have_the_types_labels_buckets_and_counts_of_etcd() -> Result<()> {
     Ok(())
 }
 
+/// Steady writes that are too few for a checkpoint must still give the dashboard something to show.
+#[test]
+fn backend_commits_are_observed_between_checkpoints() -> Result<()> {
+    let scratch = Scratch::new("commits")?;
+    let mut cluster = Cluster::start(&subject::kontiki()?, Network::Loopback, scratch.path(), 1)?;
+    let member = cluster.clients()[cluster.wait_leader()?];
+    write_until(&mut Client::open(member)?, member, BACKEND_COMMITS, 20.0);
+    let checkpoints = sum(member, "kontiki_checkpoints_total");
+    assert!(checkpoints.is_some_and(|count| count < 4.0), "there were {checkpoints:?} checkpoints");
+    cluster.kill(0)
+}
+
 /// Returns the cells of each row of the Markdown tables in `text`.
 fn rows(text: &str) -> impl Iterator<Item = Vec<&str>> {
     text.lines().filter_map(|line| Some(line.strip_prefix("| ")?.split('|').map(str::trim).collect()))
@@ -89,8 +104,9 @@ fn code_spans(cell: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Runs requests, a snapshot transfer, a promotion and a disconnection on a new cluster. Returns the families
-/// that its members export. `short_log` is the flag that makes the server compact its Raft log often.
-fn run_scenario(binary: &Binary, short_log: &str) -> Result<Families> {
+/// that its members export. `short_log` is the flag that makes the server compact its Raft log often, and the series
+/// `checkpoints` counts the times that it has saved its state.
+fn run_scenario(binary: &Binary, short_log: &str, checkpoints: &str) -> Result<Families> {
     let scratch = Scratch::new("metrics")?;
     let binary = binary.clone().with_flags(&FLAGS).with_flags(&[short_log]);
     let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), 3)?;
@@ -102,7 +118,7 @@ fn run_scenario(binary: &Binary, short_log: &str) -> Result<Families> {
     write_until(&mut client, leader, "etcd_debugging_mvcc_db_compaction_last", 1.0);
 
     // After several checkpoints, the log no longer has its first entries, so a new member needs a snapshot.
-    write_until(&mut client, leader, "etcd_disk_backend_commit_duration_seconds_count", 4.0);
+    write_until(&mut client, leader, checkpoints, 4.0);
     let learner = cluster.add_without_waiting(None, true)?;
     cluster.promote(learner)?;
     cluster.wait_ready(learner)?;

@@ -95,6 +95,9 @@ pub struct Config {
     /// The member counts as idle when it has applied nothing for this long. An idle member writes a
     /// checkpoint if the last one is out of date, and frees cached history.
     pub checkpoint_idle: Duration,
+    /// A checkpoint is due when an applied entry has been in none for this long, however few entries there are. `None`
+    /// means no limit.
+    pub checkpoint_interval: Option<Duration>,
     /// The bytes of history that reclaim may rewrite per second. The limit rises to 16 times this value when
     /// the backlog is large.
     pub reclaim_bytes_per_second: u64,
@@ -149,6 +152,7 @@ impl Config {
             checkpoint_entries: 300_000,
             checkpoint_dirty_bytes: u64::MAX,
             checkpoint_idle: Duration::from_secs(5),
+            checkpoint_interval: None,
             reclaim_bytes_per_second: 64 << 20,
             scrub_interval: Some(Duration::from_secs(24 * 3600)),
             repairs_max: 3,

@@ -1,5 +1,6 @@
 //! Blocking access to the files of the data directory, for startup and for the blocking thread pool.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -7,11 +8,17 @@ use storage::disk::file::FileDisk;
 use storage::disk::record::{Recorder, RecordingDisk};
 use storage::disk::{Disk, DiskError, FileName, IoLimiter, Outcome};
 
+/// The checkpoint interval of a member whose WAL is on another disk than its data. Under light writes, nothing else
+/// would sync the data disk for hours, so neither its latency nor its failure would be noticed. These syncs do not
+/// delay the WAL.
+const SEPARATE_DISK_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// A source of blocking [`Disk`] handles for one data directory. It can be cloned and sent to other threads.
 #[derive(Clone)]
 pub(crate) struct BlockingIo {
     data_dir: PathBuf,
     disk: FileDisk,
+    is_wal_on_data_disk: bool,
     recorder: Option<Recorder>,
     read_delay: Duration,
 }
@@ -31,8 +38,20 @@ impl BlockingIo {
         recorder: Option<Recorder>,
         read_delay: Duration,
     ) -> Result<BlockingIo, DiskError> {
-        let disk = FileDisk::with_wal_dir(&data_dir, wal_dir)?;
-        Ok(BlockingIo { data_dir, disk, recorder, read_delay })
+        let disk = FileDisk::with_wal_dir(&data_dir, &wal_dir)?;
+        let device = |dir: &Path| dir.metadata().ok().map(|metadata| metadata.dev());
+        let is_wal_on_data_disk = device(&data_dir) == device(&wal_dir);
+        Ok(BlockingIo { data_dir, disk, is_wal_on_data_disk, recorder, read_delay })
+    }
+
+    /// Returns whether the WAL is on the same file system as the index and the history.
+    pub(super) fn is_wal_on_data_disk(&self) -> bool {
+        self.is_wal_on_data_disk
+    }
+
+    /// Returns the time after which even a few writes need a checkpoint, or `None` if they never do.
+    pub(crate) fn checkpoint_interval(&self) -> Option<Duration> {
+        (!self.is_wal_on_data_disk).then_some(SEPARATE_DISK_CHECKPOINT_INTERVAL)
     }
 
     /// Returns a handle for use on the current thread.

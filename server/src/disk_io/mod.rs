@@ -161,7 +161,7 @@ impl DiskIo {
                 context.metrics.on_wal_write(len, took);
             }
             if is_durable {
-                context.metrics.wal_fsync.observe(took.as_secs_f64());
+                context.metrics.on_wal_sync(started_at, took, this.blocking.is_wal_on_data_disk());
             }
             context.slow_requests.on_wal_write(now, took);
             this.complete(|replica| replica.on_disk(token, outcome));
@@ -177,9 +177,12 @@ impl DiskIo {
                 self.complete(|replica| replica.on_disk(token, outcome));
             }
             Work::Disk(token, op) => {
-                let is_snapshot_sync = token.owner == Owner::Incoming && matches!(op, Op::Sync { .. });
-                let timer =
-                    is_snapshot_sync.then(|| self.context.metrics.shared.snapshot_fsync.start_timer());
+                let metrics = &self.context.metrics.shared;
+                let timer = match (token.owner, &op) {
+                    (Owner::Incoming, Op::Sync { .. }) => Some(metrics.snapshot_fsync.start_timer()),
+                    (Owner::History, Op::Sync { .. }) => Some(metrics.backend_commit.start_timer()),
+                    _ => None,
+                };
                 let outcome = self.run_disk_op(op).await;
                 drop(timer);
                 self.complete(|replica| replica.on_disk(token, outcome));
@@ -274,17 +277,17 @@ impl DiskIo {
         let metrics = &self.context.metrics.shared;
         self.update_checkpoint_urgency();
         metrics.checkpoint_in_flight.set_flag(true);
+        let syncs = metrics.backend_commit.clone();
         let write = move || {
             let (bytes, mut pace) = (Cell::new(0), blocking.limiter().begin_job(IoPriority::Low));
-            let mut disk = SyncTimer::new(blocking.disk(), &bytes);
+            let mut disk = SyncTimer::new(blocking.disk(), &bytes, syncs);
             let outcome = job.run(&mut disk, || pace(bytes.take()));
-            (job, outcome, disk.sync_time)
+            (job, outcome)
         };
-        let (job, outcome, sync_time) = self.context.runtime.spawn_blocking(write).await;
+        let (job, outcome) = self.context.runtime.spawn_blocking(write).await;
         metrics.checkpoint_in_flight.set_flag(false);
         if job.checkpoint.is_durable() {
-            // Alerts on this metric are meant to detect slow disks, so the deliberate pauses must not count.
-            metrics.backend_commit.observe(sync_time.as_secs_f64());
+            metrics.checkpoints.inc();
         }
         (job, outcome)
     }

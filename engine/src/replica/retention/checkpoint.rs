@@ -10,6 +10,8 @@
 //! 4. A background thread writes the pages. One write of a meta page then switches to the new checkpoint.
 //! 5. Only then are WAL segments released. They are reused once the following checkpoint is durable too.
 
+use std::time::{Duration, Instant};
+
 use raft::LogPosition;
 use storage::disk::Disk;
 use storage::pager::{self, PagerError};
@@ -108,6 +110,9 @@ pub(crate) struct Checkpointer {
     entries_threshold: u64,
     bytes_threshold: u64,
     dirty_threshold: u64,
+    interval: Option<Duration>,
+    /// When `interval` will have passed since the first entry that no checkpoint includes was published.
+    due_at: Option<Instant>,
     phase: Phase,
     /// The last entry that the newest durable checkpoint includes.
     durable: EntryId,
@@ -139,6 +144,8 @@ impl Checkpointer {
             entries_threshold: config.checkpoint_entries,
             bytes_threshold: config.checkpoint_log_bytes,
             dirty_threshold: config.checkpoint_dirty_bytes,
+            interval: config.checkpoint_interval,
+            due_at: None,
             phase: Phase::Idle,
             durable,
             totals_at_begin: WriteTotals { entries: durable.index, ..WriteTotals::default() },
@@ -152,6 +159,13 @@ impl Checkpointer {
     /// Returns whether the modified pages have made the next checkpoint due while one is still being written.
     pub(crate) fn is_outrun(&self, store: &WritableStore) -> bool {
         matches!(self.phase, Phase::Running) && store.pages().dirty_bytes() >= self.dirty_threshold
+    }
+
+    /// Returns whether the entries up to `published` have been in no checkpoint for the configured interval. Call it
+    /// regularly while no checkpoint is running.
+    pub(crate) fn has_interval_passed(&mut self, now: Instant, published: EntryId) -> bool {
+        let Some(interval) = self.interval.filter(|_| published != self.durable) else { return false };
+        now >= *self.due_at.get_or_insert(now + interval)
     }
 
     /// Returns whether a new checkpoint should begin.
@@ -226,6 +240,7 @@ impl Checkpointer {
         let job = Box::new(CheckpointJob { checkpoint, applied: status.published, is_idle: status.is_idle });
         self.phase = Phase::AwaitingDurability { job, position };
         self.totals_at_begin = status.totals;
+        self.due_at = None;
         Ok(())
     }
 
@@ -311,7 +326,7 @@ impl Checkpointer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::fixtures::config;
+    use crate::replica::tests::fixtures::{Clock, config, empty_store};
 
     const DURABLE: EntryId = EntryId { index: 1000, term: 1 };
 
@@ -350,5 +365,21 @@ mod tests {
             [urgency(false, 24), urgency(false, 25), urgency(true, 0)],
             [Urgency::Low, Urgency::High, Urgency::Shutdown]
         );
+    }
+
+    #[test]
+    fn interval_runs_from_the_first_entry_that_is_in_no_checkpoint() {
+        let (clock, status) = (Clock::new(), status_after(1));
+        let config = Config { checkpoint_interval: Some(Duration::from_secs(1)), ..config() };
+        let mut checkpointer = Checkpointer::new(&config, DURABLE);
+        let inputs =
+            [(0, DURABLE), (5000, status.published), (5999, status.published), (6000, status.published)];
+        let passed =
+            inputs.map(|(millis, published)| checkpointer.has_interval_passed(clock.at(millis), published));
+        assert_eq!(passed, [false, false, false, true]);
+        checkpointer
+            .begin(&status, LogPosition(0), &mut empty_store(), &mut ViewPublisher::default())
+            .unwrap();
+        assert!(!checkpointer.has_interval_passed(clock.at(6001), status_after(2).published));
     }
 }

@@ -130,7 +130,9 @@ impl Retention {
                     || reclaim::needs_checkpoint(is_reclaim_done, space.is_scarce(), store),
                 has_new_hash_parts: is_reclaim_done && reclaim.has_parts_to_save(store.history()),
             };
-            if self.checkpointer.is_due(&status) {
+            if self.checkpointer.is_due(&status)
+                || self.checkpointer.has_interval_passed(now, status.published)
+            {
                 let SharedState { log, store, views, loader, .. } = shared;
                 if let Err(miss) = self.checkpointer.begin(&status, log.position(), store, views) {
                     // The next iteration tries again.

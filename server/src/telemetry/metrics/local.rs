@@ -25,6 +25,9 @@ use super::requests::RequestMetrics;
 use super::series::{Contribution, SeriesCache, set_total};
 use crate::telemetry::status::ReplicaStatus;
 
+/// The shortest time between two WAL syncs that count as backend commits. etcd commits its backend at this interval.
+const COMMIT_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The counts of one thread that have not been added to the shared registry yet.
 pub(crate) struct ThreadMetrics {
     /// The registry, for events that are rare enough to be counted there directly.
@@ -34,6 +37,8 @@ pub(crate) struct ThreadMetrics {
     pub lease_ttl: LocalHistogram,
     pub iteration: LocalHistogram,
     pub wal_fsync: LocalHistogram,
+    /// The time from which the next WAL sync also counts as a backend commit.
+    next_commit_at: Cell<Option<Instant>>,
     wal_write: LocalHistogram,
     wal_write_bytes: Cell<u64>,
     hash: LocalHistogram,
@@ -78,6 +83,7 @@ impl ThreadMetrics {
             lease_ttl: shared.lease_ttl.local(),
             iteration: shared.iteration.local(),
             wal_fsync: shared.wal_fsync.local(),
+            next_commit_at: Cell::new(None),
             wal_write: shared.wal_write.local(),
             wal_write_bytes: Cell::new(0),
             hash: shared.hash_duration.local(),
@@ -90,6 +96,16 @@ impl ThreadMetrics {
             dispatcher: DispatcherContributions::default(),
             alarms: SeriesCache::default(),
             shared,
+        }
+    }
+
+    /// Records a WAL sync. If the WAL `is_on_data_disk`, a sample of these syncs also counts as backend commits, because
+    /// they are what makes writes durable on that disk between checkpoints.
+    pub(crate) fn on_wal_sync(&self, started_at: Instant, took: Duration, is_on_data_disk: bool) {
+        self.wal_fsync.observe(took.as_secs_f64());
+        if is_on_data_disk && self.next_commit_at.get().is_none_or(|at| started_at >= at) {
+            self.next_commit_at.set(Some(started_at + COMMIT_SAMPLE_INTERVAL));
+            self.shared.backend_commit.observe(took.as_secs_f64());
         }
     }
 

@@ -28,7 +28,7 @@ pub(super) const ABSENT: &[(&[&str], &str)] = &[
             "etcd_debugging_snap_save_marshalling_duration_seconds",
         ],
         "These describe the `.snap` files that etcd writes periodically. Kontiki keeps that state in its index \
-         checkpoints, which `etcd_disk_backend_commit_duration_seconds` measures.",
+         checkpoints, whose syncs `etcd_disk_backend_commit_duration_seconds` measures.",
     ),
     (
         &[

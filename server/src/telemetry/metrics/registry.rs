@@ -347,8 +347,11 @@ metrics! {
         wal_write_bytes: OptionalGauge, "etcd_disk_wal_write_bytes_total",
             "Number of bytes written to the WAL.";
         backend_commit: Histogram(buckets: DISK), "etcd_disk_backend_commit_duration_seconds",
-            "Time that each index checkpoint spent in fsync, in seconds. The whole checkpoint takes longer, \
-             because it pauses for WAL writes, but it does not block requests.";
+            "Duration of syncs on the disk of the database, in seconds: each sync of a checkpoint and, if the WAL is on \
+             the same file system, at most one WAL sync per 100 ms. Otherwise there is a checkpoint every minute \
+             during writes.";
+        checkpoints: IntCounter, "kontiki_checkpoints_total",
+            "Number of index checkpoints that have been written.";
         checkpoint_in_flight: OptionalGauge, "kontiki_checkpoint_inflight",
             "1 while an index checkpoint is being written, otherwise 0.";
         backend_snapshot: Histogram(buckets: SNAPSHOT), "etcd_disk_backend_snapshot_duration_seconds",

@@ -263,3 +263,23 @@ fn only_the_most_slowed_addresses_are_exported_and_never_a_name() {
     assert_eq!(export(&clients), [(1, 4), (3, 5), (4, 6), (5, 7), (6, 8)].map(series));
     assert_eq!(export(&[(1, 0.0), (2, 3.0)]), [series((2, 3))]);
 }
+
+#[test]
+fn wal_syncs_on_the_data_disk_are_sampled_as_backend_commits() {
+    for (is_on_data_disk, commits) in [(true, 10), (false, 0)] {
+        let (metrics, start) = (ThreadMetrics::new(Arc::default(), false), Instant::now());
+        for millis in (0..1000).step_by(10) {
+            metrics.on_wal_sync(
+                start + Duration::from_millis(millis),
+                Duration::from_millis(3),
+                is_on_data_disk,
+            );
+        }
+        metrics.flush_local();
+        let line = format!("etcd_disk_backend_commit_duration_seconds_bucket{{le=\"0.004\"}} {commits}");
+        assert_has_lines(
+            &metrics.shared.render(),
+            &[&line, "etcd_disk_wal_fsync_duration_seconds_count 100"],
+        );
+    }
+}
