@@ -86,12 +86,12 @@ fn metrics_have_the_types_labels_buckets_and_counts_of_etcd() -> Result<()> {
 #[test]
 fn backend_commits_are_observed_between_checkpoints() -> Result<()> {
     let scratch = Scratch::new("commits")?;
-    let mut cluster = Cluster::start(&subject::kontiki()?, Network::Loopback, scratch.path(), 1)?;
+    let cluster = Cluster::start(&subject::kontiki()?, Network::Loopback, scratch.path(), 1)?;
     let member = cluster.clients()[cluster.wait_leader()?];
     write_until(&mut Client::open(member)?, member, BACKEND_COMMITS, 20.0);
     let checkpoints = sum(member, "kontiki_checkpoints_total");
     assert!(checkpoints.is_some_and(|count| count < 4.0), "there were {checkpoints:?} checkpoints");
-    cluster.kill(0)
+    Ok(())
 }
 
 /// Returns the cells of each row of the Markdown tables in `text`.
