@@ -209,7 +209,8 @@ fn no_step_starts_after_the_time_limit() {
         let tls = TlsState::new(runtime, log.clone(), ConnectionKind::Client, configs, false, Duration::ZERO);
         let mut client = connect(runtime, server).await;
         write(&mut client, &hello).await;
-        let failure = handshake::accept(&tls, listener.accept().await.unwrap(), &[]).await.unwrap_err();
+        let failure =
+            handshake::accept(&tls, listener.accept().await.unwrap(), &[], false).await.unwrap_err();
         assert_eq!(failure.message, "i/o timeout");
         assert_eq!(read(&mut client, &mut [0; 1]).await, 0, "the server has computed a reply");
     });
