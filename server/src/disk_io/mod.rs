@@ -253,6 +253,10 @@ impl DiskIo {
         let blocking = self.blocking.clone();
         match op {
             Op::Read { .. } | Op::Map { .. } => self.run_cold_read(move || blocking.disk().run(op)).await,
+            Op::Write { .. } => {
+                BlockingPool::run(self.context.runtime, JobKind::FileWrite, move || blocking.disk().run(op))
+                    .await
+            }
             _ => self.context.runtime.spawn_blocking(move || blocking.disk().run(op)).await,
         }
     }

@@ -1,8 +1,9 @@
 //! The blocking thread pool of an event loop, and the share of it that each kind of job may occupy.
 //!
 //! Each pool is as large as the sum of the limits of the jobs that run on it, so that one kind of job cannot
-//! starve another. Disk writes have no limit, and use [`Runtime::spawn_blocking`] directly. A name lookup
-//! that finds the share of its kind occupied gets a thread outside the pool; see [`BlockingPool::look_up`].
+//! starve another. Other disk operations, of which few run at a time, use [`Runtime::spawn_blocking`] directly.
+//! A name lookup that finds the share of its kind occupied gets a thread outside the pool; see
+//! [`BlockingPool::look_up`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,9 @@ use super::affinity::{half_of_cpus, reset_affinity, run_off_replica_cpu};
 pub(crate) enum JobKind {
     /// A disk read for a cache miss.
     ColdRead,
+    /// A write to a file other than the WAL. Hundreds can be pending while the disk hangs, and must not delay the
+    /// TLS handshakes of probes and peers.
+    FileWrite,
     /// A step of a TLS handshake with a client.
     ClientHandshake,
     /// A step of a TLS handshake with a peer.
@@ -34,8 +38,9 @@ pub(crate) enum JobKind {
 }
 
 /// The maximum number of concurrent jobs of each kind, in the order of the discriminants.
-const LIMITS: [(JobKind, usize); 7] = [
+const LIMITS: [(JobKind, usize); 8] = [
     (JobKind::ColdRead, engine::mvcc::history::cold::READS_MAX),
+    (JobKind::FileWrite, 4),
     (JobKind::ClientHandshake, 2),
     (JobKind::PeerHandshake, 2),
     (JobKind::Password, 2),
@@ -44,7 +49,7 @@ const LIMITS: [(JobKind, usize); 7] = [
     (JobKind::CertificateLookup, 2),
 ];
 
-/// Size of the replica thread's pool. Four threads are left for disk writes and other work without a limit.
+/// Size of the replica thread's pool. Four threads are left for work without a limit.
 pub(crate) const REPLICA_POOL_SIZE: usize = {
     let (mut size, mut kind) = (4, 0);
     while kind < LIMITS.len() {
@@ -163,7 +168,7 @@ pub(crate) struct BlockingSlot {
 }
 
 impl BlockingSlot {
-    /// Runs `job` on a blocking thread. Except for a disk read, it stays away from the replica thread's CPU.
+    /// Runs `job` on a blocking thread. Except for a disk operation, it stays away from the replica thread's CPU.
     ///
     /// Dropping the future does not cancel a job that has started. The job keeps its slot until it finishes.
     pub(crate) async fn run<T: Send + 'static>(
@@ -173,7 +178,8 @@ impl BlockingSlot {
     ) -> T {
         let BlockingSlot { kind, permit } = self;
         let job = move || {
-            let done = if kind == JobKind::ColdRead { job() } else { run_off_replica_cpu(job) };
+            let is_disk = matches!(kind, JobKind::ColdRead | JobKind::FileWrite);
+            let done = if is_disk { job() } else { run_off_replica_cpu(job) };
             drop(permit);
             done
         };
