@@ -65,6 +65,7 @@ mod resource_limits;
 mod restored;
 mod restrictions;
 mod rounds;
+mod shedding;
 mod snapshot;
 mod soak;
 mod stall;

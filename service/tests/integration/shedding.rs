@@ -12,6 +12,7 @@ use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use net::pb::health::{self, health_check_response::ServingStatus};
 use net::pb::v3lockpb::LockRequest;
 use prost::Message;
+use storage::disk::Owner;
 use test_client::StreamEnd;
 
 use super::cluster::TestCluster;
@@ -276,6 +277,34 @@ fn snapshot_download_continues() {
         node.open_windows(client, stream, 1 << 24);
         node.drain(client);
         assert_eq!(node.stream(client, stream).status, Some(0));
+    });
+}
+
+#[test]
+fn local_read_that_waits_for_the_disk_is_given_up() {
+    on_both_threads(|mut scene| {
+        // The first value leaves the newest part of the history, which is always in memory.
+        scene.write("cold", &"v".repeat(100_000));
+        (0..2).for_each(|_| scene.write("filler", &"v".repeat(1_000_000)));
+        // Unfinished maintenance would load the value again after the restart.
+        scene.cluster.run_for(Duration::from_secs(20));
+        let follower = scene.cluster.nodes.remove(1);
+        let mut config = follower.replica.config().clone();
+        super::no_cache(&mut config);
+        scene.cluster.nodes.insert(1, follower.restart(|to| *to = config));
+        scene.follower().block_disk_ops(Some(Owner::History));
+        scene.cluster.run_for(Duration::from_millis(500));
+        let request = pb::RangeRequest { serializable: true, ..get("cold") };
+        for is_shedding in [false, true] {
+            assert_eq!(scene.follower().accepts_grpc(), !is_shedding);
+            let mut call = start_local(scene.follower(), RANGE, &request);
+            scene.cluster.run_for(Duration::from_secs(4));
+            let status = next::<()>(&mut call).expect("the call has ended").unwrap_err();
+            assert!(
+                status.code == Code::Unavailable && status.message.contains("reads from the disk"),
+                "{status:?}"
+            );
+        }
     });
 }
 

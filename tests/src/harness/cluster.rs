@@ -7,10 +7,12 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use rustls::ClientConfig;
 
 use crate::harness::certificates::{self, CertificateAuthority};
 use crate::harness::client::Client;
@@ -216,6 +218,12 @@ impl Cluster {
     /// Returns the client address of each member.
     pub fn clients(&self) -> Vec<SocketAddr> {
         self.members.iter().map(|member| member.addrs.client).collect()
+    }
+
+    /// Returns the settings of a client that offers `protocols` through ALPN, or `None` in a cluster without TLS.
+    pub fn tls_client(&self, protocols: &[&str]) -> Option<Arc<ClientConfig>> {
+        let authority = self.authority.as_ref()?;
+        Some(certificates::client(authority, Some(&authority.issue("root", &[])), protocols))
     }
 
     /// Returns the network that connects the members.

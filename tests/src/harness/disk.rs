@@ -1,5 +1,5 @@
-//! A dedicated disk for one member: an ext4 file system on a loop device that can be filled, failed or
-//! throttled.
+//! A dedicated disk for one member: an ext4 file system on a loop device that can be filled, frozen, failed
+//! or throttled.
 //!
 //! Throttling uses a cgroup (v1 or v2) that limits write operations per second on the device. It needs a
 //! dedicated device, because on a shared file system it would stall the journal and with it every process.
@@ -105,6 +105,15 @@ impl Disk {
         fs::remove_file(self.dir.join(FILLER))
     }
 
+    /// Makes every write hang until the result is dropped. A process that hangs cannot be killed until then.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `fsfreeze` does.
+    pub fn freeze(&self) -> io::Result<Frozen<'_>> {
+        run("fsfreeze", &["--freeze", &self.dir.display().to_string()]).map(|()| Frozen(self))
+    }
+
     /// Makes every later write and sync fail, as ext4 does after a device error.
     ///
     /// # Errors
@@ -148,6 +157,17 @@ impl Disk {
         };
         fs::write(group.join(file), format!("{start}{rate}"))?;
         fs::write(group.join("cgroup.procs"), id.to_string())
+    }
+}
+
+/// Keeps a [`Disk`] frozen until it is dropped.
+#[derive(Debug)]
+pub struct Frozen<'a>(&'a Disk);
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        // After an error, the test finds that the member does not recover.
+        let _ = run("fsfreeze", &["--unfreeze", &self.0.dir.display().to_string()]);
     }
 }
 
