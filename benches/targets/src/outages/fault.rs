@@ -2,7 +2,8 @@
 //!
 //! Every fault is applied from outside, by the kernel, and is the same for both servers.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
-use kontiki_tests::harness::client::{Client, expect_ok, http_get};
+use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::disk::Disk;
 use kontiki_tests::harness::network::{MemberAddrs, run};
@@ -21,8 +22,6 @@ use kontiki_tests::harness::requests::{compare, op, put, txn};
 
 use super::read_throttle::ReadThrottle;
 
-/// The port at which each member serves its metrics and `/readyz` without TLS, as under kubeadm.
-pub(super) const METRICS_PORT: u16 = 2381;
 /// The number of large values that exceed what a new member has preallocated and what it buffers.
 const FULL_DISK_VALUES: u32 = 768;
 /// The number of large values that exceed the history which Kontiki keeps in its own memory.
@@ -30,6 +29,8 @@ const COLD_STORE_VALUES: u32 = 192;
 const LARGE_VALUE_BYTES: usize = 128 << 10;
 /// The time between two large values.
 const LARGE_VALUE_INTERVAL: Duration = Duration::from_millis(5);
+/// The time between two attempts to take the space that has become free on a full disk.
+const REFILL_INTERVAL: Duration = Duration::from_millis(50);
 /// The size above which packets are dropped, as on a path with a smaller MTU than its ends assume.
 const PACKET_BYTES_MAX: usize = 1400;
 
@@ -52,7 +53,7 @@ impl Fault {
     pub(super) fn description(self) -> &'static str {
         match self {
             Fault::FullDisk => {
-                "Another file takes all free blocks. Both servers preallocate space, so a further client then \
+                "Other files keep taking all free blocks. Both servers preallocate space, so a further client then \
                  writes 96 MiB within four seconds."
             }
             Fault::HungDisk => "The file system is frozen with `fsfreeze`, so no write completes.",
@@ -122,7 +123,15 @@ impl Injection {
         let (to, from) = (format!("ip daddr {ip}"), format!("ip saddr {ip}"));
         match self.fault {
             Fault::FullDisk => {
+                let mut rest = File::create(self.mount_point.join("second-filler"))?;
                 disk.fill()?;
+                // A member may free some of its own space, which this thread takes until the try ends.
+                thread::spawn(move || {
+                    loop {
+                        while rest.write_all(&[0; 4096]).is_ok() {}
+                        thread::sleep(REFILL_INTERVAL);
+                    }
+                });
                 // The fault may make these writes fail. The thread ends with the cluster at the latest.
                 thread::spawn(move || write_large_values(healthy, FULL_DISK_VALUES));
             }
@@ -154,14 +163,10 @@ impl Injection {
         let process = cluster.members()[self.victim].process().context("the member has no process")?;
         let is_running = process.is_running();
         match self.fault {
-            Fault::FullDisk if is_running => {
-                let metrics = http_get((self.addrs.client.ip(), METRICS_PORT).into(), "/metrics")?;
-                ensure!(metrics.contains("\nkontiki_disk_full 1"), "the member has not run out of space");
-            }
             Fault::FullDisk => {
-                let has_no_space =
-                    process.lines().iter().any(|line| line.contains("no space left on device"));
-                ensure!(has_no_space, "the member has exited, but not for lack of space");
+                let has_logged = |text| process.wait_for_line(text, Duration::ZERO);
+                let has_run_out = has_logged("no space left on device") || has_logged("disk is full");
+                ensure!(has_run_out, "the member has not run out of space");
             }
             Fault::Kill => ensure!(!is_running, "the member is still running"),
             _ if !is_running => bail!("the member has exited"),

@@ -13,10 +13,12 @@ use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::scratch::{Scratch, workspace};
 use kontiki_tests::harness::server::Binary;
 
-use super::fault::{Injection, METRICS_PORT};
+use super::fault::Injection;
 use super::row::{FAULT_DURATION, Figures, Row, parse_numbers};
 
 const MEMBERS: usize = 3;
+/// The port at which each member serves `/readyz` without TLS, as under kubeadm.
+const METRICS_PORT: u16 = 2381;
 
 /// Builds the Go client. Go caches the build, so repeated calls are cheap.
 pub(super) fn build_client() -> Result<()> {
