@@ -230,6 +230,8 @@ fn compatibility_checks(server: Server) -> Vec<Check> {
         }
     }
     checks.push(server.check("envtest/switch", [script("borrowed/envtest/switch.sh", &[])]));
+    let full_disk = script("borrowed/envtest/full-disk.sh", &["--threads", "3"]);
+    checks.push(server.check("envtest/full-disk", [full_disk]));
     for client in ["go", "etcdctl", "members", "python", "patroni", "node", "java", "rust"] {
         let steps = [get_etcd(&["etcd36", "etcd37"]), script("clients/run.sh", &[&server.path(), client])];
         checks.push(server.check(&format!("clients/{client}"), steps));

@@ -100,13 +100,16 @@ type node struct {
 	local         *url.URL
 	peer, metrics string
 	flags         []string
-	logPath       string
-	process       *exec.Cmd
+	// disk is the parent of the data directory.
+	disk    string
+	logPath string
+	process *exec.Cmd
 }
 
-// startEtcdCluster starts three etcd members as kubeadm does: the first founds the cluster, and each other
-// joins as a learner and is then promoted. The flags are those of kubeadm 1.34.
-func startEtcdCluster(t *testing.T, ca *authority, etcdDir string) []*node {
+// startCluster runs program on three nodes as kubeadm does: the first founds the cluster, and each other
+// joins as a learner and is then promoted. The flags are those of kubeadm 1.34. etcdDir contains etcdctl, and
+// newDisk returns a directory for the data of a node.
+func startCluster(t *testing.T, ca *authority, program, etcdDir string, newDisk func(*testing.T) string) []*node {
 	var nodes []*node
 	var initialCluster []string
 	for number := 1; number <= 3; number++ {
@@ -118,7 +121,7 @@ func startEtcdCluster(t *testing.T, ca *authority, etcdDir string) []*node {
 				ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 			})
 		}
-		n := &node{name: name, local: freeURL(t, "https"), metrics: freeURL(t, "http").String()}
+		n := &node{name: name, disk: newDisk(t), local: freeURL(t, "https"), metrics: freeURL(t, "http").String()}
 		n.peer = fmt.Sprintf("https://%s:%s", address, freeURL(t, "https").Port())
 		n.logPath = filepath.Join(directory, "log")
 		advertised := fmt.Sprintf("https://%s:%s", address, n.local.Port())
@@ -127,7 +130,7 @@ func startEtcdCluster(t *testing.T, ca *authority, etcdDir string) []*node {
 			"--advertise-client-urls=" + advertised,
 			"--cert-file=" + ca.path(name+"-server.crt"),
 			"--client-cert-auth=true",
-			"--data-dir=" + filepath.Join(directory, "data"),
+			"--data-dir=" + filepath.Join(n.disk, "data"),
 			"--feature-gates=InitialCorruptCheck=true",
 			"--initial-advertise-peer-urls=" + n.peer,
 			"--initial-cluster=" + strings.Join(initialCluster, ","),
@@ -152,17 +155,17 @@ func startEtcdCluster(t *testing.T, ca *authority, etcdDir string) []*node {
 		})
 		nodes = append(nodes, n)
 		if number == 1 {
-			n.start(t, filepath.Join(etcdDir, "etcd"))
+			n.start(t, program)
 		} else {
-			n.join(t, ca, etcdDir, nodes[0])
+			n.join(t, ca, program, etcdDir, nodes[0])
 		}
 		n.waitForProbe(t, "/readyz", 200)
 	}
 	return nodes
 }
 
-// join adds the node to the cluster of first as a learner, starts etcd on it, and promotes it.
-func (n *node) join(t *testing.T, ca *authority, etcdDir string, first *node) {
+// join adds the node to the cluster of first as a learner, starts program on it, and promotes it.
+func (n *node) join(t *testing.T, ca *authority, program, etcdDir string, first *node) {
 	etcdctl := func(args ...string) (output []byte) {
 		args = append(args, "--endpoints="+first.local.String(), "--command-timeout=1m",
 			"--cacert="+ca.path("ca.crt"), "--cert="+ca.path("client.crt"), "--key="+ca.path("client.key"))
@@ -180,7 +183,7 @@ func (n *node) join(t *testing.T, ca *authority, etcdDir string, first *node) {
 		t.Fatalf("etcdctl printed no member ID: %s", output)
 	}
 	n.flags = append(n.flags, "--initial-cluster-state=existing")
-	n.start(t, filepath.Join(etcdDir, "etcd"))
+	n.start(t, program)
 	etcdctl("member", "promote", string(id[1]))
 }
 

@@ -3,7 +3,8 @@
 #
 #   [ONLY=REGEX] run.sh [--threads N] [--auth] [--reference | SUBJECT]
 #
-# ../suite.sh describes the options, and auth_test.go implements --auth. switch.sh runs the test that is left out here.
+# ../suite.sh describes the options, and auth_test.go implements --auth. switch.sh and full-disk.sh run the
+# tests that are left out here.
 # kube-apiserver is built from its Go module, so no binary is downloaded. The first run takes about eight
 # minutes and 2 GiB of build cache. To use an existing program instead, set KUBE_APISERVER to its path.
 set -euo pipefail

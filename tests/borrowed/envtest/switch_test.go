@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -35,7 +36,7 @@ func TestSwitch(t *testing.T) {
 		t.Fatal("run this test with switch.sh")
 	}
 	ca := newAuthority(t)
-	nodes := startEtcdCluster(t, ca, etcdDir)
+	nodes := startCluster(t, ca, filepath.Join(etcdDir, "etcd"), etcdDir, (*testing.T).TempDir)
 	first, last := startAPIServer(t, ca, nodes[0]), startAPIServer(t, ca, nodes[2])
 	populate(t, last)
 	expected := listAll(t, last)
@@ -76,16 +77,22 @@ func TestSwitch(t *testing.T) {
 
 // apiServer is a client of one running kube-apiserver.
 type apiServer struct {
-	client.Client
+	client.WithWatch
 	config *rest.Config
 }
 
-func startAPIServer(t *testing.T, ca *authority, n *node) *apiServer {
+// startAPIServer starts a kube-apiserver that uses the members on nodes.
+func startAPIServer(t *testing.T, ca *authority, nodes ...*node) *apiServer {
+	var endpoints []string
+	for _, n := range nodes {
+		endpoints = append(endpoints, n.local.String())
+	}
 	server := &envtest.APIServer{
-		Path: filepath.Join(os.Getenv("KUBEBUILDER_ASSETS"), "kube-apiserver"), EtcdURL: n.local,
+		Path: filepath.Join(os.Getenv("KUBEBUILDER_ASSETS"), "kube-apiserver"), EtcdURL: nodes[0].local,
 		StartTimeout: hangTimeout, StopTimeout: hangTimeout,
 	}
 	server.Configure().
+		Set("etcd-servers", strings.Join(endpoints, ",")).
 		Set("etcd-cafile", ca.path("ca.crt")).
 		Set("etcd-certfile", ca.path("client.crt")).
 		Set("etcd-keyfile", ca.path("client.key"))
@@ -99,7 +106,7 @@ func startAPIServer(t *testing.T, ca *authority, n *node) *apiServer {
 		envtest.User{Name: "admin", Groups: []string{"system:masters"}},
 		&rest.Config{QPS: 1000, Burst: 1000, WarningHandler: rest.NoWarnings{}})
 	must(t, err)
-	api, err := client.New(admin.Config(), client.Options{})
+	api, err := client.NewWithWatch(admin.Config(), client.Options{})
 	must(t, err)
 	return &apiServer{api, admin.Config()}
 }
