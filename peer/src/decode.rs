@@ -72,7 +72,6 @@ fn message(envelope: &Envelope<'_>, data: &mut DataReader) -> Option<Message> {
                 reason: rejection(body.reason())?,
             })
         }
-        Body::MembershipProbe => member(MembershipBody::Probe),
         Body::MembershipRemoved => member(MembershipBody::Removed),
         Body::HealthReport => health(HealthBody::Report(health_report(envelope.body_as_health_report()?)?)),
         Body::HealthProbe => {

@@ -236,7 +236,6 @@ fn member(builder: &mut Builder, body: &MembershipBody) -> (Body<'static>, Term)
             let reason = rejection(reason);
             body!(builder, MembershipRejected, MembershipRejectedArgs { request_id, reason })
         }
-        MembershipBody::Probe => body!(builder, MembershipProbe, MembershipProbeArgs {}),
         MembershipBody::Removed => body!(builder, MembershipRemoved, MembershipRemovedArgs {}),
     };
     (body, Term(0))

@@ -401,10 +401,10 @@ impl ::flatbuffers::SimpleToVerifyInSlice for Majority {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_BODY: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_BODY: u8 = 43;
+pub const ENUM_MAX_BODY: u8 = 42;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_BODY: [Body; 44] = [
+pub const ENUM_VALUES_BODY: [Body; 43] = [
   Body::NONE,
   Body::PreVote,
   Body::PreVoteReply,
@@ -428,7 +428,6 @@ pub const ENUM_VALUES_BODY: [Body; 44] = [
   Body::LeaseNotFound,
   Body::MembershipChange,
   Body::MembershipRejected,
-  Body::MembershipProbe,
   Body::MembershipRemoved,
   Body::HealthReport,
   Body::HealthProbe,
@@ -479,30 +478,29 @@ impl Body {
   pub const LeaseNotFound: Self = Self(20);
   pub const MembershipChange: Self = Self(21);
   pub const MembershipRejected: Self = Self(22);
-  pub const MembershipProbe: Self = Self(23);
-  pub const MembershipRemoved: Self = Self(24);
-  pub const HealthReport: Self = Self(25);
-  pub const HealthProbe: Self = Self(26);
-  pub const Resigned: Self = Self(27);
-  pub const DiskHasRoom: Self = Self(28);
-  pub const TransferDeclined: Self = Self(29);
-  pub const HashOfCompaction: Self = Self(30);
-  pub const HashOfRevision: Self = Self(31);
-  pub const HashAfterIndex: Self = Self(32);
-  pub const HashResponse: Self = Self(33);
-  pub const HashCompacted: Self = Self(34);
-  pub const HashUnverified: Self = Self(35);
-  pub const SnapshotRequest: Self = Self(36);
-  pub const SnapshotChunk: Self = Self(37);
-  pub const SnapshotProbe: Self = Self(38);
-  pub const SnapshotAck: Self = Self(39);
-  pub const SnapshotSyncing: Self = Self(40);
-  pub const SnapshotUnknownTransfer: Self = Self(41);
-  pub const SnapshotObsolete: Self = Self(42);
-  pub const SnapshotRefused: Self = Self(43);
+  pub const MembershipRemoved: Self = Self(23);
+  pub const HealthReport: Self = Self(24);
+  pub const HealthProbe: Self = Self(25);
+  pub const Resigned: Self = Self(26);
+  pub const DiskHasRoom: Self = Self(27);
+  pub const TransferDeclined: Self = Self(28);
+  pub const HashOfCompaction: Self = Self(29);
+  pub const HashOfRevision: Self = Self(30);
+  pub const HashAfterIndex: Self = Self(31);
+  pub const HashResponse: Self = Self(32);
+  pub const HashCompacted: Self = Self(33);
+  pub const HashUnverified: Self = Self(34);
+  pub const SnapshotRequest: Self = Self(35);
+  pub const SnapshotChunk: Self = Self(36);
+  pub const SnapshotProbe: Self = Self(37);
+  pub const SnapshotAck: Self = Self(38);
+  pub const SnapshotSyncing: Self = Self(39);
+  pub const SnapshotUnknownTransfer: Self = Self(40);
+  pub const SnapshotObsolete: Self = Self(41);
+  pub const SnapshotRefused: Self = Self(42);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 43;
+  pub const ENUM_MAX: u8 = 42;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::NONE,
     Self::PreVote,
@@ -527,7 +525,6 @@ impl Body {
     Self::LeaseNotFound,
     Self::MembershipChange,
     Self::MembershipRejected,
-    Self::MembershipProbe,
     Self::MembershipRemoved,
     Self::HealthReport,
     Self::HealthProbe,
@@ -575,7 +572,6 @@ impl Body {
       Self::LeaseNotFound => Some("LeaseNotFound"),
       Self::MembershipChange => Some("MembershipChange"),
       Self::MembershipRejected => Some("MembershipRejected"),
-      Self::MembershipProbe => Some("MembershipProbe"),
       Self::MembershipRemoved => Some("MembershipRemoved"),
       Self::HealthReport => Some("HealthReport"),
       Self::HealthProbe => Some("HealthProbe"),
@@ -3471,84 +3467,6 @@ impl ::core::fmt::Debug for MembershipRejected<'_> {
       ds.finish()
   }
 }
-pub enum MembershipProbeOffset {}
-#[derive(Copy, Clone, PartialEq)]
-
-pub struct MembershipProbe<'a> {
-  pub _tab: ::flatbuffers::Table<'a>,
-}
-
-impl<'a> ::flatbuffers::Follow<'a> for MembershipProbe<'a> {
-  type Inner = MembershipProbe<'a>;
-  #[inline]
-  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
-    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
-  }
-}
-
-impl<'a> MembershipProbe<'a> {
-
-  #[inline]
-  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
-    MembershipProbe { _tab: table }
-  }
-  #[allow(unused_mut)]
-  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
-    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    _args: &'args MembershipProbeArgs
-  ) -> ::flatbuffers::WIPOffset<MembershipProbe<'bldr>> {
-    let mut builder = MembershipProbeBuilder::new(_fbb);
-    builder.finish()
-  }
-
-}
-
-impl ::flatbuffers::Verifiable for MembershipProbe<'_> {
-  #[inline]
-  fn run_verifier(
-    v: &mut ::flatbuffers::Verifier, pos: usize
-  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
-    v.visit_table(pos)?
-     .finish();
-    Ok(())
-  }
-}
-pub struct MembershipProbeArgs {
-}
-impl<'a> Default for MembershipProbeArgs {
-  #[inline]
-  fn default() -> Self {
-    MembershipProbeArgs {
-    }
-  }
-}
-
-pub struct MembershipProbeBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
-  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
-  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
-}
-impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MembershipProbeBuilder<'a, 'b, A> {
-  #[inline]
-  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MembershipProbeBuilder<'a, 'b, A> {
-    let start = _fbb.start_table();
-    MembershipProbeBuilder {
-      fbb_: _fbb,
-      start_: start,
-    }
-  }
-  #[inline]
-  pub fn finish(self) -> ::flatbuffers::WIPOffset<MembershipProbe<'a>> {
-    let o = self.fbb_.end_table(self.start_);
-    ::flatbuffers::WIPOffset::new(o.value())
-  }
-}
-
-impl ::core::fmt::Debug for MembershipProbe<'_> {
-  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
-    let mut ds = f.debug_struct("MembershipProbe");
-      ds.finish()
-  }
-}
 pub enum MembershipRemovedOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -6042,20 +5960,6 @@ impl<'a> Envelope<'a> {
 
   #[inline]
   #[allow(non_snake_case)]
-  pub fn body_as_membership_probe(&self) -> Option<MembershipProbe<'a>> {
-    if self.body_type() == Body::MembershipProbe {
-      let u = self.body();
-      // Safety:
-      // Created from a valid Table for this object
-      // Which contains a valid union in this slot
-      Some(unsafe { MembershipProbe::init_from_table(u) })
-    } else {
-      None
-    }
-  }
-
-  #[inline]
-  #[allow(non_snake_case)]
   pub fn body_as_membership_removed(&self) -> Option<MembershipRemoved<'a>> {
     if self.body_type() == Body::MembershipRemoved {
       let u = self.body();
@@ -6369,7 +6273,6 @@ impl ::flatbuffers::Verifiable for Envelope<'_> {
           Body::LeaseNotFound => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<LeaseNotFound>>("Body::LeaseNotFound", pos),
           Body::MembershipChange => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipChange>>("Body::MembershipChange", pos),
           Body::MembershipRejected => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipRejected>>("Body::MembershipRejected", pos),
-          Body::MembershipProbe => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipProbe>>("Body::MembershipProbe", pos),
           Body::MembershipRemoved => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<MembershipRemoved>>("Body::MembershipRemoved", pos),
           Body::HealthReport => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HealthReport>>("Body::HealthReport", pos),
           Body::HealthProbe => v.verify_union_variant::<::flatbuffers::ForwardsUOffset<HealthProbe>>("Body::HealthProbe", pos),
@@ -6615,13 +6518,6 @@ impl ::core::fmt::Debug for Envelope<'_> {
         },
         Body::MembershipRejected => {
           if let Some(x) = self.body_as_membership_rejected() {
-            ds.field("body", &x)
-          } else {
-            ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")
-          }
-        },
-        Body::MembershipProbe => {
-          if let Some(x) = self.body_as_membership_probe() {
             ds.field("body", &x)
           } else {
             ds.field("body", &"InvalidFlatbuffer: Union discriminant does not match value.")

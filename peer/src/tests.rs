@@ -196,7 +196,6 @@ fn membership_body() -> impl Strategy<Value = MembershipBody> {
         }),
         (any::<u64>(), prop::sample::select(&REJECTIONS[..]))
             .prop_map(|(request_id, (reason, _))| MembershipBody::Rejected { request_id, reason }),
-        Just(MembershipBody::Probe),
         Just(MembershipBody::Removed),
     ]
 }
@@ -433,7 +432,6 @@ fn one_of_each() -> Vec<Message> {
     let memberships = [
         MembershipBody::Change { term: Term(7), request_id: id, change },
         MembershipBody::Rejected { request_id: id, reason: ChangeRejection::UnhealthyCluster },
-        MembershipBody::Probe,
         MembershipBody::Removed,
     ];
     let report = HealthReport {

@@ -321,8 +321,6 @@ impl Replica {
                         self.fail(RequestId(request_id), reason.into());
                     }
                 }
-                // Only a removed member gets a response to its probe, and that case is handled above.
-                MembershipBody::Probe => {}
                 MembershipBody::Removed => shared.is_removed = true,
             },
             Message::Health { body, .. } => match body {

@@ -104,7 +104,7 @@ impl Replica {
             shared.next_tick += shared.config.heartbeat;
             shared.raft.tick();
         }
-        peers.tick(now, shared);
+        peers.tick(now, &shared.raft);
         if shared.raft.leader().is_some() {
             shared.log.wal_mut().release_cut_segments();
         }

@@ -146,10 +146,8 @@ pub enum MembershipBody {
         /// The reason, which determines the error that the client receives.
         reason: ChangeRejection,
     },
-    /// Checks whether the sender is still a member. The recipient responds only if it is not.
-    Probe,
     /// Informs the recipient that it has been removed. It is the response to any message from a removed
-    /// member.
+    /// member, such as its next health report.
     Removed,
 }
 
@@ -233,23 +231,6 @@ impl Message {
             | Message::Health { to, .. }
             | Message::Snapshot { to, .. }
             | Message::SnapshotRequest { to, .. } => *to,
-        }
-    }
-
-    /// Returns whether this kind of message is sent only by a leader.
-    pub(super) fn is_from_leader(&self) -> bool {
-        match self {
-            Message::Raft(message) => {
-                matches!(message.payload, raft::Payload::Append { .. } | raft::Payload::Heartbeat { .. })
-            }
-            Message::Snapshot { body, .. } => {
-                matches!(body, SnapshotBody::Chunk { .. } | SnapshotBody::Probe { .. })
-            }
-            Message::Lease { .. }
-            | Message::Membership { .. }
-            | Message::Health { .. }
-            | Message::Hash { .. }
-            | Message::SnapshotRequest { .. } => false,
         }
     }
 

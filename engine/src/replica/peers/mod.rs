@@ -7,7 +7,7 @@
 //! | `leader` | detect a change of the leader |
 //! | `recovery` | tell the operator which members have lost data |
 //! | `attributes` | record the founding and raise the cluster version |
-//! | `local_member` | register this member's name, and find out whether it has been removed |
+//! | `local_member` | register this member's name and client URLs |
 //!
 //! Changes of the set of members are in `replica::membership`.
 
@@ -81,7 +81,6 @@ impl Peers {
         if !matches!(message, Message::Health { .. }) {
             self.liveness.on_message(now, message.from());
         }
-        self.local_member.on_message(now, message);
     }
 
     /// Records on the leader whether `peer` is recovering, after Raft has handled a message from it.
@@ -125,12 +124,9 @@ impl Peers {
         self.leader.on_late_tick(raft);
     }
 
-    /// Reports on this member's recovery, and asks the peers whether it is still a member, if that is due.
-    pub(super) fn tick(&mut self, now: Instant, shared: &mut SharedState) {
-        self.recovery.on_tick(now, &shared.raft);
-        if !shared.is_removed {
-            self.local_member.probe_membership(now, &shared.raft, &mut shared.outbox);
-        }
+    /// Reports on this member's recovery, if that is due.
+    pub(super) fn tick(&mut self, now: Instant, raft: &Raft) {
+        self.recovery.on_tick(now, raft);
     }
 
     /// On the leader, proposes the founding or a higher cluster version if that is due. Returns whether it did.

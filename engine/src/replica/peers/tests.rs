@@ -4,7 +4,7 @@ use super::handshake::{PeerState, Refusal};
 use super::*;
 use crate::membership::version::TooOld;
 use crate::replica::message::HealthBody;
-use crate::replica::tests::fixtures::{Clock, config, follower, leader, peers, shared_state, take_messages};
+use crate::replica::tests::fixtures::{Clock, config, follower, leader, peers, shared_state};
 
 #[test]
 fn health_message_does_not_make_a_follower_active() {
@@ -50,17 +50,13 @@ fn handshake_of_a_newer_cluster_stops_the_member_for_the_first_reason() {
 }
 
 #[test]
-fn recovering_member_probes_its_peers_unless_it_is_removed() {
-    let clock = Clock::new();
-    for (is_removed, probe_count) in [(false, 2), (true, 0)] {
-        let mut peers = peers(clock.at(0), &[]);
-        let mut shared = SharedState { is_removed, ..shared_state(config(), follower(), clock.at(0)) };
-        PeersHandle { peers: &mut peers, shared: &mut shared }.report_data_loss().unwrap();
-        peers.tick(clock.at(0), &mut shared);
-        peers.tick(clock.at(2000), &mut shared);
-        assert_eq!(peers.poll_notice(), Some(Notice::DataLost));
-        assert_eq!(take_messages(&mut shared.outbox).len(), probe_count);
-    }
+fn loss_of_data_is_noticed_on_the_next_tick() {
+    let now = Clock::new().at(0);
+    let mut peers = peers(now, &[]);
+    let mut shared = shared_state(config(), follower(), now);
+    PeersHandle { peers: &mut peers, shared: &mut shared }.report_data_loss().unwrap();
+    peers.tick(now, &shared.raft);
+    assert_eq!(peers.poll_notice(), Some(Notice::DataLost));
 }
 
 #[test]

@@ -22,7 +22,7 @@ use crate::replica::event::EventQueue;
 use crate::replica::force_new_cluster::simulate_agreement;
 use crate::replica::log::RaftLog;
 use crate::replica::markers::Markers;
-use crate::replica::message::{MembershipBody, Message, Outbox};
+use crate::replica::message::{Message, Outbox};
 use crate::replica::peers::Peers;
 use crate::replica::peers::liveness::PeerLiveness;
 use crate::replica::shared::SharedState;
@@ -171,8 +171,7 @@ pub(crate) fn shared_state(config: Config, raft: Raft, now: Instant) -> SharedSt
 pub(crate) fn peers(now: Instant, active: &[u64]) -> Peers {
     let mut peers = Peers::new(&config(), &[]);
     for &from in active {
-        let body = MembershipBody::Probe;
-        peers.on_message(now, &Message::Membership { from: MemberId(from), to: MemberId(1), body });
+        peers.on_message(now, &Message::SnapshotRequest { from: MemberId(from), to: MemberId(1) });
     }
     peers
 }
