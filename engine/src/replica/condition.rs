@@ -12,7 +12,8 @@ use raft::LogIndex;
 /// If several reasons apply, the member reports the first one in this order, because it explains the later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StuckCause {
-    /// A write of the WAL, the history or a checkpoint is waiting for disk space.
+    /// A write of the WAL, the history or a checkpoint is waiting for disk space, or the member needs a snapshot that
+    /// does not fit.
     DiskFull,
     /// Writes of the WAL do not complete, or those of the history do not and applying has to wait for them.
     DiskWrites,

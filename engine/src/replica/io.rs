@@ -372,7 +372,7 @@ impl Replica {
         transfer_id: u64,
         body: SnapshotBody,
     ) -> Result<(), StepError> {
-        if matches!(body, SnapshotBody::Chunk { .. }) {
+        if matches!(body, SnapshotBody::Chunk { .. }) && !self.shared.snapshot_receiver.is_refusing(now) {
             self.health.on_receiving(from, &self.shared);
         }
         let SharedState { snapshot_receiver: receiver, raft, store, outbox, .. } = &mut self.shared;

@@ -158,7 +158,7 @@ impl Health {
     ) {
         let members = shared.store.members();
         self.reports.expire(now, |peer| members.is_removed(peer) || peers.liveness().has_closed(peer));
-        let stages = self.observe(is_repairing, space.is_disk_full(), shared, writes);
+        let stages = self.observe(now, is_repairing, space.is_disk_full(), shared, writes);
         self.progress.tick(&stages);
         self.act(now, shared, peers);
     }
@@ -166,6 +166,7 @@ impl Health {
     /// Returns the work that is pending in each stage, and how far it has got.
     fn observe(
         &self,
+        now: Instant,
         is_repairing: bool,
         is_disk_full: bool,
         shared: &SharedState,
@@ -192,6 +193,7 @@ impl Health {
         let other_voters = raft.conf_state().voters.iter().filter(|id| **id != config.member);
         Stages {
             is_disk_full,
+            is_refusing_snapshot: shared.snapshot_receiver.is_refusing(now),
             is_repairing: is_repairing || raft.is_recovering(),
             wal_operations: is_wal_pending.then_some(self.wal_operation_count),
             wal_position: is_wal_pending.then_some(log.durable().0),

@@ -20,6 +20,8 @@ pub(super) type Stage = Option<u64>;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Stages {
     pub is_disk_full: bool,
+    /// Whether the leader's snapshot does not fit on the disk, which explains why entries do not arrive.
+    pub is_refusing_snapshot: bool,
     pub is_repairing: bool,
     /// The operations of the WAL, including the preparation of a segment for which a write may wait.
     pub wal_operations: Stage,
@@ -93,9 +95,11 @@ impl Progress {
         self.condition
     }
 
-    /// Returns whether entries have waited for the stuck timeout to be stored or applied, for whatever reason.
+    /// Returns whether entries have waited for the stuck timeout to arrive, to be stored or to be applied, for whatever reason.
     pub(super) fn is_holding_up_entries(&self) -> bool {
-        [self.wal_position, self.history, self.apply].iter().any(|wait| wait.elapsed >= self.stuck_timeout)
+        [self.wal_position, self.history, self.apply, self.receive]
+            .iter()
+            .any(|wait| wait.elapsed >= self.stuck_timeout)
     }
 
     /// Returns whether the link to the leader must be tested. A forwarded write that gets no answer proves
@@ -125,7 +129,10 @@ impl Progress {
         let is_wal_waiting = !self.wal_position.tick(interval, stages.wal_position).is_zero();
         // A retry can take seconds to find the disk full again, so only a durable write shows that it is not.
         let was_full = self.condition == Condition::Stuck(StuckCause::DiskFull);
-        let is_full = stages.is_disk_full || (was_full && is_wal_waiting);
+        let is_cut_off = self.receive.tick(interval, stages.receive) >= timeout;
+        let is_full = stages.is_disk_full
+            || (was_full && is_wal_waiting)
+            || (is_cut_off && stages.is_refusing_snapshot);
 
         self.is_uplink_broken |= self.forward.tick(interval, stages.forward) >= timeout;
         self.is_uplink_broken &= stages.followers.is_none();
@@ -133,7 +140,7 @@ impl Progress {
             (StuckCause::DiskFull, is_full),
             (StuckCause::DiskWrites, write_wait >= timeout),
             (StuckCause::DiskReads, read_wait >= timeout),
-            (StuckCause::NotReceiving, self.receive.tick(interval, stages.receive) >= timeout),
+            (StuckCause::NotReceiving, is_cut_off),
             (StuckCause::NotForwarding, self.is_uplink_broken),
             (StuckCause::NotCommitting, self.tick_followers(stages.followers.as_deref().unwrap_or_default())),
         ];
@@ -190,7 +197,13 @@ mod tests {
 
     #[test]
     fn each_stage_is_stuck_after_two_seconds_without_progress_and_never_while_it_advances() {
-        let cases: [(StuckCause, fn(Stage) -> Stages); 7] = [
+        type MakeStages = fn(Stage) -> Stages;
+        let cases: [(StuckCause, MakeStages); 8] = [
+            (StuckCause::DiskFull, |receive| Stages {
+                receive,
+                is_refusing_snapshot: true,
+                ..Stages::default()
+            }),
             (StuckCause::DiskWrites, |wal_operations| Stages { wal_operations, ..Stages::default() }),
             (StuckCause::DiskWrites, |history| Stages { history, ..Stages::default() }),
             (StuckCause::DiskReads, |apply| Stages { apply, ..Stages::default() }),

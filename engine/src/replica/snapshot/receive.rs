@@ -40,6 +40,9 @@ const DISK_FULL_PAUSE_MIN: Duration = Duration::from_secs(5);
 /// The longest time for which snapshots are refused after one has filled the disk.
 const DISK_FULL_PAUSE_MAX: Duration = Duration::from_secs(320);
 
+/// How long a refusal describes the disk. A leader offers its snapshot again much sooner, if it is still needed.
+const REFUSAL_TTL: Duration = Duration::from_secs(30);
+
 /// The time after a snapshot has filled the disk although it seemed to fit.
 #[derive(Clone, Copy, Debug)]
 struct Pause {
@@ -66,6 +69,8 @@ pub(crate) struct SnapshotReceiver {
     /// The needed and the free space when the current transfer began.
     space: Option<SpaceShortage>,
     pause: Option<Pause>,
+    /// When the latest transfer was refused for lack of space, if it was.
+    refused_at: Option<Instant>,
     /// The WAL position of the snapshot mark, once Raft has accepted the snapshot.
     mark: Option<LogPosition>,
     /// The progress of the transfer, until Raft has accepted the snapshot.
@@ -156,6 +161,11 @@ impl SnapshotReceiver {
         self.free_bytes = free_bytes;
     }
 
+    /// Returns whether the leader's snapshot does not fit on the disk.
+    pub(crate) fn is_refusing(&self, now: Instant) -> bool {
+        self.refused_at.is_some_and(|at| now < at + REFUSAL_TTL)
+    }
+
     /// Returns whether a snapshot of `size_bytes` bytes is worth receiving.
     fn has_space(&self, now: Instant, size_bytes: u64) -> bool {
         let free_bytes = self.free_bytes.unwrap_or(u64::MAX);
@@ -165,7 +175,8 @@ impl SnapshotReceiver {
     }
 
     /// Abandons the current transfer, and tells its sender that the snapshot does not fit.
-    fn refuse(&mut self, (from, transfer_id): (MemberId, u64), outbox: &mut Outbox) {
+    fn refuse(&mut self, now: Instant, (from, transfer_id): (MemberId, u64), outbox: &mut Outbox) {
+        self.refused_at = Some(now);
         let shortage = self.space.expect("the space was recorded when the transfer began");
         outbox.send_snapshot(from, transfer_id, SnapshotBody::Refused(shortage));
         self.end(Err(Some(shortage)));
@@ -203,8 +214,9 @@ impl SnapshotReceiver {
                 let free_bytes = self.free_bytes.unwrap_or(u64::MAX);
                 self.space = Some(SpaceShortage { needed_bytes: size_bytes, free_bytes });
                 if !self.has_space(now, size_bytes) {
-                    return self.refuse((from, transfer_id), outbox);
+                    return self.refuse(now, (from, transfer_id), outbox);
                 }
+                self.refused_at = None;
                 self.spool.insert(Spool::new(raft_message, transfer_id, history.begin_import()))
             }
         };
@@ -336,7 +348,7 @@ impl SnapshotReceiver {
                 let duration = doubled.unwrap_or(DISK_FULL_PAUSE_MIN);
                 let free_bytes = self.space.map_or(0, |space| space.free_bytes);
                 self.pause = Some(Pause { duration, until: now + duration, free_bytes });
-                self.refuse(transfer, outbox);
+                self.refuse(now, transfer, outbox);
             }
             (Operation::Cleanup, Ok(_)) => {}
             // The abandoned spool never created this file, or its last write found the disk full.
@@ -426,8 +438,9 @@ mod tests {
         };
         assert_eq!(take_messages(&mut outbox), [refusal]);
         assert_eq!(receiver.poll_ended().unwrap().shortage, Some(shortage));
+        assert!(receiver.is_refusing(now) && !receiver.is_refusing(now + REFUSAL_TTL));
         receiver.set_free_bytes(Some(1000));
-        assert!(offer(&mut receiver, now, &mut outbox));
+        assert!(offer(&mut receiver, now, &mut outbox) && !receiver.is_refusing(now));
     }
 
     #[test]
