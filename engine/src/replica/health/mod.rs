@@ -225,7 +225,7 @@ impl Health {
                 && !self.progress.is_holding_up_entries()
         };
         let cause = condition.stuck().filter(|cause| !is_tolerable(cause));
-        let is_outpaced = self.tick_outpaced(cause.is_some(), &shared.config);
+        let is_outpaced = self.tick_outpaced(cause, &shared.config);
         self.update_shedding(cause, is_outpaced, shared);
         if let Some(cause) = cause.filter(|_| shared.raft.is_leader()) {
             self.resign(now, cause, is_outpaced, shared, peers);
@@ -246,15 +246,22 @@ impl Health {
         }
     }
 
-    /// Returns whether this member is stuck, and a majority of the voters clearly does better without it.
-    fn tick_outpaced(&mut self, is_stuck: bool, config: &Config) -> bool {
+    /// Returns whether this member is stuck because of `cause`, and a majority of the voters clearly does better
+    /// without it.
+    fn tick_outpaced(&mut self, cause: Option<StuckCause>, config: &Config) -> bool {
         let majority = self.reports.majority();
-        if !is_stuck || majority == Majority::Absent {
+        if cause.is_none() || majority == Majority::Absent {
             self.outpaced_for = Duration::ZERO;
             return false;
         }
         self.outpaced_for += config.heartbeat;
-        majority == Majority::Prompt || self.outpaced_for > SLOW_MAJORITY_TIMEOUTS * config.stuck_timeout()
+        let delay = match cause {
+            _ if majority == Majority::Slow => SLOW_MAJORITY_TIMEOUTS * config.stuck_timeout(),
+            // If the fault is at the leader's end, the other followers are about to say so, and the leader steps down.
+            Some(StuckCause::NotReceiving | StuckCause::NotForwarding) => config.retry_interval(),
+            _ => Duration::ZERO,
+        };
+        self.outpaced_for > delay
     }
 
     fn update_shedding(&mut self, cause: Option<StuckCause>, is_outpaced: bool, shared: &SharedState) {

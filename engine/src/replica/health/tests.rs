@@ -88,6 +88,19 @@ fn slow_majority_replaces_a_member_only_after_it_has_been_stuck_for_long() {
 }
 
 #[test]
+fn follower_gives_its_leader_time_to_take_the_blame_for_a_link() {
+    let stages = Stages { forward: Some(0), ..Stages::default() };
+    let mut member = Member::new(follower());
+    member.run(25, &stages, &[PROMPT, PROMPT]);
+    assert_eq!(
+        (member.health.condition().stuck(), member.health.shedding()),
+        (Some(StuckCause::NotForwarding), None)
+    );
+    member.run(1, &stages, &[PROMPT, PROMPT]);
+    assert_eq!(member.health.shedding(), Some(StuckCause::NotForwarding));
+}
+
+#[test]
 fn member_calls_its_clients_back_only_when_it_has_caught_up() {
     for (commit, is_behind) in [(0, false), (9, true)] {
         let mut member = Member::new(follower());
