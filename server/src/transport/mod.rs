@@ -48,6 +48,7 @@ use engine::types::{Member, MemberId};
 use handshake::{Handshake, handshake_error, peer_url};
 use lanes::Lanes;
 use local_peer::LocalPeer;
+use net::gocompat::url::Url;
 use peer::connections::{Connections, Timeouts};
 use peer::{self, HandshakeError, Hello, HelloResponse, Lane};
 
@@ -308,18 +309,22 @@ impl<P: PeerSink> Transport<P> {
 }
 
 /// Returns the URLs to try for each peer: first those in the membership, then any others that it has
-/// announced.
+/// announced. A member receives messages on the connections that it dials, so it leaves out the announced URLs
+/// without TLS if the membership has only URLs with TLS.
 ///
 /// Entries of `announced` are deleted if their member was removed or the membership now has the same URLs.
 fn merge_urls(members: &ClusterMembers, announced: &mut PeerUrls) -> PeerUrls {
     announced.retain(|id, urls| {
         !members.is_removed(*id) && members.get(*id).is_none_or(|member| member.peer_urls != *urls)
     });
+    let is_secure = |url: &String| Url::parse(url).is_ok_and(|url| url.scheme().is_secure());
     let mut merged: PeerUrls =
         members.members().map(|member| (member.id, member.peer_urls.clone())).collect();
     for (id, urls) in announced {
         let known = merged.entry(*id).or_default();
-        let additional: Vec<String> = urls.iter().filter(|url| !known.contains(url)).cloned().collect();
+        let requires_tls = !known.is_empty() && known.iter().all(is_secure);
+        let is_wanted = |url: &&String| !known.contains(url) && (!requires_tls || is_secure(url));
+        let additional: Vec<String> = urls.iter().filter(is_wanted).cloned().collect();
         known.extend(additional);
     }
     merged
@@ -355,5 +360,13 @@ mod tests {
         ];
         assert_eq!(merged, expected.map(|(id, urls)| (MemberId(id), urls)).into());
         assert_eq!(announced.into_keys().collect::<Vec<_>>(), [2, 4].map(MemberId));
+    }
+
+    #[test]
+    fn url_without_tls_is_not_dialled_once_the_membership_has_none() {
+        let member = Member { id: MemberId(1), peer_urls: urls(&["https://a:1"]), ..Member::default() };
+        let members = ClusterMembers::from_rows(vec![Row::Member(member)]);
+        let mut announced: PeerUrls = [(MemberId(1), urls(&["http://a:1", "https://a:2"]))].into();
+        assert_eq!(merge_urls(&members, &mut announced)[&MemberId(1)], urls(&["https://a:1", "https://a:2"]));
     }
 }
