@@ -355,7 +355,8 @@ fn waiting_contender_fails_and_leaves_its_key_alone() {
         };
         assert_eq!(run(), None);
         scene.borrow_mut().hang();
-        assert_eq!(run(), Some(Err(stuck())));
+        let unknown = format!("{} (writes to the disk do not complete)", ApiError::TimeoutStuck);
+        assert_eq!(run(), Some(Err(Status::new(Code::Unavailable, unknown))));
         let scene = &mut *scene.borrow_mut();
         scene.recover();
         let found =

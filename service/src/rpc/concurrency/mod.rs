@@ -62,7 +62,7 @@ pub(super) fn begin(
 ///
 /// Each encoded response is passed to `send`: any number of them for
 /// `Observe`, and one for the other methods. If `Lock` or `Campaign` fails while it waits, or `cancel` fires
-/// before it returns, the contender's key is deleted.
+/// before it returns, the contender's key is deleted. A stuck member cannot do that, so it reports an unknown outcome.
 ///
 /// # Errors
 ///
@@ -96,7 +96,20 @@ pub async fn serve(
         }
         method => unreachable!("{method:?} is not a Lock or Election method"),
     };
-    outcome.map(send).map_err(to_status)
+    let is_contender = matches!(method, Method::Lock | Method::ElectionCampaign);
+    outcome
+        .map(send)
+        .map_err(to_status)
+        .map_err(|status| if is_contender { with_unknown_outcome(status) } else { status })
+}
+
+/// Replaces a stuck member's refusal, which means that a call has had no effect, and keeps its cause. The refusal of
+/// one step of a contender says nothing about the key that an earlier step has written.
+fn with_unknown_outcome(status: Status) -> Status {
+    match status.message.strip_prefix(ApiError::Stuck.text()) {
+        Some(cause) => Status::new(status.code, format!("{}{cause}", ApiError::TimeoutStuck)),
+        None => status,
+    }
 }
 
 /// Returns whether the limit on client memory has ended a step with `status`. The code alone does not say so,
