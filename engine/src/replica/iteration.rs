@@ -52,6 +52,11 @@ impl Replica {
                 self.track_leadership(now);
             }
         }
+        // This precedes the iteration's peer messages, so that views stop serving linearizable reads locally
+        // before this member's vote can leave. A member can begin to shed its clients in any mode.
+        if !self.shared.views.is_empty() {
+            self.shared.update_views(self.status());
+        }
         self.advance_snapshots(now)
     }
 
@@ -78,11 +83,6 @@ impl Replica {
         self.drain_raft();
         self.shared.reads.release(self.shared.applies.published().index, &mut self.shared.events);
         self.track_leadership(now);
-        // This precedes the iteration's peer messages, so that views stop serving linearizable reads locally
-        // before this member's vote can leave.
-        if !self.shared.views.is_empty() {
-            self.shared.update_views(self.status());
-        }
 
         let pending_writes = self.pending_writes();
         self.shared.scheduler.set_pending_writes(pending_writes);
