@@ -54,7 +54,8 @@ pub struct Space {
     quota: StorageQuota,
     excess: ExcessCheck,
     progress: ReclaimProgress,
-    /// The largest size of the history since space became scarce, in bytes, or 0 if it is not scarce.
+    /// The largest size of the history since space became scarce or `Defragment` last succeeded, in bytes. It is 0 if
+    /// space is not scarce.
     scarce_peak_bytes: u64,
     monitor: DiskSpaceMonitor,
     reserve: DiskReserve,
@@ -342,6 +343,8 @@ impl SpaceHandle<'_> {
         }
         // While space is scarce, reclaim shrinks the history only by emptying files.
         if store.history().size() < space.scarce_peak_bytes {
+            // The next call must not take the credit for the same space.
+            space.scarce_peak_bytes = store.history().size();
             return Poll::Ready(Ok(()));
         }
         if space.reserve.probe(now, started_at) {
