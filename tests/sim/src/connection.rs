@@ -79,6 +79,10 @@ pub struct Connection {
     ended: VecDeque<EndedCall>,
     /// The number of bytes that the server has written and the client has not read.
     unread_bytes: usize,
+    /// Whether the server has sent its settings.
+    is_established: bool,
+    /// Whether the server has sent GOAWAY.
+    is_going_away: bool,
 }
 
 impl Connection {
@@ -96,6 +100,8 @@ impl Connection {
             token: None,
             ended: VecDeque::new(),
             unread_bytes: 0,
+            is_established: false,
+            is_going_away: false,
         }
     }
 
@@ -109,6 +115,13 @@ impl Connection {
     pub fn begin(&mut self, path: &str, tag: usize) -> u32 {
         let token = self.token.as_deref().map(|token| ("token", token));
         let stream = self.client.open_call(path, token.as_slice());
+        self.tags.insert(stream, tag);
+        stream
+    }
+
+    /// Works like [`Connection::begin`], for a call that has no token and asks to fail if the member has no leader.
+    pub fn begin_with_leader(&mut self, path: &str, tag: usize) -> u32 {
+        let stream = self.client.open_call(path, &[("hasleader", "true")]);
         self.tags.insert(stream, tag);
         stream
     }
@@ -186,6 +199,21 @@ impl Connection {
         self.ended.pop_front()
     }
 
+    /// Returns whether the server has accepted the connection by sending its settings.
+    pub fn is_established(&self) -> bool {
+        self.is_established
+    }
+
+    /// Returns whether the server has sent GOAWAY, after which the client should start no calls here.
+    pub fn is_going_away(&self) -> bool {
+        self.is_going_away
+    }
+
+    /// Returns whether a call is in flight, or has ended and has not been taken.
+    pub fn has_calls(&self) -> bool {
+        !self.tags.is_empty() || !self.ended.is_empty()
+    }
+
     /// Returns the bytes that wait for the server to read them.
     pub fn sent(&self) -> &[u8] {
         &self.client.output
@@ -220,6 +248,12 @@ impl Connection {
                     self.grant_credit(frame.stream, self.window)
                 }
                 FrameKind::Headers | FrameKind::RstStream => self.collect_if_ended(frame.stream),
+                FrameKind::Settings => self.is_established = true,
+                FrameKind::GoAway => {
+                    self.is_going_away = true;
+                    let streams: Vec<u32> = self.tags.keys().copied().collect();
+                    streams.into_iter().for_each(|stream| self.collect_if_ended(stream));
+                }
                 _ => {}
             }
         }
@@ -249,6 +283,8 @@ fn final_status(Stream { status, message, end, .. }: &Stream) -> Option<Result<(
             ))
         }
         (None, Some(StreamEnd::Reset(code))) => Some(Err(CallFailure::Reset(*code))),
+        // The server has not processed a stream that its GOAWAY leaves out.
+        (None, Some(StreamEnd::GoAway(..))) => Some(Err(CallFailure::Reset(Reason::RefusedStream as u32))),
         (None, _) => None,
     }
 }

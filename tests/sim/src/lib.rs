@@ -30,6 +30,7 @@
 //! - [`seeds`] restarts and crashes a single member.
 //! - [`cluster`] runs three or five members under network, process and disk faults.
 //! - [`catch_up`] returns a member to a busy cluster over a slow or distant link.
+//! - [`liveness`] leaves faults in place, and requires the healthy members to serve the clients.
 //! - [`directed`] steers a cluster into situations that random faults rarely produce.
 //! - [`operator`] restores, imports and wipes members. It has its own event loop and checks.
 //! - [`fairness`] attacks every method while well-behaved clients use locks, elections and the gateway.
@@ -77,6 +78,7 @@ pub mod hostile;
 pub mod http;
 pub mod leader_stickiness;
 pub mod links;
+pub mod liveness;
 pub mod memory_checker;
 pub mod model;
 pub mod network;

@@ -13,7 +13,7 @@ use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
 use sim::trace::{Trace, abbreviate};
 use sim::world::{RunError, World};
-use sim::{catch_up, fairness, faults, links, operator};
+use sim::{catch_up, fairness, faults, links, liveness, operator};
 
 /// The single-member seeds that are run when no option is given.
 const DEFAULT_SEEDS: Range<u64> = 0..200;
@@ -85,6 +85,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     links: Option<SeedSelection>,
 
+    /// Run seeds in which faults stay in place or the cluster is slow, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    liveness: Option<SeedSelection>,
+
     /// Run every directed scenario with a range of seeds, or run one scenario and print its trace
     #[arg(long, value_name = "A..B|NAME:N", value_parser = parse_directed_selection)]
     directed: Option<DirectedSelection>,
@@ -101,7 +107,7 @@ struct Args {
     bugs: Option<Option<String>>,
 }
 
-/// The value of `--cluster`, `--disk-faults`, `--recovery`, `--operator`, `--fairness` or `--links`.
+/// The value of `--cluster`, `--disk-faults`, `--recovery`, `--operator`, `--fairness`, `--links` or `--liveness`.
 #[derive(Clone, Debug)]
 enum SeedSelection {
     /// Run this seed once and print its trace.
@@ -148,6 +154,10 @@ fn main() -> ExitCode {
         Args { links: Some(SeedSelection::Many(seeds)), .. } => {
             run_once_each("links", seeds, |seed| links::run(seed, &mut Trace::default()))
         }
+        Args { liveness: Some(SeedSelection::One(seed)), .. } => {
+            print_trace(liveness::world(seed), seed, |world| liveness::run_in(world, seed).map(drop))
+        }
+        Args { liveness: Some(SeedSelection::Many(seeds)), .. } => run_liveness(seeds),
         Args { directed: Some(DirectedSelection::One(scenario, seed)), .. } => {
             print_trace(directed::world(seed), seed, |world| {
                 scenario.run_in(world).map(|progress| println!("sim: {progress}"))
@@ -321,6 +331,29 @@ fn print_links_trace(seed: u64) -> bool {
     trace.lines.iter().flatten().for_each(|line| print!("{line}"));
     println!("trace {:016x}", trace.hash());
     outcome.map_err(|error| println!("links {seed}: {error}")).is_ok()
+}
+
+/// Runs a range of liveness seeds, and prints the failures and how long clients waited for a cluster to recover.
+/// Returns whether all runs passed.
+fn run_liveness(seeds: Range<u64>) -> bool {
+    let (start, mut failed, mut recoveries) = (Instant::now(), 0, Vec::new());
+    run_all(seeds.clone(), liveness::run, |seed, result| match result {
+        Ok(report) if report.recovery_time.is_zero() => {}
+        Ok(report) => recoveries.push((report.recovery_time, seed)),
+        Err(error) => {
+            println!("liveness {seed}: {}", abbreviate(&error));
+            failed += 1;
+        }
+    });
+    recoveries.sort_unstable();
+    if let Some((longest, seed)) = recoveries.last() {
+        let (median, limit) = (recoveries[recoveries.len() / 2].0, liveness::RECOVERY_TIME);
+        println!(
+            "sim: the median recovery took {median:.1?}, the longest {longest:.1?} of {limit:?} (seed {seed})"
+        );
+    }
+    println!("sim: ran {} liveness seeds, {failed} failed, {:.1?}", seeds.count(), start.elapsed());
+    failed == 0
 }
 
 /// Runs each seed once, and prints the failures. Returns whether all runs passed.

@@ -26,7 +26,7 @@ static ROOT_CERTIFICATE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     params.self_signed(&key).expect("the certificate can be signed").der().to_vec()
 });
 
-/// Identifies the connection of a client to a thread. Only a hostile client has more than one.
+/// Identifies the connection of a client to a thread. Most clients have only one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClientId {
     /// The key-value client with this index.
@@ -37,6 +37,9 @@ pub enum ClientId {
     Inspector,
     /// The well-behaved client with this index in a [fairness run](crate::fairness).
     Scripted(usize),
+    /// A connection of a client in a [liveness run](crate::liveness). The fields are the index of the client and
+    /// the number of the connection.
+    Balanced(usize, usize),
     /// A connection of a hostile client. The fields are the index of the client and the number of the
     /// connection. All other clients are called *ordinary*.
     Hostile(usize, usize),
@@ -51,6 +54,7 @@ impl ClientId {
             ClientId::Inspector => (2, 0),
             ClientId::Scripted(index) => (3, index),
             ClientId::Hostile(index, _) => (4, index),
+            ClientId::Balanced(index, _) => (5, index),
         };
         ([10, 0, kind, u8::try_from(index).expect("a run has few clients")], 5000).into()
     }

@@ -54,6 +54,7 @@ pub struct Settings {
     checkpoint_entries: u64,
     checkpoint_idle: Duration,
     history: history::Config,
+    history_unwritten_max: Option<usize>,
     /// The divisor of the grants of the foreground class.
     foreground_divisor: u32,
     reclaim_bytes_per_second: u64,
@@ -128,6 +129,7 @@ impl Settings {
                     ..Default::default()
                 }
             },
+            history_unwritten_max: None,
             foreground_divisor: [4096, 1000, 1][rng.below(3) as usize],
             reclaim_bytes_per_second: [1 << 20, 64 << 20][rng.below(2) as usize],
             background_divisor: [200, 16, 1][rng.below(3) as usize],
@@ -231,6 +233,22 @@ impl Settings {
         (self.checkpoint_entries, self.checkpoint_idle) = (1_000, Duration::from_secs(2));
     }
 
+    /// Chooses the settings of a [liveness run](crate::liveness). Only an injected fault makes a member slow, and
+    /// most runs have no cache for the history, so that apply and client reads need the disk.
+    pub fn use_for_liveness(&mut self, rng: &mut Pcg) {
+        (self.stall_one_in, self.wal_read_fault_one_in) = (u64::MAX, 0);
+        (self.foreground_divisor, self.background_divisor) = (1, 1);
+        self.input_units = service::Config::INPUT_UNITS;
+        self.checkpoint_entries = self.checkpoint_entries.max(15);
+        (self.seal_after, self.checkpoint_idle) = (Duration::from_millis(100), Duration::from_secs(2));
+        (self.append_bytes_max, self.inflight_count_max) = (None, None);
+        self.history.chunk_bytes = self.history.chunk_bytes.min(16 << 10);
+        if !rng.one_in(3) {
+            (self.history.cache_bytes, self.history.mapped_bytes) = (0, 0);
+        }
+        self.history_unwritten_max = rng.one_in(2).then_some(64 << 10);
+    }
+
     /// Returns the replica configuration for these settings.
     pub fn replica_config(&self) -> Config {
         let mut config = Config::new(0xc1, MemberId(FIRST_MEMBER_ID), 1);
@@ -260,6 +278,7 @@ impl Settings {
             config.repairs_max = usize::MAX;
         }
         config.history = self.history;
+        config.history_unwritten_max = self.history_unwritten_max.unwrap_or(config.history_unwritten_max);
         config.scheduling = Policy::DEFAULT.with_smaller_grants(self.background_divisor);
         config.scheduling.shares[Class::Foreground as usize] =
             Policy::DEFAULT.with_smaller_grants(self.foreground_divisor).shares[Class::Foreground as usize];

@@ -47,7 +47,13 @@ pub fn without_faults(seed: u64) -> World {
     new_cluster(Settings::new(&mut Pcg::new(seed)), seed, 3, Clock::default)
 }
 
-fn new_cluster(settings: Settings, seed: u64, members: u64, mut clock: impl FnMut() -> Clock) -> World {
+/// Creates `members` members with empty disks, without starting them.
+pub(crate) fn new_cluster(
+    settings: Settings,
+    seed: u64,
+    members: u64,
+    mut clock: impl FnMut() -> Clock,
+) -> World {
     let nodes = (0..members).map(|_| (MemDisk::new(), clock())).collect();
     let mut checker = Checker::default();
     checker.is_cluster = true;

@@ -176,8 +176,10 @@ impl World {
             reached.push(CoveragePoint::HostileCallRefused);
         }
         // A scripted client takes its own responses.
-        for (client, socket) in
-            thread.sockets.iter_mut().filter(|(id, _)| !matches!(id, ClientId::Scripted(_)))
+        for (client, socket) in thread
+            .sockets
+            .iter_mut()
+            .filter(|(id, _)| !matches!(id, ClientId::Scripted(_) | ClientId::Balanced(..)))
         {
             while let Some(ended) = socket.client.poll_ended() {
                 match client {
@@ -186,7 +188,10 @@ impl World {
                     ClientId::Hostile(..) if ended.status.is_err_and(|failure| failure.is_refusal()) => {
                         reached.push(CoveragePoint::HostileCallRefused);
                     }
-                    ClientId::Hostile(..) | ClientId::Watch(_) | ClientId::Scripted(_) => {}
+                    ClientId::Hostile(..)
+                    | ClientId::Watch(_)
+                    | ClientId::Scripted(_)
+                    | ClientId::Balanced(..) => {}
                 }
             }
         }

@@ -9,6 +9,7 @@ use engine::error::ApiError;
 use engine::lease::lessor::Renewal;
 use engine::membership::version::VersionSupport;
 use engine::replica::CallId;
+use engine::replica::message::Message;
 use engine::types::LeaseId;
 use raft::{ConfState, MemberId};
 use storage::disk::FileName;
@@ -33,6 +34,10 @@ impl World {
                 self.selected
             ));
             let Some(to) = self.nodes.iter().position(|node| node.id == message.to().0) else { continue };
+            if let Some(diverted) = &mut self.diverted {
+                diverted.push_back((self.selected, to, message));
+                continue;
+            }
             let arrivals = self.network.send(&mut self.rng, self.now, self.selected, to, message.clone());
             self.probe_send(&message, arrivals.is_empty());
             for (number, after) in arrivals {
@@ -46,7 +51,11 @@ impl World {
 
     /// Delivers a message to the selected node. Returns `false` if it is dropped there.
     pub(super) fn deliver(&mut self, number: u64) -> bool {
-        let Some(message) = self.network.deliver(number) else { return false };
+        self.network.deliver(number).is_some_and(|message| self.step_message(message))
+    }
+
+    /// Passes `message` to the replica of the selected node. Returns `false` if it is dropped there.
+    pub(super) fn step_message(&mut self, message: Message) -> bool {
         if !self.is_running() || self.process().is_closed() || !self.admits_after_rollback(&message) {
             return false;
         }

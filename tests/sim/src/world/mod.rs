@@ -23,6 +23,8 @@
 //! - [`holds`] keeps chosen messages in flight until a directed scenario releases them.
 //! - [`members`] handles membership changes.
 //! - `disks` injects disk faults into cluster members.
+//! - [`hangs`] makes some operations of a disk hang, or all its writes slow.
+//! - `transport` lets a [liveness run](crate::liveness) carry the messages itself.
 //! - `store_damage` corrupts the index and the history, and follows their repair.
 //! - `data_loss` wipes a member's disk or rolls it back.
 //! - `inspect` reads a member's store and verifies it.
@@ -36,6 +38,7 @@ mod coverage_probes;
 mod data_loss;
 mod disks;
 mod frontend;
+pub mod hangs;
 pub mod holds;
 mod inspect;
 pub mod members;
@@ -43,10 +46,11 @@ mod reopen;
 mod replica_thread;
 mod scripted;
 mod store_damage;
+mod transport;
 mod wal_reads;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::time::{Duration, Instant};
 
 use administrator::Administrator;
@@ -177,6 +181,7 @@ struct Node {
     /// pause.
     paused_until: Duration,
     disk_state: disks::DiskState,
+    hangs: hangs::Hangs,
     store_damage: store_damage::StoreDamage,
     /// The last create or rename, which a power cut undoes. Only the seeded bug `SkipDirectorySync` sets it.
     unsynced_name: Option<Op>,
@@ -198,6 +203,7 @@ impl Node {
             decommissioned,
             paused_until,
             disk_state,
+            hangs: hangs::Hangs::default(),
             store_damage: store_damage::StoreDamage::None,
             unsynced_name,
         }
@@ -215,6 +221,8 @@ pub struct World {
     is_inspection_interrupted: bool,
     /// The network between the nodes.
     pub network: Network,
+    /// The messages that a scenario has yet to take, if it carries them in place of the network.
+    diverted: Option<VecDeque<transport::SentMessage>>,
     holds: holds::Holds,
     /// Checks Raft's safety invariants.
     pub consensus: ConsensusChecker,
@@ -289,6 +297,7 @@ impl World {
             selected: 0,
             is_inspection_interrupted: false,
             network: Network::default(),
+            diverted: None,
             holds: holds::Holds::default(),
             consensus: ConsensusChecker::default(),
             hashes: CompactionHashChecker::default(),
@@ -498,6 +507,7 @@ impl World {
                     return Ok(true);
                 }
                 match process_event {
+                    ProcessEvent::Disk(token) if self.hold_if_hung(token) => return Ok(true),
                     ProcessEvent::Disk(token) => self.complete(token)?,
                     ProcessEvent::Iteration => self.process().next_iteration = None,
                     ProcessEvent::Timer => self.on_timer(),
@@ -640,7 +650,7 @@ impl World {
     }
 
     fn submit(&mut self, token: Token, op: Op) {
-        let after = self.settings.latency(&mut self.rng, &op);
+        let after = self.settings.latency(&mut self.rng, &op) + self.write_delay(&op);
         self.trace.record(format_args!("{} {token:?} {op}\n", self.now.as_micros()));
         if let Some((number, watched)) = &mut self.injected
             && *number == self.nodes[self.selected].disk.operations()

@@ -8,6 +8,7 @@ mod directed;
 mod disks;
 mod fairness;
 mod lagging;
+mod liveness;
 mod members;
 mod operator;
 mod random_runs;

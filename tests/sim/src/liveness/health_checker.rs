@@ -1,0 +1,249 @@
+//! Checks that each member tells the truth about its health, and acts on it only when that helps.
+//!
+//! The checker knows the injected faults, and compares them with what the members report. It shares no logic
+//! with the replica's health part.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use engine::replica::{Condition, Replica, StuckCause};
+use raft::Term;
+
+use super::faults::{Fault, Faults, is_of_disk};
+use super::lanes::Lanes;
+use super::service_checker::{ELECTION_TIMEOUT, RECOVERY_TIME, ServiceChecker};
+use crate::directed::script::id;
+use crate::world::World;
+
+/// The time within which a member must notice that its disk is blocked. It is the stuck timeout and some ticks.
+const DETECTION_TIME: Duration = ELECTION_TIMEOUT.saturating_mul(3);
+
+/// The time within which the peers must know the condition of a member.
+const REPORT_TIME: Duration = ELECTION_TIMEOUT;
+
+/// What the members of a run may say and do, beyond what its faults explain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expectation {
+    /// A minority has faults. The others must be healthy once the cluster has recovered.
+    HealthyMajority,
+    /// A majority has faults, so any member may be waiting for the others.
+    FaultyMajority,
+    /// No member has a fault, and every step takes less than the stuck timeout or reports its progress.
+    Slow,
+    /// No member has a fault, but a write to any disk may take longer than the stuck timeout.
+    EquallyStuck,
+}
+
+/// The observations of one member.
+#[derive(Debug, Default)]
+struct Member {
+    /// Its published index, and since when that has stayed behind the cluster's without advancing.
+    stalled: (u64, Duration),
+    /// Its condition and whether it sheds clients, and since when its condition has been the same.
+    reported: Option<(Condition, bool, Duration)>,
+}
+
+/// The state of the run against which the members' reports are checked.
+#[derive(Clone, Copy)]
+pub(super) struct Truth<'a> {
+    pub world: &'a World,
+    pub lanes: &'a Lanes,
+    pub faults: &'a Faults,
+    pub service: &'a ServiceChecker,
+}
+
+impl Truth<'_> {
+    /// Returns whether `node` hears from any voter that has no fault.
+    pub(super) fn hears_healthy_voter(&self, node: usize) -> bool {
+        let is_voter = |peer| {
+            self.world.replica_of(peer).is_some_and(|replica| replica.raft().conf_state().is_voter(id(peer)))
+        };
+        let is_heard = |peer| peer != node && !self.lanes.link(peer, node).is_cut;
+        (0..self.world.nodes()).any(|peer| is_heard(peer) && is_voter(peer) && !self.faults.is_faulty(peer))
+    }
+
+    /// Returns whether the running voters other than `node` for which `counts` is true are a majority of all.
+    fn has_majority(&self, node: usize, counts: impl Fn(usize) -> bool) -> bool {
+        let Some(conf) = self.world.replica_of(node).map(|replica| replica.raft().conf_state()) else {
+            return false;
+        };
+        let peers = (0..self.world.nodes()).filter(|peer| *peer != node && conf.is_voter(id(*peer)));
+        peers.filter(|peer| self.world.replica_of(*peer).is_some() && counts(*peer)).count()
+            > conf.voters.len() / 2
+    }
+
+    /// Returns whether work has been waiting for the disk of `node` for longer than `time`.
+    fn is_disk_blocked(&self, node: usize, time: Duration) -> bool {
+        self.faults.disk_blocked_since(node).is_some_and(|since| self.world.elapsed() > since + time)
+    }
+
+    fn is_recovering(&self) -> bool {
+        self.world.elapsed() < self.service.recovered_at()
+    }
+}
+
+/// Follows the reports of all members, and the leadership.
+#[derive(Debug)]
+pub(super) struct HealthChecker {
+    pub expectation: Expectation,
+    members: BTreeMap<usize, Member>,
+    /// The highest term that has had a leader.
+    term: Term,
+    /// The faults that have been repaired, and when. They still explain reports for the recovery time.
+    repaired: (Vec<(usize, Fault)>, Duration),
+}
+
+impl HealthChecker {
+    /// Creates the checker for a cluster whose leader has `term`.
+    pub(super) fn new(expectation: Expectation, term: Term) -> HealthChecker {
+        HealthChecker { expectation, members: BTreeMap::new(), term, repaired: Default::default() }
+    }
+
+    pub(super) fn on_repaired(&mut self, now: Duration, faults: Vec<(usize, Fault)>) {
+        self.repaired = (faults, now);
+    }
+
+    /// Returns whether `node` has been reporting that it is stuck for so long that its peers must know it.
+    pub(super) fn is_known_stuck(&self, now: Duration, node: usize) -> bool {
+        let reported = self.members.get(&node).and_then(|member| member.reported);
+        reported.is_some_and(|(condition, _, since)| condition.stuck().is_some() && now > since + REPORT_TIME)
+    }
+
+    /// Checks all running members. Call it at least once per tick. The changes in what they report are added to
+    /// `changes`, as lines for the trace.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first violation.
+    pub(super) fn check(&mut self, truth: Truth<'_>, changes: &mut Vec<String>) -> Result<(), String> {
+        let world = truth.world;
+        let replicas = || (0..world.nodes()).filter_map(|node| Some((node, world.replica_of(node)?)));
+        let newest_index = replicas().map(|(_, replica)| replica.published().index).max().unwrap_or(0);
+        self.members.retain(|node, _| world.replica_of(*node).is_some());
+        for (node, replica) in replicas().filter(|(_, replica)| !replica.is_removed()) {
+            changes.extend(self.observe(world.elapsed(), node, replica, newest_index));
+            self.check_condition(truth, node, replica)?;
+            self.check_shedding(truth, node, replica)?;
+            self.check_peers_know(truth, node, replica)?;
+        }
+        self.check_leadership(truth, changes)
+    }
+
+    /// Updates the observations of `node`, and describes the change in what it reports, if there is one.
+    fn observe(
+        &mut self,
+        now: Duration,
+        node: usize,
+        replica: &Replica,
+        newest_index: u64,
+    ) -> Option<String> {
+        let member = self.members.entry(node).or_default();
+        let index = replica.published().index;
+        if index != member.stalled.0 || index == newest_index {
+            member.stalled = (index, now);
+        }
+        let (condition, sheds) = (replica.health().condition(), replica.health().shedding().is_some());
+        let since =
+            member.reported.filter(|(before, ..)| *before == condition).map_or(now, |(.., since)| since);
+        let before = member.reported.replace((condition, sheds, since));
+        (before != member.reported).then(|| format!("node {node} is {condition:?}, sheds: {sheds}"))
+    }
+
+    /// Returns the faults that explain reports of `node`, including those that were repaired a moment ago.
+    fn faults_of(&self, truth: Truth<'_>, node: usize) -> Vec<Fault> {
+        let (repaired, repaired_at) = &self.repaired;
+        let is_recent = truth.world.elapsed() < *repaired_at + RECOVERY_TIME;
+        let recent = repaired.iter().filter(|(faulty, _)| is_recent && *faulty == node);
+        recent.map(|(_, fault)| *fault).chain(truth.faults.of(node)).collect()
+    }
+
+    /// Returns whether `node` may be unable to serve because of the faults of other members.
+    fn is_affected_by_peers(&self, truth: Truth<'_>, node: usize) -> bool {
+        match self.expectation {
+            Expectation::HealthyMajority => {
+                let is_cut_off = |leader| truth.lanes.is_faulty(leader, node);
+                truth.is_recovering() || truth.world.leader().is_some_and(is_cut_off)
+            }
+            Expectation::FaultyMajority | Expectation::EquallyStuck => true,
+            Expectation::Slow => false,
+        }
+    }
+
+    fn check_condition(&self, truth: Truth<'_>, node: usize, replica: &Replica) -> Result<(), String> {
+        let (condition, faults) = (replica.health().condition(), self.faults_of(truth, node));
+        let Some(cause) = condition.stuck() else {
+            let is_left_behind = self.expectation == Expectation::HealthyMajority
+                && truth.world.elapsed() > self.members[&node].stalled.1 + RECOVERY_TIME
+                && truth.hears_healthy_voter(node);
+            if is_left_behind || truth.is_disk_blocked(node, DETECTION_TIME) {
+                return Err(format!(
+                    "node {node} hides that it is stuck: it is {condition:?} with {faults:?}"
+                ));
+            }
+            return Ok(());
+        };
+        let is_explained = faults.iter().any(|fault| fault.explains(cause))
+            || (cause == StuckCause::DiskWrites && self.expectation == Expectation::EquallyStuck)
+            || (!is_of_disk(cause) && self.is_affected_by_peers(truth, node));
+        if !is_explained {
+            return Err(format!(
+                "node {node} is stuck without a reason: it reports {cause:?} with {faults:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_shedding(&self, truth: Truth<'_>, node: usize, replica: &Replica) -> Result<(), String> {
+        let Some(cause) = replica.health().shedding() else { return Ok(()) };
+        let may_serve = |peer| !truth.is_disk_blocked(peer, DETECTION_TIME + REPORT_TIME);
+        let problem = match self.expectation {
+            Expectation::Slow | Expectation::EquallyStuck => "the cluster is only slow",
+            _ if self.faults_of(truth, node).is_empty() && !self.is_affected_by_peers(truth, node) => {
+                "it has no fault"
+            }
+            _ if truth.world.nodes() == 1 => "it is alone",
+            _ if !truth.has_majority(node, may_serve) && !truth.is_recovering() => {
+                "no majority makes progress"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!("node {node} sheds its clients for {cause:?} although {problem}"))
+    }
+
+    fn check_peers_know(&self, truth: Truth<'_>, node: usize, replica: &Replica) -> Result<(), String> {
+        if !self.is_known_stuck(truth.world.elapsed(), node) {
+            return Ok(());
+        }
+        let condition = replica.health().condition();
+        for peer in
+            (0..truth.world.nodes()).filter(|peer| *peer != node && !truth.lanes.link(node, *peer).is_cut)
+        {
+            let Some(other) = truth.world.replica_of(peer).filter(|other| !other.is_removed()) else {
+                continue;
+            };
+            let known =
+                other.health().peers().find(|(member, _)| *member == id(node)).map(|(_, known)| known);
+            let is_reconnecting = truth.world.elapsed() < self.repaired.1 + REPORT_TIME;
+            if known != Some(condition) && other.members().get(id(node)).is_some() && !is_reconnecting {
+                return Err(format!(
+                    "node {peer} does not know that node {node} is {condition:?}: it has {known:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_leadership(&mut self, truth: Truth<'_>, changes: &mut Vec<String>) -> Result<(), String> {
+        let Some(leader) = truth.world.leader() else { return Ok(()) };
+        let term = truth.world.leader_replica().raft().term();
+        if term <= self.term {
+            return Ok(());
+        }
+        self.term = term;
+        changes.push(format!("node {leader} leads in term {term}"));
+        match self.expectation {
+            Expectation::HealthyMajority | Expectation::FaultyMajority if truth.is_recovering() => Ok(()),
+            _ => Err(format!("leadership has moved without a reason, to node {leader} in term {term}")),
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! One liveness run of each kind. `cargo xtask sim --liveness` runs more.
+
+use sim::liveness;
+
+#[test]
+fn first_liveness_runs_pass() {
+    for seed in 0..16 {
+        liveness::run(seed).unwrap_or_else(|error| panic!("liveness {seed}: {error}"));
+    }
+}
+
+#[test]
+fn liveness_run_is_deterministic() {
+    let trace = || {
+        let mut world = liveness::world(0);
+        liveness::run_in(&mut world, 0).unwrap();
+        world.trace.hash()
+    };
+    assert_eq!(trace(), trace());
+}
