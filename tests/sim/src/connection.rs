@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use engine::error::{ApiError, Code};
 use net::h2::Reason;
+use service::RpcError;
 use test_client::frame::{self, FRAME_SIZE_MAX, FrameKind, WINDOW_DEFAULT, WINDOW_MAX, setting};
 use test_client::grpc::{PREFIX_LEN, frame_message};
 use test_client::{Client, Stream, StreamEnd};
@@ -42,6 +43,16 @@ pub enum CallFailure {
 }
 
 impl CallFailure {
+    /// Returns the error that this failure stands for if it comes from a member that sheds its clients. A refused
+    /// stream promises that the call has had no effect.
+    pub fn as_shed(&self) -> Option<ApiError> {
+        match *self {
+            CallFailure::Api(error @ (ApiError::Stuck | ApiError::TimeoutStuck)) => Some(error),
+            CallFailure::Reset(code) if code == Reason::RefusedStream as u32 => Some(ApiError::Stuck),
+            _ => None,
+        }
+    }
+
     /// Returns whether the server ended the call to protect its own resources.
     pub fn is_refusal(&self) -> bool {
         match *self {
@@ -81,8 +92,8 @@ pub struct Connection {
     unread_bytes: usize,
     /// Whether the server has sent its settings.
     is_established: bool,
-    /// Whether the server has sent GOAWAY.
-    is_going_away: bool,
+    /// The last stream that the server will process, once it has sent GOAWAY.
+    last_stream: Option<u32>,
 }
 
 impl Connection {
@@ -101,7 +112,7 @@ impl Connection {
             ended: VecDeque::new(),
             unread_bytes: 0,
             is_established: false,
-            is_going_away: false,
+            last_stream: None,
         }
     }
 
@@ -116,6 +127,11 @@ impl Connection {
         let token = self.token.as_deref().map(|token| ("token", token));
         let stream = self.client.open_call(path, token.as_slice());
         self.tags.insert(stream, tag);
+        if self.last_stream.is_some_and(|last| stream > last) {
+            let end = StreamEnd::Reset(Reason::RefusedStream as u32);
+            self.client.streams.entry(stream).and_modify(|state| state.finish(end));
+            self.collect_if_ended(stream);
+        }
         stream
     }
 
@@ -206,7 +222,7 @@ impl Connection {
 
     /// Returns whether the server has sent GOAWAY, after which the client should start no calls here.
     pub fn is_going_away(&self) -> bool {
-        self.is_going_away
+        self.last_stream.is_some()
     }
 
     /// Returns whether a call is in flight, or has ended and has not been taken.
@@ -250,7 +266,7 @@ impl Connection {
                 FrameKind::Headers | FrameKind::RstStream => self.collect_if_ended(frame.stream),
                 FrameKind::Settings => self.is_established = true,
                 FrameKind::GoAway => {
-                    self.is_going_away = true;
+                    self.last_stream = Some(frame.u32_at(0).expect("the client has parsed the frame"));
                     let streams: Vec<u32> = self.tags.keys().copied().collect();
                     streams.into_iter().for_each(|stream| self.collect_if_ended(stream));
                 }
@@ -276,11 +292,8 @@ fn final_status(Stream { status, message, end, .. }: &Stream) -> Option<Result<(
     match (*status, end) {
         (Some(0), _) => Some(Ok(())),
         (Some(code), _) => {
-            let known =
-                ApiError::ALL.iter().find(|error| error.code() as u32 == code && error.text() == message);
-            Some(Err(
-                known.map_or_else(|| CallFailure::Status(code, message.clone()), |e| CallFailure::Api(*e))
-            ))
+            let known = RpcError::parse(message).filter(|error| error.code() as u32 == code);
+            Some(Err(known.map_or_else(|| CallFailure::Status(code, message.clone()), CallFailure::Api)))
         }
         (None, Some(StreamEnd::Reset(code))) => Some(Err(CallFailure::Reset(*code))),
         // The server has not processed a stream that its GOAWAY leaves out.

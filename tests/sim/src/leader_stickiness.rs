@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::replica::message::Message;
+use engine::replica::message::{HealthBody, Message};
 use raft::{MemberId, Payload, Raft, Term};
 
 /// The tick interval. This and `ELECTION_TICKS` must match the configuration of the simulated members.
@@ -61,8 +61,19 @@ impl StickinessChecker {
         self.nodes.entry(node).or_default().paused_until = until + TICK;
     }
 
+    /// Records that `node` learns that `peer` has resigned or has closed its connection. If `raft` follows that
+    /// peer, it is no longer in contact with a leader.
+    pub fn on_leader_gone(&mut self, node: usize, peer: MemberId, raft: &Raft) {
+        if raft.leader() == Some(peer) {
+            self.nodes.entry(node).or_default().leader = None;
+        }
+    }
+
     /// Records that `node` is about to receive `message`. `raft` is its state before it handles the message.
     pub fn on_receive(&mut self, node: usize, now: Duration, message: &Message, raft: &Raft) {
+        if let Message::Health { from, body: HealthBody::Resigned, .. } = message {
+            return self.on_leader_gone(node, *from, raft);
+        }
         let contacts = self.nodes.entry(node).or_default();
         let Message::Raft(message) = message else { return };
         // Members ignore messages from senders that are not in their configuration.

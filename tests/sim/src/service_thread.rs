@@ -70,6 +70,8 @@ pub struct Socket {
     /// Whether the server has had a reason to break off a response or a watch stream on this connection:
     /// it has replaced its store, or has had to reclaim space urgently.
     pub may_be_interrupted: bool,
+    /// Whether the member has shed its clients while this connection was open.
+    pub is_shed: bool,
     /// Whether the dispatcher must be called even if the client has sent nothing more.
     is_resumed: bool,
 }
@@ -123,7 +125,7 @@ impl ServiceThread {
             if self.uses_root_certificate && !matches!(client, ClientId::Hostile(..)) {
                 connections.set_client_cert(conn, &ROOT_CERTIFICATE);
             }
-            Socket { conn, client: connect(), may_be_interrupted: false, is_resumed: false }
+            Socket { conn, client: connect(), may_be_interrupted: false, is_shed: false, is_resumed: false }
         });
         &mut socket.client
     }
@@ -145,6 +147,19 @@ impl ServiceThread {
     pub fn disconnect(&mut self, client: ClientId) {
         if let Some(socket) = self.sockets.remove(&client) {
             self.dispatcher.close(socket.conn);
+        }
+    }
+
+    /// Closes the connections of ordinary clients that have received GOAWAY and have no calls left. A client in a
+    /// liveness run does that by itself.
+    pub fn disconnect_drained(&mut self) {
+        let is_drained = |(client, socket): &(&ClientId, &Socket)| {
+            matches!(client, ClientId::Kv(_) | ClientId::Inspector)
+                && socket.client.is_going_away()
+                && !socket.client.has_calls()
+        };
+        while let Some((&client, _)) = self.sockets.iter().find(is_drained) {
+            self.disconnect(client);
         }
     }
 

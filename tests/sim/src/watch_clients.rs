@@ -151,7 +151,9 @@ impl WatchClients {
                 Some(Err(CallFailure::Api(ApiError::NotSupportedForLearner | ApiError::Repairing))) => {
                     thread.disconnect(ClientId::Watch(index));
                 }
-                Some(Err(failure)) if socket.may_be_interrupted && !failure.is_refusal() => {
+                Some(Err(failure))
+                    if (socket.may_be_interrupted || socket.is_shed) && !failure.is_refusal() =>
+                {
                     thread.disconnect(ClientId::Watch(index));
                 }
                 Some(Err(failure)) if failure.is_refusal() => {
@@ -185,10 +187,11 @@ impl WatchClients {
     }
 }
 
-/// Returns whether a member accepts new `Watch` calls. As in etcd, a learner does not.
+/// Returns whether a member accepts new `Watch` calls. As in etcd, a learner does not. Nor does a member that
+/// is repairing its store or shedding its clients.
 pub fn serves_watchers(replica: &Replica) -> bool {
     let status = engine::replica::view::ReadStore::status(replica);
-    !status.is_learner && !status.is_repairing
+    !status.is_learner && !status.is_repairing && status.shedding.is_none()
 }
 
 /// Encodes a request of a `Watch` stream.

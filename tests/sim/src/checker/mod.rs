@@ -802,7 +802,11 @@ impl ObservedRevisions {
 pub fn is_outcome_unknown(error: ApiError) -> bool {
     matches!(
         error,
-        ApiError::Timeout | ApiError::TimeoutLeaderFailed | ApiError::Stopped | ApiError::Reopening
+        ApiError::Timeout
+            | ApiError::TimeoutLeaderFailed
+            | ApiError::TimeoutStuck
+            | ApiError::Stopped
+            | ApiError::Reopening
     )
 }
 
@@ -817,6 +821,7 @@ pub fn is_rejected_before_execution(error: ApiError) -> bool {
             | ApiError::TooManyRequests
             | ApiError::RequestTooLarge
             | ApiError::Repairing
+            | ApiError::Stuck
             | ApiError::NotSupportedForLearner
             | ApiError::UserEmpty
             | ApiError::AuthOldRevision

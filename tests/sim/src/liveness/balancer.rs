@@ -105,6 +105,7 @@ impl Balancer {
     pub(super) fn update(&mut self, world: &mut World, rng: &mut Pcg) {
         let now = world.elapsed();
         for endpoint in &mut self.endpoints {
+            let thread = (self.client + self.dial_count) % (1 + world.settings().frontends);
             let mut back_off = || {
                 let delay = endpoint.backoff * (80 + rng.below(41) as u32) / 100;
                 endpoint.backoff = endpoint.backoff * 8 / 5;
@@ -112,11 +113,10 @@ impl Balancer {
             };
             endpoint.state = match endpoint.state {
                 State::Waiting(until) if now < until => continue,
-                State::Waiting(_) if world.replica_of(endpoint.node).is_none() => back_off(),
+                State::Waiting(_) if !world.accepts_grpc(endpoint.node, thread) => back_off(),
                 State::Waiting(_) => {
                     self.dial_count += 1;
                     let id = ClientId::Balanced(self.client, self.dial_count);
-                    let thread = (self.client + self.dial_count) % world.threads(endpoint.node).len();
                     let (server, now) = world.wake_thread(endpoint.node, thread);
                     server.connection(now, id, || Connection::new(Reading::Eager, WINDOW));
                     State::Connecting(Channel { node: endpoint.node, thread, id })

@@ -161,6 +161,10 @@ impl World {
         if self.hostile.is_enabled() || self.settings.is_for_fairness {
             memory_checker::check_limit(threads, index).map_err(RunError::Violation)?;
         }
+        if !threads[index].dispatcher.accepts_grpc(replica) {
+            let sockets = threads.iter_mut().flat_map(|thread| thread.sockets.values_mut());
+            sockets.for_each(|socket| socket.is_shed = true);
+        }
         let thread = &mut threads[index];
         let (published, compacted) =
             (replica.store().published_revision(), replica.store().published_state().compacted);
@@ -183,7 +187,7 @@ impl World {
         {
             while let Some(ended) = socket.client.poll_ended() {
                 match client {
-                    ClientId::Kv(_) => replies.push((ended, socket.may_be_interrupted)),
+                    ClientId::Kv(_) => replies.push((ended, socket.may_be_interrupted, socket.is_shed)),
                     ClientId::Inspector => inspection.response = Some(ended),
                     ClientId::Hostile(..) if ended.status.is_err_and(|failure| failure.is_refusal()) => {
                         reached.push(CoveragePoint::HostileCallRefused);
@@ -195,7 +199,8 @@ impl World {
                 }
             }
         }
-        for (ended, may_be_interrupted) in replies {
+        thread.disconnect_drained();
+        for (ended, may_be_interrupted, is_shed) in replies {
             let (call, request) = (ended.tag, self.checker.request(ended.tag));
             if index > 0 && ended.status.is_ok() {
                 let is_read = matches!(request, Request::Op(_)) && request.as_write().is_none();
@@ -205,7 +210,10 @@ impl World {
                     CoveragePoint::FrontendForwarded
                 });
             }
-            let reply = self.reply_to(request, ended, may_be_interrupted)?;
+            let reply = match ended.status.as_ref().err().and_then(CallFailure::as_shed).filter(|_| is_shed) {
+                Some(error) => Reply::Error(error),
+                None => self.reply_to(request, ended, may_be_interrupted || is_shed)?,
+            };
             if is_serving && reply.revision().is_some_and(|revision| revision > published.0) {
                 let message =
                     format!("{reply:?} was sent before it was written to the published version {published}");
@@ -235,6 +243,8 @@ impl World {
                     || self.data_loss.has_unverified_repair
                     || may_be_interrupted && self.has_repaired_store()
             }
+            // The caller accepts these errors from a member that has shed its clients.
+            ApiError::Stuck | ApiError::TimeoutStuck => false,
             ApiError::NotSupportedForLearner => self.membership.enabled,
             // Enabling auth or changing a user invalidates the requests that were admitted before.
             ApiError::UserEmpty | ApiError::AuthOldRevision => self.administrator.may_have_enabled_auth,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
 use engine::replica::message::Message;
+use raft::MemberId;
 use storage::sched::Wakeup;
 
 use super::{RunError, World};
@@ -49,6 +50,23 @@ impl World {
     pub fn receive(&mut self, node: usize, message: Message) -> Result<(), RunError> {
         self.select_node(node);
         if self.step_message(message) { self.run_once() } else { Ok(()) }
+    }
+
+    /// Tells `node` that the process of `peer` has closed its connections.
+    pub fn report_closed(&mut self, node: usize, peer: MemberId) {
+        if let Some(process) = &self.nodes[node].process {
+            self.stickiness.on_leader_gone(node, peer, process.replica.raft());
+        }
+        self.with_replica(node, |replica, _| {
+            replica.peers_mut().on_disconnected(peer);
+            replica.peers_mut().on_unreachable(peer);
+        });
+    }
+
+    /// Returns whether the thread `index` of `node` accepts a new gRPC connection. It does not if no process runs.
+    pub fn accepts_grpc(&self, node: usize, index: usize) -> bool {
+        let process = self.nodes[node].process.as_ref();
+        process.is_some_and(|process| process.threads[index].dispatcher.accepts_grpc(&process.replica))
     }
 
     /// Calls `action` with the replica of `node` and the time on its clock, and schedules an iteration. Returns
