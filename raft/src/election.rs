@@ -101,6 +101,7 @@ impl Raft {
     /// The delay affects neither the member's votes nor an election that the leader or the caller asks for.
     pub fn set_campaign_delay(&mut self, ticks: u32) {
         self.campaign_delay = ticks;
+        seeded!(IgnoreCampaignDelay, self.campaign_delay = 0);
     }
 
     /// Abandons the leader transfer, and proposes the entries that followers forwarded while it was in

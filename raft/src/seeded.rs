@@ -154,4 +154,6 @@ seeded_bugs! {
     KeepAnnouncement,
     /// A read index covers only the leader's commit index, and not its announcements.
     ReadBelowAnnouncement,
+    /// A member campaigns after its usual timeout although it was told to let the others go first.
+    IgnoreCampaignDelay,
 }

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
 use engine::replica::{CallId, StuckCause};
+use storage::seeded;
 
 use crate::calls::CallState;
 use crate::error::RpcError;
@@ -111,7 +112,10 @@ fn end_waiting_calls(cause: StuckCause, open: &mut OpenCalls) {
                 | CallState::Password(_)
                 | CallState::AwaitingAuth(_),
             ) => _ = open.with_call(call_key, |open, server| open.refuse(call_key, cause, server)),
-            Some(CallState::Watch(_) | CallState::KeepAlive(_)) => open.cut_short(call_key, &stuck),
+            Some(CallState::Watch(_) | CallState::KeepAlive(_)) => {
+                seeded!(KeepStreamsWhileShedding, continue);
+                open.cut_short(call_key, &stuck);
+            }
             // The replica thread ends a forwarded call.
             Some(
                 CallState::Scanning { .. }

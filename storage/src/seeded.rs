@@ -205,4 +205,44 @@ raft::seeded_bugs! {
     ResendChunksAfterSilence,
     /// An export gives up at the first damaged record.
     ExportWithoutSalvage,
+    /// A member whose disk is full does not count as stuck.
+    IgnoreFullDisk,
+    /// A member whose WAL writes do not complete does not count as stuck.
+    IgnoreHungWal,
+    /// A member whose entries wait for the writes of the history does not count as stuck.
+    IgnoreHungHistory,
+    /// A member whose apply or clients wait for a disk read does not count as stuck.
+    IgnoreHungReads,
+    /// A member at which committed entries do not arrive does not count as stuck.
+    IgnoreMissingEntries,
+    /// A follower whose writes do not reach the leader does not count as stuck.
+    IgnoreLostProposals,
+    /// A leader whose entries reach no majority does not count as stuck.
+    IgnoreStalledFollowers,
+    /// Only a complete message counts as progress, however slow the link is.
+    IgnorePartialMessages,
+    /// A stage that has no pending work counts as one that makes no progress.
+    CountIdleAsStuck,
+    /// A follower trusts its link to the leader again as soon as it has no writes to forward.
+    TrustIdleUplink,
+    /// A follower reports its health only to the leader.
+    ReportOnlyToLeader,
+    /// A stuck member sheds its clients although no majority makes progress.
+    ShedWithoutMajority,
+    /// A stuck member gets out of the way at once although the others are just as slow.
+    ReplaceEquallySlowMember,
+    /// A member keeps shedding its clients after it has recovered.
+    KeepShedding,
+    /// A stuck leader does not give up leadership.
+    KeepLeadingWhenStuck,
+    /// A stuck leader stays if it cannot transfer leadership.
+    ResignOnlyByTransfer,
+    /// The check before a membership change counts a stuck member as healthy.
+    RelyOnStuckMember,
+    /// The choice of a transferee does not consider which voters are stuck.
+    TransferToStuckMember,
+    /// A member that sheds its clients does not shut down their connections.
+    ShedWithoutGoAway,
+    /// A member that sheds its clients leaves their watch and renewal streams open.
+    KeepStreamsWhileShedding,
 }

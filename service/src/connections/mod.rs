@@ -103,6 +103,7 @@ impl Connections {
     /// Sets whether the member sends its clients elsewhere. If so, the graceful shutdown of all connections that
     /// may carry gRPC calls begins. It cannot be taken back, so their clients must connect again later.
     pub(crate) fn set_shedding(&mut self, now: Instant, is_shedding: bool) {
+        seeded!(ShedWithoutGoAway, return);
         self.is_shedding = is_shedding;
         if is_shedding {
             let conns = self.iter().filter(|(_, connection)| connection.serves_grpc);

@@ -12,6 +12,7 @@ use crate::directed::{self, Scenario};
 use crate::fairness;
 use crate::faults;
 use crate::links;
+use crate::liveness;
 use crate::operator;
 use crate::outcome::Summary;
 use crate::seeds;
@@ -85,6 +86,31 @@ const LINK_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::MoveLaneToNewestSocket),
 ];
 
+/// Bugs that only have an effect while a fault stays in place, or while a cluster is slow.
+const LIVENESS_BUGS: &[SeededBug] = &[
+    SeededBug::Engine(Bug::IgnoreFullDisk),
+    SeededBug::Engine(Bug::IgnoreHungWal),
+    SeededBug::Engine(Bug::IgnoreHungHistory),
+    SeededBug::Engine(Bug::IgnoreHungReads),
+    SeededBug::Engine(Bug::IgnoreMissingEntries),
+    SeededBug::Engine(Bug::IgnoreLostProposals),
+    SeededBug::Engine(Bug::IgnoreStalledFollowers),
+    SeededBug::Engine(Bug::IgnorePartialMessages),
+    SeededBug::Engine(Bug::CountIdleAsStuck),
+    SeededBug::Engine(Bug::TrustIdleUplink),
+    SeededBug::Engine(Bug::ReportOnlyToLeader),
+    SeededBug::Engine(Bug::ShedWithoutMajority),
+    SeededBug::Engine(Bug::ReplaceEquallySlowMember),
+    SeededBug::Engine(Bug::KeepShedding),
+    SeededBug::Engine(Bug::KeepLeadingWhenStuck),
+    SeededBug::Engine(Bug::ResignOnlyByTransfer),
+    SeededBug::Engine(Bug::RelyOnStuckMember),
+    SeededBug::Engine(Bug::TransferToStuckMember),
+    SeededBug::Engine(Bug::ShedWithoutGoAway),
+    SeededBug::Engine(Bug::KeepStreamsWhileShedding),
+    SeededBug::Raft(RaftBug::IgnoreCampaignDelay),
+];
+
 /// Bugs that only have an effect while a hostile client competes with a well-behaved one.
 const FAIRNESS_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::ShrinkLargestConnection),
@@ -146,6 +172,7 @@ impl SeededBug {
     pub fn needs_cluster(self) -> bool {
         match self {
             _ if SLOW_LINK_BUGS.contains(&self) || LINK_BUGS.contains(&self) => true,
+            _ if LIVENESS_BUGS.contains(&self) => true,
             SeededBug::Engine(bug) => {
                 CLUSTER_ONLY_BUGS.contains(&bug) || OPERATOR_BUGS.contains(&self) || self.scenario().is_some()
             }
@@ -191,6 +218,18 @@ impl Detection {
 /// Maps a phrase of a failure message to the name of the check that produces it. The first match wins.
 const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("panicked", "assertion"),
+    ("a request was lost", "clients are served"),
+    ("a stream is silent", "no stream stays silent"),
+    ("a lease does not expire", "leases expire"),
+    ("hides that it is stuck", "a stuck member says so"),
+    ("is stuck without a reason", "a healthy member is not stuck"),
+    ("does not know that node", "peers know a stuck member"),
+    ("sheds its clients for", "shedding needs a better majority"),
+    ("leadership has moved", "leadership is stable"),
+    ("serves clients again", "a repaired member comes back"),
+    ("relies on a stuck member", "removals keep a working majority"),
+    ("hands over to the stuck", "no stuck transferee"),
+    ("has campaigned before", "stuck members campaign last"),
     ("the last copy of", "the last copy survives"),
     ("has not listed a loss", "an export lists its losses"),
     ("cannot be exported", "every directory can be exported"),
@@ -262,7 +301,8 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 ///
 /// A bug that has a directed scenario is tested with a few seeds of that scenario. A bug that needs a data
 /// loss is tested with recovery runs, one that needs an operator with operator runs, one that needs competing
-/// clients with fairness runs, and one that needs a cluster with cluster runs. Any other bug is tested with
+/// clients with fairness runs, one that needs a lasting fault with liveness runs,
+/// and one that needs a cluster with cluster runs. Any other bug is tested with
 /// single-member runs, and every tenth seed also tries some crash points, bit flips and lost files.
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
     let try_seed = if DATA_LOSS_BUGS.contains(&bug) {
@@ -275,6 +315,8 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
         try_fairness_seed
     } else if LINK_BUGS.contains(&bug) {
         try_links_seed
+    } else if LIVENESS_BUGS.contains(&bug) {
+        try_liveness_seed
     } else if bug.needs_cluster() {
         try_cluster_seed
     } else {
@@ -317,6 +359,11 @@ fn try_operator_seed(seed: u64) -> Option<Detection> {
 fn try_links_seed(seed: u64) -> Option<Detection> {
     let message = links::run(seed, &mut Trace::default()).err()?;
     Some(Detection { case: format!("links {seed}"), message })
+}
+
+fn try_liveness_seed(seed: u64) -> Option<Detection> {
+    let message = liveness::run(seed).err()?;
+    Some(Detection { case: format!("liveness {seed}"), message })
 }
 
 fn try_fairness_seed(seed: u64) -> Option<Detection> {

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use raft::{LogIndex, MemberId};
 use storage::disk::Owner;
+use storage::seeded;
 
 use super::condition::{Condition, HealthReport, Majority, StuckCause};
 use super::message::{HealthBody, LARGE_MESSAGE_BYTES};
@@ -158,7 +159,14 @@ impl Health {
     ) {
         let members = shared.store.members();
         self.reports.expire(now, |peer| members.is_removed(peer) || peers.liveness().has_closed(peer));
-        let stages = self.observe(now, is_repairing, space.is_disk_full(), shared, writes);
+        let mut stages = self.observe(now, is_repairing, space.is_disk_full(), shared, writes);
+        seeded!(IgnoreFullDisk, stages.is_disk_full = false);
+        seeded!(IgnoreHungWal, stages.wal_operations = None);
+        seeded!(IgnoreHungHistory, stages.history = None);
+        seeded!(IgnoreHungReads, (stages.apply, stages.loads) = (None, None));
+        seeded!(IgnoreMissingEntries, stages.receive = None);
+        seeded!(IgnoreLostProposals, stages.forward = None);
+        seeded!(IgnoreStalledFollowers, stages.followers.iter_mut().for_each(Vec::clear));
         self.progress.tick(&stages);
         self.act(now, shared, peers);
     }
@@ -249,7 +257,8 @@ impl Health {
     /// Returns whether this member is stuck because of `cause`, and a majority of the voters clearly does better
     /// without it.
     fn tick_outpaced(&mut self, cause: Option<StuckCause>, config: &Config) -> bool {
-        let majority = self.reports.majority();
+        let mut majority = self.reports.majority();
+        seeded!(ReplaceEquallySlowMember && majority == Majority::Slow, majority = Majority::Prompt);
         if cause.is_none() || majority == Majority::Absent {
             self.outpaced_for = Duration::ZERO;
             return false;
@@ -266,6 +275,7 @@ impl Health {
 
     fn update_shedding(&mut self, cause: Option<StuckCause>, is_outpaced: bool, shared: &SharedState) {
         let was_shedding = self.shedding.is_some();
+        seeded!(KeepShedding && was_shedding, return);
         let catch_up_to = self.reports.commit_index().unwrap_or_default();
         self.shedding = match cause {
             _ if self.reports.majority() == Majority::Absent => None,
@@ -274,6 +284,7 @@ impl Health {
                 self.shedding.filter(|shedding| shared.applies.published().index < shedding.catch_up_to.0)
             }
         };
+        seeded!(ShedWithoutMajority, self.shedding = cause.map(|cause| Shedding { cause, catch_up_to }));
         if was_shedding != self.shedding.is_some() {
             self.notices.push(self.shedding().map_or(Notice::SheddingEnded, Notice::SheddingBegan));
         }
@@ -288,6 +299,7 @@ impl Health {
         shared: &mut SharedState,
         peers: &Peers,
     ) {
+        seeded!(KeepLeadingWhenStuck, return);
         let SharedState { config, raft, outbox, .. } = shared;
         // Equal disks fill up at the same time, and a member whose disk is full may be unable to record a vote. A
         // full leader commits through its followers, so it can afford to see whether they keep their space.
@@ -323,6 +335,7 @@ impl HealthHandle<'_> {
     /// because the header of a message can cross a link that drops large packets.
     #[inline]
     pub fn on_partial_message(&mut self, peer: MemberId, received_bytes: usize) {
+        seeded!(IgnorePartialMessages, return);
         if received_bytes >= LARGE_MESSAGE_BYTES {
             self.health.on_receiving(peer, self.shared);
         }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft::MemberId;
+use storage::seeded;
 
 use crate::replica::Config;
 use crate::replica::condition::{Condition, StuckCause};
@@ -58,7 +59,8 @@ struct Wait {
 
 impl Wait {
     fn tick(&mut self, interval: Duration, stage: Stage) -> Duration {
-        let is_waiting = stage.is_some() && stage == self.stage;
+        let mut is_waiting = stage.is_some() && stage == self.stage;
+        seeded!(CountIdleAsStuck, is_waiting = stage == self.stage);
         self.elapsed = if is_waiting { self.elapsed + interval } else { Duration::ZERO };
         self.stage = stage;
         self.elapsed
@@ -136,6 +138,7 @@ impl Progress {
 
         self.is_uplink_broken |= self.forward.tick(interval, stages.forward) >= timeout;
         self.is_uplink_broken &= stages.followers.is_none();
+        seeded!(TrustIdleUplink && stages.forward.is_none(), self.is_uplink_broken = false);
         let causes = [
             (StuckCause::DiskFull, is_full),
             (StuckCause::DiskWrites, write_wait >= timeout),

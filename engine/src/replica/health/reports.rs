@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use raft::{LogIndex, MemberId, Raft};
+use storage::seeded;
 
 use crate::replica::Config;
 use crate::replica::condition::{Condition, HealthReport, Majority};
@@ -113,6 +114,7 @@ impl Reports {
         }
         let mut links = std::mem::take(&mut self.links);
         for (&peer, link) in &mut links {
+            seeded!(ReportOnlyToLeader && !raft.is_leader() && raft.leader() != Some(peer), continue);
             let report = HealthReport {
                 condition,
                 majority: self.majority_without(peer, condition, raft),

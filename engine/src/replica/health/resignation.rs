@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use raft::{MemberId, Raft};
+use storage::seeded;
 
 use crate::replica::Config;
 use crate::replica::condition::StuckCause;
@@ -76,6 +77,7 @@ impl Resignation {
         } else if successors.are_majority
             && since_transfer.is_none_or(|elapsed| elapsed >= self.election_timeout / 2)
         {
+            seeded!(ResignOnlyByTransfer, return false);
             raft.step_down();
             for peer in raft.conf_state().members().filter(|peer| *peer != self.local_id) {
                 outbox.send_health(peer, HealthBody::Resigned);

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use raft::{MemberId, Raft};
+use storage::seeded;
 
 use crate::membership::guards::PeerHealth;
 use crate::replica::Config;
@@ -133,6 +134,7 @@ impl PeerLiveness {
     /// Returns how far a membership change may rely on `member`, which may be this leader.
     pub(crate) fn reliability(&self, now: Instant, member: MemberId) -> PeerHealth {
         if self.stuck.contains_key(&member) {
+            seeded!(RelyOnStuckMember, return PeerHealth::Healthy);
             PeerHealth::Stuck
         } else if member == self.local_id {
             PeerHealth::Healthy
@@ -174,6 +176,9 @@ impl PeerLiveness {
         raft: &Raft,
         excluded: &[MemberId],
     ) -> Option<MemberId> {
+        seeded!(TransferToStuckMember, {
+            return raft.transfer_candidates().map(|(id, _)| id).find(|id| !excluded.contains(id));
+        });
         raft.transfer_candidates()
             .filter(|(id, _)| {
                 !excluded.contains(id) && !self.stuck_cause(*id).is_some_and(StuckCause::is_disk)

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use engine::replica::{Condition, Replica, StuckCause};
-use raft::Term;
+use raft::{Role, Term};
 
 use super::faults::{Fault, Faults, is_of_disk};
 use super::lanes::Lanes;
@@ -20,6 +20,9 @@ const DETECTION_TIME: Duration = ELECTION_TIMEOUT.saturating_mul(3);
 
 /// The time within which the peers must know the condition of a member.
 const REPORT_TIME: Duration = ELECTION_TIMEOUT;
+
+/// The time after it has lost its leader within which every healthy member has campaigned.
+const CAMPAIGN_DELAY_MIN: Duration = ELECTION_TIMEOUT;
 
 /// What the members of a run may say and do, beyond what its faults explain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +44,8 @@ struct Member {
     stalled: (u64, Duration),
     /// Its condition and whether it sheds clients, and since when its condition has been the same.
     reported: Option<(Condition, bool, Duration)>,
+    /// When it was last in contact with a leader, and whether it has had to delay its campaigns ever since.
+    followed: (Duration, bool),
 }
 
 /// The state of the run against which the members' reports are checked.
@@ -125,6 +130,7 @@ impl HealthChecker {
             self.check_condition(truth, node, replica)?;
             self.check_shedding(truth, node, replica)?;
             self.check_peers_know(truth, node, replica)?;
+            self.check_campaign(truth, node, replica)?;
         }
         self.check_leadership(truth, changes)
     }
@@ -229,6 +235,25 @@ impl HealthChecker {
                     "node {peer} does not know that node {node} is {condition:?}: it has {known:?}"
                 ));
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that a stuck member lets the healthy ones campaign first, so that it does not win the leadership.
+    fn check_campaign(&mut self, truth: Truth<'_>, node: usize, replica: &Replica) -> Result<(), String> {
+        let (now, raft) = (truth.world.elapsed(), replica.raft());
+        let is_rival = |(peer, condition)| raft.conf_state().is_voter(peer) && condition == Condition::Prompt;
+        let must_wait = self.is_known_stuck(now, node) && replica.health().peers().any(is_rival);
+        let member = self.members.get_mut(&node).expect("the member has been observed");
+        let (followed_at, had_to_wait) = member.followed;
+        if raft.has_active_leader() {
+            member.followed = (now, must_wait);
+        } else if !must_wait {
+            member.followed.1 = false;
+        } else if had_to_wait && raft.role() == Role::PreCandidate && now < followed_at + CAMPAIGN_DELAY_MIN {
+            return Err(format!(
+                "the stuck node {node} has campaigned before the healthy members had their turn"
+            ));
         }
         Ok(())
     }
