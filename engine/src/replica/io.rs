@@ -81,9 +81,9 @@ impl Replica {
     ///
     /// Panics if `token` does not belong to an operation that [`Replica::poll_work`] returned.
     pub fn on_disk(&mut self, token: Token, outcome: Outcome) -> Result<(), Fatal> {
+        self.health.on_disk(token.owner, &outcome, &self.shared);
         let SharedState { raft, log, store, loader, markers, snapshot_receiver, outbox, next_tick, .. } =
             &mut self.shared;
-        self.health.on_disk(token.owner);
         match token.owner {
             Owner::Wal => {
                 log.wal_mut().on_completed(token, outcome).map_err(Fatal::Wal)?;
@@ -373,7 +373,7 @@ impl Replica {
         body: SnapshotBody,
     ) -> Result<(), StepError> {
         if matches!(body, SnapshotBody::Chunk { .. }) && !self.shared.snapshot_receiver.is_refusing(now) {
-            self.health.on_receiving(from, &self.shared);
+            self.health.on_snapshot_chunk(from, &self.shared);
         }
         let SharedState { snapshot_receiver: receiver, raft, store, outbox, .. } = &mut self.shared;
         let sender = &mut self.snapshot_sender;

@@ -20,7 +20,7 @@ mod resignation;
 use std::time::{Duration, Instant};
 
 use raft::{LogIndex, MemberId};
-use storage::disk::Owner;
+use storage::disk::{Outcome, Output, Owner};
 use storage::seeded;
 
 use super::condition::{Condition, HealthReport, Majority, StuckCause};
@@ -49,6 +49,11 @@ pub struct Health {
     notices: Notices,
     /// The number of completed operations of the WAL.
     wal_operation_count: u64,
+    /// The value of `wal_operation_count` at the last tick.
+    ticked_wal_operation_count: u64,
+    /// The number of completed operations of the history, apart from its reads. The size of the unwritten history
+    /// would not do, because apply may replace exactly what has been written.
+    history_write_count: u64,
     /// The number of times that a large message from the leader, or the storing of its snapshot, has advanced.
     receive_count: u64,
     probed_at: Option<Instant>,
@@ -73,6 +78,8 @@ impl Health {
             resignation: Resignation::new(config),
             notices: Notices::default(),
             wal_operation_count: 0,
+            ticked_wal_operation_count: 0,
+            history_write_count: 0,
             receive_count: 0,
             probed_at: None,
             outpaced_for: Duration::ZERO,
@@ -107,13 +114,45 @@ impl Health {
 
     /// Records that a disk operation of `owner` has completed.
     #[inline]
-    pub(super) fn on_disk(&mut self, owner: Owner) {
+    pub(super) fn on_disk(&mut self, owner: Owner, outcome: &Outcome, shared: &SharedState) {
         self.wal_operation_count += u64::from(owner == Owner::Wal);
-        self.receive_count += u64::from(owner == Owner::Incoming);
+        self.history_write_count += u64::from(owner == Owner::History && matches!(outcome, Ok(Output::Done)));
+        self.receive_count += u64::from(owner == Owner::Incoming && self.trusts_snapshot(shared));
+    }
+
+    /// Records that a chunk of a snapshot has arrived from `peer`.
+    pub(super) fn on_snapshot_chunk(&mut self, peer: MemberId, shared: &SharedState) {
+        if self.trusts_snapshot(shared) {
+            self.on_receiving(peer, shared);
+        }
+    }
+
+    /// Returns whether the steps of a snapshot transfer count as progress.
+    ///
+    /// The first chunks are small enough for a link that drops large packets, and every new attempt sends them
+    /// again. They must not make a member at which entries do not arrive look healthy.
+    fn trusts_snapshot(&self, shared: &SharedState) -> bool {
+        let transfer = shared.snapshot_receiver.progress(shared.next_tick);
+        !self.progress.is_cut_off()
+            || transfer.is_some_and(|transfer| transfer.bytes >= LARGE_MESSAGE_BYTES as u64)
+    }
+
+    /// Counts the work of a follower's WAL as receiving. It acknowledges a batch of entries only when all of them are
+    /// durable, which can take many operations. Neither the follower nor its leader may blame the link for that.
+    fn tick_wal(&mut self, shared: &SharedState) {
+        let count_before = std::mem::replace(&mut self.ticked_wal_operation_count, self.wal_operation_count);
+        let raft = &shared.raft;
+        if let Some(leader) = raft.leader().filter(|_| !raft.is_leader())
+            && self.wal_operation_count > count_before
+            && raft.durable_index() < raft.last_index()
+            && !self.declines_leadership()
+        {
+            self.on_receiving(leader, shared);
+        }
     }
 
     /// Records that a large message from `peer` has arrived, in whole or in part.
-    pub(super) fn on_receiving(&mut self, peer: MemberId, shared: &SharedState) {
+    fn on_receiving(&mut self, peer: MemberId, shared: &SharedState) {
         self.reports.on_receiving(peer);
         self.receive_count += u64::from(shared.raft.leader() == Some(peer) && !shared.raft.is_leader());
     }
@@ -159,6 +198,7 @@ impl Health {
     ) {
         let members = shared.store.members();
         self.reports.expire(now, |peer| members.is_removed(peer) || peers.liveness().has_closed(peer));
+        self.tick_wal(shared);
         let mut stages = self.observe(now, is_repairing, space.is_disk_full(), shared, writes);
         seeded!(IgnoreFullDisk, stages.is_disk_full = false);
         seeded!(IgnoreHungWal, stages.wal_operations = None);
@@ -180,7 +220,7 @@ impl Health {
         shared: &SharedState,
         writes: &Writes,
     ) -> Stages {
-        let SharedState { config, raft, log, store, loader, applies, .. } = shared;
+        let SharedState { config, raft, log, loader, applies, .. } = shared;
         let is_wal_pending = log.durable() < log.position();
         // A member that installs a snapshot leaves its store and its log alone until it is reopened.
         let is_active = !shared.mode().is_installing();
@@ -205,8 +245,7 @@ impl Health {
             is_repairing: is_repairing || raft.is_recovering(),
             wal_operations: is_wal_pending.then_some(self.wal_operation_count),
             wal_position: is_wal_pending.then_some(log.durable().0),
-            history: (is_active && shared.exceeds_unwritten_limit())
-                .then(|| store.history().unwritten_bytes() as u64),
+            history: (is_active && shared.exceeds_unwritten_limit()).then_some(self.history_write_count),
             apply: applies.progress().filter(|_| is_active && !shared.is_history_behind()),
             loads: loader.progress().filter(|_| is_active),
             // A member that holds back its input has a reason of its own, which the stages above measure.

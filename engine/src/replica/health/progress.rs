@@ -104,6 +104,11 @@ impl Progress {
             .any(|wait| wait.elapsed >= self.stuck_timeout)
     }
 
+    /// Returns whether committed entries have failed to arrive for the stuck timeout.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.receive.elapsed >= self.stuck_timeout
+    }
+
     /// Returns whether the link to the leader must be tested. A forwarded write that gets no answer proves
     /// nothing, because the leader may have dropped it or may be unable to commit it.
     pub(super) fn needs_probe(&self) -> bool {
@@ -131,7 +136,8 @@ impl Progress {
         let is_wal_waiting = !self.wal_position.tick(interval, stages.wal_position).is_zero();
         // A retry can take seconds to find the disk full again, so only a durable write shows that it is not.
         let was_full = self.condition == Condition::Stuck(StuckCause::DiskFull);
-        let is_cut_off = self.receive.tick(interval, stages.receive) >= timeout;
+        self.receive.tick(interval, stages.receive);
+        let is_cut_off = self.is_cut_off();
         let is_full = stages.is_disk_full
             || (was_full && is_wal_waiting)
             || (is_cut_off && stages.is_refusing_snapshot);

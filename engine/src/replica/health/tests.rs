@@ -213,3 +213,48 @@ fn only_more_than_the_header_of_a_message_counts_as_progress() {
         assert_eq!(member.take_messages(2), [HealthBody::Report(HealthReport { is_receiving, ..PROMPT })]);
     }
 }
+
+#[test]
+fn writes_of_the_history_count_as_progress_and_its_reads_do_not() {
+    let Member { mut health, shared, .. } = Member::new(follower());
+    health.on_disk(Owner::History, &Ok(Output::Data(bytes::Bytes::new())), &shared);
+    assert_eq!(health.history_write_count, 0);
+    health.on_disk(Owner::History, &Ok(Output::Done), &shared);
+    assert_eq!(health.history_write_count, 1);
+}
+
+#[test]
+fn start_of_a_snapshot_is_no_progress_for_a_member_at_which_entries_do_not_arrive() {
+    for (tick_count, counts) in [(20, true), (21, false)] {
+        let mut member = Member::new(follower());
+        member.run(tick_count, &Stages { receive: Some(0), ..Stages::default() }, &[PROMPT, PROMPT]);
+        member.health.on_snapshot_chunk(MemberId(2), &member.shared);
+        member.health.on_disk(Owner::Incoming, &Ok(Output::Done), &member.shared);
+        assert_eq!(member.health.receive_count > 0, counts, "after {tick_count} ticks");
+    }
+}
+
+#[test]
+fn follower_is_receiving_while_its_wal_works_on_entries() {
+    let Member { mut health, mut shared, .. } = Member::new(follower());
+    let (term, index) = (raft::Term(9), shared.raft.last_index());
+    let payload = raft::Payload::Append {
+        prev_index: index,
+        prev_term: shared.raft.last_term(),
+        entries: vec![raft::Entry {
+            term,
+            index: index.next(),
+            kind: raft::EntryKind::Normal,
+            data: "x".into(),
+        }],
+        commit: LogIndex(0),
+        round: Default::default(),
+    };
+    shared.raft.step(raft::Message { from: MemberId(2), to: MemberId(1), term, payload }).unwrap();
+    health.tick_wal(&shared);
+    assert_eq!(health.receive_count, 0);
+    health.on_disk(Owner::Wal, &Ok(Output::Done), &shared);
+    health.tick_wal(&shared);
+    health.tick_wal(&shared);
+    assert_eq!(health.receive_count, 1);
+}
