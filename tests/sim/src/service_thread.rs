@@ -175,6 +175,10 @@ impl ServiceThread {
     /// Returns [`Fatal`] if a request encounters corrupt data.
     pub fn read_sockets(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.tasks.run(now, &mut self.dispatcher);
+        // The dispatcher may stop shedding later in this iteration.
+        if !self.dispatcher.accepts_grpc(store) {
+            self.sockets.values_mut().for_each(|socket| socket.is_shed = true);
+        }
         while let Some(conn) = self.dispatcher.connections_mut().admission_mut().poll_resumed() {
             self.sockets.values_mut().for_each(|socket| socket.is_resumed |= socket.conn == conn);
         }

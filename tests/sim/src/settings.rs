@@ -244,8 +244,10 @@ impl Settings {
         (self.append_bytes_max, self.inflight_count_max) = (None, None);
         self.history.chunk_bytes = self.history.chunk_bytes.min(16 << 10);
         if !rng.one_in(3) {
-            (self.history.cache_bytes, self.history.mapped_bytes) = (0, 0);
+            self.history.cache_bytes = 0;
         }
+        // Mappings and hashes read in the background. Without them, someone waits for every read.
+        (self.history.mapped_bytes, self.corruption_checks) = (0, CheckSchedule::default());
         self.history_unwritten_max = rng.one_in(2).then_some(64 << 10);
     }
 

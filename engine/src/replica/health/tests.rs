@@ -240,7 +240,7 @@ fn follower_is_receiving_while_its_wal_works_on_entries() {
     let (term, index) = (raft::Term(9), shared.raft.last_index());
     let payload = raft::Payload::Append {
         prev_index: index,
-        prev_term: shared.raft.last_term(),
+        prev_term: shared.raft.term_at(index).unwrap(),
         entries: vec![raft::Entry {
             term,
             index: index.next(),

@@ -318,10 +318,9 @@ impl Client {
             // The wait at this member does not count against the one that gets the next attempt.
             call.started_at = now;
         }
-        if status.as_ref().is_err_and(|failure| may_retry(&request, failure)) {
-            return Ok(());
+        if !status.as_ref().is_err_and(|failure| may_retry(&request, failure)) {
+            self.calls.remove(&tag);
         }
-        self.calls.remove(&tag);
         if let Err(failure) = status {
             return checker.check_failure(now, started_at, node, &request, &failure);
         }

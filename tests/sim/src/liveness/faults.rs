@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use engine::replica::StuckCause;
-use storage::disk::Owner;
 use storage::disk::pcg::Pcg;
+use storage::disk::{BLOCK_SIZE, Op, Owner};
 
 use super::lanes::Lanes;
 use crate::world::World;
@@ -60,18 +60,20 @@ impl Fault {
 
     /// Returns whether work on `node` waits because of this fault of its disk.
     ///
-    /// A member can use the space that it has allocated earlier, and keeps its history in memory up to a limit.
+    /// A member can use the space that it has allocated earlier, and keeps its history in memory up to a limit. A
+    /// read of a whole chunk may be reclaim's, for which nobody waits.
     fn holds_up_work(self, world: &World, node: usize) -> bool {
         let Some(replica) = world.replica_of(node) else { return false };
-        let is_held = |hang, owners: &[Owner]| world.held_by(node, hang).any(|owner| owners.contains(&owner));
+        let is_held = |hang, owner| world.held_by(node, hang).any(|(held, _)| held == owner);
         match self {
             Fault::FullDisk { .. } => replica.space().is_disk_full(),
-            Fault::Hung(hang @ Hang::Reads) => {
-                is_held(hang, &[Owner::History, Owner::Index, Owner::WalReader])
-            }
+            Fault::Hung(hang @ Hang::Reads) => world.held_by(node, hang).any(|(owner, op)| {
+                let is_whole_chunk = matches!(op, Op::Read { len, .. } if len.is_multiple_of(BLOCK_SIZE));
+                owner != Owner::History || !is_whole_chunk
+            }),
             Fault::Hung(hang) => {
-                (is_held(hang, &[Owner::Wal]) && replica.raft().durable_index() < replica.raft().last_index())
-                    || (is_held(hang, &[Owner::History]) && replica.needs_backpressure())
+                (is_held(hang, Owner::Wal) && replica.raft().durable_index() < replica.raft().last_index())
+                    || (is_held(hang, Owner::History) && replica.needs_backpressure())
             }
             Fault::LargePackets(_) | Fault::OneWay(_) | Fault::OneWayWithLeader(_) => false,
         }
@@ -99,7 +101,8 @@ pub(super) struct Faults {
     injected: Vec<(usize, Fault)>,
     /// The faults of disks that hold up work, with their nodes and since when they do, oldest first.
     blocked_since: Vec<(usize, Fault, Duration)>,
-    blocked_link_count: usize,
+    /// The number of links that have lost a large message, and of disks that have held a read.
+    effect_count: usize,
     /// When a fault last began to have an effect.
     last_onset: Duration,
 }
@@ -162,9 +165,9 @@ impl Faults {
                 self.last_onset = now;
             }
         }
-        if std::mem::replace(&mut self.blocked_link_count, lanes.blocked_link_count())
-            < self.blocked_link_count
-        {
+        let holds_read = |node: &usize| world.held_by(*node, Hang::Reads).next().is_some();
+        let effect_count = lanes.blocked_link_count() + (0..world.nodes()).filter(holds_read).count();
+        if std::mem::replace(&mut self.effect_count, effect_count) < effect_count {
             self.last_onset = now;
         }
         self.last_onset

@@ -21,6 +21,10 @@ const DETECTION_TIME: Duration = ELECTION_TIMEOUT.saturating_mul(3);
 /// The time within which the peers must know the condition of a member.
 const REPORT_TIME: Duration = ELECTION_TIMEOUT;
 
+/// The time within which a member must have recovered from faults that are repaired. It covers the back-off of a
+/// snapshot transfer that has been stalled for a whole run.
+const RETURN_TIME: Duration = ELECTION_TIMEOUT.saturating_mul(30);
+
 /// The time after it has lost its leader within which every healthy member has campaigned.
 const CAMPAIGN_DELAY_MIN: Duration = ELECTION_TIMEOUT;
 
@@ -44,6 +48,8 @@ struct Member {
     stalled: (u64, Duration),
     /// Its condition and whether it sheds clients, and since when its condition has been the same.
     reported: Option<(Condition, bool, Duration)>,
+    /// When it was last not stuck, or all peers that hear it knew the cause.
+    known_at: Duration,
     /// When it was last in contact with a leader, and whether it has had to delay its campaigns ever since.
     followed: (Duration, bool),
 }
@@ -94,7 +100,7 @@ pub(super) struct HealthChecker {
     members: BTreeMap<usize, Member>,
     /// The highest term that has had a leader.
     term: Term,
-    /// The faults that have been repaired, and when. They still explain reports for the recovery time.
+    /// The faults that have been repaired, and when. They still explain reports for [`RETURN_TIME`].
     repaired: (Vec<(usize, Fault)>, Duration),
 }
 
@@ -106,6 +112,7 @@ impl HealthChecker {
 
     pub(super) fn on_repaired(&mut self, now: Duration, faults: Vec<(usize, Fault)>) {
         self.repaired = (faults, now);
+        self.members.values_mut().for_each(|member| member.stalled.1 = now);
     }
 
     /// Returns whether `node` has been reporting that it is stuck for so long that its peers must know it.
@@ -158,7 +165,7 @@ impl HealthChecker {
     /// Returns the faults that explain reports of `node`, including those that were repaired a moment ago.
     fn faults_of(&self, truth: Truth<'_>, node: usize) -> Vec<Fault> {
         let (repaired, repaired_at) = &self.repaired;
-        let is_recent = truth.world.elapsed() < *repaired_at + RECOVERY_TIME;
+        let is_recent = truth.world.elapsed() < *repaired_at + RETURN_TIME;
         let recent = repaired.iter().filter(|(faulty, _)| is_recent && *faulty == node);
         recent.map(|(_, fault)| *fault).chain(truth.faults.of(node)).collect()
     }
@@ -177,10 +184,13 @@ impl HealthChecker {
 
     fn check_condition(&self, truth: Truth<'_>, node: usize, replica: &Replica) -> Result<(), String> {
         let (condition, faults) = (replica.health().condition(), self.faults_of(truth, node));
+        // A repaired member waits until the leader sends entries again, and may then need a whole snapshot.
+        let is_catching_up = !faults.is_empty() && !truth.faults.is_faulty(node);
         let Some(cause) = condition.stuck() else {
             let is_left_behind = self.expectation == Expectation::HealthyMajority
                 && truth.world.elapsed() > self.members[&node].stalled.1 + RECOVERY_TIME
-                && truth.hears_healthy_voter(node);
+                && truth.hears_healthy_voter(node)
+                && !is_catching_up;
             if is_left_behind || truth.is_disk_blocked(node, DETECTION_TIME) {
                 return Err(format!(
                     "node {node} hides that it is stuck: it is {condition:?} with {faults:?}"
@@ -190,7 +200,7 @@ impl HealthChecker {
         };
         let is_explained = faults.iter().any(|fault| fault.explains(cause))
             || (cause == StuckCause::DiskWrites && self.expectation == Expectation::EquallyStuck)
-            || (!is_of_disk(cause) && self.is_affected_by_peers(truth, node));
+            || (!is_of_disk(cause) && (is_catching_up || self.is_affected_by_peers(truth, node)));
         if !is_explained {
             return Err(format!(
                 "node {node} is stuck without a reason: it reports {cause:?} with {faults:?}"
@@ -216,25 +226,24 @@ impl HealthChecker {
         Err(format!("node {node} sheds its clients for {cause:?} although {problem}"))
     }
 
-    fn check_peers_know(&self, truth: Truth<'_>, node: usize, replica: &Replica) -> Result<(), String> {
-        if !self.is_known_stuck(truth.world.elapsed(), node) {
-            return Ok(());
-        }
-        let condition = replica.health().condition();
-        for peer in
-            (0..truth.world.nodes()).filter(|peer| *peer != node && !truth.lanes.link(node, *peer).is_cut)
-        {
-            let Some(other) = truth.world.replica_of(peer).filter(|other| !other.is_removed()) else {
-                continue;
-            };
-            let known =
-                other.health().peers().find(|(member, _)| *member == id(node)).map(|(_, known)| known);
-            let is_reconnecting = truth.world.elapsed() < self.repaired.1 + REPORT_TIME;
-            if known != Some(condition) && other.members().get(id(node)).is_some() && !is_reconnecting {
-                return Err(format!(
-                    "node {peer} does not know that node {node} is {condition:?}: it has {known:?}"
-                ));
+    fn check_peers_know(&mut self, truth: Truth<'_>, node: usize, replica: &Replica) -> Result<(), String> {
+        let (now, condition) = (truth.world.elapsed(), replica.health().condition());
+        let is_unaware = |peer: &usize| {
+            let other = truth.world.replica_of(*peer).filter(|other| !other.is_removed());
+            other.is_some_and(|other| {
+                other.members().get(id(node)).is_some()
+                    && !other.health().peers().any(|known| known == (id(node), condition))
+            })
+        };
+        let mut peers =
+            (0..truth.world.nodes()).filter(|peer| *peer != node && !truth.lanes.link(node, *peer).is_cut);
+        let member = self.members.get_mut(&node).expect("the member has been observed");
+        match condition.stuck().and_then(|_| peers.find(is_unaware)) {
+            None => member.known_at = now,
+            Some(peer) if now > member.known_at + REPORT_TIME => {
+                return Err(format!("node {peer} does not know that node {node} is {condition:?}"));
             }
+            Some(_) => {}
         }
         Ok(())
     }

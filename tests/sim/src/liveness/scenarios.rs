@@ -58,7 +58,7 @@ pub(super) fn faulty_minority(run: &mut Run<'_>) -> Step {
         2 => remove_faulty_member(run, node),
         3 => remove_healthy_member(run),
         4 => stop_leader(run),
-        _ => Ok(()),
+        _ => kill_leader(run, run.leader()?),
     }
 }
 
@@ -109,7 +109,7 @@ fn remove_healthy_member(run: &mut Run<'_>) -> Step {
     })
 }
 
-/// Has the leader hand over as it does before a graceful shutdown, and stops it if a healthy majority remains.
+/// Has the leader hand over as it does before a graceful shutdown, and stops it.
 fn stop_leader(run: &mut Run<'_>) -> Step {
     let (leader, deadline) = (run.leader()?, run.now() + TRANSFER_TIME_MAX);
     run.service.on_disturbed(run.now());
@@ -125,10 +125,16 @@ fn stop_leader(run: &mut Run<'_>) -> Step {
         ensure(run.now() < deadline, || "the leader does not hand over before it shuts down".into())?;
         run.take_turn()?;
     }
-    if healthy_voters(run).into_iter().filter(|node| *node != leader).count() <= run.voter_count / 2 {
-        return Ok(());
-    }
+    kill_leader(run, leader)
+}
+
+/// Ends the process of `leader`. If no healthy majority remains, the run observes only who campaigns first.
+fn kill_leader(run: &mut Run<'_>, leader: usize) -> Step {
+    run.service.on_disturbed(run.now());
     run.kill(leader);
+    if healthy_voters(run).into_iter().filter(|node| *node != leader).count() <= run.voter_count / 2 {
+        return run.wait(ELECTION_TIMEOUT);
+    }
     run.wait_beyond_recovery(ELECTION_TIMEOUT)
 }
 
@@ -139,7 +145,8 @@ pub(super) fn faulty_majority(run: &mut Run<'_>) -> Step {
     let (first, fault) = (random_node(run), Fault::of_disk(&mut run.rng));
     let count = if run.rng.one_in(2) { run.voter_count } else { run.voter_count / 2 + 1 };
     (first..first + count).for_each(|node| run.inject(node % run.voter_count, fault));
-    run.wait_beyond_recovery(OBSERVATION_TIME)?;
+    // Full disks may free some space and fill up again for ever, so the run does not wait for the last disturbance.
+    run.wait(RECOVERY_TIME + 2 * OBSERVATION_TIME)?;
     // Full disks raise the NOSPACE alarm, which rejects writes until an operator disarms it.
     if !matches!(fault, Fault::Hung(Hang::Writes | Hang::WalWrites | Hang::Reads)) {
         return Ok(());

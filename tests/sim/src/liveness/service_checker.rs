@@ -134,7 +134,7 @@ impl ServiceChecker {
         })
     }
 
-    /// Checks a request that `node` has failed, and that the client does not retry.
+    /// Checks an attempt that `node` has failed. Even one that the client retries should not have been made.
     pub(super) fn check_failure(
         &mut self,
         now: Duration,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use storage::disk::{FileName, Op, Owner, Token};
 
-use super::{ProcessEvent, World};
+use super::{Node, ProcessEvent, World};
 
 /// The operations that a disk does not complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,14 +53,11 @@ impl World {
         self.nodes[node].hangs.hangs.push(hang);
     }
 
-    /// Returns the owners of the operations that `hang` holds on the disk of `node`.
-    pub fn held_by(&self, node: usize, hang: Hang) -> impl Iterator<Item = Owner> {
-        self.nodes[node]
-            .hangs
-            .held
-            .iter()
-            .filter(move |(holder, _)| *holder == hang)
-            .map(|(_, token)| token.owner)
+    /// Returns the operations that `hang` holds on the disk of `node`, each with its owner.
+    pub fn held_by(&self, node: usize, hang: Hang) -> impl Iterator<Item = (Owner, &Op)> {
+        let Node { disk, hangs, .. } = &self.nodes[node];
+        let held = disk.in_flight().iter().filter(move |one| hangs.held.contains(&(hang, one.token)));
+        held.map(|one| (one.token.owner, &one.op))
     }
 
     /// Lets all operations on the disk of `node` complete again, including those that were held.
