@@ -21,7 +21,7 @@ pub enum StuckCause {
     DiskReads,
     /// The cluster has a leader or has committed entries, but they do not reach this member.
     NotReceiving,
-    /// What this follower sends does not reach the leader, or only small messages do.
+    /// This follower's messages do not reach the leader, or only the small ones do.
     NotForwarding,
     /// This leader's entries do not reach the disks of a majority, or the writes of a majority do not reach it.
     NotCommitting,
@@ -118,7 +118,7 @@ pub enum Majority {
     Prompt,
 }
 
-/// What a member regularly tells each of its peers.
+/// The report that a member regularly sends to each of its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthReport {
     /// The condition of the sender.

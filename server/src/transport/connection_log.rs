@@ -19,7 +19,7 @@ const LOGGED_ERRORS_MAX: usize = 8;
 /// The loss of a connection that has lasted this long is logged even if the same error was logged recently.
 const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(2);
 
-/// What has been logged about the connections with one peer.
+/// The messages that have been logged about the connections with one peer.
 pub(super) struct ConnectionLog {
     peer: MemberId,
     /// The peer's URLs, separated by commas.

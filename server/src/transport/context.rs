@@ -1,4 +1,4 @@
-//! What the tasks of all peer sockets share.
+//! The state that the tasks of all peer sockets share.
 
 use std::cell::RefCell;
 use std::io;

@@ -30,7 +30,7 @@ pub(super) struct Driver<P> {
     connections: RefCell<Connections>,
     /// The signals of each socket that has a task.
     signals: RefCell<BTreeMap<SocketId, Rc<SocketSignals>>>,
-    /// Those of the sockets whose handshake has succeeded.
+    /// The sockets whose handshake has succeeded.
     established: RefCell<BTreeMap<SocketId, Rc<PeerSocket>>>,
     /// Notified when the next timeout may have moved, or events may be waiting.
     timer: LocalNotify,

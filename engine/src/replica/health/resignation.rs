@@ -24,7 +24,7 @@ const RESIGNED_TIMEOUTS: u32 = 30;
 /// The number of election timeouts between two transfers, if the leader cannot step down. Writes wait during each.
 const TRANSFER_PAUSE_TIMEOUTS: u32 = 5;
 
-/// Who would lead better than a stuck leader.
+/// The voters that would lead better than a stuck leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Successors {
     /// The best voter to transfer leadership to.

@@ -36,7 +36,7 @@ pub struct MemberStatus {
     /// Whether the member's data was imported from etcd and is not verified yet. If so, every client request
     /// must be rejected.
     pub is_unverified: bool,
-    /// Why the member must send its clients to other members; see [`Health::shedding`](crate::replica::Health::shedding).
+    /// The reason for which the member sheds its clients; see [`Health::shedding`](crate::replica::Health::shedding).
     pub shedding: Option<StuckCause>,
     /// The newest compaction whose reclaim is urgent; see [`expedite_reclaim`](crate::replica::RetentionHandle::expedite_reclaim). Clients that
     /// have stopped reading must not keep older revisions pinned.

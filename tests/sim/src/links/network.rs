@@ -29,7 +29,7 @@ pub(super) struct Links {
     pub is_proxied: bool,
 }
 
-/// What a firewall does with an attempt to open a connection.
+/// The response of a firewall to an attempt to open a connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Firewall {
     Refuses,

@@ -61,7 +61,7 @@ impl Fault {
     /// Returns whether work on `node` waits because of this fault of its disk.
     ///
     /// A member can use the space that it has allocated earlier, and keeps its history in memory up to a limit. A
-    /// read of a whole chunk may be reclaim's, for which nobody waits.
+    /// read of a whole chunk may be reclaim's, for which no call waits.
     fn holds_up_work(self, world: &World, node: usize) -> bool {
         let Some(replica) = world.replica_of(node) else { return false };
         let is_held = |hang, owner| world.held_by(node, hang).any(|(held, _)| held == owner);

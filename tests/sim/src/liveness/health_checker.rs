@@ -44,9 +44,9 @@ pub(super) enum Expectation {
 /// The observations of one member.
 #[derive(Debug, Default)]
 struct Member {
-    /// Its published index, and since when that has stayed behind the cluster's without advancing.
+    /// The member's published index, and since when that has stayed behind the cluster's without advancing.
     stalled: (u64, Duration),
-    /// Its condition and whether it sheds clients, and since when its condition has been the same.
+    /// The member's condition and whether it sheds clients, and since when that condition has lasted.
     reported: Option<(Condition, bool, Duration)>,
     /// When it was last not stuck, or all peers that hear it knew the cause.
     known_at: Duration,

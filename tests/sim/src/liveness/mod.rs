@@ -2,7 +2,7 @@
 //!
 //! The other cluster runs require progress only after every fault has been repaired. This one follows
 //! TigerBeetle's liveness mode. It also has runs in which no member could do better than another, because a
-//! majority is faulty or because the cluster is only slow. Nobody may then shed clients or move the leadership.
+//! majority is faulty or because the cluster is only slow. No member may then shed clients or move the leadership.
 //!
 //! | module | responsibility |
 //! |---|---|

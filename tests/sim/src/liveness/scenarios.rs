@@ -138,7 +138,7 @@ fn kill_leader(run: &mut Run<'_>, leader: usize) -> Step {
     run.wait_beyond_recovery(ELECTION_TIMEOUT)
 }
 
-/// Gives a fault of the disk to a majority or to all members, which may be only one. Nobody may keep shedding
+/// Gives a fault of the disk to a majority or to all members, which may be only one. None may keep shedding
 /// clients or moving the leadership. After hung disks, the cluster must come back.
 pub(super) fn faulty_majority(run: &mut Run<'_>) -> Step {
     run.health.expectation = Expectation::FaultyMajority;
