@@ -9,7 +9,7 @@ server=$(realpath "${1:?usage: run.sh SERVER}")
 cd "$(dirname "$0")/../.."
 
 # This commit stands in for the previous release until the first one has been tagged.
-fallback=f678c2ccd3a415d4d2d691d5fb1e5d6d5c11cd54
+fallback=b5cb0194ff70549a28642424cb8e7e0d11c262ae
 previous=$(git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null || echo "$fallback")
 commit=$(git rev-parse --quiet --verify "$previous^{commit}") || {
   echo "run.sh: this clone does not contain $previous. Run \`git fetch --unshallow --tags\`." >&2
