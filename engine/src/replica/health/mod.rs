@@ -19,7 +19,7 @@ mod resignation;
 
 use std::time::{Duration, Instant};
 
-use raft::{LogIndex, MemberId};
+use raft::{LogIndex, MemberId, Raft};
 use storage::disk::{Outcome, Output, Owner};
 use storage::seeded;
 
@@ -224,8 +224,7 @@ impl Health {
         let is_wal_pending = log.durable() < log.position();
         // A member that installs a snapshot leaves its store and its log alone until it is reopened.
         let is_active = !shared.mode().is_installing();
-        let is_behind = (self.reports.commit_index())
-            .is_some_and(|commit| commit > raft.commit_index() || !raft.has_active_leader());
+        let is_behind = self.is_behind(raft);
         let stored = if raft.is_leader() { LogIndex(0) } else { raft.last_index() };
         let leader = raft.leader().filter(|_| raft.has_active_leader() && !raft.is_leader());
         let is_unheard = |leader| self.reports.get(leader).is_some_and(|report| !report.hears_recipient);
@@ -255,6 +254,17 @@ impl Health {
                 .filter(|leader| is_active && (writes.pending_count() > 0 || is_unheard(*leader)))
                 .map(|_| writes.applied_count()),
             followers: raft.is_leader().then(|| other_voters.map(follower).collect()),
+        }
+    }
+
+    /// Returns whether the cluster has a leader or committed entries that this member lacks.
+    ///
+    /// The peers report no commit index during an election. That excuses a member that has only just fallen behind,
+    /// but not one that was stuck before, which would otherwise call its clients back.
+    fn is_behind(&self, raft: &Raft) -> bool {
+        match self.reports.commit_index() {
+            Some(commit) if commit > raft.commit_index() || !raft.has_active_leader() => true,
+            _ => self.progress.is_cut_off() && self.reports.highest_commit() > raft.commit_index(),
         }
     }
 
@@ -315,7 +325,7 @@ impl Health {
     fn update_shedding(&mut self, cause: Option<StuckCause>, is_outpaced: bool, shared: &SharedState) {
         let was_shedding = self.shedding.is_some();
         seeded!(KeepShedding && was_shedding, return);
-        let catch_up_to = self.reports.commit_index().unwrap_or_default();
+        let catch_up_to = self.reports.highest_commit();
         self.shedding = match cause {
             _ if self.reports.majority() == Majority::Absent => None,
             Some(cause) => (was_shedding || is_outpaced).then_some(Shedding { cause, catch_up_to }),

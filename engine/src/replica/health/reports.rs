@@ -25,6 +25,8 @@ pub(super) struct Reports {
     /// The latest valid report of each peer, and the time of its arrival.
     received: BTreeMap<MemberId, (Instant, HealthReport)>,
     links: BTreeMap<MemberId, Link>,
+    /// The highest commit index of any report so far.
+    highest_commit: LogIndex,
 }
 
 /// The state of the exchange with one peer.
@@ -45,11 +47,13 @@ impl Reports {
             interval: config.retry_interval(),
             received: BTreeMap::new(),
             links: BTreeMap::new(),
+            highest_commit: LogIndex(0),
         }
     }
 
     pub(super) fn on_report(&mut self, now: Instant, peer: MemberId, report: HealthReport) {
         self.received.insert(peer, (now, report));
+        self.highest_commit = self.highest_commit.max(report.commit.unwrap_or_default());
         self.links.entry(peer).or_default().receipt_count += u64::from(report.is_receiving);
     }
 
@@ -86,6 +90,11 @@ impl Reports {
     /// Returns the highest commit index of the peers that are in contact with a leader, if any is.
     pub(super) fn commit_index(&self) -> Option<LogIndex> {
         self.received.values().filter_map(|(_, report)| report.commit).max()
+    }
+
+    /// Returns the highest commit index that any peer has reported, even if that report has expired.
+    pub(super) fn highest_commit(&self) -> LogIndex {
+        self.highest_commit
     }
 
     /// Returns the best majority that a peer forms without this member.

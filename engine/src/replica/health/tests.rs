@@ -23,7 +23,7 @@ struct Member {
 }
 
 impl Member {
-    fn new(raft: raft::Raft) -> Member {
+    fn new(raft: Raft) -> Member {
         let clock = Clock::new();
         let shared = shared_state(config(), raft, clock.at(0));
         Member { health: Health::new(&config()), shared, clock, millis: 0 }
@@ -98,6 +98,18 @@ fn follower_gives_its_leader_time_to_take_the_blame_for_a_link() {
     );
     member.run(1, &stages, &[PROMPT, PROMPT]);
     assert_eq!(member.health.shedding(), Some(StuckCause::NotForwarding));
+}
+
+#[test]
+fn election_excuses_only_a_member_that_is_not_stuck_yet() {
+    let stages = Stages { receive: Some(0), ..Stages::default() };
+    for (tick_count, is_behind) in [(19, false), (21, true)] {
+        let mut member = Member::new(follower());
+        member.run(tick_count, &stages, &[HealthReport { commit: Some(LogIndex(9)), ..PROMPT }]);
+        assert!(member.health.is_behind(&member.shared.raft));
+        member.run(1, &stages, &[PROMPT]);
+        assert_eq!(member.health.is_behind(&member.shared.raft), is_behind, "after {tick_count} ticks");
+    }
 }
 
 #[test]
