@@ -69,6 +69,8 @@ fn commands_fail_over_and_explain_a_lost_quorum(tools: &Tools, binary: &Binary) 
 #[ignore = "needs root and a loop device"]
 fn status_names_a_stuck_member_and_its_cause_to_any_user() -> Result<()> {
     const STUCK: &str = "Member m0 is stuck: the disk is full";
+    // The member first recovers for a while, by deleting its reserve file. It cannot store this many more values.
+    const BACKLOG_PUTS: u32 = 100;
     network::enter()?;
     let (tools, scratch) = (Tools::find()?, Scratch::new("commands-stuck")?);
     let disk = Disk::mount(&scratch.path().join("m0"))?;
@@ -80,13 +82,16 @@ fn status_names_a_stuck_member_and_its_cause_to_any_user() -> Result<()> {
 
     disk.fill()?;
     let (mut writer, value) = (Client::open(other)?, vec![b'v'; 1 << 20]);
+    let mut reported_puts = 0;
     let is_reported = || {
         // A write may fail while the leader changes.
         let _ = writer.put(b"k", &value);
         let metrics = http_get(other, "/metrics").unwrap_or_default();
         let mut series =
             metrics.lines().filter(|line| line.starts_with(r#"kontiki_member_stuck{cause="disk_full""#));
-        series.any(|line| line.ends_with(r#"member_name="m0"} 1"#))
+        let is_stuck = series.any(|line| line.ends_with(r#"member_name="m0"} 1"#));
+        reported_puts = if is_stuck { reported_puts + 1 } else { 0 };
+        reported_puts == BACKLOG_PUTS
     };
     assert!(wait_until(HANG_TIMEOUT, is_reported).is_some(), "no peer reports the full disk");
     // The stuck member alone leads to the others.
@@ -105,9 +110,10 @@ fn status_names_a_stuck_member_and_its_cause_to_any_user() -> Result<()> {
         assert_eq!(members[0]["FailureTolerance"], 0, "{members}");
         reader.kontiki("get k --keys-only")?.succeeds();
     }
-    for line in ["status --user reader:pw", "get k --user reader:pw"] {
-        at_full.kontiki(line)?.fails_with("member m0 refuses gRPC, because it is stuck: the disk is full");
-    }
+    at_full.kontiki("status --user reader:pw")?.fails_with(STUCK);
+    at_full
+        .kontiki("get k --user reader:pw")?
+        .fails_with("member m0 refuses gRPC, because it is stuck: the disk is full");
 
     disk.free()?;
     at_full.kontiki_until("status --user reader:pw", |status| {
