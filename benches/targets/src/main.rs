@@ -109,7 +109,7 @@ enum Measurement {
     Cluster,
     /// The gaps between writes during one-way network partitions (needs root)
     Partitions,
-    /// What the Go client sees of a fault on one of three members (needs root, etcd and Go)
+    /// The Go client's outages during a fault on one of three members (needs root, etcd and Go)
     Outages,
     /// Slow requests during hours of Kubernetes-like load
     Soak,

@@ -62,7 +62,7 @@ impl HealthWatch {
         response(self.status)
     }
 
-    /// Records the status of the whole server, and returns the message to send if that is news to the client.
+    /// Records the status of the whole server, and returns the message to send if the client's status changes.
     pub(crate) fn update(&mut self, serving: bool) -> Option<Vec<u8>> {
         if self.status == ServingStatus::ServiceUnknown || self.status == status(serving) {
             return None;

@@ -10,8 +10,8 @@
 //! - Some disk is full, and for 30 seconds the voters that have free space and are also active have not been
 //!   a majority.
 //!
-//! In all other cases the member only gets out of the way (see `replica::health`). See `reserve` for how a member gets enough
-//! space to recover.
+//! In all other cases the member only gets out of the way (see `replica::health`). See `reserve` for how a member
+//! gets enough space to recover.
 //!
 //! An alarm does not record whose disks caused it. Members that disarm it by themselves therefore tell each other
 //! when their disks have room, and wait until a majority of the voters has said so.

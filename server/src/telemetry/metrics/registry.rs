@@ -554,8 +554,8 @@ impl Metrics {
         set_total(&self.leases_expired, status.leases_expired);
     }
 
-    /// Replaces the series that say who is stuck with those of the `members` whose condition is known. The caller
-    /// must hold the lock.
+    /// Replaces the series of `kontiki_member_stuck` with those of the `members` whose condition is known. The
+    /// caller must hold the lock.
     pub(super) fn set_conditions(&self, members: &[Member], conditions: &[(MemberId, Condition)]) {
         self.member_stuck.reset();
         for (id, condition) in conditions {

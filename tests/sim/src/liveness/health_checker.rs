@@ -28,7 +28,7 @@ const RETURN_TIME: Duration = ELECTION_TIMEOUT.saturating_mul(30);
 /// The time after it has lost its leader within which every healthy member has campaigned.
 const CAMPAIGN_DELAY_MIN: Duration = ELECTION_TIMEOUT;
 
-/// What the members of a run may say and do, beyond what its faults explain.
+/// The reports and actions that a run allows its members, besides those that its faults explain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Expectation {
     /// A minority has faults. The others must be healthy once the cluster has recovered.

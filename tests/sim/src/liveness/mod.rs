@@ -11,7 +11,7 @@
 //! | `faults`, `lanes` | inject the faults, and carry the members' messages as TCP would |
 //! | `client`, `balancer` | behave like etcd's Go client |
 //! | `service_checker` | check that the clients are served |
-//! | `health_checker` | check what the members report, when they shed clients, and who leads |
+//! | `health_checker` | check the members' reports, their shedding of clients, and the changes of leader |
 //!
 //! The checks that [`World`] makes after every event apply as usual. The model does not see these runs.
 

@@ -128,7 +128,7 @@ fn stop_leader(run: &mut Run<'_>) -> Step {
     kill_leader(run, leader)
 }
 
-/// Ends the process of `leader`. If no healthy majority remains, the run observes only who campaigns first.
+/// Ends the process of `leader`. If no healthy majority remains, the run checks only the order of campaigns.
 fn kill_leader(run: &mut Run<'_>, leader: usize) -> Step {
     run.service.on_disturbed(run.now());
     run.kill(leader);
