@@ -150,7 +150,8 @@ impl HealthChecker {
         replica: &Replica,
         newest_index: u64,
     ) -> Option<String> {
-        let member = self.members.entry(node).or_default();
+        let member =
+            self.members.entry(node).or_insert_with(|| Member { known_at: now, ..Member::default() });
         let index = replica.published().index;
         if index != member.stalled.0 || index == newest_index {
             member.stalled = (index, now);
@@ -187,10 +188,14 @@ impl HealthChecker {
         // A repaired member waits until the leader sends entries again, and may then need a whole snapshot.
         let is_catching_up = !faults.is_empty() && !truth.faults.is_faulty(node);
         let Some(cause) = condition.stuck() else {
+            // A new leader may have a working link to the member, which then needs time to catch up.
+            let is_reconnected = truth.is_recovering()
+                && truth.world.leader().is_some_and(|leader| !truth.lanes.is_faulty(leader, node));
             let is_left_behind = self.expectation == Expectation::HealthyMajority
                 && truth.world.elapsed() > self.members[&node].stalled.1 + RECOVERY_TIME
                 && truth.hears_healthy_voter(node)
-                && !is_catching_up;
+                && !is_catching_up
+                && !is_reconnected;
             if is_left_behind || truth.is_disk_blocked(node, DETECTION_TIME) {
                 return Err(format!(
                     "node {node} hides that it is stuck: it is {condition:?} with {faults:?}"
@@ -251,7 +256,14 @@ impl HealthChecker {
     /// Checks that a stuck member lets the healthy ones campaign first, so that it does not win the leadership.
     fn check_campaign(&mut self, truth: Truth<'_>, node: usize, replica: &Replica) -> Result<(), String> {
         let (now, raft) = (truth.world.elapsed(), replica.raft());
-        let is_rival = |(peer, condition)| raft.conf_state().is_voter(peer) && condition == Condition::Prompt;
+        let is_healthy =
+            |peer| (0..truth.world.nodes()).any(|one| id(one) == peer && !truth.faults.is_faulty(one));
+        let is_rival = |(peer, condition)| {
+            raft.conf_state().is_voter(peer)
+                && condition == Condition::Prompt
+                && is_healthy(peer)
+                && !(0..truth.world.nodes()).any(|one| truth.lanes.link(node, one).is_cut)
+        };
         let must_wait = self.is_known_stuck(now, node) && replica.health().peers().any(is_rival);
         let member = self.members.get_mut(&node).expect("the member has been observed");
         let (followed_at, had_to_wait) = member.followed;
