@@ -72,7 +72,7 @@ impl ReplicaMonitor {
             );
         }
         self.repairs.borrow_mut().observe(now, replica);
-        if self.events.borrow_mut().observe(now, replica) {
+        if self.events.borrow_mut().observe(replica) {
             metrics.shared.leader_changes.inc();
         }
     }

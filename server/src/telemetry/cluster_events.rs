@@ -1,4 +1,4 @@
-//! Logs leader changes, alarms, membership changes and a full disk.
+//! Logs leader changes, alarms and membership changes.
 //!
 //! The replica does not log. After each event-loop iteration, [`ClusterEventLog`] compares its state with the
 //! previous one and logs the differences. Messages and keys are copied from etcd (`node.go` of its Raft
@@ -6,7 +6,6 @@
 //! working.
 
 use std::mem;
-use std::time::{Duration, Instant};
 
 use engine::membership::ClusterMembers;
 use engine::replica::Replica;
@@ -14,11 +13,6 @@ use engine::request::AlarmKind;
 use engine::types::MemberId;
 
 use super::logging::Logger;
-use super::rate_limit::LogRateLimiter;
-
-/// The disk is no longer considered full once nothing has waited for free space for this long. The delay is
-/// needed because a write attempt can take seconds to fail.
-const DISK_FULL_CLEAR_DELAY: Duration = Duration::from_secs(10);
 
 /// Logs that the member `local_id` has started without its data. `peer` is the member whose handshake
 /// revealed that, or `None` if bootstrap did.
@@ -51,17 +45,6 @@ pub(crate) struct ClusterEventLog {
     alarms: Vec<(MemberId, AlarmKind)>,
     members: ClusterMembers,
     membership_changes: u64,
-    full_disk: Option<FullDisk>,
-}
-
-/// A period during which the disk is full.
-#[derive(Debug)]
-struct FullDisk {
-    since: Instant,
-    /// The last time that the replica was waiting for free space.
-    last_seen: Instant,
-    /// Limits the warning to one per minute.
-    warnings: LogRateLimiter<()>,
 }
 
 impl ClusterEventLog {
@@ -85,19 +68,17 @@ impl ClusterEventLog {
             alarms: Vec::new(),
             members,
             membership_changes: 0,
-            full_disk: None,
         }
     }
 
     /// Logs what has changed since the previous call. Returns `true` if a new leader became known.
-    pub(crate) fn observe(&mut self, now: Instant, replica: &Replica) -> bool {
+    pub(crate) fn observe(&mut self, replica: &Replica) -> bool {
         // This does not allocate unless an alarm is active.
         self.observe_alarms(replica.store().alarms().collect());
         if self.membership_changes != replica.membership().change_count() {
             self.membership_changes = replica.membership().change_count();
             self.observe_members(replica.members());
         }
-        self.observe_disk(now, replica.space().is_disk_full());
         let raft = replica.raft();
         self.observe_leader(raft.leader(), raft.term().0)
     }
@@ -188,32 +169,6 @@ impl ClusterEventLog {
             );
         }
     }
-
-    /// A full disk on one member of a cluster does not raise the NOSPACE alarm, because that would stop
-    /// writes on all members.
-    fn observe_disk(&mut self, now: Instant, is_full: bool) {
-        let full = match &mut self.full_disk {
-            Some(full) => full,
-            None if is_full => self.full_disk.insert(FullDisk {
-                since: now,
-                last_seen: now,
-                warnings: LogRateLimiter::default(),
-            }),
-            None => return,
-        };
-        if is_full {
-            full.last_seen = now;
-            if full.warnings.check(now, ()).is_some() {
-                self.log.warn(
-                    "disk is full; this member is waiting for free space",
-                    &[("local-member-id", &format!("{:x}", self.member)), ("full-for", &(now - full.since))],
-                );
-            }
-        } else if now >= full.last_seen + DISK_FULL_CLEAR_DELAY {
-            self.log.info("disk is no longer full", &[("was-full-for", &(full.last_seen - full.since))]);
-            self.full_disk = None;
-        }
-    }
 }
 
 #[cfg(test)]
@@ -300,27 +255,6 @@ mod tests {
             r#""added member","cluster-id":"c","local-member-id":"a","added-peer-id":"b","added-peer-peer-urls":["http://b:2380"],"added-peer-is-learner":true}"#,
             r#""promote member","cluster-id":"c","local-member-id":"a","promoted-member-id":"b"}"#,
             r#""removed member","cluster-id":"c","local-member-id":"a","removed-remote-peer-id":"b","removed-remote-peer-urls":["http://b:2380"],"removed-remote-peer-is-learner":false}"#,
-        ];
-        assert_eq!(logged, expected);
-    }
-
-    #[test]
-    fn full_disk_is_logged_once_a_minute_until_space_is_free() {
-        let begun = Instant::now();
-        let logged = lines(|events| {
-            // The replica does not report a full disk while a write attempt is in progress.
-            for (second, is_full) in [(0, true), (1, true), (9, false), (10, true), (60, true), (69, false)] {
-                events.observe_disk(begun + Duration::from_secs(second), is_full);
-                assert!(events.full_disk.is_some(), "at second {second}");
-            }
-            events.observe_disk(begun + Duration::from_secs(70), false);
-            assert!(events.full_disk.is_none());
-        });
-        let full = r#""disk is full; this member is waiting for free space","local-member-id":"a""#;
-        let expected = [
-            format!(r#"{full},"full-for":"0s"}}"#),
-            format!(r#"{full},"full-for":"1m0s"}}"#),
-            String::from(r#""disk is no longer full","was-full-for":"1m0s"}"#),
         ];
         assert_eq!(logged, expected);
     }

@@ -47,9 +47,9 @@ func TestFullDisk(t *testing.T) {
 			create(t, api, &corev1.Secret{Data: map[string][]byte{"key": make([]byte, secretBytes)}})
 			expectEvent(t, api, watcher, n)
 		}
-		n.waitForLog(t, "disk is full; this member is waiting for free space")
+		n.waitForLog(t, "sending clients to the other members")
 		must(t, os.Remove(filler))
-		n.waitForLog(t, "disk is no longer full")
+		n.waitForLog(t, "serving clients again")
 		n.waitForProbe(t, "/readyz", 200)
 	}
 }
