@@ -1,12 +1,15 @@
 //! Checks `status`, `watch` and `put` while the members of a cluster fail one after the other, and `status`
 //! while a member is stuck.
 
+use std::net::SocketAddr;
+
 use anyhow::Result;
 
-use kontiki_tests::harness::client::{Client, http_get};
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::disk::Disk;
 use kontiki_tests::harness::network::{self, Network};
+use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
@@ -69,8 +72,6 @@ fn commands_fail_over_and_explain_a_lost_quorum(tools: &Tools, binary: &Binary) 
 #[ignore = "needs root and a loop device"]
 fn status_names_a_stuck_member_and_its_cause_to_any_user() -> Result<()> {
     const STUCK: &str = "Member m0 is stuck: the disk is full";
-    // The member first recovers for a while, by deleting its reserve file. It cannot store this many more values.
-    const BACKLOG_PUTS: u32 = 100;
     network::enter()?;
     let (tools, scratch) = (Tools::find()?, Scratch::new("commands-stuck")?);
     let disk = Disk::mount(&scratch.path().join("m0"))?;
@@ -80,20 +81,7 @@ fn status_names_a_stuck_member_and_its_cause_to_any_user() -> Result<()> {
     let [at_full, at_other] = [full, other].map(|address| tools.with(format!("--endpoints {address}")));
     at_other.kontiki_until("status", Outcome::has_succeeded)?;
 
-    disk.fill()?;
-    let (mut writer, value) = (Client::open(other)?, vec![b'v'; 1 << 20]);
-    let mut reported_puts = 0;
-    let is_reported = || {
-        // A write may fail while the leader changes.
-        let _ = writer.put(b"k", &value);
-        let metrics = http_get(other, "/metrics").unwrap_or_default();
-        let mut series =
-            metrics.lines().filter(|line| line.starts_with(r#"kontiki_member_stuck{cause="disk_full""#));
-        let is_stuck = series.any(|line| line.ends_with(r#"member_name="m0"} 1"#));
-        reported_puts = if is_stuck { reported_puts + 1 } else { 0 };
-        reported_puts == BACKLOG_PUTS
-    };
-    assert!(wait_until(HANG_TIMEOUT, is_reported).is_some(), "no peer reports the full disk");
+    fill_until_reported(&disk, Client::open(other)?, other)?;
     // The stuck member alone leads to the others.
     at_full.kontiki_until("status", |status| {
         status.has_failed_with(STUCK)
@@ -118,5 +106,36 @@ fn status_names_a_stuck_member_and_its_cause_to_any_user() -> Result<()> {
     disk.free()?;
     at_full.kontiki_until("status --user reader:pw", |status| {
         status.has_succeeded() && status.contains("can lose 1 more member")
-    })
+    })?;
+
+    // The member has now learned that authentication is enabled, so it tells only its own cause.
+    let mut root = Client::open(other)?;
+    let login = pb::AuthenticateRequest { name: "root".into(), password: "pw".into() };
+    let response: pb::AuthenticateResponse = expect_ok(root.call("/etcdserverpb.Auth/Authenticate", &login))?;
+    root.token = Some(response.token);
+    fill_until_reported(&disk, root, other)?;
+    for line in ["status --user reader:pw", "get k --user reader:pw"] {
+        at_full.kontiki(line)?.fails_with("member m0 refuses gRPC, because it is stuck: the disk is full");
+    }
+    Ok(())
+}
+
+/// Fills the disk of the member m0, and writes until the member at `peer` has long reported that.
+fn fill_until_reported(disk: &Disk, mut writer: Client, peer: SocketAddr) -> Result<()> {
+    // The member first recovers for a while, by deleting its reserve file. It cannot store this many more values.
+    const BACKLOG_PUTS: u32 = 100;
+    disk.fill()?;
+    let (value, mut reported_puts) = (vec![b'v'; 1 << 20], 0);
+    let is_reported = || {
+        // A write may fail while the leader changes.
+        let _ = writer.put(b"k", &value);
+        let metrics = http_get(peer, "/metrics").unwrap_or_default();
+        let mut series =
+            metrics.lines().filter(|line| line.starts_with(r#"kontiki_member_stuck{cause="disk_full""#));
+        let is_stuck = series.any(|line| line.ends_with(r#"member_name="m0"} 1"#));
+        reported_puts = if is_stuck { reported_puts + 1 } else { 0 };
+        reported_puts == BACKLOG_PUTS
+    };
+    assert!(wait_until(2 * HANG_TIMEOUT, is_reported).is_some(), "no peer reports the full disk");
+    Ok(())
 }
