@@ -63,6 +63,17 @@ impl Shedding {
         }
     }
 
+    /// Ends the forwarded calls of a frontend thread in place of the replica thread, which is blocked. Their outcome
+    /// is unknown. Snapshots and contenders continue, as they otherwise would.
+    pub(crate) fn end_forwarded_calls(&self, open: &mut OpenCalls) {
+        let Some(cause) = self.cause else { return };
+        for call_key in open.calls.select(|state| matches!(state, CallState::Forwarded(_))) {
+            if !matches!(method_of(call_key, open), Some(Method::Lock | Method::ElectionCampaign)) {
+                end_overdue_call(call_key, cause, open);
+            }
+        }
+    }
+
     #[cold]
     fn shed(&mut self, now: Instant, cause: Option<StuckCause>, open: &mut OpenCalls) {
         if std::mem::replace(&mut self.cause, cause).is_some() != cause.is_some() {
@@ -132,9 +143,8 @@ fn end_waiting_calls(cause: StuckCause, open: &mut OpenCalls) {
 
 /// Ends a call that has waited for one event of the replica for the whole grace period.
 fn end_overdue_call(call_key: CallKey, cause: StuckCause, open: &mut OpenCalls) {
-    let method = open.connections.server(call_key.conn).and_then(|server| server.method(call_key.call));
     // The member's own calls keep no client waiting, and some would stop the member if they failed.
-    if method.map(route::method_of).is_none_or(|method| method == Method::Snapshot)
+    if method_of(call_key, open).is_none_or(|method| method == Method::Snapshot)
         || open.connections.is_member_call(call_key.conn)
     {
         return;
@@ -145,4 +155,8 @@ fn end_overdue_call(call_key: CallKey, cause: StuckCause, open: &mut OpenCalls) 
         }
         _ => open.cut_short(call_key, &RpcError::with_cause(ApiError::TimeoutStuck, cause).into()),
     }
+}
+
+fn method_of(call_key: CallKey, open: &mut OpenCalls) -> Option<Method> {
+    open.connections.server(call_key.conn)?.method(call_key.call).map(route::method_of)
 }

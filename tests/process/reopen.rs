@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use kontiki_tests::harness::auth::{add_admin, call_auth, log_in};
 use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
+use kontiki_tests::harness::hang::Hang;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::proto::v3lockpb::{LockRequest, LockResponse};
@@ -32,6 +33,9 @@ const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=20", "--snapshot-cat
 
 /// Logged by the leader when it gives up its connection to a silent follower.
 const DISCONNECTED: &str = "lost TCP streaming connection";
+
+/// The file in a member's directory in which it builds the index of a snapshot.
+const NEW_INDEX: &str = "data/member/index.new";
 
 /// The size of the values that make the leader's WAL move on to new segments.
 const FILLER_BYTES: usize = 64 << 10;
@@ -165,6 +169,33 @@ fn check_tokens(threads: usize) -> Result<()> {
     })?;
     expect_denied(&mut ann, "invalid auth token")?;
     expect_denied(&mut anonymous, "user name is empty")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn follower_sheds_its_clients_if_the_disk_hangs_during_the_installation() -> Result<()> {
+    for threads in ["--kontiki-threads=1", "--kontiki-threads=3"] {
+        let scratch = Scratch::new("reopen")?;
+        let (mut cluster, leader, follower) = start_cluster(&scratch, &[threads])?;
+        let address = cluster.clients()[follower];
+        let (mut writer, watch) = (Client::open(cluster.clients()[leader])?, open_watch(address)?);
+        let new_index = cluster.members()[follower].dir().join(NEW_INDEX);
+        let hang = Hang::file(process(&mut cluster, follower).id(), &new_index)?;
+        pause_until_disconnected(&mut cluster, follower, &mut writer)?;
+        write_past_the_log(&mut writer)?;
+        cluster.pause(follower, false)?;
+        let status = watch.end()?.status().context("the watch ended without a status")?;
+        assert!(
+            status.code == 14 && status.message.contains("writes to the disk do not complete"),
+            "{status:?}"
+        );
+        assert_eq!(http_get(address, "/livez")?.trim(), "ok");
+        drop(hang);
+        assert_eventually("the follower does not serve again", || {
+            Ok(Client::open(address).and_then(|mut client| put_watched(&mut client)).is_ok())
+        })?;
+    }
+    Ok(())
 }
 
 /// Two stores do not fit under a limit on the address space, so the member must restart instead. It must do

@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::disk::Disk;
+use kontiki_tests::harness::hang::Hang;
 use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::{del, get};
@@ -136,6 +137,23 @@ test_with!(follower_with_a_hung_disk_sends_its_clients_elsewhere:
     #[ignore = "needs root"] epoll,
     #[ignore = "needs root"] frontend_thread,
 );
+
+fn frontend_sheds_its_clients_if_the_replica_thread_is_blocked(binary: &Binary) -> Result<()> {
+    let mut scene = Scene::start(binary, 0)?;
+    let (watch, mut client) = (scene.watch()?, scene.client(0)?);
+    // The followers report to each other twice per election timeout.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    let pid = scene.cluster.members()[0].process().context("the member is running")?.id();
+    let hang = Hang::main_thread(pid)?;
+    let write = client.put(b"k", b"v")?.expect_err("the write cannot complete");
+    for status in [write, watch.end()?.status().context("the watch ended without a status")?] {
+        assert!(status.code == 14 && status.message.contains("reads from the disk"), "{status:?}");
+    }
+    assert_eq!(scene.probe(0, "/readyz").0, 503);
+    drop(hang);
+    scene.assert_recovers()
+}
+test_with!(frontend_sheds_its_clients_if_the_replica_thread_is_blocked: #[ignore = "needs root"] frontend_thread);
 
 fn member_without_a_quorum_answers_probes_and_keeps_its_clients(binary: &Binary) -> Result<()> {
     let mut scene = Scene::start(binary, 1)?;

@@ -355,9 +355,7 @@ impl Replica {
                 Err(StepError::Malformed)
             }
             // A member that is shutting down, or that cannot store or apply, declines a leader transfer.
-            raft::Payload::TimeoutNow
-                if self.membership.is_leaving() || self.health.declines_leadership() =>
-            {
+            raft::Payload::TimeoutNow if self.membership.is_leaving() || self.health.is_disk_stuck() => {
                 self.shared.outbox.send_health(message.from, HealthBody::TransferDeclined);
                 Ok(())
             }

@@ -11,7 +11,7 @@ use storage::seeded;
 use super::apply::EntryProgress;
 use super::markers::MarkedState;
 use super::shared::SharedState;
-use super::{Caller, Event, Fatal, InternalCall, Mode, Replica, tokens};
+use super::{Caller, Event, Fatal, InstallProgress, InternalCall, Mode, Replica, tokens};
 use crate::apply::ApplyResult;
 use crate::command::RequestId;
 use crate::error::ApiError;
@@ -183,6 +183,24 @@ impl Replica {
     /// operations in flight complete, drop this replica, and open the data directory again.
     pub fn needs_reopen(&self) -> bool {
         self.shared.snapshot_receiver.is_committed()
+    }
+
+    /// Replaces [`Replica::handle_timeout`] from the time at which the driver has acted on
+    /// [`Replica::needs_reopen`]. The driver calls it once per heartbeat interval, so that the member sheds its
+    /// clients if the installation stands still.
+    pub fn tick_closed(&mut self, now: Instant, install: InstallProgress) {
+        self.health.tick_closed(now, install, &self.shared);
+        self.shared.update_views(self.status());
+    }
+
+    /// Takes over the health state and the simple auth tokens of the replica that this one replaces, so that clients
+    /// stay logged in. It takes no tokens if the auth revision differs, because an entry that this member has
+    /// skipped may have invalidated them.
+    pub fn inherit(&mut self, now: Instant, old: &mut Replica) {
+        self.health.inherit(now, &mut old.health);
+        if (self.auth().enabled, self.auth().revision) == (old.auth().enabled, old.auth().revision) {
+            self.tokens.inherit(&old.tokens);
+        }
     }
 
     /// Checks the invariants that hold between two iterations. A release build leaves out those that take more

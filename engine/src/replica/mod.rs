@@ -122,7 +122,7 @@ pub use catch_up::CatchUpStats;
 pub use condition::{Condition, HealthReport, Majority, StuckCause};
 pub use config::Config;
 pub use event::{Event, Fatal, Notice, Work};
-pub use health::{Health, HealthHandle};
+pub use health::{Health, HealthHandle, InstallProgress};
 pub use integrity::corruption_check::CheckSchedule;
 pub use integrity::scrub::ScrubStatus;
 pub use integrity::{Integrity, IntegrityHandle};
@@ -323,6 +323,7 @@ impl Replica {
                 || (self.integrity.is_verifying_repair() && !raft.is_recovering()),
             is_unverified: self.integrity.is_verifying_import(),
             shedding: self.health.shedding(),
+            is_replaceable: self.health.is_replaceable(),
             urgent_compaction: self.retention.urgent_compaction(),
         }
     }
@@ -375,15 +376,6 @@ impl Replica {
     /// Returns [`ApiError::InvalidAuthToken`] if the token is unknown, expired or invalidated.
     pub fn lookup_token(&self, now: Instant, text: &str) -> Result<TokenLookup, ApiError> {
         self.tokens.lookup(now, text, self.auth().revision)
-    }
-
-    /// Takes over the simple auth tokens of the replica that this one replaces, so that clients stay logged
-    /// in. It takes none if the auth revision differs, because an entry that this member has skipped may
-    /// have invalidated them.
-    pub fn inherit_tokens(&self, old: &Replica) {
-        if (self.auth().enabled, self.auth().revision) == (old.auth().enabled, old.auth().revision) {
-            self.tokens.inherit(&old.tokens);
-        }
     }
 
     /// Begins a linearizable read. If there is no leader, the read waits for one until the request timeout.

@@ -116,7 +116,12 @@ impl DiskIo {
 
     /// Returns whether every operation that was started has completed and has been reported to the replica.
     pub(crate) fn is_idle(&self) -> bool {
-        self.background_tasks.get() == 0 && self.context.wal_writes_in_flight.get() == 0
+        self.in_flight_count() == 0
+    }
+
+    /// Returns the number of WAL writes and background tasks that have not completed.
+    pub(crate) fn in_flight_count(&self) -> usize {
+        self.background_tasks.get() + self.context.wal_writes_in_flight.get()
     }
 
     /// Closes all files and discards the deferred reads, because the replica is about to be replaced.

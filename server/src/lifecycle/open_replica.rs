@@ -19,7 +19,6 @@ use storage::pager::mapping;
 
 use super::error::RunError;
 use super::reexec::was_reexeced;
-use super::signals::Signals;
 use crate::damage;
 use crate::datadir::DataDir;
 use crate::disk_io::BlockingIo;
@@ -51,11 +50,11 @@ pub(super) struct ReplicaOpener<'a> {
 
 impl ReplicaOpener<'_> {
     /// Opens the replica, retrying for as long as the disk is full. With `force_new_cluster`, all other
-    /// members are removed first. One of `signals` that arrives between two attempts terminates the process.
+    /// members are removed first. `on_full` is called between two attempts.
     pub(super) fn run(
         &self,
         mut force_new_cluster: bool,
-        signals: Option<&Signals>,
+        on_full: impl Fn(),
     ) -> Result<OpenedReplica, RunError> {
         if force_new_cluster && was_reexeced() {
             // The process has re-executed itself with the same arguments. The flag took effect before that.
@@ -80,11 +79,8 @@ impl ReplicaOpener<'_> {
                 self.log.warn("waiting for free disk space to start", &[("reason", &error.to_string())]);
             }
             has_waited = true;
+            on_full();
             std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
-            if let Some(signal) = signals.and_then(Signals::pending) {
-                self.log.flush();
-                signal.terminate_process();
-            }
         }
     }
 

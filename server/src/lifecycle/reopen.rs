@@ -11,24 +11,27 @@
 //! Step 5 waits until the new replica has applied as much as the old one. That takes time only if the
 //! snapshot was found to be corrupt and was discarded.
 //!
+//! If step 2 or 3 stands still, the member is stuck, and sheds its clients.
+//!
 //! Both stores exist during step 3. If the address space is limited, each reserves more than half of it, so
 //! the process restarts after step 2 instead.
 
 use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use engine::replica::open::OpenedReplica;
-use engine::replica::{self, Replica};
+use engine::replica::{self, InstallProgress, Replica};
 use tuning::probe::limits::address_space_bytes;
 
 use super::open_replica::ReplicaOpener;
 use super::reexec::reexec;
 use crate::datadir::DataDir;
 use crate::disk_io::BlockingIo;
-use crate::runtime::run_off_replica_cpu;
+use crate::runtime::{CpuClock, run_off_replica_cpu};
 use crate::telemetry::logging::Logger;
 use crate::threads::ReplicaThread;
 
@@ -48,6 +51,27 @@ pub(super) struct Reopener {
     /// Whether the index file may be memory-mapped.
     pub use_mmap: bool,
     pub log: Logger,
+}
+
+/// What the replica thread can see of the thread that opens the data directory.
+#[derive(Default)]
+struct Opening {
+    /// Every completed disk operation costs that thread some CPU time, and waiting for one costs none.
+    clock: OnceLock<Option<CpuClock>>,
+    is_disk_full: AtomicBool,
+}
+
+impl Opening {
+    fn progress(&self, thread: &ReplicaThread, started_at: Instant) -> InstallProgress {
+        let step_count = match self.clock.get() {
+            None => thread.disk_io.in_flight_count() as u64,
+            Some(clock) => {
+                let time = clock.and_then(CpuClock::read).unwrap_or_else(|| started_at.elapsed());
+                time.as_nanos() as u64
+            }
+        };
+        InstallProgress { step_count, is_disk_full: self.is_disk_full.load(Ordering::Relaxed) }
+    }
 }
 
 impl Reopener {
@@ -84,7 +108,8 @@ impl Reopener {
         let (runtime, started_at) = (thread.context().runtime, Instant::now());
         self.log.info("received a Raft snapshot; client requests wait while it is installed", &[]);
         thread.close_replica();
-        let mut opening = pin!(async {
+        let opening = Arc::new(Opening::default());
+        let mut opened = pin!(async {
             while !thread.disk_io.is_idle() || !thread.frontends.are_suspended() {
                 runtime.sleep(POLL_INTERVAL).await;
             }
@@ -92,15 +117,18 @@ impl Reopener {
                 self.restart();
             }
             thread.disk_io.close_files();
-            let this = Arc::clone(self);
-            runtime.spawn_blocking(move || run_off_replica_cpu(|| this.open())).await
+            let (this, opening) = (Arc::clone(self), Arc::clone(&opening));
+            runtime.spawn_blocking(move || run_off_replica_cpu(|| this.open(&opening))).await
         });
+        let mut logged_at = started_at;
         let replica = loop {
-            match runtime.timeout(PROGRESS_INTERVAL, opening.as_mut()).await {
-                Some(replica) => break replica,
-                None => {
-                    self.log.info("still installing the Raft snapshot", &[("waited", &started_at.elapsed())]);
-                }
+            if let Some(replica) = runtime.timeout(self.settings.heartbeat, opened.as_mut()).await {
+                break replica;
+            }
+            thread.tick_closed(opening.progress(thread, started_at));
+            if logged_at.elapsed() >= PROGRESS_INTERVAL {
+                logged_at = Instant::now();
+                self.log.info("still installing the Raft snapshot", &[("waited", &started_at.elapsed())]);
             }
         };
         let old = thread.replace_replica(*replica);
@@ -120,12 +148,14 @@ impl Reopener {
     }
 
     /// Opens the data directory on the calling thread, and logs the findings.
-    fn open(&self) -> Box<Replica> {
+    fn open(&self, opening: &Opening) -> Box<Replica> {
+        opening.clock.get_or_init(CpuClock::of_current_thread);
         let Reopener { settings, dir, data_dir, blocking_io, use_mmap, log } = self;
         let settings = replica::Config { has_served: true, has_lost_data: false, ..settings.clone() };
         let opener = ReplicaOpener { settings, dir, data_dir, blocking_io, use_mmap: *use_mmap, log };
-        let OpenedReplica { replica, warnings, damage, .. } =
-            opener.run(false, None).unwrap_or_else(|error| {
+        let OpenedReplica { replica, warnings, damage, .. } = opener
+            .run(false, || opening.is_disk_full.store(true, Ordering::Relaxed))
+            .unwrap_or_else(|error| {
                 log.exit(
                 "cannot reopen the data directory to install the received Raft snapshot. Correct the cause, \
                  then start the member again",

@@ -227,7 +227,12 @@ fn open_storage(
     }
     let opener =
         ReplicaOpener { settings, dir, data_dir: &config.data_dir, blocking_io: &blocking_io, use_mmap, log };
-    let opened = opener.run(config.force_new_cluster && is_initialized, Some(signals))?;
+    let opened = opener.run(config.force_new_cluster && is_initialized, || {
+        if let Some(signal) = signals.pending() {
+            log.flush();
+            signal.terminate_process();
+        }
+    })?;
     let settings = opener.settings;
     for warning in &opened.warnings {
         log.warn(warning, &[]);

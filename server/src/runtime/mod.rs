@@ -10,6 +10,7 @@
 
 mod affinity;
 mod blocking;
+mod cpu_clock;
 pub(crate) mod dial;
 mod epoll;
 pub(crate) mod listen;
@@ -28,6 +29,7 @@ use tuning::profile::Profile;
 
 pub(crate) use affinity::{reset_affinity, run_off_replica_cpu};
 pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, REPLICA_POOL_SIZE};
+pub(crate) use cpu_clock::CpuClock;
 pub(crate) use notify::LocalNotify;
 pub(crate) use stream::{Listener, Stream};
 pub use system::random;

@@ -19,14 +19,15 @@ use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadS
 use super::forward::ReplicaHandle;
 use super::frontend_handles::{FrontendSignals, StoreChange};
 use super::handlers::FrontendHandler;
+use super::watchdog::Watchdog;
 use crate::conn::{self, AcceptBalancer, Connections};
 use crate::context::LoopState;
 use crate::http::Gateway;
-use crate::runtime::wall_clock;
+use crate::runtime::{CpuClock, wall_clock};
 use crate::tls::{self, ConnectionKind, TlsConfigs, TlsFiles};
 
-/// How often a frontend thread adds its counts to the shared metrics.
-const METRICS_FLUSH_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a frontend thread adds its counts to the shared metrics, and checks that the replica thread runs.
+const SLOW_TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Everything that startup provides for one frontend thread.
 pub(crate) struct FrontendDeps {
@@ -53,7 +54,7 @@ impl FrontendThread {
         deps: FrontendDeps,
         view: ReadView,
         signals: Arc<FrontendSignals>,
-        replica: ReplicaHandle,
+        (replica, replica_clock): (ReplicaHandle, Option<CpuClock>),
     ) {
         let FrontendDeps { settings, listeners, balancer, tls } = deps;
         let (runtime, clients_max) = (settings.runtime, settings.clients_max);
@@ -73,7 +74,7 @@ impl FrontendThread {
             is_resuming: Cell::new(false),
         });
         runtime.spawn_local(Rc::clone(&thread).run());
-        runtime.spawn_local(Rc::clone(&thread).run_timers());
+        runtime.spawn_local(Rc::clone(&thread).run_timers(replica_clock));
         runtime.spawn_local(Rc::clone(&thread).handle_signals());
         context.wake();
         for (listener, role) in listeners {
@@ -135,9 +136,10 @@ impl FrontendThread {
     }
 
     /// Runs the connection timers and the periodic reports to other threads until the process exits.
-    async fn run_timers(self: Rc<Self>) {
+    async fn run_timers(self: Rc<Self>, replica_clock: Option<CpuClock>) {
         let (context, connections) = (&self.event_loop.context, &self.handler.connections);
-        let mut metrics_flushed_at = Instant::now();
+        let mut slow_tick_at = Instant::now();
+        let mut watchdog = Watchdog::new(self.handler.probe_timeouts.stuck);
         loop {
             let wait = connections.next_timeout().unwrap_or(TICK_INTERVAL_MAX);
             context.runtime.sleep(wait.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX)).await;
@@ -147,8 +149,10 @@ impl FrontendThread {
             connections.handle_timeouts(now);
             self.event_loop.report_usage(now);
             self.handler.balancer.report(now, connections.limit.count());
-            if now >= metrics_flushed_at + METRICS_FLUSH_INTERVAL {
-                metrics_flushed_at = now;
+            if now >= slow_tick_at + SLOW_TICK_INTERVAL {
+                slow_tick_at = now;
+                let cpu_time = replica_clock.and_then(CpuClock::read);
+                self.set_replica_blocked(watchdog.tick(SLOW_TICK_INTERVAL, cpu_time));
                 context.metrics.flush_scheduler(context.state.borrow_mut().store.scheduler());
                 context.metrics.flush(&context.state.borrow().dispatcher);
                 // Watch progress notifications are sent by iterations, so one must run even on an idle
@@ -158,6 +162,21 @@ impl FrontendThread {
             if context.is_draining.get() && connections.is_drained() {
                 self.signals.report_drained();
             }
+        }
+    }
+
+    fn set_replica_blocked(&self, is_blocked: bool) {
+        let context = &self.event_loop.context;
+        let LoopState { store: view, dispatcher } = &mut *context.state.borrow_mut();
+        match (view.set_replica_blocked(is_blocked), is_blocked) {
+            (false, true) => context.log.warn(
+                "the replica thread is blocked in the kernel, so this member cannot serve. Check the disk, the swap \
+                 device and the kernel log",
+                &[],
+            ),
+            (true, true) => dispatcher.on_replica_blocked(),
+            (true, false) => context.log.info("the replica thread is running again", &[]),
+            (false, false) => {}
         }
     }
 

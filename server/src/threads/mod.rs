@@ -19,6 +19,7 @@ mod notices;
 mod peers;
 mod replica;
 mod spawn;
+mod watchdog;
 
 pub(crate) use event_loop::ThreadSettings;
 pub(crate) use frontend::FrontendDeps;

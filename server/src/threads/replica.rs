@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::replica::view::ReadView;
-use engine::replica::{Fatal, Replica};
+use engine::replica::{Fatal, InstallProgress, Replica};
 use storage::sched::Wakeup;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
@@ -140,12 +140,26 @@ impl ReplicaThread {
         context.wake();
     }
 
+    /// Tells the closed replica how the installation advances. Call it once per heartbeat interval.
+    pub(crate) fn tick_closed(&self, install: InstallProgress) {
+        self.context().state.borrow_mut().store.tick_closed(Instant::now(), install);
+        self.on_ticked();
+    }
+
+    fn on_ticked(&self) {
+        let context = self.context();
+        while let Some(notice) = context.state.borrow_mut().store.poll_notice() {
+            log_notice(&context.log, &notice);
+        }
+        context.wake();
+    }
+
     /// Starts running `replica` instead of the closed one, which it returns. The dispatchers stay suspended.
-    pub(crate) fn replace_replica(&self, replica: Replica) -> Box<Replica> {
+    pub(crate) fn replace_replica(&self, mut replica: Replica) -> Box<Replica> {
         let context = self.context();
         self.monitor.on_replacing();
         let store = &mut context.state.borrow_mut().store;
-        replica.inherit_tokens(store);
+        replica.inherit(Instant::now(), store);
         context.is_store_closed.set(false);
         context.wake();
         Box::new(std::mem::replace(store, replica))
@@ -277,10 +291,7 @@ impl ReplicaThread {
                 replica_due = now + TICK_INTERVAL_MAX;
             } else if now >= replica_due {
                 replica_due = context.state.borrow_mut().store.handle_timeout(now);
-                while let Some(notice) = context.state.borrow_mut().store.poll_notice() {
-                    log_notice(&context.log, &notice);
-                }
-                context.wake();
+                self.on_ticked();
             }
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());
             connections.handle_timeouts(now);

@@ -229,6 +229,12 @@ impl Dispatcher {
         }
     }
 
+    /// Ends the calls that wait for the replica thread, if the member sheds its clients. A frontend thread calls
+    /// this regularly while that thread is blocked.
+    pub fn on_replica_blocked(&mut self) {
+        self.shedding.end_forwarded_calls(&mut self.open);
+    }
+
     /// Stops using the store, which a Raft snapshot is about to replace, but keeps the connections open.
     /// Every call that waits for the replica or refers to the store's records fails with
     /// [`ApiError::Reopening`]. The caller must pass no further events from the old store.

@@ -4,6 +4,7 @@
 //!   the members of one cluster. [`scratch`] provides temporary directories and free ports.
 //! - Networks: [`network`] assigns addresses to members and can partition them. [`relay`] is a TCP proxy that
 //!   delays or records traffic.
+//! - Faults: [`disk`] mounts a file system that can be filled or frozen, and [`hang`] blocks system calls.
 //! - Clients: [`wire`] is a minimal HTTP/2 and gRPC client that can also send malformed input. [`client`] and
 //!   [`watch`] add typed calls on top of it, using the messages in [`proto`]. [`requests`] has short
 //!   constructors for KV requests, and [`auth`] creates users and logs in.
@@ -22,6 +23,7 @@ pub mod certificates;
 pub mod client;
 pub mod cluster;
 pub mod disk;
+pub mod hang;
 pub mod latency;
 pub mod memory;
 pub mod model;

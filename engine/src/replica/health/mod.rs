@@ -59,6 +59,8 @@ pub struct Health {
     probed_at: Option<Instant>,
     /// The time for which this member has been stuck while a majority has made progress.
     outpaced_for: Duration,
+    /// Whether a peer had reported a majority without this member at the last tick.
+    is_replaceable: bool,
     shedding: Option<Shedding>,
 }
 
@@ -68,6 +70,15 @@ struct Shedding {
     cause: StuckCause,
     /// The cluster's commit index when the member was last stuck. Clients would wait until it has applied that.
     catch_up_to: LogIndex,
+}
+
+/// How far the driver has got in installing a snapshot; see [`Replica::tick_closed`](super::Replica::tick_closed).
+#[derive(Clone, Copy, Debug)]
+pub struct InstallProgress {
+    /// A number that changes whenever the installation advances.
+    pub step_count: u64,
+    /// Whether the installation is waiting for disk space.
+    pub is_disk_full: bool,
 }
 
 impl Health {
@@ -83,6 +94,7 @@ impl Health {
             receive_count: 0,
             probed_at: None,
             outpaced_for: Duration::ZERO,
+            is_replaceable: false,
             shedding: None,
         }
     }
@@ -107,8 +119,14 @@ impl Health {
         self.shedding.map(|shedding| shedding.cause)
     }
 
-    /// Returns whether this member declines a leader transfer, because it cannot store or apply entries.
-    pub(super) fn declines_leadership(&self) -> bool {
+    /// Returns whether a majority of the voters makes progress without this member.
+    #[inline]
+    pub(super) fn is_replaceable(&self) -> bool {
+        self.is_replaceable
+    }
+
+    /// Returns whether this member is stuck because it cannot store or apply entries.
+    pub(super) fn is_disk_stuck(&self) -> bool {
         self.condition().stuck().is_some_and(StuckCause::is_disk)
     }
 
@@ -145,7 +163,7 @@ impl Health {
         if let Some(leader) = raft.leader().filter(|_| !raft.is_leader())
             && self.wal_operation_count > count_before
             && raft.durable_index() < raft.last_index()
-            && !self.declines_leadership()
+            && !self.is_disk_stuck()
         {
             self.on_receiving(leader, shared);
         }
@@ -211,6 +229,29 @@ impl Health {
         self.act(now, shared, peers);
     }
 
+    /// Replaces [`Health::tick`] while the replica is closed to install a snapshot.
+    ///
+    /// The member has no connections then, so the last reports of its peers stay valid. Its clients lose nothing if
+    /// those are out of date, because it cannot serve them anyway.
+    pub(super) fn tick_closed(&mut self, now: Instant, install: InstallProgress, shared: &SharedState) {
+        let InstallProgress { step_count, is_disk_full } = install;
+        self.progress.tick(&Stages { is_disk_full, wal_operations: Some(step_count), ..Stages::default() });
+        let cause = self.condition().stuck();
+        self.notices.observe(now, shared.config.member, cause);
+        if cause.is_some() {
+            self.update_shedding(cause, true, shared);
+        }
+    }
+
+    /// Continues where `old`, the health of the replica that has been reopened, has stopped. A member that sheds its
+    /// clients must not call them back before it has caught up, and may need another snapshot for that.
+    pub(super) fn inherit(&mut self, now: Instant, old: &mut Health) {
+        std::mem::swap(&mut self.reports, &mut old.reports);
+        std::mem::swap(&mut self.notices, &mut old.notices);
+        self.reports.renew(now);
+        (self.is_replaceable, self.shedding) = (old.is_replaceable, old.shedding);
+    }
+
     /// Returns the work that is pending in each stage, and how far it has got.
     fn observe(
         &self,
@@ -243,7 +284,7 @@ impl Health {
             is_refusing_snapshot: shared.snapshot_receiver.is_refusing(now),
             is_repairing: is_repairing || raft.is_recovering(),
             wal_operations: is_wal_pending.then_some(self.wal_operation_count),
-            wal_position: is_wal_pending.then_some(log.durable().0),
+            wal_pending: log.durable().0..log.position().0,
             history: (is_active && shared.exceeds_unwritten_limit()).then_some(self.history_write_count),
             apply: applies.progress().filter(|_| is_active && !shared.is_history_behind()),
             loads: loader.progress().filter(|_| is_active),
@@ -290,9 +331,7 @@ impl Health {
 
         let is_pausing = shared.needs_backpressure();
         let SharedState { config, raft, outbox, .. } = shared;
-        let has_rival = self.reports.conditions().any(|(peer, condition)| {
-            raft.conf_state().is_voter(peer) && matches!(condition, Condition::Prompt | Condition::Slow)
-        });
+        let has_rival = raft.conf_state().voters.iter().any(|voter| self.reports.is_electable(*voter));
         self.resignation.delay_campaigns(now, condition.stuck().is_some(), has_rival, raft);
         self.reports.send(now, condition, is_pausing, raft, outbox);
         if let Some(leader) = raft.leader().filter(|_| self.progress.needs_probe() && !raft.is_leader())
@@ -323,11 +362,12 @@ impl Health {
     }
 
     fn update_shedding(&mut self, cause: Option<StuckCause>, is_outpaced: bool, shared: &SharedState) {
+        self.is_replaceable = self.reports.majority() != Majority::Absent;
         let was_shedding = self.shedding.is_some();
         seeded!(KeepShedding && was_shedding, return);
         let catch_up_to = self.reports.highest_commit();
         self.shedding = match cause {
-            _ if self.reports.majority() == Majority::Absent => None,
+            _ if !self.is_replaceable => None,
             Some(cause) => (was_shedding || is_outpaced).then_some(Shedding { cause, catch_up_to }),
             None => {
                 self.shedding.filter(|shedding| shared.applies.published().index < shedding.catch_up_to.0)

@@ -5,6 +5,7 @@
 //! its disk or its peers.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use raft::MemberId;
@@ -26,8 +27,8 @@ pub(super) struct Stages {
     pub is_repairing: bool,
     /// The operations of the WAL, including the preparation of a segment for which a write may wait.
     pub wal_operations: Stage,
-    /// The durable position of the WAL.
-    pub wal_position: Stage,
+    /// The positions of the WAL that have been written and are not durable yet.
+    pub wal_pending: Range<u64>,
     /// The writing of the history, once so much is unwritten that it holds up entries.
     pub history: Stage,
     pub apply: Stage,
@@ -67,6 +68,36 @@ impl Wait {
     }
 }
 
+/// The time that a write of the WAL takes, sampled for one write at a time.
+///
+/// The wait of a stage would not show a slow disk that has several writes in flight, or none.
+#[derive(Clone, Copy, Debug, Default)]
+struct WriteLatency {
+    /// The position at which the sampled write ends, and for how long it has been pending.
+    sample: Option<(u64, Duration)>,
+    durable: u64,
+    /// The time that the latest completed write has taken.
+    latest: Duration,
+}
+
+impl WriteLatency {
+    /// Returns the time of the latest completed write, or that of the pending one if it is longer.
+    fn tick(&mut self, interval: Duration, pending: &Range<u64>) -> Duration {
+        let has_advanced = std::mem::replace(&mut self.durable, pending.start) != pending.start;
+        match &mut self.sample {
+            Some((end, elapsed)) if pending.start < *end => *elapsed += interval,
+            _ => {
+                let next = (!pending.is_empty()).then_some((pending.end, Duration::ZERO));
+                let completed = std::mem::replace(&mut self.sample, next);
+                if has_advanced {
+                    self.latest = completed.map_or(Duration::ZERO, |(_, elapsed)| elapsed);
+                }
+            }
+        }
+        self.sample.map_or(self.latest, |(_, elapsed)| elapsed.max(self.latest))
+    }
+}
+
 /// The waits of all stages of the local member.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
@@ -74,6 +105,7 @@ pub(super) struct Progress {
     stuck_timeout: Duration,
     wal_operations: Wait,
     wal_position: Wait,
+    wal_latency: WriteLatency,
     history: Wait,
     apply: Wait,
     loads: Wait,
@@ -133,7 +165,8 @@ impl Progress {
         let write_wait = (self.wal_operations.tick(interval, stages.wal_operations))
             .max(self.history.tick(interval, stages.history));
         let read_wait = self.apply.tick(interval, stages.apply).max(self.loads.tick(interval, stages.loads));
-        let is_wal_waiting = !self.wal_position.tick(interval, stages.wal_position).is_zero();
+        let wal_position = (!stages.wal_pending.is_empty()).then_some(stages.wal_pending.start);
+        let is_wal_waiting = !self.wal_position.tick(interval, wal_position).is_zero();
         // A retry can take seconds to find the disk full again, so only a durable write shows that it is not.
         let was_full = self.condition == Condition::Stuck(StuckCause::DiskFull);
         self.receive.tick(interval, stages.receive);
@@ -156,25 +189,25 @@ impl Progress {
 
         let is_slow = is_full || write_wait.max(read_wait) >= self.slow_timeout();
         self.slow_for = if is_slow { timeout } else { self.slow_for.saturating_sub(interval) };
+        let has_slow_writes = self.wal_latency.tick(interval, &stages.wal_pending) >= self.slow_timeout();
         self.condition = match causes.into_iter().find(|(_, applies)| *applies) {
             Some((cause, _)) => Condition::Stuck(cause),
             None if stages.is_repairing => Condition::Repairing,
-            None if self.slow_for.is_zero() => Condition::Prompt,
+            None if self.slow_for.is_zero() && !has_slow_writes => Condition::Prompt,
             None => Condition::Slow,
         };
     }
 
-    /// Advances the waits of the other voters. Returns whether the leader and the voters that it reaches, or those
-    /// that reach it, are no majority.
+    /// Advances the waits of the other voters. Returns whether the leader and the voters with which it can
+    /// exchange entries in both directions are no majority.
     fn tick_followers(&mut self, followers: &[FollowerStage]) -> bool {
         self.followers.retain(|id, _| followers.iter().any(|follower| follower.id == *id));
         let mut stalled_count = 0;
         for follower in followers {
             let wait = self.followers.entry(follower.id).or_default().tick(self.interval, follower.replicate);
-            stalled_count += usize::from(wait >= self.stuck_timeout);
+            stalled_count += usize::from(wait >= self.stuck_timeout || follower.is_not_forwarding);
         }
-        let not_forwarding_count = followers.iter().filter(|follower| follower.is_not_forwarding).count();
-        stalled_count.max(not_forwarding_count) > followers.len() / 2
+        stalled_count > followers.len() / 2
     }
 
     /// Returns the wait from which a member is slow. If all disks are equally slow, then by the time one member is
@@ -243,12 +276,30 @@ mod tests {
     }
 
     #[test]
+    fn member_with_slow_writes_is_slow_while_they_overlap_and_while_it_is_idle() {
+        let mut progress = Progress::new(&config());
+        let writing = |wal_pending| Stages { wal_pending, ..Stages::default() };
+        assert_eq!(run(&mut progress, 50, |tick| writing(tick..tick + 6)), Condition::Prompt);
+        assert_eq!(run(&mut progress, 50, |tick| writing(50 + tick..60 + tick)), Condition::Slow);
+        assert_eq!(run(&mut progress, 10, |tick| writing(100 + tick..109)), Condition::Slow);
+        assert_eq!(run(&mut progress, 100, |_| writing(109..109)), Condition::Slow);
+        assert_eq!(run(&mut progress, 1, |_| writing(110..110)), Condition::Prompt);
+    }
+
+    #[test]
+    fn leader_is_stuck_if_some_followers_do_not_receive_and_the_others_do_not_forward() {
+        let stages = followers(&[None, None, Some(0), None], 2);
+        let condition = run(&mut Progress::new(&config()), 30, |_| stages.clone());
+        assert_eq!(condition, Condition::Stuck(StuckCause::NotCommitting));
+    }
+
+    #[test]
     fn disk_stays_full_while_retries_run_until_the_wal_advances() {
         let mut progress = Progress::new(&config());
         let retrying = |tick, position| Stages {
             is_disk_full: tick == 0,
             wal_operations: Some(tick),
-            wal_position: Some(position),
+            wal_pending: position..9,
             ..Stages::default()
         };
         assert_eq!(run(&mut progress, 50, |tick| retrying(tick, 7)), Condition::Stuck(StuckCause::DiskFull));

@@ -74,12 +74,25 @@ impl Reports {
         self.received.retain(|peer, (at, _)| now < *at + VALID_INTERVALS * self.interval && !is_gone(*peer));
     }
 
+    /// Makes the latest reports count as if they had arrived at `now`.
+    pub(super) fn renew(&mut self, now: Instant) {
+        self.received.values_mut().for_each(|(at, _)| *at = now);
+    }
+
     pub(super) fn get(&self, peer: MemberId) -> Option<&HealthReport> {
         self.received.get(&peer).map(|(_, report)| report)
     }
 
     pub(super) fn conditions(&self) -> impl Iterator<Item = (MemberId, Condition)> {
         self.received.iter().map(|(peer, (_, report))| (*peer, report.condition))
+    }
+
+    /// Returns whether `peer` makes progress, and hears members that could vote for it.
+    pub(super) fn is_electable(&self, peer: MemberId) -> bool {
+        self.get(peer).is_some_and(|report| {
+            matches!(report.condition, Condition::Prompt | Condition::Slow)
+                && (report.hears_recipient || report.majority != Majority::Absent)
+        })
     }
 
     /// Returns a number that grows while `peer` is receiving large messages from this member.

@@ -58,7 +58,7 @@ impl Member {
 }
 
 fn hung_writes() -> Stages {
-    Stages { wal_operations: Some(0), wal_position: Some(0), ..Stages::default() }
+    Stages { wal_operations: Some(0), wal_pending: 0..1, ..Stages::default() }
 }
 
 #[test]
@@ -125,6 +125,31 @@ fn member_calls_its_clients_back_only_when_it_has_caught_up() {
 }
 
 #[test]
+fn closed_member_sheds_if_its_installation_stands_still_and_goes_on_when_it_is_reopened() {
+    for (report, is_disk_full, cause) in [
+        (PROMPT, false, Some(StuckCause::DiskWrites)),
+        (PROMPT, true, Some(StuckCause::DiskFull)),
+        (ALONE, false, None),
+    ] {
+        let mut old = Member::new(follower());
+        old.run(1, &Stages::default(), &[HealthReport { commit: Some(LogIndex(9)), ..report }]);
+        let mut tick_closed = |step_count, is_disk_full| {
+            old.millis += 100;
+            let install = InstallProgress { step_count, is_disk_full };
+            old.health.tick_closed(old.clock.at(old.millis), install, &old.shared);
+            old.health.shedding()
+        };
+        assert_eq!((0..200).find_map(|tick| tick_closed(tick / 20, false)), None);
+        assert_eq!(tick_closed(9, is_disk_full), cause);
+
+        let mut new = Member::new(follower());
+        new.health.inherit(new.clock.at(0), &mut old.health);
+        new.run(10, &Stages::default(), &[]);
+        assert_eq!(new.health.shedding(), cause, "the peers have not connected yet, and it is behind");
+    }
+}
+
+#[test]
 fn full_leader_sheds_at_once_and_transfers_after_an_election_timeout() {
     let full = Stages { is_disk_full: true, ..Stages::default() };
     let mut member = Member::new(leader());
@@ -181,7 +206,8 @@ fn leader_with_one_follower_transfers_only_if_it_can_still_store_entries() {
 #[test]
 fn stuck_member_campaigns_last_unless_no_other_voter_is_better() {
     let stuck = HealthReport { condition: Condition::Stuck(StuckCause::DiskFull), ..ALONE };
-    for (report, expected) in [(PROMPT, 30..40), (stuck, 10..20)] {
+    let deaf = HealthReport { hears_recipient: false, ..ALONE };
+    for (report, expected) in [(PROMPT, 30..40), (ALONE, 30..40), (stuck, 10..20), (deaf, 10..20)] {
         let mut member = Member::new(follower());
         member.run(21, &hung_writes(), &[report, report]);
         let raft = &mut member.shared.raft;

@@ -38,6 +38,8 @@ pub struct MemberStatus {
     pub is_unverified: bool,
     /// The reason for which the member sheds its clients; see [`Health::shedding`](crate::replica::Health::shedding).
     pub shedding: Option<StuckCause>,
+    /// Whether a majority of the voters makes progress without this member, according to the peers' reports.
+    pub is_replaceable: bool,
     /// The newest compaction whose reclaim is urgent; see [`expedite_reclaim`](crate::replica::RetentionHandle::expedite_reclaim). Clients that
     /// have stopped reading must not keep older revisions pinned.
     pub urgent_compaction: Option<Revision>,

@@ -18,7 +18,7 @@ use crate::mvcc::history::Records;
 use crate::mvcc::index::IndexView;
 use crate::mvcc::published::Published;
 use crate::mvcc::view::View;
-use crate::replica::{CallId, Event, Fatal, ReadStart, Replica};
+use crate::replica::{CallId, Event, Fatal, ReadStart, Replica, StuckCause};
 use crate::types::Revision;
 
 /// A frontend thread's read-only access to the published state of the member.
@@ -32,6 +32,7 @@ pub struct ReadView {
     records: Records,
     mailbox: Arc<Mailbox>,
     status: MemberStatus,
+    is_replica_blocked: bool,
     auth: RecentAuth,
     tokens: Tokens,
     requests: Vec<ViewRequest>,
@@ -54,6 +55,7 @@ impl ReadView {
             records: Records::default(),
             mailbox,
             status: MemberStatus::default(),
+            is_replica_blocked: false,
             auth,
             tokens,
             requests: Vec::new(),
@@ -68,13 +70,21 @@ impl ReadView {
         &mut self.scheduler
     }
 
+    /// Sets whether the replica thread is blocked in the kernel, and so cannot say that the member is stuck. The
+    /// view then says so in its place, provided that the member was replaceable when that thread last ran.
+    ///
+    /// Returns the previous setting.
+    pub fn set_replica_blocked(&mut self, is_blocked: bool) -> bool {
+        std::mem::replace(&mut self.is_replica_blocked, is_blocked)
+    }
+
     /// Pins the newest published version. The guard must be held for one synchronous slice of work, never
     /// across an await.
     ///
     /// The guard returns only the replies that had arrived before this call. Replies that arrive with it may
     /// refer to a newer version, and wait for the next guard.
     pub fn pin(&mut self) -> ReadGuard<'_> {
-        let ready_replies = self.replies.len();
+        let (ready_replies, is_replica_blocked) = (self.replies.len(), self.is_replica_blocked);
         let compacted = Published::of(&self.reader.newest()).state.compacted;
         if self.watermark.is_none_or(|watermark| compacted < watermark) {
             self.watermark = Some(compacted);
@@ -103,11 +113,15 @@ impl ReadView {
             last_seq.0 + 1 >= published.next_seq.0,
             "version {published:?} is ahead of the view's records, which end at {last_seq}"
         );
+        let mut status = *status;
+        if is_replica_blocked && status.is_replaceable {
+            status.shedding.get_or_insert(StuckCause::DiskReads);
+        }
         ReadGuard {
             guard,
             records,
             mailbox,
-            status: *status,
+            status,
             auth,
             tokens,
             requests,

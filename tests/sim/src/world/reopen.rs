@@ -79,10 +79,10 @@ impl World {
     pub(super) fn reopen_replica(&mut self) -> Result<(), RunError> {
         self.checker.stats.snapshots_installed += 1;
         self.probe_exit(false);
-        let replica =
+        let mut replica =
             self.open_replica(true).inspect_err(|_| self.end_process("cannot reopen its replica"))?;
-        let process = self.process();
-        replica.inherit_tokens(&process.replica);
+        let (now, process) = (self.now(), self.process());
+        replica.inherit(now, &mut process.replica);
         (process.replica, process.checkpoint_job, process.stage) = (replica, None, ReopenStage::Resuming);
         process.inspection.is_call_lost = true;
         process.threads[0].scheduler_checker = SchedulerChecker::default();

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use engine::replica;
+use engine::replica::{self, InstallProgress};
 use engine::types::Revision;
 use storage::sched::Wakeup;
 
@@ -25,6 +25,7 @@ impl World {
     /// Runs the timers of the selected node's replica and connections, and schedules the next tick.
     pub(super) fn on_timer(&mut self) {
         let (now, free_bytes) = (self.now(), self.disk().free_bytes());
+        let step_count = self.disk().in_flight().len() as u64;
         let process = self.process();
         if process.timer.take().is_some_and(|timer| timer > now) {
             // An earlier timer was scheduled in the meantime and has replaced this one.
@@ -32,6 +33,7 @@ impl World {
         }
         process.threads[0].handle_timeouts(now);
         let next = if process.is_closed() {
+            process.replica.tick_closed(now, InstallProgress { step_count, is_disk_full: false });
             now + CLOSED_TICK_INTERVAL
         } else {
             process.replica.report_free_space(free_bytes, free_bytes);
