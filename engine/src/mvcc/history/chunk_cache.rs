@@ -90,11 +90,14 @@ impl History {
     /// Advances the clock hand by 1/200 of the mapped chunks, and unmaps those that the kernel has partly
     /// reclaimed. If `is_idle` is set, it also unmaps those that have not been read since its last pass.
     ///
+    /// The kernel reclaims many pages at a time, so a reclaimed chunk does not count towards that share. The hand
+    /// therefore passes a whole run of them in a few calls.
+    ///
     /// A store that is being written keeps its unread chunks mapped, because the next large range request
     /// would otherwise have to load them all again.
     pub fn sweep(&mut self, is_idle: bool) {
-        let mut unmapped = 0;
-        for _ in 0..self.cache.mapped.len().div_ceil(SWEEPS_PER_PASS) {
+        let (mut steps_left, mut unmapped) = (self.cache.mapped.len().div_ceil(SWEEPS_PER_PASS), 0);
+        while steps_left > 0 && unmapped < UNMAPS_PER_SWEEP_MAX {
             let Some(&first) = self.cache.mapped.range(Seq(self.cache.hand)..).next() else {
                 self.cache.hand = 0;
                 return;
@@ -102,12 +105,11 @@ impl History {
             self.cache.hand = first.0 + 1;
             let slot = self.records.finished.find_by_seq(first).expect("a mapped chunk is in the directory");
             let is_unused = is_idle && slot.reads.take() == 0;
-            if is_unused || !slot.mapped.as_deref().is_some_and(mapped::is_in_memory) {
+            let is_reclaimed = !slot.mapped.as_deref().is_some_and(mapped::is_in_memory);
+            steps_left -= usize::from(!is_reclaimed);
+            if is_unused || is_reclaimed {
                 self.unmap(first);
                 unmapped += 1;
-            }
-            if unmapped == UNMAPS_PER_SWEEP_MAX {
-                return;
             }
         }
     }
@@ -208,4 +210,4 @@ const HOT_READS: u8 = 16;
 const SWEEPS_PER_PASS: usize = 200;
 
 /// Maximum number of chunks that one sweep unmaps. Each takes about 10 us.
-const UNMAPS_PER_SWEEP_MAX: usize = 16;
+const UNMAPS_PER_SWEEP_MAX: usize = 32;
