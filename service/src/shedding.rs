@@ -28,6 +28,7 @@ use storage::seeded;
 
 use crate::calls::CallState;
 use crate::error::RpcError;
+use crate::forward::Forwarder;
 use crate::ids::CallKey;
 use crate::open_calls::OpenCalls;
 use crate::route::{self, Method};
@@ -64,14 +65,21 @@ impl Shedding {
     }
 
     /// Ends the forwarded calls of a frontend thread in place of the replica thread, which is blocked. Their outcome
-    /// is unknown. Snapshots and contenders continue, as they otherwise would.
+    /// is unknown. Snapshots continue.
     pub(crate) fn end_forwarded_calls(&self, open: &mut OpenCalls) {
         let Some(cause) = self.cause else { return };
         for call_key in open.calls.select(|state| matches!(state, CallState::Forwarded(_))) {
-            if !matches!(method_of(call_key, open), Some(Method::Lock | Method::ElectionCampaign)) {
-                end_overdue_call(call_key, cause, open);
+            // A contender is not cancelled, because it would then delete its key.
+            if matches!(method_of(call_key, open), Some(Method::Lock | Method::ElectionCampaign))
+                && let Some((forwarder, call)) = open.forwarded(call_key)
+            {
+                forwarder.on_end(call);
+                open.calls.take(call_key);
             }
+            end_overdue_call(call_key, cause, open);
         }
+        // A full backlog would keep this thread from reading its connections.
+        open.forwarder.iter_mut().for_each(Forwarder::purge);
     }
 
     #[cold]

@@ -198,6 +198,7 @@ impl Replica {
     /// skipped may have invalidated them.
     pub fn inherit(&mut self, now: Instant, old: &mut Replica) {
         self.health.inherit(now, &mut old.health);
+        self.shared.views.inherit(&mut old.shared.views);
         if (self.auth().enabled, self.auth().revision) == (old.auth().enabled, old.auth().revision) {
             self.tokens.inherit(&old.tokens);
         }

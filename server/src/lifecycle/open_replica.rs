@@ -50,11 +50,11 @@ pub(super) struct ReplicaOpener<'a> {
 
 impl ReplicaOpener<'_> {
     /// Opens the replica, retrying for as long as the disk is full. With `force_new_cluster`, all other
-    /// members are removed first. `on_full` is called between two attempts.
+    /// members are removed first. `on_space` is told whether the disk is full, before each attempt and each wait.
     pub(super) fn run(
         &self,
         mut force_new_cluster: bool,
-        on_full: impl Fn(),
+        on_space: impl Fn(bool),
     ) -> Result<OpenedReplica, RunError> {
         if force_new_cluster && was_reexeced() {
             // The process has re-executed itself with the same arguments. The flag took effect before that.
@@ -67,6 +67,7 @@ impl ReplicaOpener<'_> {
         }
         let (mut warnings, mut has_waited) = (LogRateLimiter::default(), false);
         loop {
+            on_space(has_waited && !self.dir.has_space_for_snapshot());
             let error = match self.attempt(&mut force_new_cluster, has_waited) {
                 Ok(opened) => return Ok(opened),
                 Err(AttemptError::Fatal(error)) => return Err(error),
@@ -79,7 +80,7 @@ impl ReplicaOpener<'_> {
                 self.log.warn("waiting for free disk space to start", &[("reason", &error.to_string())]);
             }
             has_waited = true;
-            on_full();
+            on_space(true);
             std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
         }
     }

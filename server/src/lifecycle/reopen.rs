@@ -154,7 +154,7 @@ impl Reopener {
         let settings = replica::Config { has_served: true, has_lost_data: false, ..settings.clone() };
         let opener = ReplicaOpener { settings, dir, data_dir, blocking_io, use_mmap: *use_mmap, log };
         let OpenedReplica { replica, warnings, damage, .. } = opener
-            .run(false, || opening.is_disk_full.store(true, Ordering::Relaxed))
+            .run(false, |is_full| opening.is_disk_full.store(is_full, Ordering::Relaxed))
             .unwrap_or_else(|error| {
                 log.exit(
                 "cannot reopen the data directory to install the received Raft snapshot. Correct the cause, \

@@ -227,8 +227,8 @@ fn open_storage(
     }
     let opener =
         ReplicaOpener { settings, dir, data_dir: &config.data_dir, blocking_io: &blocking_io, use_mmap, log };
-    let opened = opener.run(config.force_new_cluster && is_initialized, || {
-        if let Some(signal) = signals.pending() {
+    let opened = opener.run(config.force_new_cluster && is_initialized, |is_full| {
+        if is_full && let Some(signal) = signals.pending() {
             log.flush();
             signal.terminate_process();
         }

@@ -152,7 +152,8 @@ impl FrontendThread {
             if now >= slow_tick_at + SLOW_TICK_INTERVAL {
                 slow_tick_at = now;
                 let cpu_time = replica_clock.and_then(CpuClock::read);
-                self.set_replica_blocked(watchdog.tick(SLOW_TICK_INTERVAL, cpu_time));
+                let activity = cpu_time.map(|time| (time, self.signals.replica_tick_count()));
+                self.set_replica_blocked(watchdog.tick(SLOW_TICK_INTERVAL, activity));
                 context.metrics.flush_scheduler(context.state.borrow_mut().store.scheduler());
                 context.metrics.flush(&context.state.borrow().dispatcher);
                 // Watch progress notifications are sent by iterations, so one must run even on an idle

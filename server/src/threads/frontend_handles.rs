@@ -1,7 +1,7 @@
 //! The signals with which the replica thread wakes and drains the frontend threads.
 
 use std::cell::RefCell;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use engine::replica::view::ReadView;
@@ -14,6 +14,8 @@ pub(super) struct FrontendSignals {
     pub wake: Arc<Notify>,
     drain_requested: AtomicBool,
     drained: AtomicBool,
+    /// The number of times that the timers of the replica thread have run.
+    replica_tick_count: AtomicU64,
     store_change: Mutex<Option<StoreChange>>,
     /// Whether `store_change` may be set. The frontend thread is woken for every write while it has watchers,
     /// and this saves it the lock.
@@ -33,6 +35,10 @@ impl FrontendSignals {
     /// Waits until the replica thread wakes this thread.
     pub(super) async fn woken(&self) {
         self.wake.notified().await;
+    }
+
+    pub(super) fn replica_tick_count(&self) -> u64 {
+        self.replica_tick_count.load(Ordering::Relaxed)
     }
 
     /// Returns whether the server is shutting down.
@@ -85,6 +91,13 @@ impl FrontendHandles {
     pub(super) fn wake(&self, index: usize) {
         if let Some(handle) = self.handles.borrow().get(index) {
             handle.wake.notify_one();
+        }
+    }
+
+    /// Shows the frontend threads that the replica thread runs.
+    pub(super) fn on_tick(&self) {
+        for handle in self.handles.borrow().iter() {
+            handle.replica_tick_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 

@@ -297,6 +297,7 @@ impl ReplicaThread {
             connections.handle_timeouts(now);
             self.event_loop.report_usage(now);
             self.disk_io.update_checkpoint_urgency();
+            self.frontends.on_tick();
             context.signal_tick();
         }
     }

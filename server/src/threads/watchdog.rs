@@ -4,7 +4,7 @@
 //! reclaimed. If that read hangs, the replica cannot report it. The frontend threads would go on answering pings,
 //! so that not even a client's keepalive would find out.
 //!
-//! A thread that is busy uses CPU time, and so does an idle one, on each tick. Only a blocked thread uses none.
+//! A thread that is busy uses CPU time, and an idle one runs its timers. Only a blocked thread does neither.
 
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Watchdog {
     stuck_timeout: Duration,
-    cpu_time: Option<Duration>,
+    activity: Option<(Duration, u64)>,
     waited: Duration,
 }
 
 impl Watchdog {
     pub(super) fn new(stuck_timeout: Duration) -> Watchdog {
-        Watchdog { stuck_timeout, cpu_time: None, waited: Duration::ZERO }
+        Watchdog { stuck_timeout, activity: None, waited: Duration::ZERO }
     }
 
-    /// Records the other thread's CPU time, and returns whether it has stood still for the stuck timeout.
+    /// Records the other thread's CPU time and its number of ticks, and returns whether both have stood still for the stuck timeout.
     ///
     /// `interval` is the intended time between two calls, and not the real one, so that a pause of the whole process
     /// does not count.
-    pub(super) fn tick(&mut self, interval: Duration, cpu_time: Option<Duration>) -> bool {
-        let is_blocked = cpu_time.is_some() && std::mem::replace(&mut self.cpu_time, cpu_time) == cpu_time;
+    pub(super) fn tick(&mut self, interval: Duration, activity: Option<(Duration, u64)>) -> bool {
+        let is_blocked = activity.is_some() && std::mem::replace(&mut self.activity, activity) == activity;
         self.waited = if is_blocked { self.waited + interval } else { Duration::ZERO };
         self.waited >= self.stuck_timeout
     }
@@ -37,11 +37,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thread_is_blocked_only_while_its_cpu_time_is_known_and_stands_still() {
+    fn thread_is_blocked_only_while_its_activity_is_known_and_stands_still() {
         let second = Duration::from_secs(1);
         let mut watchdog = Watchdog::new(2 * second);
-        let nanos = [Some(1), Some(2), Some(2), Some(2), Some(2), Some(3), None, None, None];
-        let verdicts = nanos.map(|nanos| watchdog.tick(second, nanos.map(Duration::from_nanos)));
+        let ticks = [Some(1), Some(2), Some(2), Some(2), Some(2), Some(3), None, None, None];
+        let verdicts = ticks.map(|ticks| watchdog.tick(second, ticks.map(|ticks| (second, ticks))));
         assert_eq!(verdicts, [false, false, false, true, true, false, false, false, false]);
     }
 }

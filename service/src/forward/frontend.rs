@@ -145,8 +145,8 @@ impl Forwarder {
     }
 
     /// Removes the requests of ended calls from the backlog, because no client is charged for them any more.
-    /// It runs only when the backlog has doubled, so its cost is proportional to the bytes that are queued.
-    fn purge(&mut self) {
+    /// A cancellation runs it only when the backlog has doubled, so its cost is proportional to the bytes that are queued.
+    pub(crate) fn purge(&mut self) {
         let mut never_sent = HashSet::new();
         self.backlog.retain(|id, request| match request {
             _ if self.calls.contains_key(ForwardedCall::from_id(id).0) => true,

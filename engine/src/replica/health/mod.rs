@@ -70,6 +70,8 @@ struct Shedding {
     cause: StuckCause,
     /// The cluster's commit index when the member was last stuck. Clients would wait until it has applied that.
     catch_up_to: LogIndex,
+    /// Whether the replica has been reopened since, and no peer has reported the current commit index yet.
+    is_outdated: bool,
 }
 
 /// How far the driver has got in installing a snapshot; see [`Replica::tick_closed`](super::Replica::tick_closed).
@@ -185,6 +187,11 @@ impl Health {
         if report.is_receiving && report.hears_recipient && shared.raft.leader() == Some(peer) {
             self.progress.trust_uplink();
         }
+        if let (Some(shedding), Some(commit)) = (&mut self.shedding, report.commit)
+            && std::mem::take(&mut shedding.is_outdated)
+        {
+            shedding.catch_up_to = shedding.catch_up_to.max(commit);
+        }
         self.reports.on_report(now, peer, report);
     }
 
@@ -249,7 +256,8 @@ impl Health {
         std::mem::swap(&mut self.reports, &mut old.reports);
         std::mem::swap(&mut self.notices, &mut old.notices);
         self.reports.renew(now);
-        (self.is_replaceable, self.shedding) = (old.is_replaceable, old.shedding);
+        self.is_replaceable = old.is_replaceable;
+        self.shedding = old.shedding.map(|shedding| Shedding { is_outdated: true, ..shedding });
     }
 
     /// Returns the work that is pending in each stage, and how far it has got.
@@ -368,12 +376,18 @@ impl Health {
         let catch_up_to = self.reports.highest_commit();
         self.shedding = match cause {
             _ if !self.is_replaceable => None,
-            Some(cause) => (was_shedding || is_outpaced).then_some(Shedding { cause, catch_up_to }),
+            Some(cause) => {
+                (was_shedding || is_outpaced).then_some(Shedding { cause, catch_up_to, is_outdated: false })
+            }
             None => {
-                self.shedding.filter(|shedding| shared.applies.published().index < shedding.catch_up_to.0)
+                let published = shared.applies.published().index;
+                self.shedding.filter(|shedding| shedding.is_outdated || published < shedding.catch_up_to.0)
             }
         };
-        seeded!(ShedWithoutMajority, self.shedding = cause.map(|cause| Shedding { cause, catch_up_to }));
+        seeded!(
+            ShedWithoutMajority,
+            self.shedding = cause.map(|cause| Shedding { cause, catch_up_to, is_outdated: false })
+        );
         if was_shedding != self.shedding.is_some() {
             self.notices.push(self.shedding().map_or(Notice::SheddingEnded, Notice::SheddingBegan));
         }

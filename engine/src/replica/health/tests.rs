@@ -132,7 +132,7 @@ fn closed_member_sheds_if_its_installation_stands_still_and_goes_on_when_it_is_r
         (ALONE, false, None),
     ] {
         let mut old = Member::new(follower());
-        old.run(1, &Stages::default(), &[HealthReport { commit: Some(LogIndex(9)), ..report }]);
+        old.run(1, &Stages::default(), &[report]);
         let mut tick_closed = |step_count, is_disk_full| {
             old.millis += 100;
             let install = InstallProgress { step_count, is_disk_full };
@@ -145,7 +145,9 @@ fn closed_member_sheds_if_its_installation_stands_still_and_goes_on_when_it_is_r
         let mut new = Member::new(follower());
         new.health.inherit(new.clock.at(0), &mut old.health);
         new.run(10, &Stages::default(), &[]);
-        assert_eq!(new.health.shedding(), cause, "the peers have not connected yet, and it is behind");
+        assert_eq!(new.health.shedding(), cause, "the peers have not connected yet");
+        new.run(10, &Stages::default(), &[HealthReport { commit: Some(LogIndex(9)), ..report }]);
+        assert_eq!(new.health.shedding(), cause, "the cluster has moved on");
     }
 }
 

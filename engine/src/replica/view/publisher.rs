@@ -31,6 +31,9 @@ const WAKE_AFTER_DELTAS: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct ViewPublisher {
     views: Vec<ViewHandle>,
+    /// The views of the replicas that this one has replaced. Their threads keep them until they can resume, and must
+    /// still learn whether the member sheds its clients.
+    inherited: Vec<ViewHandle>,
     /// The requests that the replica is working on, by the number in their [`Caller::View`].
     pending: HashMap<u64, PendingRequest>,
     next_request_id: u64,
@@ -69,7 +72,12 @@ impl ViewPublisher {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.views.is_empty()
+        self.views.is_empty() && self.inherited.is_empty()
+    }
+
+    /// Takes over the views of `old`, which belongs to the replica that this one replaces.
+    pub(crate) fn inherit(&mut self, old: &mut ViewPublisher) {
+        self.inherited.extend(old.inherited.drain(..).chain(old.views.drain(..)));
     }
 
     /// Makes the version with this `root` and `state` visible to other threads. The history deltas are sent
@@ -111,6 +119,11 @@ impl ViewPublisher {
 
     /// Sends `status` to the views that have a different one.
     pub(crate) fn set_status(&mut self, status: MemberStatus) {
+        self.inherited.retain(|view| Arc::strong_count(&view.mailbox) > 1);
+        for view in self.inherited.iter_mut().filter(|view| view.status.shedding != status.shedding) {
+            view.status.shedding = status.shedding;
+            view.mailbox.update_inbox(|inbox| inbox.status = view.status);
+        }
         for view in self.views.iter_mut().filter(|view| view.status != status) {
             view.status = status;
             view.needs_wakeup = true;
