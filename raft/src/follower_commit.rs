@@ -15,12 +15,17 @@
 //! waits at a follower. An announcement is not repeated: if it is lost, the leader's commit index follows.
 //!
 //! The leader's commit index no longer covers every acknowledged write, so each read index also covers all
-//! announcements of the term. `docs/internals/raft.md` has the safety argument, and `raft/model` checks it.
+//! announcements of the term. Reads then wait until the entry is committed, so the leader announces only an entry
+//! that a follower is about to store. `docs/internals/raft.md` has the safety argument, and `raft/model` checks it.
 
 use crate::message::Payload;
 use crate::raft::Raft;
 use crate::seeded;
 use crate::types::{LogIndex, MemberId};
+
+/// The most bytes that may be on their way to a follower, up to and including an entry that is announced. With more,
+/// the transfer rather than the round trip determines the latency, so there is little to gain.
+const ANNOUNCED_BACKLOG_BYTES_MAX: u64 = 128 << 10;
 
 /// The announcements of the current term. The state is cleared whenever the term or the role changes.
 #[derive(Debug, Default)]
@@ -57,6 +62,14 @@ impl Raft {
         self.conf.voters.len() <= 3 && is_voter(follower) && self.leader.is_some_and(is_voter)
     }
 
+    /// Returns whether this member leads, and forms a majority with `follower`. A request that the follower has
+    /// sent to its leader then proves that no later term had a leader when it was sent, as a read round would.
+    pub fn is_confirmed_by(&self, follower: MemberId) -> bool {
+        self.has_committed_in_term()
+            && self.is_majority_with_leader(follower)
+            && self.peers.get(&follower).is_some_and(|progress| progress.counts_for_quorum)
+    }
+
     /// On the leader, records that the entries up to `last` include some that a follower has forwarded.
     pub(crate) fn on_forwarded(&mut self, last: LogIndex) {
         self.announcements.forwarded = last;
@@ -71,7 +84,7 @@ impl Raft {
     /// Announces `index` to every voter, not only to the one that forwarded it: the read indexes cover it
     /// from now on, so the reads on the other follower would wait for the leader's commit index.
     fn announce(&mut self, index: LogIndex) {
-        if index <= self.log.commit().max(self.announcements.sent) {
+        if index <= self.log.commit().max(self.announcements.sent) || !self.is_about_to_commit(index) {
             return;
         }
         for at in 0..self.conf.voters.len() {
@@ -81,6 +94,15 @@ impl Raft {
                 self.send(to, Payload::DurableIndex { index });
             }
         }
+    }
+
+    /// Returns whether a voter is about to store the entry at `index`.
+    fn is_about_to_commit(&self, index: LogIndex) -> bool {
+        seeded!(AnnounceToLaggingFollowers, return true);
+        self.peers.iter().any(|(id, progress)| {
+            self.conf.is_voter(*id)
+                && progress.is_about_to_store(index, ANNOUNCED_BACKLOG_BYTES_MAX, self.config.election_ticks)
+        })
     }
 
     /// On a follower, records an announcement of the current term. It may arrive before its entries.

@@ -33,6 +33,14 @@ impl Inflights {
         self.sent.len()
     }
 
+    /// Returns the size of the messages up to the one that holds the entry at `index`, or `None` if none holds it.
+    pub(crate) fn bytes_through(&self, index: LogIndex) -> Option<u64> {
+        let at = self.sent.partition_point(|(last, _)| *last < index);
+        // The entry is nearly always among the newest, so the later messages are fewer.
+        let later_bytes = || self.sent.range(at + 1..).map(|(_, bytes)| bytes).sum::<u64>();
+        (at < self.sent.len()).then(|| self.bytes - later_bytes())
+    }
+
     /// Records a message of `bytes` bytes whose last entry is `last`. The window must not be full.
     pub(crate) fn add(&mut self, last: LogIndex, bytes: u64) {
         assert!(

@@ -56,6 +56,8 @@ pub(crate) struct Progress {
     /// messages.
     awaiting_heartbeat_reply: bool,
     inflights: Inflights,
+    /// The ticks for which messages have been in flight without an acknowledgement.
+    stalled_ticks: u32,
     /// Whether a probe has been sent for the current value of `next`.
     has_probed: bool,
     /// Whether sending is paused because a probe is outstanding or the window is full. A reply to an `Append`
@@ -77,6 +79,7 @@ impl Progress {
             sent_commit: LogIndex(0),
             awaiting_heartbeat_reply: false,
             inflights: Inflights::new(config.inflight_count_max, config.inflight_bytes_max),
+            stalled_ticks: 0,
             has_probed: false,
             paused: false,
         }
@@ -133,6 +136,15 @@ impl Progress {
     /// Records that a periodic heartbeat was sent.
     pub(crate) fn on_tick(&mut self) {
         self.awaiting_heartbeat_reply = true;
+        self.stalled_ticks = if self.inflights.len() > 0 { self.stalled_ticks.saturating_add(1) } else { 0 };
+    }
+
+    /// Returns whether the entry at `index` is on its way to the follower behind at most `bytes_max` bytes,
+    /// including its own, and the follower has not left any message unacknowledged for `ticks_max` ticks.
+    pub(crate) fn is_about_to_store(&self, index: LogIndex, bytes_max: u64, ticks_max: u32) -> bool {
+        self.counts_for_quorum
+            && self.stalled_ticks < ticks_max
+            && self.inflights.bytes_through(index).is_some_and(|bytes| bytes <= bytes_max)
     }
 
     /// Records that an `Append` was sent with `count` entries that total `bytes` bytes.
@@ -167,7 +179,7 @@ impl Progress {
         self.next = self.next.max(index.next());
         self.inflights.free_to(index);
         if advanced {
-            self.paused = false;
+            (self.paused, self.stalled_ticks) = (false, 0);
         }
         advanced
     }

@@ -154,6 +154,8 @@ seeded_bugs! {
     KeepAnnouncement,
     /// A read index covers only the leader's commit index, and not its announcements.
     ReadBelowAnnouncement,
+    /// The leader announces an entry although no follower can store it soon.
+    AnnounceToLaggingFollowers,
     /// A member campaigns after its usual timeout although it was told to let the others go first.
     IgnoreCampaignDelay,
 }

@@ -121,7 +121,10 @@ impl Replica {
         let is_repairing = self.status().rejection().is_some();
         let Replica { shared, writes, peers, leases, space, health, retention, snapshot_sender, .. } = self;
         shared.reads.retry(now, shared.config.retry_interval(), &mut shared.raft);
-        shared.reads.expire(now, &mut shared.events);
+        if is_tick {
+            let applied = shared.applies.progress().unwrap_or_default();
+            shared.reads.expire(now, (shared.raft.commit_index().0, applied), &mut shared.events);
+        }
         if space.tick(now, retention.needs_space(), shared, peers, writes) {
             retention.retry_space();
         }
@@ -286,7 +289,7 @@ impl Replica {
     fn track_leadership(&mut self, now: Instant) {
         let Replica { shared, writes, peers, membership, leases, .. } = self;
         if peers.observe_leader(now, &shared.raft) {
-            shared.reads.restart_uncommitted(now, &mut shared.raft);
+            shared.reads.restart_uncommitted(&mut shared.raft);
             if shared.raft.leader().is_some() {
                 shared.reads.on_new_leader(now, &mut shared.raft, &mut shared.events);
                 leases.on_new_leader();

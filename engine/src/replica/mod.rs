@@ -383,6 +383,22 @@ impl Replica {
         self.shared.begin_read(now, call.into())
     }
 
+    /// Works like [`Replica::read_index`], for a call that must also work on a member that has no quorum or is stuck.
+    /// Such a call resumes without a read index, in the first case after the stuck timeout.
+    pub fn read_index_if_possible(&mut self, now: Instant, call: CallId) -> ReadStart {
+        if self.health.is_disk_stuck()
+            || self.health.shedding().is_some()
+            || self.shared.check_takes_requests().is_err()
+        {
+            return ReadStart::Ready;
+        }
+        let start = self.read_index(now, call);
+        if start == ReadStart::Waiting {
+            self.shared.reads.make_optional(call.into(), now + self.shared.config.stuck_timeout());
+        }
+        start
+    }
+
     /// Starts loading the page or record that a read missed. Emits [`Event::Resume`] for `call` when the read
     /// should be retried.
     ///

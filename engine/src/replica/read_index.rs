@@ -4,8 +4,13 @@
 //! reads of a round get the same read index, which covers every write that any member has acknowledged. A
 //! read resumes when this member has published that index. The replica only makes the read wait; the caller
 //! then reads from the published version itself.
+//!
+//! Every wait has a deadline. Only a read whose index is committed may wait longer, for as long as applying advances.
+//!
+//! An *optional* read is for a call that must also work without a quorum. It resumes where another read would time
+//! out, and it waits for its round only for a short time.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use raft::{Raft, ReadError, ReadRound, ReadState};
@@ -36,8 +41,14 @@ pub(super) struct Reads {
     /// Reads that could not join a round because there is no leader or the member is recovering, with their
     /// deadlines, oldest first.
     awaiting_leader: VecDeque<(Caller, Instant)>,
-    /// Reads whose read index is not published yet, in ascending order of index.
-    awaiting_apply: VecDeque<(u64, Caller)>,
+    /// Reads whose read index is not published yet, with their deadlines, in ascending order of index.
+    awaiting_apply: VecDeque<(u64, Caller, Instant)>,
+    /// The optional reads among the above, and the time until which each waits for its round.
+    optional: BTreeMap<Caller, Instant>,
+    /// The newest round that has been confirmed.
+    confirmed: ReadRound,
+    /// How far applying had got at the last tick, and when that last changed.
+    apply_progress: Option<(u64, Instant)>,
     /// When the retry timer for unconfirmed rounds was last started.
     requested_at: Option<Instant>,
     /// The reads of all rounds up to this one have already been counted as slow.
@@ -88,7 +99,7 @@ impl Reads {
                     return ReadStart::Ready;
                 }
                 seeded!(ReadBeforeApply, return ReadStart::Ready);
-                self.awaiting_apply.push_back((state.index.0, caller));
+                self.awaiting_apply.push_back((state.index.0, caller, deadline));
                 return ReadStart::Waiting;
             }
         }
@@ -99,30 +110,45 @@ impl Reads {
         ReadStart::Waiting
     }
 
+    /// Makes the waiting read of `caller` optional. It stops waiting for its round at `until`.
+    pub(super) fn make_optional(&mut self, caller: Caller, until: Instant) {
+        self.optional.insert(caller, until);
+    }
+
+    /// Returns the newest round that has been confirmed.
+    pub(super) fn confirmed_round(&self) -> ReadRound {
+        self.confirmed
+    }
+
     /// Assigns the confirmed read index to the reads of all rounds up to `state.round`.
     pub(super) fn confirm(&mut self, state: ReadState) {
-        while let Some((_, caller, _)) = self.awaiting_round.pop_front_if(|(round, ..)| *round <= state.round)
+        self.confirmed = self.confirmed.max(state.round);
+        while let Some((_, caller, deadline)) =
+            self.awaiting_round.pop_front_if(|(round, ..)| *round <= state.round)
         {
-            self.awaiting_apply.push_back((state.index.0, caller));
+            self.awaiting_apply.push_back((state.index.0, caller, deadline));
         }
     }
 
     /// Resumes the reads whose read index is at most `published_index`.
     pub(super) fn release(&mut self, published_index: u64, events: &mut EventQueue) {
-        while let Some((_, call)) = self.awaiting_apply.pop_front_if(|(index, _)| *index <= published_index) {
+        while let Some((_, call, _)) =
+            self.awaiting_apply.pop_front_if(|(index, ..)| *index <= published_index)
+        {
+            self.optional.remove(&call);
             events.push_back(Event::Resume { call });
         }
     }
 
     /// Takes the read index from the reads that wait for an uncommitted entry, after the term or the leader
     /// has changed. The next leader may lack that entry, and without writes its log would never grow that long.
-    pub(super) fn restart_uncommitted(&mut self, now: Instant, raft: &mut Raft) {
+    pub(super) fn restart_uncommitted(&mut self, raft: &mut Raft) {
         seeded!(KeepUncommittedReads, return);
         while let Some(state) = raft.poll_read() {
             self.confirm(state);
         }
-        let (committed, deadline) = (raft.commit_index().0, now + self.timeout);
-        self.awaiting_apply.retain(|&(index, caller)| {
+        let committed = raft.commit_index().0;
+        self.awaiting_apply.retain(|&(index, caller, deadline)| {
             if index > committed {
                 self.awaiting_leader.push_back((caller, deadline));
             }
@@ -169,8 +195,9 @@ impl Reads {
         }
     }
 
-    /// Fails the reads that have no read index by their deadline, and counts the slow ones.
-    pub(super) fn expire(&mut self, now: Instant, events: &mut EventQueue) {
+    /// Ends the reads that have waited too long, and counts the slow ones. `committed` is the member's commit index,
+    /// and `applied` is a number that changes whenever applying advances.
+    pub(super) fn expire(&mut self, now: Instant, (committed, applied): (u64, u64), events: &mut EventQueue) {
         let counted =
             self.awaiting_round.partition_point(|(round, ..)| Some(*round) <= self.slow_counted_up_to);
         let slow_deadline = now + self.timeout.saturating_sub(SLOW_THRESHOLD);
@@ -179,21 +206,35 @@ impl Reads {
             self.slow_count += (slow - counted) as u64;
             self.slow_counted_up_to = Some(self.awaiting_round[slow - 1].0);
         }
-        let error = ApiError::Timeout;
-        while let Some((_, call, _)) = self.awaiting_round.pop_front_if(|(_, _, deadline)| *deadline <= now) {
-            self.failed_count += 1;
-            events.push_back(Event::Failed { call, error });
-        }
-        while let Some((call, _)) = self.awaiting_leader.pop_front_if(|(_, deadline)| *deadline <= now) {
-            self.failed_count += 1;
-            events.push_back(Event::Failed { call, error });
-        }
+        let advanced_at =
+            self.apply_progress.filter(|(before, _)| *before == applied).map_or(now, |(_, at)| at);
+        self.apply_progress = Some((applied, advanced_at));
+        let is_applying = now < advanced_at + self.timeout;
+
+        let Reads { awaiting_round, awaiting_leader, awaiting_apply, optional, failed_count, .. } = self;
+        let mut must_wait = |call: Caller, deadline: Instant, has_index: bool| {
+            let until =
+                optional.get(&call).filter(|_| !has_index).map_or(deadline, |until| deadline.min(*until));
+            if now >= until && optional.remove(&call).is_some() {
+                events.push_back(Event::Resume { call });
+            } else if now >= until {
+                *failed_count += 1;
+                events.push_back(Event::Failed { call, error: ApiError::Timeout });
+            }
+            now < until
+        };
+        awaiting_round.retain(|&(_, call, deadline)| must_wait(call, deadline, false));
+        awaiting_leader.retain(|&(call, deadline)| must_wait(call, deadline, false));
+        awaiting_apply.retain(|&(index, call, deadline)| {
+            (index <= committed && is_applying) || must_wait(call, deadline, true)
+        });
     }
 
     /// Fails every waiting read with `error`.
     pub(super) fn fail_all(&mut self, error: ApiError, events: &mut EventQueue) {
         events.extend(self.take_unconfirmed().map(|(call, _)| Event::Failed { call, error }));
-        events.extend(self.awaiting_apply.drain(..).map(|(_, call)| Event::Failed { call, error }));
+        events.extend(self.awaiting_apply.drain(..).map(|(_, call, _)| Event::Failed { call, error }));
+        self.optional.clear();
     }
 
     /// Returns how many reads were slow to get their read index, and how many timed out.
@@ -250,5 +291,46 @@ mod tests {
         assert!(events.is_empty());
         reads.release(5, &mut events);
         assert_eq!(take_outcomes(&mut events), [(client(1), Ok(())), (Caller::View(2), Ok(()))]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::LogIndex;
+
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, client, leader, take_outcomes};
+
+    /// Returns the second at which a read ends, and its outcome. `index` is its read index, if it gets one. The commit
+    /// index is 5, and applying advances for the first ten seconds.
+    fn end_of(index: Option<u64>, is_optional: bool) -> (u64, Result<(), ApiError>) {
+        let (clock, mut events) = (Clock::new(), EventQueue::new());
+        let mut reads = Reads::new(Duration::from_secs(7));
+        assert_eq!(reads.begin(clock.at(0), client(1), &mut leader(), 0), ReadStart::Waiting);
+        if is_optional {
+            reads.make_optional(client(1), clock.at(2000));
+        }
+        index
+            .into_iter()
+            .for_each(|at| reads.confirm(ReadState { round: ReadRound(u64::MAX), index: LogIndex(at) }));
+        let outcome = |second: u64| {
+            reads.expire(clock.at(second * 1000), (5, second.min(10)), &mut events);
+            take_outcomes(&mut events).pop().map(|(_, outcome)| (second, outcome))
+        };
+        (0..60).find_map(outcome).expect("every wait has a deadline")
+    }
+
+    #[test]
+    fn read_outlasts_its_deadline_only_while_its_committed_index_is_being_applied() {
+        for (index, second) in [(None, 7), (Some(6), 7), (Some(5), 17)] {
+            assert_eq!(end_of(index, false), (second, Err(ApiError::Timeout)));
+        }
+    }
+
+    #[test]
+    fn optional_read_resumes_early_without_a_quorum_and_never_times_out() {
+        for (index, second) in [(None, 2), (Some(6), 7), (Some(5), 17)] {
+            assert_eq!(end_of(index, true), (second, Ok(())));
+        }
     }
 }

@@ -50,6 +50,26 @@ fn entries_of_the_leader_itself_are_not_announced() {
     assert_eq!(announcements(&run(&mut raft)), []);
 }
 
+/// Regression test: one small forwarded write blocked the leader's reads for as long as both followers were behind.
+#[test]
+fn entry_is_announced_only_if_a_follower_is_about_to_store_it() {
+    for (backlog_bytes, ticks, is_acknowledged, expected) in
+        [(1_000, 9, false, 2), (1_000, 10, false, 0), (500_000, 0, false, 0), (500_000, 10, true, 2)]
+    {
+        let mut raft = settled_leader(3);
+        raft.propose([Bytes::from(vec![0; backlog_bytes])]).unwrap();
+        for _ in 0..ticks {
+            tick(&mut raft, 1);
+            step(&mut raft, 3, 2, heartbeat_reply(ReadRound(1)));
+        }
+        if is_acknowledged {
+            step(&mut raft, 3, 2, matched(3));
+        }
+        let sent = step(&mut raft, 2, 2, forwarded());
+        assert_eq!(announcements(&sent).len(), expected, "{backlog_bytes} bytes for {ticks} ticks");
+    }
+}
+
 #[test]
 fn read_index_of_a_follower_covers_an_announcement() {
     let mut raft = settled_leader(3);
