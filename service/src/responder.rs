@@ -75,10 +75,20 @@ impl Responder {
                 server.reply_unary(call, |out| out.extend_from_slice(&message));
                 return;
             }
-            Reply::Response(response) => match self.send_response(call_key, response, server, store) {
-                Some(state) => state,
-                None => return,
-            },
+            Reply::Response(response) => {
+                let Some(state) =
+                    self.send_response(call_key, (response, HeaderIds::of(store)), server, store)
+                else {
+                    return;
+                };
+                state
+            }
+            Reply::Scanned(response, ids) => {
+                let Some(state) = self.send_response(call_key, (response, ids), server, store) else {
+                    return;
+                };
+                state
+            }
             Reply::HealthWatch(watch) => {
                 server.send_message(call, |out| out.extend_from_slice(&watch.message()));
                 CallState::HealthWatch(watch)
@@ -89,7 +99,7 @@ impl Responder {
             }
             Reply::RangeStream(chunks) => {
                 server.want_writable(call);
-                self.stream(chunks.pinned(), ResponseBody::RangeStream(chunks, None))
+                self.stream(chunks.pinned(), ResponseBody::RangeStream(chunks, None, HeaderIds::of(store)))
             }
         };
         open.calls.insert(call_key, state);
@@ -102,12 +112,11 @@ impl Responder {
     fn send_response(
         &mut self,
         CallKey { call, .. }: CallKey,
-        response: Response,
+        (response, ids): (Response, HeaderIds),
         server: &mut Transport,
         store: &impl ReadStore,
     ) -> Option<CallState> {
         self.scratch.clear();
-        let ids = HeaderIds::of(store);
         // An encoded response that cannot be sent now would be buffered in full. A streamed response holds
         // only references to its records, so it needs less memory while it waits.
         if kv::encode_small(ids, &response, &StoreRecords(store), &mut self.scratch)

@@ -51,8 +51,9 @@ pub(crate) enum ResponseBody {
     Message(Encoder),
     /// A snapshot, which is sent as a sequence of messages.
     Snapshot(Box<Snapshot>),
-    /// A `RangeStream` response: the source of its chunks, and the chunk that is being sent.
-    RangeStream(Box<RangeStream>, Option<Encoder>),
+    /// A `RangeStream` response: the source of its chunks, the chunk that is being sent, and the header of the
+    /// version that it reads.
+    RangeStream(Box<RangeStream>, Option<Encoder>, HeaderIds),
 }
 
 impl StreamedResponse {
@@ -83,7 +84,7 @@ impl StreamedResponse {
         match &self.body {
             ResponseBody::Message(encoder) => encoder.memory_bytes(),
             ResponseBody::Snapshot(snapshot) => snapshot.held_bytes(),
-            ResponseBody::RangeStream(chunks, message) => {
+            ResponseBody::RangeStream(chunks, message, _) => {
                 chunks.held_bytes() + message.as_ref().map_or(0, Encoder::memory_bytes)
             }
         }
@@ -106,7 +107,8 @@ impl StreamedResponse {
     /// Adds the records that follow to `prefetch`, if the last turn has ended because a record was not in
     /// memory.
     pub(crate) fn prefetch(&mut self, prefetch: &mut Prefetch<'_>) {
-        if let ResponseBody::Message(encoder) | ResponseBody::RangeStream(_, Some(encoder)) = &mut self.body
+        if let ResponseBody::Message(encoder) | ResponseBody::RangeStream(_, Some(encoder), _) =
+            &mut self.body
             && self.has_missed_record
         {
             encoder.prefetch(|seq| prefetch.add(CacheMiss::Listed, seq));
@@ -125,10 +127,10 @@ impl StreamedResponse {
         let filled = match &mut self.body {
             ResponseBody::Message(encoder) => fill_message(encoder, &mut self.has_missed_record, out, store),
             ResponseBody::Snapshot(snapshot) => fill_snapshot(snapshot, out, store),
-            ResponseBody::RangeStream(chunks, message) => message
+            ResponseBody::RangeStream(chunks, message, ids) => message
                 .as_mut()
                 .map_or(Ok(()), |encoder| fill_message(encoder, &mut self.has_missed_record, out, store))
-                .and_then(|()| begin_chunk(chunks, message, out, leader_check, store)),
+                .and_then(|()| begin_chunk((chunks, *ids), message, out, leader_check, store)),
         };
         self.made_progress |= out.server.output_position() > before;
         filled.err().unwrap_or(TurnEnd::Finished(Status::OK))
@@ -170,7 +172,7 @@ fn fill_message(
 
 /// Starts the next message of a `RangeStream` response. Succeeds if the response has no more messages.
 fn begin_chunk(
-    chunks: &mut RangeStream,
+    (chunks, ids): (&mut RangeStream, HeaderIds),
     message: &mut Option<Encoder>,
     out: &mut Output<'_>,
     leader_check: &LeaderCheck,
@@ -184,7 +186,7 @@ fn begin_chunk(
             Err(TurnEnd::Finished(RpcError::from(ApiError::NoLeader).into()))
         }
         Progress::Done(Some(chunk)) => {
-            let encoder = Encoder::for_chunk(HeaderIds::of(store), chunk);
+            let encoder = Encoder::for_chunk(ids, chunk);
             if !out.server.begin_message(out.call, encoder.encoded_len()) {
                 return Ok(());
             }

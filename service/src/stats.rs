@@ -106,7 +106,7 @@ impl OperationCounts {
     #[inline]
     pub(crate) fn count_read(&mut self, reply: &Reply) {
         match reply {
-            Reply::Response(response) => self.count(response),
+            Reply::Response(response) | Reply::Scanned(response, _) => self.count(response),
             Reply::RangeStream(_) => self.ranges += 1,
             _ => {}
         }

@@ -139,6 +139,8 @@ raft::seeded_bugs! {
     DenyLeaseWithoutRound,
     /// The leader renews a lease from memory although its revocation is in the log.
     RenewDuringRevocation,
+    /// A response header has Raft's current term instead of that of the last applied entry.
+    ReportCurrentTerm,
     /// A read keeps waiting for an uncommitted read index after the leader has changed.
     KeepUncommittedReads,
     /// WAL replay passes membership changes to Raft although its configuration already includes them.

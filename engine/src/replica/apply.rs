@@ -158,6 +158,11 @@ impl ApplyQueue {
         self.blocked = false;
     }
 
+    /// Returns the last entry that has been applied, whether or not it is published.
+    pub(super) fn applied(&self) -> EntryId {
+        self.applied
+    }
+
     /// Returns the last entry whose effect is visible to readers.
     pub(super) fn published(&self) -> EntryId {
         self.published

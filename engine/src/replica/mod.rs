@@ -98,6 +98,7 @@ use std::time::Instant;
 use raft::{MemberId, Raft};
 use storage::pager;
 use storage::sched::Scheduler;
+use storage::seeded;
 use storage::wal::EntryId;
 
 use crate::auth::Auth;
@@ -313,10 +314,12 @@ impl Replica {
     #[inline]
     pub fn status(&self) -> MemberStatus {
         let SharedState { config, raft, .. } = &self.shared;
+        let mut applied_term = self.published().term;
+        seeded!(ReportCurrentTerm, applied_term = raft.term().0);
         MemberStatus {
             cluster: config.cluster,
             member: config.member,
-            term: raft.term().0,
+            applied_term,
             leader: raft.leader(),
             is_learner: self.members().get(config.member).is_some_and(|local| local.is_learner),
             is_repairing: self.mode().is_quarantined()

@@ -243,7 +243,7 @@ impl SharedState {
         assert!(state.revision >= previous.revision, "{state:?} is published after {previous:?}");
         prepare(self);
         if root.height > 0 {
-            self.views.publish(&mut self.store, root, state);
+            self.views.publish(&mut self.store, root, state, self.applies.applied().term);
         }
         Ok(true)
     }

@@ -70,11 +70,13 @@ impl AuditedCall {
         let record = &mut self.record;
         match reply {
             Reply::Error(error) => return self.finish(Err(&error.message)),
-            Reply::Response(Response::Range(range)) => record.revision = Some(range.revision),
+            Reply::Response(Response::Range(range)) | Reply::Scanned(Response::Range(range), _) => {
+                record.revision = Some(range.revision)
+            }
             Reply::Response(Response::Put(put)) => record.revision = Some(put.revision),
             Reply::Response(Response::DeleteRange(delete)) => record.revision = Some(delete.revision),
             Reply::Response(Response::LeaseRevoke { revision, .. }) => record.revision = Some(*revision),
-            Reply::Response(Response::Txn(txn)) => {
+            Reply::Response(Response::Txn(txn)) | Reply::Scanned(Response::Txn(txn), _) => {
                 (record.revision, record.txn_succeeded) = (Some(txn.revision), Some(txn.succeeded));
             }
             // The ID of a new member is only in the response.

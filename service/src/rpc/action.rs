@@ -21,6 +21,7 @@ use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
 
 use super::auth::OwnedAuthRequest;
+use super::header::HeaderIds;
 use super::health::HealthWatch;
 use super::maintenance::snapshot::Snapshot;
 use super::scan::ScanKind;
@@ -93,6 +94,8 @@ impl Action<'_> {
 pub enum Reply {
     /// A response from the engine. It is not encoded yet and may refer to stored records.
     Response(Response),
+    /// Like [`Reply::Response`], with the header of the earlier version that a scan has read.
+    Scanned(Response, HeaderIds),
     /// An encoded response message.
     Message(Vec<u8>),
     /// A snapshot whose size is known.

@@ -22,16 +22,17 @@ pub struct HeaderIds {
     pub cluster_id: u64,
     /// ID of the responding member.
     pub member_id: u64,
-    /// The member's current Raft term.
+    /// The Raft term of the last entry that the member had applied when it read the response's data. As in etcd, it
+    /// is not Raft's current term, so that a client can recognize a member that has missed a leader's writes.
     pub raft_term: u64,
 }
 
 impl HeaderIds {
-    /// Returns the IDs and the current term of the member behind `store`.
+    /// Returns the IDs and the applied term of the member behind `store`.
     #[inline]
     pub fn of(store: &impl ReadStore) -> HeaderIds {
         let status = store.status();
-        HeaderIds { cluster_id: status.cluster, member_id: status.member.0, raft_term: status.term }
+        HeaderIds { cluster_id: status.cluster, member_id: status.member.0, raft_term: status.applied_term }
     }
 
     /// Returns the header of a response at `revision`.

@@ -20,14 +20,16 @@ use super::{Reply, Stop, replica_of};
 use crate::version::EtcdVersion;
 
 /// The work that a scan performs, and its progress.
+///
+/// A scan of one revision keeps the [`HeaderIds`] from its start, because the member may apply a later term meanwhile.
 #[derive(Debug)]
 pub enum ScanKind {
     /// A range over several keys.
-    Range(Box<RangeTask>),
+    Range(Box<RangeTask>, HeaderIds),
     /// A read-only transaction.
-    Txn(Box<ReadTxn>),
+    Txn(Box<ReadTxn>, HeaderIds),
     /// A `HashKV` computation over all keys.
-    Hash(Box<HashTask>),
+    Hash(Box<HashTask>, HeaderIds),
     /// Copying the leases for a snapshot whose messages report this version.
     SnapshotLeases(Box<LeaseCopy>, EtcdVersion),
     /// Computing the size of a snapshot before it is sent. The snapshot is taken out by the last slice.
@@ -53,9 +55,9 @@ impl ScanKind {
     /// Returns the revision that must stay pinned while the scan runs, if it reads an old one.
     pub fn pinned_revision(&self) -> Option<Revision> {
         match self {
-            ScanKind::Range(range) => Some(range.pinned()),
-            ScanKind::Txn(txn) => Some(txn.pinned()),
-            ScanKind::Hash(task) => Some(task.pin()),
+            ScanKind::Range(range, _) => Some(range.pinned()),
+            ScanKind::Txn(txn, _) => Some(txn.pinned()),
+            ScanKind::Hash(task, _) => Some(task.pin()),
             ScanKind::SnapshotSize(snapshot) => snapshot.as_ref().map(|snapshot| snapshot.pinned_revision()),
             ScanKind::SnapshotLeases(..) | ScanKind::LeaseKeys(_) | ScanKind::Leases(_) => None,
         }
@@ -64,9 +66,9 @@ impl ScanKind {
     /// Returns an estimate of the memory that the scan has collected for its response, in bytes.
     pub fn held_bytes(&self) -> usize {
         match self {
-            ScanKind::Range(range) => range.held_bytes(),
-            ScanKind::Txn(txn) => txn.held_bytes(),
-            ScanKind::Hash(task) => task.held_bytes(),
+            ScanKind::Range(range, _) => range.held_bytes(),
+            ScanKind::Txn(txn, _) => txn.held_bytes(),
+            ScanKind::Hash(task, _) => task.held_bytes(),
             ScanKind::SnapshotLeases(copy, _) => copy.held_bytes(),
             ScanKind::SnapshotSize(snapshot) => snapshot.as_ref().map_or(0, |snapshot| snapshot.held_bytes()),
             ScanKind::LeaseKeys(listing) => listing.held_bytes(),
@@ -87,14 +89,14 @@ impl ScanKind {
         budget: &mut Budget,
     ) -> Result<Slice, Stop> {
         let progress = match self {
-            ScanKind::Range(range) => {
-                range.advance(&store.view(), budget)?.map(Response::Range).map(Reply::Response)
-            }
-            ScanKind::Txn(txn) => txn.advance(&store.view(), budget)?.map(|response| {
-                response.map_or_else(Reply::from, |response| Reply::Response(Response::Txn(response)))
+            ScanKind::Range(range, ids) => range
+                .advance(&store.view(), budget)?
+                .map(|range| Reply::Scanned(Response::Range(range), *ids)),
+            ScanKind::Txn(txn, ids) => txn.advance(&store.view(), budget)?.map(|response| {
+                response.map_or_else(Reply::from, |response| Reply::Scanned(Response::Txn(response), *ids))
             }),
-            ScanKind::Hash(task) => {
-                let header = HeaderIds::of(store).at(task.current());
+            ScanKind::Hash(task, ids) => {
+                let header = ids.at(task.current());
                 let hashed = task.advance(&store.view(), budget)?;
                 hashed.map(|hash| Reply::Message(maintenance::encode_hash_kv(header, hash)))
             }

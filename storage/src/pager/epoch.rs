@@ -30,7 +30,7 @@ use super::page::PageNo;
 use super::sync::{AtomicU64, Ordering, fence};
 
 /// The number of 64-bit words in a [`Tag`].
-pub const TAG_WORDS: usize = 6;
+pub const TAG_WORDS: usize = 7;
 
 /// Data that the MVCC store publishes atomically with a root, such as the current revision and the compaction
 /// revision. The pager does not interpret it.
@@ -60,7 +60,7 @@ pub struct Publication {
 }
 
 /// The number of records in the ring. A small ring suffices, because a reader retries only if `RING - 1`
-/// versions are published while it copies seven words.
+/// versions are published while it copies eight words.
 const RING: usize = if cfg!(loom) { 2 } else { 8 };
 
 #[derive(Debug)]

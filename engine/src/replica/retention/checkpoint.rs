@@ -231,7 +231,7 @@ impl Checkpointer {
         let mark = store.history_mut().begin_checkpoint();
         // This also publishes the index rows of the history chunks that the previous call completed.
         let (root, state) = store.publish_for_checkpoint()?;
-        views.publish(store, root, state);
+        views.publish(store, root, state, status.published.term);
         let mut meta = CheckpointMeta { root, state, applied: status.published, mark };
         seeded!(CheckpointIndexTooHigh, meta.applied.index += 1);
         seeded!(ForgetCompaction, meta.state.compacted = Revision::NEVER_COMPACTED);

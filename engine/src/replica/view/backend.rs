@@ -24,8 +24,9 @@ pub struct MemberStatus {
     pub cluster: u64,
     /// The ID of this member.
     pub member: MemberId,
-    /// The current Raft term.
-    pub term: u64,
+    /// The Raft term of the last entry in the version that [`ReadStore::view`] reads. Raft's current term may be
+    /// higher.
+    pub applied_term: u64,
     /// The ID of the leader, if one is known.
     pub leader: Option<MemberId>,
     /// Whether this member is a learner.

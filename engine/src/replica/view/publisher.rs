@@ -80,9 +80,9 @@ impl ViewPublisher {
         self.inherited.extend(old.inherited.drain(..).chain(old.views.drain(..)));
     }
 
-    /// Makes the version with this `root` and `state` visible to other threads. The history deltas are sent
+    /// Makes the version with this `root` and `state`, whose last entry is of `term`, visible to other threads. The history deltas are sent
     /// first, so that no view sees an index entry whose record it does not know. So are the users and roles.
-    pub(crate) fn publish(&mut self, store: &mut WritableStore, root: Root, state: StoreState) {
+    pub(crate) fn publish(&mut self, store: &mut WritableStore, root: Root, state: StoreState, term: u64) {
         assert_eq!((root, state), (store.published_root(), store.published_state()));
         self.send_deltas(store.history_mut());
         if self.auth.update(store.published_auth()) {
@@ -91,7 +91,9 @@ impl ViewPublisher {
             }
         }
         let (next_seq, auth_generation) = (store.history().next_seq(), self.auth.generation());
-        store.pages_mut().publish(root.page, Published { root, state, next_seq, auth_generation }.tag());
+        store
+            .pages_mut()
+            .publish(root.page, Published { root, state, next_seq, auth_generation, term }.tag());
     }
 
     /// Sends every view the changes to the history since the last call.

@@ -113,7 +113,7 @@ impl ReadView {
             last_seq.0 + 1 >= published.next_seq.0,
             "version {published:?} is ahead of the view's records, which end at {last_seq}"
         );
-        let mut status = *status;
+        let mut status = MemberStatus { applied_term: published.term, ..*status };
         if is_replica_blocked && status.is_replaceable {
             status.shedding.get_or_insert(StuckCause::DiskReads);
         }

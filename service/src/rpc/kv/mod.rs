@@ -87,7 +87,10 @@ pub fn read(context: &Context<'_>, read: &Read<'_>, store: &impl ReadStore) -> R
         Read::Range(range) | Read::Stream(range) => range,
         Read::Txn(txn) => {
             context.caller.authorize_txn(txn, store)??;
-            return Ok(Action::Scan(ScanKind::Txn(Box::new(ReadTxn::new(&store.view(), txn)))));
+            return Ok(Action::Scan(ScanKind::Txn(
+                Box::new(ReadTxn::new(&store.view(), txn)),
+                HeaderIds::of(store),
+            )));
         }
     };
     if store.auth().enabled {
@@ -99,7 +102,7 @@ pub fn read(context: &Context<'_>, read: &Read<'_>, store: &impl ReadStore) -> R
     } else if is_single(range) {
         Action::Reply(Reply::Response(Response::Range(read_one(&store.view(), range)??)))
     } else {
-        Action::Scan(ScanKind::Range(Box::new(RangeTask::new(&store.view(), range)??)))
+        Action::Scan(ScanKind::Range(Box::new(RangeTask::new(&store.view(), range)??), HeaderIds::of(store)))
     })
 }
 

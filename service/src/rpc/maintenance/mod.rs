@@ -54,7 +54,7 @@ pub(super) fn status(
         db_size_quota: context.config.quota_bytes,
         leader: raft.leader().map_or(0, |leader| leader.0),
         raft_index: raft.commit_index().0,
-        raft_term: raft.term().0,
+        raft_term: replica.status().applied_term,
         raft_applied_index: raft.applied_index().0,
         is_learner: replica.status().is_learner,
         alarms: replica.store().alarms().collect(),
@@ -101,7 +101,9 @@ pub(super) fn hash_kv(
     Ok(match replica.integrity().compaction_hash(revision) {
         Some(hash) => Action::message(encode_hash_kv(HeaderIds::of(replica).at(view.revision), hash)),
         None if context.stage == Stage::New => Action::Await(Condition::CompactionHash(revision)),
-        None => Action::Scan(ScanKind::Hash(Box::new(HashTask::new(&view, revision)?))),
+        None => {
+            Action::Scan(ScanKind::Hash(Box::new(HashTask::new(&view, revision)?), HeaderIds::of(replica)))
+        }
     })
 }
 
@@ -168,7 +170,7 @@ pub struct StatusInfo {
     pub leader: u64,
     /// The Raft commit index.
     pub raft_index: u64,
-    /// The current Raft term.
+    /// The term of the last applied Raft entry.
     pub raft_term: u64,
     /// The index of the last applied Raft entry.
     pub raft_applied_index: u64,
