@@ -17,6 +17,7 @@ use engine::types::{Member, Revision};
 use slotmap::SlotMap;
 
 use crate::authn::Credentials;
+use crate::deferred::DeferredRequests;
 use crate::forward::ForwardedCall;
 use crate::ids::{CallKey, ClientId, ConnId, Key};
 use crate::pins::Pin;
@@ -87,6 +88,8 @@ pub(crate) struct HeldRequest {
     pub message: Bytes,
     /// The stage at which the handler runs.
     pub stage: Stage,
+    /// Whether the call has had a read index by then.
+    pub is_current: bool,
 }
 
 /// A `Defragment` call or a physical compaction that completes when reclaim has finished.
@@ -105,9 +108,7 @@ pub(crate) struct ReclaimWaiter {
 pub(crate) struct StreamAwaitingAuth {
     pub method: Method,
     pub credentials: Credentials,
-    pub messages: Vec<Vec<u8>>,
-    /// Memory used by `messages`, in bytes.
-    pub bytes: usize,
+    pub messages: DeferredRequests,
     pub half_closed: bool,
 }
 
@@ -118,12 +119,14 @@ pub(crate) enum Wait {
     Outcome(CallKey, ReplyKind),
     /// The call continues from its [`CallState`].
     Resume(CallKey),
+    /// A watch stream handles its deferred requests. It may wait for data at the same time.
+    WatchRequests(CallKey),
 }
 
 impl Wait {
     /// Returns the call that is waiting.
     pub(crate) fn call_key(&self) -> CallKey {
-        let (Wait::Outcome(call_key, _) | Wait::Resume(call_key)) = self;
+        let (Wait::Outcome(call_key, _) | Wait::Resume(call_key) | Wait::WatchRequests(call_key)) = self;
         *call_key
     }
 }

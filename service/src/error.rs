@@ -17,6 +17,15 @@ pub struct RpcError {
 }
 
 impl RpcError {
+    /// Returns whether the error denies a call because of who its caller is.
+    pub(crate) fn is_denial(&self) -> bool {
+        use ApiError::*;
+        matches!(
+            RpcError::parse(&self.message),
+            Some(UserEmpty | UserNotFound | PermissionDenied | InvalidAuthToken | AuthOldRevision)
+        )
+    }
+
     pub(crate) fn new(code: Code, message: impl Into<Cow<'static, str>>) -> RpcError {
         RpcError { code, message: message.into() }
     }

@@ -38,6 +38,7 @@ mod authn;
 mod calls;
 mod config;
 mod connections;
+mod deferred;
 mod dispatcher;
 mod error;
 mod fair_queue;

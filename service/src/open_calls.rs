@@ -157,7 +157,7 @@ impl OpenCalls {
             Some(CallState::Scanning { scan, .. }) => (scan.held_bytes(), true),
             Some(CallState::Responding(response)) => (response.held_bytes(), response.is_snapshot()),
             Some(CallState::AwaitingAuth(stream)) => {
-                (stream.credentials.memory_bytes() + stream.bytes, false)
+                (stream.credentials.memory_bytes() + stream.messages.bytes(), false)
             }
             Some(CallState::Watch(call)) => (self.watches.retained_bytes(call), false),
             Some(CallState::KeepAlive(call)) => (call.retained_bytes(), false),
@@ -248,7 +248,7 @@ impl OpenCalls {
             | CallState::Concurrency { .. }
             | CallState::Forwarded(_) => false,
             CallState::AwaitingAuth(_) => !was_suspended,
-            CallState::Watch(call) => call.is_sending(),
+            CallState::Watch(call) => call.is_sending() || !call.deferred.is_empty(),
             _ => true,
         });
         for call_key in self.calls.end_all_waits() {

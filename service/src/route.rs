@@ -158,6 +158,22 @@ pub enum OnLearner {
     Rejected,
 }
 
+/// Specifies when a call waits for a read index before this member's state decides anything about it.
+///
+/// A follower can acknowledge a write before the leader has applied it, so no member may assume that it is current.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// The call never waits. It reports on this member, and must work without a quorum.
+    Local,
+    /// The call waits if the member would deny it, or knows that users or roles are changing. Its answer comes from
+    /// the log, or its handler asks for a read index.
+    IfInDoubt,
+    /// The call waits unless the member has no quorum or is stuck. It is needed to repair a cluster.
+    IfPossible,
+    /// The call always waits.
+    Always,
+}
+
 /// One row of the route table, [`ROUTES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
@@ -201,6 +217,19 @@ impl Method {
     /// Returns whether this method belongs to the gRPC health service, which needs neither credentials nor data.
     pub fn is_health_check(self) -> bool {
         matches!(self, Method::HealthCheck | Method::HealthList | Method::HealthWatch)
+    }
+
+    /// Returns when a call of this method waits for a read index. A serializable read is [`Freshness::Local`]
+    /// instead.
+    #[inline]
+    pub fn freshness(self) -> Freshness {
+        use Method::*;
+        match self {
+            Status | MemberList | HealthCheck | HealthList | HealthWatch => Freshness::Local,
+            Snapshot | Hash | HashKV | Defragment | Downgrade | LeaseLeases => Freshness::IfPossible,
+            MemberAdd | MemberRemove | MemberUpdate | MemberPromote | MoveLeader => Freshness::Always,
+            _ => Freshness::IfInDoubt,
+        }
     }
 
     /// Returns whether a learner serves this method.

@@ -3,6 +3,8 @@
 //! A client may have obtained its token from another member that has applied more of the log than this one.
 //! In that case the stream starts as a [`StreamAwaitingAuth`], and its messages are buffered until a read
 //! index is reached. By then this member knows every token that existed when the stream was opened.
+//!
+//! A message of an open stream waits in the same way while the member's log holds a change of users or roles.
 
 use std::time::Instant;
 
@@ -16,17 +18,13 @@ use crate::authn::{Authenticator, AuthnResult, Credentials};
 use crate::calls::{CallState, StreamAwaitingAuth, Wait};
 use crate::config::Config;
 use crate::connections::Transport;
+use crate::deferred::DeferredRequests;
 use crate::ids::CallKey;
 use crate::open_calls::{OpenCalls, QUEUE_FULL_MESSAGE};
 use crate::route::Method;
 use crate::rpc::header::Header;
-use crate::rpc::lease::keep_alive::{KeepAlive, Renewed};
-use crate::rpc::{Stop, StreamAction, replica_of};
-
-/// Maximum bytes buffered for a stream that awaits authentication, including the overhead of each message.
-const AWAITING_AUTH_BYTES_MAX: usize = 1 << 20;
-/// Estimated memory overhead of buffering one message.
-const MESSAGE_OVERHEAD_BYTES: usize = 64;
+use crate::rpc::lease::keep_alive::{KeepAlive, Next};
+use crate::rpc::{StreamAction, replica_of};
 
 /// One step of a call with a request stream, and the components that it needs.
 pub(crate) struct StreamStep<'a, S> {
@@ -36,13 +34,15 @@ pub(crate) struct StreamStep<'a, S> {
     pub authn: &'a mut Authenticator,
     pub config: &'a Config,
     pub store: &'a mut S,
+    /// Whether the store is being replaced.
+    pub is_suspended: bool,
 }
 
 impl<S: ReadStore> StreamStep<'_, S> {
     /// Opens an admitted call. Invalid credentials do not fail it here, because its individual messages are
-    /// authenticated. `is_suspended` is set if the call must wait for a new store.
-    pub(crate) fn open(&mut self, method: Method, credentials: Credentials, is_suspended: bool) {
-        let StreamStep { now, call_key, config, .. } = *self;
+    /// authenticated.
+    pub(crate) fn open(&mut self, method: Method, credentials: Credentials) {
+        let StreamStep { now, call_key, config, is_suspended, .. } = *self;
         let must_wait = is_suspended
             || self.authn.authenticate(now, method, &credentials, config, self.store)
                 == Ok(AuthnResult::NeedsReadIndex)
@@ -53,8 +53,12 @@ impl<S: ReadStore> StreamStep<'_, S> {
         if !must_wait {
             return self.open_handler(method, credentials);
         }
-        let stream =
-            StreamAwaitingAuth { method, credentials, messages: Vec::new(), bytes: 0, half_closed: false };
+        let stream = StreamAwaitingAuth {
+            method,
+            credentials,
+            messages: DeferredRequests::default(),
+            half_closed: false,
+        };
         self.open.calls.insert(call_key, CallState::AwaitingAuth(Box::new(stream)));
     }
 
@@ -72,27 +76,15 @@ impl<S: ReadStore> StreamStep<'_, S> {
     /// Passes the next request message to its handler or to the replica thread, or buffers it if the stream
     /// awaits authentication.
     pub(crate) fn on_message(&mut self, message: &[u8]) -> Result<StreamAction, Fatal> {
-        let StreamStep { now, call_key, config, .. } = *self;
+        let call_key = self.call_key;
         Ok(match self.open.calls.get_mut(call_key) {
-            Some(CallState::Watch(call)) => {
-                let audited = self.open.auditor.as_mut().and_then(|auditor| auditor.get(call_key));
-                self.open.watches.handle_request(call, message, self.store, audited, |credentials| {
-                    self.authn.reauthenticate(now, Method::Watch, credentials, config, self.store)
-                })
-            }
+            Some(CallState::Watch(call)) if !call.deferred.is_empty() => defer(&mut call.deferred, message),
+            Some(CallState::Watch(_)) => self.on_watch_message(message),
             Some(CallState::KeepAlive(call)) => match call.push(message) {
-                Ok(true) => self.renew()?,
-                Ok(false) => StreamAction::Nothing,
+                Ok(()) => self.renew()?,
                 Err(error) => StreamAction::fail(error),
             },
-            Some(CallState::AwaitingAuth(stream)) => {
-                stream.bytes += message.len() + MESSAGE_OVERHEAD_BYTES;
-                if stream.bytes > AWAITING_AUTH_BYTES_MAX {
-                    return Ok(StreamAction::End(Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE)));
-                }
-                stream.messages.push(message.to_vec());
-                StreamAction::Nothing
-            }
+            Some(CallState::AwaitingAuth(stream)) => defer(&mut stream.messages, message),
             _ => {
                 if let Some((forwarder, call)) = self.open.forwarded(call_key) {
                     forwarder.send(call, message);
@@ -100,6 +92,55 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 StreamAction::Nothing
             }
         })
+    }
+
+    /// Handles a request of a `Watch` stream, or makes it wait for a read index.
+    fn on_watch_message(&mut self, message: &[u8]) -> StreamAction {
+        let StreamStep { now, call_key, .. } = *self;
+        let is_auth_changing = self.store.status().is_auth_changing && !self.is_suspended;
+        let begin_read =
+            |id| if self.store.read_index(now, id) == ReadStart::Waiting { Ok(()) } else { Err(()) };
+        let is_waiting =
+            is_auth_changing && self.open.calls.wait(Wait::WatchRequests(call_key), begin_read).is_ok();
+        match self.open.calls.get_mut(call_key) {
+            Some(CallState::Watch(call)) if is_waiting => defer(&mut call.deferred, message),
+            _ => self.handle_watch_request(message),
+        }
+    }
+
+    fn handle_watch_request(&mut self, message: &[u8]) -> StreamAction {
+        let StreamStep { now, call_key, config, .. } = *self;
+        let Some(CallState::Watch(call)) = self.open.calls.get_mut(call_key) else {
+            return StreamAction::Nothing;
+        };
+        let audited = self.open.auditor.as_mut().and_then(|auditor| auditor.get(call_key));
+        self.open.watches.handle_request(call, message, self.store, audited, |credentials| {
+            self.authn.reauthenticate(now, Method::Watch, credentials, config, self.store)
+        })
+    }
+
+    /// Continues a `Watch` stream whose wait for a read index has ended with `outcome`.
+    pub(crate) fn resume_watch(&mut self, outcome: Result<(), ApiError>, server: &mut Transport) {
+        let call_key = self.call_key;
+        match (outcome, self.open.calls.get_mut(call_key)) {
+            (Ok(()), Some(CallState::Watch(call))) => {
+                // The read index covers only the oldest request. The others wait again if a further change has arrived.
+                for (number, message) in call.deferred.take().iter().enumerate() {
+                    let action = match self.open.calls.get_mut(call_key) {
+                        Some(CallState::Watch(_)) if number == 0 => self.handle_watch_request(message),
+                        Some(CallState::Watch(call)) if !call.deferred.is_empty() => {
+                            defer(&mut call.deferred, message)
+                        }
+                        Some(CallState::Watch(_)) => self.on_watch_message(message),
+                        _ => return,
+                    };
+                    self.open.apply(call_key, action, server);
+                }
+                self.open.charge(call_key, server);
+            }
+            (Err(error), Some(_)) => self.open.apply(call_key, StreamAction::fail(error), server),
+            _ => {}
+        }
     }
 
     /// Handles the end of the request stream. A `LeaseKeepAlive` call ends once all requests have been
@@ -133,8 +174,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
         match (outcome, self.open.calls.get_mut(call_key)) {
             (Err(error), _) => self.open.apply(call_key, StreamAction::fail(error), server),
             (Ok(reply), Some(CallState::KeepAlive(call))) => {
-                if let Some(times) = reply {
-                    let response = call.on_leader_reply(Header::current(self.store), times);
+                if let Some(response) = call.on_resumed(Header::current(self.store), reply) {
                     self.open.apply(call_key, StreamAction::Message(response), server);
                 }
                 self.renew_queued(server)?;
@@ -147,12 +187,12 @@ impl<S: ReadStore> StreamStep<'_, S> {
     /// Opens a stream that has awaited authentication, and replays its buffered messages.
     fn replay(&mut self, server: &mut Transport) -> Result<(), Fatal> {
         let call_key = self.call_key;
-        let stream = match self.open.calls.take(call_key) {
+        let mut stream = match self.open.calls.take(call_key) {
             Some(CallState::AwaitingAuth(stream)) => stream,
             state => unreachable!("a stream in state {state:?} was resumed"),
         };
         self.open_handler(stream.method, stream.credentials);
-        for message in stream.messages {
+        for message in stream.messages.take() {
             if !server.is_live(call_key.call) {
                 return Ok(());
             }
@@ -183,36 +223,57 @@ impl<S: ReadStore> StreamStep<'_, S> {
         Ok(())
     }
 
-    /// Answers the oldest request of a `LeaseKeepAlive` stream, or makes it wait and returns
-    /// [`StreamAction::Nothing`].
+    /// Renews the leases that a `LeaseKeepAlive` stream has asked for, and returns the response to its oldest request.
+    /// Returns [`StreamAction::Nothing`] if that has to wait.
     fn renew(&mut self) -> Result<StreamAction, Fatal> {
         let StreamStep { now, call_key, config, .. } = *self;
-        let calls = &mut self.open.calls;
-        let Some(CallState::KeepAlive(call)) = calls.get_mut(call_key) else {
-            unreachable!("{call_key:?} renews a lease, but is not a keep-alive call")
+        let OpenCalls { calls, auditor, .. } = self.open;
+        let replica = match replica_of(self.store) {
+            Ok(replica) => replica,
+            Err(error) => return Ok(StreamAction::fail(error)),
         };
-        let caller =
-            self.authn.reauthenticate(now, Method::LeaseKeepAlive, call.credentials(), config, self.store);
-        if let Some(audited) = self.open.auditor.as_mut().and_then(|auditor| auditor.get(call_key)) {
-            caller.iter().for_each(|caller| audited.set_caller(caller, self.store.auth()));
-            audited.set_lease(call.next_lease());
-        }
-        let (caller, replica) = match (caller, replica_of(self.store)) {
-            (Ok(caller), Ok(replica)) => (caller, replica),
-            (Err(error), _) => return Ok(StreamAction::fail(error)),
-            (_, Err(error)) => return Ok(StreamAction::fail(error)),
-        };
-        match call.renew(now, &caller, replica) {
-            Ok(Renewed::Response(response)) => return Ok(StreamAction::Message(response)),
-            Err(Stop::Rejected(error)) => return Ok(StreamAction::fail(error)),
-            Err(Stop::Miss(miss)) => calls.wait(Wait::Resume(call_key), |id| replica.fetch(&miss, id))?,
-            Ok(Renewed::Blocked(lease, blocker)) => {
-                calls.wait_if(call_key, |id| {
-                    replica.leases_mut().wait(now, lease, blocker, id);
-                    true
-                });
+        loop {
+            let Some(CallState::KeepAlive(call)) = calls.get_mut(call_key) else {
+                unreachable!("{call_key:?} renews a lease, but is not a keep-alive call")
+            };
+            let next = call.advance(now, replica, |credentials, lease, replica| {
+                let caller =
+                    self.authn.reauthenticate(now, Method::LeaseKeepAlive, credentials, config, replica);
+                if let Some(audited) = auditor.as_mut().and_then(|auditor| auditor.get(call_key)) {
+                    caller.iter().for_each(|caller| audited.set_caller(caller, replica.auth()));
+                    audited.set_lease(Some(lease));
+                }
+                caller
+            });
+            match next {
+                Next::Idle => {}
+                Next::Respond(response) => return Ok(StreamAction::Message(response)),
+                Next::Fail(error) => return Ok(StreamAction::fail(error)),
+                Next::Load(miss) => calls.wait(Wait::Resume(call_key), |id| replica.fetch(&miss, id))?,
+                Next::Wait(lease, blocker) => {
+                    calls.wait_if(call_key, |id| {
+                        replica.leases_mut().wait(now, lease, blocker, id);
+                        true
+                    });
+                }
+                Next::ReadIndex => {
+                    if !calls.wait_if(call_key, |id| replica.read_index(now, id) == ReadStart::Waiting)
+                        && let Some(CallState::KeepAlive(call)) = calls.get_mut(call_key)
+                    {
+                        call.on_resumed(Header::current(replica), None);
+                        continue;
+                    }
+                }
             }
+            return Ok(StreamAction::Nothing);
         }
-        Ok(StreamAction::Nothing)
+    }
+}
+
+/// Buffers `message`, and ends its call if too many are waiting.
+fn defer(deferred: &mut DeferredRequests, message: &[u8]) -> StreamAction {
+    match deferred.push(message) {
+        true => StreamAction::Nothing,
+        false => StreamAction::End(Status::new(Code::ResourceExhausted, QUEUE_FULL_MESSAGE)),
     }
 }

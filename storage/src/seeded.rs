@@ -141,6 +141,12 @@ raft::seeded_bugs! {
     RenewDuringRevocation,
     /// A response header has Raft's current term instead of that of the last applied entry.
     ReportCurrentTerm,
+    /// A member judges a call by its own users and roles, although its log holds a change of them.
+    IgnoreUnappliedAuthChange,
+    /// A member serves an administrative call, such as a snapshot, without a read index.
+    AdministerWithoutReadIndex,
+    /// The leader answers a renewal before a quorum has confirmed its leadership.
+    RenewWithoutRound,
     /// A read keeps waiting for an uncommitted read index after the leader has changed.
     KeepUncommittedReads,
     /// WAL replay passes membership changes to Raft although its configuration already includes them.

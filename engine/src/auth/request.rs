@@ -50,6 +50,12 @@ pub type AuthRequestParts<'a> = (u8, [&'a [u8]; 3], u8);
 const NO_PERMISSION: u8 = 255;
 
 impl<'a> AuthRequest<'a> {
+    /// Returns whether the request changes users, roles or whether authentication is enabled, if it succeeds.
+    pub fn is_change(&self) -> bool {
+        use AuthRequest::*;
+        !matches!(self, Status | Authenticate(..) | UserGet(_) | UserList | RoleGet(_) | RoleList)
+    }
+
     /// Splits the request into the fields that are written to the log.
     pub fn to_parts(&self) -> AuthRequestParts<'_> {
         use AuthRequest::*;

@@ -203,7 +203,7 @@ impl Replica {
                 Event::Resume { call: Internal(InternalCall::Quota) } => self.space.on_read(true),
                 Event::Failed { call: Internal(InternalCall::Quota), .. } => self.space.on_read(false),
                 Event::Applied { call, .. } | Event::Resume { call } => self.leases.on_call_resumed(call),
-                Event::Failed { call, .. } => self.leases.on_call_failed(call),
+                Event::Failed { call, error } => self.leases.on_call_failed(call, error, events),
                 Event::Lease { call, times } => self.leases.on_call_completed(call, times, outbox),
             }
         }
@@ -298,7 +298,7 @@ impl Replica {
                 if !shared.raft.conf_state().members().any(|member| member == from) {
                     return Err(StepError::Misdelivered);
                 }
-                self.leases.on_message(now, (from, request_id), body, shared, peers);
+                self.leases.on_message(now, (from, request_id), body, shared);
             }
             Message::Hash { request_id, body, .. } => {
                 if shared.store.members().get(from).is_none() {

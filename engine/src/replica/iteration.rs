@@ -297,7 +297,7 @@ impl Replica {
         }
         leases.follow_leadership(now, shared, writes);
         membership.poll_transfers(now, shared);
-        leases.advance_requests(now, shared, peers);
+        leases.advance_requests(now, shared);
     }
 
     /// Proposes the batch of writes, and passes it on to the WAL.

@@ -35,7 +35,7 @@
 //! | `writes` | admission, batching, timeouts and lost proposals | |
 //! | `peers` | the [`handshake`], liveness, and this member's registration | |
 //! | `membership` | membership changes and leader transfers | `writes`, `peers` |
-//! | `leases` | renewals and expiry | `writes`, `peers` |
+//! | `leases` | renewals and expiry | `writes` |
 //! | `space` | the quota, full disks and the NOSPACE alarm | `writes`, `peers` |
 //! | `health` | stuck members, shedding clients and giving up leadership | `writes`, `peers`, `space` |
 //! | `integrity` | hashes, verification, the scrub and the CORRUPT alarm | `writes`, `peers` |
@@ -127,7 +127,7 @@ pub use health::{Health, HealthHandle, InstallProgress};
 pub use integrity::corruption_check::CheckSchedule;
 pub use integrity::scrub::ScrubStatus;
 pub use integrity::{Integrity, IntegrityHandle};
-pub use leases::{Leases, LeasesHandle};
+pub use leases::{Confirmation, Leases, LeasesHandle};
 pub use membership::{Membership, MembershipHandle};
 pub use peers::recovery::NoOtherVoter;
 pub use peers::{PeersHandle, PeersView, handshake};
@@ -211,7 +211,7 @@ impl Replica {
     /// Returns the handle through which leases are renewed and queried.
     #[inline]
     pub fn leases_mut(&mut self) -> LeasesHandle<'_> {
-        LeasesHandle { leases: &mut self.leases, peers: &self.peers, shared: &mut self.shared }
+        LeasesHandle { leases: &mut self.leases, shared: &mut self.shared }
     }
 
     /// Returns the state of the disk.
@@ -325,6 +325,7 @@ impl Replica {
             is_repairing: self.mode().is_quarantined()
                 || (self.integrity.is_verifying_repair() && !raft.is_recovering()),
             is_unverified: self.integrity.is_verifying_import(),
+            is_auth_changing: self.writes.has_auth_change_after(self.published().index),
             shedding: self.health.shedding(),
             is_replaceable: self.health.is_replaceable(),
             urgent_compaction: self.retention.urgent_compaction(),

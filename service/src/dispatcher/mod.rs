@@ -13,6 +13,7 @@ mod admit;
 mod audit;
 mod iteration;
 mod serve;
+mod step;
 
 use std::collections::VecDeque;
 use std::time::Instant;

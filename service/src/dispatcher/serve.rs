@@ -6,7 +6,6 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
 use engine::error::ApiError;
 use engine::lease::lessor::RenewalBlocker;
 use engine::membership::MemberChange;
@@ -25,16 +24,16 @@ use net::h2::ConnectionError;
 use net::pb::wire::Malformed;
 use storage::sched::BYTES_PER_UNIT;
 
+use super::step::{Outcome, Step};
 use super::{ConcurrencyCall, Dispatcher};
 use crate::authn::passwords::PasswordResult;
 use crate::authn::{AuthnResult, Caller, Credentials};
 use crate::calls::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
 use crate::connections::{Connection, Delegation, Transport};
-use crate::error::RpcError;
 use crate::forward::{CallHead, ForwardedRequest, RequestBatch};
 use crate::ids::{CallKey, ConnId, Source};
 use crate::responder::Responder;
-use crate::route::{self, Method};
+use crate::route::{self, Freshness, Method};
 use crate::rpc::concurrency::cancel::CancelGuard;
 use crate::rpc::header::{Header, HeaderIds};
 use crate::rpc::{
@@ -50,43 +49,6 @@ const REQUEST_UNITS: u32 = 8;
 /// The number of bytes of a transaction that take one unit of work if it cannot be decoded. Its operations
 /// cannot be counted then, so they are assumed to be as small as possible.
 const MALFORMED_BYTES_PER_UNIT: usize = 1;
-
-/// One step of a call with a single request message.
-#[derive(Clone, Copy, Debug)]
-struct Step<'a> {
-    now: Instant,
-    call_key: CallKey,
-    method: Method,
-    message: &'a [u8],
-    stage: Stage,
-    source: Source,
-}
-
-impl Step<'_> {
-    /// Returns a copy of the request, for a later step at `stage`.
-    fn hold(&self, stage: Stage) -> HeldRequest {
-        HeldRequest { method: self.method, message: Bytes::copy_from_slice(self.message), stage }
-    }
-}
-
-/// The part of a step that remains once the request no longer borrows the call's transport.
-#[derive(Debug)]
-enum Outcome {
-    /// The response must be sent.
-    Reply(Reply),
-    /// The call waits, and its state must be charged. If it waits for its share of a resource, that is named.
-    Waiting(Option<Resource>),
-    /// The call waits for its write to be applied, and holds nothing.
-    Proposed,
-    /// The call has had no effect, and its client must use another member.
-    Refused,
-}
-
-impl<E: Into<RpcError>> From<E> for Outcome {
-    fn from(error: E) -> Outcome {
-        Outcome::Reply(Reply::Error(error.into()))
-    }
-}
 
 /// Marks a call as slowed down by `resource`, if that is set.
 #[inline]
@@ -166,7 +128,7 @@ impl Dispatcher {
             match event {
                 grpc::Event::Request { call, method: id, metadata, message } => {
                     let (call_key, method) = (CallKey { conn, call }, route::method_of(id));
-                    let step = Step { now, call_key, method, message, stage: Stage::New, source };
+                    let step = Step::new(now, call_key, method, message, source);
                     let credentials = Credentials::from_call(*is_member, common_name.as_ref(), metadata);
                     let outcome = match self.admit(*is_internal, id, metadata, message, store) {
                         Ok(()) => {
@@ -211,14 +173,7 @@ impl Dispatcher {
                         Ok(()) if self.open.forwarder.is_some() && method != Method::Watch => {
                             self.open.forward(call_key, head, identity, None);
                         }
-                        Ok(()) => {
-                            let is_suspended = self.is_suspended;
-                            self.stream(now, call_key, store).open(
-                                method,
-                                identity.credentials,
-                                is_suspended,
-                            );
-                        }
+                        Ok(()) => self.stream(now, call_key, store).open(method, identity.credentials),
                     }
                     self.open.charge(call_key, server);
                 }
@@ -306,8 +261,7 @@ impl Dispatcher {
             }
             ForwardedRequest::Unary { mut head, is_validated } => {
                 let method = route::method_of(head.method);
-                let step =
-                    Step { now, call_key, method, message: data, stage: Stage::New, source: head.source };
+                let step = Step::new(now, call_key, method, data, head.source);
                 let caller = head.take_caller(replica.auth()).filter(|_| !self.is_suspended);
                 frontend.open(id, head, data);
                 let mut request = self.classify(method, data);
@@ -330,9 +284,9 @@ impl Dispatcher {
                 return Ok(());
             }
             ForwardedRequest::Open(head) => {
-                let (method, is_suspended) = (route::method_of(head.method), self.is_suspended);
+                let method = route::method_of(head.method);
                 frontend.open(id, head, data);
-                self.stream(now, call_key, replica).open(method, frontend.credentials(id), is_suspended);
+                self.stream(now, call_key, replica).open(method, frontend.credentials(id));
                 StreamAction::Nothing
             }
             ForwardedRequest::Message => {
@@ -419,19 +373,15 @@ impl Dispatcher {
                 on_caller(&caller);
                 self.run(step, &caller, request, store)
             }
-            Ok(AuthnResult::NeedsReadIndex) if self.shedding.cause().is_some() => Ok(Outcome::Refused),
-            Ok(AuthnResult::NeedsReadIndex)
-                if self
-                    .open
-                    .calls
-                    .wait_if(call_key, |id| store.read_index(now, id) == ReadStart::Waiting) =>
-            {
-                self.open.calls.insert(call_key, CallState::Held(step.hold(Stage::New)));
-                Ok(Outcome::Waiting(None))
+            // Even a call that is served locally waits for a token that this member may not have applied yet.
+            Ok(AuthnResult::NeedsReadIndex) => {
+                let freshness = match step.freshness(&request) {
+                    Freshness::Local => Freshness::Always,
+                    freshness => freshness,
+                };
+                Ok(self.deny(step, freshness, ApiError::InvalidAuthToken.into(), store))
             }
-            // The member is up to date, and does not know the token.
-            Ok(AuthnResult::NeedsReadIndex) => Ok(ApiError::InvalidAuthToken.into()),
-            Err(error) => Ok(error.into()),
+            Err(error) => Ok(self.deny(step, step.freshness(&request), error.into(), store)),
         }
     }
 
@@ -447,12 +397,24 @@ impl Dispatcher {
         if let Some(audited) = self.open.audited(step.call_key) {
             audited.set_caller(caller, store.auth());
         }
+        let freshness = step.freshness(&request);
         let mut request = match request {
             Ok(request) => request,
             Err(malformed) => return Ok(malformed.into()),
         };
+        // A read that is not local asks for a read index anyway.
+        let must_wait = match (freshness, &request) {
+            (Freshness::Local, _) | (_, Request::Read(_)) => false,
+            (Freshness::IfInDoubt, _) => store.status().is_auth_changing,
+            (Freshness::IfPossible | Freshness::Always, _) => true,
+        };
+        if must_wait && let Some(outcome) = self.await_read_index(step, freshness, store) {
+            return Ok(outcome);
+        }
+        step.is_current |= must_wait;
         loop {
-            let context = Context { now: step.now, caller, config: &self.config, stage: step.stage };
+            let Step { now, stage, is_current, .. } = step;
+            let context = Context { now, caller, config: &self.config, stage, is_current };
             let action = match &mut request {
                 Request::Read(read) => rpc::kv::read(&context, read, store),
                 Request::ForReplica(request) => {
@@ -463,10 +425,18 @@ impl Dispatcher {
                         .and_then(|replica| rpc::on_replica(&context, request, replica))
                 }
             };
+            step.is_current |= matches!(action, Ok(Action::Await(Condition::ReadIndex)));
             match self.carry_out(step, caller, action, store)? {
+                Some(Outcome::Reply(Reply::Error(error))) if !is_current && error.is_denial() => {
+                    return Ok(self.deny(step, freshness, error, store));
+                }
                 Some(outcome) => return Ok(outcome),
                 None => {
-                    assert_eq!(step.stage, Stage::New, "{:?} awaits a condition that holds", step.method);
+                    assert!(
+                        stage == Stage::New || !is_current,
+                        "{:?} awaits a condition that holds",
+                        step.method
+                    );
                     step.stage = Stage::Ready;
                     // The handler has consumed a decoded transaction.
                     if matches!(request, Request::ForReplica(_)) {
@@ -611,16 +581,7 @@ impl Dispatcher {
         };
         if let Err(error) = replica.writes_mut().check_credentials(caller.principal(), &write, message.len())
         {
-            if stage != Stage::New {
-                return Some(error.into());
-            }
-            // This member may lag behind an acknowledged change, such as the end of authentication.
-            return calls.wait_if(call_key, |id| replica.read_index(now, id) == ReadStart::Waiting).then(
-                || {
-                    calls.insert(call_key, CallState::Held(step.hold(Stage::Ready)));
-                    Outcome::Waiting(None)
-                },
-            );
+            return Some(error.into());
         }
         if !self.writes.admits(replica.config().write_capacity())
             && stage != Stage::Proposing
@@ -714,8 +675,17 @@ impl Dispatcher {
             (stages.appended_us, stages.durable_us) = (timings.appended_us, timings.durable_us);
             (stages.committed_us, stages.completed_us) = (timings.committed_us, timings.completed_us);
         }
-        let Wait::Outcome(_, kind) = wait else {
-            return self.resume_call(now, call_key, result.map(|_| lease_reply), store);
+        let kind = match wait {
+            Wait::Outcome(_, kind) => kind,
+            Wait::Resume(_) => return self.resume_call(now, call_key, result.map(|_| lease_reply), store),
+            Wait::WatchRequests(_) => {
+                return self.with_connection(call_key, |dispatcher, connection| {
+                    dispatcher
+                        .stream(now, call_key, store)
+                        .resume_watch(result.map(drop), &mut connection.server);
+                    Ok(())
+                });
+            }
         };
         match kind {
             ReplyKind::Write(len) => self.writes.on_completed(len),
@@ -773,7 +743,7 @@ impl Dispatcher {
             }
             Some(_) => {}
         }
-        let HeldRequest { method, message, stage } = match self.open.calls.take(call_key) {
+        let HeldRequest { method, message, stage, is_current } = match self.open.calls.take(call_key) {
             Some(CallState::Held(request) | CallState::Suspended(request)) => request,
             state => unreachable!("a call in state {state:?} was resumed"),
         };
@@ -799,6 +769,7 @@ impl Dispatcher {
                             method,
                             message: &message,
                             stage,
+                            is_current,
                             source: connection.source(call_key.call),
                         },
                         &caller,
@@ -834,7 +805,11 @@ impl Dispatcher {
         self.with_connection(call_key, |dispatcher, connection| {
             // The password job has already limited the rate of these writes, so they do not wait again.
             let (method, source) = (request.method, connection.source(call_key.call));
-            let step = Step { now, call_key, method, message: &[], stage: Stage::Proposing, source };
+            let step = Step {
+                stage: Stage::Proposing,
+                is_current: true,
+                ..Step::new(now, call_key, method, &[], source)
+            };
             let credentials = connection.credentials(call_key.call);
             let outcome = match dispatcher.authn.reauthenticate(
                 now,
@@ -875,6 +850,7 @@ impl Dispatcher {
             authn: &mut self.authn,
             config: &self.config,
             store,
+            is_suspended: self.is_suspended,
         }
     }
 }

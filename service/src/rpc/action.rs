@@ -42,6 +42,8 @@ pub struct Context<'a> {
     pub config: &'a Config,
     /// How far the call has come.
     pub stage: Stage,
+    /// Whether the call has waited for a read index.
+    pub is_current: bool,
 }
 
 /// Tells a handler which of its waits are over.

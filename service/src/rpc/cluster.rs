@@ -23,12 +23,11 @@ pub(super) fn list(
     message: &[u8],
     replica: &Replica,
 ) -> Result<Action<'static>, Stop> {
-    if context.stage == Stage::New {
-        replica.auth().check_authenticated(context.caller.principal())?;
-        if decode_member_list(message)? {
-            return Ok(Action::Await(Condition::ReadIndex));
-        }
+    if context.stage == Stage::New && decode_member_list(message).unwrap_or(false) {
+        return Ok(Action::Await(Condition::ReadIndex));
     }
+    replica.auth().check_authenticated(context.caller.principal())?;
+    decode_member_list(message)?;
     Ok(Action::message(member_list(HeaderIds::of(replica), replica.members().members())))
 }
 

@@ -29,6 +29,7 @@ use storage::sched::Task;
 use crate::audit::AuditedCall;
 use crate::authn::{Caller, Credentials};
 use crate::config::Config;
+use crate::deferred::DeferredRequests;
 use crate::error::RpcError;
 use crate::ids::CallKey;
 use crate::rpc::StreamAction;
@@ -70,6 +71,8 @@ pub(crate) struct WatchCall {
     /// The watcher whose previous versions were prefetched last, and the records that this covered.
     prefetched: (i64, Range<Seq>),
     pub send: SendState,
+    /// The requests that wait for a read index, because users or roles are changing.
+    pub deferred: DeferredRequests,
 }
 
 impl WatchCall {
@@ -145,6 +148,7 @@ impl Watches {
             metered_watcher: None,
             prefetched: (0, Seq(0)..Seq(0)),
             send: SendState::default(),
+            deferred: DeferredRequests::default(),
         }
     }
 
@@ -157,7 +161,7 @@ impl Watches {
 
     /// Returns the bytes used by a call's credentials, watchers and queued responses.
     pub(crate) fn retained_bytes(&self, call: &WatchCall) -> usize {
-        call.credentials.memory_bytes() + self.watchers.memory_bytes(call.stream)
+        call.credentials.memory_bytes() + call.deferred.bytes() + self.watchers.memory_bytes(call.stream)
     }
 
     /// Handles a request of a stream: creates or cancels a watcher, or requests a progress notification.

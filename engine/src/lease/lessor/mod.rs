@@ -26,6 +26,7 @@ mod promotion;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use raft::{ReadRound, Term};
 use storage::seeded;
 
 pub use checkpoint::LEASE_CHECKPOINT_INTERVAL;
@@ -67,6 +68,9 @@ pub struct LeaseTimes {
 pub enum Renewal {
     /// The lease was renewed. The value is its TTL in seconds.
     Renewed(i64),
+    /// The lease was renewed for this TTL in seconds, but the client may be told so only when the round is confirmed.
+    /// A newer leader may have revoked the lease.
+    Unconfirmed(i64, LeaderRound),
     /// The lease does not exist.
     NotFound,
     /// The renewal cannot be decided yet. The caller must wait for the given condition.
@@ -84,9 +88,20 @@ pub enum RenewalBlocker {
     Promotion,
     /// Another member is the leader, and the renewal must be forwarded to it.
     ForwardToLeader,
-    /// This member must confirm that it is still the leader, because a newer leader may have granted or
-    /// revoked the lease.
+    /// This member must wait for a read index, because another member may have acknowledged a grant or a
+    /// revocation of the lease.
     LeadershipCheck,
+    /// The round of a [`Renewal::Unconfirmed`] must be confirmed or lost.
+    Confirmation(LeaderRound),
+}
+
+/// A read round in which this member asks a quorum to confirm that it still leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaderRound {
+    /// The term that the member leads.
+    pub term: Term,
+    /// The number of the round.
+    pub round: ReadRound,
 }
 
 /// Lease counters since the process started, for metrics.

@@ -1,41 +1,89 @@
-//! Decides whether this member is certain enough of its leadership to answer a lease renewal from memory.
+//! Decides what this member must confirm before it answers a lease renewal.
+//!
+//! A leader cannot know from a clock that it has no successor, which may have revoked the lease. It therefore answers
+//! only after a quorum has confirmed its leadership, in the same rounds as for linearizable reads.
 
+use std::collections::VecDeque;
 use std::time::Instant;
 
-use crate::replica::peers::liveness::PeerLiveness;
+use raft::{MemberId, Raft};
+
+use crate::lease::lessor::LeaderRound;
 use crate::replica::shared::SharedState;
 
-/// A member whose tick is late by more than this many heartbeat intervals is assumed to have been paused.
-const PAUSED_TICKS: u32 = 2;
-
-/// How certain this member is that it may decide on lease renewals.
+/// How certain this member is that it may decide on one lease renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Authority {
     /// This member is not the leader.
     NotLeader,
-    /// This member considers itself the leader, but it was paused or has had no recent contact with a quorum.
-    /// A successor may already have revoked the lease (compare etcd's `ensureLeadership`).
+    /// This member considers itself the leader.
     UnconfirmedLeader,
-    /// This member is the leader and has had recent contact with a quorum.
+    /// This member is the leader, and forms a majority with the follower that has forwarded the renewal.
     Leader,
     /// This member is the leader and the only voter, so it cannot have a successor.
     SoleVoter,
 }
 
 impl Authority {
-    /// Determines the authority of this member at `now`.
-    pub(super) fn assess(now: Instant, shared: &SharedState, liveness: &PeerLiveness) -> Authority {
-        let SharedState { raft, config, next_tick, .. } = shared;
+    /// Determines the authority of this member for a renewal. `from` is the member that has forwarded it, if any.
+    pub(super) fn assess(raft: &Raft, from: Option<MemberId>) -> Authority {
         if !raft.is_leader() {
             Authority::NotLeader
         } else if raft.is_sole_voter() {
             Authority::SoleVoter
-        } else if now > *next_tick + PAUSED_TICKS * config.heartbeat
-            || !liveness.has_recent_quorum(now, &raft.conf_state().voters)
-        {
-            Authority::UnconfirmedLeader
-        } else {
+        } else if from.is_some_and(|follower| raft.is_confirmed_by(follower)) {
             Authority::Leader
+        } else {
+            Authority::UnconfirmedLeader
         }
+    }
+}
+
+/// The state of a [`LeaderRound`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Confirmation {
+    /// No quorum has responded yet.
+    Pending,
+    /// This member was still the leader after the round began.
+    Confirmed,
+    /// This member no longer leads the round's term. Its renewals must be repeated with the next leader.
+    Lost,
+}
+
+impl Confirmation {
+    pub(super) fn of(LeaderRound { term, round }: LeaderRound, shared: &SharedState) -> Confirmation {
+        if !shared.raft.is_leader() || shared.raft.term() != term {
+            Confirmation::Lost
+        } else if round <= shared.reads.confirmed_round() {
+            Confirmation::Confirmed
+        } else {
+            Confirmation::Pending
+        }
+    }
+}
+
+/// The renewals that wait for their rounds, with their deadlines, in the order of the rounds.
+#[derive(Debug)]
+pub(super) struct Unconfirmed<T>(VecDeque<(LeaderRound, Instant, T)>);
+
+impl<T> Unconfirmed<T> {
+    pub(super) fn new() -> Unconfirmed<T> {
+        Unconfirmed(VecDeque::new())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn push(&mut self, round: LeaderRound, deadline: Instant, waiter: T) {
+        let at = self.0.partition_point(|(other, ..)| *other <= round);
+        self.0.insert(at, (round, deadline, waiter));
+    }
+
+    /// Returns the next waiter whose round is decided, or is still pending after its deadline.
+    pub(super) fn poll(&mut self, now: Instant, shared: &SharedState) -> Option<(T, Confirmation)> {
+        let confirmation = Confirmation::of(self.0.front()?.0, shared);
+        let is_over = |(_, deadline, _): &mut _| confirmation != Confirmation::Pending || now >= *deadline;
+        self.0.pop_front_if(is_over).map(|(.., waiter)| (waiter, confirmation))
     }
 }

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use raft::Entry;
+use raft::{Entry, MemberId, Raft};
 use storage::sched::Budget;
 use storage::seeded;
 
@@ -15,7 +15,7 @@ use super::authority::Authority;
 use super::revocations::Revocations;
 use crate::error::ApiError;
 use crate::lease::ids::LeaseIds;
-use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
+use crate::lease::lessor::{LeaderRound, Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
 use crate::replica::event::EventQueue;
 use crate::replica::writes::Writes;
@@ -73,23 +73,38 @@ impl LeaseExpiry {
         grant
     }
 
-    /// Renews a lease to its full TTL if `authority` allows it.
-    pub(super) fn renew(&mut self, now: Instant, id: LeaseId, authority: Authority) -> Renewal {
-        match authority {
-            Authority::NotLeader => Renewal::Blocked(RenewalBlocker::ForwardToLeader),
-            Authority::UnconfirmedLeader => Renewal::Blocked(RenewalBlocker::LeadershipCheck),
-            Authority::Leader => match self.lessor.renew(now, id) {
-                // A successor that this member does not know of may have granted the lease.
-                Renewal::NotFound => {
-                    seeded!(DenyLeaseWithoutRound, return Renewal::NotFound);
-                    Renewal::Blocked(RenewalBlocker::LeadershipCheck)
-                }
-                Renewal::Renewed(_) if self.may_be_revoked(id) => {
-                    Renewal::Blocked(RenewalBlocker::LeadershipCheck)
-                }
-                renewal => renewal,
+    /// Renews a lease to its full TTL if this member is the leader. `from` is the member that has forwarded the
+    /// renewal, if any.
+    pub(super) fn renew(
+        &mut self,
+        now: Instant,
+        id: LeaseId,
+        from: Option<MemberId>,
+        raft: &mut Raft,
+    ) -> Renewal {
+        let mut authority = Authority::assess(raft, from);
+        seeded!(
+            RenewWithoutRound && authority == Authority::UnconfirmedLeader,
+            authority = Authority::Leader
+        );
+        if authority == Authority::NotLeader {
+            return Renewal::Blocked(RenewalBlocker::ForwardToLeader);
+        }
+        match self.lessor.renew(now, id) {
+            renewal if authority == Authority::SoleVoter => renewal,
+            // A follower or a successor may have acknowledged the grant.
+            Renewal::NotFound => {
+                seeded!(DenyLeaseWithoutRound, return Renewal::NotFound);
+                Renewal::Blocked(RenewalBlocker::LeadershipCheck)
+            }
+            Renewal::Renewed(_) if self.may_be_revoked(id) => {
+                Renewal::Blocked(RenewalBlocker::LeadershipCheck)
+            }
+            Renewal::Renewed(ttl) if authority == Authority::UnconfirmedLeader => match raft.read_index() {
+                Ok(round) => Renewal::Unconfirmed(ttl, LeaderRound { term: raft.term(), round }),
+                Err(_) => Renewal::Blocked(RenewalBlocker::ForwardToLeader),
             },
-            Authority::SoleVoter => self.lessor.renew(now, id),
+            renewal => renewal,
         }
     }
 

@@ -11,14 +11,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use raft::MemberId;
+use raft::{MemberId, Raft};
 
-use super::authority::Authority;
+use super::authority::{Confirmation, Unconfirmed};
 use super::expiry::LeaseExpiry;
 use crate::error::ApiError;
 use crate::lease::lessor::{Renewal, RenewalBlocker};
 use crate::replica::event::EventQueue;
 use crate::replica::message::{LeaseBody, LeaseTimes, Outbox};
+use crate::replica::shared::SharedState;
 use crate::replica::{Caller, Config, Event, InternalCall};
 use crate::types::LeaseId;
 
@@ -41,6 +42,10 @@ pub(super) struct LeaseForwarder {
     waiting_ids: BTreeSet<(MemberId, u64)>,
     /// The leadership checks in flight, each with the call that waits for it and that call's lease.
     checks: BTreeMap<Caller, (Caller, LeaseId)>,
+    /// The local calls that wait for the confirmation of a renewal.
+    unconfirmed_calls: Unconfirmed<Caller>,
+    /// The peer requests that do, with the TTLs to report.
+    unconfirmed_requests: Unconfirmed<(PeerRequest, i64)>,
     next_internal_id: u64,
     /// The internal calls to resume in the next iteration.
     ready: Vec<Caller>,
@@ -84,6 +89,8 @@ impl LeaseForwarder {
             waiting: BTreeMap::new(),
             waiting_ids: BTreeSet::new(),
             checks: BTreeMap::new(),
+            unconfirmed_calls: Unconfirmed::new(),
+            unconfirmed_requests: Unconfirmed::new(),
             next_internal_id: 0,
             ready: Vec::new(),
         }
@@ -115,6 +122,9 @@ impl LeaseForwarder {
             RenewalBlocker::Revocation => leases.lessor_mut().wait_for_revoke(lease, call),
             RenewalBlocker::CheckpointClear => leases.lessor_mut().wait_for_checkpoint_clear(lease, call),
             RenewalBlocker::ForwardToLeader => self.forward(now, call, lease, true),
+            RenewalBlocker::Confirmation(round) => {
+                self.unconfirmed_calls.push(round, now + self.request_timeout, call)
+            }
             RenewalBlocker::LeadershipCheck => {
                 let check = self.new_internal_call();
                 self.checks.insert(check, (call, lease));
@@ -193,34 +203,49 @@ impl LeaseForwarder {
         events.extend(forwarded.into_values().map(|request| Event::Failed { call: request.call, error }));
     }
 
+    /// Ends the waits of the renewals whose rounds are confirmed, lost or overdue. A peer repeats a request that gets
+    /// no response.
+    pub(super) fn release_confirmed(&mut self, now: Instant, shared: &mut SharedState) {
+        while let Some((call, confirmation)) = self.unconfirmed_calls.poll(now, shared) {
+            shared.events.push_back(match confirmation {
+                Confirmation::Pending => Event::Failed { call, error: ApiError::Timeout },
+                Confirmation::Confirmed | Confirmation::Lost => Event::Resume { call },
+            });
+        }
+        while let Some(((request, ttl), confirmation)) = self.unconfirmed_requests.poll(now, shared) {
+            if confirmation == Confirmation::Confirmed {
+                shared.outbox.send_lease(
+                    request.from,
+                    request.request_id,
+                    LeaseBody::Response(Some(renewed(ttl))),
+                );
+            }
+        }
+    }
+
     /// Responds to a peer's request, or makes it wait. A member that is not the leader ignores the request.
     #[must_use]
     pub(super) fn on_request(
         &mut self,
         now: Instant,
         request: PeerRequest,
-        authority: Authority,
         leases: &mut LeaseExpiry,
+        raft: &mut Raft,
         outbox: &mut Outbox,
     ) -> Option<LeadershipCheck> {
-        if authority == Authority::NotLeader {
+        let result = if !raft.is_leader() {
             return None;
-        }
-        self.serve(now, request, authority, leases, outbox)
-    }
-
-    fn serve(
-        &mut self,
-        now: Instant,
-        request: PeerRequest,
-        authority: Authority,
-        leases: &mut LeaseExpiry,
-        outbox: &mut Outbox,
-    ) -> Option<LeadershipCheck> {
-        let result = if !leases.lessor().is_primary() {
+        } else if !leases.lessor().is_primary() {
             Err(RenewalBlocker::Promotion)
         } else if request.renew {
-            renewal_result(leases.renew(now, request.lease, authority))
+            let renewal = leases.renew(now, request.lease, Some(request.from), raft);
+            if let Renewal::Unconfirmed(ttl, round) = renewal {
+                if self.unconfirmed_requests.len() < WAITING_MAX {
+                    self.unconfirmed_requests.push(round, now + self.request_timeout, (request, ttl));
+                }
+                return None;
+            }
+            renewal_result(renewal)
         } else {
             // The peer may have applied a grant or a revocation that this member has not applied yet.
             let times = leases.lessor().times(now, request.lease);
@@ -230,11 +255,6 @@ impl LeaseForwarder {
         match result {
             Ok(times) => {
                 outbox.send_lease(request.from, request.request_id, LeaseBody::Response(times));
-                None
-            }
-            Err(RenewalBlocker::Promotion | RenewalBlocker::ForwardToLeader)
-                if authority == Authority::NotLeader =>
-            {
                 None
             }
             Err(blocker) => {
@@ -250,11 +270,14 @@ impl LeaseForwarder {
     }
 
     /// Handles the failure of an internal call. A peer's request is dropped, and the peer repeats it.
-    pub(super) fn on_failed(&mut self, call: Caller) {
+    pub(super) fn on_failed(&mut self, call: Caller, error: ApiError, events: &mut EventQueue) {
         self.remove_waiting(call);
-        // A failed leadership check is still resumed, so that the call which waits for it gets an outcome.
-        if self.checks.contains_key(&call) {
-            self.ready.push(call);
+        if let Some((call, _)) = self.checks.remove(&call) {
+            events.push_back(if error == ApiError::LeaderChanged {
+                Event::Resume { call }
+            } else {
+                Event::Failed { call, error }
+            });
         }
     }
 
@@ -280,13 +303,13 @@ impl LeaseForwarder {
         &mut self,
         now: Instant,
         call: Caller,
-        authority: Authority,
         leases: &mut LeaseExpiry,
+        raft: &mut Raft,
         outbox: &mut Outbox,
         events: &mut EventQueue,
     ) -> Option<LeadershipCheck> {
         if let Some(request) = self.remove_waiting(call) {
-            return self.serve(now, request, authority, leases, outbox);
+            return self.on_request(now, request, leases, raft, outbox);
         }
         if let Some((call, lease)) = self.checks.remove(&call) {
             let lessor = leases.lessor_mut();
@@ -327,10 +350,16 @@ impl LeaseForwarder {
     }
 }
 
+/// Returns the times of a lease that has just been renewed for `ttl` seconds.
+fn renewed(ttl: i64) -> LeaseTimes {
+    LeaseTimes { granted_ttl: ttl, remaining_ttl: ttl }
+}
+
 /// Converts a renewal to the TTLs to report, or to the reason why it has to wait.
 fn renewal_result(renewal: Renewal) -> Result<Option<LeaseTimes>, RenewalBlocker> {
     match renewal {
-        Renewal::Renewed(ttl) => Ok(Some(LeaseTimes { granted_ttl: ttl, remaining_ttl: ttl })),
+        Renewal::Renewed(ttl) => Ok(Some(renewed(ttl))),
+        Renewal::Unconfirmed(_, round) => Err(RenewalBlocker::Confirmation(round)),
         Renewal::NotFound => Ok(None),
         Renewal::Blocked(blocker) => Err(blocker),
     }
@@ -344,7 +373,7 @@ mod tests {
     use crate::auth::Principal;
     use crate::command::{self, RequestId};
     use crate::replica::message::Message;
-    use crate::replica::tests::fixtures::{Clock, client, config, take_messages, take_outcomes};
+    use crate::replica::tests::fixtures::{Clock, client, config, leader, take_messages, take_outcomes};
     use crate::request::Write;
 
     fn request(from: MemberId, request_id: u64) -> PeerRequest {
@@ -388,7 +417,7 @@ mod tests {
         leases.lessor_mut().on_granted(now, LeaseId(7), 60);
         let mut is_answered = |request_id, leases: &mut LeaseExpiry| {
             let query = PeerRequest { renew: false, ..request(MemberId(2), request_id) };
-            let check = forwarder.on_request(now, query, Authority::Leader, leases, &mut outbox);
+            let check = forwarder.on_request(now, query, leases, &mut leader(), &mut outbox);
             assert_eq!(check.is_some(), take_messages(&mut outbox).is_empty());
             check.is_none()
         };
@@ -414,14 +443,12 @@ mod tests {
             (LeaseForwarder::new(&config(), 1), LeaseExpiry::new(&config(), Vec::new(), 1, now));
         leases.promote(now, &mut events);
         let check = forwarder
-            .on_request(now, request(MemberId(2), 5), Authority::Leader, &mut leases, &mut outbox)
+            .on_request(now, request(MemberId(2), 5), &mut leases, &mut leader(), &mut outbox)
             .unwrap();
         assert!(take_messages(&mut outbox).is_empty());
 
         assert!(
-            forwarder
-                .resume(now, check.0, Authority::Leader, &mut leases, &mut outbox, &mut events)
-                .is_none()
+            forwarder.resume(now, check.0, &mut leases, &mut leader(), &mut outbox, &mut events).is_none()
         );
         let Some(Event::Lease { call, times }) = events.pop_front() else { panic!("expected a lease event") };
         forwarder.complete(call, times, &mut outbox);

@@ -6,7 +6,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `authority` | decide whether this member is certain enough of its leadership to renew a lease |
+//! | `authority` | confirm the leadership before a renewal is answered |
 //! | `expiry` | renew leases, and turn expired ones into revocations |
 //! | `revocations` | track the revocations that a follower may know before the leader |
 //! | `forward` | send renewals and queries to the leader, and serve them there |
@@ -24,17 +24,16 @@ use storage::seeded;
 
 use super::event::EventQueue;
 use super::message::{LeaseBody, LeaseTimes, Outbox};
-use super::peers::Peers;
 use super::shared::SharedState;
 use super::writes::Writes;
 use super::{CallId, Caller, Config, InternalCall, ReadStart};
 use crate::error::ApiError;
-use crate::lease::lessor::{Lessor, Renewal, RenewalBlocker};
+use crate::lease::lessor::{LeaderRound, Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
 use crate::request::{LeaseGrant, Write};
 use crate::response::Response;
 use crate::types::LeaseId;
-use authority::Authority;
+pub use authority::Confirmation;
 use expiry::LeaseExpiry;
 use forward::{LeadershipCheck, LeaseForwarder, PeerRequest};
 
@@ -89,16 +88,18 @@ impl Leases {
     }
 
     /// Continues the requests that have stopped waiting, and sends the forwarded ones that are due.
-    pub(super) fn advance_requests(&mut self, now: Instant, shared: &mut SharedState, peers: &Peers) {
+    pub(super) fn advance_requests(&mut self, now: Instant, shared: &mut SharedState) {
+        self.forwarder.release_confirmed(now, shared);
         if self.forwarder.has_work() {
             for call in self.forwarder.take_ready() {
-                let authority = Authority::assess(now, shared, peers.liveness());
-                let SharedState { outbox, events, .. } = shared;
-                let check = self.forwarder.resume(now, call, authority, &mut self.expiry, outbox, events);
+                let SharedState { raft, outbox, events, .. } = shared;
+                let check = self.forwarder.resume(now, call, &mut self.expiry, raft, outbox, events);
                 self.confirm_leadership(now, check, shared);
             }
         }
-        self.forwarder.send_requests(now, shared.raft.leader(), &mut shared.outbox, &mut shared.events);
+        // The leader takes a request as its sender's confirmation. A member that may have lost a vote can give none.
+        let leader = shared.raft.leader().filter(|_| !shared.raft.is_recovering());
+        self.forwarder.send_requests(now, leader, &mut shared.outbox, &mut shared.events);
     }
 
     /// Starts the read with which the forwarder checks that this member is still the leader, if it has requested
@@ -154,14 +155,17 @@ impl Leases {
         (from, request_id): (MemberId, u64),
         body: LeaseBody,
         shared: &mut SharedState,
-        peers: &Peers,
     ) {
         match body {
             LeaseBody::Request { id, renew } => {
                 let request = PeerRequest { from, request_id, lease: id, renew };
-                let authority = Authority::assess(now, shared, peers.liveness());
-                let check =
-                    self.forwarder.on_request(now, request, authority, &mut self.expiry, &mut shared.outbox);
+                let check = self.forwarder.on_request(
+                    now,
+                    request,
+                    &mut self.expiry,
+                    &mut shared.raft,
+                    &mut shared.outbox,
+                );
                 self.confirm_leadership(now, check, shared);
             }
             LeaseBody::Response(times) => self.forwarder.on_response(request_id, times, &mut shared.events),
@@ -174,8 +178,8 @@ impl Leases {
     }
 
     /// Handles the failure of one of this part's own calls.
-    pub(super) fn on_call_failed(&mut self, call: Caller) {
-        self.forwarder.on_failed(call);
+    pub(super) fn on_call_failed(&mut self, call: Caller, error: ApiError, events: &mut EventQueue) {
+        self.forwarder.on_failed(call, error, events);
     }
 
     /// Sends the result of one of this part's own calls to the peer on whose behalf it waited.
@@ -209,7 +213,6 @@ impl Leases {
 /// The driver's access to [`Leases`], from [`Replica::leases_mut`](super::Replica::leases_mut).
 pub struct LeasesHandle<'a> {
     pub(super) leases: &'a mut Leases,
-    pub(super) peers: &'a Peers,
     pub(super) shared: &'a mut SharedState,
 }
 
@@ -223,7 +226,13 @@ impl LeasesHandle<'_> {
     /// Tries to renew a lease to its full TTL. If the result is that the renewal has to wait, the driver
     /// calls [`LeasesHandle::wait`].
     pub fn renew(&mut self, now: Instant, id: LeaseId) -> Renewal {
-        self.leases.expiry.renew(now, id, Authority::assess(now, self.shared, self.peers.liveness()))
+        self.leases.expiry.renew(now, id, None, &mut self.shared.raft)
+    }
+
+    /// Returns the state of the `round` of a [`Renewal::Unconfirmed`]. While it is pending, the driver waits for
+    /// [`RenewalBlocker::Confirmation`].
+    pub fn confirmation(&self, round: LeaderRound) -> Confirmation {
+        Confirmation::of(round, self.shared)
     }
 
     /// Makes a renewal wait for `blocker`, which [`LeasesHandle::renew`] returned.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::replica::message::Message;
 use crate::replica::tests::fixtures::{
-    Clock, assert_proposes, config, follower, leader, peers, shared_state, take_messages,
+    Clock, assert_proposes, config, follower, leader, shared_state, take_messages, take_outcomes,
 };
 
 /// A stored lease with a TTL of five seconds.
@@ -24,8 +24,17 @@ impl Member {
         Member { leases, writes, shared }
     }
 
-    fn renew(&mut self, now: Instant, peers: &Peers) -> Renewal {
-        LeasesHandle { leases: &mut self.leases, peers, shared: &mut self.shared }.renew(now, LEASE)
+    fn handle(&mut self) -> LeasesHandle<'_> {
+        LeasesHandle { leases: &mut self.leases, shared: &mut self.shared }
+    }
+
+    /// Lets member 2 echo the newest round.
+    fn echo(&mut self) {
+        let raft = &mut self.shared.raft;
+        while raft.poll_message().is_some() {}
+        let payload = raft::Payload::HeartbeatReply { round: raft::ReadRound(u64::MAX) };
+        raft.step(raft::Message { from: MemberId(2), to: MemberId(1), term: raft.term(), payload }).unwrap();
+        self.shared.reads.confirm(raft.poll_read().unwrap());
     }
 
     fn expire(&mut self, now: Instant) {
@@ -35,15 +44,30 @@ impl Member {
 }
 
 #[test]
-fn only_a_running_leader_in_contact_with_a_quorum_renews_at_once() {
+fn renewal_is_answered_only_when_a_quorum_has_confirmed_the_leader() {
     let clock = Clock::new();
-    let renew = |raft, millis, active: &[u64]| {
-        Member::new(raft, clock.at(0)).renew(clock.at(millis), &peers(clock.at(millis), active))
-    };
-    assert_eq!(renew(leader(), 300, &[2]), Renewal::Renewed(5));
-    assert_eq!(renew(leader(), 301, &[2]), Renewal::Blocked(RenewalBlocker::LeadershipCheck));
-    assert_eq!(renew(leader(), 0, &[]), Renewal::Blocked(RenewalBlocker::LeadershipCheck));
-    assert_eq!(renew(follower(), 0, &[2]), Renewal::Blocked(RenewalBlocker::ForwardToLeader));
+    for (millis, expected) in
+        [(1, Confirmation::Confirmed), (1, Confirmation::Lost), (7000, Confirmation::Pending)]
+    {
+        let mut member = Member::new(leader(), clock.at(0));
+        let Renewal::Unconfirmed(5, round) = member.handle().renew(clock.at(0), LEASE) else {
+            panic!("no round")
+        };
+        member.handle().wait(clock.at(0), LEASE, RenewalBlocker::Confirmation(round), CallId(1));
+        member.leases.advance_requests(clock.at(0), &mut member.shared);
+        assert_eq!(take_outcomes(&mut member.shared.events), []);
+        match expected {
+            Confirmation::Confirmed => member.echo(),
+            Confirmation::Lost => member.shared.raft.step_down(),
+            Confirmation::Pending => {}
+        }
+        member.leases.advance_requests(clock.at(millis), &mut member.shared);
+        assert_eq!(member.handle().confirmation(round), expected);
+        let outcome = if expected == Confirmation::Pending { Err(ApiError::Timeout) } else { Ok(()) };
+        assert_eq!(take_outcomes(&mut member.shared.events), [(CallId(1).into(), outcome)]);
+    }
+    let mut member = Member::new(follower(), clock.at(0));
+    assert_eq!(member.handle().renew(clock.at(0), LEASE), Renewal::Blocked(RenewalBlocker::ForwardToLeader));
 }
 
 #[test]
@@ -76,7 +100,7 @@ fn only_the_leader_responds_to_a_forwarded_renewal() {
     for (raft, expected) in [(leader(), vec![response]), (follower(), vec![])] {
         let Member { mut leases, mut shared, .. } = Member::new(raft, now);
         let request = LeaseBody::Request { id: LEASE, renew: true };
-        leases.on_message(now, (MemberId(2), 9), request, &mut shared, &peers(now, &[2]));
+        leases.on_message(now, (MemberId(2), 9), request, &mut shared);
         assert_eq!(take_messages(&mut shared.outbox), expected);
     }
 }

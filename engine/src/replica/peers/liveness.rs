@@ -2,7 +2,7 @@
 //!
 //! A peer is down once it has been silent for an election timeout. On the leader, it is also down while it is
 //! recovering from data loss, because it cannot complete a quorum. Membership changes, leader transfers,
-//! lease renewals, the corruption check and the NOSPACE alarm all use this information. `replica::health` adds
+//! the corruption check and the NOSPACE alarm all use this information. `replica::health` adds
 //! which members are stuck, which their activity does not show.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -189,18 +189,6 @@ impl PeerLiveness {
             .min()
             .map(|(_, _, _, id)| id)
     }
-
-    /// Returns whether a majority of `voters`, counting the local member, has been active within half an
-    /// election timeout. If so, no other leader can have been elected yet, unless those messages were
-    /// delayed.
-    pub(crate) fn has_recent_quorum(&self, now: Instant, voters: &[MemberId]) -> bool {
-        let since = now.checked_sub(self.election_timeout / 2);
-        let is_recent = |voter: &&MemberId| {
-            **voter == self.local_id
-                || self.activity.get(voter).is_some_and(|activity| Some(activity.last) >= since)
-        };
-        voters.iter().filter(is_recent).count() > voters.len() / 2
-    }
 }
 
 #[cfg(test)]
@@ -241,15 +229,6 @@ mod tests {
         let mut liveness = active_peers(clock.at(1500), &[MemberId(2)]);
         liveness.on_damaged(clock.at(0), MemberId(2));
         assert_eq!([1999, 2000].map(|millis| liveness.is_down(clock.at(millis), MemberId(2))), [true, false]);
-    }
-
-    #[test]
-    fn quorum_is_recent_for_half_an_election_timeout() {
-        let clock = Clock::new();
-        let voters = [1, 2, 3].map(MemberId);
-        let liveness = active_peers(clock.at(1000), &[MemberId(3)]);
-        assert!(liveness.has_recent_quorum(clock.at(1500), &voters));
-        assert!(!liveness.has_recent_quorum(clock.at(1501), &voters));
     }
 
     #[test]

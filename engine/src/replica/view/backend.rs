@@ -37,6 +37,9 @@ pub struct MemberStatus {
     /// Whether the member's data was imported from etcd and is not verified yet. If so, every client request
     /// must be rejected.
     pub is_unverified: bool,
+    /// Whether the member's log holds a change of users or roles that it has not applied. Another member may have
+    /// acknowledged that change already, so a decision that depends on them needs a read index.
+    pub is_auth_changing: bool,
     /// The reason for which the member sheds its clients; see [`Health::shedding`](crate::replica::Health::shedding).
     pub shedding: Option<StuckCause>,
     /// Whether a majority of the voters makes progress without this member, according to the peers' reports.

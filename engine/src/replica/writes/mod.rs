@@ -31,6 +31,7 @@ use std::time::Instant;
 
 use raft::{Entry, EntryKind, LogPosition, ProposeError, Raft};
 use storage::sched::Wakeup;
+use storage::seeded;
 
 use super::shared::SharedState;
 use super::{CallId, Caller, Event, InternalCall};
@@ -61,6 +62,8 @@ pub struct Writes {
     timings: BatchTimings,
     /// The more detailed timings that are kept for distributed tracing.
     tracer: Option<WriteTracer>,
+    /// The index of the last entry in this member's log that asks to change users or roles.
+    last_auth_change: u64,
     applied_count: u64,
     failed_count: u64,
     /// Whether anything has been proposed since the WAL last had nothing to write.
@@ -94,6 +97,7 @@ impl Writes {
             throttle: WriteThrottle::default(),
             timings: BatchTimings::default(),
             tracer: None,
+            last_auth_change: 0,
             applied_count: 0,
             failed_count: 0,
             has_recently_proposed: false,
@@ -104,6 +108,12 @@ impl Writes {
     #[inline]
     pub fn pending_count(&self) -> usize {
         self.proposals.pending_count()
+    }
+
+    /// Returns whether this member's log holds a change of users or roles after the entry `published_index`.
+    pub(super) fn has_auth_change_after(&self, published_index: u64) -> bool {
+        seeded!(IgnoreUnappliedAuthChange, return false);
+        self.last_auth_change > published_index
     }
 
     /// Returns how many admitted writes have been applied.
@@ -263,6 +273,14 @@ impl Writes {
 
     /// Records that `entries` of any member are submitted to the WAL, ending at `position`.
     pub(super) fn on_appended(&mut self, entries: &[Entry], position: LogPosition) {
+        if let Some(first) = entries.first() {
+            // The entries may replace a change.
+            let kept = self.last_auth_change.min(first.index.0 - 1);
+            let change = entries
+                .iter()
+                .rfind(|entry| entry.kind == EntryKind::Normal && command::changes_auth(&entry.data));
+            self.last_auth_change = change.map_or(kept, |entry| entry.index.0);
+        }
         if let Some(tracer) = &mut self.tracer {
             tracer.on_appended(entries, position);
         }

@@ -70,7 +70,9 @@ pub(super) fn time_to_live(
     let (id, wants_keys) = request?;
     let leader_times = match context.stage {
         // The attached keys are read from this member's store, so it must be up to date first.
-        Stage::New if replica.raft().leader().is_some() => return Ok(Action::Await(Condition::ReadIndex)),
+        _ if !context.is_current && replica.raft().leader().is_some() => {
+            return Ok(Action::Await(Condition::ReadIndex));
+        }
         Stage::LeaseTimes(times) => Some(times),
         _ if let Some(blocker) = replica.leases().ttl_blocker(replica.raft()) => {
             return Ok(Action::Await(Condition::Lease(id, blocker)));
