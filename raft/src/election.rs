@@ -129,42 +129,21 @@ impl Raft {
         is_target && complete
     }
 
-    /// Reports that `peer` closed its connection, which usually means that its process has exited, or that it
-    /// has said that it no longer leads.
-    ///
-    /// If `peer` is this member's leader, the member does not wait for a full election timeout. It ends
-    /// leader stickiness and shortens its timeout so that the remaining voters campaign in order of ID, two
-    /// ticks apart. All voters see the disconnect at the same moment, so with short random timeouts two of
-    /// them would often split the vote, which takes more than an election timeout to resolve.
-    ///
-    /// A false alarm is harmless, because members that still receive heartbeats do not grant the pre-vote,
-    /// and a pre-vote changes no state (thesis §9.6). For that reason the call has no effect if pre-vote is
-    /// disabled.
-    pub fn report_disconnected(&mut self, peer: MemberId) {
-        if self.leader != Some(peer) || self.is_leader() || !self.config.pre_vote {
-            return;
-        }
-        let ticks = self.config.election_ticks;
-        self.election_elapsed = self.election_elapsed.max(ticks);
-        let is_before = |id: &&MemberId| **id < self.config.id && **id != peer;
-        let rank = self.conf.voters.iter().filter(is_before).count() as u32;
-        // Wait at least one full tick, so that a leader that is still running can reconnect and send a
-        // heartbeat.
-        self.election_timeout = self.election_elapsed + 2 + (2 * rank).min(ticks);
-    }
-
     /// Advances the election timer of a member that is not the leader, and campaigns when it expires.
     pub(crate) fn tick_election(&mut self) {
         // Expiry alone does not reset the counter; an election has to start. Otherwise a member that cannot
         // campaign would stay under leader stickiness forever.
         self.election_elapsed = self.election_elapsed.saturating_add(1);
-        if self.election_elapsed >= self.election_timeout.saturating_add(self.campaign_delay) {
+        self.tick_failover();
+        let is_due = self.election_elapsed >= self.election_timeout.saturating_add(self.campaign_delay);
+        if is_due && !self.failover.is_supporting() {
             self.campaign();
         }
     }
 
     /// Advances the leader's timers for the quorum check and the leader transfer, and sends heartbeats.
     pub(crate) fn tick_leader(&mut self) {
+        self.tick_failover();
         self.election_elapsed += 1;
         if self.election_elapsed >= self.config.election_ticks {
             self.election_elapsed = 0;
@@ -201,6 +180,7 @@ impl Raft {
         seeded!(IgnoreActiveLeader, return false);
         self.config.check_quorum
             && self.leader.is_some()
+            && !self.failover.has_given_up
             && self.election_elapsed < self.config.election_ticks
     }
 
@@ -235,6 +215,7 @@ impl Raft {
         self.leader = Some(from);
         self.has_participated = true;
         self.election_elapsed = 0;
+        self.failover.on_leader_heard();
     }
 
     pub(crate) fn become_follower(&mut self, term: Term, leader: Option<MemberId>) {
@@ -295,6 +276,7 @@ impl Raft {
             self.reads.drop_all();
         }
         self.announcements.clear();
+        self.failover.reset();
         self.role = role;
         self.leader = leader;
         self.votes.clear();
@@ -322,9 +304,21 @@ impl Raft {
             self.on_lagging_candidate(from);
         }
         let granted = can_vote && up_to_date;
+        let is_for_next_term = term > self.term;
         let term = if granted { term } else { self.term };
         let reply = Message { term, ..self.message(from, self.pre_vote_reply(granted)) };
         self.send_after(self.outbox.tail(), reply);
+        if granted {
+            // Of two pre-candidates, only one may go on, or they would split the vote.
+            let is_longer = (last_term, last_index) > (self.log.last_term(), self.log.last_index());
+            if self.role == Role::PreCandidate && (is_longer || from < self.config.id) {
+                self.become_follower(self.term, None);
+            }
+            self.support_candidate();
+        } else if is_for_next_term {
+            // This member's log is longer, so it can win where the sender cannot.
+            self.campaign_early();
+        }
     }
 
     pub(crate) fn handle_vote(&mut self, from: MemberId, last_index: LogIndex, last_term: Term) {
@@ -340,6 +334,7 @@ impl Raft {
         if granted {
             self.set_hard_state(self.term, Some(from));
             self.election_elapsed = 0;
+            self.support_candidate();
         }
         self.send_durable(from, self.vote_reply(granted));
     }

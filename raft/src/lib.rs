@@ -116,6 +116,7 @@ mod confchange;
 mod config;
 mod election;
 mod evicted;
+mod failover;
 mod follower_commit;
 mod inflights;
 mod log;

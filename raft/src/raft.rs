@@ -1,6 +1,6 @@
 //! The [`Raft`] type: its state, constructors, completion callbacks and polled outputs.
 //!
-//! The protocol rules are methods of the same type in `step.rs`, `election.rs`, `propose.rs`, `replicate.rs`,
+//! The protocol rules are methods of the same type in `step.rs`, `election.rs`, `failover.rs`, `propose.rs`, `replicate.rs`,
 //! `follower_commit.rs`, `confchange.rs`, `read_index.rs` and `recovery.rs`. A member moves between four roles:
 //!
 //! ```text
@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use crate::config::Config;
 use crate::evicted::EntryReads;
+use crate::failover::Failover;
 use crate::follower_commit::Announcements;
 use crate::log::RaftLog;
 use crate::lost_state::LostState;
@@ -56,6 +57,7 @@ pub struct Raft {
     pub(crate) election_timeout: u32,
     /// See [`Raft::set_campaign_delay`].
     pub(crate) campaign_delay: u32,
+    pub(crate) failover: Failover,
     /// Whether an election is waiting for committed membership changes to be applied.
     pub(crate) campaign_deferred: bool,
     /// See [`Raft::has_participated`].
@@ -140,6 +142,7 @@ impl Raft {
             election_elapsed: 0,
             election_timeout: 0,
             campaign_delay: 0,
+            failover: Failover::default(),
             campaign_deferred: false,
             has_participated: false,
             transfer: None,

@@ -156,6 +156,8 @@ seeded_bugs! {
     ReadBelowAnnouncement,
     /// The leader announces an entry although no follower can store it soon.
     AnnounceToLaggingFollowers,
+    /// A member gives up its leader as soon as their connection closes.
+    TrustWeakEvidence,
     /// A member campaigns after its usual timeout although it was told to let the others go first.
     IgnoreCampaignDelay,
 }

@@ -7,6 +7,7 @@
 //! current term.
 
 use crate::confchange::ConfChange;
+use crate::failover::HeldPreVote;
 use crate::message::{AppendOutcome, Message, Payload};
 use crate::raft::Raft;
 use crate::recovery::TermReport;
@@ -105,7 +106,12 @@ impl Raft {
 
     fn handle_newer_term(&mut self, message: &Message, from_leader: bool) -> bool {
         match message.payload {
-            Payload::Vote { transfer: false, .. } | Payload::PreVote { .. } if self.has_active_leader() => {
+            Payload::Vote { transfer: false, .. } if self.has_active_leader() => return false,
+            Payload::PreVote { last_index, last_term } if self.has_active_leader() => {
+                self.hold_pre_vote(
+                    message.from,
+                    HeldPreVote { term: message.term, last_index, last_term, age_ticks: 0 },
+                );
                 return false;
             }
             // A pre-vote request and a granted pre-vote carry a term that has not started, so they do not

@@ -75,6 +75,9 @@ pub enum Event {
     Connected(MemberId, SocketId),
     /// The last urgent connection with the member has ended, or the member has restarted.
     Disconnected(MemberId),
+    /// The member's process has probably ended. Its address has refused a connection after
+    /// [`Event::Disconnected`], or a new process has answered.
+    Stopped(MemberId),
     /// Messages on the lane to the member may have been lost. Either its carrier has ended, or it has none and
     /// an attempt has failed. The messages that wait for a carrier are stale, and must be discarded.
     MessagesLost(MemberId, Lane),

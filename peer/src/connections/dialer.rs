@@ -27,6 +27,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// connections and close them again repeatedly.
 const STABLE_CONNECTION_MIN: Duration = Duration::from_secs(1);
 
+/// The shortest time between two attempts just after a peer has been lost. A dying process closes its connections
+/// and its listener in any order, so the first attempt may still be accepted.
+const HURRIED_BACKOFF_MIN: Duration = Duration::from_millis(2);
+
 /// The state that all dialers share, and the output of the state machine.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
@@ -64,6 +68,10 @@ pub(super) struct Dialer {
     backoff: Duration,
     /// Whether the next back-off is cut short, because the peer was heard from during this attempt.
     retries_early: bool,
+    /// When the peer was last disconnected after a time without hurry; see [`Dialer::hurry`].
+    hurried_at: Option<Instant>,
+    /// The time for which the attempts are hurried after that.
+    hurry_time: Duration,
     /// The number of failed attempts. Each moves on to the next URL, and each pass through the URLs moves on
     /// to the next address of their host names.
     failures: usize,
@@ -88,6 +96,8 @@ impl Dialer {
             started_at: now,
             backoff: BACKOFF_MIN,
             retries_early: false,
+            hurried_at: None,
+            hurry_time: timeouts.hurry_time(),
             failures: 0,
             has_new_failure: false,
             unconfirmed: None,
@@ -245,8 +255,25 @@ impl Dialer {
             }
         }
         let backoff = if std::mem::take(&mut self.retries_early) { BACKOFF_MIN } else { self.backoff };
+        let hurried_for = self.hurried_at.map(|at| now.saturating_duration_since(at));
+        if let Some(elapsed) = hurried_for.filter(|elapsed| *elapsed < self.hurry_time) {
+            self.state =
+                State::Waiting { until: self.started_at + elapsed.clamp(HURRIED_BACKOFF_MIN, BACKOFF_MIN) };
+            return;
+        }
         self.state = State::Waiting { until: self.started_at + backoff };
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+    }
+
+    /// Dials often for a while, because the peer has just been lost. If it was the leader, the outcome decides whether
+    /// there is an election. A peer that keeps dropping its connections causes this at most half of the time.
+    pub(super) fn hurry(&mut self, now: Instant) {
+        if self.hurried_at.is_none_or(|at| now >= at + 2 * self.hurry_time) {
+            self.hurried_at = Some(now);
+            if let State::Waiting { until } = &mut self.state {
+                *until = (*until).min(now);
+            }
+        }
     }
 
     /// Shortens the current or next back-off to the minimum, because the peer is known to be running.

@@ -29,12 +29,20 @@ pub(super) struct Peer {
     pub incarnation: Option<u64>,
     /// The time since which the only urgent connection has been one that the peer has dialled.
     pub one_way_since: Option<Instant>,
+    /// Whether the peer has been disconnected, and has not been reported as stopped since.
+    pub was_running: bool,
 }
 
 impl Peer {
     pub(super) fn new(now: Instant, id: MemberId, timeouts: Timeouts) -> Peer {
         let dialers = Lane::ALL.map(|lane| Dialer::new(now, id, lane, timeouts));
-        Peer { id, dialers, carriers: [None; 2], incarnation: None, one_way_since: None }
+        Peer { id, dialers, carriers: [None; 2], incarnation: None, one_way_since: None, was_running: false }
+    }
+
+    /// Records that the last urgent connection has ended.
+    pub(super) fn on_disconnected(&mut self, now: Instant) {
+        self.was_running = true;
+        self.dialers.iter_mut().for_each(|dialer| dialer.hurry(now));
     }
 
     /// Gives each lane without a carrier one of the `established` sockets, and reports lost messages.

@@ -177,6 +177,9 @@ impl Connections {
         if let Some(peer) = self.peers.get_mut(&member)
             && peer.incarnation.replace(incarnation) != Some(incarnation)
         {
+            if std::mem::take(&mut peer.was_running) {
+                self.shared.events.push_back(Event::Stopped(member));
+            }
             peer.dialers.iter_mut().for_each(Dialer::on_peer_started);
         }
     }
@@ -200,6 +203,18 @@ impl Connections {
     pub fn on_closed(&mut self, now: Instant, socket: SocketId) {
         self.forget(now, socket);
         self.update_lanes(now);
+    }
+
+    /// Reports that `socket` could not be opened, because nothing listens at its address. The caller then calls
+    /// [`Connections::on_closed`].
+    pub fn on_refused(&mut self, socket: SocketId) {
+        let has_dialled = |peer: &Peer| peer.dialers.iter().any(|dialer| dialer.socket() == Some(socket));
+        if let Some((member, peer)) = self.peers.iter_mut().find(|(_, peer)| has_dialled(peer))
+            && !self.connected.contains(member)
+            && std::mem::take(&mut peer.was_running)
+        {
+            self.shared.events.push_back(Event::Stopped(*member));
+        }
     }
 
     /// Returns whether there is an urgent connection with `peer`, and whether only the peer can open one.
@@ -281,7 +296,10 @@ impl Connections {
         }
         let urgent = || self.established.iter().filter(|(_, socket)| socket.lane == Lane::Urgent);
         let gone = self.connected.extract_if(.., |peer| urgent().all(|(_, socket)| socket.peer != *peer));
-        self.shared.events.extend(gone.map(Event::Disconnected));
+        for member in gone {
+            self.shared.events.push_back(Event::Disconnected(member));
+            self.peers.get_mut(&member).into_iter().for_each(|peer| peer.on_disconnected(now));
+        }
         for (id, socket) in urgent() {
             if self.connected.insert(socket.peer) {
                 self.shared.events.push_back(Event::Connected(socket.peer, *id));

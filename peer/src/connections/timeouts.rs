@@ -46,6 +46,12 @@ impl Timeouts {
         5 * self.election_timeout
     }
 
+    /// Returns the time for which a peer that has just been lost is dialled without a growing back-off. It exceeds
+    /// the half of an election timeout for which a follower waits for its leader to come back.
+    pub(super) fn hurry_time(self) -> Duration {
+        self.election_timeout * 2 / 3
+    }
+
     /// Returns the limit for opening a socket, which takes one round trip.
     ///
     /// The packet loss that broke a connection often drops the SYN of the next one as well. The kernel

@@ -65,6 +65,11 @@ impl PeerSink for ThreadContext<Replica> {
         self.state.borrow_mut().store.peers_mut().on_disconnected(member);
     }
 
+    fn on_stopped(&self, member: MemberId) {
+        self.state.borrow_mut().store.peers_mut().on_stopped(member);
+        self.wake();
+    }
+
     fn on_unreachable(&self, member: MemberId) {
         self.state.borrow_mut().store.peers_mut().on_unreachable(member);
     }

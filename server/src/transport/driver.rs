@@ -120,6 +120,7 @@ impl<P: PeerSink> Driver<P> {
                     metrics.on_disconnected(local.member_id, peer);
                     sink.on_disconnected(peer);
                 }
+                Event::Stopped(peer) => sink.on_stopped(peer),
                 Event::MessagesLost(to, lane) => {
                     self.with_lanes(to, |lanes| lanes.get_mut(lane).discard_waiting());
                     if lane == Lane::Bulk {
@@ -232,7 +233,12 @@ impl<P: PeerSink> Driver<P> {
 
     /// Records that the task of `socket` has ended with `error`.
     fn on_ended(self: &Rc<Self>, socket: SocketId, peer: MemberId, lane: Lane, error: &io::Error) {
-        self.update(|connections, now| connections.on_closed(now, socket));
+        self.update(|connections, now| {
+            if error.kind() == io::ErrorKind::ConnectionRefused {
+                connections.on_refused(socket);
+            }
+            connections.on_closed(now, socket);
+        });
         self.report_events();
         self.established.borrow_mut().remove(&socket);
         if self.signals.borrow_mut().remove(&socket).is_some_and(|signals| !signals.is_unwanted()) {

@@ -66,6 +66,9 @@ pub(crate) trait PeerSink: 'static {
     /// Reports that the last urgent connection with `member` has ended, or that `member` has restarted.
     fn on_disconnected(&self, member: MemberId);
 
+    /// Reports that the process of `member`, which has been disconnected, has probably ended.
+    fn on_stopped(&self, member: MemberId);
+
     /// Reports that messages to `member` may have been lost.
     fn on_unreachable(&self, member: MemberId);
 

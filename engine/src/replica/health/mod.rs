@@ -19,7 +19,7 @@ mod resignation;
 
 use std::time::{Duration, Instant};
 
-use raft::{LogIndex, MemberId, Raft};
+use raft::{Evidence, LogIndex, MemberId, Raft};
 use storage::disk::{Outcome, Output, Owner};
 use storage::seeded;
 
@@ -203,7 +203,7 @@ impl Health {
     pub(super) fn on_resigned(&mut self, peer: MemberId, shared: &mut SharedState) {
         if shared.raft.leader() == Some(peer) {
             self.progress.trust_uplink();
-            shared.raft.report_disconnected(peer);
+            shared.raft.report_leader_loss(peer, Evidence::Resigned);
         }
     }
 

@@ -97,7 +97,9 @@ impl Resignation {
             self.transferred_at = None;
         }
         self.resigned_at.take_if(|at| now >= *at + RESIGNED_TIMEOUTS * self.election_timeout);
-        let is_delayed = has_rival && (is_stuck || self.resigned_at.is_some());
+        let is_unfit = is_stuck || self.resigned_at.is_some();
+        raft.set_stuck(is_unfit);
+        let is_delayed = has_rival && is_unfit;
         raft.set_campaign_delay(if is_delayed { CAMPAIGN_DELAY_TIMEOUTS * self.election_ticks } else { 0 });
     }
 }

@@ -21,7 +21,7 @@ pub(super) mod recovery;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use raft::{ConfChange, MemberId, Raft};
+use raft::{ConfChange, Evidence, MemberId, Raft};
 use storage::wal;
 
 use super::condition::StuckCause;
@@ -230,12 +230,18 @@ impl PeersHandle<'_> {
         self.peers.liveness.on_connected(now, member);
     }
 
-    /// Reports that the last connection with `member` has ended. If it was the leader, an election
-    /// starts without waiting for the election timeout.
+    /// Reports that the last connection with `member` has ended. If it was the leader and stays silent, an
+    /// election starts after half an election timeout.
     pub fn on_disconnected(&mut self, member: MemberId) {
         self.peers.liveness.on_disconnected(member);
         self.peers.attributes.on_disconnected(member);
-        self.shared.raft.report_disconnected(member);
+        self.shared.raft.report_leader_loss(member, Evidence::Disconnected);
+    }
+
+    /// Reports that the process of `member` has ended: its address has refused a connection after the last one had
+    /// closed, or a new process has answered. If it was the leader, an election starts at once.
+    pub fn on_stopped(&mut self, member: MemberId) {
+        self.shared.raft.report_leader_loss(member, Evidence::Stopped);
     }
 
     /// Reports that messages to `member` are being lost. A leader then probes that member's log again.

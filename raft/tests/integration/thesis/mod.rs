@@ -5,6 +5,7 @@
 
 mod bounds;
 mod elections;
+mod failover;
 mod follower_commit;
 mod helpers;
 mod lost_state;

@@ -290,6 +290,7 @@ impl Network<'_> {
         let is_change = match event {
             connections::Event::Connected(peer, _) => connected.insert(peer.0 as usize),
             connections::Event::Disconnected(peer) => connected.remove(&(peer.0 as usize)),
+            connections::Event::Stopped(peer) => !connected.contains(&(peer.0 as usize)),
             connections::Event::MessagesLost(..) => {
                 self.losses += 1;
                 true
