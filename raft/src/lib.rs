@@ -154,3 +154,4 @@ pub use crate::step::StepError;
 pub use crate::types::{
     ConfState, Entry, EntryKind, HardState, LogIndex, LogPosition, MemberId, ReadRound, SnapshotMeta, Term,
 };
+pub use failover::Evidence;
