@@ -118,8 +118,8 @@ pub(super) fn dispatcher_config(
             ..engine::watch::Config::default()
         },
         input_units: service::Config::INPUT_UNITS,
-        // etcd looks once per election timeout, and acts on the third look without a leader. This is its average.
-        no_leader_timeout: config.election_timeout * 5 / 2,
+        // etcd looks once per election timeout, and acts on the third look without a leader. This is its minimum.
+        no_leader_timeout: 2 * config.election_timeout,
         client_cert_auth: config.client_tls.client_cert_auth,
         jwt,
         client_memory,
