@@ -68,7 +68,7 @@ fn apply(store: &mut Store<Writer>, entries: &[Bytes]) {
         assert!(matches!(progress, Progress::Done(Ok(_))), "{progress:?}");
     }
     let (root, _) = store.publish().expect("all data is in memory");
-    store.pages_mut().publish(root.page, storage::pager::Tag::default());
+    store.pages_mut().publish(root.page, [0; pager::TAG_WORDS]);
     drain(store.history_mut());
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn index(c: &mut Criterion) {
             index.put(pick(), &entry).expect("all data is in memory");
         }
         let root = index.root();
-        index.pages_mut().publish(root.page, storage::pager::Tag::default());
+        index.pages_mut().publish(root.page, [0; pager::TAG_WORDS]);
     };
     (0..KEYS / BATCH).for_each(|_| put(BATCH as usize));
     let mut group = c.benchmark_group("mvcc/index put");

@@ -141,6 +141,7 @@ pub use crate::confchange::{ConfChange, ConfChangeError, ConfChangeOp, Malformed
 pub use crate::config::{Config, ConfigError};
 pub use crate::election::TransferError;
 pub use crate::evicted::EntryRead;
+pub use crate::failover::Evidence;
 pub use crate::message::{AppendOutcome, Message, Payload};
 pub use crate::outbox::Append;
 pub use crate::progress::ProgressState;
@@ -154,4 +155,3 @@ pub use crate::step::StepError;
 pub use crate::types::{
     ConfState, Entry, EntryKind, HardState, LogIndex, LogPosition, MemberId, ReadRound, SnapshotMeta, Term,
 };
-pub use failover::Evidence;

@@ -268,9 +268,9 @@ mod tests {
         let (clock, mut events) = (Clock::new(), EventQueue::new());
         let mut reads = Reads::new(Duration::from_secs(1));
         assert_eq!(reads.begin(clock.at(0), client(1), &mut follower(), 0), ReadStart::Waiting);
-        reads.expire(clock.at(999), &mut events);
+        reads.expire(clock.at(999), (0, 0), &mut events);
         assert!(events.is_empty());
-        reads.expire(clock.at(1000), &mut events);
+        reads.expire(clock.at(1000), (0, 0), &mut events);
         assert_eq!(take_outcomes(&mut events), [(client(1), Err(ApiError::Timeout))]);
         assert_eq!(reads.slow_and_failed(), (0, 1));
     }
@@ -292,14 +292,6 @@ mod tests {
         reads.release(5, &mut events);
         assert_eq!(take_outcomes(&mut events), [(client(1), Ok(())), (Caller::View(2), Ok(()))]);
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft::LogIndex;
-
-    use super::*;
-    use crate::replica::tests::fixtures::{Clock, client, leader, take_outcomes};
 
     /// Returns the second at which a read ends, and its outcome. `index` is its read index, if it gets one. The commit
     /// index is 5, and applying advances for the first ten seconds.
@@ -310,9 +302,9 @@ mod tests {
         if is_optional {
             reads.make_optional(client(1), clock.at(2000));
         }
-        index
-            .into_iter()
-            .for_each(|at| reads.confirm(ReadState { round: ReadRound(u64::MAX), index: LogIndex(at) }));
+        index.into_iter().for_each(|at| {
+            reads.confirm(ReadState { round: ReadRound(u64::MAX), index: raft::LogIndex(at) })
+        });
         let outcome = |second: u64| {
             reads.expire(clock.at(second * 1000), (5, second.min(10)), &mut events);
             take_outcomes(&mut events).pop().map(|(_, outcome)| (second, outcome))

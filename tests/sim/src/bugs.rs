@@ -147,6 +147,15 @@ const DIRECTED_BUGS: &[(SeededBug, Scenario)] = &[
     (SeededBug::Raft(RaftBug::ReadBelowAnnouncement), directed::shortcuts::READ_AFTER_FOLLOWER_COMMIT),
     (SeededBug::Engine(Bug::RenewDuringRevocation), directed::shortcuts::RENEWAL_AFTER_FOLLOWER_COMMIT),
     (SeededBug::Engine(Bug::KeepUncommittedReads), directed::shortcuts::READ_OF_LOST_ENTRIES),
+    (
+        SeededBug::Engine(Bug::AdministerWithoutReadIndex),
+        directed::stale_members::SNAPSHOT_AFTER_FOLLOWER_COMMIT,
+    ),
+    (SeededBug::Engine(Bug::IgnoreUnappliedAuthChange), directed::stale_members::CALLS_AFTER_AUTH_CHANGE),
+    (SeededBug::Engine(Bug::ReportCurrentTerm), directed::stale_members::READ_AT_LAGGING_FOLLOWER),
+    (SeededBug::Engine(Bug::RenewWithoutRound), directed::stale_members::RENEWAL_OF_REVOKED_LEASE),
+    (SeededBug::Raft(RaftBug::AnnounceToLaggingFollowers), directed::stale_members::FORWARD_BEHIND_BACKLOG),
+    (SeededBug::Raft(RaftBug::TrustWeakEvidence), directed::stale_members::PROXY_RESTART),
 ];
 
 impl SeededBug {
@@ -219,6 +228,8 @@ impl Detection {
 const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("panicked", "assertion"),
     ("a request was lost", "clients are served"),
+    ("an acknowledged write is ignored", "calls see acknowledged writes"),
+    ("a header hides stale data", "headers have the applied term"),
     ("a stream is silent", "no stream stays silent"),
     ("a lease does not expire", "leases expire"),
     ("hides that it is stuck", "a stuck member says so"),

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use engine::replica::message::{HealthBody, Message};
-use raft::{MemberId, Payload, Raft, Term};
+use raft::{Evidence, MemberId, Payload, Raft, Term};
 
 /// The tick interval. This and `ELECTION_TICKS` must match the configuration of the simulated members.
 const TICK: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ const NO_QUORUM_TIME_MAX: Duration = TICK.saturating_mul(2 * ELECTION_TICKS + 3)
 /// The messages that one node has received since its process started.
 #[derive(Clone, Debug, Default)]
 struct Contacts {
-    /// The term and arrival time of the last append or heartbeat from the leader.
+    /// The term of the last append or heartbeat from the leader, and the time until which it rules out votes.
     leader: Option<(Term, Duration)>,
     /// The arrival time of the last message from each other member.
     members: BTreeMap<MemberId, Duration>,
@@ -38,9 +38,9 @@ struct Contacts {
     /// The end of the node's last pause, plus one tick. Earlier times are ignored, because a paused node does
     /// not count ticks.
     paused_until: Duration,
-    /// Vote requests by candidate, term, and whether they are real votes (not pre-votes). The value is true
-    /// if the node was required to ignore every copy of the request.
-    vote_requests: BTreeMap<(MemberId, Term, bool), bool>,
+    /// Vote requests by candidate, term, and whether they are real votes (not pre-votes). The value is the time
+    /// before which the node must not grant any copy of the request. It may hold a pre-vote until then.
+    vote_requests: BTreeMap<(MemberId, Term, bool), Duration>,
 }
 
 /// Tracks the messages that all nodes receive, and checks leader stickiness and check quorum.
@@ -61,18 +61,29 @@ impl StickinessChecker {
         self.nodes.entry(node).or_default().paused_until = until + TICK;
     }
 
-    /// Records that `node` learns that `peer` has resigned or has closed its connection. If `raft` follows that
-    /// peer, it is no longer in contact with a leader.
-    pub fn on_leader_gone(&mut self, node: usize, peer: MemberId, raft: &Raft) {
-        if raft.leader() == Some(peer) {
-            self.nodes.entry(node).or_default().leader = None;
+    /// Records that `node` gets `evidence` against `peer` at `now`. If `raft` follows that peer, its contact with a
+    /// leader ends, after half an election timeout if the evidence is weak.
+    pub fn on_leader_gone(
+        &mut self,
+        node: usize,
+        now: Duration,
+        (peer, evidence): (MemberId, Evidence),
+        raft: &Raft,
+    ) {
+        if raft.leader() != Some(peer) {
+            return;
         }
+        let contacts = self.nodes.entry(node).or_default();
+        let until = if evidence == Evidence::Disconnected { now + TICK * ELECTION_TICKS / 2 } else { now };
+        contacts.leader.iter_mut().for_each(|(_, sticky_until)| *sticky_until = until.min(*sticky_until));
+        let pre_votes = contacts.vote_requests.iter_mut().filter(|((.., is_real_vote), _)| !is_real_vote);
+        pre_votes.for_each(|(_, held_until)| *held_until = until.min(*held_until));
     }
 
     /// Records that `node` is about to receive `message`. `raft` is its state before it handles the message.
     pub fn on_receive(&mut self, node: usize, now: Duration, message: &Message, raft: &Raft) {
         if let Message::Health { from, body: HealthBody::Resigned, .. } = message {
-            return self.on_leader_gone(node, *from, raft);
+            return self.on_leader_gone(node, now, (*from, Evidence::Resigned), raft);
         }
         let contacts = self.nodes.entry(node).or_default();
         let Message::Raft(message) = message else { return };
@@ -82,19 +93,23 @@ impl StickinessChecker {
         }
         contacts.members.insert(message.from, now);
         // Granting a delayed request that the current leader sent before its election is harmless.
-        let has_recent_leader = contacts.has_recent_leader(now, raft) && raft.leader() != Some(message.from);
-        let mut record_request = |is_real_vote: bool, ignored: bool| {
-            let must_ignore =
-                contacts.vote_requests.entry((message.from, message.term, is_real_vote)).or_insert(true);
-            *must_ignore &= ignored;
+        let sticky_until = contacts.sticky_until(now, raft).filter(|_| raft.leader() != Some(message.from));
+        let mut record_request = |is_real_vote: bool, until: Option<Duration>| {
+            let earliest = contacts
+                .vote_requests
+                .entry((message.from, message.term, is_real_vote))
+                .or_insert(Duration::MAX);
+            *earliest = until.unwrap_or_default().min(*earliest);
         };
         match message.payload {
-            Payload::PreVote { .. } => record_request(false, has_recent_leader),
-            Payload::Vote { transfer, .. } => record_request(true, has_recent_leader && !transfer),
+            Payload::PreVote { .. } => record_request(false, sticky_until),
+            Payload::Vote { transfer, .. } => {
+                record_request(true, sticky_until.filter(|_| !transfer).map(|_| Duration::MAX))
+            }
             Payload::Append { .. } | Payload::Heartbeat { .. }
                 if (raft.leader(), raft.term()) == (Some(message.from), message.term) =>
             {
-                contacts.leader = Some((message.term, now));
+                contacts.leader = Some((message.term, now + STICKY_TIME));
             }
             _ => {}
         }
@@ -105,7 +120,7 @@ impl StickinessChecker {
     /// # Errors
     ///
     /// Returns a violation if the message grants a vote or pre-vote that the node should have ignored.
-    pub fn on_send(&mut self, node: usize, message: &Message) -> Result<(), String> {
+    pub fn on_send(&mut self, node: usize, now: Duration, message: &Message) -> Result<(), String> {
         let contacts = self.nodes.entry(node).or_default();
         let Message::Raft(raft::Message { to, term, payload, .. }) = message else { return Ok(()) };
         let is_real_vote = match payload {
@@ -114,7 +129,7 @@ impl StickinessChecker {
             _ => return Ok(()),
         };
         match contacts.vote_requests.get(&(*to, *term, is_real_vote)) {
-            Some(true) => Err(format!(
+            Some(until) if now < *until => Err(format!(
                 "node {node} granted a vote or pre-vote to {to} for term {term} while in contact with its \
                  leader: {:?}",
                 contacts.leader
@@ -159,10 +174,9 @@ impl StickinessChecker {
 }
 
 impl Contacts {
-    fn has_recent_leader(&self, now: Duration, raft: &Raft) -> bool {
-        let last_contact = self.leader.filter(|(term, at)| *term == raft.term() && *at >= self.paused_until);
-        !raft.is_leader()
-            && raft.leader().is_some()
-            && last_contact.is_some_and(|(_, at)| now <= at + STICKY_TIME)
+    /// Returns when the node's contact with its leader ends, if it is in contact at `now`.
+    fn sticky_until(&self, now: Duration, raft: &Raft) -> Option<Duration> {
+        let (term, until) = self.leader.filter(|_| !raft.is_leader() && raft.leader().is_some())?;
+        (term == raft.term() && until >= self.paused_until + STICKY_TIME && now < until).then_some(until)
     }
 }

@@ -90,6 +90,7 @@ pub mod seeds;
 pub mod service_thread;
 pub mod settings;
 pub mod tasks;
+pub mod term_checker;
 pub mod trace;
 pub mod watch_clients;
 pub mod watchers;

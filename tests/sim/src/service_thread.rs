@@ -37,6 +37,8 @@ pub enum ClientId {
     Inspector,
     /// The well-behaved client with this index in a [fairness run](crate::fairness).
     Scripted(usize),
+    /// A client of a directed scenario that never has a certificate.
+    Anonymous,
     /// A connection of a client in a [liveness run](crate::liveness). The fields are the index of the client and
     /// the number of the connection.
     Balanced(usize, usize),
@@ -53,6 +55,7 @@ impl ClientId {
             ClientId::Watch(index) => (1, index),
             ClientId::Inspector => (2, 0),
             ClientId::Scripted(index) => (3, index),
+            ClientId::Anonymous => (6, 0),
             ClientId::Hostile(index, _) => (4, index),
             ClientId::Balanced(index, _) => (5, index),
         };
@@ -122,7 +125,7 @@ impl ServiceThread {
         let socket = self.sockets.entry(client).or_insert_with(|| {
             let connections = self.dispatcher.connections_mut();
             let conn = connections.accept(now, ConnKind::Grpc, Some(client.address()));
-            if self.uses_root_certificate && !matches!(client, ClientId::Hostile(..)) {
+            if self.uses_root_certificate && !matches!(client, ClientId::Hostile(..) | ClientId::Anonymous) {
                 connections.set_client_cert(conn, &ROOT_CERTIFICATE);
             }
             Socket { conn, client: connect(), may_be_interrupted: false, is_shed: false, is_resumed: false }

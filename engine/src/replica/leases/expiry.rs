@@ -216,7 +216,7 @@ fn resume(callers: Vec<Caller>, events: &mut EventQueue) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::fixtures::{Clock, config};
+    use crate::replica::tests::fixtures::{Clock, config, follower, leader};
 
     #[test]
     fn grant_gets_an_id_and_at_least_the_minimum_ttl() {
@@ -227,23 +227,17 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sole_voter_reports_a_missing_lease_without_confirming_its_leadership() {
+    fn leader_needs_a_round_for_its_own_clients_and_a_read_index_for_a_missing_lease() {
         let (now, known, missing) = (Clock::new().at(0), LeaseId(1), LeaseId(2));
         let mut leases = LeaseExpiry::new(&config(), vec![(known, Lease { ttl: 60, remaining: 0 })], 1, now);
         leases.promote(now, &mut EventQueue::new());
-        assert_eq!(
-            leases.renew(now, known, Authority::NotLeader),
-            Renewal::Blocked(RenewalBlocker::ForwardToLeader)
-        );
-        assert_eq!(
-            leases.renew(now, known, Authority::UnconfirmedLeader),
-            Renewal::Blocked(RenewalBlocker::LeadershipCheck)
-        );
-        assert_eq!(leases.renew(now, known, Authority::Leader), Renewal::Renewed(60));
-        assert_eq!(
-            leases.renew(now, missing, Authority::Leader),
-            Renewal::Blocked(RenewalBlocker::LeadershipCheck)
-        );
-        assert_eq!(leases.renew(now, missing, Authority::SoleVoter), Renewal::NotFound);
+        let mut renew =
+            |id, from: Option<u64>, mut raft| leases.renew(now, id, from.map(MemberId), &mut raft);
+        assert_eq!(renew(known, None, follower()), Renewal::Blocked(RenewalBlocker::ForwardToLeader));
+        assert_eq!(renew(known, Some(2), leader()), Renewal::Renewed(60));
+        for from in [None, Some(9)] {
+            assert!(matches!(renew(known, from, leader()), Renewal::Unconfirmed(60, _)));
+        }
+        assert_eq!(renew(missing, Some(2), leader()), Renewal::Blocked(RenewalBlocker::LeadershipCheck));
     }
 }

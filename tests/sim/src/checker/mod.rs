@@ -28,6 +28,7 @@ use crate::call::{FIRST_MEMBER_ID, Kv, Op, Reply, Request};
 use crate::clock::Clock;
 use crate::dump::Dump;
 use crate::model::{Change, Model, RequestContext};
+use crate::term_checker::TermChecker;
 
 /// A logical timestamp. It increases whenever a call starts, a call ends or a process exits.
 pub type Moment = u64;
@@ -110,6 +111,8 @@ pub struct Checker {
     pub full_disk: bool,
     /// The checker for users and roles.
     pub auth: AuthChecker,
+    /// The checker for the terms in response headers.
+    pub terms: TermChecker,
     /// Counts of what has been checked.
     pub stats: CheckStats,
 }

@@ -150,7 +150,11 @@ fn inject_fault(world: &mut World) -> Result<(), RunError> {
         return Ok(());
     }
     match world.rng.below(if world.settings().disk_faults { 15 } else { 9 }) {
-        0 | 1 if world.is_running() => world.kill(),
+        0 if world.is_running() => world.kill(),
+        1 if world.is_running() => {
+            world.kill();
+            world.report_stopped();
+        }
         2 | 3 if world.is_running() => world.cut_power(),
         0..=4 if !world.is_running() => world.start()?,
         4 => {

@@ -13,6 +13,7 @@ pub mod membership;
 pub mod replication;
 pub mod script;
 pub mod shortcuts;
+pub mod stale_members;
 
 use std::fmt;
 
@@ -48,6 +49,12 @@ pub const SCENARIOS: &[Scenario] = &[
     shortcuts::READ_AFTER_FOLLOWER_COMMIT,
     shortcuts::RENEWAL_AFTER_FOLLOWER_COMMIT,
     shortcuts::READ_OF_LOST_ENTRIES,
+    stale_members::SNAPSHOT_AFTER_FOLLOWER_COMMIT,
+    stale_members::CALLS_AFTER_AUTH_CHANGE,
+    stale_members::READ_AT_LAGGING_FOLLOWER,
+    stale_members::RENEWAL_OF_REVOKED_LEASE,
+    stale_members::FORWARD_BEHIND_BACKLOG,
+    stale_members::PROXY_RESTART,
 ];
 
 /// The lowest number of clients, which is the number of calls that a script may have in flight.

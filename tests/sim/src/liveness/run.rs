@@ -121,7 +121,7 @@ impl<'w> Run<'w> {
         self.world.select_node(node);
         self.world.kill();
         for peer in self.running_nodes().into_iter().filter(|peer| !self.lanes.link(node, *peer).is_cut) {
-            self.world.report_closed(peer, id(node));
+            self.world.report_closed(peer, id(node), true);
         }
     }
 

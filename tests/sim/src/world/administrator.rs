@@ -53,12 +53,27 @@ impl World {
     /// Occasionally sends a random auth request to the selected node.
     pub(super) fn maybe_send_auth_request(&mut self) -> Result<(), RunError> {
         let is_open = !self.process().is_closed();
-        let Administrator { rng, enabled, pending_node, may_have_enabled_auth } = &mut self.administrator;
+        let Administrator { rng, enabled, pending_node, .. } = &mut self.administrator;
         let may_send = *enabled && is_open && pending_node.is_none() && self.checker.auth.can_track_more();
         if !may_send || !rng.one_in(REQUEST_ONE_IN) {
             return Ok(());
         }
         let request = auth_checker::random_request(rng);
+        self.send_auth_request(request)
+    }
+
+    /// Returns whether the administrator's last request has its response.
+    pub fn is_administrator_idle(&self) -> bool {
+        self.administrator.is_idle()
+    }
+
+    /// Sends `request` to the selected node. The administrator must be idle.
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if the member rejects the request without a reason.
+    pub fn send_auth_request(&mut self, request: AuthRequest<'static>) -> Result<(), RunError> {
+        let Administrator { pending_node, may_have_enabled_auth, .. } = &mut self.administrator;
         *may_have_enabled_auth |= request == AuthRequest::Enable;
         *pending_node = Some(self.selected);
         let number = self.checker.auth.begin(request.clone());

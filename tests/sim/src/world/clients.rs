@@ -180,11 +180,9 @@ impl World {
             reached.push(CoveragePoint::HostileCallRefused);
         }
         // A scripted client takes its own responses.
-        for (client, socket) in thread
-            .sockets
-            .iter_mut()
-            .filter(|(id, _)| !matches!(id, ClientId::Scripted(_) | ClientId::Balanced(..)))
-        {
+        for (client, socket) in thread.sockets.iter_mut().filter(|(id, _)| {
+            !matches!(id, ClientId::Scripted(_) | ClientId::Anonymous | ClientId::Balanced(..))
+        }) {
             while let Some(ended) = socket.client.poll_ended() {
                 match client {
                     ClientId::Kv(_) => replies.push((ended, socket.may_be_interrupted, socket.is_shed)),
@@ -195,13 +193,20 @@ impl World {
                     ClientId::Hostile(..)
                     | ClientId::Watch(_)
                     | ClientId::Scripted(_)
+                    | ClientId::Anonymous
                     | ClientId::Balanced(..) => {}
                 }
             }
         }
         thread.disconnect_drained();
         for (ended, may_be_interrupted, is_shed) in replies {
-            let (call, request) = (ended.tag, self.checker.request(ended.tag));
+            let call = ended.tag;
+            if let (Ok(()), [response]) = (&ended.status, &ended.messages[..]) {
+                let request = self.checker.request(call);
+                let is_read = matches!(request, Request::Op(_)) && request.as_write().is_none();
+                self.checker.terms.on_response(response.clone(), is_read).map_err(RunError::Violation)?;
+            }
+            let request = self.checker.request(call);
             if index > 0 && ended.status.is_ok() {
                 let is_read = matches!(request, Request::Op(_)) && request.as_write().is_none();
                 reached.push(if is_read {

@@ -27,7 +27,8 @@ impl World {
     pub(super) fn send_messages(&mut self) -> Result<(), RunError> {
         while let Some(message) = self.process().replica.poll_message() {
             self.consensus.on_send(self.selected, &message).map_err(RunError::Violation)?;
-            self.stickiness.on_send(self.selected, &message).map_err(RunError::Violation)?;
+            let local_time = self.local_time();
+            self.stickiness.on_send(self.selected, local_time, &message).map_err(RunError::Violation)?;
             self.trace.record(format_args!(
                 "{} node {} sends {message:?}\n",
                 self.now.as_micros(),

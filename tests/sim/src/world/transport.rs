@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
 use engine::replica::message::Message;
-use raft::MemberId;
+use raft::{Evidence, MemberId};
 use storage::sched::Wakeup;
 
 use super::{RunError, World};
@@ -52,15 +52,31 @@ impl World {
         if self.step_message(message) { self.run_once() } else { Ok(()) }
     }
 
-    /// Tells `node` that the process of `peer` has closed its connections.
-    pub fn report_closed(&mut self, node: usize, peer: MemberId) {
+    /// Tells `node` that its connections with `peer` have closed. If `is_refused` is set, a new one is then refused.
+    pub fn report_closed(&mut self, node: usize, peer: MemberId, is_refused: bool) {
         if let Some(process) = &self.nodes[node].process {
-            self.stickiness.on_leader_gone(node, peer, process.replica.raft());
+            let evidence = if is_refused { Evidence::Stopped } else { Evidence::Disconnected };
+            let now = self.nodes[node].clock.local_time(self.now);
+            self.stickiness.on_leader_gone(node, now, (peer, evidence), process.replica.raft());
         }
         self.with_replica(node, |replica, _| {
             replica.peers_mut().on_disconnected(peer);
             replica.peers_mut().on_unreachable(peer);
+            if is_refused {
+                replica.peers_mut().on_stopped(peer);
+            }
         });
+    }
+
+    /// Tells the other nodes that the process of the selected one has ended, unless they are paused.
+    pub fn report_stopped(&mut self) {
+        let (stopped, id) = (self.selected, MemberId(self.nodes[self.selected].id));
+        for node in (0..self.nodes.len()).filter(|node| *node != stopped) {
+            if self.nodes[node].paused_until <= self.now {
+                self.report_closed(node, id, true);
+            }
+        }
+        self.select_node(stopped);
     }
 
     /// Returns whether the thread `index` of `node` accepts a new gRPC connection. It does not if no process runs.

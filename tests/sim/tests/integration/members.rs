@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use engine::apply::ApplyResult;
 use engine::error::ApiError;
-use engine::lease::lessor::{Renewal, RenewalBlocker};
+use engine::lease::lessor::Renewal;
 use engine::membership::MemberChange;
 use engine::response::Response;
 use engine::types::{Member, MemberId};
@@ -308,7 +308,7 @@ fn removed_member_learns_of_its_removal_despite_messages_from_another_removed_me
 }
 
 #[test]
-fn paused_leader_confirms_its_leadership_before_renewing_a_lease() {
+fn leader_confirms_its_leadership_for_a_renewal_whether_or_not_it_was_paused() {
     let mut world = cluster::without_faults(11);
     world.heal_all().unwrap();
     world.converge().unwrap();
@@ -321,10 +321,10 @@ fn paused_leader_confirms_its_leadership_before_renewing_a_lease() {
         world.replica().leases().lessor().ids_by_expiry().into_iter().last()
     });
     let lease = lease.expect("the workload grants a lease");
-    assert!(matches!(world.renew(lease), Renewal::Renewed(_)));
+    assert!(matches!(world.renew(lease), Renewal::Unconfirmed(..)));
     let leader = world.selected_node();
     world.pause(Duration::from_millis(900));
     world.wait(Duration::from_millis(800)).unwrap();
     world.select_node(leader);
-    assert!(matches!(world.renew(lease), Renewal::Blocked(RenewalBlocker::LeadershipCheck)));
+    assert!(matches!(world.renew(lease), Renewal::Unconfirmed(..)));
 }
