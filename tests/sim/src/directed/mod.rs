@@ -1,7 +1,7 @@
 //! Directed scenarios, which steer a cluster into situations that random faults rarely produce.
 //!
 //! A scenario is a function that gives commands to a [`Script`]: it sends requests, holds messages, cuts
-//! links and restarts members. It asserts nothing about the outcome. The simulator's usual checks run after
+//! links and restarts members. It asserts nothing that the model covers. The simulator's usual checks run after
 //! every event, and a recovery phase then verifies each store, exactly as in [`crate::cluster`]. The seed
 //! determines the settings, the latencies and the first leader.
 //!
