@@ -34,8 +34,8 @@ const SHORT_LOG: [&str; 2] = ["--kontiki-checkpoint-entries=20", "--snapshot-cat
 /// Logged by the leader when it gives up its connection to a silent follower.
 const DISCONNECTED: &str = "lost TCP streaming connection";
 
-/// The file in a member's directory in which it builds the index of a snapshot.
-const NEW_INDEX: &str = "data/member/index.new";
+/// The index in a member's directory, which it opens again to install a snapshot.
+const INDEX: &str = "data/member/index.db";
 
 /// The size of the values that make the leader's WAL move on to new segments.
 const FILLER_BYTES: usize = 64 << 10;
@@ -179,8 +179,8 @@ fn follower_sheds_its_clients_if_the_disk_hangs_during_the_installation() -> Res
         let (mut cluster, leader, follower) = start_cluster(&scratch, &[threads])?;
         let address = cluster.clients()[follower];
         let (mut writer, watch) = (Client::open(cluster.clients()[leader])?, open_watch(address)?);
-        let new_index = cluster.members()[follower].dir().join(NEW_INDEX);
-        let hang = Hang::file(process(&mut cluster, follower).id(), &new_index)?;
+        let index = cluster.members()[follower].dir().join(INDEX);
+        let hang = Hang::opening(process(&mut cluster, follower).id(), &index)?;
         pause_until_disconnected(&mut cluster, follower, &mut writer)?;
         write_past_the_log(&mut writer)?;
         cluster.pause(follower, false)?;

@@ -11,20 +11,23 @@ use super::wait::{HANG_TIMEOUT, wait_until};
 pub struct Hang(Child);
 
 impl Hang {
-    /// Blocks every system call with which the process `pid` uses the file `path`.
+    /// Blocks every thread of the process `pid` that opens the file `path`.
     ///
     /// # Errors
     ///
     /// Fails if strace cannot be started, or does not attach to the process.
-    pub fn file(pid: u32, path: &Path) -> io::Result<Hang> {
-        Hang::start(Command::new("strace").args(["--follow-forks", "--trace-path"]).arg(path), pid)
+    pub fn opening(pid: u32, path: &Path) -> io::Result<Hang> {
+        Hang::start(
+            Command::new("strace").args(["--follow-forks", "--trace=openat", "--trace-path"]).arg(path),
+            pid,
+        )
     }
 
     /// Blocks the main thread of the process `pid` at its next system call. The other threads keep running.
     ///
     /// # Errors
     ///
-    /// Fails like [`Hang::file`].
+    /// Fails like [`Hang::opening`].
     pub fn main_thread(pid: u32) -> io::Result<Hang> {
         Hang::start(&mut Command::new("strace"), pid)
     }

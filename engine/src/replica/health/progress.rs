@@ -71,11 +71,12 @@ impl Wait {
 /// The time that a write of the WAL takes, sampled for one write at a time.
 ///
 /// The wait of a stage would not show a slow disk that has several writes in flight, or none.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 struct WriteLatency {
     /// The position at which the sampled write ends, and for how long it has been pending.
     sample: Option<(u64, Duration)>,
-    durable: u64,
+    /// The positions that were pending at the last tick.
+    pending: Range<u64>,
     /// The time that the latest completed write has taken.
     latest: Duration,
 }
@@ -83,16 +84,19 @@ struct WriteLatency {
 impl WriteLatency {
     /// Returns the time of the latest completed write, or that of the pending one if it is longer.
     fn tick(&mut self, interval: Duration, pending: &Range<u64>) -> Duration {
-        let has_advanced = std::mem::replace(&mut self.durable, pending.start) != pending.start;
+        let before = std::mem::replace(&mut self.pending, pending.clone());
+        if let Some((_, elapsed)) = self.sample.take_if(|(end, _)| pending.start >= *end) {
+            self.latest = elapsed;
+        } else if pending.start > before.end {
+            // A write has begun and completed since the last tick.
+            self.latest = Duration::ZERO;
+        }
         match &mut self.sample {
-            Some((end, elapsed)) if pending.start < *end => *elapsed += interval,
-            _ => {
-                let next = (!pending.is_empty()).then_some((pending.end, Duration::ZERO));
-                let completed = std::mem::replace(&mut self.sample, next);
-                if has_advanced {
-                    self.latest = completed.map_or(Duration::ZERO, |(_, elapsed)| elapsed);
-                }
+            Some((_, elapsed)) => *elapsed += interval,
+            None if pending.end > before.end.max(pending.start) => {
+                self.sample = Some((pending.end, Duration::ZERO))
             }
+            None => {}
         }
         self.sample.map_or(self.latest, |(_, elapsed)| elapsed.max(self.latest))
     }

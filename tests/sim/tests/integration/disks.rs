@@ -64,6 +64,10 @@ fn leader_with_a_full_disk_transfers_leadership_without_raising_an_alarm() {
         for _ in 0..5 {
             world.allow_calls(600);
             world.wait(Duration::from_secs(10)).unwrap();
+            if world.leader() == Some(leader) && world.leader_replica().space().is_disk_full() {
+                // A full leader first waits for an election timeout.
+                world.wait(Duration::from_secs(2)).unwrap();
+            }
             if world.leader() != Some(leader) {
                 break;
             }
