@@ -150,7 +150,7 @@ impl Raft {
         }
     }
 
-    /// Campaigns before the election timeout, unless this member is stuck or an election is under way.
+    /// Campaigns before the election timeout, unless this member is stuck or an election is in progress.
     pub(crate) fn campaign_early(&mut self) {
         if self.role == Role::Follower
             && self.config.pre_vote

@@ -123,11 +123,14 @@ impl<S: ReadStore> StreamStep<'_, S> {
     pub(crate) fn resume_watch(&mut self, outcome: Result<(), ApiError>, server: &mut Transport) {
         let call_key = self.call_key;
         match (outcome, self.open.calls.get_mut(call_key)) {
-            (Ok(()), Some(CallState::Watch(call))) => {
+            // As in etcd, a member without a quorum still creates watchers, by its own users and roles.
+            (Ok(()) | Err(ApiError::Timeout), Some(CallState::Watch(call))) => {
                 // The read index covers only the oldest request. The others wait again if a further change has arrived.
                 for (number, message) in call.deferred.take().iter().enumerate() {
                     let action = match self.open.calls.get_mut(call_key) {
-                        Some(CallState::Watch(_)) if number == 0 => self.handle_watch_request(message),
+                        Some(CallState::Watch(_)) if number == 0 || outcome.is_err() => {
+                            self.handle_watch_request(message)
+                        }
                         Some(CallState::Watch(call)) if !call.deferred.is_empty() => {
                             defer(&mut call.deferred, message)
                         }

@@ -244,19 +244,23 @@ impl Dialer {
     /// Records the end of the attempt or of its connection, and schedules the next attempt.
     pub(super) fn on_ended(&mut self, now: Instant) {
         (self.unconfirmed, self.follows_move) = (None, false);
+        let hurried_for = self
+            .hurried_at
+            .map(|at| now.saturating_duration_since(at))
+            .filter(|elapsed| *elapsed < self.hurry_time);
         match self.state {
             State::Connected { since, .. } if now >= since + STABLE_CONNECTION_MIN => {
                 self.backoff = BACKOFF_MIN;
             }
             State::Connected { .. } => {}
             _ => {
-                self.failures += 1;
+                // A refusal at another address than the last good one would say nothing about the peer.
+                self.failures += usize::from(hurried_for.is_none());
                 self.has_new_failure = true;
             }
         }
         let backoff = if std::mem::take(&mut self.retries_early) { BACKOFF_MIN } else { self.backoff };
-        let hurried_for = self.hurried_at.map(|at| now.saturating_duration_since(at));
-        if let Some(elapsed) = hurried_for.filter(|elapsed| *elapsed < self.hurry_time) {
+        if let Some(elapsed) = hurried_for {
             self.state =
                 State::Waiting { until: self.started_at + elapsed.clamp(HURRIED_BACKOFF_MIN, BACKOFF_MIN) };
             return;

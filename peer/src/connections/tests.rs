@@ -140,7 +140,10 @@ fn handshake_of_a_new_process_replaces_all_connections_of_the_old_one() {
     let (mut script, outbound, inbound) = Script::connected(FIRST_PROCESS);
     let new = script.accept(Lane::Urgent, SECOND_PROCESS);
     let [urgent, bulk] = Lane::ALL.map(|lane| Event::MessagesLost(PEER, lane));
-    assert_eq!(script.events(), [urgent, bulk, Event::Disconnected(PEER), Event::Connected(PEER, new)]);
+    assert_eq!(
+        script.events(),
+        [urgent, bulk, Event::Disconnected(PEER), Event::Stopped(PEER), Event::Connected(PEER, new)]
+    );
     let mut closed = script.closed(Duration::ZERO, CloseReason::Replaced);
     closed.sort();
     assert_eq!(closed, [outbound, inbound].concat());

@@ -29,7 +29,11 @@ enum Ending {
 
 /// Returns three members, of which the first is the leader and has 200 keys.
 pub(crate) fn three_members() -> TestCluster {
-    let mut cluster = TestCluster::led_by_first(3);
+    with_keys(3)
+}
+
+fn with_keys(member_count: u64) -> TestCluster {
+    let mut cluster = TestCluster::led_by_first(member_count);
     let client = cluster.connect(0);
     for n in 0..200 {
         cluster.nodes[0].send(client, PUT, &put(&format!("k{n:03}"), &"v".repeat(2000)));
@@ -111,9 +115,17 @@ fn every_kind_of_call_releases_its_state_however_it_ends() {
         check!(RANGE, all, "Scanning");
         check!(RANGE, all, "Responding");
         check!(RANGE_STREAM, all, "Responding");
-        check!(SNAPSHOT, pb::SnapshotRequest {}, "Scanning");
-        check!(SNAPSHOT, pb::SnapshotRequest {}, "Responding");
-        check!("/etcdserverpb.Maintenance/HashKV", pb::HashKvRequest::default(), "Scanning");
+        check!(SNAPSHOT, pb::SnapshotRequest {}, "Held");
+        // A sole voter has its read index at once.
+        let sole = &mut with_keys(1).nodes[0];
+        check_endings(sole, (SNAPSHOT, &[]), &pb::SnapshotRequest {}, "Scanning");
+        check_endings(sole, (SNAPSHOT, &[]), &pb::SnapshotRequest {}, "Responding");
+        check_endings(
+            sole,
+            ("/etcdserverpb.Maintenance/HashKV", &[]),
+            &pb::HashKvRequest::default(),
+            "Scanning",
+        );
         check!(WATCH, create_watcher(), "Watch");
         check!(KEEP_ALIVE, pb::LeaseKeepAliveRequest { id: 7 }, "KeepAlive");
         check!(HEALTH_WATCH, health::HealthCheckRequest::default(), "HealthWatch");
@@ -127,6 +139,20 @@ fn every_kind_of_call_releases_its_state_however_it_ends() {
         assert_eq!((node.open_calls(), node.dispatcher.usage().oldest_pin), (0, None));
         cluster.run_for(Duration::from_secs(1));
         assert!(cluster.nodes[0].dispatchers().all(|dispatcher| dispatcher.usage().waiting_calls == 0));
+    });
+}
+
+#[test]
+fn snapshot_is_served_without_a_quorum() {
+    on_both_threads(|| {
+        let node = &mut three_members().nodes[0];
+        let client = node.connect(1 << 20);
+        let snapshot = node.send(client, SNAPSHOT, &pb::SnapshotRequest {});
+        for _ in 0..25 {
+            node.run_until_idle();
+            node.advance_time(Duration::from_millis(100));
+        }
+        assert_eq!(node.stream(client, snapshot).status, Some(0));
     });
 }
 

@@ -181,8 +181,8 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
     learner.run_until_idle();
     assert_eq!(learner.take_response::<pb::WatchResponse>(other, watch).map(drop), rejected);
     let snapshot = learner.send(other, SNAPSHOT, &pb::SnapshotRequest {});
-    learner.run_until_idle();
-    assert_eq!(learner.stream(other, snapshot).status, Some(0));
+    cluster.run_until_idle();
+    assert_eq!(cluster.nodes[1].stream(other, snapshot).status, Some(0));
 
     let promote = pb::MemberPromoteRequest { id };
     let promoted: pb::MemberPromoteResponse = cluster.nodes[0].call(leader, PROMOTE, &promote).unwrap();

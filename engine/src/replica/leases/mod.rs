@@ -26,7 +26,7 @@ use super::event::EventQueue;
 use super::message::{LeaseBody, LeaseTimes, Outbox};
 use super::shared::SharedState;
 use super::writes::Writes;
-use super::{CallId, Caller, Config, InternalCall, ReadStart};
+use super::{CallId, Caller, Config, Event, InternalCall, ReadStart};
 use crate::error::ApiError;
 use crate::lease::lessor::{LeaderRound, Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
@@ -237,9 +237,16 @@ impl LeasesHandle<'_> {
 
     /// Makes a renewal wait for `blocker`, which [`LeasesHandle::renew`] returned.
     ///
-    /// `call` receives [`Event::Resume`](super::Event::Resume) when it should try again,
-    /// [`Event::Lease`](super::Event::Lease) with the leader's result, or [`Event::Failed`](super::Event::Failed).
+    /// `call` receives [`Event::Resume`] when it should try again,
+    /// [`Event::Lease`] with the leader's result, or [`Event::Failed`].
     pub fn wait(&mut self, now: Instant, id: LeaseId, blocker: RenewalBlocker, call: CallId) {
+        if blocker == RenewalBlocker::ForwardToLeader && self.shared.raft.is_recovering() {
+            // This member cannot forward the renewal soon, so its client must try another before the lease expires.
+            return self
+                .shared
+                .events
+                .push_back(Event::Failed { call: call.into(), error: ApiError::NoLeader });
+        }
         let Leases { expiry, forwarder } = self.leases;
         let check = forwarder.wait(now, id, blocker, call.into(), expiry);
         self.leases.confirm_leadership(now, check, self.shared);

@@ -385,7 +385,7 @@ fn start(
     let log = RaftLog::new(wal, &recovered.hard_state);
     let last_index = recovered.last().index;
     let mut replica = Replica {
-        writes: Writes::new(first_request_id),
+        writes: Writes::new(first_request_id).with_log(&recovered.entries),
         peers: Peers::new(&config, &recovered.entries),
         membership: Membership::new(&config, conf_index),
         leases: Leases::new(&config, leases, nonce, now),

@@ -103,6 +103,8 @@ impl ReadView {
                 break (guard, published);
             }
         };
+        // The status may already belong to a version with newer users and roles than the pinned one.
+        let is_auth_changing = status.is_auth_changing || auth.generation() != published.auth_generation;
         let auth = auth.get(published.auth_generation).expect("the generation was just found");
         assert!(
             published.state.compacted >= compacted,
@@ -113,7 +115,7 @@ impl ReadView {
             last_seq.0 + 1 >= published.next_seq.0,
             "version {published:?} is ahead of the view's records, which end at {last_seq}"
         );
-        let mut status = MemberStatus { applied_term: published.term, ..*status };
+        let mut status = MemberStatus { applied_term: published.term, is_auth_changing, ..*status };
         if is_replica_blocked && status.is_replaceable {
             status.shedding.get_or_insert(StuckCause::DiskReads);
         }

@@ -37,6 +37,7 @@ use super::shared::SharedState;
 use super::{CallId, Caller, Event, InternalCall};
 use crate::apply::authorize;
 use crate::auth::Principal;
+use crate::checkpoint_meta::CONF_CHANGE;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::membership::version::EntryType;
@@ -102,6 +103,13 @@ impl Writes {
             failed_count: 0,
             has_recently_proposed: false,
         }
+    }
+
+    /// Takes note of the `entries` that the WAL holds at startup.
+    pub(super) fn with_log(self, entries: &[storage::wal::Entry]) -> Writes {
+        let is_change =
+            |entry: &&storage::wal::Entry| entry.kind != CONF_CHANGE && command::changes_auth(&entry.data);
+        Writes { last_auth_change: entries.iter().rfind(is_change).map_or(0, |entry| entry.index), ..self }
     }
 
     /// Returns the number of writes that this member has admitted and that have no response yet.

@@ -171,6 +171,8 @@ fn leader_repairs_a_log(log: &[u64]) {
     cluster.start(2, disk(log));
     // Member 3 has an empty log, so it always provides the vote that member 1 needs.
     cluster.start(3, disk(&[]));
+    // With a longer log, member 2 would otherwise campaign as soon as it has refused.
+    cluster.raft(2).set_stuck(true);
     cluster.raft(1).campaign();
     cluster.stabilize();
     let expected = terms(&cluster.nodes[&1].raft);
