@@ -33,7 +33,7 @@ pub enum Evidence {
     Resigned,
 }
 
-/// What a member knows about the loss of its leader.
+/// The evidence against the leader, and the timers that follow from it.
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
     /// The ticks until weak evidence takes effect.

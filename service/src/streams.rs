@@ -119,31 +119,26 @@ impl<S: ReadStore> StreamStep<'_, S> {
         })
     }
 
-    /// Continues a `Watch` stream whose wait for a read index has ended with `outcome`.
+    /// Continues a `Watch` stream whose wait for a read index has ended with `outcome`. An error would end all
+    /// watchers of the stream, so after one the member uses its own users and roles, as etcd always does.
     pub(crate) fn resume_watch(&mut self, outcome: Result<(), ApiError>, server: &mut Transport) {
         let call_key = self.call_key;
-        match (outcome, self.open.calls.get_mut(call_key)) {
-            // As in etcd, a member without a quorum still creates watchers, by its own users and roles.
-            (Ok(()) | Err(ApiError::Timeout), Some(CallState::Watch(call))) => {
-                // The read index covers only the oldest request. The others wait again if a further change has arrived.
-                for (number, message) in call.deferred.take().iter().enumerate() {
-                    let action = match self.open.calls.get_mut(call_key) {
-                        Some(CallState::Watch(_)) if number == 0 || outcome.is_err() => {
-                            self.handle_watch_request(message)
-                        }
-                        Some(CallState::Watch(call)) if !call.deferred.is_empty() => {
-                            defer(&mut call.deferred, message)
-                        }
-                        Some(CallState::Watch(_)) => self.on_watch_message(message),
-                        _ => return,
-                    };
-                    self.open.apply(call_key, action, server);
+        let Some(CallState::Watch(call)) = self.open.calls.get_mut(call_key) else { return };
+        for (number, message) in call.deferred.take().iter().enumerate() {
+            // The read index covers only the oldest request. The others wait again if a further change has arrived.
+            let action = match self.open.calls.get_mut(call_key) {
+                Some(CallState::Watch(_)) if number == 0 || outcome.is_err() => {
+                    self.handle_watch_request(message)
                 }
-                self.open.charge(call_key, server);
-            }
-            (Err(error), Some(_)) => self.open.apply(call_key, StreamAction::fail(error), server),
-            _ => {}
+                Some(CallState::Watch(call)) if !call.deferred.is_empty() => {
+                    defer(&mut call.deferred, message)
+                }
+                Some(CallState::Watch(_)) => self.on_watch_message(message),
+                _ => return,
+            };
+            self.open.apply(call_key, action, server);
         }
+        self.open.charge(call_key, server);
     }
 
     /// Handles the end of the request stream. A `LeaseKeepAlive` call ends once all requests have been

@@ -275,7 +275,7 @@ impl Dialer {
         if self.hurried_at.is_none_or(|at| now >= at + 2 * self.hurry_time) {
             self.hurried_at = Some(now);
             if let State::Waiting { until } = &mut self.state {
-                *until = (*until).min(now);
+                *until = (*until).min(self.started_at + HURRIED_BACKOFF_MIN);
             }
         }
     }

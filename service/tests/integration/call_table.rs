@@ -132,7 +132,7 @@ fn every_kind_of_call_releases_its_state_however_it_ends() {
         let lock = v3lockpb::LockRequest { name: "l".into(), lease: 7 };
         check!("/v3lockpb.Lock/Lock", lock, "Concurrency");
         let user = pb::AuthUserAddRequest { name: "u".into(), password: "p".into(), ..Default::default() };
-        check!("/etcdserverpb.Auth/UserAdd", user, "Password");
+        check_endings(sole, ("/etcdserverpb.Auth/UserAdd", &[]), &user, "Password");
         if ON_FRONTEND.get() {
             check!(PUT, put("a", "1"), "Forwarded");
         }

@@ -189,7 +189,7 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
     assert!(promoted.members.iter().all(|member| !member.is_learner && !member.name.is_empty()));
     cluster.run_for(Duration::from_secs(1));
     let to = |target_id| pb::MoveLeaderRequest { target_id };
-    let on_follower = cluster.nodes[1].call::<pb::MoveLeaderResponse>(other, MOVE_LEADER, &to(id));
+    let on_follower = cluster.call::<pb::MoveLeaderResponse>(1, other, MOVE_LEADER, &to(id));
     assert_eq!(on_follower, Err(failure(9, "etcdserver: not leader")));
     let moving = cluster.nodes[0].send(leader, MOVE_LEADER, &to(id));
     cluster.run_until_idle();
@@ -211,8 +211,11 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
     assert!(cluster.nodes[0].replica.raft().is_leader());
     assert_eq!(cluster.nodes[0].replica.membership_mut().transfer_before_shutdown(now), None);
 
-    // The other member no longer responds, so leadership cannot be transferred.
+    // The other member confirms the read index and then no longer responds, so leadership cannot be transferred.
     let moving = cluster.nodes[0].send(leader, MOVE_LEADER, &to(id));
+    while cluster.nodes[0].replica.raft().status().transferring_to.is_none() {
+        assert!(cluster.run_round(), "the transfer has not begun");
+    }
     for _ in 0..15 {
         cluster.nodes[0].advance_time(Duration::from_millis(100));
         cluster.nodes[0].run_until_idle();
