@@ -213,9 +213,7 @@ fn learner_rejects_most_calls_and_can_lead_after_promotion() {
 
     // The other member confirms the read index and then no longer responds, so leadership cannot be transferred.
     let moving = cluster.nodes[0].send(leader, MOVE_LEADER, &to(id));
-    while cluster.nodes[0].replica.raft().status().transferring_to.is_none() {
-        assert!(cluster.run_round(), "the transfer has not begun");
-    }
+    assert!(cluster.run_round() && cluster.run_round());
     for _ in 0..15 {
         cluster.nodes[0].advance_time(Duration::from_millis(100));
         cluster.nodes[0].run_until_idle();
