@@ -325,7 +325,7 @@ impl Replica {
             is_repairing: self.mode().is_quarantined()
                 || (self.integrity.is_verifying_repair() && !raft.is_recovering()),
             is_unverified: self.integrity.is_verifying_import(),
-            is_auth_changing: self.writes.has_auth_change_after(self.published().index),
+            is_auth_changing: self.is_auth_changing(),
             shedding: self.health.shedding(),
             is_replaceable: self.health.is_replaceable(),
             urgent_compaction: self.retention.urgent_compaction(),
@@ -371,6 +371,12 @@ impl Replica {
     #[inline]
     pub fn auth(&self) -> &Auth {
         self.shared.store.published_auth()
+    }
+
+    /// Returns [`MemberStatus::is_auth_changing`].
+    #[inline]
+    pub fn is_auth_changing(&self) -> bool {
+        self.writes.has_auth_change_after(self.published().index)
     }
 
     /// Looks up the user that a simple auth token belongs to.

@@ -405,7 +405,11 @@ impl Dispatcher {
         // A read that is not local asks for a read index anyway.
         let must_wait = match (freshness, &request) {
             (Freshness::Local, _) | (_, Request::Read(_)) => false,
-            (Freshness::IfInDoubt, _) => store.status().is_auth_changing,
+            (Freshness::IfInDoubt, _) => store.as_replica().is_some_and(|replica| replica.is_auth_changing()),
+            // Another member refuses a transfer in any case, and says so even without a quorum.
+            _ if step.method == Method::MoveLeader => {
+                store.as_replica().is_some_and(|replica| replica.raft().is_leader())
+            }
             (Freshness::IfPossible | Freshness::Always, _) => true,
         };
         if must_wait && let Some(outcome) = self.await_read_index(step, freshness, store) {
