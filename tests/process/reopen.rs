@@ -189,7 +189,7 @@ fn follower_sheds_its_clients_if_the_disk_hangs_during_the_installation() -> Res
             status.code == 14 && status.message.contains("writes to the disk do not complete"),
             "{status:?}"
         );
-        assert_eq!(http_get(address, "/livez")?.trim(), "ok");
+        assert!(http_get(address, "/livez")?.starts_with("HTTP/1.0 200"));
         drop(hang);
         assert_eventually("the follower does not serve again", || {
             Ok(Client::open(address).and_then(|mut client| put_watched(&mut client)).is_ok())

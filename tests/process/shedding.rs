@@ -151,7 +151,10 @@ fn frontend_sheds_its_clients_if_the_replica_thread_is_blocked(binary: &Binary) 
     }
     assert_eq!(scene.probe(0, "/readyz").0, 503);
     drop(hang);
-    scene.assert_recovers()
+    // Each frontend thread notices by itself that the replica thread runs again.
+    let serves = || scene.client(0).is_ok_and(|mut client| expect_ok(client.put(b"k", b"v")).is_ok());
+    assert!(wait_until(HANG_TIMEOUT, serves).is_some(), "the member does not serve again");
+    Ok(())
 }
 test_with!(frontend_sheds_its_clients_if_the_replica_thread_is_blocked: #[ignore = "needs root"] frontend_thread);
 
