@@ -24,12 +24,12 @@ const STAGGER_TICKS: u32 = 2;
 /// A reason to believe that a member no longer leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Evidence {
-    /// Its connections have closed. That is weak evidence, because a proxy may have restarted. It takes effect after
-    /// half an election timeout, unless the leader is heard again.
+    /// The connections to the leader have closed. This evidence is weak, because a proxy may have restarted. It
+    /// takes effect after half an election timeout, unless the leader is heard again.
     Disconnected,
-    /// Its address then refused a connection, or a new process has answered. That takes effect at once.
+    /// The leader's address has refused a connection, or a new process has answered. This takes effect at once.
     Stopped,
-    /// It has said so. That takes effect at once.
+    /// The leader has announced that it has stepped down. This takes effect at once.
     Resigned,
 }
 

@@ -17,7 +17,7 @@ pub struct RpcError {
 }
 
 impl RpcError {
-    /// Returns whether the error denies a call because of who its caller is.
+    /// Returns whether the error is a failure of authentication or authorization.
     pub(crate) fn is_denial(&self) -> bool {
         use ApiError::*;
         matches!(

@@ -141,7 +141,7 @@ raft::seeded_bugs! {
     RenewDuringRevocation,
     /// A response header has Raft's current term instead of that of the last applied entry.
     ReportCurrentTerm,
-    /// A member judges a call by its own users and roles, although its log holds a change of them.
+    /// A member authorizes a call without a read index, although its log holds an unapplied change of roles.
     IgnoreUnappliedAuthChange,
     /// A member serves an administrative call, such as a snapshot, without a read index.
     AdministerWithoutReadIndex,

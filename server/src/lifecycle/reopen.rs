@@ -53,7 +53,7 @@ pub(super) struct Reopener {
     pub log: Logger,
 }
 
-/// What the replica thread can see of the thread that opens the data directory.
+/// The progress of the thread that opens the data directory, which the replica thread reads.
 #[derive(Default)]
 struct Opening {
     /// Every completed disk operation costs that thread some CPU time, and waiting for one costs none.

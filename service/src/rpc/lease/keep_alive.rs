@@ -105,7 +105,7 @@ impl KeepAlive {
 
     /// Renews the leases of as many requests as possible, and returns the next step for the oldest request.
     ///
-    /// `authenticate` determines the caller of a renewal, who must be allowed to write every key of the lease.
+    /// `authenticate` determines the caller of a renewal. The caller needs write access to every key of the lease.
     pub(crate) fn advance(
         &mut self,
         now: Instant,
