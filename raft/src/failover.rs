@@ -7,8 +7,11 @@
 //! One member's evidence never overrides another's. A voter that still believes in the leader *holds* a pre-vote, and
 //! answers it when its own stickiness ends. A false alarm on a minority is therefore harmless, because a pre-vote
 //! changes no state (thesis §9.6). Without pre-votes, all evidence is ignored.
+//!
+//! Only a heartbeat refutes the evidence. Entries travel on a connection of their own, which may deliver its backlog
+//! long after the leader has died.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::raft::{Raft, Role};
 use crate::seeded;
@@ -36,6 +39,10 @@ pub enum Evidence {
 /// The evidence against the leader, and the timers that follow from it.
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
+    /// The term against whose leader there is evidence that no heartbeat has refuted.
+    doubted_term: Option<Term>,
+    /// The peers whose connections have closed. They have no place in the order of campaigns.
+    disconnected: BTreeSet<MemberId>,
     /// The ticks until weak evidence takes effect.
     doubt_ticks: Option<u32>,
     /// Whether evidence has ended leader stickiness.
@@ -61,9 +68,10 @@ pub(crate) struct HeldPreVote {
 }
 
 impl Failover {
-    /// Forgets all evidence, because the role or the term has changed.
+    /// Stops the timers and drops the held pre-votes, because the role or the term has changed.
     pub(crate) fn reset(&mut self) {
-        *self = Failover { pause_ticks: self.pause_ticks, is_stuck: self.is_stuck, ..Failover::default() };
+        let Failover { doubted_term, disconnected, pause_ticks, is_stuck, .. } = std::mem::take(self);
+        *self = Failover { doubted_term, disconnected, pause_ticks, is_stuck, ..Failover::default() };
     }
 
     /// Forgets the evidence, because the leader has been heard. A new pre-vote stays, because it can overtake the
@@ -71,9 +79,16 @@ impl Failover {
     #[inline]
     pub(crate) fn on_leader_heard(&mut self) {
         (self.doubt_ticks, self.has_given_up, self.campaign_ticks) = (None, false, None);
+        self.doubted_term = None;
         if !self.held.is_empty() {
             self.held.retain(|_, request| request.age_ticks < STAGGER_TICKS);
         }
+    }
+
+    /// Returns whether there is evidence that the leader of `term` has gone.
+    #[inline]
+    pub(crate) fn doubts(&self, term: Term) -> bool {
+        self.doubted_term == Some(term)
     }
 
     /// Returns whether this member leaves the election to another candidate for the moment.
@@ -83,12 +98,21 @@ impl Failover {
 }
 
 impl Raft {
-    /// Reports `evidence` that `peer` no longer leads. It has no effect unless `peer` is this member's leader.
+    /// Reports that `peer` is connected again after [`Evidence::Disconnected`].
+    pub fn report_connected(&mut self, peer: MemberId) {
+        self.failover.disconnected.remove(&peer);
+    }
+
+    /// Reports `evidence` that `peer` no longer leads. It starts no election unless `peer` is this member's leader.
     pub fn report_leader_loss(&mut self, peer: MemberId, mut evidence: Evidence) {
+        if evidence == Evidence::Disconnected && self.conf.is_voter(peer) {
+            self.failover.disconnected.insert(peer);
+        }
         if self.leader != Some(peer) || self.is_leader() || !self.config.pre_vote {
             return;
         }
         seeded!(TrustWeakEvidence, evidence = Evidence::Resigned);
+        self.failover.doubted_term = Some(self.term);
         let ticks = self.config.election_ticks;
         match evidence {
             Evidence::Stopped if self.failover.pause_ticks == 0 => {
@@ -113,8 +137,8 @@ impl Raft {
     fn give_up_leader(&mut self) {
         self.failover.doubt_ticks = None;
         self.failover.has_given_up = true;
-        let is_before = |id: &&MemberId| **id < self.config.id && Some(**id) != self.leader;
-        let rank = self.conf.voters.iter().filter(is_before).count() as u32;
+        let is_rival = |id: &&MemberId| Some(**id) != self.leader && !self.failover.disconnected.contains(id);
+        let rank = self.conf.voters.iter().filter(is_rival).filter(|id| **id < self.config.id).count() as u32;
         let ticks = if rank == 0 { 0 } else { STAGGER_TICKS * (rank + 1) };
         self.failover.campaign_ticks.get_or_insert(ticks);
         self.advance_failover();

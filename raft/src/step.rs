@@ -150,7 +150,12 @@ impl Raft {
     fn dispatch(&mut self, message: Message, from_leader: bool) {
         let Message { from, term, payload, .. } = message;
         if from_leader {
-            self.accept_leader(from);
+            if !self.failover.doubts(term) || matches!(payload, Payload::Heartbeat { .. }) {
+                self.accept_leader(from);
+            } else if self.leader.is_none() || self.failover.has_given_up {
+                // The election has begun, and a longer log would void the pre-votes that were exchanged.
+                return;
+            }
         }
         match payload {
             Payload::PreVote { last_index, last_term } => {

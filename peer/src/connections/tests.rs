@@ -150,6 +150,24 @@ fn handshake_of_a_new_process_replaces_all_connections_of_the_old_one() {
     assert_eq!(dials(script.run(SECOND / 20)).len(), 2);
 }
 
+#[test]
+fn only_the_first_refusal_after_the_last_connection_shows_that_the_peer_has_stopped() {
+    let (mut script, outbound, inbound) = Script::connected(FIRST_PROCESS);
+    let refuse_dials = |script: &mut Script| {
+        let dials = dials(script.run(SECOND / 5));
+        assert!(!dials.is_empty());
+        for dial in dials {
+            script.connections.on_refused(dial.socket);
+            script.connections.on_closed(script.now, dial.socket);
+        }
+        script.events().into_iter().filter(|event| *event == Event::Stopped(PEER)).count()
+    };
+    outbound.into_iter().for_each(|socket| script.connections.on_closed(script.now, socket));
+    assert_eq!(refuse_dials(&mut script), 0);
+    inbound.into_iter().for_each(|socket| script.connections.on_closed(script.now, socket));
+    assert_eq!([refuse_dials(&mut script), refuse_dials(&mut script)], [1, 0]);
+}
+
 /// Regression test: a leader that had reconnected was considered down when its old connection closed.
 #[test]
 fn closing_a_replaced_connection_does_not_disconnect_the_peer() {

@@ -31,6 +31,8 @@ const NO_QUORUM_TIME_MAX: Duration = TICK.saturating_mul(2 * ELECTION_TICKS + 3)
 struct Contacts {
     /// The term of the last append or heartbeat from the leader, and the time until which it rules out votes.
     leader: Option<(Term, Duration)>,
+    /// Whether the node has had evidence against its leader since the last heartbeat. Entries do not refute that.
+    has_evidence: bool,
     /// The arrival time of the last message from each other member.
     members: BTreeMap<MemberId, Duration>,
     /// If the node is the leader: its term, the voters, and the time at which either last changed.
@@ -74,6 +76,7 @@ impl StickinessChecker {
             return;
         }
         let contacts = self.nodes.entry(node).or_default();
+        contacts.has_evidence = true;
         let until = if evidence == Evidence::Disconnected { now + TICK * ELECTION_TICKS / 2 } else { now };
         contacts.leader.iter_mut().for_each(|(_, sticky_until)| *sticky_until = until.min(*sticky_until));
         let pre_votes = contacts.vote_requests.iter_mut().filter(|((.., is_real_vote), _)| !is_real_vote);
@@ -106,10 +109,11 @@ impl StickinessChecker {
             Payload::Vote { transfer, .. } => {
                 record_request(true, sticky_until.filter(|_| !transfer).map(|_| Duration::MAX))
             }
+            Payload::Append { .. } if contacts.has_evidence => {}
             Payload::Append { .. } | Payload::Heartbeat { .. }
                 if (raft.leader(), raft.term()) == (Some(message.from), message.term) =>
             {
-                contacts.leader = Some((message.term, now + STICKY_TIME));
+                (contacts.leader, contacts.has_evidence) = (Some((message.term, now + STICKY_TIME)), false);
             }
             _ => {}
         }

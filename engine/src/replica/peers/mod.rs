@@ -228,6 +228,7 @@ impl PeersHandle<'_> {
     /// Reports that `member` is connected, whichever of the two has dialled.
     pub fn on_connected(&mut self, now: Instant, member: MemberId) {
         self.peers.liveness.on_connected(now, member);
+        self.shared.raft.report_connected(member);
     }
 
     /// Reports that the last connection with `member` has ended. If it was the leader and stays silent, an

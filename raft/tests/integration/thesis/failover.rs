@@ -125,3 +125,43 @@ fn pre_candidate_yields_to_a_lower_id_or_a_longer_log() {
         assert_eq!(raft.role(), role);
     }
 }
+
+/// Regression test: entries that a dead leader had sent kept arriving, and failover took a whole timeout.
+#[test]
+fn late_entries_do_not_refute_evidence() {
+    let append = || Payload::Append {
+        prev_index: LogIndex(1),
+        prev_term: Term(1),
+        entries: entries(&[1, 1]).split_off(1),
+        commit: LogIndex(0),
+        round: Default::default(),
+    };
+    let mut raft = follower(1, 2);
+    raft.report_leader_loss(MemberId(2), Disconnected);
+    tick(&mut raft, 12);
+    send(&mut raft, (2, 1), 1, append());
+    tick(&mut raft, 1);
+    assert_eq!((raft.last_index(), raft.role()), (LogIndex(2), Role::PreCandidate));
+
+    for (id, role) in [(1, Role::PreCandidate), (3, Role::Follower)] {
+        let mut raft = follower(id, 2);
+        raft.report_leader_loss(MemberId(2), Stopped);
+        send(&mut raft, (2, id), 1, append());
+        assert_eq!((raft.last_index(), raft.role(), raft.has_active_leader()), (LogIndex(1), role, false));
+        send(&mut raft, (2, id), 1, heartbeat(0));
+        send(&mut raft, (2, id), 1, append());
+        assert_eq!((raft.last_index(), raft.has_active_leader()), (LogIndex(2), true));
+    }
+}
+
+#[test]
+fn survivor_does_not_wait_for_the_campaign_of_a_disconnected_voter() {
+    for (has_returned, ticks) in [(false, 0), (true, 4)] {
+        let mut raft = follower(2, 3);
+        raft.report_leader_loss(MemberId(1), Disconnected);
+        if has_returned {
+            raft.report_connected(MemberId(1));
+        }
+        assert_eq!(ticks_until_campaign(&mut raft, 3, Stopped), ticks);
+    }
+}
