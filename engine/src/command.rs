@@ -327,6 +327,12 @@ pub fn changes_auth(bytes: &[u8]) -> bool {
             .is_ok_and(|command| matches!(command.write, Write::Auth(request) if request.is_change()))
 }
 
+/// Returns whether an entry asks to enable authentication.
+pub fn enables_auth(bytes: &[u8]) -> bool {
+    bytes.get(1) == Some(&AUTH)
+        && decode(bytes).is_ok_and(|command| matches!(command.write, Write::Auth(AuthRequest::Enable)))
+}
+
 /// Returns the first key that a put, a delete or a transaction names, without decoding or validating the rest
 /// of the entry. The result is `None` for all other entries.
 pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {

@@ -25,6 +25,7 @@ use crate::route::Method;
 use crate::rpc::header::Header;
 use crate::rpc::lease::keep_alive::{KeepAlive, Next};
 use crate::rpc::{StreamAction, replica_of};
+use crate::watch;
 
 /// One step of a call with a request stream, and the components that it needs.
 pub(crate) struct StreamStep<'a, S> {
@@ -94,10 +95,11 @@ impl<S: ReadStore> StreamStep<'_, S> {
         })
     }
 
-    /// Handles a request of a `Watch` stream, or makes it wait for a read index.
+    /// Handles a request of a `Watch` stream, or makes it wait for a read index if it needs a permission.
     fn on_watch_message(&mut self, message: &[u8]) -> StreamAction {
         let StreamStep { now, call_key, .. } = *self;
-        let is_auth_changing = self.store.status().is_auth_changing && !self.is_suspended;
+        let is_auth_changing =
+            self.store.status().is_auth_changing && !self.is_suspended && watch::is_create(message);
         let begin_read =
             |id| if self.store.read_index(now, id) == ReadStart::Waiting { Ok(()) } else { Err(()) };
         let is_waiting =

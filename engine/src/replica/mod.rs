@@ -376,7 +376,7 @@ impl Replica {
     /// Returns [`MemberStatus::is_auth_changing`].
     #[inline]
     pub fn is_auth_changing(&self) -> bool {
-        self.writes.has_auth_change_after(self.published().index)
+        self.writes.has_auth_change_after(self.published().index, self.auth().enabled)
     }
 
     /// Looks up the user that a simple auth token belongs to.

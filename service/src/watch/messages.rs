@@ -54,6 +54,11 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Request<'_>, Malformed> {
     Ok(request)
 }
 
+/// Returns whether `bytes` are a request to create a watcher.
+pub(crate) fn is_create(bytes: &[u8]) -> bool {
+    matches!(decode(bytes), Ok(Request::Create(_)))
+}
+
 fn decode_create(bytes: &[u8]) -> Result<CreateRequest<'_>, Malformed> {
     let mut fields = Fields::new(bytes, "WatchCreateRequest");
     let (mut key, mut range_end): (&[u8], &[u8]) = (&[], &[]);

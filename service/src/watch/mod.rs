@@ -35,6 +35,7 @@ use crate::ids::CallKey;
 use crate::rpc::StreamAction;
 use crate::rpc::header::HeaderIds;
 use crate::turn::{Output, SendState, TurnEnd};
+pub(crate) use messages::is_create;
 use messages::{EventCache, Request};
 use writer::{OutgoingBatch, StopReason, WatchWriter};
 

@@ -1,5 +1,9 @@
 //! Tests of the Lease service from a client's point of view, with a simulated clock.
 
+use engine::types::MemberId;
+use prost::Message;
+
+use super::cluster::TestCluster;
 use super::*;
 
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
@@ -249,4 +253,63 @@ fn leases_are_listed_in_slices_and_in_order_of_expiry() {
     node.run_until_idle();
     let response: pb::LeaseLeasesResponse = node.take_response(client, stream).unwrap();
     assert!(response.leases.iter().map(|lease| lease.id).eq((-10..10).rev().map(|id| 2 * id + 1)));
+}
+
+#[test]
+fn renewals_of_one_stream_share_a_round_and_wait_for_it() {
+    let mut cluster = TestCluster::led_by_first(3);
+    let client = cluster.connect(0);
+    for id in 1..=5 {
+        let request = pb::LeaseGrantRequest { id, ttl: 60 };
+        cluster.call::<pb::LeaseGrantResponse>(0, client, GRANT, &request).unwrap();
+    }
+    let leader = &mut cluster.nodes[0];
+    let stream = leader.open_stream(client, KEEP_ALIVE, &[]);
+    for id in 1..=5 {
+        assert_eq!(leader.renew(client, stream, id), []);
+    }
+    assert_eq!(leader.replica.leases().lessor().stats().renewed, 5);
+    cluster.run_round();
+    cluster.run_round();
+    cluster.nodes[0].run_until_idle();
+    assert_eq!(cluster.nodes[0].renewed(client, stream), Vec::from_iter((1..=5).map(|id| (id, 60))));
+}
+
+#[test]
+fn only_answers_that_need_a_permission_wait_for_an_unapplied_change_that_can_affect_it() {
+    use pb::watch_request::RequestUnion;
+    let role = pb::AuthRoleAddRequest { name: "role".into() }.encode_to_vec();
+    for (method, change, must_wait) in [("RoleAdd", role, false), ("AuthEnable", Vec::new(), true)] {
+        let mut cluster = TestCluster::led_by_first(2);
+        let client = cluster.connect(0);
+        let grant = pb::LeaseGrantRequest { id: 1, ttl: 60 };
+        cluster.call::<pb::LeaseGrantResponse>(0, client, GRANT, &grant).unwrap();
+        let leader = &mut cluster.nodes[0];
+        let watch = leader.open_stream(client, "/etcdserverpb.Watch/Watch", &[]);
+        let count_responses = |leader: &mut Node, request| {
+            leader.push(client, watch, &pb::WatchRequest { request_union: request }, false);
+            leader.run_until_idle();
+            leader.messages::<pb::WatchResponse>(client, watch).len()
+        };
+        let create = Some(RequestUnion::CreateRequest(Default::default()));
+        assert_eq!(count_responses(leader, create.clone()), 1);
+
+        // The request to enable authentication fails when it is applied, because there is no root user.
+        cluster.unreachable_member = Some(MemberId(2));
+        let leader = &mut cluster.nodes[0];
+        let stream = leader.open_stream(client, &format!("/etcdserverpb.Auth/{method}"), &[]);
+        let body = [&[0][..], &(change.len() as u32).to_be_bytes(), &change].concat();
+        leader.push_body(client, stream, &body, true);
+        leader.run_until_idle();
+        assert_eq!(count_responses(leader, Some(RequestUnion::ProgressRequest(Default::default()))), 1);
+        assert_eq!(count_responses(leader, create), usize::from(!must_wait));
+        let renewals = leader.open_stream(client, KEEP_ALIVE, &[]);
+        assert_eq!(leader.renew(client, renewals, 1), []);
+        assert_eq!(leader.replica.leases().lessor().stats().renewed, 1);
+
+        cluster.unreachable_member = None;
+        cluster.run_for(Duration::from_secs(1));
+        assert_eq!(count_responses(&mut cluster.nodes[0], None), usize::from(must_wait));
+        assert_eq!(cluster.nodes[0].renewed(client, renewals), [(1, 60)]);
+    }
 }

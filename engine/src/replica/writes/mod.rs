@@ -65,6 +65,8 @@ pub struct Writes {
     tracer: Option<WriteTracer>,
     /// The index of the last entry in this member's log that asks to change users or roles.
     last_auth_change: u64,
+    /// The index of the last entry that has asked to enable authentication, even if it was replaced since.
+    last_auth_enable: u64,
     applied_count: u64,
     failed_count: u64,
     /// Whether anything has been proposed since the WAL last had nothing to write.
@@ -99,6 +101,7 @@ impl Writes {
             timings: BatchTimings::default(),
             tracer: None,
             last_auth_change: 0,
+            last_auth_enable: 0,
             applied_count: 0,
             failed_count: 0,
             has_recently_proposed: false,
@@ -107,9 +110,15 @@ impl Writes {
 
     /// Takes note of the `entries` that the WAL holds at startup.
     pub(super) fn with_log(self, entries: &[storage::wal::Entry]) -> Writes {
-        let is_change =
-            |entry: &&storage::wal::Entry| entry.kind != CONF_CHANGE && command::changes_auth(&entry.data);
-        Writes { last_auth_change: entries.iter().rfind(is_change).map_or(0, |entry| entry.index), ..self }
+        let last = |matches: fn(&[u8]) -> bool| {
+            let found = entries.iter().rfind(|entry| entry.kind != CONF_CHANGE && matches(&entry.data));
+            found.map_or(0, |entry| entry.index)
+        };
+        Writes {
+            last_auth_change: last(command::changes_auth),
+            last_auth_enable: last(command::enables_auth),
+            ..self
+        }
     }
 
     /// Returns the number of writes that this member has admitted and that have no response yet.
@@ -118,10 +127,11 @@ impl Writes {
         self.proposals.pending_count()
     }
 
-    /// Returns whether this member's log holds a change of users or roles after the entry `published_index`.
-    pub(super) fn has_auth_change_after(&self, published_index: u64) -> bool {
+    /// Returns whether this member's log holds a change of users or roles after the entry `published_index` that
+    /// can affect a permission. `is_enabled` is whether authentication is enabled at that entry.
+    pub(super) fn has_auth_change_after(&self, published_index: u64, is_enabled: bool) -> bool {
         seeded!(IgnoreUnappliedAuthChange, return false);
-        self.last_auth_change > published_index
+        self.last_auth_change > published_index && (is_enabled || self.last_auth_enable > published_index)
     }
 
     /// Returns how many admitted writes have been applied.
@@ -288,6 +298,11 @@ impl Writes {
                 .iter()
                 .rfind(|entry| entry.kind == EntryKind::Normal && command::changes_auth(&entry.data));
             self.last_auth_change = change.map_or(kept, |entry| entry.index.0);
+            if change.is_some()
+                && let Some(entry) = entries.iter().rfind(|entry| command::enables_auth(&entry.data))
+            {
+                self.last_auth_enable = self.last_auth_enable.max(entry.index.0);
+            }
         }
         if let Some(tracer) = &mut self.tracer {
             tracer.on_appended(entries, position);

@@ -175,6 +175,10 @@ impl KeepAlive {
             caller => caller.map(drop),
         };
         if !self.is_current && (allowed.is_err() || replica.status().is_auth_changing) {
+            if allowed.is_ok() {
+                // Only the response waits, because the lease could expire in the meantime.
+                replica.leases_mut().renew(now, id);
+            }
             return Err(Next::ReadIndex);
         }
         allowed.map_err(|error| Next::Fail(error.into()))?;
