@@ -26,6 +26,7 @@ macro_rules! test_with {
     };
 }
 
+mod applied_term;
 mod audit;
 mod backup;
 mod bootstrap;

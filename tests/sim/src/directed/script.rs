@@ -158,6 +158,14 @@ impl Script<'_> {
         })
     }
 
+    /// Reports a violation unless `call` has succeeded. The model alone allows any call to fail or to time out.
+    pub fn expect_served(&self, call: usize, problem: &str) -> Step {
+        match self.world.checker.reply(call) {
+            Some(Reply::Error(_)) | None => Err(violation(format!("a request was lost: {problem}"))),
+            Some(_) => Ok(()),
+        }
+    }
+
     /// Requests a membership change on `node` and waits until it has succeeded.
     pub fn change(&mut self, node: usize, change: MemberChange) -> Step {
         let number = self.on(node).request_change(change)?;
@@ -165,6 +173,11 @@ impl Script<'_> {
             matches!(world.change_response(number), Some(Ok(_)))
         })
     }
+}
+
+/// Returns the error with which a scenario reports that one of its own checks has failed.
+pub fn violation(message: String) -> ScriptError {
+    RunError::Violation(message).into()
 }
 
 /// Returns the member ID of `node`.

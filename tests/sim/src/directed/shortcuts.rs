@@ -150,7 +150,7 @@ fn read_of_lost_entries(script: &mut Script<'_>) -> Step {
     script.until_on(old, "the leader has both entries", |replica| {
         replica.raft().durable_index().0 == index.0 + 2
     })?;
-    script.send(reader, read_all())?;
+    let read = script.on(reader).call(read_all())?;
     script.settle()?;
 
     // Without the restart, the member would propose the writes again.
@@ -160,6 +160,7 @@ fn read_of_lost_entries(script: &mut Script<'_>) -> Step {
     script.settle()?;
     // The checks after the scenario write, so the read must have ended before them.
     script.world.wait(Duration::from_secs(1))?;
+    script.expect_served(read, "a read waits for entries that the new leader lacks")?;
     script.world.network.heal();
     Ok(script.world.converge()?)
 }

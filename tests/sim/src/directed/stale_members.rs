@@ -10,12 +10,11 @@ use prost::Message;
 use raft::Payload;
 
 use super::Scenario;
-use super::script::{Script, ScriptError, Step, id, put};
+use super::script::{Script, ScriptError, Step, id, put, violation};
 use crate::call::{Keys, Op, Range, Request};
 use crate::connection::{CallFailure, Connection, EndedCall, Reading};
 use crate::service_thread::ClientId;
 use crate::wire;
-use crate::world::RunError;
 use crate::world::holds::HoldId;
 
 /// The flow-control window of a scenario's own client, in bytes.
@@ -123,13 +122,9 @@ fn forward_behind_backlog(script: &mut Script<'_>) -> Step {
     script.settle()?;
     let read = script.on(leader).call(Request::Op(Op::Range(Range::new(Keys::all(), 0))))?;
     script.settle()?;
-    let is_served = script.world.checker.reply(read).is_some();
+    script.expect_served(read, "a read waits for an entry that no follower stores")?;
     script.world.release(entries);
-    if is_served {
-        Ok(())
-    } else {
-        Err(violation("a request was lost: a read waits for an entry that no follower stores".into()))
-    }
+    Ok(())
 }
 
 /// A proxy closes the leader's connections, and carries its messages again after less than half an election timeout.
@@ -137,6 +132,7 @@ pub const PROXY_RESTART: Scenario = Scenario { name: "proxy-restart", steps: pro
 
 fn proxy_restart(script: &mut Script<'_>) -> Step {
     let [leader, one, other] = script.start()?;
+    let term = script.raft(leader).term();
     script.isolate(leader);
     for node in [one, other] {
         script.world.report_closed(node, id(leader), false);
@@ -144,7 +140,10 @@ fn proxy_restart(script: &mut Script<'_>) -> Step {
     script.world.wait(std::time::Duration::from_millis(450))?;
     script.world.network.heal();
     script.call(one, put(1))?;
-    script.until("the leader has stayed", |world| world.leader() == Some(leader))
+    if script.raft(one).term() != term {
+        return Err(violation("leadership has moved after a proxy restarted".into()));
+    }
+    Ok(())
 }
 
 /// Keeps the leader from learning that its next entries are committed.
@@ -187,8 +186,4 @@ fn ensure(is_current: bool, problem: impl FnOnce() -> String) -> Step {
     } else {
         Err(violation(format!("an acknowledged write is ignored: {}", problem())))
     }
-}
-
-fn violation(message: String) -> ScriptError {
-    RunError::Violation(message).into()
 }
