@@ -13,6 +13,8 @@ use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::StartError;
 use load::{LoadMode, Method, Plan, Target, Workload, run};
 
+use crate::streams::{RenewalPlan, Renewals};
+
 use super::contender::{Contender, ETCD_FLAGS};
 use super::results::Results;
 use super::scenario::{INITIAL_LOAD, Options, measure_during, measure_usage};
@@ -70,6 +72,15 @@ const SCENARIOS: [Scenario; 13] = [
     ("3 members: put 1x1, one follower down", 1, closed(1), Method::Put, Endpoint::LeaderWithFollowerDown),
 ];
 
+/// The name, the number of leases and the endpoint of each scenario of lease renewals. Each lease always has one renewal
+/// in flight, and up to ten connections share the leases.
+const RENEWALS: [(&str, usize, Endpoint); 4] = [
+    ("3 members: lease renewal, 1 lease", 1, Endpoint::Leader),
+    ("3 members: lease renewal, 1000 leases", 1_000, Endpoint::Leader),
+    ("3 members: lease renewal, 1 lease through a follower", 1, Endpoint::Follower),
+    ("3 members: lease renewal, 1000 leases through a follower", 1_000, Endpoint::Follower),
+];
+
 /// The name of the time that the restarted follower needs to catch up.
 pub(super) const CATCH_UP: &str = "3 members: follower catch-up time";
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -95,6 +106,14 @@ pub(super) fn run_cluster(
     let load =
         measure_usage(&processes, INITIAL_LOAD, || run(&members[leader].into(), &options.fill_plan()))?;
     results.add(&format!("3 members: {INITIAL_LOAD}"), load?);
+
+    for (name, leases, endpoint) in RENEWALS.into_iter().filter(|(name, ..)| options.is_selected(name)) {
+        let address = members[if endpoint == Endpoint::Follower { follower } else { leader }];
+        let plan =
+            RenewalPlan { leases, connections: leases.min(10), streams: 1, duration: options.duration };
+        let renewals = Renewals::open(&address.into(), &plan)?;
+        results.add_outcome(name, measure_usage(&processes, name, || renewals.run())?);
+    }
 
     let mut is_follower_down = false;
     for (name, connections, mode, method, endpoint) in SCENARIOS {

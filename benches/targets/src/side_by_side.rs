@@ -1,11 +1,10 @@
 //! Takes one measurement of etcd and of the server under test, with the same flags and the same load.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kontiki_tests::harness::server::Binary;
-use load::{LoadMode, Plan, Summary, Workload};
+use load::{LoadMode, Plan, Summary, Target, Workload};
 
 /// Calls `measure` for etcd and then for `subject`, each with `flags` added. Returns the subject's figures,
 /// to which the targets apply. A failure of etcd is printed, and does not end the measurement.
@@ -28,9 +27,9 @@ pub(crate) fn plan(workload: Workload, mode: LoadMode, duration: Duration) -> Pl
     Plan { workload, connections: 1, mode, duration, requests: None, seed: 1 }
 }
 
-/// Runs `plan` against the member at `address`, and fails if a request does.
-pub(crate) fn run_load(address: SocketAddr, plan: &Plan) -> Result<Summary> {
-    let summary = load::run(&address.into(), plan)?;
+/// Runs `plan` against `target`, and fails if a request does.
+pub(crate) fn run_load(target: impl Into<Target>, plan: &Plan) -> Result<Summary> {
+    let summary = load::run(&target.into(), plan)?;
     ensure!(summary.failures == 0, "{} requests failed: {:?}", summary.failures, summary.first_failure);
     Ok(summary)
 }

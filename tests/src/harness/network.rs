@@ -17,8 +17,8 @@ use rustix::thread::UnshareFlags;
 use crate::harness::relay::{self, Downlink, Silencer, TrafficLog};
 use crate::harness::scratch::free_ports;
 
-/// Host number of the bridge itself, from which clients connect. Member N has host number N + 1.
-const BRIDGE_HOST: u8 = 254;
+/// The address of the bridge itself, from which clients connect. Member N has host number N + 1.
+pub const BRIDGE_IP: Ipv4Addr = host(254);
 /// A MAC address that no interface on the bridge has. Packets sent to it are silently dropped.
 const BLACKHOLE_MAC: &str = "02:00:00:00:00:fe";
 const CLIENT_PORT: u16 = 2379;
@@ -89,7 +89,7 @@ impl Network {
         // programs.
         run("mount", &["-t", "tmpfs", "none", "/run"])?;
         run("ip", &["link", "add", "hub", "type", "bridge"])?;
-        run("ip", &["address", "add", &format!("{}/24", host(BRIDGE_HOST)), "dev", "hub"])?;
+        run("ip", &["address", "add", &format!("{BRIDGE_IP}/24"), "dev", "hub"])?;
         run("ip", &["link", "set", "hub", "up"])?;
         Ok(Network::Bridge)
     }
@@ -184,7 +184,7 @@ impl Network {
     }
 }
 
-fn host(number: u8) -> Ipv4Addr {
+const fn host(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 0, number)
 }
 

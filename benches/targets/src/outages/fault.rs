@@ -4,7 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
@@ -15,7 +15,7 @@ use clap::ValueEnum;
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::disk::Disk;
-use kontiki_tests::harness::network::{MemberAddrs, run};
+use kontiki_tests::harness::network::{BRIDGE_IP, MemberAddrs, run};
 use kontiki_tests::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::requests::{compare, op, put, txn};
@@ -33,6 +33,8 @@ const LARGE_VALUE_INTERVAL: Duration = Duration::from_millis(5);
 const REFILL_INTERVAL: Duration = Duration::from_millis(50);
 /// The size above which packets are dropped, as on a path with a smaller MTU than its ends assume.
 const PACKET_BYTES_MAX: usize = 1400;
+/// The time for which a proxy closes connections, which is a little less than half the default election timeout.
+const PROXY_RESTART: Duration = Duration::from_millis(400);
 
 /// A fault of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,6 +45,8 @@ pub(super) enum Fault {
     LargePackets,
     NoDialIn,
     NoDialOut,
+    ProxyRestart,
+    Stop,
     Kill,
     Pause,
     Partition,
@@ -70,6 +74,10 @@ impl Fault {
             Fault::NoDialOut => {
                 "The connections that the member has opened to its peers are reset, and new ones are dropped."
             }
+            Fault::ProxyRestart => {
+                "The member's peer connections are reset, and for 400 ms each new one is accepted and then closed."
+            }
+            Fault::Stop => "The process receives SIGTERM.",
             Fault::Kill => "The process receives SIGKILL.",
             Fault::Pause => "The process receives SIGSTOP.",
             Fault::Partition => {
@@ -151,6 +159,8 @@ impl Injection {
                     cluster.network().reset(dialer, listener)?;
                 }
             }
+            Fault::ProxyRestart => self.restart_proxy(cluster)?,
+            Fault::Stop => cluster.stop(self.victim)?,
             Fault::Kill => cluster.kill(self.victim)?,
             Fault::Pause => cluster.pause(self.victim, true)?,
             Fault::Partition => drop_packets(&[to, from])?,
@@ -168,7 +178,7 @@ impl Injection {
                 let has_run_out = has_logged("no space left on device") || has_logged("disk is full");
                 ensure!(has_run_out, "the member has not run out of space");
             }
-            Fault::Kill => ensure!(!is_running, "the member is still running"),
+            Fault::Stop | Fault::Kill => ensure!(!is_running, "the member is still running"),
             _ if !is_running => bail!("the member has exited"),
             Fault::HungDisk | Fault::HungReads => {
                 eprintln!("These threads wait for the disk: {:?}", self.threads_in_state('D')?);
@@ -181,6 +191,8 @@ impl Injection {
                     thread::sleep(Duration::from_millis(10));
                 }
             }
+            // `restart_proxy` has checked that the proxy was dialled.
+            Fault::ProxyRestart => {}
             Fault::Pause => ensure!(!self.threads_in_state('T')?.is_empty(), "the member is not paused"),
             Fault::LargePackets | Fault::Partition => {
                 ensure!(has_dropped_packets()?, "no packet was dropped")
@@ -196,6 +208,44 @@ impl Injection {
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Diverts the peer connections of the member, in both directions, to a listener that closes each of them.
+    fn restart_proxy(&self, cluster: &Cluster) -> Result<()> {
+        let listener = TcpListener::bind((BRIDGE_IP, 0))?;
+        listener.set_nonblocking(true)?;
+        let proxy = listener.local_addr()?;
+        let network = cluster.network();
+        let links: Vec<_> =
+            self.peers.iter().flat_map(|peer| [(peer, &self.addrs), (&self.addrs, peer)]).collect();
+        let configure = |member, script: String| {
+            output_of(&[network.launcher(member), vec!["nft".into(), script]].concat())
+        };
+        for (from, to) in &links {
+            let (ip, port) = (to.peer.ip(), to.peer.port());
+            configure(
+                from,
+                format!(
+                    "add table ip proxy; add chain ip proxy out {{ type nat hook output priority 0; }}; \
+                     add rule ip proxy out ip daddr {ip} tcp dport {port} dnat to {proxy}"
+                ),
+            )?;
+        }
+        let started = Instant::now();
+        links.iter().try_for_each(|(from, to)| network.reset(from, to))?;
+        let mut closed = 0;
+        while started.elapsed() < PROXY_RESTART {
+            closed += listener.incoming().map_while(Result::ok).count();
+            thread::sleep(Duration::from_millis(1));
+        }
+        for member in self.peers.iter().chain([&self.addrs]) {
+            configure(member, "delete table ip proxy".into())?;
+        }
+        // A connection that was diverted at the last moment must not be refused.
+        listener.set_nonblocking(false)?;
+        thread::spawn(move || listener.incoming().for_each(drop));
+        ensure!(closed > 0, "no member has dialled the proxy");
         Ok(())
     }
 

@@ -47,11 +47,18 @@ pub(super) enum Column {
     WatchGap,
     FailedRequests,
     TruthfulReadyz,
+    Elections,
 }
 
 impl Column {
-    pub(super) const ALL: [Column; 5] =
-        [Column::WriteGap, Column::ReadGap, Column::WatchGap, Column::FailedRequests, Column::TruthfulReadyz];
+    pub(super) const ALL: [Column; 6] = [
+        Column::WriteGap,
+        Column::ReadGap,
+        Column::WatchGap,
+        Column::FailedRequests,
+        Column::TruthfulReadyz,
+        Column::Elections,
+    ];
 
     pub(super) fn title(self) -> &'static str {
         match self {
@@ -60,6 +67,7 @@ impl Column {
             Column::WatchGap => "Gap in watch events",
             Column::FailedRequests => "Failed requests",
             Column::TruthfulReadyz => "Truthful `/readyz`",
+            Column::Elections => "Elections",
         }
     }
 
@@ -70,7 +78,7 @@ impl Column {
     /// Formats a value of this column for a person.
     pub(super) fn format(self, value: u64) -> String {
         match self {
-            Column::FailedRequests => value.to_string(),
+            Column::FailedRequests | Column::Elections => value.to_string(),
             Column::TruthfulReadyz if Duration::from_micros(value) >= FAULT_DURATION => "never".to_owned(),
             _ => format!("{} ms", value / 1000),
         }

@@ -83,6 +83,8 @@ fn measure(
     let mut lines = BufReader::new(client.stdout.take().expect("stdout is piped")).lines();
     lines.next().context("the Go client has failed before the fault")??;
     ensure!(cluster.leader() == Some(leader), "the leader has changed before the fault");
+    let witness = (victim + 1) % MEMBERS;
+    let term_before = term_of(cluster, witness)?;
     writeln!(client.stdin.as_mut().expect("stdin is piped"))?;
     injection.start(cluster, &disks[victim])?;
     let result = lines.next().context("the Go client has failed during the fault")??;
@@ -91,5 +93,11 @@ fn measure(
 
     let [writes, reads, events, failed, passes_after, fails_after, serves] = parse_numbers(&result)?;
     let is_ready = serves == 1 && !row.fault.breaks_disk();
-    Ok(Figures([writes, reads, events, failed, if is_ready { passes_after } else { fails_after }]))
+    let truthful_after = if is_ready { passes_after } else { fails_after };
+    let elections = term_of(cluster, witness)? - term_before;
+    Ok(Figures([writes, reads, events, failed, truthful_after, elections]))
+}
+
+fn term_of(cluster: &Cluster, member: usize) -> Result<u64> {
+    Ok(cluster.status(member).context("a healthy member does not report its status")?.raft_term)
 }

@@ -12,6 +12,10 @@ const GAP_MAX: Duration = Duration::from_secs(5);
 /// The amount by which Kontiki's median may exceed etcd's worst try. Election timeouts are random, and a few
 /// tries do not show their whole range. For failed requests, it stands for the requests of that time.
 const NOISE: Duration = Duration::from_millis(250);
+/// The factor by which the median gap in writes must be shorter than etcd's after the leader was killed.
+const FAILOVER_SPEEDUP_MIN: u64 = 20;
+/// The longest median gap in writes while the leader stops gracefully.
+const STOP_GAP_MAX: Duration = Duration::from_millis(37);
 
 /// One of the two servers that are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -43,13 +47,35 @@ impl Table {
                 misses
                     .push(format!("{name} is {} in the worst try, above {GAP_MAX:?}.", column.format(worst)));
             }
+            if column == Column::Elections {
+                if row.fault == Fault::ProxyRestart && worst > 0 {
+                    misses.push(format!("{name} is {worst} in the worst try."));
+                }
+                continue;
+            }
+            if let Some(limit) = self.failover_limit(row, column).filter(|&limit| median > limit) {
+                let [median, limit] = [median, limit].map(|value| column.format(value));
+                misses.push(format!("{name} is {median}, above {limit}."));
+            }
             let Some(&theirs) = self.sorted(row, Contender::Etcd, column).last() else { continue };
-            if median > theirs + self.noise(column) && !(is_paused && row.is_on_leader) {
+            // A paused leader can neither fail requests nor end watches, so only the election is compared.
+            let is_compared = !(is_paused && row.is_on_leader) || column == Column::WriteGap;
+            if is_compared && median > theirs + self.noise(column) {
                 let [median, theirs] = [median, theirs].map(|value| column.format(value));
                 misses.push(format!("{name} is {median}, against {theirs} in etcd's worst try."));
             }
         }
         misses
+    }
+
+    /// Returns the highest median that is allowed for the replacement of a leader that has exited.
+    fn failover_limit(&self, row: Row, column: Column) -> Option<u64> {
+        match row.fault {
+            _ if !row.is_on_leader || column != Column::WriteGap => None,
+            Fault::Kill => Some(median(&self.sorted(row, Contender::Etcd, column))? / FAILOVER_SPEEDUP_MIN),
+            Fault::Stop => Some(STOP_GAP_MAX.as_micros() as u64),
+            _ => None,
+        }
     }
 
     /// Returns the table of medians, the table of ranges, and the explanations of the faults and targets.
@@ -67,15 +93,18 @@ impl Table {
         faults.dedup();
         let misses: String = self.misses().iter().map(|miss| format!("- {miss}\n")).collect();
         let verdict = if misses.is_empty() {
-            "Both targets were met.\n".to_owned()
+            "All targets were met.\n".to_owned()
         } else {
             format!("These figures miss a target:\n\n{misses}")
         };
         format!(
             "## Medians\n\nEach cell shows Kontiki / etcd.\n\n{medians}\n## Targets\n\n\
              1. No gap of Kontiki exceeds {GAP_MAX:?} in any try, unless the member is paused.\n\
-             2. No median of Kontiki exceeds etcd's worst try by more than {NOISE:?} or {} requests, unless the \
-             leader is paused.\n\n{verdict}\n## Best and worst tries\n\n{ranges}\n\
+             2. No median of Kontiki exceeds etcd's worst try by more than {NOISE:?} or {} requests. For a paused \
+             leader, only the gap in writes is compared.\n\
+             3. The median gap in writes is at most 1/{FAILOVER_SPEEDUP_MIN} of etcd's if the leader is killed, and at \
+             most {STOP_GAP_MAX:?} if it is stopped.\n\
+             4. The restart of a proxy causes no election in any try.\n\n{verdict}\n## Best and worst tries\n\n{ranges}\n\
              ## Faults\n\n| Fault | Method |\n|---|---|\n{}",
             self.noise(Column::FailedRequests),
             faults.concat(),
@@ -124,7 +153,7 @@ mod tests {
         let rows = Row::select(&[row.to_owned()]);
         let mut tries = Vec::new();
         for (contender, gaps) in [(Contender::Kontiki, ours), (Contender::Etcd, theirs)] {
-            tries.extend(gaps.iter().map(|gap| (rows[0], contender, Figures([gap * 1000, 0, 0, 0, 0]))));
+            tries.extend(gaps.iter().map(|gap| (rows[0], contender, Figures([gap * 1000, 0, 0, 0, 0, 0]))));
         }
         Table { rows, interval: Duration::from_millis(20), tries }.misses().len()
     }
@@ -137,9 +166,17 @@ mod tests {
     }
 
     #[test]
-    fn median_above_etcd_and_the_noise_is_a_miss_unless_the_leader_is_paused() {
+    fn median_above_etcd_and_the_noise_is_a_miss() {
         assert_eq!(count_misses("pause-follower", &[0, 1450, 3000], &[1000, 1100, 1200]), 0);
         assert_eq!(count_misses("pause-follower", &[0, 1451, 3000], &[1000, 1100, 1200]), 1);
-        assert_eq!(count_misses("pause-leader", &[0, 1451, 3000], &[1000, 1100, 1200]), 0);
+        assert_eq!(count_misses("pause-leader", &[0, 1451, 3000], &[1000, 1100, 1200]), 1);
+    }
+
+    #[test]
+    fn slow_replacement_of_a_leader_that_has_exited_is_a_miss() {
+        assert_eq!(count_misses("kill-leader", &[0, 55, 300], &[1000, 1100, 1200]), 0);
+        assert_eq!(count_misses("kill-leader", &[0, 56, 300], &[1000, 1100, 1200]), 1);
+        assert_eq!(count_misses("kill-follower", &[0, 56, 300], &[1000, 1100, 1200]), 0);
+        assert_eq!(count_misses("stop-leader", &[0, 38, 300], &[80]), 1);
     }
 }
