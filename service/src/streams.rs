@@ -116,7 +116,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
             return StreamAction::Nothing;
         };
         let audited = self.open.auditor.as_mut().and_then(|auditor| auditor.get(call_key));
-        self.open.watches.handle_request(call, message, self.store, audited, |credentials| {
+        self.open.watches.handle_request(now, call, message, self.store, audited, |credentials| {
             self.authn.reauthenticate(now, Method::Watch, credentials, config, self.store)
         })
     }

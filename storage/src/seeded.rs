@@ -86,6 +86,8 @@ raft::seeded_bugs! {
     SkipAtBoundary,
     /// A progress request is answered while watchers still have undelivered events.
     ProgressBeforeEvents,
+    /// A tracked stream is notified although its watcher still has older events to receive.
+    TrackUnsyncedWatcher,
     /// The events of one revision are sent in separate watch responses.
     SplitRevision,
     /// A watcher that starts at a compacted revision is served the remaining events instead of being

@@ -39,6 +39,7 @@ mod rebase;
 mod round_robin;
 mod search;
 mod stream;
+mod tracking;
 mod watcher;
 
 use std::collections::BTreeSet;
@@ -57,12 +58,14 @@ use crate::types::{Revision, Seq};
 use keys::{KeyIndex, Keys};
 use lag::{HistoryPosition, LagTracker};
 use stream::{QueueItem, Stream};
+use tracking::TrackedStreams;
 use watcher::{UnsyncedWatcher, Watcher, WatcherState, WatcherTable};
 
 pub use lag::LagLimits;
 pub use poll::{Batch, Message, Poll};
 pub use progress::ALL_WATCHERS_ID;
 pub use search::{Event, Events, Next};
+pub use tracking::{TRACKING_DURATION, TRACKING_PAUSE};
 pub use watcher::{CreateRequest, Filter, Options};
 
 /// Limits and intervals of the watch state machine.
@@ -160,6 +163,7 @@ pub struct Watchers {
     progress_requests: BTreeSet<(Revision, u32)>,
     /// The time of each stream's next periodic progress notification.
     timers: BTreeSet<(Instant, u32)>,
+    tracked: TrackedStreams,
     lag: LagTracker,
     /// The cached result of [`Watchers::oldest`], and when it was computed.
     oldest: Option<(Instant, Option<Revision>)>,
@@ -192,6 +196,7 @@ impl Watchers {
             parked: BTreeSet::new(),
             progress_requests: BTreeSet::new(),
             timers: BTreeSet::new(),
+            tracked: TrackedStreams::default(),
             lag: LagTracker::new(config.lag),
             oldest: None,
             groups: Vec::new(),
@@ -228,6 +233,9 @@ impl Watchers {
         }
         self.timers.remove(&(stream.progress_at, id.0));
         self.parked.remove(&id.0);
+        if let Some(tracking) = stream.tracking {
+            self.tracked.remove(id.0, tracking);
+        }
         if let Some((oldest, _)) = stream.requested_progress {
             self.progress_requests.remove(&(oldest, id.0));
         }

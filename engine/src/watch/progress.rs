@@ -1,8 +1,8 @@
 //! Progress notifications, which tell a client that it has received all events up to a revision.
 //!
 //! A client can request one for its whole stream. A watcher that was created with `progress_notify` also
-//! receives one after each interval in which it had no events. Notifications go through the stream's queue,
-//! so they never overtake events.
+//! receives one after each interval in which it had no events, and more while its stream is
+//! [tracked](super::tracking). Notifications go through the stream's queue, so they never overtake events.
 
 use std::time::Instant;
 
@@ -20,7 +20,8 @@ impl Watchers {
     /// The response is queued once all records up to `current` have been matched. As in etcd, there is no
     /// response if the stream has no watchers at that point, or if one of them is unsynced or starts at a
     /// later revision.
-    pub fn request_progress(&mut self, id: StreamId, current: Revision) {
+    pub fn request_progress(&mut self, now: Instant, id: StreamId, current: Revision) {
+        self.start_tracking(now, id.0);
         let mut is_matched = self.complete.revision >= current;
         seeded!(ProgressBeforeEvents, is_matched = true);
         if is_matched {
@@ -62,17 +63,17 @@ impl Watchers {
         }
     }
 
-    /// Returns the time at which [`Watchers::handle_timeout`] must be called next, or `None` if no stream is
-    /// open.
+    /// Returns the time at which the next periodic notifications are due, or `None` if no stream is open.
     pub fn next_timeout(&self) -> Option<Instant> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Queues the periodic progress notifications that are due at `now`.
+    /// Queues the progress notifications that are due at `now`. Call it after [`Watchers::on_published`] too.
     ///
-    /// A watcher gets one if it was created with `progress_notify`, is synced, and has had no events during
+    /// A watcher gets a periodic one if it was created with `progress_notify`, is synced, and has had no events during
     /// the interval.
     pub fn handle_timeout(&mut self, now: Instant) {
+        self.advance_tracking(now);
         while let Some(&(at, slot)) = self.timers.first()
             && at <= now
         {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use super::round_robin::RoundRobin;
+use super::tracking::Tracking;
 use super::{ALL_WATCHERS_ID, CreateError};
 use crate::types::{Revision, Seq};
 
@@ -56,6 +57,10 @@ pub(super) struct Stream {
     pub requested_progress: Option<(Revision, Revision)>,
     /// The time at which the next periodic progress notifications are due.
     pub progress_at: Instant,
+    /// The highest revision of an event or a notification that has been queued.
+    pub told: Revision,
+    /// The state of the [tracking](super::tracking), if the client has asked for a notification recently.
+    pub tracking: Option<Tracking>,
     /// Whether the last poll tried the unsynced watchers before the queue.
     unsynced_first: bool,
 }
@@ -77,6 +82,8 @@ impl Stream {
             ready: false,
             requested_progress: None,
             progress_at,
+            told: Revision(0),
+            tracking: None,
             unsynced_first: false,
         }
     }
@@ -129,6 +136,9 @@ impl Stream {
     pub(super) fn push(&mut self, item: QueueItem) -> u64 {
         self.events += usize::from(matches!(item, QueueItem::Events { .. }));
         self.progress += usize::from(matches!(item, QueueItem::Progress { .. }));
+        if let QueueItem::Events { revision, .. } = item {
+            self.told = revision;
+        }
         self.queue.push_back(item);
         self.base + self.queue.len() as u64 - 1
     }
@@ -149,10 +159,16 @@ impl Stream {
     /// Queues a progress notification. If the last item is already one for the same ID, it is updated
     /// instead.
     pub(super) fn push_progress(&mut self, id: i64, current: Revision) {
+        self.told = self.told.max(current);
         match self.queue.back_mut() {
             Some(QueueItem::Progress { id: last, revision }) if *last == id => *revision = current,
             _ => drop(self.push(QueueItem::Progress { id, revision: current })),
         }
+    }
+
+    /// Returns whether any progress notification is queued.
+    pub(super) fn has_progress(&self) -> bool {
+        self.progress > 0
     }
 
     /// Returns whether a periodic progress notification is queued. Responses to progress requests do not

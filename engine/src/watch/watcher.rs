@@ -124,9 +124,9 @@ impl Watcher {
     }
 
     /// Returns whether a progress notification at `current` may be sent. As in etcd, the watcher must be
-    /// synced and must not start after `current`.
+    /// synced and must not start after `current`. If it starts "now", its creation must have been matched too.
     pub(super) fn can_report_progress(&self, current: Revision) -> bool {
-        self.is_synced() && self.start <= current
+        self.is_synced() && self.start <= current && self.min_revision <= current.next()
     }
 }
 

@@ -144,7 +144,10 @@ impl Dispatcher {
         self.responder.report_backlog(scheduler);
         // A congested frontend thread is woken when the replica thread has taken a batch.
         let can_resume = self.open.connections.admission().has_paused() && !self.open.is_congested();
-        scheduler.next_wakeup().or_now(can_resume || self.open.connections.has_pending_work())
+        scheduler
+            .next_wakeup()
+            .min(self.open.watches.next_wakeup())
+            .or_now(can_resume || self.open.connections.has_pending_work())
     }
 
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts

@@ -24,7 +24,7 @@ use engine::types::{Revision, Seq};
 use engine::watch::{StreamId, WatchCounts, Watchers};
 use net::grpc::{Code, Status};
 use storage::pager::page::ReadPages;
-use storage::sched::Task;
+use storage::sched::{Task, Wakeup};
 
 use crate::audit::AuditedCall;
 use crate::authn::{Caller, Credentials};
@@ -171,6 +171,7 @@ impl Watches {
     /// created, so later changes do not cancel it. `audited` is the stream's audit record.
     pub(crate) fn handle_request(
         &mut self,
+        now: Instant,
         call: &mut WatchCall,
         message: &[u8],
         store: &impl ReadStore,
@@ -202,7 +203,7 @@ impl Watches {
                 }
             }
             Ok(Request::Cancel(id)) => self.watchers.cancel(stream, id, view.revision),
-            Ok(Request::Progress) => self.watchers.request_progress(stream, view.revision),
+            Ok(Request::Progress) => self.watchers.request_progress(now, stream, view.revision),
             Ok(Request::Unknown) => {}
             Err(malformed) => return StreamAction::fail(RpcError::malformed_stream_message(&malformed)),
         }
@@ -232,6 +233,11 @@ impl Watches {
         };
         self.watchers.handle_timeout(now);
         Ok(())
+    }
+
+    /// Returns when a progress notification is due for which a client may be waiting.
+    pub(crate) fn next_wakeup(&self) -> Wakeup {
+        self.watchers.next_tracking_timeout().filter(|_| !self.is_suspended).map_or(Wakeup::Never, Wakeup::At)
     }
 
     /// Returns the next call that has new responses to send.

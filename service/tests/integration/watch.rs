@@ -222,10 +222,12 @@ pub(crate) fn progress_is_reported_on_request_and_for_idle_watchers() {
     watch.create(pb::WatchCreateRequest { progress_notify: true, ..key("a") });
     let responses = watch.progress();
     assert_eq!((responses.len(), responses[0].watch_id, revision_of(&responses[0])), (1, -1, 1));
-    watch.put("b", "");
+    assert_eq!(Vec::from_iter(watch.put("b", "").iter().map(revision_of)), [2], "the stream is tracked");
+    watch.node.advance_time(engine::watch::TRACKING_DURATION);
+    assert!(watch.put("b", "").is_empty());
     watch.node.advance_time(Duration::from_secs(700));
     let responses = watch.responses();
-    assert_eq!((responses.len(), responses[0].watch_id, revision_of(&responses[0])), (1, 0, 2));
+    assert_eq!((responses.len(), responses[0].watch_id, revision_of(&responses[0])), (1, 0, 3));
     assert!(responses[0].events.is_empty() && !responses[0].created);
     watch.put("a", "");
     watch.node.advance_time(Duration::from_secs(700));

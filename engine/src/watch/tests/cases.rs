@@ -239,7 +239,7 @@ fn progress_response_waits_for_unmatched_events() {
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), 0, Options::default());
     world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
     for _ in 0..2 {
-        watchers.request_progress(id, world.store.view().revision);
+        watchers.request_progress(origin(), id, world.store.view().revision);
     }
     let early = drain_messages(&mut watchers, id, &world);
     assert!(matches!(early[..], [Message::Created { .. }]), "{early:?}");
@@ -255,11 +255,89 @@ fn repeated_progress_request_reports_the_newer_revision() {
     let (mut watchers, id) = watching(&world, KeyRange::new(b"a", b"z"), 0, Options::default());
     for key in [b"k", b"q"] {
         world.run(&Write::Put(Put { key, ..Put::default() })).unwrap();
-        watchers.request_progress(id, world.store.view().revision);
+        watchers.request_progress(origin(), id, world.store.view().revision);
     }
     watchers.on_published(origin(), &world.store.view(), &mut Budget(u32::MAX)).unwrap();
     let last = drain_messages(&mut watchers, id, &world).pop();
     assert_eq!(last, Some(Message::Progress { id: ALL_WATCHERS_ID, revision: Revision(3) }));
+}
+
+/// Has a client request progress at 0 ms, and puts a key at each of the `writes`, which are times in milliseconds.
+/// Returns the time and the revision of each notification that was not asked for.
+fn unasked_notifications(
+    watched: &[(&[u8], bool)],
+    writes: &[(u64, &[u8])],
+    reads_from: u64,
+) -> Vec<(u64, i64)> {
+    let (mut world, start) = (World::in_memory(), origin());
+    let mut watchers = Watchers::new(Config::default());
+    let id = watchers.open(start, 0);
+    for &(key, progress_notify) in watched {
+        let options = Options { progress_notify, ..Options::default() };
+        let create = CreateRequest { keys: KeyRange::new(key, b""), start: 0, id: 0, options };
+        watchers.create(id, &create, &world.store.view());
+    }
+    watchers.request_progress(start, id, Revision(1));
+    drain_messages(&mut watchers, id, &world);
+    let mut notifications = Vec::new();
+    for ms in 1..400 {
+        let (now, write) = (start + Duration::from_millis(ms), writes.iter().find(|(at, _)| *at == ms));
+        if let Some(&(_, key)) = write {
+            world.run(&Write::Put(Put { key, ..Put::default() })).unwrap();
+            watchers.on_published(now, &world.store.view(), &mut Budget(u32::MAX)).unwrap();
+        }
+        if write.is_some() || watchers.next_tracking_timeout().is_some_and(|at| at <= now) {
+            watchers.handle_timeout(now);
+        }
+        let messages = if ms < reads_from { Vec::new() } else { drain_messages(&mut watchers, id, &world) };
+        for message in messages {
+            if let Message::Progress { id: 0, revision } = message {
+                notifications.push((ms, revision.0));
+            }
+        }
+    }
+    assert_eq!(watchers.next_tracking_timeout(), None);
+    notifications
+}
+
+#[test]
+fn progress_request_makes_a_sole_watcher_track_the_revision_for_a_while() {
+    let notified = |times: &[u64], reads_from| {
+        let writes = Vec::from_iter(times.iter().map(|ms| (*ms, &b"other"[..])));
+        unasked_notifications(&[(b"k", true)], &writes, reads_from)
+    };
+    assert_eq!(notified(&[10, 11, 12, 40, 150], 0), [(10, 2), (15, 4), (40, 5)]);
+    assert_eq!(notified(&[148, 149, 160], 0), [(148, 2), (153, 3)], "a delayed notification is not dropped");
+    assert_eq!(notified(&[10, 20, 30], 47), [(47, 2), (50, 4)], "notifications do not pile up");
+}
+
+#[test]
+fn event_replaces_a_notification_and_other_streams_are_not_tracked() {
+    let writes: [(u64, &[u8]); 3] = [(10, b"k"), (11, b"other"), (12, b"k")];
+    assert_eq!(unasked_notifications(&[(b"k", true)], &writes, 0), [(11, 3)]);
+    assert_eq!(unasked_notifications(&[(b"k", false)], &writes, 0), []);
+    assert_eq!(unasked_notifications(&[(b"k", true), (b"q", true)], &writes, 0), []);
+}
+
+#[test]
+fn no_notification_is_older_than_the_creation_of_its_watcher() {
+    let mut world = World::in_memory();
+    let (mut watchers, _) = watching(&world, KeyRange::new(b"a", b""), 0, Options::default());
+    for _ in 0..3 {
+        world.run(&Write::Put(Put { key: b"other", ..Put::default() })).unwrap();
+    }
+    let (now, options) = (origin(), Options { progress_notify: true, ..Options::default() });
+    let (id, view) = (watchers.open(now, 0), world.store.view());
+    watchers.create(id, &CreateRequest { keys: KeyRange::new(b"k", b""), start: 0, id: 0, options }, &view);
+    watchers.request_progress(now, id, view.revision);
+    watchers.on_published(now, &view, &mut Budget(1)).unwrap();
+    for seconds in [0, 1000] {
+        watchers.handle_timeout(now + Duration::from_secs(seconds));
+    }
+    assert_eq!(
+        drain_messages(&mut watchers, id, &world),
+        [Message::Created { id: 0, revision: Revision(4) }]
+    );
 }
 
 #[test]
@@ -438,10 +516,10 @@ fn progress_and_cancel_requests_do_not_visit_the_other_watchers_of_the_stream() 
     }
     let steps = crate::steps::measure(|| {
         for watch_id in 51..=101 {
-            watchers.request_progress(id, view.revision);
+            watchers.request_progress(origin(), id, view.revision);
             watchers.cancel(id, watch_id, view.revision);
         }
-        watchers.request_progress(id, view.revision);
+        watchers.request_progress(origin(), id, view.revision);
     });
     assert_eq!(steps, 50);
     let messages = drain_messages(&mut watchers, id, &world);
@@ -453,7 +531,7 @@ fn progress_and_cancel_requests_do_not_visit_the_other_watchers_of_the_stream() 
 fn closed_stream_is_not_reported_as_ready_even_if_its_id_is_reused() {
     let world = World::in_memory();
     let (mut watchers, id) = watching(&world, KeyRange::new(b"k", b""), 0, Options::default());
-    watchers.request_progress(id, Revision(5));
+    watchers.request_progress(origin(), id, Revision(5));
     watchers.close(id);
     assert!(watchers.progress_requests.is_empty());
     assert_eq!(watchers.open(origin(), 0), id);

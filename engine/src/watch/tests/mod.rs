@@ -306,7 +306,7 @@ impl Model {
             },
             19 => {
                 let revision = Revision(self.revision);
-                self.watchers.request_progress(self.clients[client].id, revision);
+                self.watchers.request_progress(self.now, self.clients[client].id, revision);
                 self.watchers.handle_timeout(self.now);
             }
             _ => {}
