@@ -6,7 +6,8 @@
 //!
 //! As in etcd, each compaction also produces a hash of the rows that it examined. A request for the revision
 //! of one of the most recent compactions returns that stored hash. The stored hashes are not persistent, in
-//! etcd or here.
+//! etcd or here. They are computed from the changes since the previous compaction; see
+//! [`kept_rows`](crate::mvcc::kept_rows).
 
 use std::collections::VecDeque;
 
@@ -15,10 +16,11 @@ use storage::sched::Budget;
 
 use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
+use crate::mvcc::kept_rows::{KeptRows, KeptRowsUpdate};
 use crate::mvcc::range::Progress;
 use crate::mvcc::rows::{BucketScan, RowPurpose};
 use crate::mvcc::view::View;
-use crate::types::Revision;
+use crate::types::{Revision, Seq};
 
 /// Number of compaction hashes that are kept.
 pub const COMPACTIONS_MAX: usize = 10;
@@ -69,7 +71,7 @@ impl HashTask {
         Ok(HashTask::begin(RowPurpose::Hash, view.compacted, revision, view.revision))
     }
 
-    /// Starts the hash of a compaction at `revision`. `before` is the previous compaction revision.
+    /// Starts the hash of a compaction at `revision` by a scan of all rows. `before` is the previous compaction revision.
     pub fn of_compaction(before: Revision, revision: Revision) -> HashTask {
         HashTask::begin(RowPurpose::Compaction, before, revision, revision)
     }
@@ -105,17 +107,34 @@ impl HashTask {
         budget: &mut Budget,
     ) -> Result<Progress<KvHash>, CacheMiss> {
         let hash = &mut self.hash;
-        let progress = self.rows.advance_parts(view, budget, |part| *hash = part.append_to(*hash))?;
+        let progress = self.rows.advance_parts(view, budget, |_, part| *hash = part.append_to(*hash))?;
         let (compacted, revision) = (self.compacted, self.rows.revision());
         Ok(progress.map(|()| KvHash { hash: self.hash, compacted, revision }))
     }
 }
 
+/// The current step towards the hash of a compaction.
+#[derive(Debug)]
+enum Step {
+    /// The rows that the previous compaction has kept are being collected.
+    Collect(BucketScan, KeptRows),
+    /// The kept rows are being brought up to a compaction at this revision.
+    Update(KeptRowsUpdate, Revision),
+    /// The hash is being computed without the kept rows.
+    Scan(HashTask),
+}
+
 /// The hashes of the most recent compactions, including those that are still being computed.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct CompactionHashes {
-    /// Unfinished hashes in compaction order. Only the first is in progress.
-    pending: VecDeque<HashTask>,
+    /// The compactions that have no hash yet, oldest first. Each is the revision of the previous one and its own.
+    pending: VecDeque<(Revision, Revision)>,
+    /// The work in progress for the first of them.
+    step: Option<Step>,
+    /// The revision of a compaction and the rows that it has kept, unless a step holds them.
+    kept: Option<(Revision, KeptRows)>,
+    /// The most memory for the kept rows in bytes, or `None` once they have needed more.
+    kept_bytes_max: Option<u64>,
     /// Finished hashes in ascending order of revision.
     done: VecDeque<KvHash>,
     /// The units of work since `pending` was last empty.
@@ -123,6 +142,18 @@ pub struct CompactionHashes {
 }
 
 impl CompactionHashes {
+    /// Creates an empty set. If the kept rows need more than `memory_bytes_max`, every hash scans the whole index.
+    pub fn new(memory_bytes_max: u64) -> CompactionHashes {
+        CompactionHashes {
+            pending: VecDeque::new(),
+            step: None,
+            kept: None,
+            kept_bytes_max: Some(memory_bytes_max),
+            done: VecDeque::new(),
+            busy_units: 0,
+        }
+    }
+
     /// Queues the hash of a compaction at `revision`. `before` is the previous compaction revision.
     ///
     /// Reclaim waits for the queued hashes, so they must not pile up. If compactions come faster than they
@@ -131,7 +162,7 @@ impl CompactionHashes {
         if self.busy_units > BUSY_UNITS_MAX {
             self.pending.truncate(1);
         }
-        self.pending.push_back(HashTask::of_compaction(before, revision));
+        self.pending.push_back((before, revision));
     }
 
     /// Works on the queued hashes until the budget is used up. Returns [`Progress::Done`] when none is left.
@@ -144,11 +175,14 @@ impl CompactionHashes {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<Progress<()>, CacheMiss> {
-        while let Some(task) = self.pending.front_mut() {
+        while let Some(&compaction) = self.pending.front() {
+            if budget.0 == 0 {
+                return Ok(Progress::More);
+            }
             let granted = budget.0;
-            let progress = task.advance(view, budget);
+            let outcome = self.advance_step(compaction, view, budget);
             self.busy_units += u64::from(granted - budget.0);
-            let Progress::Done(hash) = progress? else { return Ok(Progress::More) };
+            let Some(hash) = outcome? else { continue };
             self.pending.pop_front();
             if self.done.len() == COMPACTIONS_MAX {
                 self.done.pop_front();
@@ -157,6 +191,73 @@ impl CompactionHashes {
         }
         self.busy_units = 0;
         Ok(Progress::Done(()))
+    }
+
+    /// Continues the step for the compaction at `revision`, and returns its hash if that completes it.
+    fn advance_step<R: ReadPages>(
+        &mut self,
+        (before, revision): (Revision, Revision),
+        view: &View<'_, R>,
+        budget: &mut Budget,
+    ) -> Result<Option<KvHash>, CacheMiss> {
+        if self.step.is_none() {
+            self.step = Some(self.next_step((before, revision), view)?);
+        }
+        let mut finished = None;
+        let kept_bytes = match self.step.as_mut().expect("a step has been chosen") {
+            Step::Scan(task) => {
+                if let Progress::Done(hash) = task.advance(view, budget)? {
+                    (self.step, finished) = (None, Some(hash));
+                }
+                0
+            }
+            Step::Collect(scan, rows) => {
+                let progress = scan.advance_parts(view, budget, |seq, part| rows.push(seq, part))?;
+                let bytes = rows.held_bytes();
+                if matches!(progress, Progress::Done(())) {
+                    (self.kept, self.step) = (Some((before, std::mem::take(rows))), None);
+                }
+                bytes
+            }
+            Step::Update(update, to) => match update.advance(view, budget)? {
+                Progress::More => update.held_bytes(),
+                Progress::Done((hash, rows)) => {
+                    let bytes = rows.held_bytes();
+                    finished = (*to == revision).then_some(KvHash { hash, compacted: before, revision });
+                    (self.kept, self.step) = (Some((*to, rows)), None);
+                    bytes
+                }
+            },
+        };
+        if self.kept_bytes_max.take_if(|max| kept_bytes > *max).is_some() {
+            (self.kept, self.step) = (None, None);
+        }
+        Ok(finished)
+    }
+
+    fn next_step<R: ReadPages>(
+        &mut self,
+        (before, revision): (Revision, Revision),
+        view: &View<'_, R>,
+    ) -> Result<Step, CacheMiss> {
+        let from = self.kept.as_ref().map_or(before, |(at, _)| *at);
+        // An update knows only records, and the bump row is none.
+        let has_new_bump = view.bumped_revision()?.is_some_and(|bumped| from < bumped && bumped <= revision);
+        if self.kept_bytes_max.is_none() || has_new_bump {
+            self.kept = None;
+            return Ok(Step::Scan(HashTask::of_compaction(before, revision)));
+        }
+        // The rows first catch up with the compactions whose hashes were skipped.
+        let to = if from < before { before } else { revision };
+        let changes = (Seq(view.history.last_seq_at(from)?.0 + 1), view.history.last_seq_at(to)?);
+        Ok(match self.kept.take() {
+            None => {
+                Step::Collect(BucketScan::new(RowPurpose::Compaction, before, before), KeptRows::default())
+            }
+            Some((_, rows)) => {
+                Step::Update(KeptRowsUpdate::new(rows, from, changes, crc32c::crc32c(BUCKET)), to)
+            }
+        })
     }
 
     /// Returns the hash of the compaction at `revision`, if it is finished and still kept.
@@ -171,7 +272,7 @@ impl CompactionHashes {
 
     /// Returns whether the hash of the compaction at `revision` is queued or in progress.
     pub fn is_pending(&self, revision: i64) -> bool {
-        self.pending.iter().any(|task| task.rows.revision().0 == revision)
+        self.pending.iter().any(|(_, at)| at.0 == revision)
     }
 
     /// Returns whether any hash is queued or in progress.
@@ -181,7 +282,12 @@ impl CompactionHashes {
 
     /// Returns the revision that the reclaim watermark must not exceed, or `None` if no hash is pending.
     pub fn pin(&self) -> Option<Revision> {
-        self.pending.front().map(HashTask::pin)
+        let &(before, _) = self.pending.front()?;
+        Some(match (&self.step, &self.kept) {
+            (Some(Step::Update(update, _)), _) => update.pin(),
+            (_, Some((at, _))) => *at,
+            _ => before,
+        })
     }
 }
 
@@ -284,26 +390,31 @@ mod tests {
         }
     }
 
-    fn compaction_hashes(world: &mut World) -> CompactionHashes {
-        let mut hashes = CompactionHashes::default();
+    /// Hashes the new compactions of `world`, and returns the units of work.
+    fn hash_compactions(world: &mut World, hashes: &mut CompactionHashes) -> u32 {
         for (before, revision) in world.store.take_compactions() {
             hashes.push(before, revision);
         }
+        let mut units = 0;
         loop {
-            let mut budget = world.budget();
-            match hashes.advance(&world.store.view(), &mut budget) {
-                Ok(Progress::Done(())) => return hashes,
+            let granted = world.budget();
+            let mut budget = granted;
+            let outcome = hashes.advance(&world.store.view(), &mut budget);
+            units += granted.0 - budget.0;
+            match outcome {
+                Ok(Progress::Done(())) => return units,
                 Ok(Progress::More) => {}
                 Err(miss) => world.load(miss),
             }
         }
     }
 
-    fn step(world: &mut World, etcd: &mut Etcd, random: &mut Random) {
+    fn step(world: &mut World, etcd: &mut Etcd, keys: usize, random: &mut Random) {
         let name = |n: usize| format!("key{n}").into_bytes();
-        let (n, end) = (random.below(9), name(random.below(10)));
+        let (n, end) = (random.below(keys), name(random.below(keys + 1)));
         let name = name(n);
-        match random.below(10) {
+        // Most keys of a large store stay, so that its kept rows form many runs.
+        match if keys > 9 && random.below(20) > 0 { 9 * (random.below(4) / 3) } else { random.below(10) } {
             0..6 => {
                 etcd.revision += 1;
                 let value = vec![b'v'; random.below(3000)];
@@ -338,16 +449,28 @@ mod tests {
             let mut random = Random(seed);
             let (slice_max, evict_one_in) = if seed % 2 == 0 { (1 << 20, 0) } else { (5, 3) };
             let mut world = World::with_chunks(seed, slice_max, evict_one_in, 0, 4096);
-            let mut etcd = Etcd::new();
+            let (mut etcd, keys) = (Etcd::new(), if seed % 5 == 0 { 300 } else { 9 });
+            let memory_bytes_max = if seed % 7 == 0 { 300 } else { u64::MAX };
+            let mut hashes = CompactionHashes::new(memory_bytes_max);
             for _ in 0..400 {
-                step(&mut world, &mut etcd, &mut random);
-                let hashes = compaction_hashes(&mut world);
-                for (&revision, &(hash, compacted)) in etcd.hashes.iter().rev().take(1) {
+                // The member restarts, or falls behind so that hashes are skipped.
+                match random.below(40) {
+                    0 => hashes = CompactionHashes::new(memory_bytes_max),
+                    1 => {
+                        (0..30).for_each(|_| step(&mut world, &mut etcd, keys, &mut random));
+                        hashes.busy_units = u64::MAX / 2;
+                    }
+                    _ => {}
+                }
+                step(&mut world, &mut etcd, keys, &mut random);
+                let is_hashed = hash_compactions(&mut world, &mut hashes) > 0;
+                for (&revision, &(hash, compacted)) in etcd.hashes.iter().rev().take(3) {
                     let compacted = Revision(compacted);
                     let expected = KvHash { hash, compacted, revision: Revision(revision) };
                     let found = hashes.at(revision);
+                    let is_required = is_hashed && revision == etcd.compacted;
                     assert!(
-                        found.is_none_or(|found| found == expected),
+                        found.map_or(!is_required, |found| found == expected),
                         "seed {seed}: {found:?}, {expected:?}"
                     );
                 }
@@ -399,10 +522,11 @@ mod tests {
         for revision in 2..14 {
             world.run(&Write::Compact(Compact { revision, physical: false })).unwrap();
         }
-        let mut hashes = CompactionHashes::default();
+        let mut hashes = CompactionHashes::new(u64::MAX);
         hashes.push(Revision(-1), Revision(2));
         assert!(hashes.is_pending(2) && hashes.pin() == Some(Revision(-1)) && hashes.at(2).is_none());
-        let hashes = compaction_hashes(&mut world);
+        let mut hashes = CompactionHashes::new(u64::MAX);
+        hash_compactions(&mut world, &mut hashes);
         let known: Vec<i64> = (0..20).filter(|revision| hashes.at(*revision).is_some()).collect();
         assert_eq!(known, (4..14).collect::<Vec<_>>());
         assert_eq!(hashes.at(13).map(|hash| hash.compacted), Some(Revision(12)));
@@ -414,18 +538,54 @@ mod tests {
         for n in 0..20u8 {
             world.run(&Write::Put(Put { key: &[n + 1], ..Put::default() })).unwrap();
         }
-        let mut hashes = CompactionHashes::default();
+        let mut hashes = CompactionHashes::new(u64::MAX);
         let push = |hashes: &mut CompactionHashes, revisions: [i64; 3]| {
             revisions.into_iter().for_each(|at| hashes.push(Revision(at - 1), Revision(at)));
             (0..20).filter(|at| hashes.is_pending(*at)).collect::<Vec<_>>()
         };
         assert_eq!(push(&mut hashes, [2, 3, 4]), [2, 3, 4]);
         hashes.busy_units = BUSY_UNITS_MAX;
-        assert!(matches!(hashes.advance(&world.store.view(), &mut Budget(1)), Ok(Progress::More)));
-        // The first hash had one row, so the second is now in progress.
+        while hashes.is_pending(2) {
+            assert!(matches!(hashes.advance(&world.store.view(), &mut Budget(1)), Ok(Progress::More)));
+        }
         assert_eq!(push(&mut hashes, [5, 6, 7]), [3, 7]);
         assert!(matches!(hashes.advance(&world.store.view(), &mut Budget(10_000)), Ok(Progress::Done(()))));
         assert_eq!(push(&mut hashes, [8, 9, 10]), [8, 9, 10]);
+    }
+
+    #[test]
+    fn kept_rows_of_a_store_that_keeps_losing_old_keys_stay_compact() {
+        let (mut world, mut hashes) = (World::in_memory(), CompactionHashes::new(u64::MAX));
+        let mut compact = |world: &mut World| {
+            let revision = world.store.view().revision.0;
+            world.run(&Write::Compact(Compact { revision, physical: false })).unwrap();
+            hash_compactions(world, &mut hashes)
+        };
+        // One key of every twenty is never written again.
+        for round in 0..200u32 {
+            for key in (0..19).chain([1000 + round]) {
+                world.run(&Write::Put(Put { key: &key.to_be_bytes(), ..Put::default() })).unwrap();
+            }
+            compact(&mut world);
+        }
+        world.run(&Write::Put(Put { key: b"new", ..Put::default() })).unwrap();
+        let units = compact(&mut world);
+        assert!(units < 30, "a compaction of one change took {units} units");
+    }
+
+    /// Regression test: each write of a key left a run behind, so the memory grew with the revisions.
+    #[test]
+    fn memory_of_the_kept_rows_follows_the_keys_and_not_the_writes() {
+        for keys in [1, 100] {
+            let (mut world, mut hashes) = (World::in_memory(), CompactionHashes::new(u64::MAX));
+            for write in 0..4000u32 {
+                world.run(&Write::Put(Put { key: &(write % keys).to_be_bytes(), ..Put::default() })).unwrap();
+            }
+            world.run(&Write::Compact(Compact { revision: 4001, physical: false })).unwrap();
+            hash_compactions(&mut world, &mut hashes);
+            let bytes = hashes.kept.unwrap().1.held_bytes();
+            assert!(bytes < 10_000, "{keys} keys take {bytes} bytes");
+        }
     }
 
     /// Otherwise a hash would take longer the more reclaim is behind, and reclaim waits for the hash.

@@ -81,15 +81,24 @@ impl HashPart {
         17 + usize::from(self.is_tombstone)
     }
 
-    /// Returns the CRC-32C of some data followed by this row, given the CRC-32C `hash` of that data.
-    ///
-    /// `crc32c::crc32c_combine` gives the same result, but builds its tables anew in every call.
-    pub fn append_to(&self, hash: u32) -> u32 {
-        let digits = (self.value_len + self.key_len() as u32).to_le_bytes().into_iter().zip(&SHIFTS);
-        let shifts =
-            digits.filter(|(digit, _)| *digit != 0).map(|(digit, shifts)| shifts[usize::from(digit)]);
-        shifts.fold(hash, multiply) ^ self.crc
+    /// Returns the length of the row's key and value together, in bytes.
+    pub fn row_len(&self) -> u32 {
+        self.value_len + self.key_len() as u32
     }
+
+    /// Returns the CRC-32C of some data followed by this row, given the CRC-32C `hash` of that data.
+    pub fn append_to(&self, hash: u32) -> u32 {
+        append(hash, self.crc, self.row_len())
+    }
+}
+
+/// Returns the CRC-32C of data whose own is `hash`, followed by `len` bytes whose own is `crc`.
+///
+/// `crc32c::crc32c_combine` gives the same result, but builds its tables anew in every call.
+pub fn append(hash: u32, crc: u32, len: u32) -> u32 {
+    let digits = len.to_le_bytes().into_iter().zip(&SHIFTS);
+    let shifts = digits.filter(|(digit, _)| *digit != 0).map(|(digit, shifts)| shifts[usize::from(digit)]);
+    shifts.fold(hash, multiply) ^ crc
 }
 
 /// The previous record of a record's key.

@@ -30,6 +30,7 @@ pub mod hash;
 pub mod hash_parts;
 pub mod history;
 pub mod index;
+pub mod kept_rows;
 pub mod live_set;
 pub mod published;
 pub mod range;

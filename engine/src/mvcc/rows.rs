@@ -59,6 +59,8 @@ pub struct BucketRow<'a> {
     pub key: RowKey,
     /// The encoded `KeyValue`. For a tombstone it contains only the key.
     pub value: &'a [u8],
+    /// The record that the row stands for, or `None` for the bump row.
+    pub seq: Option<Seq>,
 }
 
 /// A key in etcd's `key` bucket: the main revision (8 bytes), `_`, the sub revision (8 bytes), and `t` for a
@@ -107,7 +109,7 @@ impl std::ops::Deref for RowKey {
 
 impl<'a> BucketRow<'a> {
     fn bump(revision: Revision) -> BucketRow<'a> {
-        BucketRow { key: RowKey::new(revision, 0, false), value: &[] }
+        BucketRow { key: RowKey::new(revision, 0, false), value: &[], seq: None }
     }
 
     /// Computes the row's checksum.
@@ -124,7 +126,7 @@ impl<'a> BucketRow<'a> {
             // Our tombstones store the revision after the key. etcd's do not, so cut it off.
             true => &record.wire()[..wire::bytes_field_len(record.fields().key.len())],
         };
-        BucketRow { key: RowKey::new(record.main(), record.sub(), tombstone), value }
+        BucketRow { key: RowKey::new(record.main(), record.sub(), tombstone), value, seq: Some(record.seq()) }
     }
 }
 
@@ -244,8 +246,8 @@ impl BucketScan {
         Ok(Progress::Done(()))
     }
 
-    /// Works like [`BucketScan::advance`], but passes only the hash part of each row to `each`. It reads only
-    /// the records whose parts are not stored yet.
+    /// Works like [`BucketScan::advance`], but passes only the [`BucketRow::seq`] and the hash part of each row to `each`.
+    /// It reads only the records whose parts are not stored yet.
     ///
     /// # Errors
     ///
@@ -254,7 +256,7 @@ impl BucketScan {
         &mut self,
         view: &View<'_, R>,
         budget: &mut Budget,
-        mut each: impl FnMut(HashPart),
+        mut each: impl FnMut(Option<Seq>, HashPart),
     ) -> Result<Progress<()>, CacheMiss> {
         if !self.prepare(view, budget)? {
             return Ok(Progress::More);
@@ -274,16 +276,16 @@ impl BucketScan {
             for &RecordPart { seq, main, part, .. } in unvisited {
                 if let Some(bumped) = bounds.bumped.filter(|at| !self.is_past_bump && *at < main) {
                     self.is_past_bump = true;
-                    each(BucketRow::bump(bumped).hash_part());
+                    each(None, BucketRow::bump(bumped).hash_part());
                 }
                 if !bounds.skips(self.purpose, seq, main, part.is_tombstone) {
-                    each(part);
+                    each(Some(seq), part);
                 }
             }
             self.next = Seq(row_last.0 + 1);
         }
         self.advance(view, budget, |row| {
-            each(row.hash_part());
+            each(row.seq, row.hash_part());
             true
         })
     }

@@ -92,6 +92,9 @@ pub struct Config {
     /// A checkpoint is due when the modified index pages take this many bytes. Writes are delayed if that happens
     /// before the previous checkpoint has finished.
     pub checkpoint_dirty_bytes: u64,
+    /// The most memory for the [kept rows](crate::mvcc::kept_rows), in bytes. If they need more, the hash of every
+    /// compaction scans the whole index.
+    pub kept_rows_bytes_max: u64,
     /// The member counts as idle when it has applied nothing for this long. An idle member writes a
     /// checkpoint if the last one is out of date, and frees cached history.
     pub checkpoint_idle: Duration,
@@ -151,6 +154,7 @@ impl Config {
             checkpoint_log_bytes: 64 << 20,
             checkpoint_entries: 300_000,
             checkpoint_dirty_bytes: u64::MAX,
+            kept_rows_bytes_max: u64::MAX,
             checkpoint_idle: Duration::from_secs(5),
             checkpoint_interval: None,
             reclaim_bytes_per_second: 64 << 20,

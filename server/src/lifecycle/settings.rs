@@ -27,6 +27,9 @@ const HISTORY_MAPPING_MEMORY_DIVISOR: u64 = 8;
 /// by this. Up to four times as much is in use while it is written.
 const DIRTY_INDEX_MEMORY_DIVISOR: u64 = 32;
 
+/// The checksums that make the hash of a compaction cheap may take the memory divided by this.
+const KEPT_ROWS_MEMORY_DIVISOR: u64 = 16;
+
 /// Allowance for encoding overhead on top of `--max-request-bytes`.
 const REQUEST_OVERHEAD_BYTES: usize = 512 << 10;
 
@@ -78,6 +81,7 @@ pub(super) fn replica_config(config: &Config, identity: &Identity, wal: wal::Con
         settings.history.mapped_bytes = settings.history.mapped_bytes.min(share);
         settings.history.memory_bytes = bytes;
         settings.checkpoint_dirty_bytes = bytes / DIRTY_INDEX_MEMORY_DIVISOR;
+        settings.kept_rows_bytes_max = bytes / KEPT_ROWS_MEMORY_DIVISOR;
     }
     settings.wal = wal.for_entries(settings.request_bytes_max.saturating_add(REQUEST_OVERHEAD_BYTES));
     settings

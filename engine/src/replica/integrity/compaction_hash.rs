@@ -8,11 +8,11 @@ use storage::sched::{Scheduler, Task};
 use crate::mvcc::hash::{CompactionHashes, KvHash};
 use crate::replica::cache_miss::CacheLoader;
 use crate::replica::event::EventQueue;
-use crate::replica::{Caller, Event, Fatal, WritableStore};
+use crate::replica::{Caller, Config, Event, Fatal, WritableStore};
 use crate::types::Revision;
 
 /// The hashes of recent compactions, and the calls that wait for one.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct CompactionHasher {
     hashes: CompactionHashes,
     /// Whether hashing waits for a load after a cache miss.
@@ -21,6 +21,11 @@ pub(crate) struct CompactionHasher {
 }
 
 impl CompactionHasher {
+    pub(crate) fn new(config: &Config) -> CompactionHasher {
+        let hashes = CompactionHashes::new(config.kept_rows_bytes_max);
+        CompactionHasher { hashes, blocked: false, waiters: Vec::new() }
+    }
+
     /// Queues the hash of the compaction at `revision`, which followed the one at `previous`.
     pub(crate) fn on_compaction(&mut self, previous: Revision, revision: Revision) {
         self.hashes.push(previous, revision);

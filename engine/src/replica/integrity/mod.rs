@@ -51,7 +51,7 @@ impl Integrity {
     /// Creates the part for a verified store. `nonce` is the random number of this process run.
     pub(super) fn new(config: &Config, nonce: u64, now: Instant) -> Integrity {
         Integrity {
-            hasher: CompactionHasher::default(),
+            hasher: CompactionHasher::new(config),
             checker: CorruptionChecker::new(config, nonce),
             verification: Verification::default(),
             scrubber: Scrubber::new(config, now),

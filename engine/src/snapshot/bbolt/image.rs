@@ -201,7 +201,7 @@ impl Image {
         let pages = &mut self.pages;
         if let Stage::Keys(keys) = &mut self.stage {
             let progress = if pages.is_counting && !self.verifies_first {
-                self.rows.advance_parts(view, budget, |part| {
+                self.rows.advance_parts(view, budget, |_, part| {
                     keys.push_lengths(pages, part.key_len(), part.value_len as usize);
                 })?
             } else {
