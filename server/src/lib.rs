@@ -49,6 +49,7 @@ mod disk_io;
 mod http;
 pub mod lifecycle;
 mod runtime;
+mod stopwatch;
 mod tasks;
 pub mod telemetry;
 mod threads;

@@ -24,6 +24,7 @@ use crate::conn::{self, AcceptBalancer, Connections};
 use crate::context::LoopState;
 use crate::http::Gateway;
 use crate::runtime::{CpuClock, wall_clock};
+use crate::stopwatch::Stopwatch;
 use crate::tls::{self, ConnectionKind, TlsConfigs, TlsFiles};
 
 /// How often a frontend thread adds its counts to the shared metrics, and checks that the replica thread runs.
@@ -119,11 +120,15 @@ impl FrontendThread {
         if self.is_resuming.get() {
             self.is_resuming.set(!dispatcher.resume(now, &mut view.pin())?);
         }
+        let stopwatch = Stopwatch::start(view.scheduler());
         dispatcher.serve_view(now, view)?;
+        stopwatch.stop(view.scheduler());
 
         let connections = &self.handler.connections;
         connections.flush(&mut state)?;
+        let stopwatch = Stopwatch::start(state.store.scheduler());
         connections.flush_streams(&mut state)?;
+        stopwatch.stop(state.store.scheduler());
 
         let LoopState { store: view, dispatcher } = &mut *state;
         let wakeup = dispatcher.finish_view_iteration(now, view);

@@ -28,6 +28,7 @@ use crate::context::{LoopState, ThreadContext};
 use crate::disk_io::{BlockingIo, DiskIo, WalIo};
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
+use crate::stopwatch::Stopwatch;
 use crate::tasks::{Readiness, ReplicaMonitor, ServiceJobs};
 use crate::tls::TlsConnector;
 use crate::transport::{Transport, TransportConfig, TransportDeps};
@@ -215,7 +216,9 @@ impl ReplicaThread {
     /// Continues the streamed responses, and returns when the next iteration is due.
     fn finish_iteration(&self) -> Result<Wakeup, Fatal> {
         let (mut state, connections) = (self.context().state.borrow_mut(), &self.handler.connections);
+        let stopwatch = Stopwatch::start(state.store.scheduler());
         connections.flush_streams(&mut state)?;
+        stopwatch.stop(state.store.scheduler());
         let LoopState { store: replica, dispatcher } = &mut *state;
         self.frontend_queues.send_responses(dispatcher);
         let has_batches = self.frontend_queues.prepare_to_sleep(dispatcher);
@@ -246,19 +249,23 @@ impl ReplicaThread {
         if self.is_tracing {
             replica.writes_mut().begin_traced_iteration(now);
         }
+        let stopwatch = Stopwatch::start(replica.scheduler());
         dispatcher.advance_replica(now, replica)?;
         if self.is_tracing {
             replica.writes_mut().end_traced_iteration(Instant::now());
         }
         self.context().metrics.on_replica_advanced(now, replica);
         self.peers.send_messages(now, replica);
+        stopwatch.stop(replica.scheduler());
         if let applied @ 1.. = replica.published().index - published_before {
             let completed = pending_before.saturating_sub(replica.writes().pending_count());
             self.peers.on_applied(now, completed as u64 == applied);
         }
 
         self.monitor.observe(now, replica);
+        let stopwatch = Stopwatch::start(replica.scheduler());
         dispatcher.serve_replica(now, replica)?;
+        stopwatch.stop(replica.scheduler());
 
         // Start the work that runs outside this loop.
         self.service_jobs.start_pending(dispatcher);

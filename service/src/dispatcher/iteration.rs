@@ -81,6 +81,7 @@ impl Dispatcher {
         self.open.charge_partial_response(replica);
         self.serve_reads(now, replica)?;
         while let Some(event) = replica.poll_event() {
+            replica.scheduler().discard_sample();
             self.on_event(now, event, replica)?;
         }
         while let Some(call_key) = self.passwords.poll_displaced() {
@@ -120,6 +121,7 @@ impl Dispatcher {
         let mut pinned = view.pin();
         self.handle_local_input(now, &mut pinned)?;
         while let Some(event) = pinned.poll_event() {
+            pinned.scheduler().discard_sample();
             self.on_event(now, event, &mut pinned)?;
         }
         self.serve_reads(now, &mut pinned)

@@ -468,6 +468,8 @@ fn scans_take_turns_by_client_and_not_by_call() {
         let mut node = Node::new();
         let [offender, other] = [1, 2].map(|host| connect(&mut node, host));
         fill(&mut node, offender, 3000, 1);
+        // Beside a recent write, an iteration has only one turn.
+        node.advance_time(Duration::from_millis(100));
         let scan = pb::RangeRequest { serializable: true, max_mod_revision: 1, ..range("k", "l") };
         let flood = burst(&mut node, offender, RANGE, &[], &scan, 100);
         let list = node.send(other, RANGE, &scan);

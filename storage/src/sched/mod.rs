@@ -8,9 +8,13 @@
 //! [`Task`] then takes its part with [`Scheduler::grant`], reports what it used with [`Scheduler::charge`],
 //! and calls [`Scheduler::set_backlog`] if it could have done more. Finally the loop sleeps until
 //! [`Scheduler::next_wakeup`].
+//!
+//! The tasks only estimate their work. A driver that has a clock corrects the estimates by timing parts of its
+//! iterations, between [`Scheduler::begin_sample`] and [`Scheduler::end_sample`].
 
 mod bucket;
 mod budget;
+mod costs;
 mod policy;
 #[cfg(test)]
 mod tests;
@@ -20,17 +24,20 @@ use std::time::{Duration, Instant};
 use crate::seeded;
 pub use bucket::TokenBucket;
 pub use budget::Budget;
-pub use policy::{BYTES_PER_UNIT, Class, Policy, QUANTUM, Share, Task, WriteLoad};
+use costs::Costs;
+pub use policy::{BYTES_PER_UNIT, Class, Policy, QUANTUM, Share, Task, UNIT_NANOS, WriteLoad};
 
-/// The load is light while at most this many writes are pending.
-const LIGHT_WRITES_MAX: usize = 4;
+/// The load is heavy while more than this many writes are pending on average.
+const LIGHT_WRITES_MAX: f32 = 4.0;
 
 /// How long the load stays light after a write was pending, in expectation of the next one.
 const LIGHT_DURATION: Duration = Duration::from_millis(20);
 
-/// How long the load stays heavy. Heavy load also has moments with few writes, and yielding in each of them
-/// cost the Kubernetes benchmark 40 % of its throughput.
-const HEAVY_DURATION: Duration = Duration::from_millis(250);
+/// The time over which the pending writes are averaged.
+///
+/// Heavy load also has moments with few writes, and yielding in each of them cost the Kubernetes benchmark 40 % of its
+/// throughput. Light load also has moments with many, and longer slices would then keep those writes pending.
+const AVERAGE_DURATION: Duration = Duration::from_millis(250);
 
 /// Under light load, a limited class saves up its tokens for this many milliseconds while a write is pending,
 /// so that it works mostly between the writes. Its bucket holds twice as much, so a late timer loses nothing.
@@ -84,9 +91,14 @@ pub struct Scheduler {
     /// The start of the current iteration.
     now: Option<Instant>,
     load: WriteLoad,
-    /// When the load changes to the next lower one, unless more writes arrive.
-    load_until: Option<Instant>,
+    /// The start of the last iteration in which a write was pending.
+    written_at: Option<Instant>,
     pending_writes: usize,
+    /// The moving average of `pending_writes` over time.
+    average_writes: f32,
+    /// Whether background work had a backlog when the current iteration began.
+    had_background_work: bool,
+    costs: Costs,
     classes: [ClassState; Class::ALL.len()],
     /// The units that each task has used in this iteration, less the assists that it has received.
     task_used: [i64; Task::ALL.len()],
@@ -99,8 +111,11 @@ impl Scheduler {
             policy,
             now: None,
             load: WriteLoad::Idle,
-            load_until: None,
+            written_at: None,
             pending_writes: 0,
+            average_writes: 0.0,
+            had_background_work: false,
+            costs: Costs::new(),
             classes: [ClassState { tokens: TokenBucket::FULL, ..ClassState::default() }; _],
             task_used: [0; _],
         }
@@ -110,8 +125,12 @@ impl Scheduler {
     /// report its backlog again.
     pub fn begin(&mut self, now: Instant, pending_writes: usize) {
         let elapsed = self.now.replace(now).map_or(Duration::ZERO, |at| now.saturating_duration_since(at));
-        self.pending_writes = pending_writes;
-        self.update_load(now);
+        self.update_load(now, elapsed, pending_writes);
+        self.had_background_work = self.has_background_work();
+        if pending_writes > 0 {
+            // No task is charged for proposing them.
+            self.discard_sample();
+        }
         self.task_used = [0; _];
         for class in Class::ALL {
             let (share, threshold) = (self.share(class), self.threshold(class));
@@ -151,15 +170,15 @@ impl Scheduler {
     /// Returns the number of steps that `task` may still take in this iteration; see [`Task::step_units`].
     #[inline]
     pub fn grant(&self, task: Task) -> Budget {
-        Budget(self.available(task).div_ceil(task.step_units()))
+        Budget(self.costs.steps_in(task, self.available(task)))
     }
 
     /// Records that `task` has taken `steps` steps of its [`Scheduler::grant`].
     #[inline]
     pub fn charge(&mut self, task: Task, steps: u32) {
         // The grant was rounded up to whole steps, which must not look like an overrun.
-        let (units, available) = (steps.saturating_mul(task.step_units()), self.available(task));
-        let is_within_grant = units.saturating_sub(available) < task.step_units();
+        let (units, available) = (self.units_of(task, steps), self.available(task));
+        let is_within_grant = units <= available || steps <= self.costs.steps_in(task, available);
         self.record(task, units, if is_within_grant { units.min(available) } else { units });
     }
 
@@ -179,7 +198,7 @@ impl Scheduler {
     /// before it runs again. Work that could not wait while its class was paused is not repaid, because a
     /// steady supply of such work would pause the other tasks of the class for ever.
     pub fn charge_bytes(&mut self, task: Task, bytes: usize) {
-        let units = u32::try_from(bytes.div_ceil(BYTES_PER_UNIT)).unwrap_or(u32::MAX);
+        let units = self.costs.correct(task, bytes.div_ceil(BYTES_PER_UNIT) as u64);
         self.record(task, units, units.min(self.available(task)));
     }
 
@@ -196,9 +215,32 @@ impl Scheduler {
     /// be called once per iteration.
     #[inline]
     pub fn assist(&mut self, steps: u32) {
-        let units = steps.saturating_mul(Task::Reclaim.step_units()).min(self.policy.assist_max);
+        let units = self.units_of(Task::Reclaim, steps).min(self.policy.assist_max);
         self.classes[Class::Maintenance as usize].granted += units;
         self.task_used[Task::Reclaim as usize] -= i64::from(units);
+    }
+
+    /// Begins a part of the iteration that the driver times, unless no background work is in progress. Returns whether
+    /// the driver should do so, and call [`Scheduler::end_sample`].
+    #[inline]
+    pub fn begin_sample(&mut self) -> bool {
+        let is_wanted = self.had_background_work || self.has_background_work();
+        if is_wanted {
+            self.costs.begin_sample();
+        }
+        is_wanted
+    }
+
+    /// Reports that the current sample includes work for which no task is charged.
+    #[inline]
+    pub fn discard_sample(&mut self) {
+        self.costs.discard_sample();
+    }
+
+    /// Reports that the work since [`Scheduler::begin_sample`] took `elapsed`. Later grants of the tasks that did it
+    /// have fewer steps if it took longer than it was charged, and more otherwise.
+    pub fn end_sample(&mut self, elapsed: Duration) {
+        self.costs.end_sample(elapsed);
     }
 
     /// Reports whether `task` has work that lacks only a budget. Work that waits for a load or for a client
@@ -264,16 +306,31 @@ impl Scheduler {
         std::mem::take(&mut self.classes[class as usize].unreported)
     }
 
-    /// The one test for whether writes are active.
-    fn update_load(&mut self, now: Instant) {
-        let has_expired = self.load_until.is_none_or(|until| now >= until);
-        if self.pending_writes > LIGHT_WRITES_MAX {
-            (self.load, self.load_until) = (WriteLoad::Heavy, Some(now + HEAVY_DURATION));
-        } else if self.pending_writes > 0 && (has_expired || self.load != WriteLoad::Heavy) {
-            (self.load, self.load_until) = (WriteLoad::Light, Some(now + LIGHT_DURATION));
-        } else if has_expired {
-            (self.load, self.load_until) = (WriteLoad::Idle, None);
+    #[inline]
+    fn has_background_work(&self) -> bool {
+        self.classes[Class::Bulk as usize..].iter().any(|state| state.backlog != 0)
+    }
+
+    /// The one test for whether writes are active. The previous number of pending writes has lasted for `elapsed`.
+    fn update_load(&mut self, now: Instant, elapsed: Duration, pending_writes: usize) {
+        let before = std::mem::replace(&mut self.pending_writes, pending_writes) as f32;
+        self.average_writes +=
+            (before - self.average_writes) * elapsed.div_duration_f32(AVERAGE_DURATION).min(1.0);
+        if pending_writes > 0 {
+            self.written_at = Some(now);
         }
+        self.load = if self.written_at.is_none_or(|at| now >= at + LIGHT_DURATION) {
+            WriteLoad::Idle
+        } else if self.average_writes > LIGHT_WRITES_MAX {
+            WriteLoad::Heavy
+        } else {
+            WriteLoad::Light
+        };
+    }
+
+    #[inline]
+    fn units_of(&self, task: Task, steps: u32) -> u32 {
+        self.costs.correct(task, u64::from(steps) * u64::from(task.step_units()))
     }
 
     fn share(&self, class: Class) -> Share {
@@ -298,6 +355,7 @@ impl Scheduler {
     /// Records `units` of work, of which `counted` belong to this iteration.
     #[inline]
     fn record(&mut self, task: Task, units: u32, counted: u32) {
+        self.costs.on_charged(task, units);
         let (state, task_used) =
             (&mut self.classes[task.class() as usize], &mut self.task_used[task as usize]);
         let unused_assist = (-*task_used).max(0) as u64;

@@ -1,5 +1,8 @@
 //! The kinds of work, their classes, and the table of shares.
 
+/// The time that one unit of work stands for, in nanoseconds.
+pub const UNIT_NANOS: u32 = 100;
+
 /// The number of bytes that can be encoded and sent, or read from the page cache, for one unit of work.
 pub const BYTES_PER_UNIT: usize = 64;
 
@@ -100,7 +103,13 @@ impl Task {
         }
     }
 
-    /// Returns the units that one step of the task's `Budget` costs. A step of reclaim or of a client
+    /// Returns whether the cost of the task's work is corrected by measured times. The other tasks are never paused,
+    /// or cause work that is done later or on another thread.
+    pub const fn is_calibrated(self) -> bool {
+        !matches!(self.class(), Class::Foreground) && !matches!(self, Task::Scrub | Task::Trim)
+    }
+
+    /// Returns the estimated units of one step of the task's `Budget`. A step of reclaim or of a client
     /// snapshot takes about a microsecond.
     #[inline]
     pub const fn step_units(self) -> u32 {
@@ -116,7 +125,7 @@ pub enum WriteLoad {
     Idle,
     /// Writes arrive one or a few at a time. Their latency matters most, and there are gaps between them.
     Light,
-    /// Many writes have been pending at once. There are no gaps, so the classes divide the thread's time.
+    /// Many writes have been pending for some time. There are no gaps, so the classes divide the thread's time.
     Heavy,
 }
 

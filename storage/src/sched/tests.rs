@@ -43,17 +43,72 @@ fn idle_scheduler_requests_no_wakeup() {
     assert_eq!(scheduler.next_wakeup(), Wakeup::Never, "a backlog must be reported in every iteration");
 }
 
+/// Returns the load at the end of each of the `periods`, which are a number of milliseconds and of pending writes.
+fn loads<const N: usize>(periods: [(u32, usize); N]) -> [WriteLoad; N] {
+    let (mut now, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    periods.map(|(millis, writes)| {
+        for _ in 0..millis {
+            now += Duration::from_millis(1);
+            scheduler.begin(now, writes);
+        }
+        scheduler.load()
+    })
+}
+
 #[test]
 fn heavy_load_outlasts_moments_with_few_writes() {
-    let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
-    let loads = [(0, 0), (1, 4), (20, 0), (21, 0), (30, 5), (40, 1), (279, 0), (280, 1), (300, 0)].map(
-        |(millis, writes)| {
-            scheduler.begin(start + Duration::from_millis(millis), writes);
-            scheduler.load()
-        },
-    );
     use WriteLoad::{Heavy, Idle, Light};
-    assert_eq!(loads, [Idle, Light, Light, Idle, Heavy, Heavy, Heavy, Light, Idle]);
+    assert_eq!(loads([(1, 0), (900, 4), (19, 0), (1, 0)]), [Idle, Light, Light, Idle]);
+    assert_eq!(loads([(5, 500), (10, 0), (100, 1), (500, 1)]), [Heavy, Heavy, Heavy, Light]);
+}
+
+/// Regression test: five pending writes made the slices up to 16 times longer, which kept writes pending.
+#[test]
+fn light_load_outlasts_moments_with_many_writes() {
+    assert_eq!(loads([(900, 1), (30, 15), (100, 1)]), [WriteLoad::Light; 3]);
+}
+
+/// Regression test: a snapshot took 70 % of the thread, because its steps took three times their estimate.
+#[test]
+fn measured_time_keeps_a_task_to_its_share_however_wrong_its_estimates_are() {
+    for real_nanos in [60, 100, 300, 700] {
+        let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+        let (mut now, mut busy) = (start, Duration::ZERO);
+        while now < start + Duration::from_secs(2) {
+            scheduler.begin(now, 1);
+            let is_timed = scheduler.begin_sample();
+            let steps = scheduler.run(Task::ClientSnapshot, |budget| std::mem::take(&mut budget.0));
+            let took = Duration::from_nanos(real_nanos) * steps * Task::ClientSnapshot.step_units();
+            if is_timed {
+                scheduler.end_sample(took);
+            }
+            scheduler.set_backlog(Task::ClientSnapshot, true);
+            assert!(scheduler.used(Class::Maintenance) <= 1024);
+            (now, busy) = (now + took + SHORT, busy + took);
+            if let Wakeup::At(at) = scheduler.next_wakeup() {
+                now = now.max(at);
+            }
+        }
+        assert!((480..=520).contains(&busy.as_millis()), "{busy:?} at {real_nanos} ns per unit");
+    }
+}
+
+#[test]
+fn time_of_other_work_is_not_attributed_to_a_task() {
+    let disturbances: [fn(&mut Scheduler, Instant); 3] = [
+        |scheduler, now| scheduler.begin(now, 1),
+        |scheduler, _| scheduler.discard_sample(),
+        |scheduler, _| scheduler.charge(Task::Apply, 2000),
+    ];
+    for disturb in disturbances {
+        let (now, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+        scheduler.set_backlog(Task::Scan, true);
+        assert!(scheduler.begin_sample());
+        disturb(&mut scheduler, now);
+        scheduler.charge(Task::Scan, 1000);
+        scheduler.end_sample(Duration::from_secs(1));
+        assert_eq!(scheduler.units_of(Task::Scan, 1000), 1000);
+    }
 }
 
 #[test]
@@ -104,15 +159,17 @@ fn work_that_is_done_without_a_grant_does_not_starve_its_class() {
 /// Regression test: under saturation, 235 of 280 clients waited for list pages while the others ran unhindered.
 #[test]
 fn every_waiting_call_gets_a_turn_up_to_the_maximum_of_its_class() {
-    let (now, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
-    scheduler.begin(now, 500);
+    let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
+    let now = start + AVERAGE_DURATION;
+    [start, now].into_iter().for_each(|at| scheduler.begin(at, 500));
     for (calls, units) in [(1, 4096), (20, 20 * QUANTUM), (999, 65536), (0, 4096)] {
         scheduler.set_waiting_calls(Task::Stream, calls);
         scheduler.begin(now, 500);
         assert_eq!(scheduler.grant(Task::Stream), Budget(units), "{calls} calls");
     }
     scheduler.set_waiting_calls(Task::Stream, 999);
-    scheduler.begin(now + HEAVY_DURATION, 1);
+    scheduler.set_pending_writes(1);
+    scheduler.begin(now + AVERAGE_DURATION, 1);
     assert_eq!(scheduler.grant(Task::Stream), Budget(1024), "a lone writer is still protected");
 }
 
