@@ -67,7 +67,7 @@ impl Replica {
         // leader.
         self.track_leadership(now);
         self.writes.on_durable(now, self.shared.log.durable());
-        self.leases.propose_due(now, &self.shared, &mut self.writes);
+        self.leases.propose_due(now, &mut self.shared, &mut self.writes);
         self.space.advance(now, self.integrity.is_hashing(), &mut self.shared, &mut self.writes);
         self.propose_batch(now);
         self.apply(now)?;
@@ -88,6 +88,7 @@ impl Replica {
         self.shared.scheduler.set_pending_writes(pending_writes);
         let can_apply = self.shared.can_apply();
         self.shared.scheduler.set_backlog(Task::Apply, can_apply);
+        self.leases.report_backlog(&mut self.shared);
         self.retention.report_backlog(&mut self.shared);
         self.integrity.report_backlog(&mut self.shared.scheduler);
         Ok(())
@@ -133,6 +134,9 @@ impl Replica {
         }
         retention.trim_log(now, shared, snapshot_sender, space, peers);
         let lease_timer = leases.handle_timeout(now, &mut shared.events);
+        if shared.mode() == Mode::Serving {
+            leases.report_backlog(shared);
+        }
         let wal_timer = shared.log.wal_mut().poll_timer(now);
         let wakeup = if let Wakeup::At(at) = self.next_wakeup() { Some(at.max(now)) } else { None };
         let timers = [wal_timer, wakeup, self.integrity.next_timeout(now), Some(lease_timer)];
@@ -142,7 +146,7 @@ impl Replica {
     /// Returns when the driver must run the next iteration if no input arrives, apart from the timers of
     /// [`Replica::handle_timeout`].
     ///
-    /// That is at once when a budget ran out, when leases are due to be revoked, or when a request that was
+    /// That is at once when a budget ran out, or when a request that was
     /// served after the outputs were drained has started a load or produced an event.
     pub fn next_wakeup(&self) -> Wakeup {
         let shared = &self.shared;

@@ -313,3 +313,27 @@ fn only_answers_that_need_a_permission_wait_for_an_unapplied_change_that_can_aff
         assert_eq!(cluster.nodes[0].renewed(client, renewals), [(1, 60)]);
     }
 }
+
+#[test]
+fn leases_expire_without_a_fixed_rate_but_not_under_a_corrupt_alarm() {
+    let mut node = Node::new();
+    let client = node.connect(WINDOW);
+    (1..=3000).for_each(|id| _ = node.grant_lease(client, id, 2).unwrap());
+    let set_alarm = |node: &mut Node, action: pb::alarm_request::AlarmAction| {
+        let request =
+            pb::AlarmRequest { action: action.into(), member_id: 8, alarm: pb::AlarmType::Corrupt.into() };
+        node.call::<pb::AlarmResponse>(client, "/etcdserverpb.Maintenance/Alarm", &request).unwrap();
+    };
+    set_alarm(&mut node, pb::alarm_request::AlarmAction::Activate);
+    let index = node.replica.published().index;
+    node.run_for_seconds(10);
+    assert_eq!(node.replica.published().index, index);
+    let started_at = node.now;
+    set_alarm(&mut node, pb::alarm_request::AlarmAction::Deactivate);
+    assert_eq!(node.leases(client), [0; 0]);
+    assert!(
+        node.now < started_at + Duration::from_millis(300),
+        "{:?} of simulated time",
+        node.now - started_at
+    );
+}

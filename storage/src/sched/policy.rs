@@ -53,6 +53,8 @@ pub enum Task {
     Scan,
     /// Sending the rest of large responses, and serving watch streams that are behind.
     Stream,
+    /// Finding expired leases and proposing their revocations.
+    LeaseExpiry,
     /// Sending a Raft snapshot to a follower.
     RaftSnapshot,
     /// Freeing the space of compacted revisions.
@@ -71,13 +73,14 @@ pub enum Task {
 
 impl Task {
     /// Every task, in the order of its discriminant.
-    pub const ALL: [Task; 13] = [
+    pub const ALL: [Task; 14] = [
         Task::Apply,
         Task::WatchMatch,
         Task::Send,
         Task::InlineRead,
         Task::Scan,
         Task::Stream,
+        Task::LeaseExpiry,
         Task::RaftSnapshot,
         Task::Reclaim,
         Task::CompactionHash,
@@ -92,7 +95,7 @@ impl Task {
     pub const fn class(self) -> Class {
         match self {
             Task::Apply | Task::WatchMatch | Task::Send | Task::InlineRead => Class::Foreground,
-            Task::Scan | Task::Stream => Class::Bulk,
+            Task::Scan | Task::Stream | Task::LeaseExpiry => Class::Bulk,
             Task::RaftSnapshot => Class::Recovery,
             Task::Reclaim
             | Task::CompactionHash
@@ -106,7 +109,8 @@ impl Task {
     /// Returns whether the cost of the task's work is corrected by measured times. The other tasks are never paused,
     /// or cause work that is done later or on another thread.
     pub const fn is_calibrated(self) -> bool {
-        !matches!(self.class(), Class::Foreground) && !matches!(self, Task::Scrub | Task::Trim)
+        !matches!(self.class(), Class::Foreground)
+            && !matches!(self, Task::LeaseExpiry | Task::Scrub | Task::Trim)
     }
 
     /// Returns the estimated units of one step of the task's `Budget`. A step of reclaim or of a client

@@ -4,7 +4,7 @@
 //! is the leader and has applied all entries of earlier terms. Only a primary renews and expires leases.
 //!
 //! ```text
-//!   granted ──► alive ──► expired ──► queued for revocation ──► revoked
+//!   granted ──► alive ──► expired ──► revocation proposed ──► revoked
 //!                ▲ │         ▲                 │
 //!                └─┘         └─────────────────┘ not revoked in time: retry
 //!              renewed
@@ -16,9 +16,8 @@
 //!
 //! An expired lease cannot be renewed. The renewal waits until the lease has been revoked.
 //!
-//! Expiry is rate limited as in etcd's `server/lease/lessor.go`. A check runs every 500 ms and queues at most
-//! 500 leases, and at most 16 revocations are in flight. If 100,000 leases expire at once, their revocations
-//! are spread out among the other writes.
+//! As in etcd, a check runs every 500 ms. Unlike there, no fixed rate limits it: it takes as many turns of the
+//! scheduler as it needs, and pauses only while [`REVOKES_MAX`] revocations are in flight.
 
 mod checkpoint;
 mod promotion;
@@ -27,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use raft::{ReadRound, Term};
+use storage::sched::Budget;
 use storage::seeded;
 
 pub use checkpoint::LEASE_CHECKPOINT_INTERVAL;
@@ -41,17 +41,15 @@ use promotion::Promotion;
 /// The time between two checks for expired leases.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Maximum number of expired leases that are queued for revocation.
-pub const EXPIRED_MAX: usize = 500;
+/// Maximum number of revocations that have been proposed but have not completed. A client's write can wait for all of
+/// them.
+pub const REVOKES_MAX: usize = 128;
 
-/// Maximum number of revocations that have been proposed but have not completed.
-pub const REVOKES_MAX: usize = 16;
+/// The steps of the budget for examining a lease.
+const EXAMINATION_STEPS: u32 = 4;
 
-/// Maximum number of leases that one check examines.
-const EXAMINED_MAX: usize = 2000;
-
-/// The delay before the next check if a check stopped at [`EXAMINED_MAX`].
-const CHECK_CONTINUE_DELAY: Duration = Duration::from_millis(10);
+/// The steps of the budget for proposing, replicating and applying the revocation of a lease that has one key.
+const REVOCATION_STEPS: u32 = 96;
 
 /// The granted and remaining TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,12 +167,11 @@ pub struct Lessor {
     by_initial_ttl: BTreeSet<(i64, LeaseId)>,
     /// The leases, ordered by the time at which they are next examined. It is empty unless primary.
     check_queue: BTreeSet<(Instant, LeaseId)>,
-    next_check: Instant,
-    /// Expired leases whose revocation has not been proposed yet.
-    expired: VecDeque<LeaseId>,
+    /// The time of the last check. The leases that were due by then are examined.
+    checked_at: Instant,
     /// The number of revocations that have been proposed but have not completed.
     revokes_in_flight: usize,
-    /// The delay before an expired lease that still exists is queued for revocation again.
+    /// The delay before an expired lease that still exists is revoked again.
     retry: Duration,
     /// The promotion that made the lessor primary, or `None` if it is not.
     promotion: Option<Promotion>,
@@ -191,7 +188,7 @@ pub struct Lessor {
 impl Lessor {
     /// Creates a lessor that is not primary from the stored leases.
     ///
-    /// An expired lease that has not been revoked after `retry` is queued for revocation again. `interval` is
+    /// An expired lease that has not been revoked after `retry` is revoked again. `interval` is
     /// the time between lease checkpoints, or `None` to disable them.
     pub fn new(
         leases: impl Iterator<Item = (LeaseId, Lease)>,
@@ -204,8 +201,7 @@ impl Lessor {
             by_initial_ttl: leases.iter().map(|(id, timer)| (timer.initial_ttl(), *id)).collect(),
             leases,
             check_queue: BTreeSet::new(),
-            next_check: now + CHECK_INTERVAL,
-            expired: VecDeque::new(),
+            checked_at: now,
             revokes_in_flight: 0,
             retry,
             promotion: None,
@@ -247,8 +243,6 @@ impl Lessor {
         if let Some(check_at) = timer.check_at {
             self.check_queue.remove(&(check_at, id));
         }
-        // The ID may be granted again, and the new lease must not be revoked in place of this one.
-        self.expired.retain(|&expired| expired != id);
         self.stats.revoked += 1;
         self.waiting.remove(&id).unwrap_or_default()
     }
@@ -283,7 +277,6 @@ impl Lessor {
         self.promotion = None;
         self.reset_checkpoints();
         self.check_queue.clear();
-        self.expired.clear();
         std::mem::take(&mut self.waiting).into_values().flatten().collect()
     }
 
@@ -341,53 +334,45 @@ impl Lessor {
         Some(call)
     }
 
-    /// Checks for expired leases if a check is due. Returns the time at which to call again.
+    /// Begins a check for expired leases if one is due. Returns the time at which to call again.
     pub fn handle_timeout(&mut self, now: Instant) -> Instant {
-        if now >= self.next_check {
-            let more = self.queue_expired(now);
-            self.next_check = now + if more { CHECK_CONTINUE_DELAY } else { CHECK_INTERVAL };
+        if now >= self.checked_at + CHECK_INTERVAL {
+            self.checked_at = now;
         }
-        self.next_check
+        self.checked_at + CHECK_INTERVAL
     }
 
-    /// Queues expired leases for revocation. Returns true if it stopped at [`EXAMINED_MAX`].
-    fn queue_expired(&mut self, now: Instant) -> bool {
-        for _ in 0..EXAMINED_MAX {
-            if self.expired.len() >= EXPIRED_MAX {
-                return false;
-            }
-            let Some(&(check_at, id)) = self.check_queue.first() else { return false };
-            if check_at > now {
-                return false;
-            }
-            let timer = self.leases.get(&id).expect("a queued lease must exist");
-            let expires_at = timer.expires_at.expect("a queued lease must have an expiry time");
-            if expires_at > now {
-                self.set_check_time(id, Some(expires_at));
-            } else {
-                self.set_check_time(id, Some(now + self.retry));
-                self.expired.push_back(id);
-            }
-        }
-        true
-    }
-
-    /// Returns the next expired lease whose revocation should be proposed.
+    /// Continues the check within `budget`, and returns the next expired lease whose revocation should be proposed.
     ///
     /// Returns `None` while [`REVOKES_MAX`] revocations are in flight. The caller must report the outcome of
     /// each one with [`Lessor::on_revoke_completed`].
-    pub fn poll_expired(&mut self) -> Option<LeaseId> {
-        if self.revokes_in_flight == REVOKES_MAX {
-            return None;
+    pub fn poll_expired(&mut self, budget: &mut Budget) -> Option<LeaseId> {
+        while budget.0 > 0 {
+            let id = self.next_to_examine()?;
+            budget.pay(EXAMINATION_STEPS);
+            let timer = self.leases.get(&id).expect("a queued lease must exist");
+            let expires_at = timer.expires_at.expect("a queued lease must have an expiry time");
+            if expires_at <= self.checked_at {
+                budget.pay(REVOCATION_STEPS);
+                self.set_check_time(id, Some(self.checked_at + self.retry));
+                self.revokes_in_flight += 1;
+                return Some(id);
+            }
+            self.set_check_time(id, Some(expires_at));
         }
-        let id = self.expired.pop_front()?;
-        self.revokes_in_flight += 1;
-        Some(id)
+        None
     }
 
-    /// Returns whether [`Lessor::poll_expired`] would return a lease.
-    pub fn has_expired(&self) -> bool {
-        self.revokes_in_flight < REVOKES_MAX && !self.expired.is_empty()
+    /// Returns whether [`Lessor::poll_expired`] has a lease to examine.
+    #[inline]
+    pub fn is_checking(&self) -> bool {
+        self.next_to_examine().is_some()
+    }
+
+    #[inline]
+    fn next_to_examine(&self) -> Option<LeaseId> {
+        let &(check_at, id) = self.check_queue.first()?;
+        (check_at <= self.checked_at && self.revokes_in_flight < REVOKES_MAX).then_some(id)
     }
 
     /// Reports that a revocation requested by [`Lessor::poll_expired`] has completed. `revoked` is whether it

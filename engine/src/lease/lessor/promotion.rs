@@ -14,11 +14,12 @@ use super::{LeaseTimer, Lessor, ttl_duration};
 use crate::caller::Caller;
 use crate::types::LeaseId;
 
-/// The target number of expirations per second when a new leader spreads out expiry times.
-const SPREAD_PER_SECOND: u32 = 750;
+/// The target number of expirations per second when a new leader spreads out expiry times. It is ten times etcd's, as
+/// is the rate at which they can be revoked.
+const SPREAD_PER_SECOND: u32 = 7_500;
 
 /// The minimum number of leases for which a new leader spreads out expiry times.
-const SPREAD_MIN: usize = 1000;
+const SPREAD_MIN: usize = 10_000;
 
 /// The state of the latest promotion.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,5 @@
 //! Tests of the lessor with a simulated clock.
 
-use storage::sched::Budget;
-
 use super::*;
 use crate::caller::CallId;
 
@@ -62,17 +60,21 @@ impl Fixture {
         (checkpoints.iter().map(|checkpoint| (checkpoint.id.0, checkpoint.remaining)).collect(), released)
     }
 
+    fn poll_expired(&mut self) -> Option<LeaseId> {
+        self.lessor.poll_expired(&mut Budget(u32::MAX))
+    }
+
     /// Runs all checks up to and including `ms` and revokes expired leases immediately. Returns the time and
     /// ID of each revocation.
     fn expire_until(&mut self, ms: u64) -> Vec<(u64, i64)> {
         let mut revoked = Vec::new();
         loop {
-            let now = self.lessor.next_check;
+            let now = self.lessor.checked_at + CHECK_INTERVAL;
             if now > self.at(ms) {
                 return revoked;
             }
             self.lessor.handle_timeout(now);
-            while let Some(id) = self.lessor.poll_expired() {
+            while let Some(id) = self.poll_expired() {
                 revoked.push((now.duration_since(self.start).as_millis() as u64, id.0));
                 self.lessor.on_revoked(id);
                 self.lessor.on_revoke_completed(true);
@@ -116,11 +118,11 @@ fn regranted_lease_is_not_revoked_for_its_expired_predecessor() {
     let mut fixture = Fixture::primary();
     fixture.grant(0, 1, 1);
     fixture.lessor.handle_timeout(fixture.at(1000));
-    assert!(fixture.lessor.has_expired());
+    assert!(fixture.lessor.is_checking());
     // The client revokes the lease and grants the ID again before the lessor's revocation is proposed.
     fixture.lessor.on_revoked(LeaseId(1));
     fixture.grant(1000, 1, 5);
-    assert_eq!(fixture.lessor.poll_expired(), None);
+    assert_eq!(fixture.poll_expired(), None);
     assert_eq!(fixture.expire_until(7000), [(6000, 1)]);
 }
 
@@ -136,34 +138,30 @@ fn remaining_ttl_is_truncated_to_whole_seconds() {
 }
 
 #[test]
-fn queued_and_in_flight_revocations_are_limited() {
+fn only_the_revocations_in_flight_limit_a_check() {
     let mut fixture = Fixture::primary();
     (0..1200).for_each(|id| fixture.grant(0, 1 + id, 1));
     let now = fixture.at(1000);
     fixture.lessor.handle_timeout(now);
-    let in_flight: Vec<_> = std::iter::from_fn(|| fixture.lessor.poll_expired()).collect();
-    assert_eq!((in_flight.len(), fixture.lessor.has_expired()), (REVOKES_MAX, false));
+    let in_flight: Vec<_> = std::iter::from_fn(|| fixture.poll_expired()).collect();
+    assert_eq!((in_flight.len(), fixture.lessor.is_checking()), (REVOKES_MAX, false));
     in_flight.into_iter().for_each(|id| drop(fixture.lessor.on_revoked(id)));
     (0..REVOKES_MAX).for_each(|_| fixture.lessor.on_revoke_completed(true));
-    assert!(fixture.lessor.has_expired());
-    let revoked = fixture.expire_until(5000);
-    let at = |ms| revoked.iter().filter(|(when, _)| *when == ms).count();
-    assert_eq!(
-        (at(1500), at(2000), at(2500)),
-        (500, 500, 184),
-        "16 of the 1,200 leases were revoked earlier"
-    );
+    assert!(fixture.lessor.is_checking());
+    assert_eq!(fixture.expire_until(1500).len(), 1200 - REVOKES_MAX);
 }
 
 #[test]
-fn large_check_is_split_into_several_runs() {
+fn large_check_is_split_into_slices() {
     let mut fixture = Fixture::primary();
-    let many = 3 * EXAMINED_MAX as i64;
-    (1..=many).for_each(|id| fixture.grant(0, id, 60));
-    (1..=many).for_each(|id| assert_eq!(fixture.renew(30_000, id), Renewal::Renewed(60)));
-    assert_eq!(fixture.expire_until(60_000 + 20), []);
-    let next = fixture.lessor.check_queue.first().unwrap().0;
-    assert_eq!(next, fixture.at(90_000), "three runs should have examined every lease");
+    (1..=300).for_each(|id| fixture.grant(0, id, 60));
+    (1..=300).for_each(|id| assert_eq!(fixture.renew(30_000, id), Renewal::Renewed(60)));
+    fixture.lessor.handle_timeout(fixture.at(60_000));
+    for _ in 0..3 {
+        assert!(fixture.lessor.is_checking());
+        assert_eq!(fixture.lessor.poll_expired(&mut Budget(100 * EXAMINATION_STEPS)), None);
+    }
+    assert_eq!(fixture.lessor.check_queue.first().unwrap().0, fixture.at(90_000));
 }
 
 #[test]
@@ -172,20 +170,20 @@ fn failed_revocation_is_retried() {
     fixture.grant(0, 1, 1);
     let now = fixture.at(1000);
     fixture.lessor.handle_timeout(now);
-    assert_eq!(fixture.lessor.poll_expired(), Some(LeaseId(1)));
+    assert_eq!(fixture.poll_expired(), Some(LeaseId(1)));
     fixture.lessor.on_revoke_completed(false);
     assert_eq!(fixture.expire_until(60_000), [(8000, 1)]);
     assert_eq!(fixture.lessor.stats().expired, 1);
 }
 
 #[test]
-fn client_revocation_removes_a_lease_from_the_expired_queue() {
+fn client_revocation_removes_a_lease_from_a_check() {
     let mut fixture = Fixture::primary();
     fixture.grant(0, 1, 1);
     let now = fixture.at(1000);
     fixture.lessor.handle_timeout(now);
     fixture.lessor.on_revoked(LeaseId(1));
-    assert_eq!(fixture.lessor.poll_expired(), None);
+    assert_eq!(fixture.poll_expired(), None);
     assert_eq!(fixture.lessor.revokes_in_flight, 0);
 }
 
@@ -220,7 +218,7 @@ fn new_leader_restarts_and_extends_all_ttls() {
 
 #[test]
 fn new_leader_spreads_out_leases_that_would_expire_together() {
-    let stored: Vec<_> = (1..=3000).map(|id| (id, lease(10, 0))).collect();
+    let stored: Vec<_> = (1..=30_000).map(|id| (id, lease(10, 0))).collect();
     let mut fixture = Fixture::with_leases(&stored);
     let start = fixture.start;
     fixture.promote(start);
@@ -229,7 +227,7 @@ fn new_leader_spreads_out_leases_that_would_expire_together() {
         fixture.lessor.check_queue.iter().filter(|(check_at, _)| (from..to).contains(check_at)).count()
     };
     let counts: Vec<_> = (10..17).map(|second| expiring_in(&fixture, second)).collect();
-    assert_eq!(counts, [0, 750, 749, 750, 750, 1, 0]);
+    assert_eq!(counts, [0, 7500, 7499, 7500, 7500, 1, 0]);
 }
 
 #[test]

@@ -182,15 +182,10 @@ impl LeaseExpiry {
         self.lessor.handle_timeout(now)
     }
 
-    /// Returns whether there are expired leases to revoke, or checkpoints that a renewal waits for.
-    pub(super) fn has_writes_due(&self) -> bool {
-        self.lessor.has_expired() || self.lessor.has_pending_clears()
-    }
-
-    /// Returns the next lease to revoke. The outcome must be reported to
+    /// Returns the next lease to revoke, if `budget` suffices to find one. The outcome must be reported to
     /// [`LeaseExpiry::on_revoke_completed`].
-    pub(super) fn poll_expired(&mut self) -> Option<LeaseId> {
-        self.lessor.poll_expired()
+    pub(super) fn poll_expired(&mut self, budget: &mut Budget) -> Option<LeaseId> {
+        self.lessor.poll_expired(budget)
     }
 
     pub(super) fn on_revoke_completed(&mut self, succeeded: bool) {

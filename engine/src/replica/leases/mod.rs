@@ -20,6 +20,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use raft::{Entry, MemberId, Raft};
+use storage::sched::Task;
 use storage::seeded;
 
 use super::event::EventQueue;
@@ -30,7 +31,7 @@ use super::{CallId, Caller, Config, Event, InternalCall, ReadStart};
 use crate::error::ApiError;
 use crate::lease::lessor::{LeaderRound, Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
-use crate::request::{LeaseGrant, Write};
+use crate::request::{AlarmKind, LeaseGrant, Write};
 use crate::response::Response;
 use crate::types::LeaseId;
 pub use authority::Confirmation;
@@ -114,11 +115,14 @@ impl Leases {
 
     /// Admits the revocations of expired leases and the lease checkpoints that are due. The lessor retries
     /// those that are not admitted.
-    pub(super) fn propose_due(&mut self, now: Instant, shared: &SharedState, writes: &mut Writes) {
+    pub(super) fn propose_due(&mut self, now: Instant, shared: &mut SharedState, writes: &mut Writes) {
         if shared.is_stopping {
             return;
         }
-        while let Some(id) = self.expiry.poll_expired() {
+        while self.can_expire(shared)
+            && let Some(id) =
+                shared.scheduler.run(Task::LeaseExpiry, |budget| self.expiry.poll_expired(budget))
+        {
             if !writes.admit_internal(now, InternalCall::LeaseRevoke, &Write::LeaseRevoke(id), shared) {
                 self.on_revoke_completed(false);
             }
@@ -128,6 +132,17 @@ impl Leases {
         {
             self.on_checkpoint_completed(false);
         }
+    }
+
+    /// Reports to the scheduler whether the check for expired leases could continue.
+    pub(super) fn report_backlog(&self, shared: &mut SharedState) {
+        shared.scheduler.set_backlog(Task::LeaseExpiry, self.can_expire(shared));
+    }
+
+    /// Returns whether the check for expired leases has work. Under a CORRUPT alarm, every revocation would be
+    /// replicated and then rejected.
+    fn can_expire(&self, shared: &SharedState) -> bool {
+        self.lessor().is_checking() && !shared.is_stopping && !shared.store.has_alarm(AlarmKind::Corrupt)
     }
 
     pub(super) fn on_revoke_completed(&mut self, has_succeeded: bool) {
@@ -200,7 +215,7 @@ impl Leases {
 
     /// Returns whether another iteration has something to do without further input.
     pub(super) fn has_work(&self, shared: &SharedState) -> bool {
-        (!shared.is_stopping && self.expiry.has_writes_due())
+        (!shared.is_stopping && self.lessor().has_pending_clears())
             || self.lessor().is_promoting()
             || self.forwarder.has_work()
     }

@@ -39,7 +39,8 @@ impl Member {
 
     fn expire(&mut self, now: Instant) {
         self.leases.handle_timeout(now, &mut self.shared.events);
-        self.leases.propose_due(now, &self.shared, &mut self.writes);
+        self.shared.scheduler.begin(now, 0);
+        self.leases.propose_due(now, &mut self.shared, &mut self.writes);
     }
 }
 
