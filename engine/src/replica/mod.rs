@@ -373,6 +373,12 @@ impl Replica {
         self.shared.store.published_auth()
     }
 
+    /// Returns the bytes that the WAL can take before it has to wait for a file that is being created.
+    #[inline]
+    pub fn wal_headroom_bytes(&self) -> u64 {
+        self.shared.log.wal().headroom_bytes()
+    }
+
     /// Returns [`MemberStatus::is_auth_changing`].
     #[inline]
     pub fn is_auth_changing(&self) -> bool {

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use engine::replica::{CheckpointJob, Fatal, Replica, Urgency, Work};
 use service::SYSTEM_CALL_BYTES;
 use storage::disk::nowait::{self, NowaitRead, NowaitReader};
-use storage::disk::{Caching, Durability, FileName, IoPriority, Op, Outcome, Output, Owner, Token};
+use storage::disk::{Caching, Durability, FileName, Op, Outcome, Output, Owner, Token};
 use storage::pager::PagerError;
 use storage::sched::Task;
 
@@ -91,7 +91,10 @@ impl DiskIo {
                     replica.scheduler().charge_bytes(Task::InlineRead, data.len().max(SYSTEM_CALL_BYTES));
                     replica.on_disk(token, Ok(Output::Data(data)))?;
                 }
-                Work::Disk(token, op) if is_wal_write_or_sync(&op) => self.start_wal_op(token, op),
+                Work::Disk(token, op) if is_wal_write_or_sync(&op) => {
+                    self.start_wal_op(token, op);
+                    self.blocking.limiter().on_wal_write(replica.wal_headroom_bytes());
+                }
                 work => self.spawn(Rc::clone(self).run_in_background(work)),
             }
         }
@@ -154,7 +157,6 @@ impl DiskIo {
             _ => (None, true),
         };
         let pending = self.wal.run(op);
-        self.blocking.limiter().on_wal_write();
         self.context.wal_writes_in_flight.update(|count| count + 1);
         self.context.runtime.spawn_eager(async move {
             let outcome = pending.await;
@@ -288,7 +290,7 @@ impl DiskIo {
         metrics.checkpoint_in_flight.set_flag(true);
         let syncs = metrics.backend_commit.clone();
         let write = move || {
-            let (bytes, mut pace) = (Cell::new(0), blocking.limiter().begin_job(IoPriority::Low));
+            let (bytes, mut pace) = (Cell::new(0), blocking.limiter().begin_job());
             let mut disk = SyncTimer::new(blocking.disk(), &bytes, syncs);
             let outcome = job.run(&mut disk, || pace(bytes.take()));
             (job, outcome)

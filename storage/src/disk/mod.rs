@@ -44,7 +44,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-pub use limiter::{IoLimiter, IoPriority};
+pub use limiter::IoLimiter;
 
 pub mod file;
 pub mod lenient;

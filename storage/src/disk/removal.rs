@@ -9,7 +9,7 @@ use std::fs::File;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
-use super::{IoLimiter, IoPriority};
+use super::IoLimiter;
 
 /// The number of bytes freed by each truncation.
 const TRUNCATE_STEP_BYTES: u64 = 1 << 20;
@@ -24,7 +24,7 @@ impl FileDeleter {
         let (sender, files) = channel::<File>();
         let run = move || {
             for file in files {
-                let mut pace = limiter.begin_job(IoPriority::Low);
+                let mut pace = limiter.begin_job();
                 truncate_gradually(&file, || pace(TRUNCATE_STEP_BYTES));
             }
         };

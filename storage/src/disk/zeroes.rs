@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use super::writeback::WritebackFile;
-use super::{BLOCK_SIZE, IoLimiter, IoPriority};
+use super::{BLOCK_SIZE, IoLimiter};
 
 /// The number of bytes per write. A concurrent WAL flush may have to wait for this much data.
-const CHUNK_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// The number of bytes per write after a slow one. On a busy or network-attached disk, small writes would not
+/// The number of bytes per write after a slow one that left no time for a pause. On a busy or network-attached disk, small writes would not
 /// prepare segments as fast as the WAL fills them.
 const LARGE_CHUNK_BYTES: usize = 512 << 10;
 /// A write that takes longer than this counts as slow.
@@ -44,14 +44,15 @@ fn write_chunks(handle: &WritebackFile, len: u64, limiter: &IoLimiter) -> io::Re
     let buffer = vec![0; LARGE_CHUNK_BYTES + BLOCK_SIZE];
     let aligned = &buffer[buffer.as_ptr().align_offset(BLOCK_SIZE)..];
     let (mut at, mut chunk_len) = (0, CHUNK_BYTES);
-    let mut pace = limiter.begin_job(IoPriority::High);
+    let mut pace = limiter.begin_fill(len);
     while at < len {
         let (chunk, started) = (&aligned[..(len - at).min(chunk_len as u64) as usize], Instant::now());
         handle.file.write_all_at(chunk, at)?;
         handle.on_written(chunk.len())?;
         at += chunk.len() as u64;
-        chunk_len = if started.elapsed() > SLOW_WRITE_THRESHOLD { LARGE_CHUNK_BYTES } else { CHUNK_BYTES };
-        pace(chunk.len() as u64);
+        let is_slow = started.elapsed() > SLOW_WRITE_THRESHOLD;
+        let has_paused = pace(chunk.len() as u64);
+        chunk_len = if is_slow && !has_paused { LARGE_CHUNK_BYTES } else { CHUNK_BYTES };
     }
     Ok(())
 }

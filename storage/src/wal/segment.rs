@@ -460,6 +460,14 @@ impl SegmentAllocator {
         self.active.len - self.offset + self.spare_bytes()
     }
 
+    /// Returns the bytes that can certainly be written while a spare is being created. No other spare can become a
+    /// segment in that time.
+    #[inline]
+    pub(super) fn headroom_bytes(&self) -> u64 {
+        let ready = self.active.len - self.offset + self.next.map_or(0, |segment| segment.len);
+        ready.saturating_sub(self.min_segment_bytes)
+    }
+
     /// Returns the total size of the spares and the next segment, in bytes.
     fn spare_bytes(&self) -> u64 {
         let spares: u64 = self.spares.iter().chain(&self.stamped).map(|spare| spare.len).sum();

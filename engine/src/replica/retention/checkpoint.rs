@@ -27,7 +27,7 @@ use crate::types::Revision;
 /// A checkpoint is due when the WAL files take this multiple of `checkpoint_log_bytes`. A block may hold only
 /// one small entry, and each process run starts a new segment. A member that is repeatedly killed before its
 /// first checkpoint would otherwise fill the disk with nearly empty segments.
-const WAL_FILE_BYTES_FACTOR: u64 = 8;
+const WAL_FILE_BYTES_FACTOR: u64 = 4;
 
 /// A running checkpoint becomes urgent when a quarter of the writes that make the next one due have happened.
 const URGENT_DIVISOR: u64 = 4;

@@ -468,6 +468,12 @@ impl Writer {
         self.allocator.needed_bytes()
     }
 
+    /// Returns the bytes that can be written before the WAL has to wait for a file that is being created.
+    #[inline]
+    pub fn headroom_bytes(&self) -> u64 {
+        self.allocator.headroom_bytes()
+    }
+
     /// Returns the amount of preallocated space that has not been written yet, in bytes.
     pub fn preallocated_bytes(&self) -> u64 {
         self.allocator.preallocated_bytes()
