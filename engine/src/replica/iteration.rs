@@ -74,6 +74,7 @@ impl Replica {
         self.advance_membership(now);
 
         let Replica { shared, writes, peers, integrity, retention, snapshot_sender, .. } = self;
+        integrity.hash_compactions(now, retention.is_reclaim_urgent(), shared)?;
         integrity.advance(now, retention.is_checkpointing(), shared, peers, snapshot_sender, writes)?;
         let needed = self.oldest_needed_revision();
         let has_pending_writes = self.writes.pending_count() > 0;

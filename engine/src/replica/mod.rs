@@ -88,6 +88,7 @@ mod retention;
 mod shared;
 mod snapshot;
 mod space;
+mod stagger;
 mod stats;
 mod tokens;
 pub mod view;

@@ -1,13 +1,16 @@
 //! Computes the hash of each compaction in the background, one slice per iteration.
 //!
 //! As in etcd, a compaction has a hash of the records up to its revision. `HashKV` and the corruption check
-//! use it. Reclaim does not free the records of a compaction until its hash is complete.
+//! use it. Reclaim does not free the records of a compaction until its hash is complete, so the members
+//! take turns at both.
 
-use storage::sched::{Scheduler, Task};
+use std::time::Instant;
+
+use storage::sched::Task;
 
 use crate::mvcc::hash::{CompactionHashes, KvHash};
-use crate::replica::cache_miss::CacheLoader;
-use crate::replica::event::EventQueue;
+use crate::replica::shared::SharedState;
+use crate::replica::stagger::Stagger;
 use crate::replica::{Caller, Config, Event, Fatal, WritableStore};
 use crate::types::Revision;
 
@@ -18,12 +21,21 @@ pub(crate) struct CompactionHasher {
     /// Whether hashing waits for a load after a cache miss.
     blocked: bool,
     waiters: Vec<(Revision, Caller)>,
+    stagger: Stagger,
+    /// Whether hashing waited for this member's turn in the last iteration.
+    is_staggered: bool,
 }
 
 impl CompactionHasher {
     pub(crate) fn new(config: &Config) -> CompactionHasher {
         let hashes = CompactionHashes::new(config.kept_rows_bytes_max);
-        CompactionHasher { hashes, blocked: false, waiters: Vec::new() }
+        CompactionHasher {
+            hashes,
+            blocked: false,
+            waiters: Vec::new(),
+            stagger: Stagger::default(),
+            is_staggered: false,
+        }
     }
 
     /// Queues the hash of the compaction at `revision`, which followed the one at `previous`.
@@ -64,18 +76,29 @@ impl CompactionHasher {
         self.blocked = false;
     }
 
-    pub(crate) fn has_work(&self) -> bool {
+    /// Returns whether a hash is pending that does not wait for a load.
+    pub(crate) fn is_hashing(&self) -> bool {
         self.hashes.is_busy() && !self.blocked
     }
 
-    /// Runs one slice of the oldest pending hash.
-    pub(crate) fn advance(
+    /// Returns whether a slice of hashing can run now.
+    pub(crate) fn has_work(&self) -> bool {
+        self.is_hashing() && !self.is_staggered
+    }
+
+    /// Runs one slice of the oldest pending hash. `is_urgent` is whether the space of the compaction is needed.
+    pub(in crate::replica) fn advance(
         &mut self,
-        scheduler: &mut Scheduler,
-        store: &mut WritableStore,
-        loader: &mut CacheLoader,
-        events: &mut EventQueue,
+        now: Instant,
+        is_urgent: bool,
+        shared: &mut SharedState,
     ) -> Result<(), Fatal> {
+        if !self.hashes.is_busy() {
+            self.stagger.reset();
+            return Ok(());
+        }
+        self.is_staggered = !self.stagger.is_turn(now, is_urgent || !self.waiters.is_empty(), shared);
+        let SharedState { scheduler, store, loader, events, .. } = shared;
         if !self.has_work() || scheduler.grant(Task::CompactionHash).0 == 0 {
             return Ok(());
         }
@@ -96,11 +119,11 @@ impl CompactionHasher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::fixtures::client;
+    use crate::replica::tests::fixtures::{client, config};
 
     #[test]
     fn calls_wait_only_for_a_pending_hash() {
-        let mut hasher = CompactionHasher::default();
+        let mut hasher = CompactionHasher::new(&config());
         hasher.on_compaction(Revision::NEVER_COMPACTED, Revision(5));
         assert!(hasher.has_work() && hasher.hash_at(Revision(5)).is_none());
         assert!(hasher.wait_for(Revision(5), client(1)));

@@ -108,7 +108,21 @@ impl Integrity {
         self.checker.oldest_revision().map_or(hashed, |oldest| oldest.min(hashed))
     }
 
-    /// Continues the hashes, the scrub, the corruption check and the verification.
+    /// Continues the hashes of the compactions. `is_urgent` is whether their space is needed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal::Corrupt`] if stored data is corrupt.
+    pub(super) fn hash_compactions(
+        &mut self,
+        now: Instant,
+        is_urgent: bool,
+        shared: &mut SharedState,
+    ) -> Result<(), Fatal> {
+        self.hasher.advance(now, is_urgent, shared)
+    }
+
+    /// Continues the scrub, the corruption check and the verification.
     ///
     /// # Errors
     ///
@@ -125,7 +139,6 @@ impl Integrity {
     ) -> Result<(), Fatal> {
         let Integrity { hasher, checker, verification, scrubber } = self;
         let SharedState { raft, scheduler, store, loader, events, outbox, .. } = shared;
-        hasher.advance(scheduler, store, loader, events)?;
         scrubber.poll(now, scheduler, store, is_checkpointing);
         checker.advance_hash(scheduler, store, loader, outbox)?;
         // Only one local hash can be computed at a time, so a periodic check waits for the verification, and the
@@ -217,10 +230,10 @@ impl Integrity {
         self.verification.has_work()
     }
 
-    /// Returns whether a hash that may hold up reclaim is ready for its next slice.
+    /// Returns whether a hash that may hold up reclaim is pending and does not wait for the disk.
     #[inline]
     pub(super) fn is_hashing(&self) -> bool {
-        self.hasher.has_work() || self.checker.has_work()
+        self.hasher.is_hashing() || self.checker.has_work()
     }
 
     /// Returns when the next read of a running scrub is due.

@@ -32,6 +32,7 @@ impl Member {
         let snapshots = SnapshotSender::new(&self.shared.config, 1);
         for _ in 0..3 {
             self.shared.scheduler.begin(now, 0);
+            self.integrity.hash_compactions(now, false, &mut self.shared)?;
             self.integrity.advance(
                 now,
                 false,

@@ -20,6 +20,8 @@ use storage::wal::EntryId;
 
 use crate::checkpoint_meta::CheckpointMeta;
 use crate::mvcc::CacheMiss;
+use crate::replica::shared::SharedState;
+use crate::replica::stagger::Stagger;
 use crate::replica::view::ViewPublisher;
 use crate::replica::{Config, WritableStore};
 use crate::types::Revision;
@@ -29,8 +31,11 @@ use crate::types::Revision;
 /// first checkpoint would otherwise fill the disk with nearly empty segments.
 const WAL_FILE_BYTES_FACTOR: u64 = 4;
 
-/// A running checkpoint becomes urgent when a quarter of the writes that make the next one due have happened.
-const URGENT_DIVISOR: u64 = 4;
+/// A running checkpoint becomes urgent when this percentage of the writes that make the next one due has happened.
+const URGENT_PERCENT: u64 = 25;
+
+/// A checkpoint no longer waits for this member's turn when this percentage of the writes that make it due has happened.
+const OVERDUE_PERCENT: u64 = 125;
 
 /// How quickly the running checkpoint should be written. PostgreSQL paces its checkpoints by WAL growth in a
 /// similar way.
@@ -113,6 +118,7 @@ pub(crate) struct Checkpointer {
     interval: Option<Duration>,
     /// When `interval` will have passed since the first entry that no checkpoint includes was published.
     due_at: Option<Instant>,
+    stagger: Stagger,
     phase: Phase,
     /// The last entry that the newest durable checkpoint includes.
     durable: EntryId,
@@ -146,6 +152,7 @@ impl Checkpointer {
             dirty_threshold: config.checkpoint_dirty_bytes,
             interval: config.checkpoint_interval,
             due_at: None,
+            stagger: Stagger::default(),
             phase: Phase::Idle,
             durable,
             totals_at_begin: WriteTotals { entries: durable.index, ..WriteTotals::default() },
@@ -168,42 +175,52 @@ impl Checkpointer {
         now >= *self.due_at.get_or_insert(now + interval)
     }
 
-    /// Returns whether a new checkpoint should begin.
+    /// Returns whether a new checkpoint must begin at once.
     pub(crate) fn is_due(&self, status: &CheckpointStatus) -> bool {
         // Reclaim modifies pages even if no entry is applied.
         let is_too_dirty = status.totals.dirty_bytes >= self.dirty_threshold;
         if status.frees_space || is_too_dirty || status.is_idle && status.has_new_hash_parts {
             return true;
         }
+        status.published != self.durable && (status.is_idle || status.is_drained)
+    }
+
+    /// Returns whether the writes have made a checkpoint due, and it need not wait for another member's.
+    pub(in crate::replica) fn is_turn(
+        &mut self,
+        now: Instant,
+        status: &CheckpointStatus,
+        shared: &SharedState,
+    ) -> bool {
+        let has_full_files = status.wal_file_bytes >= WAL_FILE_BYTES_FACTOR * self.bytes_threshold;
         status.published != self.durable
-            && (self.has_grown(status.totals, 1)
-                || status.wal_file_bytes >= WAL_FILE_BYTES_FACTOR * self.bytes_threshold
-                || status.is_idle
-                || status.is_drained)
+            && (has_full_files || self.has_grown(status.totals, 100))
+            && self.stagger.is_turn(now, self.has_grown(status.totals, OVERDUE_PERCENT), shared)
     }
 
     pub(crate) fn urgency(&self, stopping: bool, totals: WriteTotals) -> Urgency {
         if stopping {
             Urgency::Shutdown
-        } else if self.has_grown(totals, URGENT_DIVISOR) {
+        } else if self.has_grown(totals, URGENT_PERCENT) {
             Urgency::High
         } else {
             Urgency::Low
         }
     }
 
-    /// Returns whether the writes since the last checkpoint began have reached a threshold divided by
-    /// `divisor`.
-    fn has_grown(&self, totals: WriteTotals, divisor: u64) -> bool {
+    /// Returns whether the writes since the last checkpoint began have reached `percent` of a threshold.
+    fn has_grown(&self, totals: WriteTotals, percent: u64) -> bool {
         let before = self.totals_at_begin;
         assert!(
             totals.entries >= before.entries && totals.wal_bytes >= before.wal_bytes,
             "the totals went back from {before:?} to {totals:?}"
         );
         let bytes = (totals.wal_bytes - before.wal_bytes).max(totals.put_bytes - before.put_bytes);
-        totals.entries - before.entries >= self.entries_threshold / divisor
-            || bytes >= self.bytes_threshold / divisor
-            || totals.dirty_bytes >= self.dirty_threshold / divisor
+        let reaches =
+            |amount: u64, threshold: u64| amount.saturating_mul(100) >= threshold.saturating_mul(percent);
+        reaches(totals.entries - before.entries, self.entries_threshold)
+            || reaches(bytes, self.bytes_threshold)
+            || reaches(totals.dirty_bytes, self.dirty_threshold)
     }
 
     /// Pins the current version for a checkpoint. The store must be fully published, and `position` must be
@@ -241,6 +258,7 @@ impl Checkpointer {
         self.phase = Phase::AwaitingDurability { job, position };
         self.totals_at_begin = status.totals;
         self.due_at = None;
+        self.stagger.reset();
         Ok(())
     }
 
@@ -326,7 +344,7 @@ impl Checkpointer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::tests::fixtures::{Clock, config, empty_store};
+    use crate::replica::tests::fixtures::{Clock, config, empty_store, follower, shared_state};
 
     const DURABLE: EntryId = EntryId { index: 1000, term: 1 };
 
@@ -344,10 +362,21 @@ mod tests {
     }
 
     #[test]
-    fn checkpoint_is_due_after_enough_entries_when_idle_or_to_free_space() {
+    fn checkpoint_after_enough_entries_waits_for_its_turn_until_it_is_overdue() {
+        let now = Clock::new().at(0);
+        let mut shared = shared_state(config(), follower(), now);
+        shared.scheduler.begin(now, 1);
+        for (id, entries_min) in [(1, 100), (2, 125)] {
+            shared.config.member = raft::MemberId(id);
+            let is_turn = |entries: &u64| checkpointer().is_turn(now, &status_after(*entries), &shared);
+            assert_eq!((0..200).find(is_turn), Some(entries_min));
+        }
+    }
+
+    #[test]
+    fn checkpoint_is_due_at_once_when_idle_or_to_free_space() {
         let checkpointer = checkpointer();
-        assert!(!checkpointer.is_due(&status_after(99)));
-        assert!(checkpointer.is_due(&status_after(100)));
+        assert!(!checkpointer.is_due(&status_after(1)));
         assert!(checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(1) }));
         assert!(!checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(0) }));
         assert!(checkpointer.is_due(&CheckpointStatus { frees_space: true, ..status_after(0) }));

@@ -131,6 +131,7 @@ impl Retention {
                 has_new_hash_parts: is_reclaim_done && reclaim.has_parts_to_save(store.history()),
             };
             if self.checkpointer.is_due(&status)
+                || self.checkpointer.is_turn(now, &status, shared)
                 || self.checkpointer.has_interval_passed(now, status.published)
             {
                 let SharedState { log, store, views, loader, .. } = shared;
@@ -223,6 +224,12 @@ impl Retention {
     /// Returns whether the writes outrun reclaim or the checkpoints, so that they should be delayed.
     pub(super) fn is_outrun(&self, store: &WritableStore) -> bool {
         self.reclaim.is_outrun() || self.checkpointer.is_outrun(store)
+    }
+
+    /// Returns whether the space of the compactions is needed, so that nothing may put off their reclaim.
+    #[inline]
+    pub(super) fn is_reclaim_urgent(&self) -> bool {
+        self.reclaim.is_urgent()
     }
 
     /// Returns the newest compaction for which slow clients get no grace period.

@@ -91,6 +91,8 @@ pub(super) struct ReclaimTask {
     urgent_compaction: Option<Revision>,
     /// Whether reclaim must stay eager until it has finished with `urgent_compaction`.
     is_awaited: bool,
+    /// Whether the database was half full or the disk was nearly full at the last poll.
+    is_short_of_space: bool,
     /// Whether reclaim waits for a load after a cache miss.
     blocked: bool,
     /// Whether the last poll left work to do.
@@ -140,6 +142,12 @@ impl ReclaimTask {
             store.set_reclaim_mode(ReclaimMode::Eager);
             self.unfinished |= was_done && !store.reclaim_state().is_done(revision);
         }
+    }
+
+    /// Returns whether a client waits for the space of a compaction, or the store is short of space.
+    #[inline]
+    pub(super) fn is_urgent(&self) -> bool {
+        self.is_awaited || self.is_short_of_space
     }
 
     pub(super) fn on_loaded(&mut self) {
@@ -194,6 +202,7 @@ impl ReclaimTask {
             self.refill(now, store);
         }
         self.count_work(store);
+        self.is_short_of_space = input.is_half_full || input.is_space_scarce;
         if input.stopping {
             self.unfinished = false;
             return Ok(false);
