@@ -122,7 +122,7 @@ fn background_work_takes_the_whole_thread_when_there_are_no_writes() {
 fn background_work_gets_exactly_its_rate_beside_a_lone_writer_even_if_the_write_is_stuck() {
     let patterns: [fn(Duration) -> usize; 2] = [|at| usize::from(at.as_millis() % 5 == 0), |_| 1];
     for writes in patterns {
-        assert_eq!(run(Policy::DEFAULT, &[Task::Stream], SHORT, writes), [40]);
+        assert_eq!(run(Policy::DEFAULT, &[Task::Stream], SHORT, writes), [30]);
         assert_eq!(run(Policy::DEFAULT, &[Task::Reclaim], SHORT, writes), [25]);
     }
 }
@@ -131,7 +131,7 @@ fn background_work_gets_exactly_its_rate_beside_a_lone_writer_even_if_the_write_
 fn limited_class_waits_for_a_pending_write_and_continues_when_it_completes() {
     let (start, mut scheduler) = (Instant::now(), Scheduler::new(Policy::DEFAULT));
     scheduler.begin(start, 1);
-    scheduler.charge_bytes(Task::Stream, 16_000 * BYTES_PER_UNIT);
+    scheduler.charge_bytes(Task::Stream, 12_000 * BYTES_PER_UNIT);
     scheduler.begin(start + Duration::from_millis(1), 1);
     scheduler.set_backlog(Task::Stream, true);
     assert_eq!((scheduler.grant(Task::Stream), scheduler.grant(Task::Apply)), (Budget(0), Budget(4096)));

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft::{LogIndex, MemberId, Raft, SnapshotMeta, Term};
-use storage::sched::{Scheduler, Task};
+use storage::sched::{BYTES_PER_UNIT, Scheduler, Task};
 use storage::seeded;
 use storage::wal::EntryId;
 
@@ -26,6 +26,9 @@ use crate::replica::{Config, Fatal, WritableStore};
 use crate::snapshot::transfer::chunk::METADATA_TABLES;
 use crate::snapshot::transfer::{SnapshotChunk, SnapshotHeader};
 use crate::types::{Revision, Seq};
+
+/// A small grant shrinks a chunk to no less than this many bytes, because each chunk costs the receiver a write.
+const SLICE_BYTES_MIN: usize = 32 << 10;
 
 /// Maximum number of records to examine for one chunk. After a compaction most may be obsolete, and those add
 /// no bytes.
@@ -267,7 +270,7 @@ impl SnapshotSender {
         outbox: &mut Outbox,
     ) -> Result<(), Fatal> {
         let (mut failed, mut misses) = (Vec::new(), Vec::new());
-        let has_grant = scheduler.grant(Task::RaftSnapshot).0 > 0;
+        let granted_bytes = scheduler.grant(Task::RaftSnapshot).0 as usize * BYTES_PER_UNIT;
         for (&to, transfer) in &mut self.transfers {
             if !raft.is_leader() || transfer.window.has_timed_out(now) {
                 failed.push(to);
@@ -278,10 +281,10 @@ impl SnapshotSender {
                 outbox.send_snapshot(to, transfer.id, SnapshotBody::Probe { meta });
                 seeded!(ResendChunksAfterSilence, transfer.on_repeated_ack(now));
             }
-            if !has_grant || !transfer.can_send() {
+            if granted_bytes == 0 || !transfer.can_send() {
                 continue;
             }
-            match transfer.read_chunk(store) {
+            match transfer.read_chunk(store, granted_bytes) {
                 Ok(chunk) => {
                     assert_eq!(chunk.start(), transfer.next, "transfer {} skips records", transfer.id);
                     let bytes = chunk.encode();
@@ -441,7 +444,11 @@ impl OutgoingTransfer {
     ///
     /// A cache miss is an error only at the first record. A later miss ends the chunk, and recurs for the
     /// next chunk.
-    fn read_chunk(&mut self, store: &WritableStore) -> Result<SnapshotChunk, CacheMiss> {
+    fn read_chunk(
+        &mut self,
+        store: &WritableStore,
+        granted_bytes: usize,
+    ) -> Result<SnapshotChunk, CacheMiss> {
         if self.next == Seq(0) {
             return Ok(SnapshotChunk::Header(self.header.clone()));
         }
@@ -452,7 +459,7 @@ impl OutgoingTransfer {
         };
         let (start, last) = (self.next, self.header.last_seq);
         assert!(start <= last, "a chunk starts at {start}, after the last record, {last}");
-        let full_bytes = self.window.chunk_bytes();
+        let full_bytes = self.window.chunk_bytes().min(granted_bytes.max(SLICE_BYTES_MIN));
         let (mut bytes, mut end, mut examined) = (Vec::with_capacity(full_bytes + full_bytes / 8), start, 0);
         // Copies one run of adjacent records, and returns whether to continue with the next run.
         let mut copy_run = || -> Result<bool, CacheMiss> {
