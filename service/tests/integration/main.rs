@@ -23,6 +23,7 @@ mod gateway;
 mod http_backend;
 mod lease;
 mod local;
+mod maintenance_cost;
 mod member_calls;
 mod members;
 mod memory;

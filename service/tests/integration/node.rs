@@ -91,6 +91,8 @@ pub(crate) struct Node {
     pub holds_passwords: bool,
     /// The lengths of the history reads so far, in bytes.
     pub history_reads: Vec<usize>,
+    /// The total size of the files that the running replica has had filled with zeroes, in bytes.
+    pub zeroed_bytes: u64,
     config: replica::Config,
 }
 
@@ -251,6 +253,7 @@ impl Node {
             output_len_max: 0,
             holds_passwords: false,
             history_reads: Vec::new(),
+            zeroed_bytes: 0,
             config,
         }
     }
@@ -653,6 +656,9 @@ impl Node {
             Work::Disk(token, op) => {
                 if let (Owner::History, Op::Read { len, .. }) = (token.owner, &op) {
                     self.history_reads.push(*len);
+                }
+                if let Op::Create { len, .. } = op {
+                    self.zeroed_bytes += len;
                 }
                 if self.blocked_ops.0 == Some(token.owner) {
                     self.blocked_ops.1.push((token, op));
