@@ -11,6 +11,8 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 source "$here/../suite.sh"
 packages=(storage/etcd3 storage/cacher storage/storagebackend/factory reconcilers registry/generic/registry)
+# Kubernetes needs a recent Go, which an older one then downloads.
+export GOTOOLCHAIN=auto
 
 # Copy the apiserver module, replace the package that starts an embedded etcd with one that starts a process, and
 # let the storage factory log in.
