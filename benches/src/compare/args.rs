@@ -25,7 +25,7 @@ directory on the disk that you want to measure. Restarts use a cold page cache o
 #[derive(Debug, Parser)]
 #[command(name = "compare", bin_name = "cargo xtask bench", after_help = AFTER_HELP)]
 pub struct Args {
-    /// Run only this part; can be repeated (default: all parts except soak, node-leases and cost)
+    /// Run only this part; can be repeated (default: all parts except soak, node-leases, tail and cost)
     #[arg(long = "part", value_name = "PART", value_delimiter = ',')]
     parts: Vec<Part>,
 
@@ -93,7 +93,8 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 30)]
     soak_minutes: u64,
 
-    /// Seconds for which the node-leases part must sustain a rate (default: 300, or 10 with --quick)
+    /// Seconds for which the node-leases part must sustain a rate, and for which the tail part is quiet
+    /// (default: 300, or 10 with --quick)
     #[arg(long, value_name = "N", value_parser = positive::<u64>())]
     sustain_seconds: Option<u64>,
 
@@ -239,7 +240,17 @@ mod tests {
         let names: Vec<_> = parse("").reports().into_iter().map(|(name, _)| name).collect();
         assert_eq!(
             names,
-            ["throughput", "kubernetes", "updates", "idle", "restart", "maintenance", "cluster", "slow-disk"]
+            [
+                "throughput",
+                "kubernetes",
+                "updates",
+                "idle",
+                "restart",
+                "maintenance",
+                "cluster",
+                "slow-disk",
+                "consistent-reads"
+            ]
         );
         assert_eq!(
             parse("--part throughput,idle --label overview").reports(),

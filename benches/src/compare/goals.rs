@@ -3,6 +3,7 @@
 //! The table lists every goal that was measured, whether or not it is met.
 
 use super::cluster::{ALL_MEMBERS_UP, CATCH_UP, FOLLOWER_CATCHING_UP, FOLLOWER_DOWN};
+use super::consistent_reads::{ONE_ENDPOINT, THREE_ENDPOINTS};
 use super::contender::{BASELINE, ETCD, KONTIKI, NO_FSYNC, REDIS, TWO_EXECUTORS};
 use super::idle::{IDLE_CPU, IDLE_MEMORY, LOADED_MEMORY};
 use super::maintenance::{CHECKPOINT, NO_MAINTENANCE, RECLAIM, SNAPSHOT};
@@ -12,6 +13,7 @@ use super::results::{Metric, Results};
 use super::scenario::{HEALTH_CHECK, LIST_PER_KEY, RAW_DISK_WRITE};
 use super::slow_disk::{SLOW_GETS, SLOW_PUTS};
 use super::soak::THIRDS;
+use super::tail::{COMPACTING, DEFRAGMENTING, LISTING, QUIET, REPLACING, SAVING};
 use super::updates::{CLUSTER_UPDATES, UPDATE_MEMORY, UPDATES};
 
 /// A goal for one metric of one Kontiki scenario.
@@ -63,6 +65,14 @@ const VS_BASELINE: Reference = Reference::Server(BASELINE);
 
 /// The goals, in the order in which the report lists them.
 const GOALS: &[Goal] = &[
+    required(QUIET, Metric::P99, VS_ETCD, 1.0 / 8.0),
+    required(COMPACTING, Metric::P99, Reference::Scenario(QUIET), 3.0),
+    required(SAVING, Metric::P99, Reference::Scenario(QUIET), 3.0),
+    required(LISTING, Metric::P99, Reference::Scenario(QUIET), 3.0),
+    required(DEFRAGMENTING, Metric::P99, Reference::Scenario(QUIET), 3.0),
+    required(REPLACING, Metric::P99, Reference::Scenario(QUIET), 5.0),
+    required(ONE_ENDPOINT, Metric::P50, VS_ETCD, 1.0 / 15.0),
+    required(THREE_ENDPOINTS, Metric::P50, VS_ETCD, 1.0 / 15.0),
     required(NODE_LEASES, Metric::Cpu, VS_ETCD, 1.0 / 6.0),
     stretch(NODE_LEASES, Metric::Rate, VS_ETCD, 12.0),
     required(CLUSTER_NODE_LEASES, Metric::Cpu, VS_ETCD, 1.0 / 6.0),
@@ -239,7 +249,8 @@ mod tests {
             let is_in_other_part = goal.scenario.starts_with("3 members: ")
                 || [CHECKPOINT, SNAPSHOT, RECLAIM, IDLE_CPU, THIRDS[2].puts, THIRDS[2].descriptors]
                     .contains(&goal.scenario)
-                || [NODE_LEASES, UPDATES, AFTER_KILL].contains(&goal.scenario);
+                || [NODE_LEASES, UPDATES, AFTER_KILL, ONE_ENDPOINT, THREE_ENDPOINTS].contains(&goal.scenario)
+                || [QUIET, COMPACTING, SAVING, LISTING, DEFRAGMENTING, REPLACING].contains(&goal.scenario);
             assert!(is_in_other_part || throughput_names.contains(&goal.scenario), "{}", goal.scenario);
         }
     }

@@ -98,7 +98,7 @@ fn wait_for_checkpoint(address: SocketAddr) -> io::Result<()> {
 }
 
 /// Downloads a snapshot and discards it, because in production the file would be written on another machine.
-fn download_snapshot(address: SocketAddr) -> io::Result<()> {
+pub(super) fn download_snapshot(address: SocketAddr) -> io::Result<()> {
     use_idle_priority();
     let mut conn = Conn::open(address)?;
     conn.set_read_timeout(MAINTENANCE_TIMEOUT)?;
@@ -124,7 +124,7 @@ fn delete_most_keys(address: SocketAddr) -> Result<i64, Box<dyn Error>> {
 }
 
 /// Compacts at `revision` and defragments. Returns when the disk space has been reclaimed.
-fn compact_and_defragment(address: SocketAddr, revision: i64) -> io::Result<()> {
+pub(super) fn compact_and_defragment(address: SocketAddr, revision: i64) -> io::Result<()> {
     let mut client = Client::open(address)?;
     client.conn().set_read_timeout(MAINTENANCE_TIMEOUT)?;
     let failed = |status| io::Error::other(format!("compaction or defragmentation failed: {status:?}"));

@@ -18,6 +18,7 @@ mod baseline;
 mod chart;
 mod clientv3;
 mod cluster;
+mod consistent_reads;
 mod contender;
 mod cost;
 mod counters;
@@ -36,6 +37,7 @@ mod results;
 mod scenario;
 mod slow_disk;
 mod soak;
+mod tail;
 mod updates;
 mod zookeeper;
 
@@ -74,6 +76,10 @@ pub enum Part {
     Soak,
     /// The highest sustained rate of Kubernetes node heartbeats over mutual TLS (runs only if named).
     NodeLeases,
+    /// Latency of three members at a moderate rate, during each kind of maintenance (runs only if named).
+    Tail,
+    /// Latency of the consistent reads that kube-apiserver answers from its cache.
+    ConsistentReads,
     /// Everything that has a goal relative to --baseline, taken from three other parts (runs only if named).
     Cost,
 }
@@ -86,7 +92,7 @@ impl Part {
 
     /// Returns whether this part runs if the command line names no part.
     fn runs_by_default(self) -> bool {
-        !matches!(self, Part::Soak | Part::NodeLeases | Part::Cost)
+        !matches!(self, Part::Soak | Part::NodeLeases | Part::Tail | Part::Cost)
     }
 
     /// Returns whether `contender` takes part.
@@ -117,6 +123,8 @@ pub fn run_parts(
             Part::Updates => (options.rounds, updates::run_updates),
             Part::Maintenance => (options.rounds, maintenance::run_maintenance),
             Part::Cluster => (options.rounds, cluster::run_cluster),
+            Part::Tail => (options.rounds, tail::run_tail),
+            Part::ConsistentReads => (options.rounds, consistent_reads::run_consistent_reads),
             Part::Idle => (options.idle_rounds, |contender, options, _, results| {
                 idle::run_idle(contender, options, results)
             }),

@@ -72,7 +72,7 @@ fn run_scenario(
         // etcd rejects writes when 5,000 entries are waiting to be applied, so the total stays below that.
         streams: 1_000,
         watch: true,
-        compaction_interval: interval,
+        compaction_interval: Some(interval),
     };
     let mut updates = Updates::open(leader, &plan)?;
     let fixed = |rate| Pace::Fixed { rate, p99_max: P99_MAX };

@@ -111,7 +111,12 @@ impl Report<'_> {
         text += &format!("- Command: `{}`\n", command_line(std::env::args().skip(1)));
 
         let Options { rounds, idle_rounds, soak_minutes, duration, keys, value_len, .. } = *self.options;
-        let has_own_data = |part: &Part| matches!(part, Part::Kubernetes | Part::Updates | Part::NodeLeases);
+        let has_own_data = |part: &Part| {
+            matches!(
+                part,
+                Part::Kubernetes | Part::Updates | Part::NodeLeases | Part::Tail | Part::ConsistentReads
+            )
+        };
         if !self.parts.iter().all(has_own_data) {
             text += &format!("- Data: {keys} random keys of 16 bytes, with values of {value_len} bytes\n");
         }
@@ -130,6 +135,9 @@ impl Report<'_> {
                 keys.min(cost::THROUGHPUT_KEYS_MAX),
                 duration.max(cost::UPDATE_DURATION_MIN).as_secs_f64()
             );
+        }
+        if self.parts.contains(&Part::Tail) {
+            text += &format!("- Tail latency: {keys} objects of {} bytes\n", node_leases::LEASE_LEN);
         }
         if self.parts.contains(&Part::NodeLeases) {
             let seconds = self.options.sustain.as_secs_f64();

@@ -272,7 +272,7 @@ pub(super) fn measure_during<T: Send>(
 }
 
 /// The duration of a plan that is ended by a request count or a callback instead.
-const UNLIMITED: Duration = Duration::from_secs(3600);
+pub(super) const UNLIMITED: Duration = Duration::from_secs(3600);
 
 /// Puts every key once, in random order, and returns the measurement of doing so.
 pub(super) fn fill(running: &RunningServer, options: &Options) -> io::Result<Sample> {

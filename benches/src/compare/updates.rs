@@ -29,7 +29,7 @@ const PLAN: UpdatePlan = UpdatePlan {
     connections: 70,
     streams: 4,
     watch: false,
-    compaction_interval: Duration::from_secs(1),
+    compaction_interval: Some(Duration::from_secs(1)),
 };
 
 const MEMORY_DURATION: Duration = Duration::from_secs(40);
@@ -63,7 +63,7 @@ pub(super) fn run_updates(
     }
     if round == 1 && options.is_selected(UPDATE_MEMORY) {
         let running = contender.start()?;
-        let plan = UpdatePlan { compaction_interval: MEMORY_COMPACTION_INTERVAL, ..PLAN };
+        let plan = UpdatePlan { compaction_interval: Some(MEMORY_COMPACTION_INTERVAL), ..PLAN };
         let mut updates = Updates::open(&running.target(), &plan)?;
         if updates.run(MEMORY_PACE, MEMORY_DURATION)?.kept_up {
             results.add_value(UPDATE_MEMORY, "MB", anonymous_mb(running.server.id())?);

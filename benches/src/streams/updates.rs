@@ -26,9 +26,11 @@ const COMPACT: &str = "/etcdserverpb.KV/Compact";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 /// At a fixed rate, the updates that are due are sent together at this interval. A system call for each
-/// update would take too much CPU time from the server. The wait counts towards the latency.
+/// update would take too much CPU time from the server. The wait counts towards the latency. At a lower rate, each
+/// update is sent when it is due.
 const SEND_INTERVAL: Duration = Duration::from_millis(1);
-/// At a fixed rate, the watch may be behind the responses by the updates of this period.
+/// At a fixed rate, the watch may be behind the responses by the updates of this period, or of the latency
+/// limit if that is longer.
 const WATCH_LAG_MAX: Duration = Duration::from_secs(1);
 /// The number of objects that are created at a time. Thousands would make requests to etcd time out.
 const CREATIONS_IN_FLIGHT: usize = 512;
@@ -54,8 +56,8 @@ pub struct UpdatePlan {
     /// Whether one watcher watches the prefix, with `prev_kv`.
     pub watch: bool,
     /// The time between compactions. Each run begins with one, and each compaction discards the revisions
-    /// that preceded the previous one, as in Kubernetes.
-    pub compaction_interval: Duration,
+    /// that preceded the previous one, as in Kubernetes. `None` means that there are none.
+    pub compaction_interval: Option<Duration>,
 }
 
 /// Determines when updates are sent.
@@ -175,8 +177,22 @@ impl Updates {
     ///
     /// Returns an error if a connection, a request or a comparison fails, or if an event is missing.
     pub fn run(&mut self, pace: Pace, duration: Duration) -> io::Result<Summary> {
+        self.run_until(pace, duration, || false)
+    }
+
+    /// Works like [`Updates::run`], but ends before `duration` as soon as `is_done` returns true.
+    ///
+    /// # Errors
+    ///
+    /// See [`Updates::run`].
+    pub fn run_until(
+        &mut self,
+        pace: Pace,
+        duration: Duration,
+        is_done: impl Fn() -> bool,
+    ) -> io::Result<Summary> {
         let start = Instant::now();
-        let end = start + duration;
+        let mut end = start + duration;
         self.last_input = start;
         let mut latencies = Latencies::default();
         let (mut sent, mut slow) = (0u64, 0u64);
@@ -184,6 +200,9 @@ impl Updates {
         let (mut next_send, mut next_compaction) = (start, start);
         loop {
             let (now, kept_up) = (Instant::now(), self.overload.is_none());
+            if is_done() {
+                end = end.min(now);
+            }
             // Returns the time at which the update after the first `sent` is due, if there is one. Updates
             // that are overdue at the end are still sent, because they have the longest latencies.
             let due = |sent: u64| {
@@ -193,9 +212,11 @@ impl Updates {
                 };
                 (kept_up && due < end).then_some(due)
             };
-            if now >= next_compaction && now < end {
+            if let Some(interval) =
+                self.plan.compaction_interval.filter(|_| now >= next_compaction && now < end)
+            {
                 self.compact()?;
-                next_compaction += self.plan.compaction_interval;
+                next_compaction += interval;
             }
             if pace == Pace::Saturate || now >= next_send {
                 while let Some(due) = due(sent).filter(|due| *due <= now)
@@ -203,7 +224,14 @@ impl Updates {
                 {
                     sent += 1;
                 }
-                next_send = now + SEND_INTERVAL;
+                next_send = match (pace, due(sent)) {
+                    (Pace::Fixed { rate, .. }, Some(due))
+                        if rate * SEND_INTERVAL.as_secs_f64() < 1.0 && due > now =>
+                    {
+                        due
+                    }
+                    _ => now + SEND_INTERVAL,
+                };
             }
             if due(sent).is_none() && self.is_settled() {
                 break;
@@ -212,13 +240,13 @@ impl Updates {
                 latencies.add(latency);
                 slow += u64::from(matches!(pace, Pace::Fixed { p99_max, .. } if latency >= p99_max));
             })?;
-            if let Pace::Fixed { rate, .. } = pace
+            if let Pace::Fixed { rate, p99_max } = pace
                 && kept_up
             {
                 let watch_lag = self.watched.map_or(0, |watched| self.revision.saturating_sub(watched));
                 if slow as f64 > 0.01 * rate * duration.as_secs_f64() {
                     self.overload = Some(Overload::Latency(start.elapsed()));
-                } else if watch_lag as f64 > rate * WATCH_LAG_MAX.as_secs_f64() {
+                } else if watch_lag as f64 > rate * WATCH_LAG_MAX.max(p99_max).as_secs_f64() {
                     self.overload = Some(Overload::WatchLag(start.elapsed()));
                 }
             }

@@ -8,8 +8,8 @@ use kontiki_tests::scenarios::{leases, reclaim, soak};
 
 use crate::report::Report;
 
-/// The server's limit on revocations per second, which is the same as etcd's.
-const REVOCATIONS_PER_SECOND: u64 = 1000;
+/// The revocations per second that the server must reach, which is ten times etcd's fixed rate.
+const REVOCATIONS_PER_SECOND: u64 = 10_000;
 /// The extra delay that the targets for expiry allow for a busy machine.
 const EXPIRY_SLACK: Duration = Duration::from_secs(20);
 /// The time that the target for the first half of the leases allows for granting all of them.
