@@ -20,7 +20,7 @@ const LAGGING: usize = 2;
 /// The rate of a link that carries all that a test sends at once, in bytes per second.
 const UNLIMITED: u64 = 1 << 40;
 
-/// What a member reports: a value, and whether the terms in the header and in `Status` are the new leader's.
+/// A value that a member has returned, and whether the terms in its header and in `Status` are the new leader's.
 type Answer = (String, [bool; 2]);
 
 #[test]

@@ -65,7 +65,7 @@ fn rows() -> impl Iterator<Item = (String, bool, Row)> {
     with("", false).into_iter().chain(with(", with auth", true))
 }
 
-/// Enables authentication, and returns the token of a user who may read and write the keys below [`PREFIX`].
+/// Enables authentication, and returns the token of a user with access to the keys below [`PREFIX`].
 fn enable_auth(leader: SocketAddr) -> Result<Option<String>> {
     let (client, name) = (&mut Client::open(leader)?, || "bench".to_owned());
     add_admin(client, "root")?;
@@ -80,7 +80,10 @@ fn enable_auth(leader: SocketAddr) -> Result<Option<String>> {
     )?;
     call_auth(client, "UserGrantRole", &pb::AuthUserGrantRoleRequest { user: name(), role: name() })?;
     call_auth(client, "AuthEnable", &pb::AuthEnableRequest {})?;
-    Ok(log_in(leader, &name())?.token)
+    let token = log_in(leader, &name())?.token;
+    // An etcd follower can reject a token that it has not applied yet.
+    thread::sleep(5 * ROUND_TRIP);
+    Ok(token)
 }
 
 fn measure(binary: &Binary, duration: Duration) -> Result<Vec<f64>> {

@@ -30,9 +30,12 @@ const (
 	readyLine    = "ready to serve client requests"
 )
 
-// NewTestConfig returns the configuration of a single member with free ports and a temporary data directory.
+// T is the name by which apiserver's helpers refer to a test.
+type T = testing.TB
+
+// newConfig returns the configuration of a single member with free ports and a temporary data directory.
 // Tests may change its fields, but only those that the function arguments reads are passed to the server.
-func NewTestConfig(t testing.TB) *embed.Config {
+func newConfig(t testing.TB) *embed.Config {
 	t.Helper()
 	client, peer := freeURL(t), freeURL(t)
 	config := embed.NewConfig()
@@ -47,10 +50,11 @@ func NewTestConfig(t testing.TB) *embed.Config {
 
 // RunEtcd starts the server and, like the original, returns a client that records its requests. The server is
 // killed when the test ends. If it exits earlier, the test fails.
-func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
+func RunEtcd(t T, changes ...func(*embed.Config)) *kubernetes.Client {
 	t.Helper()
-	if config == nil {
-		config = NewTestConfig(t)
+	config := newConfig(t)
+	for _, change := range changes {
+		change(config)
 	}
 	start(t, arguments(config))
 	tls, err := config.ClientTLSInfo.ClientConfig()
