@@ -70,6 +70,9 @@ pub struct Socket {
     pub conn: ConnId,
     /// The client's end.
     pub client: Connection,
+    /// Whether the thread has run since the client connected. A paused process accepts nothing, so no timer applies
+    /// before that.
+    is_accepted: bool,
     /// Whether the server has had a reason to break off a response or a watch stream on this connection:
     /// it has replaced its store, or has had to reclaim space urgently.
     pub may_be_interrupted: bool,
@@ -128,7 +131,8 @@ impl ServiceThread {
             if self.uses_root_certificate && !matches!(client, ClientId::Hostile(..) | ClientId::Anonymous) {
                 connections.set_client_cert(conn, &ROOT_CERTIFICATE);
             }
-            Socket { conn, client: connect(), may_be_interrupted: false, is_shed: false, is_resumed: false }
+            let (client, is_accepted) = (connect(), false);
+            Socket { conn, client, is_accepted, may_be_interrupted: false, is_shed: false, is_resumed: false }
         });
         &mut socket.client
     }
@@ -187,6 +191,7 @@ impl ServiceThread {
         }
         let mut failed = Vec::new();
         for (client, socket) in &mut self.sockets {
+            socket.is_accepted = true;
             let mut input = socket.client.sent();
             let is_readable = !input.is_empty() && self.dispatcher.connections().wants_input(socket.conn);
             if !std::mem::take(&mut socket.is_resumed) && !is_readable {
@@ -246,7 +251,7 @@ impl ServiceThread {
     pub fn handle_timeouts(&mut self, now: Instant) {
         self.dispatcher.handle_local_timeouts(now);
         let mut failed = Vec::new();
-        for (client, socket) in &self.sockets {
+        for (client, socket) in self.sockets.iter().filter(|(_, socket)| socket.is_accepted) {
             if self.dispatcher.connections_mut().next_timeout(socket.conn).is_some_and(|due| due <= now)
                 && let Err(error) = self.dispatcher.handle_timeout(now, socket.conn)
             {
