@@ -12,7 +12,7 @@ use storage::wal::layout::{HEADER_BYTES, Header};
 
 use super::{is_tail_loss, populate_and_kill};
 use crate::outcome::{Outcome, Summary};
-use crate::world::World;
+use crate::world::{RunError, World};
 
 /// A kind of file, or a part of a file, in which bits are flipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,10 @@ fn flip_bits_in_region(region: Region, flips: u64) -> Summary {
 pub fn bit_flips_for_seed(region: Region, seed: u64, flips: u64) -> Summary {
     let mut summary = Summary::new(region.name());
     let mut world = World::new(seed);
-    let ready = Outcome::run_strict(|| populate_and_kill(&mut world));
+    // Only a member that has written no checkpoint depends on a single meta page.
+    let populate =
+        if (region, seed) == (Region::Meta, 0) { kill_before_checkpoint } else { populate_and_kill };
+    let ready = Outcome::run_strict(|| populate(&mut world));
     if ready != Outcome::Passed {
         summary.add(format!("seed {seed}"), ready);
         return summary;
@@ -94,6 +97,15 @@ pub fn bit_flips_for_seed(region: Region, seed: u64, flips: u64) -> Summary {
         summary.add(format!("seed {seed} bit {bit} of byte {offset} of {file}"), outcome);
     }
     summary
+}
+
+fn kill_before_checkpoint(world: &mut World) -> Result<(), RunError> {
+    world.settings_mut().replay_slowly();
+    world.open()?;
+    world.allow_calls(5);
+    world.run_until_idle()?;
+    world.kill();
+    Ok(())
 }
 
 /// Picks a random bit in a non-zero 4 KiB block of `region` on the selected node's disk.
