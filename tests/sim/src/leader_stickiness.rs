@@ -58,9 +58,11 @@ impl StickinessChecker {
         *contacts = Contacts { paused_until: contacts.paused_until, ..Contacts::default() };
     }
 
-    /// Records that `node` is paused until its clock reads `until`.
+    /// Records that `node` is paused until its clock reads `until`. A shorter pause does not end an earlier one, whose
+    /// timer event has already been postponed.
     pub fn on_pause(&mut self, node: usize, until: Duration) {
-        self.nodes.entry(node).or_default().paused_until = until + TICK;
+        let contacts = self.nodes.entry(node).or_default();
+        contacts.paused_until = contacts.paused_until.max(until + TICK);
     }
 
     /// Records that `node` gets `evidence` against `peer` at `now`. If `raft` follows that peer, its contact with a
