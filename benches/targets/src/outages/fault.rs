@@ -239,8 +239,9 @@ impl Injection {
             closed += listener.incoming().map_while(Result::ok).count();
             thread::sleep(Duration::from_millis(1));
         }
+        // Without the rules, the kernel would stop translating the connections that are already diverted.
         for member in self.peers.iter().chain([&self.addrs]) {
-            configure(member, "delete table ip proxy".into())?;
+            configure(member, "insert rule ip proxy out accept".into())?;
         }
         // A connection that was diverted at the last moment must not be refused.
         listener.set_nonblocking(false)?;

@@ -27,7 +27,7 @@ use kontiki_tests::harness::server::Binary;
 
 use crate::report::Report;
 use fault::output_of;
-use row::{Column, FAULT_DURATION, Figures, Row, parse_numbers};
+use row::{Column, Figures, Row, parse_numbers};
 use table::{Contender, Table};
 
 /// The time between the starts of the first tries, so that their clusters do not all start at once.
@@ -53,6 +53,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     interval_ms: u64,
 
+    /// For outages: the time for which a fault is observed. The default is twice the longest gap that the targets allow
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
+    fault_seconds: u64,
+
     /// Run one try of the first selected row against this server, and print its figures
     #[arg(long, hide = true)]
     single_try: Option<Contender>,
@@ -71,8 +75,8 @@ impl Options {
 pub(crate) fn run_as_child(subject: &Binary, options: &Options) -> Option<Result<()>> {
     let measure = |contender| {
         let binary = if contender == Contender::Etcd { Binary::etcd()? } else { subject.clone() };
-        let interval = Duration::from_millis(options.interval_ms);
-        let figures = single_try::run(&binary, options.selected_rows()?[0], interval)?;
+        let times = [Duration::from_millis(options.interval_ms), Duration::from_secs(options.fault_seconds)];
+        let figures = single_try::run(&binary, options.selected_rows()?[0], times)?;
         println!("{}", figures.0.map(|value| value.to_string()).join(" "));
         Ok(())
     };
@@ -143,6 +147,7 @@ fn run_child(
     let output = Command::new(std::env::current_exe()?)
         .arg(format!("--single-try={contender:?}").to_lowercase())
         .args([format!("--rows={row}"), format!("--interval-ms={}", options.interval_ms)])
+        .arg(format!("--fault-seconds={}", options.fault_seconds))
         .arg("--")
         .args(&subject.flags)
         .stderr(File::create(log)?)
@@ -168,7 +173,7 @@ fn introduction(subject: &Binary, options: &Options) -> Result<String> {
          | Host | Linux {}, {} CPUs |\n\
          | Servers | {}, {} |\n\
          | Tries | {} for each row and server, {} at a time |\n\
-         | Load | A write and a read every {} ms, during {FAULT_DURATION:?} of each fault |\n\n",
+         | Load | A write and a read every {} ms, during {} s of each fault |\n\n",
         output_of(&["date".into(), "+%F".into()])?,
         fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),
         thread::available_parallelism()?,
@@ -177,5 +182,6 @@ fn introduction(subject: &Binary, options: &Options) -> Result<String> {
         options.tries,
         options.jobs,
         options.interval_ms,
+        options.fault_seconds,
     ))
 }

@@ -1,15 +1,14 @@
 //! The rows of the benchmark's table, and the figures that one try of a row yields.
 
 use std::fmt;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 
 use super::fault::Fault;
 
-/// The time for which a fault is observed. It is twice the longest gap that the targets allow.
-pub(super) const FAULT_DURATION: Duration = Duration::from_secs(10);
+/// The value of [`Column::TruthfulReadyz`] if the answers never became right. The sum of two still fits in a `u64`.
+pub(super) const NEVER: u64 = u64::MAX / 2;
 
 /// A fault, and the role that the faulty member has when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +78,7 @@ impl Column {
     pub(super) fn format(self, value: u64) -> String {
         match self {
             Column::FailedRequests | Column::Elections => value.to_string(),
-            Column::TruthfulReadyz if Duration::from_micros(value) >= FAULT_DURATION => "never".to_owned(),
+            Column::TruthfulReadyz if value >= NEVER / 2 => "never".to_owned(),
             _ => format!("{} ms", value / 1000),
         }
     }

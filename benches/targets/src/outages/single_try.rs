@@ -14,7 +14,7 @@ use kontiki_tests::harness::scratch::{Scratch, workspace};
 use kontiki_tests::harness::server::Binary;
 
 use super::fault::Injection;
-use super::row::{FAULT_DURATION, Figures, Row, parse_numbers};
+use super::row::{Figures, NEVER, Row, parse_numbers};
 
 const MEMBERS: usize = 3;
 /// The port at which each member serves `/readyz` without TLS, as under kubeadm.
@@ -34,9 +34,9 @@ fn client_path() -> PathBuf {
     workspace().join("target/clients/outage")
 }
 
-/// Measures `row` once, with a write and a read in every `interval`. The calling thread stays in new
+/// Measures `row` once, with a write and a read in every `interval`, for `duration`. The calling thread stays in new
 /// namespaces. The logs of the client and the members go to the standard error.
-pub(super) fn run(binary: &Binary, row: Row, interval: Duration) -> Result<Figures> {
+pub(super) fn run(binary: &Binary, row: Row, [interval, duration]: [Duration; 2]) -> Result<Figures> {
     let network = Network::bridge()?;
     let scratch = Scratch::new("outage")?;
     let disks = (0..MEMBERS).map(|number| Disk::mount(&scratch.path().join(format!("m{number}"))));
@@ -47,7 +47,7 @@ pub(super) fn run(binary: &Binary, row: Row, interval: Duration) -> Result<Figur
         binary.flags.insert(0, "--kontiki-threads=3".to_owned());
     }
     let mut cluster = Cluster::start_with_tls(&binary, network, scratch.path(), MEMBERS)?;
-    let figures = measure(&mut cluster, &disks, scratch.path(), row, interval);
+    let figures = measure(&mut cluster, &disks, scratch.path(), row, [interval, duration]);
     for member in cluster.members() {
         eprintln!("The log of {}:\n{}", member.name, member.log().join("\n"));
     }
@@ -59,7 +59,7 @@ fn measure(
     disks: &[Disk],
     certificates: &Path,
     row: Row,
-    interval: Duration,
+    [interval, duration]: [Duration; 2],
 ) -> Result<Figures> {
     cluster.wait_applied(0)?;
     let leader = cluster.wait_leader()?;
@@ -73,7 +73,7 @@ fn measure(
     let mut client = Command::new(client_path())
         .args(["-endpoints", &urls.join(","), "-victim", &urls[victim]])
         .args(["-readyz", &format!("http://{metrics}/readyz")])
-        .args(["-interval", &format!("{interval:?}"), "-duration", &format!("{FAULT_DURATION:?}")])
+        .args(["-interval", &format!("{interval:?}"), "-duration", &format!("{duration:?}")])
         .arg("-certificates")
         .arg(certificates)
         .stdin(Stdio::piped())
@@ -94,6 +94,8 @@ fn measure(
     let [writes, reads, events, failed, passes_after, fails_after, serves] = parse_numbers(&result)?;
     let is_ready = serves == 1 && !row.fault.breaks_disk();
     let truthful_after = if is_ready { passes_after } else { fails_after };
+    let truthful_after =
+        if Duration::from_micros(truthful_after) < duration { truthful_after } else { NEVER };
     let elections = term_of(cluster, witness)? - term_before;
     Ok(Figures([writes, reads, events, failed, truthful_after, elections]))
 }
