@@ -94,9 +94,17 @@ pub(super) fn run_tail(
             compaction_interval: None,
         };
         let updates = Updates::open(&target, &plan)?;
-        compact(target.address)?;
+        // etcd keeps working on a compaction for many seconds, which must not count as quiet.
+        compact_and_defragment(target.address, revision(target.address)?)?;
+        rustix::fs::sync();
         thread::sleep(SETTLE_TIME);
-        Phases { cluster, target, updates, options, suffix, results }.run()?;
+        match (Phases { cluster, target, updates, options, suffix, results }).run() {
+            // A failure of another store is recorded in the report and does not abort the remaining rounds.
+            Err(error) if !contender.is_kontiki() => {
+                results.add_outcome("the remaining phases", Err(&error.to_string()))
+            }
+            outcome => outcome?,
+        }
     }
     Ok(())
 }
