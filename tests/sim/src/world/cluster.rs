@@ -247,6 +247,8 @@ impl World {
                     && node.disk.content(FileName::UnverifiedRepair).is_none()
                     && process.threads.iter().all(|thread| !thread.dispatcher.is_suspended())
                     && !process.replica.has_more_work()
+                    // A write whose call has ended with an unknown outcome can still be proposed again.
+                    && process.replica.writes().pending_count() == 0
             })
         };
         let members = self.cluster_nodes();
