@@ -3,6 +3,9 @@
 //! One member receives updates by compare-and-swap and linearizable gets, and serves a watch of the updates. Latency
 //! counts from the time at which a request was due. The clients of this load have real-time priority if that is
 //! allowed, and those of the maintenance have the lowest, because in production they would run on other hosts.
+//!
+//! A low latency is worth little if the maintenance never ends. Two further setups therefore measure only how long it
+//! takes, on an idle cluster and on a saturated one.
 
 use std::error::Error;
 use std::io;
@@ -61,13 +64,19 @@ enum Setup {
     Follower,
     /// The leader, with the settings of a pod on a large host.
     Production,
+    /// The leader, without any load.
+    Idle,
+    /// The leader, with as many updates as it can serve.
+    Saturated,
 }
 
 /// The name of each setup for `--only`, and the text that it adds to the names of the phases.
-const SETUPS: [(Setup, &str, &str); 3] = [
+const SETUPS: [(Setup, &str, &str); 5] = [
     (Setup::Leader, "tail latency on the leader", ""),
     (Setup::Follower, "tail latency on a follower", ", on a follower"),
     (Setup::Production, "tail latency with mutual TLS", ", with mutual TLS, epoll and frontend threads"),
+    (Setup::Idle, "duration of maintenance when idle", ", idle"),
+    (Setup::Saturated, "duration of maintenance when saturated", ", saturated"),
 ];
 
 /// Runs one round of all phases in each selected setup.
@@ -81,9 +90,7 @@ pub(super) fn run_tail(
         let scratch = Scratch::new(&contender.binary.name)?;
         let (cluster, target) = start(contender, &scratch, setup)?;
         let objects = options.keys.min(UPDATED_OBJECTS_MAX);
-        let key = |number| [PREFIX.as_bytes(), &key_bytes(number)].concat();
-        let others = (objects..options.keys).map(|n| op(put(key(n), random_value(n, LEASE_LEN))));
-        bulk::apply(target.address, others)?;
+        write_other_objects(target.address, options)?;
         let plan = UpdatePlan {
             prefix: PREFIX,
             objects: u32::try_from(objects)?,
@@ -98,7 +105,7 @@ pub(super) fn run_tail(
         compact_and_defragment(target.address, revision(target.address)?)?;
         rustix::fs::sync();
         thread::sleep(SETTLE_TIME);
-        match (Phases { cluster, target, updates, options, suffix, results }).run() {
+        match (Phases { cluster, target, updates, options, setup, suffix, results }).run() {
             // A failure of another store is recorded in the report and does not abort the remaining rounds.
             Err(error) if !contender.is_kontiki() => {
                 results.add_outcome("the remaining phases", Err(&error.to_string()))
@@ -106,6 +113,14 @@ pub(super) fn run_tail(
             outcome => outcome?,
         }
     }
+    Ok(())
+}
+
+/// Writes all objects that the load does not update.
+fn write_other_objects(address: SocketAddr, options: &Options) -> Result<(), Box<dyn Error>> {
+    let key = |number| [PREFIX.as_bytes(), &key_bytes(number)].concat();
+    let others = (UPDATED_OBJECTS_MAX..options.keys).map(|n| op(put(key(n), random_value(n, LEASE_LEN))));
+    bulk::apply(address, others)?;
     Ok(())
 }
 
@@ -134,6 +149,7 @@ struct Phases<'a> {
     target: Target,
     updates: Updates,
     options: &'a Options,
+    setup: Setup,
     suffix: &'a str,
     results: &'a mut Results,
 }
@@ -141,15 +157,22 @@ struct Phases<'a> {
 impl Phases<'_> {
     fn run(mut self) -> Result<(), Box<dyn Error>> {
         let (address, &Options { sustain, duration, .. }) = (self.target.address, self.options);
-        self.measure(QUIET, |_| {
-            thread::sleep(sustain);
-            Ok(())
-        })?;
-        self.measure(COMPACTING, |_| {
-            (0..COMPACTIONS).try_for_each(|_| compact(address).map(|()| thread::sleep(COMPACTION_INTERVAL)))
-        })?;
-        self.measure(SAVING, |_| remotely(|| download_snapshot(address)))?;
-        self.measure(LISTING, |_| remotely(|| list_for(address, duration)))?;
+        if matches!(self.setup, Setup::Idle | Setup::Saturated) {
+            self.measure(SAVING, |_| download_snapshot(address))?;
+            // The compaction must have something to free.
+            write_other_objects(address, self.options)?;
+        } else {
+            self.measure(QUIET, |_| {
+                thread::sleep(sustain);
+                Ok(())
+            })?;
+            self.measure(COMPACTING, |_| {
+                (0..COMPACTIONS)
+                    .try_for_each(|_| compact(address).map(|()| thread::sleep(COMPACTION_INTERVAL)))
+            })?;
+            self.measure(SAVING, |_| remotely(|| download_snapshot(address)))?;
+            self.measure(LISTING, |_| remotely(|| list_for(address, duration)))?;
+        }
         self.measure(DEFRAGMENTING, |_| compact_and_defragment(address, revision(address)?))?;
 
         let (leader, clients) = (self.cluster.wait_leader()?, self.cluster.clients());
@@ -159,13 +182,49 @@ impl Phases<'_> {
         self.measure(REPLACING, |cluster| cluster.add(Some(removed)).map_err(io::Error::other))
     }
 
-    /// Runs the load for as long as `task` takes, and records the latencies and the duration.
+    /// Runs `task` beside the load of the setup, and records the results.
     fn measure(
         &mut self,
         name: &str,
         task: impl FnOnce(&mut Cluster) -> io::Result<()>,
     ) -> Result<(), Box<dyn Error>> {
-        let Phases { cluster, target, updates, options, suffix, results } = self;
+        match self.setup {
+            Setup::Idle | Setup::Saturated => self.measure_duration(name, task),
+            Setup::Leader | Setup::Follower | Setup::Production => self.measure_latency(name, task),
+        }
+    }
+
+    /// Records the duration of `task`, and the rate of updates if the setup has any.
+    fn measure_duration(
+        &mut self,
+        name: &str,
+        task: impl FnOnce(&mut Cluster) -> io::Result<()>,
+    ) -> Result<(), Box<dyn Error>> {
+        let Phases { cluster, updates, setup, suffix, results, .. } = self;
+        let (name, processes) = (format!("{name}{suffix}"), cluster::processes(cluster));
+        let (done, started) = (AtomicBool::new(false), Instant::now());
+        let update = || updates.run_until(Pace::Saturate, UNLIMITED, || done.load(Ordering::Relaxed));
+        let (took, updates) = thread::scope(|scope| {
+            let updates = (*setup == Setup::Saturated)
+                .then(|| scope.spawn(|| measure_usage(&processes, &name, update)));
+            let took = task(cluster).map(|()| started.elapsed());
+            done.store(true, Ordering::Relaxed);
+            (took, updates.map(|updates| updates.join().expect("the load does not panic")))
+        });
+        results.add_value(&name.replacen("updates", "duration", 1), "s", took?.as_secs_f64());
+        if let Some(updates) = updates {
+            results.add(&name, updates??);
+        }
+        Ok(())
+    }
+
+    /// Runs the fixed load for as long as `task` takes, and records the latencies and the duration.
+    fn measure_latency(
+        &mut self,
+        name: &str,
+        task: impl FnOnce(&mut Cluster) -> io::Result<()>,
+    ) -> Result<(), Box<dyn Error>> {
+        let Phases { cluster, target, updates, options, suffix, results, .. } = self;
         let (name, processes) = (format!("{name}{suffix}"), cluster::processes(cluster));
         let workload = Workload { method: Method::Get, prefix: PREFIX, keys: options.keys, value_len: 0 };
         let mode = LoadMode::OpenLoop { rate: RATE };
