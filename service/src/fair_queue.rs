@@ -9,7 +9,7 @@ use crate::ids::ClientId;
 /// One first-in, first-out queue for each client that has items. The client whose turn it is is the *current*
 /// one.
 #[derive(Debug)]
-pub(crate) struct FairQueue<T> {
+pub struct FairQueue<T> {
     queues: BTreeMap<ClientId, VecDeque<T>>,
     /// The keys of `queues` in the order of their turns.
     order: VecDeque<ClientId>,
@@ -29,48 +29,48 @@ impl<T> Default for FairQueue<T> {
 
 impl<T> FairQueue<T> {
     /// Returns the number of items.
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.len
     }
 
     /// Returns whether there are no items.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// Returns the number of clients that have items.
-    pub(crate) fn client_count(&self) -> usize {
+    pub fn client_count(&self) -> usize {
         self.order.len()
     }
 
     /// Returns whether `client` has items.
-    pub(crate) fn contains(&self, client: ClientId) -> bool {
+    pub fn contains(&self, client: ClientId) -> bool {
         self.queues.contains_key(&client)
     }
 
     /// Returns the client whose turn it is.
-    pub(crate) fn current(&self) -> Option<ClientId> {
+    pub fn current(&self) -> Option<ClientId> {
         self.order.front().copied()
     }
 
     /// Returns the current client and its oldest item.
-    pub(crate) fn peek(&self) -> Option<(ClientId, &T)> {
+    pub fn peek(&self) -> Option<(ClientId, &T)> {
         let client = self.current()?;
         Some((client, self.queues[&client].front()?))
     }
 
     /// Adds an item after the other items of its client. A client without items gets the last turn.
-    pub(crate) fn push(&mut self, client: ClientId, item: T) {
+    pub fn push(&mut self, client: ClientId, item: T) {
         self.queue_for_new_item(client).push_back(item);
     }
 
     /// Adds an item before the other items of its client.
-    pub(crate) fn push_front(&mut self, client: ClientId, item: T) {
+    pub fn push_front(&mut self, client: ClientId, item: T) {
         self.queue_for_new_item(client).push_front(item);
     }
 
     /// Removes the oldest item of the current client, and ends that client's turn.
-    pub(crate) fn pop(&mut self) -> Option<T> {
+    pub fn pop(&mut self) -> Option<T> {
         let client = self.current()?;
         let item = self.take();
         self.end_turn(client);
@@ -78,12 +78,12 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes the oldest item of the current client, whose turn continues if it has more.
-    pub(crate) fn take(&mut self) -> Option<T> {
+    pub fn take(&mut self) -> Option<T> {
         self.remove(0, VecDeque::pop_front)
     }
 
     /// Ends the turn of `client`, if it is still the current one.
-    pub(crate) fn end_turn(&mut self, client: ClientId) {
+    pub fn end_turn(&mut self, client: ClientId) {
         if self.current() == Some(client) {
             self.order.rotate_left(1);
         }
@@ -91,7 +91,7 @@ impl<T> FairQueue<T> {
 
     /// Removes the newest item of the client that has the most. Among equals, the client whose turn is
     /// furthest away loses. It takes time in proportion to the number of clients.
-    pub(crate) fn remove_from_longest(&mut self) -> Option<T> {
+    pub fn remove_from_longest(&mut self) -> Option<T> {
         let position =
             (0..self.order.len()).max_by_key(|&position| self.queues[&self.order[position]].len())?;
         self.remove(position, VecDeque::pop_back)

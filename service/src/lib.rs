@@ -74,6 +74,7 @@ pub use connections::{
 };
 pub use dispatcher::{ConcurrencyCall, Dispatcher};
 pub use error::RpcError;
+pub use fair_queue::FairQueue;
 pub use ids::{ClientId, ConnId};
 pub use memory::ClientMemory;
 pub use pins::Pin;
