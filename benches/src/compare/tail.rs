@@ -70,6 +70,12 @@ enum Setup {
     Saturated,
 }
 
+impl Setup {
+    fn measures_only_duration(self) -> bool {
+        matches!(self, Setup::Idle | Setup::Saturated)
+    }
+}
+
 /// The name of each setup for `--only`, and the text that it adds to the names of the phases.
 const SETUPS: [(Setup, &str, &str); 5] = [
     (Setup::Leader, "tail latency on the leader", ""),
@@ -97,7 +103,8 @@ pub(super) fn run_tail(
             value_len: LEASE_LEN,
             connections: 1,
             streams: 1_000,
-            watch: true,
+            // The watch expects only the updates of the load.
+            watch: !setup.measures_only_duration(),
             compaction_interval: None,
         };
         let updates = Updates::open(&target, &plan)?;
@@ -157,7 +164,7 @@ struct Phases<'a> {
 impl Phases<'_> {
     fn run(mut self) -> Result<(), Box<dyn Error>> {
         let (address, &Options { sustain, duration, .. }) = (self.target.address, self.options);
-        if matches!(self.setup, Setup::Idle | Setup::Saturated) {
+        if self.setup.measures_only_duration() {
             self.measure(SAVING, |_| download_snapshot(address))?;
             // The compaction must have something to free.
             write_other_objects(address, self.options)?;
@@ -188,9 +195,9 @@ impl Phases<'_> {
         name: &str,
         task: impl FnOnce(&mut Cluster) -> io::Result<()>,
     ) -> Result<(), Box<dyn Error>> {
-        match self.setup {
-            Setup::Idle | Setup::Saturated => self.measure_duration(name, task),
-            Setup::Leader | Setup::Follower | Setup::Production => self.measure_latency(name, task),
+        match self.setup.measures_only_duration() {
+            true => self.measure_duration(name, task),
+            false => self.measure_latency(name, task),
         }
     }
 
