@@ -11,7 +11,7 @@ use super::flags::{self, DeferredLog, EarlyExit, FlagValues, Invocation, Outcome
 use super::settings::{
     AllowList, ClusterState, Config, HostInfo, Keepalive, MetricsDetail, RUNNING, SocketOptions, TestSettings,
 };
-use super::{audit, check, security, support};
+use super::{audit, check, security, security_warnings, support};
 use crate::telemetry::logging::{self, Level};
 use crate::telemetry::tracing::TracingSettings;
 use crate::version::EtcdVersion;
@@ -144,7 +144,10 @@ fn validate_and_build(
     }
     support::log_ineffective(&values, &mut deferred_logs);
     match build(&values, log, host, &mut deferred_logs) {
-        Ok(config) => Ok(Config { deferred_logs, ..config }),
+        Ok(config) => {
+            security_warnings::log(&values, &config, &mut deferred_logs);
+            Ok(Config { deferred_logs, ..config })
+        }
         // etcd reports this error under a message of its own.
         Err(error @ ConfigError::ZeroCertValidity) => {
             Err(StartupError { deferred_logs, ..StartupError::own(error.to_string()) })

@@ -19,6 +19,7 @@ pub mod flags;
 mod loader;
 mod log_rotation;
 mod security;
+mod security_warnings;
 mod settings;
 mod support;
 

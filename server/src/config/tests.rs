@@ -361,6 +361,73 @@ fn ineffective_and_deprecated_flags_are_logged() {
     }
 }
 
+/// Returns the flags at the start of the warnings that `line` causes.
+fn flags_with_warnings(line: &str) -> Vec<String> {
+    let warnings = config(line).deferred_logs.into_iter().filter(|entry| entry.level == Level::Warn);
+    warnings.filter_map(|entry| Some(entry.msg.strip_prefix("--")?.split(' ').next()?.to_owned())).collect()
+}
+
+#[test]
+fn certificate_check_has_a_warning_unless_its_port_requires_certificates() {
+    let client = "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://127.0.0.1:1";
+    let client_checks = ["client-crl-file", "client-cert-allowed-hostname", "kontiki-client-cert-allowed-cn"];
+    let peer_checks = ["peer-crl-file", "peer-cert-allowed-hostname", "peer-cert-allowed-cn"];
+    for (urls, prefix, checks) in
+        [(client, "", client_checks), ("--listen-peer-urls=https://127.0.0.1:2", "peer-", peer_checks)]
+    {
+        let (pair, auto) =
+            (format!("--{prefix}cert-file=c --{prefix}key-file=k"), format!("--{prefix}auto-tls"));
+        let (ca, auth) = (&format!("{prefix}trusted-ca-file")[..], &format!("{prefix}client-cert-auth")[..]);
+        for check in checks {
+            for (line, expected) in [
+                (format!("{urls} {pair} --{ca}=a"), vec![]),
+                (format!("{urls} {pair} --{ca}=a --{auth}"), vec![]),
+                (format!("{urls} {pair} {auto} --{ca}=a"), vec![]),
+                (format!("{urls} {pair}"), vec![check]),
+                (format!("{urls} {pair} --{auth}"), vec![auth]),
+                (format!("{urls} {auto} --{ca}=a --{auth}"), vec![ca, auth, check]),
+                (format!("{pair} --{ca}=a --{auth}"), vec![ca, auth, check]),
+            ] {
+                assert_eq!(flags_with_warnings(&format!("{line} --{check}=x")), expected, "{line} --{check}");
+            }
+        }
+    }
+}
+
+#[test]
+fn other_security_flag_has_a_warning_only_if_it_has_no_effect() {
+    let tls =
+        "--auto-tls --listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://127.0.0.1:1";
+    let [plain, secure] =
+        ["http", "https"].map(|scheme| format!("--discovery-token=t --discovery-endpoints={scheme}://a:1"));
+    let unverified = format!("{secure} --discovery-insecure-skip-tls-verify");
+    for (flag, ineffective_with, effective_with) in [
+        ("tls-min-version=TLS1.3", "", Some(tls)),
+        ("cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "", Some(tls)),
+        ("self-signed-cert-validity=2", "", Some(tls)),
+        ("host-whitelist=a", tls, Some("")),
+        ("host-whitelist=a,*", "", None),
+        ("client-cert-file=c", "", None),
+        ("auth-token-ttl=9", "--auth-token=jwt", Some("")),
+        ("auth-token=simple,ttl=9s", "", None),
+        ("discovery-cacert=a", "", Some(&secure)),
+        ("discovery-cacert=a", &plain, None),
+        ("discovery-cacert=a", &unverified, None),
+        ("discovery-password=p", &secure, Some(&format!("{secure} --discovery-user=u"))),
+        (
+            "kontiki-audit-log-rotation-config-json={}",
+            "--kontiki-audit-log=stdout",
+            Some("--kontiki-audit-log=a"),
+        ),
+    ] {
+        let name = flag.split('=').next().unwrap();
+        assert_eq!(flags_with_warnings(&format!("--{flag} {ineffective_with}")), [name]);
+        if let Some(line) = effective_with {
+            assert_eq!(flags_with_warnings(&format!("--{flag} {line}")), [""; 0], "{flag}");
+        }
+    }
+}
+
 #[test]
 fn supported_flags_are_not_logged_as_ineffective() {
     for line in ["--feature-gates=LeaseCheckpoint=true", "--snapshot-catchup-entries=7"] {
