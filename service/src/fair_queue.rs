@@ -97,6 +97,12 @@ impl<T> FairQueue<T> {
         self.remove(position, VecDeque::pop_back)
     }
 
+    /// Removes the newest item of `client`. It takes time in proportion to the number of clients.
+    pub fn remove_newest(&mut self, client: ClientId) -> Option<T> {
+        let position = self.order.iter().position(|other| *other == client)?;
+        self.remove(position, VecDeque::pop_back)
+    }
+
     fn queue_for_new_item(&mut self, client: ClientId) -> &mut VecDeque<T> {
         self.len += 1;
         self.queues.entry(client).or_insert_with(|| {
