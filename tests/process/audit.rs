@@ -85,7 +85,7 @@ fn every_protocol_is_logged_without_secrets(binary: &Binary) -> Result<()> {
 fn rotated_files_are_private_and_hold_every_line() -> Result<()> {
     let dir = Scratch::new("audit")?;
     let server = start(&subject::kontiki()?, &dir, 1)?;
-    put_many(&server, &[0xff; 1000], 300)?;
+    put_many(&server, &[0xff; 1000], 600)?;
     server.terminate()?;
     let mut counts = Vec::new();
     for entry in fs::read_dir(dir.path())? {
@@ -93,7 +93,49 @@ fn rotated_files_are_private_and_hold_every_line() -> Result<()> {
         assert_eq!(fs::metadata(&path)?.mode() & 0o777, 0o600);
         counts.push(parse(&fs::read_to_string(path)?)?.len());
     }
-    assert_eq!((counts.len(), counts.iter().sum::<usize>()), (2, 300));
+    assert_eq!((counts.len(), counts.iter().sum::<usize>()), (2, 600));
+    Ok(())
+}
+
+test_with!(one_client_cannot_rotate_the_lines_of_another_away: kontiki, frontend_thread);
+
+fn one_client_cannot_rotate_the_lines_of_another_away(binary: &Binary) -> Result<()> {
+    const READS: usize = 200;
+    let dir = Scratch::new("audit")?;
+    let (path, overflow) = (dir.path().join("audit.log"), dir.path().join("audit-overflow.log"));
+    let log = format!("--kontiki-audit-log={}", path.display());
+    let rotation = r#"--kontiki-audit-log-rotation-config-json={"maxsize":1,"maxbackups":1}"#;
+    let reads = "--kontiki-audit-read-prefixes=*";
+    let server = Server::start(binary, &[&log, rotation, ALL_WRITES, reads, "--bcrypt-cost=4"])?;
+    let mut admin = Client::open(server.client())?;
+    ["root", "ann"].into_iter().try_for_each(|name| add_admin(&mut admin, name))?;
+    call_auth(&mut admin, "AuthEnable", &pb::AuthEnableRequest {})?;
+    let (mut root, mut ann) = (log_in(server.client(), "root")?, log_in(server.client(), "ann")?);
+    expect_ok(root.put(b"before", b""))?;
+    let get = pb::request_op::Request::RequestRange(pb::RangeRequest {
+        key: vec![b'a'; 1000].into(),
+        ..Default::default()
+    });
+    let txn =
+        pb::TxnRequest { success: vec![pb::RequestOp { request: Some(get) }; 20], ..Default::default() };
+    (0..READS).try_for_each(|_| expect_ok(ann.txn(&txn)).map(drop))?;
+    call_auth(&mut ann, "RoleAdd", &pb::AuthRoleAddRequest { name: "new".into() })?;
+    expect_ok(root.put(b"after", b""))?;
+    let has_last_line = || fs::read_to_string(&path).is_ok_and(|text| text.contains(r#""after""#));
+    assert!(wait_until(HANG_TIMEOUT, has_last_line).is_some(), "the last put has no line");
+    let (metrics, text) = (http_get(server.client(), "/metrics")?, fs::read_to_string(&path)?);
+    drop((admin, root, ann));
+    server.terminate()?;
+
+    assert!(text.contains(r#""before""#) && text.contains(r#""role":"new""#));
+    assert!(text.len() < 150_000 && text.lines().all(|line| line.len() < 16 << 10));
+    let lines = parse(&text)?;
+    let notices: Vec<_> = lines.iter().filter(|line| line["msg"] == "overflow").collect();
+    assert!(matches!(notices[..], [notice] if notice["client"] == "ann"), "{notices:?}");
+    let moved = READS - lines.iter().filter(|line| line["msg"] == "read").count();
+    assert!(metrics.contains(&format!("kontiki_audit_overflow_lines_total {moved}\n")));
+    assert!(metrics.contains("kontiki_audit_dropped_lines_total 0\n"));
+    assert!(parse(&fs::read_to_string(overflow)?)?.iter().all(|line| line["user"] == "ann"));
     Ok(())
 }
 

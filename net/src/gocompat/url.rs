@@ -25,7 +25,8 @@ impl Scheme {
         matches!(self, Scheme::Https | Scheme::Unixs)
     }
 
-    fn name(self) -> &'static str {
+    /// Returns the scheme as it is written in a URL.
+    pub fn name(self) -> &'static str {
         match self {
             Scheme::Http => "http",
             Scheme::Https => "https",

@@ -132,7 +132,7 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
         let context = &self.server.host.handler.connections().context;
         context.metrics.shared.set_slowed_clients(&context.usage.member_report(Instant::now()));
         if let Some(audit) = context.log.audit() {
-            context.metrics.shared.set_audit_dropped_lines(audit.dropped_lines());
+            context.metrics.shared.set_audit_lines(audit.dropped_lines(), audit.overflow_lines());
         }
         context.metrics.scrape(&context.state.borrow().dispatcher)
     }

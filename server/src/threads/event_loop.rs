@@ -64,8 +64,8 @@ impl<S> EventLoop<S> {
     /// Creates the context of the current thread, with a new dispatcher that serves `store`.
     pub(super) fn new(settings: ThreadSettings, store: S) -> EventLoop<S> {
         let mut dispatcher = Dispatcher::new(settings.dispatcher);
-        if let Some((log, prefixes)) = settings.log.audit().cloned().zip(settings.audited_prefixes) {
-            dispatcher.start_auditing(Arc::new(JsonAuditLog { log, prefixes }));
+        if let Some((output, prefixes)) = settings.log.audit().cloned().zip(settings.audited_prefixes) {
+            dispatcher.start_auditing(Arc::new(JsonAuditLog { output, prefixes }));
         }
         // Have the dispatcher keep completed calls for `record_completed_calls`.
         // The last iteration of a call also counts toward its duration, so the origin is kept well before it is slow.

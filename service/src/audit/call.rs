@@ -11,7 +11,7 @@ use engine::types::{LeaseId, MemberId};
 use net::pb::{self, etcdserverpb::MemberAddResponse};
 
 use super::AuditLog;
-use super::record::{AuditRecord, CallOutcome, Category, ClientText};
+use super::record::{AuditRecord, CallOutcome, Category, ClientText, KeyUse, TEXT_BYTES_MAX};
 use super::request::Describer;
 use crate::authn::Caller;
 use crate::error::RpcError;
@@ -25,22 +25,33 @@ pub(crate) struct AuditedCall {
     record: AuditRecord,
     /// Whether the caller may manage users.
     is_admin: bool,
+    has_pending_line: bool,
+    /// The peer URLs that do not fit in `record`. Each piece gets a further line if the change may take effect.
+    more_peer_urls: Vec<ClientText>,
 }
 
 impl AuditedCall {
     /// Starts with a `record` that says where the call comes from.
     pub(super) fn new(log: &Arc<dyn AuditLog>, record: AuditRecord) -> AuditedCall {
-        AuditedCall { log: Arc::clone(log), record, is_admin: false }
+        AuditedCall {
+            log: Arc::clone(log),
+            record,
+            is_admin: false,
+            has_pending_line: false,
+            more_peer_urls: Vec::new(),
+        }
     }
 
     fn describer(&mut self) -> Describer<'_> {
-        Describer { prefixes: self.log.prefixes(), record: &mut self.record }
+        Describer::new(self.log.prefixes(), &mut self.record)
     }
 
     /// Records the encoded request. `txn_ops_max` is `--max-txn-ops`.
     pub(crate) fn set_request(&mut self, method: Method, message: &[u8], txn_ops_max: usize) {
+        let mut describer = self.describer();
         // The handler rejects a malformed request with the same error.
-        _ = self.describer().request(method, message, txn_ops_max);
+        _ = describer.request(method, message, txn_ops_max);
+        self.more_peer_urls = describer.more_peer_urls;
     }
 
     /// Records the result of authenticating the call against `auth`.
@@ -63,6 +74,16 @@ impl AuditedCall {
         let mut watcher = AuditedCall::new(&self.log, self.record.clone());
         watcher.describer().keys("watch", Access::Read, keys);
         watcher.finish(allowed.map_err(ApiError::text));
+    }
+
+    /// Writes a line that says that the call is in progress, at most once.
+    pub(super) fn write_pending(&mut self) {
+        if !std::mem::replace(&mut self.has_pending_line, true) {
+            drop(AuditedCall::new(
+                &self.log,
+                AuditRecord { outcome: CallOutcome::Pending, ..self.record.clone() },
+            ));
+        }
     }
 
     /// Ends the call with the response that is about to be sent.
@@ -116,6 +137,7 @@ impl AuditedCall {
                 Timeout
                 | TimeoutStuck
                 | TimeoutLeaderFailed
+                | TimeoutLeaderTransfer
                 | TimeoutWaitingForApplied
                 | DeadlineExceeded
                 | LeaderChanged
@@ -123,6 +145,8 @@ impl AuditedCall {
                 | Reopening,
             ) => CallOutcome::Unknown,
             Some(ResponseDropped) => CallOutcome::Ok,
+            // The limit on client memory can end a step of a lock or an election after it has been proposed.
+            None if message.contains("too much memory") => CallOutcome::Unknown,
             _ => CallOutcome::Failed,
         }
     }
@@ -130,15 +154,31 @@ impl AuditedCall {
 
 impl Drop for AuditedCall {
     fn drop(&mut self) {
-        if self.record.category != Category::Denial || self.record.outcome == CallOutcome::Denied {
-            // A client needs no credentials for the other outcomes, and long lines would soon rotate the log away.
-            if !matches!(
-                (self.record.outcome, &self.record.user),
-                (CallOutcome::Ok, _) | (CallOutcome::Unknown, Some(_))
-            ) {
-                self.record.shorten();
-            }
-            self.log.write(&self.record);
+        let record = &mut self.record;
+        if record.category == Category::Denial && record.outcome != CallOutcome::Denied {
+            return;
+        }
+        let may_have_effect = match record.outcome {
+            CallOutcome::Ok => true,
+            CallOutcome::Unknown | CallOutcome::Pending => self.is_admin || record.user.is_some(),
+            CallOutcome::Denied | CallOutcome::Failed => false,
+        };
+        // A client needs no credentials for the other lines, so they are kept short.
+        if !may_have_effect {
+            record.limit_keys(TEXT_BYTES_MAX, KeyUse::bytes);
+        }
+        record.is_admin_change = matches!(record.category, Category::AuthChange | Category::MemberChange)
+            && may_have_effect
+            && (self.is_admin || record.outcome == CallOutcome::Ok);
+        if !record.is_admin_change
+            && let Some(urls) = &mut record.peer_urls
+        {
+            urls.is_truncated |= !std::mem::take(&mut self.more_peer_urls).is_empty();
+        }
+        self.log.write(record);
+        for urls in self.more_peer_urls.drain(..) {
+            record.peer_urls = Some(urls);
+            self.log.write(record);
         }
     }
 }

@@ -2,13 +2,15 @@
 //!
 //! While auditing is on, the dispatcher starts a record for every call of a client, before any check or handler,
 //! because every call can be denied. The record has one owner at a time, and moves to the replica thread with a
-//! forwarded call. The line is written when the record is dropped. A call therefore cannot have two lines, and one
-//! that ends in any way without a response has a line with an unknown outcome.
+//! forwarded call. The line is written when the record is dropped. A call therefore cannot have two outcomes, and one
+//! that ends in any way without a response has a line with an unknown outcome. A call that can wait indefinitely
+//! after it has had an effect also has an earlier line, which is [pending](CallOutcome::Pending).
 //!
 //! A record ends when the response *begins*, so a client cannot delay its line by reading slowly. The steps of
 //! locks and elections, and the member's own calls, have no records.
 
 mod call;
+mod peer_urls;
 mod record;
 mod request;
 
@@ -90,6 +92,14 @@ impl Auditor {
     #[cold]
     pub(crate) fn take(&mut self, call_key: CallKey) -> Option<Box<AuditedCall>> {
         self.calls.remove(&call_key.map_key())
+    }
+
+    /// Writes the pending line of a call that may wait for long, unless the call has one or is not audited.
+    #[cold]
+    pub(crate) fn on_pending(&mut self, call_key: CallKey) {
+        if let Some(call) = self.get(call_key) {
+            call.write_pending();
+        }
     }
 
     /// Ends the record of a call whose response begins.

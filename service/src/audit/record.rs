@@ -1,8 +1,11 @@
 //! The contents of one line of the audit log.
 
 use core::net::SocketAddr;
+use std::cmp::Reverse;
 
 use engine::types::{LeaseId, MemberId, Revision};
+
+use crate::ids::ClientId;
 
 /// The length at which keys, names and error messages are cut off, in bytes.
 pub const TEXT_BYTES_MAX: usize = 1024;
@@ -63,7 +66,7 @@ impl Category {
     }
 }
 
-/// The way in which an audited call has ended.
+/// The way in which an audited call has ended, or the fact that it has not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CallOutcome {
     /// The call was carried out, and its response has begun.
@@ -75,6 +78,8 @@ pub enum CallOutcome {
     /// The call was cancelled or interrupted, or timed out. A change may take effect nevertheless.
     #[default]
     Unknown,
+    /// The call may stay open for long after it has had an effect. It gets a second line when it ends.
+    Pending,
 }
 
 impl CallOutcome {
@@ -85,6 +90,7 @@ impl CallOutcome {
             CallOutcome::Denied => "denied",
             CallOutcome::Failed => "failed",
             CallOutcome::Unknown => "unknown",
+            CallOutcome::Pending => "pending",
         }
     }
 }
@@ -100,6 +106,17 @@ pub struct KeyUse {
     pub range_end: Option<ClientText>,
     /// The lease to which a put attaches the key.
     pub lease: Option<LeaseId>,
+    /// The category that this key alone would give its call. Keys of a lower one are omitted first.
+    pub category: Category,
+}
+
+impl KeyUse {
+    /// Returns the approximate size of the entry in a line, without escapes.
+    pub(super) fn bytes(&self) -> usize {
+        /// The approximate size of the operation and the punctuation.
+        const OVERHEAD_BYTES: usize = 32;
+        OVERHEAD_BYTES + self.key.bytes.len() + self.range_end.as_ref().map_or(0, |end| end.bytes.len())
+    }
 }
 
 /// One line of the audit log. It has no field that could hold a value, a password or a token.
@@ -123,7 +140,7 @@ pub struct AuditRecord {
     pub role: Option<ClientText>,
     /// The member that the request is about.
     pub member: Option<MemberId>,
-    /// The comma-separated peer URLs of that member, without credentials.
+    /// The comma-separated peer URLs of that member, each reduced to the scheme and the address that are dialled.
     pub peer_urls: Option<ClientText>,
     /// The lease that the request is about.
     pub lease: Option<LeaseId>,
@@ -141,22 +158,38 @@ pub struct AuditRecord {
     pub revision: Option<Revision>,
     /// Whether the comparisons of a transaction held.
     pub txn_succeeded: Option<bool>,
+    /// Whether the call has changed users, roles or members, or may have. Such a line counts towards no share.
+    pub is_admin_change: bool,
 }
 
 impl AuditRecord {
-    /// Omits the keys after the first one that exceed [`TEXT_BYTES_MAX`] together.
-    pub(super) fn shorten(&mut self) {
-        /// The approximate size of a key's operation and punctuation in a line.
-        const OVERHEAD_BYTES: usize = 32;
+    /// Returns the client to which the line is charged, and its name unless it is an address.
+    ///
+    /// The name in a login counts only if the login has succeeded, so that no client can use up the share of another.
+    pub fn client(&self) -> (ClientId, Option<&ClientText>) {
+        let is_proven = self.category != Category::Login || self.outcome == CallOutcome::Ok;
+        let names = self.user.iter().filter(|_| is_proven);
+        match names.chain(&self.certificate).find(|name| !name.bytes.is_empty()) {
+            Some(name) => (ClientId::named(&String::from_utf8_lossy(&name.bytes)), Some(name)),
+            None => (ClientId::at(self.remote), None),
+        }
+    }
+
+    /// Omits keys until the others take at most `bytes_max` by the measure `bytes_of`, or until only one is left.
+    ///
+    /// Keys that are not audited go first, and then audited reads, so that padding cannot displace a write.
+    pub fn limit_keys(&mut self, bytes_max: usize, bytes_of: impl Fn(&KeyUse) -> usize) {
+        let mut keys: Vec<_> = self.keys.drain(..).enumerate().collect();
+        keys.sort_by_key(|(_, used)| Reverse(used.category));
         let mut bytes = 0;
-        let fitting = self.keys.iter().take_while(|used| {
-            bytes += OVERHEAD_BYTES
-                + used.key.bytes.len()
-                + used.range_end.as_ref().map_or(0, |end| end.bytes.len());
-            bytes <= TEXT_BYTES_MAX
+        let fitting = keys.iter().take_while(|(_, used)| {
+            bytes += bytes_of(used);
+            bytes <= bytes_max
         });
         let kept = fitting.count().max(1);
-        self.omitted_keys += self.keys.len().saturating_sub(kept);
-        self.keys.truncate(kept);
+        self.omitted_keys += keys.len().saturating_sub(kept);
+        keys.truncate(kept);
+        keys.sort_by_key(|(position, _)| *position);
+        self.keys.extend(keys.into_iter().map(|(_, used)| used));
     }
 }

@@ -5,27 +5,26 @@
 
 use engine::auth::AuthRequest;
 use engine::auth::permission::Access;
+use engine::membership::MemberChange;
 use engine::request::{DeleteRange, KeyRange, Op, Put, Txn};
-use engine::types::{LeaseId, MemberId};
+use engine::types::LeaseId;
 use net::pb::etcdserverpb::alarm_request::AlarmAction;
 use net::pb::{self, etcdserverpb, v3electionpb, v3lockpb};
 
+use super::peer_urls;
 use super::record::{AuditRecord, Category, ClientText, KeyUse};
 use crate::error::RpcError;
 use crate::route::{KvMethod, Method};
 use crate::rpc::concurrency::{key_prefix, prefix_end};
 use crate::rpc::kv::hot;
-use crate::rpc::{auth, lease};
+use crate::rpc::{auth, cluster, lease};
 
-/// Maximum number of keys in a record.
-const KEYS_MAX: usize = 1024;
+/// Maximum size of the audited writes that a record lists, and separately of its audited reads. This bounds the
+/// memory of an open call. The server may omit more keys to bound the length of the line.
+const AUDITED_KEYS_BYTES_MAX: usize = 16 << 10;
 
-/// A key that is only read is listed only among this many first keys, so that reads cannot displace writes. A
-/// transaction without nested ones has fewer at the default `--max-txn-ops`.
-const READ_KEYS_MAX: usize = 512;
-
-/// A key that is not audited is listed only among this many first keys, so that such keys cannot displace others.
-const UNAUDITED_KEYS_MAX: usize = 16;
+/// Maximum size of the listed keys that are not audited.
+const UNAUDITED_KEYS_BYTES_MAX: usize = 1 << 10;
 
 /// The key prefixes under which calls are audited. The empty prefix covers all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,11 +37,19 @@ pub struct AuditedPrefixes {
 
 /// Fills in the part of a record that comes from the request.
 pub(super) struct Describer<'a> {
-    pub prefixes: &'a AuditedPrefixes,
-    pub record: &'a mut AuditRecord,
+    prefixes: &'a AuditedPrefixes,
+    record: &'a mut AuditRecord,
+    /// The size of the keys so far that are not audited, that are audited as reads, and that are audited as writes.
+    key_bytes: [usize; 3],
+    /// The peer URLs that do not fit in the record, in pieces that each fit in another.
+    pub more_peer_urls: Vec<ClientText>,
 }
 
-impl Describer<'_> {
+impl<'a> Describer<'a> {
+    pub(super) fn new(prefixes: &'a AuditedPrefixes, record: &'a mut AuditRecord) -> Describer<'a> {
+        Describer { prefixes, record, key_bytes: [0; 3], more_peer_urls: Vec::new() }
+    }
+
     /// Describes a request. If that is malformed, only the category of its method is recorded.
     pub(super) fn request(
         &mut self,
@@ -89,16 +96,21 @@ impl Describer<'_> {
             | AuthRoleRevokePermission => self.auth(Category::AuthChange, method, message)?,
             AuthUserGet | AuthRoleGet => self.auth(Category::Denial, method, message)?,
             Lock => {
-                self.contenders("lock", Access::Write, &pb::decode::<v3lockpb::LockRequest>(message)?.name)
+                let request: v3lockpb::LockRequest = pb::decode(message)?;
+                self.contenders("lock", Access::Write, &request.name);
+                self.record.lease = named_lease(LeaseId(request.lease));
             }
             Unlock => self.write_key("delete", &pb::decode::<v3lockpb::UnlockRequest>(message)?.key),
             ElectionCampaign => {
                 let request: v3electionpb::CampaignRequest = pb::decode(message)?;
                 self.contenders("campaign", Access::Write, &request.name);
+                self.record.lease = named_lease(LeaseId(request.lease));
             }
             ElectionProclaim => {
                 let request: v3electionpb::ProclaimRequest = pb::decode(message)?;
-                self.write_key("put", &request.leader.unwrap_or_default().key);
+                let leader = request.leader.unwrap_or_default();
+                self.write_key("put", &leader.key);
+                self.record.lease = named_lease(LeaseId(leader.lease));
             }
             ElectionResign => {
                 let request: v3electionpb::ResignRequest = pb::decode(message)?;
@@ -123,24 +135,32 @@ impl Describer<'_> {
         access: Access,
         keys: KeyRange<'_>,
     ) -> Option<&mut KeyUse> {
-        let (record, mut keys_max) = (&mut *self.record, UNAUDITED_KEYS_MAX);
-        for (category, prefixes, applies, limit) in [
-            (Category::Read, &self.prefixes.reads, access != Access::Write, READ_KEYS_MAX),
-            (Category::Write, &self.prefixes.writes, access != Access::Read, KEYS_MAX),
+        let (record, mut highest) = (&mut *self.record, Category::Denial);
+        for (category, prefixes, applies) in [
+            (Category::Read, &self.prefixes.reads, access != Access::Write),
+            (Category::Write, &self.prefixes.writes, access != Access::Read),
         ] {
             for prefix in prefixes.iter().filter(|prefix| applies && overlaps(keys, prefix)) {
-                (record.category, keys_max) = (record.category.max(category), limit);
+                highest = category;
                 let prefix = ClientText::new(prefix);
                 if !record.prefixes.contains(&prefix) {
                     record.prefixes.push(prefix);
                 }
             }
         }
-        if record.keys.len() >= keys_max {
+        record.category = record.category.max(highest);
+        let (bytes, bytes_max) = match highest {
+            Category::Write => (&mut self.key_bytes[2], AUDITED_KEYS_BYTES_MAX),
+            Category::Read => (&mut self.key_bytes[1], AUDITED_KEYS_BYTES_MAX),
+            _ => (&mut self.key_bytes[0], UNAUDITED_KEYS_BYTES_MAX),
+        };
+        if *bytes >= bytes_max {
             record.omitted_keys += 1;
             return None;
         }
-        record.keys.push(key_use(op, keys.key, keys.range_end()));
+        let listed = key_use(op, keys.key, keys.range_end(), highest);
+        *bytes += listed.bytes();
+        record.keys.push(listed);
         record.keys.last_mut()
     }
 
@@ -156,7 +176,7 @@ impl Describer<'_> {
 
     fn put(&mut self, put: &Put<'_>) {
         if let Some(listed) = self.keys("put", write_access(put.prev_kv), KeyRange::new(put.key, &[])) {
-            listed.lease = (put.lease != LeaseId::NONE).then_some(put.lease);
+            listed.lease = named_lease(put.lease);
         }
     }
 
@@ -203,33 +223,34 @@ impl Describer<'_> {
                     Access::ReadWrite => "grant-readwrite",
                 };
                 record.role = text(role);
-                record.keys.push(key_use(op, &permission.key, &permission.range_end));
+                record.keys.push(key_use(op, &permission.key, &permission.range_end, category));
             }
             RoleRevoke(role, key, range_end) => {
                 record.role = text(role);
-                record.keys.push(key_use("revoke", key, range_end));
+                record.keys.push(key_use("revoke", key, range_end, category));
             }
         }
         Ok(())
     }
 
     fn member_change(&mut self, method: Method, message: &[u8]) -> Result<(), RpcError> {
-        use etcdserverpb::{
-            MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
-        };
         self.record.category = Category::MemberChange;
-        let (id, urls) = match method {
-            Method::MemberAdd => (None, pb::decode::<MemberAddRequest>(message)?.peer_ur_ls),
-            Method::MemberRemove => (Some(pb::decode::<MemberRemoveRequest>(message)?.id), Vec::new()),
-            Method::MemberPromote => (Some(pb::decode::<MemberPromoteRequest>(message)?.id), Vec::new()),
-            _ => {
-                pb::decode(message).map(|update: MemberUpdateRequest| (Some(update.id), update.peer_ur_ls))?
-            }
+        let change = match method {
+            // The time determines only the ID, which is taken from the response.
+            Method::MemberAdd => MemberChange::Add(cluster::decode_member_add(message, 0)?),
+            Method::MemberRemove => cluster::decode_member_remove(message)?,
+            Method::MemberPromote => cluster::decode_member_promote(message)?,
+            _ => cluster::decode_member_update(message)?,
         };
-        // The URLs have not been validated, so everything that could be a password is removed.
-        let urls: Vec<&str> = urls.iter().filter_map(|url| url.rsplit('@').next()).collect();
-        self.record.peer_urls = (!urls.is_empty()).then(|| ClientText::new(urls.join(",")));
-        self.record.member = id.map(MemberId);
+        let (id, urls) = match change {
+            MemberChange::Add(member) => (None, member.peer_urls),
+            MemberChange::Update { id, peer_urls } => (Some(id), peer_urls),
+            MemberChange::Remove(id) | MemberChange::Promote(id) => (Some(id), Vec::new()),
+            change => unreachable!("{method:?} was decoded as {change:?}"),
+        };
+        let mut pieces = peer_urls::describe(&urls).into_iter();
+        (self.record.member, self.record.peer_urls) = (id, pieces.next());
+        self.more_peer_urls = pieces.collect();
         Ok(())
     }
 }
@@ -244,7 +265,11 @@ fn write_access(prev_kv: bool) -> Access {
     if prev_kv { Access::ReadWrite } else { Access::Write }
 }
 
-fn key_use(op: &'static str, key: &[u8], range_end: &[u8]) -> KeyUse {
+fn named_lease(lease: LeaseId) -> Option<LeaseId> {
+    (lease != LeaseId::NONE).then_some(lease)
+}
+
+fn key_use(op: &'static str, key: &[u8], range_end: &[u8], category: Category) -> KeyUse {
     let range_end = (!range_end.is_empty()).then(|| ClientText::new(range_end));
-    KeyUse { op, key: ClientText::new(key), range_end, lease: None }
+    KeyUse { op, key: ClientText::new(key), range_end, lease: None, category }
 }

@@ -232,6 +232,9 @@ impl Dispatcher {
         for (call_key, reply) in Reads::take_reclaimed(now, &mut self.open.calls, store) {
             self.deliver(call_key, reply, store);
         }
+        if let Some(auditor) = &mut self.open.auditor {
+            self.open.calls.awaiting_reclaim().for_each(|(call_key, _)| auditor.on_pending(call_key));
+        }
     }
 
     /// Ends the calls that wait for the replica thread, if the member sheds its clients. A frontend thread calls

@@ -317,7 +317,14 @@ impl Dispatcher {
 
     /// Returns the next Lock or Election call to run.
     pub fn poll_concurrency_call(&mut self) -> Option<ConcurrencyCall> {
-        self.concurrency_calls.pop_front()
+        let call = self.concurrency_calls.pop_front()?;
+        // A contender writes its key first, and may then wait for ever.
+        if let (Method::Lock | Method::ElectionCampaign, Some(auditor)) =
+            (call.method, &mut self.open.auditor)
+        {
+            auditor.on_pending(call.call_key);
+        }
+        Some(call)
     }
 
     /// Sends an encoded response message for a Lock or Election call. `Observe` sends any number of them.

@@ -8,13 +8,16 @@ use net::grpc::{Code, Status};
 use net::pb::etcdserverpb::{self as pb, request_op::Request};
 use net::pb::{v3electionpb as election, v3lockpb as lock};
 use prost::Message;
+use service::ClientId;
 use service::audit::{AuditLog, AuditRecord, AuditedPrefixes, CallOutcome, Category, ClientText};
 use service::route::{ROUTES, Route, RpcKind};
 
 use super::auth::{create, enable_auth, node_with_auth, token};
 use super::cluster::TestCluster;
 use super::node::{JWT, Node, ON_FRONTEND};
-use super::{DELETE, PUT, RANGE, TXN, WINDOW, certificate, get, get_op, put, put_op, range};
+use super::{
+    DEFRAGMENT, DELETE, PUT, RANGE, TXN, WINDOW, certificate, get, get_op, put, put_op, range, written_twice,
+};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -42,11 +45,16 @@ impl Lines {
         lines
     }
 
+    /// Runs the member, and removes the new lines.
+    fn all(&self, node: &mut Node) -> Vec<AuditRecord> {
+        node.run_until_idle();
+        std::mem::take(&mut *self.1.lock().unwrap())
+    }
+
     /// Runs the member, and removes the new line. There must be at most one.
     #[track_caller]
     fn next(&self, node: &mut Node) -> Option<AuditRecord> {
-        node.run_until_idle();
-        let mut lines = std::mem::take(&mut *self.1.lock().unwrap());
+        let mut lines = self.all(node);
         assert!(lines.len() <= 1, "{lines:?}");
         lines.pop()
     }
@@ -151,8 +159,12 @@ fn every_audited_method_has_one_line_however_its_call_ends() {
             for route in ROUTES {
                 let (client, stream) = start(&mut node, route, &[]);
                 end(&mut node, client, stream);
-                let line = lines.next(&mut node).map(|line| (line.method, line.category, line.certificate));
-                assert_eq!(line, sample(route).1.map(|category| (route.path, category, text("root"))));
+                let mut found = lines.all(&mut node);
+                // A defragmentation that has to wait has an earlier line too.
+                found.retain(|line| route.path != DEFRAGMENT || line.outcome != CallOutcome::Pending);
+                let found = found.into_iter().map(|line| (line.method, line.category, line.certificate));
+                let expected = sample(route).1.map(|category| (route.path, category, text("root")));
+                assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
             }
             // Each record holds a reference, so none is left, not even that of a call without a line.
             assert_eq!(Arc::strong_count(&lines), 1 + node.dispatchers().count());
@@ -235,8 +247,9 @@ fn padding_hides_neither_an_audited_key_nor_its_prefix() {
         assert_eq!((line.keys.len() + line.omitted_keys, line.prefixes.last().cloned()), (1001, text("w/")));
         line.keys
     };
-    assert_eq!(padded_with("a").pop().map(|listed| listed.key), text(&key));
-    assert_eq!(padded_with("r/1").get(512).map(|listed| listed.key.clone()), text(&key));
+    for padding in ["a", "r/1"] {
+        assert_eq!(padded_with(padding).pop().map(|listed| listed.key), text(&key));
+    }
 }
 
 #[test]
@@ -246,6 +259,8 @@ fn denied_call_has_a_short_line() {
     node.send(client, TXN, &txn(vec![get_op(&format!("r/{}", "x".repeat(400))); 50]));
     let line = lines.next(&mut node).unwrap();
     assert_eq!((line.outcome, line.keys.len(), line.omitted_keys), (CallOutcome::Denied, 2, 48));
+    node.send(client, TXN, &txn(vec![get_op(&"a".repeat(1000)), put_op("w/1", "")]));
+    assert_eq!(lines.next(&mut node).unwrap().keys.pop().map(|listed| listed.key), text("w/1"));
 }
 
 #[test]
@@ -293,20 +308,98 @@ fn unknown_caller_is_denied_but_an_unknown_target_is_a_failure() {
 }
 
 #[test]
-fn lock_has_one_line_and_its_steps_have_none() {
+fn contender_has_a_line_before_its_first_step_and_one_at_its_end_and_its_steps_have_none() {
     on_both_threads(|| {
-        let mut node = Node::new();
-        let (client, lines, now) = (node.connect(WINDOW), Lines::of(&mut node), node.now);
-        node.send(client, "/v3lockpb.Lock/Lock", &lock::LockRequest { name: "w".into(), lease: 0 });
+        for path in ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"] {
+            let mut node = Node::new();
+            let (client, lines, now) = (node.connect(WINDOW), Lines::of(&mut node), node.now);
+            node.send(client, path, &lock::LockRequest { name: "w".into(), lease: 7 });
+            node.run_until_idle();
+            let call = node.replica_thread().0.poll_concurrency_call().unwrap();
+            let line = lines.next(&mut node).unwrap();
+            assert_eq!(
+                (line.method, line.outcome, line.lease),
+                (path, CallOutcome::Pending, Some(LeaseId(7)))
+            );
+            let step =
+                node.replica_thread().0.connections_mut().call_local(now, PUT, call.step_caller()).unwrap();
+            step.send(put("w/1", "").encode_to_vec());
+            assert_eq!(lines.next(&mut node), None);
+            let denied = Status::new(Code::Unknown, "etcdserver: permission denied");
+            node.replica_thread().0.end_concurrency_call(&call, Err(denied));
+            assert_eq!(lines.next(&mut node).unwrap().outcome, CallOutcome::Denied);
+        }
+    });
+}
+
+#[test]
+fn call_that_waits_for_reclaim_has_one_pending_line() {
+    let (mut node, client) = written_twice(|node| {
+        let reader = node.connect(1000);
+        node.set_window_updates(reader, false);
+        node.send(reader, RANGE, &range("k", "l"));
         node.run_until_idle();
-        let dispatcher = node.replica_thread().0;
-        let call = dispatcher.poll_concurrency_call().unwrap();
-        let step = dispatcher.connections_mut().call_local(now, PUT, call.step_caller()).unwrap();
-        step.send(put("w/1", "").encode_to_vec());
-        assert_eq!(lines.next(&mut node), None);
-        let denied = Status::new(Code::Unknown, "etcdserver: permission denied");
-        node.replica_thread().0.end_concurrency_call(&call, Err(denied));
-        assert_eq!(lines.next(&mut node).unwrap().outcome, CallOutcome::Denied);
+    });
+    node.run_until_idle();
+    let lines = Lines::of(&mut node);
+    node.send(client, DEFRAGMENT, &pb::DefragmentRequest {});
+    assert_eq!(lines.next(&mut node).unwrap().outcome, CallOutcome::Pending);
+    let mut outcomes = Vec::new();
+    for _ in 0..30 {
+        node.advance_time(Duration::from_secs(1));
+        outcomes.extend(lines.next(&mut node).map(|line| line.outcome));
+    }
+    assert_eq!(outcomes, [CallOutcome::Ok]);
+}
+
+#[test]
+fn line_is_charged_to_a_proven_name_and_only_a_permitted_change_is_exempt() {
+    on_both_threads(|| {
+        let (mut node, client) = node_with_auth();
+        let [root, ann] = ["root", "ann"].map(|name| token(&mut node, client, name));
+        let lines = Lines::of(&mut node);
+        let mut charge = |method: &str, token: &str, name: &str, password: &str| {
+            let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
+            node.send_with(client, &format!("/etcdserverpb.Auth/{method}"), &[("token", token)], &request);
+            let line = lines.next(&mut node).unwrap();
+            (
+                Some(line.client().0).filter(|client| *client != ClientId::at(line.remote)),
+                line.is_admin_change,
+            )
+        };
+        let named = |name| Some(ClientId::named(name));
+        assert_eq!(charge("Authenticate", &root, "root", "wrong"), (None, false));
+        assert_eq!(charge("Authenticate", &ann, "root", "pass"), (named("root"), false));
+        assert_eq!(charge("RoleAdd", "invalid.1", "new", ""), (None, false));
+        assert_eq!(charge("RoleAdd", &ann, "new", ""), (named("ann"), false));
+        assert_eq!(charge("RoleAdd", &root, "new", ""), (named("root"), true));
+        assert_eq!(charge("RoleAdd", &root, "new", ""), (named("root"), false));
+    });
+}
+
+#[test]
+fn member_change_names_every_address_that_is_dialled() {
+    on_both_threads(|| {
+        let (mut node, client) = node_with_auth();
+        let (root, lines) = (token(&mut node, client, "root"), Lines::of(&mut node));
+        let dialled = |host| (100..300).map(|port| format!("http://{host}:{port}")).collect::<Vec<_>>();
+        let sent = |host| dialled(host).iter().map(|url| format!("{url}?@other:1")).collect::<Vec<_>>();
+        let logged = |lines: &[AuditRecord]| {
+            assert!(lines.iter().all(|line| line.is_admin_change && line.member == lines[0].member));
+            let pieces =
+                lines.iter().map(|line| String::from_utf8_lossy(&line.peer_urls.as_ref().unwrap().bytes));
+            pieces.collect::<Vec<_>>().join(",")
+        };
+        let add = pb::MemberAddRequest { peer_ur_ls: sent("a"), is_learner: true };
+        node.send(client, "/etcdserverpb.Cluster/MemberAdd", &add);
+        let denied = lines.next(&mut node).unwrap();
+        assert!(denied.outcome == CallOutcome::Denied && denied.peer_urls.unwrap().is_truncated);
+        node.send_with(client, "/etcdserverpb.Cluster/MemberAdd", &[("token", &root)], &add);
+        let added = lines.all(&mut node);
+        assert_eq!(logged(&added), dialled("a").join(","));
+        let update = pb::MemberUpdateRequest { id: added[0].member.unwrap().0, peer_ur_ls: sent("b") };
+        node.send_with(client, "/etcdserverpb.Cluster/MemberUpdate", &[("token", &root)], &update);
+        assert_eq!(logged(&lines.all(&mut node)), dialled("b").join(","));
     });
 }
 

@@ -11,7 +11,7 @@
 //!                          │ full: dropped += 1
 //! ```
 //!
-//! The audit log is a second logger with its own queue and thread; see [`Logger::with_audit`].
+//! The audit log has its own queue and thread, which clients share fairly; see [`Logger::with_audit`].
 //!
 //! On a terminal, and without any log flag, only warnings, errors and the messages of [`Logger::announce`]
 //! are written, as plain text.
@@ -19,6 +19,7 @@
 //! Unlike etcd's logger (zap), this one does not sample repeated messages, since the queue already bounds the
 //! output, and it writes no stack traces. There is no global logger: each component receives a [`Logger`].
 
+mod audit;
 mod escape;
 mod event;
 mod outputs;
@@ -28,9 +29,10 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::panic::Location;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
+pub(crate) use audit::{AuditOutput, render_audit_line};
 pub use escape::{printable, printable_document};
 pub use event::{Event, Format, Level, Value, redact_urls};
 use outputs::Sink;
@@ -40,15 +42,8 @@ pub use rotation::Rotation;
 /// Capacity of the queue. At a typical 300 bytes per line, a full queue takes about 1 MiB.
 const QUEUE_LINES_MAX: usize = 4096;
 
-/// Capacity of the audit log's queue, which may get a line for every request.
-const AUDIT_QUEUE_LINES_MAX: usize = 64 << 10;
-
-/// Maximum total size of the lines in a queue.
+/// Maximum total size of the lines in the queue.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-
-/// Minimum time between two errors about dropped audit lines. An idle writer also tries this often to write their
-/// number to an output that has failed.
-const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The writer combines queued lines into one write until the batch reaches this size.
 const WRITE_BYTES_MAX: usize = 64 * 1024;
@@ -57,9 +52,6 @@ const WRITE_BYTES_MAX: usize = 64 * 1024;
 const FLUSH_WAIT: Duration = Duration::from_secs(5);
 /// Delay before a flush tries again to add its marker to a full queue.
 const FLUSH_RETRY: Duration = Duration::from_millis(1);
-
-/// The value of the `logger` key in the audit log.
-const AUDIT_LOGGER: &str = "audit";
 
 /// The logging configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,15 +87,13 @@ pub struct Logger {
     name: Option<&'static str>,
     queue: SyncSender<Message>,
     counts: Arc<QueueCounts>,
-    audit: Option<Arc<Logger>>,
+    audit: Option<AuditOutput>,
 }
 
 /// The figures that the handles of a log share with its writer.
 #[derive(Debug, Default)]
 struct QueueCounts {
     queued_bytes: AtomicUsize,
-    /// The lines that are neither written nor dropped yet.
-    pending: AtomicU64,
     /// The number of lines that have been dropped since the log was opened.
     dropped: AtomicU64,
 }
@@ -123,14 +113,14 @@ impl Logger {
     /// Returns [`OpenError`] if a log file cannot be opened or the thread cannot be started.
     pub fn open(options: &Options) -> Result<Logger, OpenError> {
         let (log, writer) = Logger::with_writer(options, QUEUE_LINES_MAX)?;
-        writer.spawn("log").map(|()| log)
+        spawn_writer("log", move || writer.run()).map(|()| log)
     }
 
     fn with_writer(options: &Options, lines_max: usize) -> Result<(Logger, Writer), OpenError> {
         let sinks = options.outputs.iter().map(Sink::open).collect::<Result<Vec<_>, _>>()?;
         let ((queue, lines), counts) = (sync_channel(lines_max), Arc::default());
         let Options { level, format, .. } = *options;
-        let writer = Writer { format, lines, sinks, counts: Arc::clone(&counts), reported: 0, losses: None };
+        let writer = Writer { format, lines, sinks, counts: Arc::clone(&counts), reported: 0 };
         Ok((Logger { level, format, name: None, queue, counts, audit: None }, writer))
     }
 
@@ -142,20 +132,12 @@ impl Logger {
     ///
     /// Returns [`OpenError`] if the file cannot be opened or the thread cannot be started.
     pub fn with_audit(self, output: &Output) -> Result<Logger, OpenError> {
-        let options = Options { outputs: vec![output.clone()], ..Options::default() };
-        let (audit, writer) = Logger::with_writer(&options, AUDIT_QUEUE_LINES_MAX)?;
-        Writer { losses: Some(LossReporter::new(self.clone())), ..writer }.spawn("audit-log")?;
-        Ok(Logger { audit: Some(Arc::new(audit.named(AUDIT_LOGGER))), ..self })
+        Ok(Logger { audit: Some(AuditOutput::open(output, self.clone())?), ..self })
     }
 
     /// Returns the log that [`Logger::with_audit`] has attached.
-    pub fn audit(&self) -> Option<&Logger> {
-        self.audit.as_deref()
-    }
-
-    /// Returns the number of lines that have been dropped since the log was opened.
-    pub fn dropped_lines(&self) -> u64 {
-        self.counts.dropped.load(Ordering::Relaxed)
+    pub(crate) fn audit(&self) -> Option<&AuditOutput> {
+        self.audit.as_ref()
     }
 
     /// Returns a handle that adds etcd's `logger` key with the value `name`, for example `raft`.
@@ -279,11 +261,9 @@ impl Logger {
 
     fn push_line(&self, line: Vec<u8>) {
         let len = line.len();
-        self.counts.pending.fetch_add(1, Ordering::Relaxed);
         let has_room = self.counts.queued_bytes.fetch_add(len, Ordering::Relaxed) + len <= QUEUE_BYTES_MAX;
         if !has_room || self.queue.try_send(Message::Line(line)).is_err() {
             self.counts.queued_bytes.fetch_sub(len, Ordering::Relaxed);
-            self.counts.pending.fetch_sub(1, Ordering::Relaxed);
             self.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -301,8 +281,7 @@ impl Logger {
             && !audit.flush_within(timeout)
         {
             let msg = "the output of the audit log is blocked, so the lines in its queue are lost too";
-            let lost = audit.dropped_lines() + audit.counts.pending.load(Ordering::Relaxed);
-            self.error(msg, &[("dropped-lines-total", &lost)]);
+            self.error(msg, &[("dropped-lines-total", &audit.unwritten_lines())]);
         }
         // Both steps have a deadline, so that a blocked output cannot prevent the process from exiting.
         let deadline = Instant::now() + timeout;
@@ -327,31 +306,16 @@ struct Writer {
     counts: Arc<QueueCounts>,
     /// The number of dropped lines that the outputs have been told of.
     reported: u64,
-    /// Set only for the audit log, which has exactly one output.
-    losses: Option<LossReporter>,
 }
 
 impl Writer {
-    fn spawn(self, name: &str) -> Result<(), OpenError> {
-        let thread = std::thread::Builder::new().name(name.to_owned());
-        thread.spawn(move || self.run()).map(drop).map_err(OpenError::Thread)
-    }
-
     fn run(mut self) {
         let mut batch = Vec::with_capacity(WRITE_BYTES_MAX);
-        loop {
-            let timeout = if self.losses.is_some() { LOSS_REPORT_INTERVAL } else { Duration::MAX };
-            let mut next = match self.lines.recv_timeout(timeout) {
-                Err(RecvTimeoutError::Disconnected) => return,
-                first => first.ok(),
-            };
-            let (mut flushes, mut count) = (Vec::new(), 0);
+        while let Ok(first) = self.lines.recv() {
+            let (mut next, mut flushes) = (Some(first), Vec::new());
             while let Some(message) = next {
                 match message {
-                    Message::Line(line) => {
-                        batch.extend_from_slice(&line);
-                        count += 1;
-                    }
+                    Message::Line(line) => batch.extend_from_slice(&line),
                     Message::Flush(done) => flushes.push(done),
                 }
                 let has_capacity = batch.len() < WRITE_BYTES_MAX;
@@ -359,11 +323,7 @@ impl Writer {
             }
             self.counts.queued_bytes.fetch_sub(batch.len(), Ordering::Relaxed);
             self.write(&batch);
-            self.counts.pending.fetch_sub(count, Ordering::Relaxed);
             batch.clear();
-            if let Some(losses) = &mut self.losses {
-                losses.report(self.counts.dropped.load(Ordering::Relaxed), !flushes.is_empty());
-            }
             for done in flushes {
                 let _ = done.send(());
             }
@@ -372,62 +332,27 @@ impl Writer {
 
     /// Writes `batch`, and then the number of dropped lines that the outputs have not been told of.
     fn write(&mut self, batch: &[u8]) {
-        let lost = self.write_to_sinks(batch);
-        let dropped = self.counts.dropped.fetch_add(lost, Ordering::Relaxed) + lost - self.reported;
+        self.write_to_sinks(batch);
+        let dropped = self.counts.dropped.load(Ordering::Relaxed) - self.reported;
         if dropped > 0 {
+            let msg = "log lines were dropped because the log output is too slow";
             let fields: &[(&str, &dyn Value)] = &[("dropped-lines", &dropped)];
-            let (logger, msg) = match self.losses {
-                Some(_) => (Some(AUDIT_LOGGER), "dropped"),
-                None => (None, "log lines were dropped because the log output is too slow"),
-            };
-            let event = Event { level: Level::Warn, logger, caller: Location::caller(), msg, fields };
-            if self.write_to_sinks(&event.render(self.format, &jiff::Zoned::now())) == 0 {
-                self.reported += dropped;
-            }
+            let event = Event { level: Level::Warn, logger: None, caller: Location::caller(), msg, fields };
+            self.write_to_sinks(&event.render(self.format, &jiff::Zoned::now()));
+            self.reported += dropped;
         }
     }
 
-    /// Returns the number of lines that the audit log has lost. The server's log has no place to report a failure.
-    fn write_to_sinks(&mut self, lines: &[u8]) -> u64 {
+    /// Ignores errors, because the log has no other place to report them.
+    fn write_to_sinks(&mut self, lines: &[u8]) {
         for sink in &mut self.sinks {
-            let mut unwritten = lines;
-            if let (Err(error), Some(losses)) = (sink.write(&mut unwritten), &mut self.losses) {
-                losses.error = Some(error);
-                return unwritten.split_inclusive(|byte| *byte == b'\n').count() as u64;
-            }
+            _ = sink.write(&mut &*lines);
         }
-        0
     }
 }
 
-/// Tells the server's log about the lines that the audit log has dropped.
-struct LossReporter {
-    log: Logger,
-    /// The latest error of the output since the previous report.
-    error: Option<std::io::Error>,
-    reported: u64,
-    next_report_at: Instant,
-}
-
-impl LossReporter {
-    fn new(log: Logger) -> LossReporter {
-        LossReporter { log, error: None, reported: 0, next_report_at: Instant::now() }
-    }
-
-    /// Logs an error if `total` has grown, and either a report is due or the process is about to exit.
-    fn report(&mut self, total: u64, is_exiting: bool) {
-        if total > self.reported && (is_exiting || Instant::now() >= self.next_report_at) {
-            let error = self
-                .error
-                .take()
-                .map_or_else(|| "the output is too slow".to_owned(), |error| error.to_string());
-            self.log.error(
-                "lines of the audit log were dropped; check its output, or audit fewer prefixes",
-                &[("dropped-lines", &(total - self.reported)), ("error", &error)],
-            );
-            (self.reported, self.next_report_at) = (total, Instant::now() + LOSS_REPORT_INTERVAL);
-        }
-    }
+fn spawn_writer(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), OpenError> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(run).map(drop).map_err(OpenError::Thread)
 }
 
 #[cfg(test)]
@@ -496,7 +421,7 @@ mod tests {
             log.push_line(vec![0; len]);
         }
         assert_eq!(
-            (log.dropped_lines(), log.counts.queued_bytes.load(Ordering::Relaxed)),
+            (log.counts.dropped.load(Ordering::Relaxed), log.counts.queued_bytes.load(Ordering::Relaxed)),
             (2, QUEUE_BYTES_MAX)
         );
     }

@@ -162,6 +162,13 @@ fn open_file(path: &Path) -> io::Result<File> {
     open_options().open(path)
 }
 
+/// Returns the path of another log in the same directory, such as `audit-suffix.log` for `audit.log`. Its files are
+/// never mistaken for backups of the first, unless `suffix` is a time.
+pub(super) fn with_suffix(path: &Path, suffix: impl fmt::Display) -> PathBuf {
+    let (stem, extension) = split_name(path);
+    path.with_file_name(format!("{stem}-{suffix}{extension}"))
+}
+
 /// Splits the name of a log file at its last dot. The second part includes the dot, and is empty without one.
 fn split_name(path: &Path) -> (&str, &str) {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -180,8 +187,7 @@ impl fmt::Display for BackupTime {
 
 impl Representation for BackupTime {
     fn to_path(&self, log_file: &Path) -> PathBuf {
-        let (stem, extension) = split_name(log_file);
-        log_file.with_file_name(format!("{stem}-{self}{extension}"))
+        with_suffix(log_file, self)
     }
 }
 

@@ -384,6 +384,8 @@ metrics! {
     "Audit log" {
         audit_dropped_lines: IntCounter, "kontiki_audit_dropped_lines_total",
             "Number of lines that are missing from the audit log, because its output was too slow or failed.";
+        audit_overflow_lines: IntCounter, "kontiki_audit_overflow_lines_total",
+            "Number of lines that have gone to the overflow file, because their client had used its share.";
     }
     "Tracing" {
         spans_exported: IntCounter, "kontiki_tracing_spans_exported_total",
@@ -568,10 +570,12 @@ impl Metrics {
         }
     }
 
-    /// Sets the number of lines that the audit log has dropped. Any thread may call this.
-    pub(crate) fn set_audit_dropped_lines(&self, total: u64) {
+    /// Sets the numbers of lines that the audit log has dropped, and has sent to its overflow file. Any thread may
+    /// call this.
+    pub(crate) fn set_audit_lines(&self, dropped: u64, overflow: u64) {
         let _guard = self.lock();
-        set_total(&self.audit_dropped_lines, total);
+        set_total(&self.audit_dropped_lines, dropped);
+        set_total(&self.audit_overflow_lines, overflow);
     }
 
     /// Sets the totals of the I/O limiter. Only the replica thread may call this.
