@@ -164,6 +164,11 @@ pub struct LocalCall {
 }
 
 impl LocalCall {
+    /// Returns the key that was passed to [`LocalServer::open`].
+    pub fn key(&self) -> u64 {
+        self.shared.borrow().key
+    }
+
     /// Starts a call that takes a stream of requests before its first request, so that a shutdown can end it.
     /// This has no effect on a method that takes one message.
     pub fn start(&self) {

@@ -3,17 +3,19 @@
 //! Each pool is as large as the sum of the limits of the jobs that run on it, so that one kind of job cannot
 //! starve another. Other disk operations, of which few run at a time, use [`Runtime::spawn_blocking`] directly.
 //! A name lookup that finds the share of its kind occupied gets a thread outside the pool; see
-//! [`BlockingPool::look_up`].
+//! [`BlockingPool::look_up`]. Within a kind, the clients for which the jobs run take turns.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use service::ClientId;
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
 use super::Runtime;
 use super::affinity::{half_of_cpus, reset_affinity, run_off_replica_cpu};
+use super::slots::{FairSlots, SlotPermit};
 
 /// A kind of job that may occupy only a part of the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,9 +76,9 @@ static EXTRA_LOOKUP_THREADS: Semaphore = Semaphore::const_new(64);
 thread_local! {
     /// The free slots of this thread's pool. Computation that unauthenticated clients can trigger is also
     /// limited to half of the CPUs.
-    static SLOTS: [Arc<Semaphore>; LIMITS.len()] = LIMITS.map(|(kind, limit)| {
+    static SLOTS: [Arc<FairSlots>; LIMITS.len()] = LIMITS.map(|(kind, limit)| {
         let is_computation = matches!(kind, JobKind::ClientHandshake | JobKind::PeerHandshake | JobKind::Password);
-        Arc::new(Semaphore::new(if is_computation { limit.min(half_of_cpus()) } else { limit }))
+        FairSlots::new(if is_computation { limit.min(half_of_cpus()) } else { limit })
     });
 }
 
@@ -111,7 +113,7 @@ pub(super) async fn join<T>(job: JoinHandle<T>) -> T {
 pub(crate) struct BlockingPool;
 
 impl BlockingPool {
-    /// Waits for a free slot of `kind` and runs `job` in it; see [`BlockingSlot::run`].
+    /// Waits for a free slot of `kind` and runs the member's own `job` in it; see [`BlockingSlot::run`].
     pub(crate) async fn run<T: Send + 'static>(
         runtime: Runtime,
         kind: JobKind,
@@ -148,23 +150,28 @@ impl BlockingPool {
         BlockingPool::run(runtime, kind, lookup).await
     }
 
-    /// Waits for a free slot of `kind`, for a caller that decides only then whether to run its job.
+    /// Waits for a free slot of `kind`, for a job of the member itself.
     pub(crate) async fn reserve(kind: JobKind) -> BlockingSlot {
+        BlockingPool::reserve_for(kind, ClientId::Unknown).await
+    }
+
+    /// Waits for a free slot of `kind` in the turn of `client`. Dropping the future leaves the queue.
+    pub(crate) async fn reserve_for(kind: JobKind, client: ClientId) -> BlockingSlot {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
-        BlockingSlot { kind, permit: slots.acquire_owned().await.expect("the semaphore is never closed") }
+        BlockingSlot { kind, permit: slots.acquire(client).await }
     }
 
     /// Returns a slot of `kind` if one is free now.
     pub(crate) fn try_reserve(kind: JobKind) -> Option<BlockingSlot> {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
-        Some(BlockingSlot { kind, permit: slots.try_acquire_owned().ok()? })
+        Some(BlockingSlot { kind, permit: slots.try_acquire()? })
     }
 }
 
 /// The right to run one job on the pool.
 pub(crate) struct BlockingSlot {
     kind: JobKind,
-    permit: OwnedSemaphorePermit,
+    permit: SlotPermit,
 }
 
 impl BlockingSlot {

@@ -15,6 +15,7 @@ pub(crate) mod dial;
 mod epoll;
 pub(crate) mod listen;
 mod notify;
+mod slots;
 mod stream;
 mod system;
 pub(crate) mod tls_stream;

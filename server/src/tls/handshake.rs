@@ -14,10 +14,11 @@ use net::gocompat::tls_errors;
 use net::tls::names::CertNames;
 use rustls::server::Acceptor;
 use rustls::{Connection, Error};
+use service::ClientId;
 
 use super::state::TlsState;
 use crate::runtime::tls_stream::{SyncAdapter, send, would_block_to_pending};
-use crate::runtime::{Stream, TlsStream};
+use crate::runtime::{BlockingPool, Stream, TlsStream};
 
 /// The time limit for a handshake with a client, as in etcd.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,8 +95,8 @@ impl Steps<'_> {
             }
             if Instant::now() < self.deadline { Ok(()) } else { Err(timed_out()) }
         };
-        let reserved =
-            async { Ok(self.tls.steps.reserve(socket.peer_addr().map(|remote| remote.ip())).await) };
+        let client = ClientId::at(socket.peer_addr());
+        let reserved = async { Ok(BlockingPool::reserve_for(self.tls.step_kind, client).await) };
         let abandoned = async {
             loop {
                 self.tls.runtime.sleep(DISCONNECT_POLL_INTERVAL).await;
@@ -103,7 +104,7 @@ impl Steps<'_> {
             }
         };
         let reserved: Result<_, HandshakeFailure> = future::or(reserved, abandoned).await;
-        let (_step, slot) = reserved?;
+        let slot = reserved?;
         check()?;
         Ok(slot.run(self.tls.runtime, work).await)
     }

@@ -6,7 +6,7 @@
 //!
 //! One handshake costs up to a millisecond of CPU time, so a thousand simultaneous connections would stall
 //! an event loop for a second. The cryptography therefore runs on a small number of background threads, which
-//! the remote addresses share fairly.
+//! the remote addresses use in turns.
 //! `docs/internals/tls.md` describes the design.
 
 mod acceptor;
@@ -14,7 +14,6 @@ mod connector;
 mod error;
 mod expiry;
 mod handshake;
-mod queue;
 mod reload;
 mod san_check;
 mod self_signed;

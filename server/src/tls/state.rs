@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::queue::StepQueue;
 use super::reload::{TlsConfigs, TlsFiles};
 use super::san_check::SanChecker;
 use crate::runtime::{JobKind, Runtime};
@@ -34,7 +33,8 @@ pub(super) struct TlsState {
     pub checks_addresses: bool,
     /// The time limit for one handshake, incoming or outgoing.
     pub handshake_timeout: Duration,
-    pub steps: StepQueue,
+    /// The kind of job that a step of a handshake is.
+    pub step_kind: JobKind,
     pub san_checker: Rc<SanChecker>,
     pub rejections: RefCell<LogRateLimiter<Option<std::net::IpAddr>>>,
 }
@@ -55,10 +55,10 @@ impl TlsState {
             configs: RefCell::new(configs),
             checks_addresses,
             handshake_timeout,
-            steps: StepQueue::new(match kind {
+            step_kind: match kind {
                 ConnectionKind::Client => JobKind::ClientHandshake,
                 ConnectionKind::Peer => JobKind::PeerHandshake,
-            }),
+            },
             san_checker: SanChecker::new(runtime),
             rejections: RefCell::default(),
         }

@@ -22,7 +22,7 @@ use storage::seeded;
 
 use crate::config::Config;
 use crate::forward::{FrontendServer, ResponseBatch};
-use crate::ids::{ClientId, ConnId, Source};
+use crate::ids::{ClientId, ConnId, Key, Source};
 pub use admission::Admission;
 pub(crate) use connection::Connection;
 use connection::Table;
@@ -335,6 +335,11 @@ impl Connections {
     /// Returns the client to which a connection is charged, or `None` if it is closed or not charged.
     pub fn client(&self, conn: ConnId) -> Option<ClientId> {
         self.admission.client_of(self.conns.get(conn.0)?)
+    }
+
+    /// Returns the client to which a local call of this dispatcher is charged, or `None` if it is not charged.
+    pub fn client_of_local(&self, call: &LocalCall) -> Option<ClientId> {
+        self.client(ConnId(Key::from_u64(call.key())))
     }
 
     /// Returns the shares of the clients.

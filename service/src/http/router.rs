@@ -115,7 +115,8 @@ async fn call_endpoint(
             Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
             Reply::NeedsMetrics(head) => {
                 let (render, is_compressed) = (probe.metrics(), request.prefers_gzip());
-                backend.host().in_background(move || with_metrics(head, render(), is_compressed)).await
+                let complete = move || with_metrics(head, render(), is_compressed);
+                backend.host().in_background(call.local(), complete).await
             }
         },
     };

@@ -67,9 +67,11 @@ pub trait Host: Clone + 'static {
     /// Returns the error of that method.
     fn call_local(&self, path: &str, metadata: Metadata) -> Result<LocalCall, Status>;
 
-    /// Runs CPU-intensive `work` on a background thread, so that it does not block the event loop.
+    /// Runs CPU-intensive `work` on a background thread, so that it does not block the event loop. The work
+    /// waits for the turn of the client of `call`.
     fn in_background<T: Send + 'static>(
         &self,
+        call: &LocalCall,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T>;
 }
@@ -179,11 +181,11 @@ async fn to_json(
     }
     let (method, message_bytes) = (method.clone(), message.capacity());
     call.charge(message_bytes);
-    let measure = host.in_background(move || (method.json_len(&message), method, message));
+    let measure = host.in_background(call, move || (method.json_len(&message), method, message));
     let (len, method, message) = unless_evicted(call, measure).await?;
     call.charge(message_bytes + len);
     let text =
-        unless_evicted(call, host.in_background(move || method.response_to_json(&message, len))).await?;
+        unless_evicted(call, host.in_background(call, move || method.response_to_json(&message, len))).await?;
     call.charge(len);
     Ok(text)
 }
@@ -210,7 +212,7 @@ async fn start_call<'a, H: Host>(
         true => {
             let method = method.clone();
             call.charge(memory_bytes + text.capacity() - text.len());
-            unless_evicted(&call, host.in_background(move || method.parse_request(&text))).await?
+            unless_evicted(&call, host.in_background(&call, move || method.parse_request(&text))).await?
         }
         false => {
             WorkMeter::default().add(&call, parse_units(memory_bytes));

@@ -254,7 +254,7 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
         let parse = move || method.parse_request(&text);
         let requests = if memory_bytes > INLINE_MEMORY_BYTES_MAX {
             call.charge_input(self.decoder.memory_bytes() + memory_bytes);
-            let requests = unless_evicted(call, responses.host.in_background(parse)).await?;
+            let requests = unless_evicted(call, responses.host.in_background(call, parse)).await?;
             call.charge_input(self.decoder.memory_bytes());
             requests
         } else {
