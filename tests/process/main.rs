@@ -33,6 +33,7 @@ mod bootstrap;
 mod cgroup;
 mod cluster;
 mod commands;
+mod connection_limits;
 mod copies;
 mod damage;
 mod data_dir;

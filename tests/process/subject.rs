@@ -37,6 +37,16 @@ pub(crate) fn frontend_thread() -> Result<Binary> {
     Ok(kontiki()?.with_flags(&["--kontiki-threads=2"]))
 }
 
+/// Returns Kontiki with the replica thread alone.
+pub(crate) fn one_thread() -> Result<Binary> {
+    Ok(kontiki()?.with_flags(&["--kontiki-threads=1"]))
+}
+
+/// Returns Kontiki with two frontend threads besides the replica thread.
+pub(crate) fn three_threads() -> Result<Binary> {
+    Ok(kontiki()?.with_flags(&["--kontiki-threads=3"]))
+}
+
 /// Returns `large` if the variable `KONTIKI_TEST_LARGE` is set, and `usual` otherwise.
 pub(crate) fn size<T>(usual: T, large: T) -> T {
     if env::var_os("KONTIKI_TEST_LARGE").is_some() { large } else { usual }

@@ -16,13 +16,20 @@ use service::http::sniff::{LINE_LEN_MAX, Protocol, sniff};
 use super::connections::Opening;
 use super::handler::{ConnectionHandler, SniffedConn};
 use super::http2;
+use super::limits::{ConnectionPermit, ServedAs};
 use super::role::{ListenerRole, Schemes};
 use crate::runtime::{Listener, Stream};
-use crate::telemetry::rate_limit::{TOO_MANY_CONNECTIONS, UNKNOWN_PROTOCOL};
+use crate::telemetry::rate_limit::UNKNOWN_PROTOCOL;
 use crate::tls::TlsAcceptor;
 
 /// Delay after a failed `accept`. Without it, a persistent error would keep the thread busy.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Number of connections after which the accepting task yields, so that a flood of them cannot occupy the thread.
+const ACCEPTS_BEFORE_YIELD: usize = 32;
+
+/// The accepting task also yields while this many displaced connections still have their descriptors.
+const CLOSING_BEFORE_YIELD: usize = 4;
 
 /// The first byte of a TLS connection, which is the record type of a handshake. No plain protocol starts so.
 const TLS_HANDSHAKE_RECORD: u8 = 22;
@@ -40,15 +47,21 @@ pub(crate) async fn accept<H: ConnectionHandler>(
     let (schemes, ports) = (role.schemes, [role.plain, role.tls].map(Rc::new));
     let connections = handler.connections();
     let context = &connections.context;
+    let (limit, mut accepts_since_yield) = (connections.limits.of(&ports[0]), 0);
     loop {
+        if accepts_since_yield >= ACCEPTS_BEFORE_YIELD || limit.closing_count() >= CLOSING_BEFORE_YIELD {
+            context.runtime.yield_to_io().await;
+            accepts_since_yield = 0;
+        }
         handler.wait_to_accept().await;
         match listener.accept().await {
             Ok(stream) => {
                 let remote = stream.peer_addr();
-                let Some(permit) = connections.limit.try_acquire(is_for_clients) else {
-                    context.rejections.record(TOO_MANY_CONNECTIONS, remote);
-                    continue;
-                };
+                accepts_since_yield += 1;
+                let (permit, displaced) = limit.open(remote);
+                if let Some(displaced) = displaced {
+                    connections.displace(&displaced);
+                }
                 let opening = is_for_clients.then(|| connections.begin_opening());
                 // This is decided once, so that a probe is never refused the protocol that it has negotiated.
                 let refuses_http2 = is_for_grpc && !connections.accepts_grpc();
@@ -58,13 +71,12 @@ pub(crate) async fn accept<H: ConnectionHandler>(
                     // An error means that the client disconnected or violated the protocol. Anything worth
                     // reporting has been reported where it was detected.
                     // A task is as large as its largest state, so the large, short-lived ones are boxed.
-                    let secured = Box::pin(secure(&*handler, stream, remote, schemes, &acceptor)).await;
-                    if let Ok((stream, head)) = secured {
+                    let secured = Box::pin(secure(&*handler, stream, remote, schemes, &acceptor));
+                    if let Some(Ok((stream, head))) = permit.unless_displaced(secured).await {
                         let port = if matches!(stream, Stream::Tls(_)) { tls } else { plain };
                         let _ =
-                            serve_stream(handler, stream, head, remote, port, opening, refuses_http2).await;
+                            serve_stream(handler, stream, head, &permit, port, opening, refuses_http2).await;
                     }
-                    drop(permit);
                 });
             }
             // The listener has stopped because the server is shutting down.
@@ -118,15 +130,17 @@ async fn serve_stream<H: ConnectionHandler>(
     handler: Rc<H>,
     mut stream: Stream,
     mut head: Vec<u8>,
-    remote: Option<SocketAddr>,
+    permit: &ConnectionPermit,
     port: Rc<Port>,
     opening: Option<Opening>,
     refuses_http2: bool,
 ) -> io::Result<()> {
     stream.set_nodelay();
+    let remote = permit.handle.remote;
     let deadline = handler.connections().http1_timeouts.register(Instant::now(), remote);
-    let protocol = match deadline.timeout(Box::pin(read_head(&mut stream, &mut head))).await.transpose()? {
-        // The deadline passed, or the client disconnected before the protocol was clear.
+    let sniffed = Box::pin(deadline.timeout(read_head(&mut stream, &mut head)));
+    let protocol = match permit.unless_displaced(sniffed).await.flatten().transpose()? {
+        // The connection was displaced, its deadline passed, or the client disconnected before the protocol was clear.
         None | Some(Protocol::Undecided) => return Ok(()),
         Some(protocol) => protocol,
     };
@@ -136,17 +150,22 @@ async fn serve_stream<H: ConnectionHandler>(
         Ok(())
     };
     match (protocol, http2_kind(&port, matches!(stream, Stream::Tls(_)))) {
-        (Protocol::Http2, Some(_)) if refuses_http2 => Ok(()),
+        (Protocol::Http2, Some(_)) if refuses_http2 || !handler.connections().establish(permit, false) => Ok(()),
         (Protocol::Http2, Some(kind)) => {
             // The dispatcher enforces the timeouts of HTTP/2 connections.
             drop(deadline);
-            http2::serve(handler, stream, remote, port, kind, head).await
+            http2::serve(handler, stream, permit, port, kind, head).await
         }
         (Protocol::Peer, _) if *port != Port::Peer => reject(),
         (Protocol::Http1, _) if matches!(*port, Port::Client(_, Traffic::Grpc)) => reject(),
-        (Protocol::Http1 | Protocol::Peer, _) => {
-            Box::pin(handler.serve_sniffed(SniffedConn { stream, remote, port, head, protocol, deadline }))
-                .await
+        (Protocol::Http1, _) if !handler.connections().establish(permit, false) => Ok(()),
+        (Protocol::Http1, _) => {
+            permit.handle.served.replace(Some(ServedAs::Http1(Rc::clone(&deadline))));
+            let served = Box::pin(handler.serve_http1(SniffedConn { stream, remote, port, head, deadline }));
+            permit.unless_displaced(served).await.unwrap_or(Ok(()))
+        }
+        (Protocol::Peer, _) => {
+            Box::pin(handler.serve_peer(SniffedConn { stream, remote, port, head, deadline }, permit)).await
         }
         (Protocol::Unknown | Protocol::Http2 | Protocol::Undecided, _) => reject(),
     }

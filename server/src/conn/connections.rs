@@ -7,16 +7,19 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
 use engine::replica::view::{ReadStore, StoreHandle};
+use net::h2::Reason;
 use service::{ConnId, ConnKind};
 
 use super::flush::Flusher;
 use super::http1::Http1Timeouts;
-use super::limits::ConnectionLimit;
+use super::limits::{ConnectionBudget, ConnectionHandle, ConnectionLimits, ConnectionPermit, ServedAs};
+use super::shares::Verdict;
 use super::slow_start::SlowStartList;
 use super::socket::Http2Socket;
 use super::table::ConnTable;
 use crate::context::{LoopState, ThreadContext};
 use crate::runtime::Stream;
+use crate::telemetry::rate_limit::TOO_MANY_CONNECTIONS;
 
 /// How long after the last accepted connection a shutdown waits for clients that have not sent anything yet.
 const OPENING_GRACE_PERIOD: Duration = Duration::from_millis(250);
@@ -28,7 +31,7 @@ pub(super) type Opening = Rc<Cell<Instant>>;
 /// The incoming connections of one thread, with their limits, timers and pending output.
 pub(crate) struct Connections<S> {
     pub context: Rc<ThreadContext<S>>,
-    pub limit: Rc<ConnectionLimit>,
+    pub(super) limits: ConnectionLimits,
     pub(super) http1_timeouts: Http1Timeouts,
     pub(super) slow_start: RefCell<SlowStartList>,
     pub(super) flusher: Rc<Flusher<S>>,
@@ -38,18 +41,65 @@ pub(crate) struct Connections<S> {
 }
 
 impl<S: StoreHandle> Connections<S> {
-    /// Creates an empty set that admits at most `clients_max` client connections.
-    pub(crate) fn new(context: Rc<ThreadContext<S>>, clients_max: u64) -> Connections<S> {
+    /// Creates an empty set that admits as many connections as `budget` allows.
+    pub(crate) fn new(context: Rc<ThreadContext<S>>, budget: ConnectionBudget) -> Connections<S> {
         Connections {
             flusher: Rc::new(Flusher::new(Rc::clone(&context))),
             context,
-            limit: Rc::new(ConnectionLimit::new(clients_max)),
+            limits: ConnectionLimits::new(budget),
             http1_timeouts: Http1Timeouts::default(),
             slow_start: RefCell::default(),
             table: RefCell::default(),
             opening: Rc::new(Cell::new(Instant::now())),
             flush_count: Cell::new(0),
         }
+    }
+
+    /// Returns the number of open connections to the client ports.
+    pub(crate) fn client_count(&self) -> u64 {
+        self.limits.clients.count() as u64
+    }
+
+    /// Records that the handshakes of a connection are complete, and makes room for it if its address is entitled
+    /// to that. `is_peer` is whether it is from another member. Returns `false` if it must be closed.
+    pub(crate) fn establish(&self, permit: &ConnectionPermit, is_peer: bool) -> bool {
+        match permit.establish(is_peer, |served| self.is_idle(served)) {
+            Verdict::Admitted => {}
+            Verdict::Displaces(other) => self.displace(&other),
+            Verdict::Rejected => {
+                self.context.rejections.record(TOO_MANY_CONNECTIONS, permit.handle.remote);
+                return false;
+            }
+        }
+        true
+    }
+
+    fn is_idle(&self, served: &ServedAs) -> bool {
+        match served {
+            ServedAs::Http1(deadline) => deadline.is_between_requests(),
+            ServedAs::Http2(socket) => {
+                let dispatcher = &mut self.context.state.borrow_mut().dispatcher;
+                dispatcher.connections_mut().http2(socket.id).is_none_or(|server| server.stream_count() == 0)
+            }
+        }
+    }
+
+    /// Makes the task of a connection close it, because another connection has taken its place.
+    pub(super) fn displace(&self, handle: &ConnectionHandle) {
+        self.context.rejections.record(TOO_MANY_CONNECTIONS, handle.remote);
+        handle.displaced.notify();
+        let Some(ServedAs::Http2(socket)) = handle.served.take() else { return };
+        let mut state = self.context.state.borrow_mut();
+        if let Some(server) = state.dispatcher.connections_mut().http2(socket.id) {
+            server.close(Reason::EnhanceYourCalm, TOO_MANY_CONNECTIONS.as_bytes());
+        }
+        // The descriptor is needed now, so the client gets the reason only if the socket accepts it at once.
+        if let Err(fatal) = self.flusher.try_send(&socket, &mut state) {
+            self.context.exit_fatal(&fatal);
+        }
+        // The first call makes the reading task discard the input that has already arrived.
+        socket.end_output();
+        socket.shutdown();
     }
 
     /// Records that a client connection has been accepted, so that a shutdown waits for its first request.

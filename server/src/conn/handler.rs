@@ -8,10 +8,10 @@ use engine::replica::view::StoreHandle;
 use net::grpc::HttpRequest;
 use service::ConnId;
 use service::http::endpoints::Port;
-use service::http::sniff::Protocol;
 
 use super::connections::Connections;
 use super::http1::Http1Deadline;
+use super::limits::ConnectionPermit;
 use crate::runtime::Stream;
 
 /// Serves the traffic that is not gRPC, on the thread that accepted the connection.
@@ -25,8 +25,14 @@ pub(crate) trait ConnectionHandler: 'static {
     /// Waits until this thread should accept another connection.
     async fn wait_to_accept(&self) {}
 
-    /// Serves an HTTP/1 or peer connection until it closes.
-    async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()>;
+    /// Serves an HTTP/1 connection until it closes.
+    async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()>;
+
+    /// Performs the handshake of the peer protocol, and then serves the connection until it closes. `permit` has not
+    /// been established yet. A thread without a peer port never gets such a connection.
+    async fn serve_peer(&self, _conn: SniffedConn, _permit: &ConnectionPermit) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Responds to a non-gRPC HTTP request that arrived on the HTTP/2 connection `conn`.
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest);
@@ -41,7 +47,6 @@ pub(crate) struct SniffedConn {
     pub port: Rc<Port>,
     /// The bytes that were read to detect the protocol. They have not been processed yet.
     pub head: Vec<u8>,
-    pub protocol: Protocol,
     /// The connection's deadline, which has been running since it was accepted.
     pub deadline: Rc<Http1Deadline>,
 }

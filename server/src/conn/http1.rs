@@ -120,6 +120,11 @@ impl Http1Deadline {
         }
     }
 
+    /// Returns whether the connection could be closed without interrupting a request.
+    pub(super) fn is_between_requests(&self) -> bool {
+        self.timer.get().is_between_requests()
+    }
+
     /// Handles the end of the client's stream. Returns `true`, and parks the reader, if a response is
     /// pending.
     fn park_reader_at_eof(&self, context: &mut Context<'_>) -> bool {

@@ -4,7 +4,6 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -13,6 +12,7 @@ use service::ConnKind;
 use service::http::endpoints::Port;
 
 use super::handler::ConnectionHandler;
+use super::limits::{ConnectionPermit, ServedAs};
 use super::slow_start;
 use super::socket::Http2Socket;
 use crate::context::LoopState;
@@ -36,12 +36,13 @@ const DISCARDED_BYTES_MAX: usize = 256 << 10;
 pub(super) async fn serve<H: ConnectionHandler>(
     handler: Rc<H>,
     stream: Stream,
-    remote: Option<SocketAddr>,
+    permit: &ConnectionPermit,
     port: Rc<Port>,
     kind: ConnKind,
     head: Vec<u8>,
 ) -> io::Result<()> {
-    let socket = handler.connections().open(stream, remote, kind);
+    let socket = handler.connections().open(stream, permit.handle.remote, kind);
+    permit.handle.served.replace(Some(ServedAs::Http2(Rc::clone(&socket))));
     let mut reader = Reader { handler, socket, port, unconsumed: head };
     let outcome = reader.run().await;
     reader.handler.connections().close(&reader.socket);

@@ -29,7 +29,7 @@ use super::signals::{Signal, Signals};
 use super::startup::Prepared;
 use super::systemd;
 use crate::config::{Config, MetricsDetail};
-use crate::conn::{self, AcceptBalancer, ListenerRole, Schemes};
+use crate::conn::{self, AcceptBalancer, ConnectionBudget, ListenerRole, Schemes};
 use crate::context::LoopState;
 use crate::damage::DamageHandler;
 use crate::http::{ProbeTimeouts, StatusSource};
@@ -63,6 +63,8 @@ pub(super) async fn serve(
     let is_unverified = storage.opened.replica.integrity().is_verifying_import();
     let thread_count = backend.profile.threads.value;
     let descriptors = DescriptorBudget::from_limit(open_files(), thread_count - 1);
+    // Beside frontend threads, the replica thread accepts clients only on the ports that serve no gRPC.
+    let client_threads = thread_count - usize::from(thread_count > 1 && listeners.client_http.is_empty());
     let gates =
         config.feature_gates.iter().map(|(gate, is_enabled)| (gate.name, gate.stage.name(), *is_enabled));
     let blocking_io = storage.blocking_io.clone();
@@ -84,7 +86,7 @@ pub(super) async fn serve(
         metrics,
         damage: Arc::new(DamageHandler::new(Box::new(move || blocking_io.disk()), reexec)),
         status: Arc::new(StatusSource::new(config, backend.profile.io_backend.value)),
-        clients_max: descriptors.clients / thread_count as u64,
+        connection_budget: ConnectionBudget::new(descriptors.clients, client_threads),
     };
     if storage.opened.was_repaired && !is_repairing {
         repairs::count(&template.metrics, RepairKind::Store);
@@ -200,8 +202,7 @@ struct ThreadTemplate<'a> {
     damage: Arc<DamageHandler>,
     status: Arc<StatusSource>,
     probe_timeouts: ProbeTimeouts,
-    /// Maximum number of client connections per thread.
-    clients_max: u64,
+    connection_budget: ConnectionBudget,
 }
 
 impl ThreadTemplate<'_> {
@@ -222,7 +223,7 @@ impl ThreadTemplate<'_> {
             audited_prefixes: config.audit.as_ref().map(|audit| audit.prefixes.clone()),
             tracer: self.tracer.clone(),
             key_prefix_depth: config.key_prefix_depth,
-            clients_max: self.clients_max,
+            connection_budget: self.connection_budget,
             gateway_request_bytes_max: gateway_request_bytes_max(config),
             status: Arc::clone(&self.status),
             probe_timeouts: self.probe_timeouts,

@@ -10,6 +10,7 @@ use service::audit::AuditedPrefixes;
 use service::rpc::request_key;
 use storage::sched::Wakeup;
 
+use crate::conn::ConnectionBudget;
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;
 use crate::http::{ProbeTimeouts, StatusSource};
@@ -47,8 +48,7 @@ pub(crate) struct ThreadSettings {
     pub tracer: Option<Tracer>,
     /// The value of `--kontiki-key-prefix-depth`.
     pub key_prefix_depth: usize,
-    /// Maximum number of client connections on this thread.
-    pub clients_max: u64,
+    pub connection_budget: ConnectionBudget,
     /// Maximum size of a JSON gateway request, or `None` if the gateway is disabled.
     pub gateway_request_bytes_max: Option<usize>,
     pub status: Arc<StatusSource>,

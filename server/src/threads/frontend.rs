@@ -58,14 +58,14 @@ impl FrontendThread {
         (replica, replica_clock): (ReplicaHandle, Option<CpuClock>),
     ) {
         let FrontendDeps { settings, listeners, balancer, tls } = deps;
-        let (runtime, clients_max) = (settings.runtime, settings.clients_max);
+        let (runtime, budget) = (settings.runtime, settings.connection_budget);
         let gateway = Gateway::new(settings.gateway_request_bytes_max);
         let (status, probe_timeouts) = (Arc::clone(&settings.status), settings.probe_timeouts);
         let (tls_acceptor, _) = tls::open(runtime, &settings.log, ConnectionKind::Client, tls);
         let event_loop = EventLoop::new(settings, view);
         let context = Rc::clone(&event_loop.context);
         context.state.borrow_mut().dispatcher.start_forwarding();
-        let connections = Connections::new(Rc::clone(&context), clients_max);
+        let connections = Connections::new(Rc::clone(&context), budget);
         let handler =
             Rc::new(FrontendHandler { connections, gateway, status, probe_timeouts, balancer, replica });
         let thread = Rc::new(FrontendThread {
@@ -153,7 +153,7 @@ impl FrontendThread {
             context.state.borrow_mut().dispatcher.set_clock(wall_clock());
             connections.handle_timeouts(now);
             self.event_loop.report_usage(now);
-            self.handler.balancer.report(now, connections.limit.count());
+            self.handler.balancer.report(now, connections.client_count());
             if now >= slow_tick_at + SLOW_TICK_INTERVAL {
                 slow_tick_at = now;
                 let cpu_time = replica_clock.and_then(CpuClock::read);

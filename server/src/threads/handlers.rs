@@ -14,11 +14,10 @@ use engine::replica::view::ReadView;
 use net::grpc::HttpRequest;
 use service::ConnId;
 use service::http::endpoints::Port;
-use service::http::sniff::Protocol;
 
 use super::forward::ReplicaHandle;
 use super::peers::ReplicaTransport;
-use crate::conn::{AcceptBalancer, ConnectionHandler, Connections, SniffedConn, http1};
+use crate::conn::{AcceptBalancer, ConnectionHandler, ConnectionPermit, Connections, SniffedConn, http1};
 use crate::http::{
     Gateway, GatewayHost, HealthProbes, ProbeTimeouts, ReplicaQueries, StatusSource, serve_http2_request,
 };
@@ -66,15 +65,21 @@ impl ConnectionHandler for ReplicaHandler {
         &self.connections
     }
 
-    async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
-        let SniffedConn { stream, remote, port, head, protocol, deadline } = conn;
-        if protocol == Protocol::Peer {
-            // The transport has its own timeout for the handshake.
-            drop(deadline);
-            return self.transport.serve_peer(stream, remote, &head).await;
-        }
+    async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
+        let SniffedConn { stream, remote, port, head, deadline } = conn;
         let probes = self.probes(remote, self.connections.certificate_user(&stream));
         http1::serve(stream, head, deadline, &port, &probes).await
+    }
+
+    async fn serve_peer(&self, conn: SniffedConn, permit: &ConnectionPermit) -> io::Result<()> {
+        let SniffedConn { stream, remote, head, deadline, .. } = conn;
+        // The transport has its own timeout for the handshake.
+        drop(deadline);
+        let accepted = permit.unless_displaced(self.transport.accept_peer(stream, remote, &head)).await;
+        match accepted.transpose()?.flatten() {
+            Some(peer) if self.connections.establish(permit, true) => Err(self.transport.serve_peer(peer).await),
+            _ => Ok(()),
+        }
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {
@@ -120,12 +125,11 @@ impl ConnectionHandler for FrontendHandler {
     }
 
     async fn wait_to_accept(&self) {
-        self.balancer.report(Instant::now(), self.connections.limit.count());
+        self.balancer.report(Instant::now(), self.connections.client_count());
         self.balancer.wait().await;
     }
 
-    async fn serve_sniffed(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
-        // Frontend threads have only client ports, so the connection is not from a peer.
+    async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         let probes = self.probes(conn.remote, self.connections.certificate_user(&conn.stream));
         http1::serve(conn.stream, conn.head, conn.deadline, &conn.port, &probes).await
     }

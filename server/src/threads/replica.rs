@@ -80,7 +80,7 @@ impl ReplicaThread {
     }
 
     fn new(deps: ReplicaDeps) -> ReplicaThread {
-        let (clients_max, gateway) = (deps.settings.clients_max, deps.settings.gateway_request_bytes_max);
+        let (budget, gateway) = (deps.settings.connection_budget, deps.settings.gateway_request_bytes_max);
         let (status, probe_timeouts) = (Arc::clone(&deps.settings.status), deps.settings.probe_timeouts);
         let is_tracing = deps.settings.tracer.is_some();
         let event_loop = EventLoop::new(deps.settings, deps.replica);
@@ -98,7 +98,7 @@ impl ReplicaThread {
         ));
         let monitor = Rc::new(ReplicaMonitor::new(context()));
         let handler = Rc::new(ReplicaHandler {
-            connections: Connections::new(context(), clients_max),
+            connections: Connections::new(context(), budget),
             gateway: Gateway::new(gateway),
             status,
             probe_timeouts,

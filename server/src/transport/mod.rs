@@ -98,6 +98,15 @@ pub(crate) struct TransportDeps<P> {
     pub sink: Rc<P>,
 }
 
+/// An incoming connection whose hello has passed all checks, and has not been answered yet.
+pub(crate) struct AcceptedPeer {
+    handshake: Handshake,
+    remote: Option<SocketAddr>,
+    hello: Hello,
+    /// This member's state for the response.
+    state: PeerState,
+}
+
 /// All connections to and from the other members.
 pub(crate) struct Transport<P> {
     authenticates_peers: bool,
@@ -210,18 +219,18 @@ impl<P: PeerSink> Transport<P> {
         self.driver.lanes.borrow_mut().values_mut().for_each(Lanes::flush);
     }
 
-    /// Performs the handshake of a connection that a peer has dialled, and then uses it until it closes.
-    /// `head` holds the bytes that have already been read from `stream`.
+    /// Reads and checks the hello on a connection that a peer has dialled. `head` holds the bytes that have
+    /// already been read from `stream`. Returns `None` if the peer has been sent a rejection.
     ///
     /// # Errors
     ///
-    /// Returns the reason why an accepted connection ended. A rejected handshake is not an error.
-    pub(crate) async fn serve_peer(
+    /// Fails if the connection breaks, or if the hello is malformed or does not arrive in time.
+    pub(crate) async fn accept_peer(
         &self,
         stream: Stream,
         remote: Option<SocketAddr>,
         head: &[u8],
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<AcceptedPeer>> {
         let is_trusted = !self.authenticates_peers || stream.peer_certificate().is_some();
         let mut handshake = Handshake { stream, input: head.to_vec() };
         let shared = &self.driver.shared;
@@ -230,7 +239,7 @@ impl<P: PeerSink> Transport<P> {
             .timeout(limit, handshake.read_hello(shared, remote))
             .await
             .ok_or(io::ErrorKind::TimedOut)?;
-        let Some(hello) = hello? else { return Ok(()) };
+        let Some(hello) = hello? else { return Ok(None) };
         let ready = runtime.timeout(limit, wait_for_handshake_state(runtime, &*shared.sink, hello.from));
         let state = ready.await.ok_or(io::ErrorKind::TimedOut)?;
         if let Err(reason) = self.validate_hello(&hello, is_trusted) {
@@ -241,8 +250,17 @@ impl<P: PeerSink> Transport<P> {
             } else if matches!(reason, HandshakeError::Member { .. }) {
                 self.log_id_mismatch(&hello, state.founding);
             }
-            return handshake.stream.send(&HelloResponse::Rejected { reason }.encode()).await;
+            return handshake.stream.send(&HelloResponse::Rejected { reason }.encode()).await.map(|()| None);
         }
+        Ok(Some(AcceptedPeer { handshake, remote, hello, state }))
+    }
+
+    /// Completes the handshake of `peer` and uses its connection until it closes. Returns the reason for that.
+    ///
+    /// The caller must not wait between [`Transport::accept_peer`] and this, or the check could be outdated.
+    pub(crate) async fn serve_peer(&self, peer: AcceptedPeer) -> io::Error {
+        let AcceptedPeer { handshake, remote, hello, state } = peer;
+        let shared = &self.driver.shared;
         self.record_urls(&hello);
         if remote.is_none_or(|remote| remote.ip().is_loopback()) {
             // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
@@ -251,7 +269,7 @@ impl<P: PeerSink> Transport<P> {
         }
         let (version, liveness) = (shared.local.etcd_version.release().to_owned(), shared.local.liveness);
         let response = HelloResponse::Accepted { version, state, liveness };
-        Err(self.driver.run_accepted(handshake, remote, &hello, &response).await)
+        self.driver.run_accepted(handshake, remote, &hello, &response).await
     }
 
     /// Checks the handshake of a peer. One that `is_trusted` has presented a certificate, or needs none.

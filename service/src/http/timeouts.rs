@@ -94,6 +94,11 @@ impl Http1Timer {
         matches!(self.state, State::Response { .. })
     }
 
+    /// Returns whether every request whose headers are complete has been answered.
+    pub fn is_between_requests(&self) -> bool {
+        matches!(self.state, State::Unknown | State::Idle | State::Head)
+    }
+
     /// Records that the request is waiting for a gRPC call.
     pub fn on_call(&mut self, now: Instant) {
         self.enter(State::Call, now);
