@@ -4,10 +4,9 @@
 //! leave in one send. Streamed responses follow in further sends, for as long as the scheduler allows.
 //!
 //! A socket that was full still has output when it becomes writable. Many sockets can become writable at
-//! once, and sending to all of them would delay every other request, so they take turns as bulk work.
+//! once, and sending to all of them would delay every other request, so their clients take turns, as bulk work.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -15,6 +14,7 @@ use std::task::{Context, Poll, Waker};
 use engine::replica::Fatal;
 use engine::replica::view::{ReadStore, StoreHandle};
 use net::h2::abuse;
+use service::FairQueue;
 use storage::sched::Task;
 
 use super::socket::{Http2Socket, SendOutcome};
@@ -24,8 +24,8 @@ use crate::context::{LoopState, ThreadContext};
 /// Flushes the connections of one thread.
 pub(super) struct Flusher<S> {
     context: Rc<ThreadContext<S>>,
-    /// The sockets that were full and have become writable, oldest first.
-    unblocked: RefCell<VecDeque<Rc<Http2Socket>>>,
+    /// The sockets that were full and have become writable.
+    unblocked: RefCell<FairQueue<Rc<Http2Socket>>>,
 }
 
 impl<S: StoreHandle> Flusher<S> {
@@ -73,7 +73,7 @@ impl<S: StoreHandle> Flusher<S> {
     /// a grant for streamed responses.
     pub(super) fn flush_unblocked(self: &Rc<Self>, state: &mut LoopState<S>) -> Result<(), Fatal> {
         loop {
-            let Some(socket) = self.unblocked.borrow_mut().pop_front() else { return Ok(()) };
+            let Some(socket) = self.unblocked.borrow_mut().pop() else { return Ok(()) };
             socket.is_blocked.set(false);
             let bytes = state.dispatcher.output(socket.id, &mut state.store.pin())?.len();
             self.flush_one(&socket, state)?;
@@ -143,7 +143,8 @@ impl<S: StoreHandle> Flusher<S> {
             self.context.exit_fatal(&fatal);
         }
         if was_full {
-            self.unblocked.borrow_mut().push_back(Rc::clone(&socket));
+            let client = self.context.state.borrow().dispatcher.connections().client(socket.id);
+            self.unblocked.borrow_mut().push(client.unwrap_or_default(), Rc::clone(&socket));
         } else {
             socket.is_blocked.set(false);
         }
