@@ -62,9 +62,15 @@ fn spawn_frontend(replica: &ReplicaThread, view: ReadView, deps: FrontendDeps) -
     });
     let handler = Rc::clone(&replica.handler);
     runtime.spawn_local(async move {
-        while let Some(StatusQuery { update_metrics, respond_to }) = queries.recv().await {
-            // Sending fails only if the frontend thread is no longer waiting for the result.
-            let _ = respond_to.send(handler.status(update_metrics).await);
+        // All waiting queries share one answer, so that those of one client delay neither the others nor Raft.
+        let mut waiting = Vec::new();
+        while queries.recv_many(&mut waiting, usize::MAX).await > 0 {
+            let status = handler.status(waiting.iter().any(|query| query.update_metrics)).await;
+            for StatusQuery { respond_to, .. } in std::mem::take(&mut waiting) {
+                // Sending fails only if the frontend thread is no longer waiting for the result.
+                let _ = respond_to.send(status.clone());
+            }
+            runtime.yield_to_io().await;
         }
     });
     Ok(())
