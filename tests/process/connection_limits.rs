@@ -56,7 +56,8 @@ fn flood(port: SocketAddr) -> io::Result<Vec<TcpStream>> {
 
 fn every_port_serves_others_during_a_flood(binary: &Binary) -> Result<()> {
     let metrics = SocketAddr::from(([127, 0, 0, 1], free_ports::<1>()?[0]));
-    let server = Server::start(&with_few_files(binary), &[&format!("--listen-metrics-urls=http://{metrics}")])?;
+    let server =
+        Server::start(&with_few_files(binary), &[&format!("--listen-metrics-urls=http://{metrics}")])?;
     let mut earlier = Client::open(server.client())?;
     expect_ok(earlier.put(b"a", b"b"))?;
     let checks = [(server.client(), "/health"), (metrics, "/metrics"), (server.site().peer(), "/version")];
@@ -101,7 +102,8 @@ fn idle_grpc_connection_gives_way_to_another_address(binary: &Binary) -> Result<
     };
     let mut clients: Vec<Client> = (0..FLOOD_LEN).flat_map(|_| connect()).collect();
     // More connections than there are spare places can be opened only if the displaced ones are really closed.
-    let newcomers = (0..10).map(|_| request_from(NEWCOMER, server.client())).collect::<io::Result<Vec<_>>>()?;
+    let newcomers =
+        (0..10).map(|_| request_from(NEWCOMER, server.client())).collect::<io::Result<Vec<_>>>()?;
     let lost = clients.iter_mut().map(Client::status).filter(Result::is_err).count();
     assert!((1..=newcomers.len()).contains(&lost), "{lost} clients were disconnected");
     Ok(())

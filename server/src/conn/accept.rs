@@ -150,7 +150,9 @@ async fn serve_stream<H: ConnectionHandler>(
         Ok(())
     };
     match (protocol, http2_kind(&port, matches!(stream, Stream::Tls(_)))) {
-        (Protocol::Http2, Some(_)) if refuses_http2 || !handler.connections().establish(permit, false) => Ok(()),
+        (Protocol::Http2, Some(_)) if refuses_http2 || !handler.connections().establish(permit, false) => {
+            Ok(())
+        }
         (Protocol::Http2, Some(kind)) => {
             // The dispatcher enforces the timeouts of HTTP/2 connections.
             drop(deadline);

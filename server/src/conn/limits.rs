@@ -87,8 +87,11 @@ impl ConnectionLimit {
         self: &Rc<Self>,
         remote: Option<SocketAddr>,
     ) -> (ConnectionPermit, Option<Rc<ConnectionHandle>>) {
-        let handle =
-            Rc::new(ConnectionHandle { remote, displaced: LocalNotify::default(), served: RefCell::default() });
+        let handle = Rc::new(ConnectionHandle {
+            remote,
+            displaced: LocalNotify::default(),
+            served: RefCell::default(),
+        });
         let (key, displaced) = self.shares.borrow_mut().open(ClientId::at(remote), Rc::clone(&handle));
         self.permits.update(|permits| permits + 1);
         (ConnectionPermit { limit: Rc::clone(self), key, handle }, displaced)

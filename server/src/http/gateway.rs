@@ -62,9 +62,14 @@ impl<H: ConnectionHandler> service::http::gateway::Host for GatewayHost<H> {
         )
     }
 
-    async fn in_background<T: Send + 'static>(&self, call: &LocalCall, work: impl FnOnce() -> T + Send + 'static) -> T {
+    async fn in_background<T: Send + 'static>(
+        &self,
+        call: &LocalCall,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         let context = &self.handler.connections().context;
-        let client = context.state.borrow().dispatcher.connections().client_of_local(call).unwrap_or_default();
+        let client =
+            context.state.borrow().dispatcher.connections().client_of_local(call).unwrap_or_default();
         BlockingPool::reserve_for(JobKind::JsonConversion, client).await.run(context.runtime, work).await
     }
 }

@@ -77,7 +77,9 @@ impl ConnectionHandler for ReplicaHandler {
         drop(deadline);
         let accepted = permit.unless_displaced(self.transport.accept_peer(stream, remote, &head)).await;
         match accepted.transpose()?.flatten() {
-            Some(peer) if self.connections.establish(permit, true) => Err(self.transport.serve_peer(peer).await),
+            Some(peer) if self.connections.establish(permit, true) => {
+                Err(self.transport.serve_peer(peer).await)
+            }
             _ => Ok(()),
         }
     }

@@ -472,7 +472,11 @@ pub(crate) mod tests {
             Ok(call)
         }
 
-        async fn in_background<T: Send + 'static>(&self, _: &LocalCall, work: impl FnOnce() -> T + Send + 'static) -> T {
+        async fn in_background<T: Send + 'static>(
+            &self,
+            _: &LocalCall,
+            work: impl FnOnce() -> T + Send + 'static,
+        ) -> T {
             work()
         }
     }

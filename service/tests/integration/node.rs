@@ -68,7 +68,11 @@ impl gateway::Host for Member {
         )
     }
 
-    async fn in_background<T: Send + 'static>(&self, _: &grpc::LocalCall, work: impl FnOnce() -> T + Send + 'static) -> T {
+    async fn in_background<T: Send + 'static>(
+        &self,
+        _: &grpc::LocalCall,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         work()
     }
 }

@@ -184,8 +184,8 @@ async fn to_json(
     let measure = host.in_background(call, move || (method.json_len(&message), method, message));
     let (len, method, message) = unless_evicted(call, measure).await?;
     call.charge(message_bytes + len);
-    let text =
-        unless_evicted(call, host.in_background(call, move || method.response_to_json(&message, len))).await?;
+    let text = unless_evicted(call, host.in_background(call, move || method.response_to_json(&message, len)))
+        .await?;
     call.charge(len);
     Ok(text)
 }

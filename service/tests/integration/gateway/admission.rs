@@ -97,7 +97,11 @@ impl Host for Backend {
         )
     }
 
-    async fn in_background<T: Send + 'static>(&self, _: &LocalCall, work: impl FnOnce() -> T + Send + 'static) -> T {
+    async fn in_background<T: Send + 'static>(
+        &self,
+        _: &LocalCall,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         self.jobs.set(self.jobs.get() + 1);
         poll_fn(|_| if self.holds_jobs.get() { Poll::Pending } else { Poll::Ready(()) }).await;
         work()

@@ -31,7 +31,11 @@ impl Host for Backend {
         self.host.call_local(path, LocalCaller::Client(metadata, Some(self.remote)))
     }
 
-    async fn in_background<T: Send + 'static>(&self, _: &LocalCall, work: impl FnOnce() -> T + Send + 'static) -> T {
+    async fn in_background<T: Send + 'static>(
+        &self,
+        _: &LocalCall,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         work()
     }
 }
