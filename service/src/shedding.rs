@@ -16,9 +16,6 @@
 //! | `Snapshot` | It continues, because it may be the last copy of this member's data. |
 //! | `Health/Watch` | It reports the change, and stays open. |
 //! | A lock or an election | It fails when its current step does. |
-//!
-//! A contender for a lock is not cancelled from outside, because it would then delete its key after the call has
-//! ended, when its client may be using that key through another member.
 
 use std::time::{Duration, Instant};
 
@@ -69,13 +66,6 @@ impl Shedding {
     pub(crate) fn end_forwarded_calls(&self, open: &mut OpenCalls) {
         let Some(cause) = self.cause else { return };
         for call_key in open.calls.select(|state| matches!(state, CallState::Forwarded(_))) {
-            // A contender is not cancelled, because it would then delete its key.
-            if matches!(method_of(call_key, open), Some(Method::Lock | Method::ElectionCampaign))
-                && let Some((forwarder, call)) = open.forwarded(call_key)
-            {
-                forwarder.on_end(call);
-                open.calls.take(call_key);
-            }
             end_overdue_call(call_key, cause, open);
         }
         // A full backlog would keep this thread from reading its connections.

@@ -24,7 +24,7 @@ use super::call::{Call, CallId, CallPhase};
 use super::frame::{self, PREFIX_LEN};
 use super::metadata::{Metadata, MethodId, MethodKind};
 use super::server::{DEADLINE_TEXT, Event};
-use super::stats::{CallStats, CallTimings, Resource};
+use super::stats::{CallProgress, CallStats, CallTimings, Resource};
 use super::status::{Code, Status};
 use crate::h2::BYTES_PER_UNIT;
 use crate::usage::{CallOrigin, ClientInfo};
@@ -133,6 +133,8 @@ struct Shared {
     stored: Vec<u8>,
     stored_taken: usize,
     is_evicted: bool,
+    /// Whether the call had been proposed when it ended.
+    was_proposed: bool,
 }
 
 impl Shared {
@@ -226,6 +228,11 @@ impl LocalCall {
         Poll::Ready(
             response.unwrap_or_else(|| Err(Status::new(Code::Internal, "the call ended without a response"))),
         )
+    }
+
+    /// Returns whether a call that has ended had been proposed to the Raft log. Otherwise it has had no effect.
+    pub fn was_proposed(&self) -> bool {
+        self.shared.borrow().was_proposed
     }
 
     /// Sets the memory, in bytes, that the caller holds for this call. It counts against the memory limit
@@ -585,6 +592,7 @@ impl LocalServer {
         (self.partial, self.call.charged_bytes, self.wants_writable) = (Vec::new(), 0, false);
         let mut shared = self.shared.borrow_mut();
         shared.requests = MessageQueue::default();
+        shared.was_proposed = self.call.timings.progress == CallProgress::Proposed;
         shared.status = Some(match is_truncated {
             true => Status::new(Code::Internal, "the call ended in the middle of a response message"),
             false => status.clone(),
@@ -599,6 +607,14 @@ impl LocalServer {
         if self.finish(status) && was_reported {
             self.is_cancel_pending = true;
             self.shared.borrow_mut().wake_server();
+        }
+    }
+
+    /// Drops the caller's charge if the call has been proposed. Evicting such a call would not stop its write, but
+    /// only hide the outcome from the caller.
+    pub fn uncharge_if_proposed(&mut self) {
+        if self.call.timings.progress == CallProgress::Proposed {
+            self.shared.borrow_mut().caller_bytes = 0;
         }
     }
 

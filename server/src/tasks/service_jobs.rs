@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
 use net::grpc::{LocalCall, Status};
-use service::rpc::concurrency;
-use service::{ConcurrencyCall, Dispatcher, PasswordJob};
+use service::rpc::concurrency::{self, Winners};
+use service::{ConcurrencyCall, Dispatcher, LocalCaller, PasswordJob};
 
 use crate::context::{LoopState, ThreadContext};
 use crate::runtime::{BlockingPool, BlockingSlot, JobKind, random};
@@ -19,11 +19,12 @@ pub(crate) struct ServiceJobs {
     context: Rc<ThreadContext<Replica>>,
     /// The bcrypt cost for new password hashes.
     bcrypt_cost: u32,
+    winners: Winners,
 }
 
 impl ServiceJobs {
     pub(crate) fn new(context: Rc<ThreadContext<Replica>>, bcrypt_cost: u32) -> ServiceJobs {
-        ServiceJobs { context, bcrypt_cost }
+        ServiceJobs { context, bcrypt_cost, winners: Winners::default() }
     }
 
     /// Starts all jobs that `dispatcher` has pending. The event loop calls this in every iteration.
@@ -61,7 +62,7 @@ impl ServiceJobs {
             context.state.borrow_mut().dispatcher.send_concurrency_response(&call, message);
             context.wake();
         };
-        let host = CallHost { context, call: &call };
+        let host = CallHost { context, call: &call, winners: &self.winners };
         let outcome = concurrency::serve(call.method, &call.message, &host, &call.cancel, send).await;
         context.state.borrow_mut().dispatcher.end_concurrency_call(&call, outcome);
         context.wake();
@@ -72,11 +73,25 @@ impl ServiceJobs {
 struct CallHost<'a> {
     context: &'a ThreadContext<Replica>,
     call: &'a ConcurrencyCall,
+    winners: &'a Winners,
 }
 
 impl concurrency::Host for CallHost<'_> {
     fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
         self.context.call_local(path, self.call.step_caller())
+    }
+
+    fn call_as_member(&self, path: &str) -> Result<LocalCall, Status> {
+        self.context.call_local(path, LocalCaller::Member)
+    }
+
+    fn fail(&self, status: Status) {
+        self.context.state.borrow_mut().dispatcher.end_concurrency_call(self.call, Err(status));
+        self.context.wake();
+    }
+
+    fn winners(&self) -> &Winners {
+        self.winners
     }
 
     async fn sleep(&self, duration: Duration) {

@@ -1,22 +1,16 @@
-//! Tests of local calls, and of the locks and elections that are built on them.
+//! Tests of local calls.
 
-use std::cell::{Cell, RefCell};
-use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use net::grpc::local::UNREAD_BYTES_MAX;
 use net::grpc::{Code, LocalCall, Metadata, Status};
 use net::pb::etcdserverpb as pb;
-use net::pb::v3electionpb::CampaignRequest;
-use net::pb::v3lockpb::LockRequest;
 use prost::Message;
 
 use super::node::{Node, ON_FRONTEND};
-use super::{PUT, RANGE, get, put, range};
+use super::{PUT, RANGE, get, put};
 use service::LocalCaller;
-use service::route::Method;
-use service::rpc::concurrency::{self, cancel::CancelGuard};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -47,7 +41,7 @@ fn next<M: Message + Default>(call: &mut LocalCall) -> Option<Result<M, Status>>
     Some(next?.map(|message| M::decode(&message[..]).unwrap()))
 }
 
-fn call_as<M: Message + Default>(
+pub(super) fn call_as<M: Message + Default>(
     node: &mut Node,
     caller: LocalCaller,
     path: &str,
@@ -194,126 +188,4 @@ fn local_calls_are_authenticated_and_authorized() {
         );
         assert_eq!(read(LocalCaller::Delegated(Default::default())), Err(Code::InvalidArgument));
     });
-}
-
-/// A member on which Lock and Election calls run step by step.
-struct Contest {
-    node: RefCell<Node>,
-    /// The number of further calls that fail as if the member were overloaded.
-    rejections: Cell<u32>,
-}
-
-impl concurrency::Host for Contest {
-    fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
-        if self.rejections.replace(self.rejections.get().saturating_sub(1)) > 0 {
-            return Err(Status::new(Code::ResourceExhausted, "etcdserver: too many requests"));
-        }
-        let node = &mut *self.node.borrow_mut();
-        node.dispatcher.connections_mut().call_local(
-            node.now,
-            path,
-            LocalCaller::Delegated(Default::default()),
-        )
-    }
-
-    async fn sleep(&self, _: Duration) {}
-}
-
-impl Contest {
-    /// The number of steps after which a contender has either won or is waiting.
-    const STEPS: usize = 6;
-
-    /// Starts a member with the leases 1 and 2.
-    fn new() -> Contest {
-        let mut node = Node::new();
-        for id in [1, 2] {
-            call::<()>(&mut node, "/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { id, ttl: 600 });
-        }
-        Contest { node: RefCell::new(node), rejections: Cell::new(0) }
-    }
-
-    fn contend(
-        &self,
-        method: Method,
-        lease: i64,
-        guard: &CancelGuard,
-    ) -> impl Future<Output = Result<(), Status>> + use<'_> {
-        let message = match method {
-            Method::Lock => LockRequest { name: "name".into(), lease }.encode_to_vec(),
-            _ => CampaignRequest { name: "name".into(), lease, value: "value".into() }.encode_to_vec(),
-        };
-        let cancel = guard.token();
-        async move { concurrency::serve(method, &message, self, &cancel, drop).await }
-    }
-
-    /// Lets a contender make at most `steps` calls, and returns its outcome if it has ended.
-    fn run<T>(&self, mut contender: Pin<&mut impl Future<Output = T>>, steps: usize) -> Option<T> {
-        for _ in 0..steps {
-            if let Poll::Ready(outcome) = contender.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-                return Some(outcome);
-            }
-            self.node.borrow_mut().run_until_idle();
-        }
-        None
-    }
-
-    fn win(&self, method: Method, lease: i64) {
-        let guard = CancelGuard::default();
-        assert_eq!(self.run(pin!(self.contend(method, lease, &guard)), Contest::STEPS), Some(Ok(())));
-    }
-
-    /// Returns the leases of the contenders that have a key.
-    fn contenders(&self) -> Vec<i64> {
-        let found: pb::RangeResponse = call(&mut self.node.borrow_mut(), RANGE, &range("name/", "name0"));
-        found.kvs.iter().map(|kv| kv.lease).collect()
-    }
-}
-
-#[test]
-fn contender_that_is_cancelled_at_any_step_leaves_no_key() {
-    for method in [Method::Lock, Method::ElectionCampaign] {
-        // The holder resigns before the given step, or never.
-        for resigns_at in [0, 3, usize::MAX] {
-            for steps in 0..Contest::STEPS + 2 {
-                let (contest, guard) = (Contest::new(), CancelGuard::default());
-                contest.win(method, 1);
-                let mut contender = pin!(contest.contend(method, 2, &guard));
-                let has_won = (0..steps).any(|step| {
-                    if step == resigns_at {
-                        let (node, path) =
-                            (&mut contest.node.borrow_mut(), "/etcdserverpb.Lease/LeaseRevoke");
-                        call::<()>(node, path, &pb::LeaseRevokeRequest { id: 1 });
-                    }
-                    contest.run(contender.as_mut(), 1).is_some()
-                });
-                drop(guard);
-                if !has_won {
-                    assert!(contest.run(contender, Contest::STEPS).unwrap().is_err());
-                }
-                assert_eq!(contest.contenders().contains(&2), has_won, "{method:?}, {resigns_at}, {steps}");
-            }
-        }
-    }
-}
-
-#[test]
-fn waiter_that_fails_removes_its_key_even_if_the_member_is_overloaded() {
-    for method in [Method::Lock, Method::ElectionCampaign] {
-        let (contest, guard) = (Contest::new(), CancelGuard::default());
-        contest.win(method, 1);
-        let mut contender = pin!(contest.contend(method, 2, &guard));
-        assert_eq!((contest.run(contender.as_mut(), 1), contest.contenders()), (None, vec![1, 2]));
-        contest.rejections.set(5);
-        assert!(contest.run(contender, Contest::STEPS).unwrap().is_err());
-        assert_eq!(contest.contenders(), [1]);
-    }
-}
-
-#[test]
-fn cancelled_lock_call_of_the_holder_keeps_the_lock() {
-    let contest = Contest::new();
-    contest.win(Method::Lock, 1);
-    let again = contest.contend(Method::Lock, 1, &CancelGuard::default());
-    assert!(contest.run(pin!(again), Contest::STEPS).is_some());
-    assert_eq!(contest.contenders(), [1]);
 }

@@ -12,6 +12,7 @@ mod call_table;
 mod client_memory;
 mod cluster;
 mod cold_store;
+mod contenders;
 mod corruption;
 mod defragment;
 mod fairness;

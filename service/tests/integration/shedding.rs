@@ -19,7 +19,7 @@ use super::cluster::TestCluster;
 use super::node::{Node, ON_FRONTEND};
 use super::{PUT, RANGE, WINDOW, get, put};
 use service::route::Method;
-use service::rpc::concurrency::{self, cancel::CancelGuard};
+use service::rpc::concurrency::{self, Winners, cancel::CancelGuard};
 use service::{ConnKind, Delegation, LocalCaller, MemberCall};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
@@ -322,17 +322,27 @@ fn member_without_a_quorum_keeps_its_clients() {
     });
 }
 
-/// The client may repeat its call through another member, with the same key. A deletion by this member could
-/// then release a lock that the client holds.
 #[test]
-fn waiting_contender_fails_and_leaves_its_key_alone() {
-    struct Host<'a>(&'a RefCell<Scene>);
+fn waiting_contender_fails_at_once_and_removes_its_key_when_the_member_has_recovered() {
+    struct Host<'a>(&'a RefCell<Scene>, RefCell<Option<Status>>, Winners);
 
     impl concurrency::Host for Host<'_> {
         fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
             let scene = &mut *self.0.borrow_mut();
             let (now, caller) = (scene.follower().now, LocalCaller::Delegated(Delegation::default()));
             scene.follower().replica_thread().0.connections_mut().call_local(now, path, caller)
+        }
+
+        fn call_as_member(&self, _: &str) -> Result<LocalCall, Status> {
+            unreachable!("authentication is disabled")
+        }
+
+        fn fail(&self, status: Status) {
+            self.1.replace(Some(status));
+        }
+
+        fn winners(&self) -> &Winners {
+            &self.2
         }
 
         async fn sleep(&self, _: Duration) {}
@@ -342,7 +352,7 @@ fn waiting_contender_fails_and_leaves_its_key_alone() {
         scene.write("lock/holder", "");
         let (scene, guard) = (RefCell::new(scene), CancelGuard::default());
         let request = LockRequest { name: "lock".into(), lease: 0 }.encode_to_vec();
-        let (host, cancel) = (Host(&scene), guard.token());
+        let (host, cancel) = (Host(&scene, RefCell::default(), Winners::default()), guard.token());
         let mut lock = pin!(concurrency::serve(Method::Lock, &request, &host, &cancel, |_| panic!("locked")));
         let mut run = || {
             (0..10).find_map(|_| {
@@ -356,11 +366,13 @@ fn waiting_contender_fails_and_leaves_its_key_alone() {
         assert_eq!(run(), None);
         scene.borrow_mut().hang();
         let unknown = format!("{} (writes to the disk do not complete)", ApiError::TimeoutStuck);
-        assert_eq!(run(), Some(Err(Status::new(Code::Unavailable, unknown))));
+        let unknown = Status::new(Code::Unavailable, unknown);
+        assert_eq!((run(), host.1.take()), (None, Some(unknown.clone())));
+        scene.borrow_mut().recover();
+        assert_eq!(run(), Some(Err(unknown)));
         let scene = &mut *scene.borrow_mut();
-        scene.recover();
         let found =
             scene.cluster.call::<pb::RangeResponse>(0, scene.writer, RANGE, &super::range("lock/", "lock0"));
-        assert_eq!(found.unwrap().count, 2);
+        assert_eq!(found.unwrap().count, 1);
     });
 }

@@ -26,6 +26,7 @@ pub struct TaskHost {
     now: Cell<Instant>,
     /// The sleeping tasks, with the times at which they wake up.
     sleepers: RefCell<Vec<(Instant, Waker)>>,
+    winners: concurrency::Winners,
 }
 
 impl TaskHost {
@@ -78,6 +79,7 @@ impl Tasks {
             dispatcher: RefCell::new(Dispatcher::new(unused)),
             now: Cell::new(config.clock.at),
             sleepers: RefCell::default(),
+            winners: concurrency::Winners::default(),
         };
         Tasks { host: Rc::new(host), tasks: Vec::new() }
     }
@@ -139,6 +141,18 @@ struct Steps {
 impl concurrency::Host for Steps {
     fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
         self.host.call_local(path, self.call.step_caller())
+    }
+
+    fn call_as_member(&self, path: &str) -> Result<LocalCall, Status> {
+        self.host.call_local(path, LocalCaller::Member)
+    }
+
+    fn fail(&self, status: Status) {
+        self.host.dispatcher().end_concurrency_call(&self.call, Err(status));
+    }
+
+    fn winners(&self) -> &concurrency::Winners {
+        &self.host.winners
     }
 
     /// The sleep ends in the first iteration after its time, which the thread's timer guarantees.

@@ -264,8 +264,13 @@ impl Admission {
         })?;
         assert!(connection.share.memory_bytes > 0, "{largest:?} holds memory on a connection that is in use");
         let target_bytes = connection.share.memory_bytes / 2;
-        if let Some(server) = connection.server.http2() {
-            server.abort_largest_calls(target_bytes, &Status::new(Code::ResourceExhausted, LIMIT_MESSAGE));
+        match &mut connection.server {
+            Transport::Http2(server) => {
+                server.abort_largest_calls(target_bytes, &Status::new(Code::ResourceExhausted, LIMIT_MESSAGE));
+            }
+            // A contender must learn whether it has created its key. The writes in flight have their own limit.
+            Transport::Local(step, _) if connection.is_internal => step.uncharge_if_proposed(),
+            Transport::Local(..) | Transport::Frontend(_) => {}
         }
         if connection.server.memory_bytes() > target_bytes {
             // The bytes are subtracted before the event loop closes the connection, so that no other client

@@ -12,11 +12,10 @@ use net::pb::v3electionpb::{
 
 use super::Host;
 use super::cancel::CancelToken;
+use super::contender::Contender;
 use super::error::ConcurrencyError;
-use super::lock::{create_revision_of, range_response_at};
 use super::session::{
-    Session, contender_key, delete, first_by_create_revision, get, if_create_revision, is_delete, key_prefix,
-    prefix_end, put,
+    Session, delete, first_by_create_revision, if_create_revision, is_delete, key_prefix, prefix_end, put,
 };
 
 impl<H: Host> Session<'_, H> {
@@ -29,29 +28,19 @@ impl<H: Host> Session<'_, H> {
     ) -> Result<CampaignResponse, ConcurrencyError> {
         let CampaignRequest { name, lease, value } = pb::decode(message)?;
         let lease = self.lease(lease).await?;
-        let prefix = key_prefix(&name);
-        let key = contender_key(&prefix, lease);
-        let (create_key, read_key) =
-            (Request::RequestPut(put(&key, &value, lease)), Request::RequestRange(get(&key)));
-        let response = self.txn(&if_create_revision(&key, 0, vec![create_key], vec![read_key])).await?;
-        let leader = LeaderKey { name, key: key.into(), rev: create_revision_of(&response), lease };
-        let before = range_response_at(&response, 0).and_then(|range| range.kvs.first());
-        let has_other_value = before.is_some_and(|before| before.value != value);
-        // The stored value may be large, so it is not kept while the call waits.
-        drop(response.responses);
-        let waited = async {
-            if has_other_value {
-                self.put_leader_value(&leader, &value).await?;
-            }
-            self.wait_for_older(&prefix, leader.rev - 1).await
+        let contender = Contender::new(self, cancel, &name, lease);
+        let elected = async {
+            let (rev, response) = contender.enqueue(Some(&value), None).await?;
+            // The values may be large, so they are not kept while the call waits.
+            drop((value, response.responses));
+            contender.wait(rev, ConcurrencyError::NotLeader).await?;
+            Ok((rev, response.header))
         };
-        match cancel.run_until_cancelled(waited).await.unwrap_or(Err(ConcurrencyError::Cancelled)) {
-            Ok(()) => Ok(CampaignResponse { header: response.header, leader: Some(leader) }),
-            Err(error) => {
-                self.withdraw(&leader.key, leader.rev).await;
-                Err(error)
-            }
-        }
+        let (rev, header) = contender.conclude(elected.await).await?;
+        Ok(CampaignResponse {
+            header,
+            leader: Some(LeaderKey { name, key: contender.key.into(), rev, lease }),
+        })
     }
 
     /// Handles `Proclaim`: changes the leader's value without a new election.
@@ -60,20 +49,13 @@ impl<H: Host> Session<'_, H> {
         let mut leader = leader.ok_or(ConcurrencyError::MissingLeader)?;
         // Without a lease, the key would never be deleted.
         leader.lease = self.lease(leader.lease).await?;
-        let header = self.put_leader_value(&leader, &value).await?;
-        Ok(ProclaimResponse { header })
-    }
-
-    /// Writes `value` to the leader's key, provided that the key still has the leader's create revision.
-    async fn put_leader_value(
-        &self,
-        leader: &LeaderKey,
-        value: &[u8],
-    ) -> Result<Option<ResponseHeader>, ConcurrencyError> {
-        let update = Request::RequestPut(put(&leader.key, value, leader.lease));
+        let update = Request::RequestPut(put(&leader.key, &value, leader.lease));
         let response =
             self.txn(&if_create_revision(&leader.key, leader.rev, vec![update], Vec::new())).await?;
-        if response.succeeded { Ok(response.header) } else { Err(ConcurrencyError::NotLeader) }
+        match response.succeeded {
+            true => Ok(ProclaimResponse { header: response.header }),
+            false => Err(ConcurrencyError::NotLeader),
+        }
     }
 
     /// Handles `Resign`: deletes the given leader key. Nothing changes if that key has already been deleted

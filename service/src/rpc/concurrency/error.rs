@@ -1,7 +1,10 @@
 //! The error type of the Lock and Election services.
 
-use net::grpc::Status;
+use engine::error::ApiError;
+use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
+
+use crate::error::RpcError;
 
 /// The reason why a Lock or Election call failed.
 ///
@@ -38,4 +41,86 @@ pub(super) enum ConcurrencyError {
     /// The request has no `leader` field.
     #[error("\"leader\" field must be provided")]
     MissingLeader,
+}
+
+impl ConcurrencyError {
+    /// Returns the status that the client gets.
+    pub(super) fn status(&self) -> Status {
+        let text = match self {
+            ConcurrencyError::Call(status) if is_eviction(status) => return status.clone(),
+            error => error.to_string(),
+        };
+        // When etcd stops or loses its disk, the connection breaks and clients that wait for a lock retry on another
+        // member. `UNAVAILABLE` has the same effect.
+        let code = match RpcError::parse(&text) {
+            Some(ApiError::Stopped | ApiError::Stuck | ApiError::TimeoutStuck) => Code::Unavailable,
+            _ => Code::Unknown,
+        };
+        Status::new(code, text)
+    }
+
+    /// Returns the status of a `Lock` or `Campaign` call. It replaces a stuck member's refusal, which means that a
+    /// call has had no effect, because the refusal of one step says nothing about the steps before it.
+    pub(super) fn contender_status(&self) -> Status {
+        let status = self.status();
+        match status.message.strip_prefix(ApiError::Stuck.text()) {
+            Some(cause) => Status::new(status.code, format!("{}{cause}", ApiError::TimeoutStuck)),
+            None => status,
+        }
+    }
+
+    /// Returns whether a step has failed because the member cannot serve it, for example without a quorum.
+    pub(super) fn is_unavailable(&self) -> bool {
+        self.step_status()
+            .is_some_and(|status| matches!(status.code, Code::Unavailable | Code::DeadlineExceeded))
+    }
+
+    /// Returns whether a step has failed that may succeed if it is repeated later.
+    pub(super) fn is_temporary(&self) -> bool {
+        self.step_status().is_some_and(|status| match RpcError::parse(&status.message) {
+            Some(ApiError::Stopped) => false,
+            Some(ApiError::TooManyRequests | ApiError::ResponseDropped) => true,
+            _ => self.is_unavailable() || is_eviction(status),
+        })
+    }
+
+    /// Returns whether a step has failed authentication or authorization.
+    pub(super) fn is_denial(&self) -> bool {
+        self.step_status()
+            .is_some_and(|status| RpcError::new(status.code, status.message.clone()).is_denial())
+    }
+
+    fn step_status(&self) -> Option<&Status> {
+        match self {
+            ConcurrencyError::Call(status) => Some(status),
+            _ => None,
+        }
+    }
+}
+
+/// Returns whether the limit on client memory has ended a step with `status`. The code alone does not say so,
+/// because some of etcd's errors have it too, such as that of a full quota.
+fn is_eviction(status: &Status) -> bool {
+    status.code == Code::ResourceExhausted && status.message.contains("too much memory")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn step_keeps_its_code_only_if_the_memory_limit_has_ended_it() {
+        for (text, expected) in [
+            (
+                "etcdserver: the call was ended because the server holds too much memory",
+                Code::ResourceExhausted,
+            ),
+            ("etcdserver: clients hold too much memory", Code::ResourceExhausted),
+            (ApiError::NoSpace.text(), Code::Unknown),
+            (ApiError::TooManyRequests.text(), Code::Unknown),
+        ] {
+            let status = ConcurrencyError::Call(Status::new(Code::ResourceExhausted, text)).status();
+            assert_eq!(status, Status::new(expected, text));
+        }
+    }
 }

@@ -2,8 +2,8 @@
 //!
 //! Every step is a local call, so a waiter needs no connection and no file descriptor.
 
+use std::cell::Cell;
 use std::future::poll_fn;
-use std::time::Duration;
 
 use bytes::Bytes;
 use engine::error::ApiError;
@@ -16,17 +16,11 @@ use net::pb::etcdserverpb::{
 use net::pb::mvccpb::{Event, event::EventType};
 use prost::Message;
 
+use super::Host;
 use super::error::ConcurrencyError;
-use super::{Host, is_eviction};
 
 /// TTL in seconds of the lease that is granted when a request does not name one.
 const DEFAULT_TTL_SECONDS: i64 = 60;
-
-/// Delay before the deletion of a contender's key is proposed again to an overloaded member.
-const WITHDRAW_RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// Maximum number of such retries. Together they last about as long as a request may.
-const WITHDRAW_RETRIES_MAX: u32 = 140;
 
 /// The memory charged for the task that serves a call, in bytes.
 const TASK_BYTES: usize = 4 << 10;
@@ -35,21 +29,54 @@ const TASK_BYTES: usize = 4 << 10;
 /// several keys and ranges.
 const REQUEST_COPIES: usize = 12;
 
+/// The path of the method that runs a transaction.
+const TXN: &str = "/etcdserverpb.KV/Txn";
+
 /// Makes calls to this server on behalf of one user.
 pub(super) struct Session<'a, H> {
     pub host: &'a H,
     /// The length of the request that is being served, in bytes.
-    pub request_bytes: usize,
+    request_bytes: usize,
+    /// The memory that each step is charged for the task, in bytes.
+    charged_bytes: usize,
+    /// Whether the steps are made by the member itself instead of the user.
+    pub is_member: bool,
+    /// Whether a write has failed that may take effect nevertheless.
+    has_uncertain_write: Cell<bool>,
 }
 
 /// An open `Watch` call with one watcher.
 pub(super) struct WatchStream(LocalCall);
 
-impl<H: Host> Session<'_, H> {
+impl<'a, H: Host> Session<'a, H> {
+    pub(super) fn new(host: &'a H, request_bytes: usize) -> Self {
+        let charged_bytes = TASK_BYTES + REQUEST_COPIES * request_bytes;
+        Session {
+            host,
+            request_bytes,
+            charged_bytes,
+            is_member: false,
+            has_uncertain_write: Cell::new(false),
+        }
+    }
+
+    /// Returns a session for the steps that withdraw `key`. They hold no copies of a candidate's value, so the
+    /// memory limit is less likely to end them.
+    pub(super) fn for_withdrawal(&self, key: &[u8]) -> Self {
+        let charged_bytes = TASK_BYTES + self.request_bytes + REQUEST_COPIES * key.len();
+        Session { charged_bytes, ..Session::new(self.host, self.request_bytes) }
+    }
+
+    /// Returns whether a write has failed that may take effect nevertheless.
+    pub(super) fn has_uncertain_write(&self) -> bool {
+        self.has_uncertain_write.get()
+    }
+
     fn begin(&self, path: &str, request: &impl Message) -> Result<LocalCall, ConcurrencyError> {
-        let call = self.host.call_local(path).map_err(ConcurrencyError::Call)?;
+        let call = if self.is_member { self.host.call_as_member(path) } else { self.host.call_local(path) };
+        let call = call.map_err(ConcurrencyError::Call)?;
         // The task always waits for one step, even after its own call has ended, so each step is charged for it.
-        call.charge(TASK_BYTES + REQUEST_COPIES * self.request_bytes);
+        call.charge(self.charged_bytes);
         call.send(request.encode_to_vec());
         Ok(call)
     }
@@ -77,8 +104,11 @@ impl<H: Host> Session<'_, H> {
     ) -> Result<A, ConcurrencyError> {
         let mut call = self.begin(path, request)?;
         let response = poll_fn(|context| call.poll_unary(context)).await;
-        let response = response.map_err(ConcurrencyError::Call)?;
-        Ok(A::decode(&response[..])?)
+        let response = response.map_err(ConcurrencyError::Call);
+        if call.was_proposed() && response.as_ref().is_err_and(ConcurrencyError::is_temporary) {
+            self.has_uncertain_write.set(true);
+        }
+        Ok(A::decode(&response?[..])?)
     }
 
     pub(super) async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ConcurrencyError> {
@@ -86,33 +116,16 @@ impl<H: Host> Session<'_, H> {
     }
 
     pub(super) async fn txn(&self, request: &TxnRequest) -> Result<TxnResponse, ConcurrencyError> {
-        self.call("/etcdserverpb.KV/Txn", request).await
+        self.call(TXN, request).await
+    }
+
+    /// Runs a transaction without repeating it after a Raft snapshot.
+    pub(super) async fn txn_once(&self, request: &TxnRequest) -> Result<TxnResponse, ConcurrencyError> {
+        self.call_once(TXN, request).await
     }
 
     pub(super) async fn delete(&self, key: &[u8]) -> Result<DeleteRangeResponse, ConcurrencyError> {
         self.call("/etcdserverpb.KV/DeleteRange", &delete(key)).await
-    }
-
-    /// Deletes the key of a contender that has failed or was cancelled, so that it does not block later
-    /// contenders. The key is kept if it no longer has `create_revision`.
-    ///
-    /// The deletion is retried while the member is overloaded or short of memory, as when thousands of waiters give
-    /// up at once. It is not retried after a timeout. By the time that the cluster has a quorum again, the client
-    /// may have used the same key to acquire the lock through another member. In that case, the key remains
-    /// until its lease ends.
-    pub(super) async fn withdraw(&self, key: &[u8], create_revision: i64) {
-        let remove = vec![request_op::Request::RequestDeleteRange(delete(key))];
-        let request = if_create_revision(key, create_revision, remove, Vec::new());
-        for _ in 0..=WITHDRAW_RETRIES_MAX {
-            match self.txn(&request).await {
-                Err(ConcurrencyError::Call(status))
-                    if status.message == ApiError::TooManyRequests.text() || is_eviction(&status) =>
-                {
-                    self.host.sleep(WITHDRAW_RETRY_DELAY).await;
-                }
-                _ => return,
-            }
-        }
     }
 
     /// Returns `id`, or the ID of a newly granted lease if `id` is 0.
@@ -209,6 +222,11 @@ pub(super) fn get(key: &[u8]) -> RangeRequest {
     RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() }
 }
 
+/// Turns `range` into an operation of a transaction that reads no values.
+pub(super) fn key_only(range: RangeRequest) -> request_op::Request {
+    request_op::Request::RequestRange(RangeRequest { keys_only: true, ..range })
+}
+
 pub(super) fn put(key: &[u8], value: &[u8], lease: i64) -> PutRequest {
     let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
     PutRequest { key, value, lease, ..Default::default() }
@@ -233,6 +251,15 @@ pub(super) fn if_create_revision(
         target_union: Some(compare::TargetUnion::CreateRevision(revision)),
         ..Default::default()
     };
+    txn_if(compare, then, otherwise)
+}
+
+/// Builds a transaction that runs `then` if `compare` holds, and `otherwise` if it does not.
+pub(super) fn txn_if(
+    compare: Compare,
+    then: Vec<request_op::Request>,
+    otherwise: Vec<request_op::Request>,
+) -> TxnRequest {
     let ops = |ops: Vec<_>| ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
     TxnRequest { compare: vec![compare], success: ops(then), failure: ops(otherwise) }
 }

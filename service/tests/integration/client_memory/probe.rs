@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use net::grpc::{LocalCall, Status};
 use net::h2::THROTTLED_WINDOW_BYTES;
-use service::rpc::concurrency;
+use service::rpc::concurrency::{self, Winners};
 use service::{ConcurrencyCall, Dispatcher};
 use test_client::frame::FRAME_SIZE_MAX;
 use test_client::grpc::frame_message;
@@ -58,13 +58,25 @@ fn constant_bytes() -> i64 {
 const REQUEST_COPIES: usize = 3;
 
 /// Opens the steps of one Lock or Election call, as the server does.
-struct Steps<'a>(&'a Member, &'a ConcurrencyCall);
+struct Steps<'a>(&'a Member, &'a ConcurrencyCall, Winners);
 
 impl concurrency::Host for Steps<'_> {
     fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
-        let Steps(member, call) = self;
+        let Steps(member, call, _) = self;
         let now = member.0.borrow().now;
         member.replica_dispatcher().connections_mut().call_local(now, path, call.step_caller())
+    }
+
+    fn call_as_member(&self, _: &str) -> Result<LocalCall, Status> {
+        unreachable!("no user loses a permission")
+    }
+
+    fn fail(&self, status: Status) {
+        self.0.replica_dispatcher().end_concurrency_call(self.1, Err(status));
+    }
+
+    fn winners(&self) -> &Winners {
+        &self.2
     }
 
     async fn sleep(&self, _: Duration) {
@@ -80,8 +92,8 @@ impl Member {
 
     async fn serve(self, call: ConcurrencyCall) {
         let send = |message: Vec<u8>| self.replica_dispatcher().send_concurrency_response(&call, message);
-        let outcome =
-            concurrency::serve(call.method, &call.message, &Steps(&self, &call), &call.cancel, send).await;
+        let steps = Steps(&self, &call, Winners::default());
+        let outcome = concurrency::serve(call.method, &call.message, &steps, &call.cancel, send).await;
         self.replica_dispatcher().end_concurrency_call(&call, outcome);
     }
 

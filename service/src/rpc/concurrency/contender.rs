@@ -1,0 +1,243 @@
+//! The key with which a `Lock` or `Campaign` call queues, from its creation until the call has won or the key
+//! has been withdrawn.
+//!
+//! A call that fails must not leave its key, which would later hold the lock without any client knowing. But
+//! its client may already have repeated the call with the same lease, through any member, and then uses the same
+//! key. Three rules make it safe to withdraw a key at any later time:
+//!
+//! - The call that has created a key deletes it only if nobody has written it since.
+//! - A call that finds its key *adopts* it by writing it again, unless this member knows that its creator has won.
+//! - Any other call deletes the key only while an older one exists, so that nobody can hold the lock with it. That
+//!   includes a call that does not know whether its write has taken effect.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use net::pb::etcdserverpb::request_op::Request;
+use net::pb::etcdserverpb::{
+    Compare, PutRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse, compare, response_op,
+};
+use net::pb::mvccpb::KeyValue;
+
+use super::Host;
+use super::cancel::CancelToken;
+use super::error::ConcurrencyError;
+use super::session::{
+    Session, contender_key, delete, get, if_create_revision, key_only, key_prefix, prefix_end, put, txn_if,
+};
+
+/// The number of winners that a member remembers.
+const WINNERS_MAX: usize = 4096;
+
+/// The delay before a withdrawal is first repeated. It doubles each time.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+
+/// The longest such delay.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Maximum number of attempts to withdraw a key. Together they last at least two minutes.
+const ATTEMPTS_MAX: u32 = 128;
+
+/// The keys with which calls on this member have most recently acquired a lock or become the leader.
+///
+/// No call will withdraw such a key. A holder that repeats its call therefore changes nothing, as in etcd.
+#[derive(Debug, Default)]
+pub struct Winners {
+    create_revisions: RefCell<VecDeque<i64>>,
+}
+
+impl Winners {
+    fn insert(&self, create_revision: i64) {
+        let mut revisions = self.create_revisions.borrow_mut();
+        if revisions.len() == WINNERS_MAX {
+            revisions.pop_front();
+        }
+        revisions.push_back(create_revision);
+    }
+
+    fn contains(&self, create_revision: i64) -> bool {
+        self.create_revisions.borrow().contains(&create_revision)
+    }
+}
+
+/// What a call knows about its key. The numbers are the key's create revision.
+#[derive(Clone, Copy, Debug)]
+enum Claim {
+    /// The call has not seen the key.
+    Unseen,
+    /// The call has created the key.
+    Created(i64),
+    /// The key existed before.
+    Found(i64),
+}
+
+/// The key of one `Lock` or `Campaign` call.
+pub(super) struct Contender<'a, H> {
+    session: &'a Session<'a, H>,
+    cancel: &'a CancelToken,
+    pub prefix: Vec<u8>,
+    pub key: Vec<u8>,
+    lease: i64,
+    claim: Cell<Claim>,
+}
+
+impl<'a, H: Host> Contender<'a, H> {
+    pub(super) fn new(session: &'a Session<'a, H>, cancel: &'a CancelToken, name: &[u8], lease: i64) -> Self {
+        let prefix = key_prefix(name);
+        let key = contender_key(&prefix, lease);
+        Contender { session, cancel, prefix, key, lease, claim: Cell::new(Claim::Unseen) }
+    }
+
+    /// Creates or adopts the key, and gives it `value` if that is set. Returns its create revision, and the
+    /// response of a transaction whose second operation is `read`.
+    pub(super) async fn enqueue(
+        &self,
+        value: Option<&[u8]>,
+        read: Option<Request>,
+    ) -> Result<(i64, TxnResponse), ConcurrencyError> {
+        let Contender { session, key, .. } = self;
+        let write = || put(key, value.unwrap_or_default(), self.lease);
+        let branch = |first| std::iter::once(first).chain(read.clone()).collect();
+        loop {
+            self.check_cancelled()?;
+            let find = if value.is_some() { Request::RequestRange(get(key)) } else { key_only(get(key)) };
+            let request = if_create_revision(key, 0, branch(Request::RequestPut(write())), branch(find));
+            let response = session.txn(&request).await?;
+            drop(request);
+            let Some(found) = first_key_at(&response, 0) else {
+                let revision = response.header.as_ref().map_or(0, |header| header.revision);
+                self.claim.set(Claim::Created(revision));
+                return Ok((revision, response));
+            };
+            let revision = found.create_revision;
+            self.claim.set(Claim::Found(revision));
+            let may_be_withdrawn =
+                found.mod_revision == revision && !session.host.winners().contains(revision);
+            if !may_be_withdrawn && value.is_none_or(|value| found.value == value) {
+                return Ok((revision, response));
+            }
+            self.check_cancelled()?;
+            let rewrite = Request::RequestPut(PutRequest { ignore_value: value.is_none(), ..write() });
+            if session.txn(&if_create_revision(key, revision, vec![rewrite], Vec::new())).await?.succeeded {
+                return Ok((revision, response));
+            }
+            self.claim.set(Claim::Unseen);
+        }
+    }
+
+    /// Waits until the key, which was created at `revision`, is the oldest. Returns the header of the read that
+    /// has confirmed it, or fails with `lost` if the key has been deleted.
+    pub(super) async fn wait(
+        &self,
+        revision: i64,
+        lost: ConcurrencyError,
+    ) -> Result<Option<ResponseHeader>, ConcurrencyError> {
+        let waited = self.cancel.run_until_cancelled(async {
+            self.session.wait_for_older(&self.prefix, revision - 1).await?;
+            self.session.range(&get(&self.key)).await
+        });
+        let own = waited.await.unwrap_or(Err(ConcurrencyError::Cancelled))?;
+        if own.kvs.first().is_some_and(|own| own.create_revision == revision) {
+            return Ok(own.header);
+        }
+        self.claim.set(Claim::Unseen);
+        Err(lost)
+    }
+
+    /// Returns the call's `outcome`, after withdrawing the key unless the client will learn that it has won.
+    pub(super) async fn conclude<T>(
+        &self,
+        outcome: Result<T, ConcurrencyError>,
+    ) -> Result<T, ConcurrencyError> {
+        let error = match (outcome, self.claim.get()) {
+            (Ok(_), Claim::Created(_)) if self.cancel.is_cancelled() => ConcurrencyError::Cancelled,
+            (Ok(won), Claim::Created(revision) | Claim::Found(revision)) => {
+                self.session.host.winners().insert(revision);
+                return Ok(won);
+            }
+            (Ok(_), Claim::Unseen) => unreachable!("a contender has won without a key"),
+            (Err(error), Claim::Unseen) if !self.session.has_uncertain_write() => return Err(error),
+            (Err(error), _) => error,
+        };
+        self.withdraw(&error).await;
+        Err(error)
+    }
+
+    fn check_cancelled(&self) -> Result<(), ConcurrencyError> {
+        if self.cancel.is_cancelled() { Err(ConcurrencyError::Cancelled) } else { Ok(()) }
+    }
+
+    /// Deletes the key of a call that has failed with `error`, and retries while the member is overloaded or has
+    /// no quorum. The client gets the error afterwards, unless that would take long.
+    async fn withdraw(&self, error: &ConcurrencyError) {
+        let (host, mut session) = (self.session.host, self.session.for_withdrawal(&self.key));
+        if error.is_unavailable() {
+            host.fail(error.contender_status());
+        }
+        let mut delay = RETRY_DELAY_MIN;
+        for _ in 0..ATTEMPTS_MAX {
+            let Err(failure) = self.try_withdraw(&session).await else { return };
+            if failure.is_denial() && matches!(self.claim.get(), Claim::Created(_)) {
+                // The user was allowed to write the key, and has lost that permission since.
+                session.is_member = true;
+            } else if failure.is_temporary() {
+                host.fail(error.contender_status());
+                host.sleep(delay).await;
+                delay = RETRY_DELAY_MAX.min(2 * delay);
+            } else {
+                return;
+            }
+        }
+    }
+
+    async fn try_withdraw(&self, session: &Session<'_, H>) -> Result<(), ConcurrencyError> {
+        let key = &self.key[..];
+        let remove = || vec![Request::RequestDeleteRange(delete(key))];
+        let request = match self.claim.get() {
+            Claim::Created(revision) => {
+                let is_unchanged = Compare {
+                    target: compare::CompareTarget::Mod as i32,
+                    key: key.to_vec().into(),
+                    target_union: Some(compare::TargetUnion::ModRevision(revision)),
+                    ..Default::default()
+                };
+                txn_if(is_unchanged, remove(), Vec::new())
+            }
+            Claim::Found(revision) => self.unless_oldest(revision, remove()),
+            Claim::Unseen => {
+                // The deletion has no effect, but it puts this read into the log, behind the uncertain write.
+                let find = if_create_revision(key, 0, remove(), vec![key_only(get(key))]);
+                let response = session.txn_once(&find).await?;
+                match first_key_at(&response, 0) {
+                    Some(found) if found.mod_revision == found.create_revision => {
+                        self.unless_oldest(found.create_revision, remove())
+                    }
+                    _ => return Ok(()),
+                }
+            }
+        };
+        session.txn_once(&request).await.map(drop)
+    }
+
+    /// Builds a transaction that runs `then` if the key was created at `revision` and an older contender exists.
+    fn unless_oldest(&self, revision: i64, then: Vec<Request>) -> TxnRequest {
+        let none_is_older = Compare {
+            result: compare::CompareResult::Greater as i32,
+            target: compare::CompareTarget::Create as i32,
+            key: self.prefix.clone().into(),
+            range_end: prefix_end(&self.prefix).into(),
+            target_union: Some(compare::TargetUnion::CreateRevision(revision - 1)),
+        };
+        let nested = Request::RequestTxn(txn_if(none_is_older, Vec::new(), then));
+        if_create_revision(&self.key, revision, vec![nested], Vec::new())
+    }
+}
+
+/// Returns the first key in the response of a transaction's operation at `index`, if that operation is a range.
+pub(super) fn first_key_at(response: &TxnResponse, index: usize) -> Option<&KeyValue> {
+    match response.responses.get(index)?.response.as_ref()? {
+        response_op::Response::ResponseRange(RangeResponse { kvs, .. }) => kvs.first(),
+        _ => None,
+    }
+}
