@@ -10,7 +10,7 @@
 //! The threads share a [`ClientMemory`], but a request must not pay for writing to it. Each thread therefore
 //! keeps exact figures in its own [`MemoryAccount`], and reports a figure only when it has moved by a step.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -28,13 +28,28 @@ pub struct ClientMemory {
     threads: AtomicUsize,
     /// The bytes that each thread has reported for each client. Small amounts are missing.
     by_client: Mutex<BTreeMap<(ClientId, usize), usize>>,
+    excess: Mutex<Excess>,
+}
+
+/// The reservations for large requests that go beyond the pools of their threads.
+#[derive(Debug, Default)]
+struct Excess {
+    bytes: usize,
+    /// The threads that wait to add to them, oldest first.
+    waiting: VecDeque<usize>,
 }
 
 impl ClientMemory {
     /// Creates a limit of `limit_bytes`, of which nothing is in use.
     pub fn new(limit_bytes: usize) -> ClientMemory {
         let [used_bytes, threads] = [0, 0].map(AtomicUsize::new);
-        ClientMemory { limit_bytes, used_bytes, threads, by_client: Mutex::default() }
+        ClientMemory {
+            limit_bytes,
+            used_bytes,
+            threads,
+            by_client: Mutex::default(),
+            excess: Mutex::default(),
+        }
     }
 
     /// Returns the limit in bytes.
@@ -46,6 +61,10 @@ impl ClientMemory {
     /// 256 KiB.
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Relaxed)
+    }
+
+    fn excess(&self) -> MutexGuard<'_, Excess> {
+        self.excess.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn by_client(&self) -> MutexGuard<'_, BTreeMap<(ClientId, usize), usize>> {
@@ -77,6 +96,8 @@ pub(crate) struct MemoryAccount {
     reported_bytes: usize,
     /// The change of a figure at which it is reported.
     step_bytes: usize,
+    /// This thread's part of [`Excess::bytes`].
+    excess_bytes: usize,
 }
 
 impl MemoryAccount {
@@ -87,6 +108,7 @@ impl MemoryAccount {
             shared,
             bytes: 0,
             reported_bytes: 0,
+            excess_bytes: 0,
         }
     }
 
@@ -109,6 +131,49 @@ impl MemoryAccount {
     #[inline]
     pub(crate) fn used_bytes(&self) -> usize {
         self.shared.used_bytes() - self.reported_bytes + self.bytes
+    }
+
+    /// Returns whether more than a quarter of the limit is in use. Input is then read more cautiously.
+    #[inline]
+    pub(crate) fn is_short(&self) -> bool {
+        self.used_bytes() > self.shared.limit_bytes / 4
+    }
+
+    /// Records that this thread's reservations exceed its pool by `bytes`.
+    pub(crate) fn set_excess(&mut self, bytes: usize) {
+        let old = std::mem::replace(&mut self.excess_bytes, bytes);
+        if old != bytes {
+            let mut excess = self.shared.excess();
+            excess.bytes = excess.bytes - old + bytes;
+        }
+    }
+
+    /// Returns the bytes by which the reservations of all threads exceed their pools.
+    pub(crate) fn total_excess(&self) -> usize {
+        self.shared.excess().bytes
+    }
+
+    /// Raises this thread's excess to `bytes` if it is its turn, and if that of all threads then stays within a
+    /// quarter of the limit. A single request may go beyond that while the other threads have hardly any.
+    ///
+    /// Otherwise the thread keeps a place in line until it succeeds or calls [`MemoryAccount::stop_waiting`].
+    pub(crate) fn try_exceed(&mut self, bytes: usize) -> bool {
+        let mut excess = self.shared.excess();
+        if !excess.waiting.contains(&self.thread) {
+            excess.waiting.push_back(self.thread);
+        }
+        let (others, limit_bytes) = (excess.bytes - self.excess_bytes, self.shared.limit_bytes);
+        let fits = others <= limit_bytes / 16 || others + bytes <= limit_bytes / 4;
+        let is_granted = fits && excess.waiting.pop_front_if(|thread| *thread == self.thread).is_some();
+        if is_granted {
+            (excess.bytes, self.excess_bytes) = (others + bytes, bytes);
+        }
+        is_granted
+    }
+
+    /// Gives up this thread's place in the line of [`MemoryAccount::try_exceed`].
+    pub(crate) fn stop_waiting(&self) {
+        self.shared.excess().waiting.retain(|thread| *thread != self.thread);
     }
 
     /// Records that a connection of the client `id` now holds `new` bytes instead of `old`.
@@ -173,6 +238,8 @@ impl MemoryAccount {
 
 impl Drop for MemoryAccount {
     fn drop(&mut self) {
+        self.set_excess(0);
+        self.stop_waiting();
         self.shared.used_bytes.fetch_sub(self.reported_bytes, Relaxed);
         self.shared.by_client().retain(|(_, thread), _| *thread != self.thread);
     }
@@ -225,6 +292,21 @@ mod tests {
         assert_eq!(busy.choose(), None);
         busy.hold(1, 110);
         assert_eq!(busy.choose(), Some(ClientId::Name(1)));
+    }
+
+    #[test]
+    fn threads_take_turns_at_exceeding_their_pools() {
+        let shared = Arc::new(ClientMemory::new(1600));
+        let [mut first, mut second, mut third] = [(); 3].map(|()| MemoryAccount::new(Arc::clone(&shared)));
+        assert!(first.try_exceed(200) && second.try_exceed(200));
+        assert!(!third.try_exceed(1000));
+        first.set_excess(0);
+        assert!(!first.try_exceed(1), "a smaller request must not overtake");
+        drop(second);
+        assert!(third.try_exceed(1000) && !first.try_exceed(1));
+        first.stop_waiting();
+        third.set_excess(0);
+        assert!(third.try_exceed(1) && first.total_excess() == 1);
     }
 
     #[test]

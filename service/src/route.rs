@@ -214,6 +214,13 @@ impl Method {
         matches!(self, Method::Lock | Method::ElectionCampaign | Method::ElectionObserve)
     }
 
+    /// Returns whether this method writes keys or leases. Its response then begins without any further input from
+    /// its client.
+    pub(crate) fn is_data_write(self) -> bool {
+        use KvMethod::{DeleteRange, Put, Txn};
+        matches!(self, Method::Kv(Put | DeleteRange | Txn) | Method::LeaseGrant | Method::LeaseRevoke)
+    }
+
     /// Returns whether this method belongs to the gRPC health service, which needs neither credentials nor data.
     pub fn is_health_check(self) -> bool {
         matches!(self, Method::HealthCheck | Method::HealthList | Method::HealthWatch)

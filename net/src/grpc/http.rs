@@ -11,6 +11,10 @@ use crate::hpack::{FieldList, FieldName};
 /// Maximum number of non-gRPC HTTP requests in flight on one connection. Further streams are refused.
 pub const HTTP_REQUESTS_MAX: usize = 4096;
 
+/// The bytes that are reserved for each byte of a large JSON request. They cover the spare capacity of its buffer and
+/// the copies that its conversion makes.
+pub const RESERVED_BYTES_PER_JSON_BYTE: usize = 5;
+
 /// A non-gRPC HTTP request received over HTTP/2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpRequest {
@@ -158,11 +162,17 @@ impl HttpRequests {
         pending.is_complete = is_end || request.body.len() > len_max;
         let len = request.body.len();
         if pending.is_complete {
-            return http.end_message(call.0, len);
+            return http.end_message(call.0, len * RESERVED_BYTES_PER_JSON_BYTE);
         }
         let room = len_max + 1 - len;
-        let missing = http.body_left(call.0).map_or(room, |left| left.min(room as u64) as usize);
-        http.expect_data(call.0, missing, len + missing);
+        let left = http.body_left(call.0).map(|left| left.min(room as u64) as usize);
+        let missing = left.unwrap_or(room);
+        http.expect_data(
+            call.0,
+            len,
+            missing,
+            left.map_or(0, |left| (len + left) * RESERVED_BYTES_PER_JSON_BYTE),
+        );
         if missing == 0 {
             // nghttp2 does not send even the empty frame that ends the stream while the window is closed.
             http.expect_small_message(call.0);

@@ -26,7 +26,7 @@ use super::metadata::{Metadata, MethodId, MethodKind};
 use super::server::{DEADLINE_TEXT, Event};
 use super::stats::{CallProgress, CallStats, CallTimings, Resource};
 use super::status::{Code, Status};
-use crate::h2::BYTES_PER_UNIT;
+use crate::h2::{BYTES_PER_UNIT, CreditRequest, CreditUse};
 use crate::usage::{CallOrigin, ClientInfo};
 
 /// A streamed response pauses while this many bytes of complete messages have not been read.
@@ -129,6 +129,10 @@ struct Shared {
     wanted_bytes: usize,
     /// The bytes that have been reserved for the caller's request, until its response begins.
     reserved_bytes: usize,
+    /// The bytes of that request that the client has yet to send.
+    missing_bytes: usize,
+    /// The bytes that have been passed to [`LocalCall::on_received`].
+    received_bytes: u64,
     /// The data of [`LocalCall::store`], of which the first `stored_taken` bytes have been returned.
     stored: Vec<u8>,
     stored_taken: usize,
@@ -269,8 +273,24 @@ impl LocalCall {
     /// reservation. The new one lasts until the first response or the end of the call.
     pub fn reserve(&self, bytes: usize) {
         let mut shared = self.shared.borrow_mut();
-        (shared.wanted_bytes, shared.reserved_bytes) = (bytes, 0);
+        (shared.wanted_bytes, shared.reserved_bytes, shared.missing_bytes) = (bytes, 0, 0);
         shared.wake_server();
+    }
+
+    /// Sets how many bytes of the reserved request the client has yet to send, at most. While that is not 0, the
+    /// reservation counts only as long as [`Self::on_received`] reports progress.
+    pub fn expect_input(&self, bytes: usize) {
+        let mut shared = self.shared.borrow_mut();
+        if std::mem::replace(&mut shared.missing_bytes, bytes) != bytes {
+            shared.wake_server();
+        }
+    }
+
+    /// Records that `len` bytes have arrived from the client.
+    pub fn on_received(&self, len: usize) {
+        let mut shared = self.shared.borrow_mut();
+        shared.missing_bytes = shared.missing_bytes.saturating_sub(len);
+        shared.received_bytes += len as u64;
     }
 
     /// Returns whether a reservation has been granted and has not been released.
@@ -420,10 +440,23 @@ impl LocalServer {
         self.shared.borrow().caller_work
     }
 
-    /// Returns the bytes that the caller waits to reserve, or 0, and the bytes that it has reserved.
-    pub fn reservation(&self) -> (usize, usize) {
+    /// Returns the reservation for which the caller waits.
+    pub fn next_credit_request(&self) -> Option<CreditRequest> {
+        let message_bytes = self.shared.borrow().wanted_bytes;
+        (self.is_live() && message_bytes > 0).then_some(CreditRequest { message_bytes, received_bytes: 0 })
+    }
+
+    /// Returns the state of the caller's reservation.
+    pub fn credit_use(&self) -> CreditUse {
         let shared = self.shared.borrow();
-        if self.is_live() { (shared.wanted_bytes, shared.reserved_bytes) } else { (0, 0) }
+        let reserved_bytes = if self.is_live() { shared.reserved_bytes } else { 0 };
+        let granted_bytes = if reserved_bytes > 0 { shared.missing_bytes } else { 0 };
+        CreditUse {
+            reserved_bytes,
+            granted_bytes,
+            received_bytes: shared.received_bytes,
+            unanswered_bytes: 0,
+        }
     }
 
     /// Grants the reservation for which the caller waits. If `has_waited` is set, the call counts as slowed

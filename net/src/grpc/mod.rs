@@ -83,7 +83,7 @@ pub mod stats;
 pub mod status;
 
 pub use call::CallId;
-pub use http::HttpRequest;
+pub use http::{HttpRequest, RESERVED_BYTES_PER_JSON_BYTE};
 pub use local::LocalCall;
 pub use metadata::{Lookup, Metadata, MethodId, MethodKind, Route};
 pub use server::{Config, Event, Server};

@@ -33,7 +33,7 @@ pub mod settings;
 pub mod stream;
 
 pub(crate) use connection::BYTES_PER_UNIT;
-pub use connection::{Config, Connection, CreditRequest, Event, THROTTLED_WINDOW_BYTES};
+pub use connection::{Config, Connection, CreditRequest, CreditUse, Event, THROTTLED_WINDOW_BYTES};
 pub use error::{ConnectionError, Reason};
 pub use stream::StreamKey;
 

@@ -72,10 +72,16 @@ pub(super) struct Stream {
     /// The bytes that the peer has yet to send of the message for which it needs credit, or 0 if there is
     /// none.
     pub(super) missing_bytes: u32,
-    /// The whole length of that message.
-    pub(super) message_bytes: u32,
+    /// The bytes of that message that have arrived.
+    pub(super) received_bytes: u32,
+    /// The reservation that the message needs, in bytes.
+    pub(super) wanted_bytes: u32,
+    /// Whether the message is complete, and needs the reservation only to be decompressed.
+    pub(super) is_held: bool,
     /// The part of [`Streams::reserved_bytes`] that belongs to this stream.
     pub(super) reserved_bytes: u32,
+    /// The part of [`Streams::unanswered_bytes`] that belongs to this stream.
+    pub(super) unanswered_bytes: u32,
     /// Whether the stream is in the queue of those that wait for credit.
     pub(super) in_credit_queue: bool,
     /// Bytes of the request body still expected according to `content-length`.
@@ -104,8 +110,11 @@ impl Stream {
             recv_window: RecvWindow::new(0, 0),
             send_window: SendWindow::new(0),
             missing_bytes: 0,
-            message_bytes: 0,
+            received_bytes: 0,
+            wanted_bytes: 0,
+            is_held: false,
             reserved_bytes: 0,
+            unanswered_bytes: 0,
             in_credit_queue: false,
             body_left: None,
             queue: Vec::new(),
@@ -120,7 +129,17 @@ impl Stream {
 
     /// Returns whether the stream needs credit that has not been granted.
     pub(super) fn needs_credit(&self) -> bool {
-        self.missing_bytes > 0 && self.reserved_bytes == 0 && self.state == State::Open
+        self.reserved_bytes == 0
+            && match self.state {
+                State::Open => self.missing_bytes > 0 || self.is_held,
+                State::HalfClosedRemote => self.is_held,
+                State::HalfClosedLocal => false,
+            }
+    }
+
+    /// Returns the bytes that the peer has been granted credit for and has not sent yet.
+    fn granted_bytes(&self) -> usize {
+        if self.reserved_bytes > 0 { self.missing_bytes as usize } else { 0 }
     }
 
     pub(super) fn queued(&self) -> usize {
@@ -166,6 +185,10 @@ pub(super) struct Streams {
     pub(super) window_reduction: u32,
     /// The total length of the messages for which credit has been granted, until their responses begin.
     pub(super) reserved_bytes: usize,
+    /// The part of those messages that the peer has yet to send, in bytes.
+    pub(super) granted_bytes: usize,
+    /// The memory of the counted requests that have no reservation, until their responses begin.
+    pub(super) unanswered_bytes: usize,
 }
 
 impl Streams {
@@ -175,6 +198,8 @@ impl Streams {
             recv_window,
             window_reduction: 0,
             reserved_bytes: 0,
+            granted_bytes: 0,
+            unanswered_bytes: 0,
             slots: Vec::new(),
             free: Vec::new(),
             by_id: HashMap::default(),
@@ -247,6 +272,29 @@ impl Streams {
         open.map(|(slot, stream)| (stream.key(slot as u32), stream))
     }
 
+    /// Sets the bytes that are missing from a stream's message, and those that are reserved for it.
+    pub(super) fn set_reservation(&mut self, key: StreamKey, missing_bytes: u32, reserved_bytes: u32) {
+        let stream = self.expect_mut(key);
+        let (old_granted, old_reserved) = (stream.granted_bytes(), stream.reserved_bytes as usize);
+        (stream.missing_bytes, stream.reserved_bytes) = (missing_bytes, reserved_bytes);
+        let granted = stream.granted_bytes();
+        self.granted_bytes = self.granted_bytes - old_granted + granted;
+        self.reserved_bytes = self.reserved_bytes - old_reserved + reserved_bytes as usize;
+    }
+
+    /// Releases what a stream's request holds until its response begins. A reservation whose message is
+    /// incomplete stays unless `is_last` says that the stream will take no more data.
+    #[inline]
+    pub(super) fn on_response(&mut self, key: StreamKey, is_last: bool) {
+        if self.reserved_bytes == 0 && self.unanswered_bytes == 0 {
+            return;
+        }
+        self.unanswered_bytes -= std::mem::take(&mut self.expect_mut(key).unanswered_bytes) as usize;
+        if is_last || self.expect_mut(key).missing_bytes == 0 {
+            self.set_reservation(key, 0, 0);
+        }
+    }
+
     /// Records the end of the response. Returns `true` if this closed the stream, and `false` if it lingers.
     pub(super) fn end_local(&mut self, key: StreamKey) -> bool {
         let due = self.now + LINGER_TIME;
@@ -274,6 +322,7 @@ impl Streams {
 
     /// Closes the stream and frees its slot without sending anything.
     pub(super) fn close(&mut self, key: StreamKey) {
+        self.on_response(key, true);
         let stream = self.expect_mut(key);
         stream.id = 0;
         stream.clear_queue();
@@ -283,8 +332,7 @@ impl Streams {
         stream.trailers = None;
         stream.reset_at_end = false;
         (stream.scheduled, stream.wants_writable, stream.in_writable_queue) = (false, false, false);
-        (stream.missing_bytes, stream.in_credit_queue) = (0, false);
-        self.reserved_bytes -= std::mem::take(&mut stream.reserved_bytes) as usize;
+        (stream.missing_bytes, stream.is_held, stream.in_credit_queue) = (0, false, false);
         self.by_id.remove(&key.id);
         self.free.push(key.slot);
     }

@@ -5,6 +5,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Instant;
 
 use engine::replica::view::StoreHandle;
@@ -82,7 +83,10 @@ impl<H: ConnectionHandler> Reader<H> {
             }
             throttled_until = throttled_until.filter(|until| Instant::now() < *until);
             let len_max = if throttled_until.is_some() { slow_start::READ_BYTES_MAX } else { usize::MAX };
-            let (len, waited) = self.read(len_max).await?;
+            let Some((len, waited)) = self.read(len_max).await? else {
+                wants_input = self.dispatch(0)?;
+                continue;
+            };
             if len == 0 {
                 return Ok(());
             }
@@ -103,10 +107,11 @@ impl<H: ConnectionHandler> Reader<H> {
     }
 
     /// Copies the unconsumed input to the start of the thread's read buffer and reads at most `len_max` bytes
-    /// after it. Returns the number of bytes read, and whether the read had to wait.
+    /// after it. Returns the number of bytes read, and whether the read had to wait. Returns `None` if the
+    /// dispatcher resumes the connection first.
     ///
     /// The caller must call [`Reader::dispatch`] before it yields, because other tasks use the same buffer.
-    async fn read(&self, len_max: usize) -> io::Result<(usize, bool)> {
+    async fn read(&self, len_max: usize) -> io::Result<Option<(usize, bool)>> {
         let (read_buffer, start) = (&self.handler.connections().context.read_buffer, self.unconsumed.len());
         let mut waited = false;
         let read = poll_fn(|context| {
@@ -115,10 +120,13 @@ impl<H: ConnectionHandler> Reader<H> {
             let end = buffer.len().min(start.saturating_add(len_max));
             let read = self.socket.poll_read(context, &mut buffer[start..end]);
             waited |= read.is_pending();
-            read
+            match read {
+                Poll::Pending => self.socket.poll_resumed(context).map(|()| Ok(None)),
+                read => read.map_ok(Some),
+            }
         });
         let len = read.await?;
-        Ok((len, waited))
+        Ok(len.map(|len| (len, waited)))
     }
 
     /// Passes the unconsumed input and the `len` bytes that were just read to the dispatcher. Returns whether

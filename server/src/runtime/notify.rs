@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 
 /// A single-threaded notification for one waiting task.
 ///
@@ -26,13 +26,18 @@ impl LocalNotify {
 
     /// Waits for a notification and consumes it. Only one task may wait at a time.
     pub(crate) async fn wait(&self) {
-        poll_fn(|context| {
-            if self.notified.take() {
-                return Poll::Ready(());
-            }
-            *self.waiter.borrow_mut() = Some(context.waker().clone());
-            Poll::Pending
-        })
-        .await
+        poll_fn(|context| self.poll_wait(context)).await
+    }
+
+    /// Polls for a notification and consumes it.
+    pub(crate) fn poll_wait(&self, context: &mut Context<'_>) -> Poll<()> {
+        if self.notified.take() {
+            return Poll::Ready(());
+        }
+        match &mut *self.waiter.borrow_mut() {
+            Some(waiter) => waiter.clone_from(context.waker()),
+            waiter => *waiter = Some(context.waker().clone()),
+        }
+        Poll::Pending
     }
 }

@@ -2,6 +2,7 @@
 
 use core::net::SocketAddr;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use net::grpc::CallId;
 use net::usage::ClientInfo;
@@ -49,7 +50,9 @@ pub(super) struct Share {
     pub client: Option<Key>,
     /// The bytes of memory that are charged.
     pub memory_bytes: usize,
-    /// The total length of the requests that have been granted credit and have no response yet.
+    /// Whether the transport used credit when it was last accounted.
+    pub uses_credit: bool,
+    /// The reservations that count against the pool, in bytes. Those of a stalled connection do not.
     pub reserved_bytes: usize,
     /// The amount of reservations at which the connection was last found to have enough.
     pub reserved_bytes_max: usize,
@@ -63,19 +66,67 @@ pub(super) struct Share {
     pub is_credit_queued: bool,
     /// Whether the input is not read until the connection has been granted credit.
     pub awaits_credit: bool,
+    /// The number of connections that had stalled on this thread when this one joined the queue for credit.
+    pub stalls_when_queued: u64,
+    pub upload: Upload,
+    /// The connection's part of the backlog of its client, in bytes.
+    pub backlog_bytes: usize,
+    pub backlog_wait: BacklogWait,
+    /// Whether the connection is in the queue of those that wait for a backlog to shrink.
+    pub is_backlog_queued: bool,
     /// Whether the connection was evicted to free memory, and only waits to be closed.
     pub is_evicted: bool,
 }
 
+/// The progress of the requests for which a connection has been granted credit.
+#[derive(Debug, Default)]
+pub(super) struct Upload {
+    pub state: UploadState,
+    /// The connection's total of received bytes when the state was last set.
+    pub received_bytes: u64,
+    /// The time after which the progress is next checked, if that is shorter than usual.
+    pub short_period: Option<Duration>,
+    /// Whether the connection has been too slow for a whole period since it last sent all of its granted data.
+    pub is_slow: bool,
+    /// Whether the connection is in the list of those whose progress is checked.
+    pub is_listed: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum UploadState {
+    /// No granted data is missing.
+    #[default]
+    Idle,
+    /// Granted data is missing, and its progress is measured from this time.
+    Receiving(Instant),
+    /// Granted data is missing, and arrives too slowly or not at all.
+    Stalled,
+}
+
+/// Whether the input of a connection waits for the backlog of its client to shrink.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum BacklogWait {
+    #[default]
+    NotWaiting,
+    Waiting,
+    /// It has waited, and its next input is read in any case.
+    HasTurn,
+}
+
 impl Share {
+    /// Returns whether the connection has stopped sending the requests for which it has credit.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.upload.state == UploadState::Stalled
+    }
+
     /// Returns whether the connection's input must wait.
     pub(super) fn is_blocked(&self) -> bool {
-        self.wanted_units > 0 || self.awaits_credit
+        self.wanted_units > 0 || self.awaits_credit || self.backlog_wait == BacklogWait::Waiting
     }
 
     /// Returns whether the connection has a place in a queue, or a turn, that belongs to its current client.
     pub(super) fn is_queued(&self) -> bool {
-        self.wanted_units > 0 || self.turn_units > 0 || self.is_credit_queued
+        self.wanted_units > 0 || self.turn_units > 0 || self.is_credit_queued || self.is_backlog_queued
     }
 }
 

@@ -406,7 +406,7 @@ impl Connections {
     #[inline]
     pub(crate) fn account(&mut self, conn: ConnId) {
         if let Some(connection) = self.conns.get_mut(conn.0) {
-            self.admission.account(conn, connection);
+            self.admission.account(conn, connection, |conn| self.local.resume(conn));
         }
     }
 

@@ -317,20 +317,27 @@ impl Transport {
     pub(crate) fn next_credit_request(&mut self) -> Option<net::h2::CreditRequest> {
         match self {
             Http2(server) => server.http().next_credit_request(),
-            Local(local, _) => {
-                let (message_bytes, _) = local.reservation();
-                (message_bytes > 0).then_some(net::h2::CreditRequest { message_bytes, received_bytes: 0 })
-            }
+            Local(local, _) => local.next_credit_request(),
             Frontend(_) => None,
         }
     }
 
-    /// Grants credit to that request. If `has_waited` is set, its call counts as slowed down.
-    pub(crate) fn grant_credit(&mut self, has_waited: bool) {
+    /// Grants credit to that request. If `has_waited` is set, its call counts as slowed down. Returns whether the
+    /// transport must then be polled even if no more input arrives.
+    pub(crate) fn grant_credit(&mut self, has_waited: bool) -> bool {
         match self {
-            Http2(server) => server.grant_credit(has_waited),
+            Http2(server) => return server.grant_credit(has_waited),
             Local(local, _) => local.grant_credit(has_waited),
             Frontend(_) => {}
+        }
+        false
+    }
+
+    /// Counts a write towards the backlog of its client while memory is short.
+    #[inline]
+    pub(crate) fn count_unanswered(&mut self, id: CallId) {
+        if let Http2(server) = self {
+            server.count_unanswered(id);
         }
     }
 
@@ -343,13 +350,23 @@ impl Transport {
         }
     }
 
-    /// Returns the total length of the requests that have been granted credit and have no response yet.
+    /// Returns the state of the requests that have no response yet.
     #[inline]
-    pub(crate) fn reserved_bytes(&self) -> usize {
+    pub(crate) fn credit_use(&self) -> net::h2::CreditUse {
         match self {
-            Http2(server) => server.reserved_bytes(),
-            Local(local, _) => local.reservation().1,
-            Frontend(_) => 0,
+            Http2(server) => server.credit_use(),
+            Local(local, _) => local.credit_use(),
+            Frontend(_) => net::h2::CreditUse::default(),
+        }
+    }
+
+    /// Returns `false` if no request is reserved or counted, and none waits for credit.
+    #[inline]
+    pub(crate) fn uses_credit(&self) -> bool {
+        match self {
+            Http2(server) => server.uses_credit(),
+            Local(local, _) => local.next_credit_request().is_some() || local.credit_use().reserved_bytes > 0,
+            Frontend(_) => false,
         }
     }
 

@@ -149,6 +149,7 @@ impl Dispatcher {
         scheduler
             .next_wakeup()
             .min(self.open.watches.next_wakeup())
+            .min(self.open.connections.admission().next_wakeup())
             .or_now(can_resume || self.open.connections.has_pending_work())
     }
 

@@ -149,6 +149,8 @@ impl Dispatcher {
                     set_slowed(server, call, slowed_by);
                     if method.waits_for_other_clients() {
                         server.release_credit(call);
+                    } else if method.is_data_write() {
+                        server.count_unanswered(call);
                     }
                     self.conclude(call_key, outcome, server, store);
                 }

@@ -11,7 +11,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::ready;
 
-use net::grpc::{LocalCall, Metadata, Status};
+use net::grpc::{LocalCall, Metadata, RESERVED_BYTES_PER_JSON_BYTE, Status};
 
 use super::gateway::{self, GatewayResponse, Host};
 use crate::connections::HTTP_REQUEST_PATH;
@@ -95,7 +95,8 @@ impl RequestCall {
     ///
     /// Fails if the request is evicted in the meantime.
     pub(super) async fn admit_scrape(&self) -> Result<(), Status> {
-        reserve(&self.call, SCRAPE_BYTES).await;
+        self.call.reserve(SCRAPE_BYTES);
+        wait_for_reservation(&self.call).await;
         self.call.charge(self.base_bytes + SCRAPE_BYTES);
         self.admit_report().await
     }
@@ -134,6 +135,7 @@ impl WorkMeter {
 
     /// Works like [`WorkMeter::add`] for receiving a chunk or a frame of `len` bytes.
     pub(super) fn add_received(&mut self, call: &LocalCall, len: usize) {
+        call.on_received(len);
         self.add(call, FRAME_UNITS + len / storage::sched::BYTES_PER_UNIT);
     }
 }
@@ -142,9 +144,14 @@ fn saturate(units: usize) -> u32 {
     u32::try_from(units).unwrap_or(u32::MAX)
 }
 
-/// Waits until `bytes` bytes have been reserved for `call`, or the call has ended.
-pub(super) async fn reserve(call: &LocalCall, bytes: usize) {
-    call.reserve(bytes);
+/// Asks to reserve the memory for a JSON request of at most `len` bytes that the client of `call` is sending.
+pub(super) fn reserve_json(call: &LocalCall, len: usize) {
+    call.reserve(len.saturating_mul(RESERVED_BYTES_PER_JSON_BYTE));
+    call.expect_input(len);
+}
+
+/// Waits until the reservation of `call` has been granted, or the call has ended.
+pub(super) async fn wait_for_reservation(call: &LocalCall) {
     poll_fn(|context| call.poll_reserved(context)).await;
 }
 

@@ -20,21 +20,21 @@ const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
-fn on_both_threads(test: impl Fn()) {
+pub(super) fn on_both_threads(test: impl Fn()) {
     for on_frontend in [false, true] {
         ON_FRONTEND.set(on_frontend);
         test();
     }
 }
 
-fn limit_memory(bytes: usize) -> Arc<ClientMemory> {
+pub(super) fn limit_memory(bytes: usize) -> Arc<ClientMemory> {
     let memory = Arc::new(ClientMemory::new(bytes));
     CLIENT_MEMORY.set(Some(Arc::clone(&memory)));
     memory
 }
 
 /// Connects from the address that ends in `host`.
-fn connect(node: &mut Node, host: u8) -> usize {
+pub(super) fn connect(node: &mut Node, host: u8) -> usize {
     node.connect_from(ConnKind::Grpc, WINDOW, Some(([192, 0, 2, host], 5000).into()))
 }
 
@@ -67,11 +67,11 @@ fn start_uploads(node: &mut Node, client: usize, count: usize, len: usize) -> Ve
     streams
 }
 
-fn ended(node: &mut Node, client: usize, streams: &[u32]) -> usize {
+pub(super) fn ended(node: &mut Node, client: usize, streams: &[u32]) -> usize {
     streams.iter().filter(|&&stream| node.stream(client, stream).end.is_some()).count()
 }
 
-fn assert_succeeded(node: &mut Node, client: usize, streams: &[u32]) {
+pub(super) fn assert_succeeded(node: &mut Node, client: usize, streams: &[u32]) {
     for &stream in streams {
         let stream = node.stream(client, stream);
         assert_eq!((stream.status, &*stream.message), (Some(0), ""), "{:?}", stream.end);

@@ -202,13 +202,14 @@ fn write_that_the_memory_limit_ends_is_not_reported_as_dropped() {
     assert!(status.message.contains("may still take effect"), "{}", status.message);
 
     node.block_wal(true);
-    // Larger writes would wait for flow-control credit. The ones that the limit ends are the first and longest.
-    let writes = (0..100).map(|n| {
+    // Further writes would wait, so idle streams exceed the limit. The writes are the largest calls.
+    let writes = (0..5).map(|n| {
         let stream = node.send(client, PUT, &put(&n.to_string(), &"v".repeat(1000 - n)));
         node.run_until_idle();
         (n, stream)
     });
     let writes: Vec<_> = writes.collect();
+    (0..70).for_each(|_| _ = node.open_stream(client, "/etcdserverpb.Watch/Watch", &[]));
     node.block_wal(false);
     node.run_until_idle();
     let mut failed = writes.into_iter().filter_map(|(n, stream)| {

@@ -96,6 +96,8 @@ pub struct Server {
     http_requests: HttpRequests,
     /// The call whose inbox may contain another complete message.
     draining: Option<CallId>,
+    /// The calls that have been granted credit for a complete message, which has not been delivered yet.
+    granted: VecDeque<CallId>,
     /// The call whose message the last event borrowed from a buffer. The next poll frees that message.
     borrowed: Option<CallId>,
     /// Buffer for a request message after decompression.
@@ -124,6 +126,7 @@ impl Server {
             cancelled: VecDeque::new(),
             http_requests: HttpRequests::default(),
             draining: None,
+            granted: VecDeque::new(),
             borrowed: None,
             inflated: Vec::new(),
             uncompressed: Vec::new(),
@@ -161,19 +164,37 @@ impl Server {
     }
 
     /// Grants the credit of [`Connection::next_credit_request`]. If `has_waited` is set, the call counts as
-    /// slowed down.
-    pub fn grant_credit(&mut self, has_waited: bool) {
-        let Some(id) = self.http.grant_credit().map(CallId).filter(|_| has_waited) else { return };
+    /// slowed down. Returns whether [`Self::poll_event`] must be called even if no more input arrives.
+    pub fn grant_credit(&mut self, has_waited: bool) -> bool {
+        let Some((stream, was_held)) = self.http.grant_credit() else { return false };
+        let id = CallId(stream);
         match live_call_mut(&mut self.calls, id) {
+            _ if !has_waited => {}
             Some(call) => (call.checked_len, call.timings.slowed_by) = (None, Some(Resource::Memory)),
             None => self.http_requests.on_credit(id),
         }
+        self.granted.extend(was_held.then_some(id));
+        was_held
     }
 
-    /// Returns [`Connection::reserved_bytes`].
+    /// Returns [`Connection::credit_use`].
     #[inline]
-    pub fn reserved_bytes(&self) -> usize {
-        self.http.reserved_bytes()
+    pub fn credit_use(&self) -> h2::CreditUse {
+        self.http.credit_use()
+    }
+
+    /// Returns [`Connection::uses_credit`].
+    #[inline]
+    pub fn uses_credit(&self) -> bool {
+        self.http.uses_credit()
+    }
+
+    /// Passes the request of a call to [`Connection::count_unanswered`].
+    #[inline]
+    pub fn count_unanswered(&mut self, id: CallId) {
+        if let Some(call) = live_call(&self.calls, id) {
+            self.http.count_unanswered(id.0, call.request_bytes);
+        }
     }
 
     /// Releases the reservation of a call whose response may not come for a long time.

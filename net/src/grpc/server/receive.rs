@@ -56,6 +56,10 @@ impl Server {
                 }
                 self.draining = None;
             }
+            if let Some(id) = self.granted.pop_front() {
+                self.draining = Some(id);
+                continue;
+            }
             if let Some(id) = self.cancelled.pop_front() {
                 return Ok(Some(ReadyEvent::Cancelled(id)));
             }
@@ -298,21 +302,29 @@ impl Server {
                 return None;
             }
         };
-        let start = call.inbox_read + PREFIX_LEN;
-        call.inbox_read = start + len;
-        // A write holds its memory until it is answered, whereas a message of a stream is handled at once.
-        self.http.end_message(id.0, if call.kind == MethodKind::OneMessage { usize::MAX } else { 0 });
-        let location = if compressed {
-            if let Err(status) = self.inflate(id, start..start + len) {
-                self.abort(id, &status);
+        let (start, is_single) = (call.inbox_read + PREFIX_LEN, call.kind == MethodKind::OneMessage);
+        let (location, message_len) = if compressed {
+            if self.http.is_held(id.0) {
                 return None;
             }
-            MessageLocation::Inflated
+            let outcome = self.inflate(id, start..start + len);
+            if let Err(status) = &outcome {
+                self.abort(id, status);
+            }
+            // Only decompression tells the real length. A message that must wait is decompressed again later.
+            if outcome.is_err() || is_single && !self.http.may_inflate(id.0, len, self.inflated.len()) {
+                self.inflated = Vec::new();
+                return None;
+            }
+            (MessageLocation::Inflated, self.inflated.len())
         } else {
-            MessageLocation::Inbox(start..start + len)
+            (MessageLocation::Inbox(start..start + len), len)
         };
+        // A write holds its memory until it is answered, whereas a message of a stream is handled at once.
+        self.http.end_message(id.0, if is_single { PREFIX_LEN + message_len } else { 0 });
         self.borrowed = Some(id);
         let call = live_call_mut(&mut self.calls, id)?;
+        call.inbox_read = start + len;
         let inbox = std::mem::take(&mut call.inbox);
         call.on_message(if compressed { &self.inflated } else { &inbox[start..start + len] }, &self.stats);
         call.inbox = inbox;
@@ -334,9 +346,16 @@ impl Server {
                 self.incomplete_calls.push(id);
             }
             // The missing bytes are only those of the prefix until that is complete.
-            match call.inbox.len() - call.inbox_read + missing {
+            let received = call.inbox.len() - call.inbox_read;
+            match received + missing {
                 len if empty || len <= h2::THROTTLED_WINDOW_BYTES => self.http.expect_small_message(id.0),
-                len => self.http.expect_data(id.0, missing, len),
+                // A reservation cannot grow later, because requests might then wait for each other's memory.
+                len if call.kind == MethodKind::OneMessage && call.inbox[call.inbox_read] == 1 => {
+                    let inflated_len_max =
+                        len.saturating_mul(gzip::RATIO_MAX).min(self.config.message_len_max);
+                    self.http.expect_data(id.0, received, missing, inflated_len_max);
+                }
+                len => self.http.expect_data(id.0, received, missing, len),
             }
             return None;
         }

@@ -13,9 +13,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use super::super::flow::RecvWindow;
 use super::super::stream::{State, StreamKey};
-use super::super::{frame, settings};
-use super::Connection;
+use super::super::{abuse, frame, settings};
+use super::{Connection, Phase};
 
 /// The initial window of the streams of a throttled connection, in bytes.
 pub const THROTTLED_WINDOW_BYTES: usize = 1 << 10;
@@ -39,6 +40,10 @@ pub(super) struct Credit {
     throttled_at: Option<Instant>,
     /// The number of SETTINGS frames that the peer has not acknowledged.
     pub(super) unacknowledged_settings: u32,
+    /// See [`CreditUse::received_bytes`].
+    pub(super) received_bytes: u64,
+    /// Whether [`Connection::count_unanswered`] has an effect.
+    counts_unanswered: bool,
 }
 
 impl Credit {
@@ -49,6 +54,8 @@ impl Credit {
             has_new_request: false,
             throttled_at: None,
             unacknowledged_settings: 1,
+            received_bytes: 0,
+            counts_unanswered: false,
         }
     }
 }
@@ -56,37 +63,111 @@ impl Credit {
 /// The message that is next in line for credit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CreditRequest {
-    /// The length of the message, or an upper bound if that is not known, in bytes.
+    /// The memory that the message will take, or an upper bound if that is not known, in bytes.
     pub message_bytes: usize,
-    /// The part of it that has already arrived, in bytes.
+    /// The bytes of the message that have already arrived.
     pub received_bytes: usize,
+}
+
+/// The state of the requests of one connection that have no response yet. All figures are in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CreditUse {
+    /// The total of their reservations.
+    pub reserved_bytes: usize,
+    /// The data that the peer has been granted credit for and has not sent yet.
+    pub granted_bytes: usize,
+    /// All data that has ever arrived for a reservation.
+    pub received_bytes: u64,
+    /// The memory of the requests that [`Connection::count_unanswered`] has counted.
+    pub unanswered_bytes: usize,
+}
+
+fn narrow(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
 impl Connection {
     /// Makes streams wait for [`Self::grant_credit`]. The peer may have at most `in_flight_bytes_max` bytes
-    /// on their way, or the initial window of the connection if that is more.
+    /// on their way, or the 64 KiB with which every connection starts if that is more.
+    ///
+    /// # Panics
+    ///
+    /// Panics if it is too late to lower the first window, because the connection has been used.
     pub fn manage_credit(&mut self, in_flight_bytes_max: usize) {
         self.credit.is_managed = true;
-        self.recv_window.limit_growth(u32::try_from(in_flight_bytes_max).unwrap_or(u32::MAX));
+        let window = narrow(in_flight_bytes_max).max(settings::WINDOW_DEFAULT);
+        if window < self.streams.recv_window {
+            let out = &mut self.sender.out;
+            assert!(self.phase == Phase::Preface && out.len() == out.buf.len(), "the first window is in use");
+            out.buf.clear();
+            settings::put_net_http(&mut out.buf, self.config.max_concurrent_streams, window);
+            self.recv_window = RecvWindow::new(window, window);
+        }
+        self.recv_window.limit_growth(window);
     }
 
-    /// Asks for the credit with which the peer can send the `missing` last bytes of a message of `len` bytes.
-    /// It may be called again whenever more of the message has arrived.
-    pub fn expect_data(&mut self, key: StreamKey, missing: usize, len: usize) {
+    /// Asks for the credit with which the peer can send the `missing` last bytes of a message, of which `received`
+    /// have arrived. The message needs a reservation of `wanted` bytes, or of its length if that is more. This may
+    /// be called again whenever more of the message has arrived.
+    pub fn expect_data(&mut self, key: StreamKey, received: usize, missing: usize, wanted: usize) {
         let Some(stream) = self.streams.get_mut(key).filter(|stream| stream.state == State::Open) else {
             return;
         };
         if !self.credit.is_managed {
             return self.open_window(key, missing);
         }
-        let narrow = |bytes| u32::try_from(bytes).unwrap_or(u32::MAX);
-        (stream.missing_bytes, stream.message_bytes) = (narrow(missing), narrow(len.max(missing)));
-        if stream.reserved_bytes > 0 {
+        (stream.received_bytes, stream.wanted_bytes) =
+            (narrow(received), narrow(wanted.max(received + missing)));
+        let reserved_bytes = stream.reserved_bytes;
+        self.streams.set_reservation(key, narrow(missing), reserved_bytes);
+        match reserved_bytes {
+            0 => self.ask_for_credit(key),
             // Padding uses up credit without advancing the message.
-            self.open_window(key, missing);
-        } else if !std::mem::replace(&mut stream.in_credit_queue, true) {
+            _ => self.open_window(key, missing),
+        }
+    }
+
+    /// Returns whether a complete message of `len` bytes may take `inflated_len` bytes after decompression. If not,
+    /// the stream is *held*: it asks for a reservation of that size, and the caller keeps the message until then.
+    pub fn may_inflate(&mut self, key: StreamKey, len: usize, inflated_len: usize) -> bool {
+        let Some(stream) = self.streams.get_mut(key).filter(|_| self.credit.is_managed) else { return true };
+        if inflated_len <= frame::PAYLOAD_LEN_MAX.max(stream.reserved_bytes as usize) {
+            return true;
+        }
+        (stream.is_held, stream.received_bytes, stream.wanted_bytes) =
+            (true, narrow(len), narrow(inflated_len));
+        self.streams.set_reservation(key, 0, 0);
+        self.ask_for_credit(key);
+        false
+    }
+
+    /// Returns whether [`Self::may_inflate`] has refused the stream's message, and it has no credit yet.
+    pub fn is_held(&mut self, key: StreamKey) -> bool {
+        self.streams.get_mut(key).is_some_and(|stream| stream.is_held)
+    }
+
+    fn ask_for_credit(&mut self, key: StreamKey) {
+        if !std::mem::replace(&mut self.streams.expect_mut(key).in_credit_queue, true) {
             self.credit.waiting.push_back(key);
             self.credit.has_new_request = true;
+        }
+    }
+
+    /// Sets whether [`Self::count_unanswered`] has an effect. It has none at first.
+    pub fn set_counts_unanswered(&mut self, counts_unanswered: bool) {
+        self.credit.counts_unanswered = counts_unanswered;
+    }
+
+    /// Counts a complete request of `len` bytes and its stream in [`CreditUse::unanswered_bytes`] until its
+    /// response begins, unless it has a reservation. That response must not depend on further input.
+    #[inline]
+    pub fn count_unanswered(&mut self, key: StreamKey, len: usize) {
+        if self.credit.counts_unanswered
+            && let Some(stream) = self.streams.get_mut(key)
+            && (stream.reserved_bytes, stream.unanswered_bytes) == (0, 0)
+        {
+            stream.unanswered_bytes = narrow(len + abuse::STREAM_COST_BYTES);
+            self.streams.unanswered_bytes += stream.unanswered_bytes as usize;
         }
     }
 
@@ -106,9 +187,8 @@ impl Connection {
     /// Records that the stream's message is complete, and releases all but `kept_bytes` of its reservation.
     pub fn end_message(&mut self, key: StreamKey, kept_bytes: usize) {
         let Some(stream) = self.streams.get_mut(key) else { return };
-        let released = (stream.reserved_bytes as usize).saturating_sub(kept_bytes);
-        (stream.missing_bytes, stream.reserved_bytes) = (0, stream.reserved_bytes - released as u32);
-        self.streams.reserved_bytes -= released;
+        let reserved_bytes = stream.reserved_bytes.min(narrow(kept_bytes));
+        self.streams.set_reservation(key, 0, reserved_bytes);
     }
 
     /// Returns whether a stream has asked for credit since the previous call. [`Self::poll_event`] consumes
@@ -123,8 +203,9 @@ impl Connection {
         loop {
             match self.streams.get_mut(*self.credit.waiting.front()?) {
                 Some(stream) if stream.needs_credit() => {
-                    let (len, missing) = (stream.message_bytes as usize, stream.missing_bytes as usize);
-                    return Some(CreditRequest { message_bytes: len, received_bytes: len - missing });
+                    let [message_bytes, received_bytes] =
+                        [stream.wanted_bytes, stream.received_bytes].map(|bytes| bytes as usize);
+                    return Some(CreditRequest { message_bytes, received_bytes });
                 }
                 Some(stream) => stream.in_credit_queue = false,
                 None => {}
@@ -133,15 +214,19 @@ impl Connection {
         }
     }
 
-    /// Grants the credit of [`Self::next_credit_request`], and returns its stream.
-    pub fn grant_credit(&mut self) -> Option<StreamKey> {
-        let request = self.next_credit_request()?;
+    /// Grants the credit of [`Self::next_credit_request`]. Returns its stream, and whether that was held.
+    pub fn grant_credit(&mut self) -> Option<(StreamKey, bool)> {
+        self.next_credit_request()?;
         let key = self.credit.waiting.pop_front()?;
         let stream = self.streams.expect_mut(key);
-        (stream.in_credit_queue, stream.reserved_bytes) = (false, stream.message_bytes);
-        self.streams.reserved_bytes += request.message_bytes;
-        self.open_window(key, request.message_bytes - request.received_bytes);
-        Some(key)
+        stream.in_credit_queue = false;
+        let (was_held, missing, wanted) =
+            (std::mem::take(&mut stream.is_held), stream.missing_bytes, stream.wanted_bytes);
+        self.streams.set_reservation(key, missing, wanted);
+        if !was_held {
+            self.open_window(key, missing as usize);
+        }
+        Some((key, was_held))
     }
 
     /// Returns whether the stream waits for [`Self::grant_credit`].
@@ -149,9 +234,23 @@ impl Connection {
         self.streams.get_mut(key).is_some_and(|stream| stream.needs_credit())
     }
 
-    /// Returns the total length of the messages that have been granted credit and have no response yet.
-    pub fn reserved_bytes(&self) -> usize {
-        self.streams.reserved_bytes
+    /// Returns the state of the requests that have no response yet.
+    #[inline]
+    pub fn credit_use(&self) -> CreditUse {
+        CreditUse {
+            reserved_bytes: self.streams.reserved_bytes,
+            granted_bytes: self.streams.granted_bytes,
+            received_bytes: self.credit.received_bytes,
+            unanswered_bytes: self.streams.unanswered_bytes,
+        }
+    }
+
+    /// Returns `false` if no request is reserved or counted, and none has asked for credit.
+    #[inline]
+    pub fn uses_credit(&self) -> bool {
+        self.streams.reserved_bytes > 0
+            || self.streams.unanswered_bytes > 0
+            || !self.credit.waiting.is_empty()
     }
 
     /// Throttles the connection, or keeps it throttled for longer.

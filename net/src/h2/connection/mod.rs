@@ -13,7 +13,7 @@ use super::settings;
 use super::stream::{State, StreamKey, Streams};
 use crate::hpack::{Decoder, FieldList, encode::Field};
 use credit::Credit;
-pub use credit::{CreditRequest, THROTTLED_WINDOW_BYTES};
+pub use credit::{CreditRequest, CreditUse, THROTTLED_WINDOW_BYTES};
 use std::time::{Duration, Instant};
 
 /// The fixed cost of a frame, in units of work. A unit is about 100 ns.
@@ -155,9 +155,11 @@ impl Connection {
     /// Creates the state for a newly accepted connection. The output already contains the server's SETTINGS.
     pub fn new(config: Config, now: Instant) -> Connection {
         let mut sender = Sender::new();
-        let put_settings = if config.serves_http { settings::put_net_http } else { settings::put_grpc_go };
-        put_settings(&mut sender.out.buf, config.max_concurrent_streams);
         let window = if config.serves_http { settings::NET_HTTP_WINDOW } else { settings::WINDOW_DEFAULT };
+        match config.serves_http {
+            true => settings::put_net_http(&mut sender.out.buf, config.max_concurrent_streams, window),
+            false => settings::put_grpc_go(&mut sender.out.buf, config.max_concurrent_streams),
+        }
         Connection {
             config,
             phase: Phase::Preface,
@@ -245,9 +247,7 @@ impl Connection {
     pub fn send_headers(&mut self, key: StreamKey, fields: &[Field<'_>]) {
         debug_assert!(self.is_writable(key), "cannot send headers: {key:?} is not writable");
         self.sender.headers(key.id, fields, false);
-        if self.streams.reserved_bytes > 0 && self.streams.expect_mut(key).missing_bytes == 0 {
-            self.end_message(key, 0);
-        }
+        self.streams.on_response(key, false);
     }
 
     /// Sends the bytes that `fill` appends, and queues the part that flow control does not allow yet.
@@ -267,9 +267,7 @@ impl Connection {
     /// The stream must be [writable](Self::is_writable). Panics if it has closed.
     pub fn finish(&mut self, key: StreamKey, fields: &[Field<'_>]) {
         debug_assert!(self.is_writable(key), "cannot finish the response: {key:?} is not writable");
-        if self.streams.reserved_bytes > 0 {
-            self.end_message(key, 0);
-        }
+        self.streams.on_response(key, true);
         self.sender.finish(&mut self.streams, key, fields);
     }
 

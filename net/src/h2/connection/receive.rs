@@ -112,6 +112,9 @@ impl Connection {
                 _ => return Err(FrameError::Stream(key.id, Reason::ProtocolError)),
             }
         }
+        if stream.reserved_bytes > 0 {
+            self.credit.received_bytes += payload.len() as u64;
+        }
         let response_finished = stream.state == State::HalfClosedLocal;
         if end_stream {
             self.streams.end_remote(key, &mut self.sender.out.buf);

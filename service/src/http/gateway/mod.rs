@@ -31,7 +31,7 @@ use hyper::body::Body;
 use json::Method;
 use net::grpc::{Code, LocalCall, Metadata, Status};
 
-use super::charge::{WorkMeter, reserve, unless_evicted, wait_for_turn};
+use super::charge::{WorkMeter, reserve_json, unless_evicted, wait_for_reservation, wait_for_turn};
 use super::endpoints::Response;
 use super::serve::RequestPhase;
 pub use paths::PATHS;
@@ -84,12 +84,12 @@ const INLINE_LEN_MAX: usize = 16 << 10;
 /// background thread.
 const INLINE_MEMORY_BYTES_MAX: usize = 192 << 10;
 
-/// A request of at most this many bytes is read without a reservation, like one that fits in an HTTP/2 frame.
-const UNRESERVED_LEN_MAX: usize = 16 << 10;
+/// A body of at most this many bytes is read without a reservation, like a request on a throttled connection.
+const UNRESERVED_BODY_LEN_MAX: usize = net::h2::THROTTLED_WINDOW_BYTES;
 
-/// The bytes that are reserved for each byte of a larger request. They cover the spare capacity of its buffer
-/// and the copies that [`json::parse_memory_bytes`] counts.
-const RESERVED_BYTES_PER_BYTE: usize = 5;
+/// A request whose length is not known in advance, or that is part of a stream, is read this far without a
+/// reservation.
+const UNRESERVED_LEN_MAX: usize = 16 << 10;
 
 /// The fixed cost of converting a message, in units of work.
 const CONVERSION_UNITS: usize = 16;
@@ -266,9 +266,11 @@ pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
     on_phase(RequestPhase::Body);
     while !body.is_end_stream() {
         call.charge(text.capacity());
-        if len.unwrap_or(text.len()) > UNRESERVED_LEN_MAX && !std::mem::replace(&mut is_reserved, true) {
+        let is_large = len.map_or(text.len() > UNRESERVED_LEN_MAX, |len| len > UNRESERVED_BODY_LEN_MAX);
+        if is_large && !std::mem::replace(&mut is_reserved, true) {
             on_phase(RequestPhase::Call);
-            reserve(call, len.unwrap_or(len_max).saturating_mul(RESERVED_BYTES_PER_BYTE)).await;
+            reserve_json(call, len.unwrap_or(len_max));
+            wait_for_reservation(call).await;
             on_phase(RequestPhase::Body);
         }
         let next = poll_fn(|context| Pin::new(&mut body).poll_frame(context));
@@ -280,6 +282,7 @@ pub async fn read_body<B: Body<Data = Bytes> + Unpin>(
         check_body_len(text.len() + data.len(), len_max)?;
         text.extend_from_slice(&data);
     }
+    call.expect_input(0);
     Ok(text)
 }
 

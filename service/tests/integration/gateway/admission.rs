@@ -274,6 +274,22 @@ fn concurrent_http1_uploads_wait_without_a_body_timeout() {
 }
 
 #[test]
+fn silent_http1_uploads_delay_those_of_the_same_client_only_once() {
+    let (head, body) = ("POST /v3/kv/put HTTP/1.1\r\nHost: a\r\n", large_put());
+    let request = format!("{head}Content-Length: {}\r\n\r\n{body}", body.len());
+    let [client, _] = Backend::pair(LIMIT_BYTES);
+    let mut tasks: Vec<_> = (0..5).map(|_| client.connect(&request[..1000]).0).collect();
+    client.iterate(10, &mut tasks);
+    let (task, pipe, _) = client.connect(&request.repeat(10));
+    tasks.push(task);
+    client.iterate(10, &mut tasks);
+    assert_eq!(count_of("200 OK", &pipe), 0);
+    client.member.0.borrow_mut().advance_time(std::time::Duration::from_secs(1));
+    client.iterate(200, &mut tasks);
+    assert_eq!(count_of("200 OK", &pipe), 10);
+}
+
+#[test]
 fn concurrent_websocket_uploads_wait() {
     let member = Member::with_value(1);
     let message = frame(super::websocket::TEXT, true, large_put().as_bytes());

@@ -30,10 +30,9 @@ use tungstenite::{Error, Message};
 
 use super::json::{self, Method};
 use super::{
-    Host, INLINE_MEMORY_BYTES_MAX, JsonStream, RESERVED_BYTES_PER_BYTE, UNRESERVED_LEN_MAX, error_text,
-    parse_units, status_json,
+    Host, INLINE_MEMORY_BYTES_MAX, JsonStream, UNRESERVED_LEN_MAX, error_text, parse_units, status_json,
 };
-use crate::http::charge::{WorkMeter, unless_evicted, wait_for_turn};
+use crate::http::charge::{WorkMeter, reserve_json, unless_evicted, wait_for_turn};
 use crate::http::serve::RequestPhase;
 pub use handshake::{Upgrade, accept, is_requested};
 
@@ -211,7 +210,7 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
         if self.reservation == Reservation::None
             && let Some(len) = self.decoder.len_bound_beyond(UNRESERVED_LEN_MAX)
         {
-            call.reserve(len.saturating_mul(RESERVED_BYTES_PER_BYTE));
+            reserve_json(call, len);
             self.reservation = Reservation::Requested;
         }
         if self.reservation == Reservation::Requested {
@@ -235,6 +234,7 @@ impl<I: Read + Write + Unpin> Socket<'_, I> {
     async fn forward<H: Host>(&mut self, text: Bytes, responses: &JsonStream<H>) -> Result<(), Status> {
         let is_reserved = std::mem::replace(&mut self.reservation, Reservation::None) != Reservation::None;
         if is_reserved {
+            responses.call().expect_input(0);
             (self.on_phase)(RequestPhase::Streaming);
         }
         let is_blank = text.trim_ascii().is_empty();
