@@ -14,8 +14,8 @@
 //!
 //! Checks run in the order of etcd's `apply` package: alarms, then permissions ([`authorize`]), then the
 //! errors of the operation itself. [`txn`] evaluates and checks transactions, and [`op`] executes single
-//! operations. Two submodules serve requests outside the log: [`read_txn`] executes read-only transactions,
-//! and [`quota`] estimates the size of a write before it is proposed.
+//! operations. Three submodules serve requests outside the log: [`read_txn`] executes read-only transactions,
+//! and [`quota`] and [`work`] estimate the size and the work of a write before it is proposed.
 
 pub mod authorize;
 mod decoded;
@@ -24,6 +24,7 @@ pub mod op;
 pub mod quota;
 pub mod read_txn;
 pub mod txn;
+pub mod work;
 
 use bytes::Bytes;
 use storage::pager::page::WritePages;

@@ -17,6 +17,7 @@ use super::cache_miss::CacheLoader;
 use super::{Config, Fatal, WritableStore};
 use crate::apply::{ApplyResult, ApplyTask};
 use crate::auth::AuthResponse;
+use crate::caller::CallId;
 use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::membership::MemberChange;
@@ -42,6 +43,9 @@ const PREFETCH_DISTANCE: usize = 2;
 /// Number of bytes that are prefetched of an entry. They usually include its first key.
 const PREFETCH_ENTRY_BYTES: usize = 3 * CACHE_LINE;
 
+/// The units at which a cache miss counts in [`PartialWrite::units`]. Later entries wait for a read from the disk.
+const CACHE_MISS_UNITS: u64 = 1024;
+
 /// The record of one applied command, from which the driver derives metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppliedCommand {
@@ -54,6 +58,17 @@ pub struct AppliedCommand {
     pub started_at: Instant,
 }
 
+/// A command that takes more than one iteration to apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PartialWrite {
+    /// The index of its entry.
+    pub index: u64,
+    /// The call that waits for it on this member, if there is one.
+    pub call: Option<CallId>,
+    /// The units of work that it has taken so far, including an allowance for each cache miss.
+    pub units: u64,
+}
+
 /// The committed entries that wait to be applied, and the results that wait to be published.
 #[derive(Debug)]
 pub(super) struct ApplyQueue {
@@ -62,6 +77,8 @@ pub(super) struct ApplyQueue {
     current: Option<ApplyTask>,
     /// The time of the iteration in which `current` began.
     current_started_at: Option<Instant>,
+    /// The units of work that `current` has taken.
+    current_units: u64,
     /// The commands that the latest batch has completed. One slice bounds their number.
     completed: Vec<AppliedCommand>,
     /// Whether applying waits for a load after a cache miss.
@@ -112,6 +129,7 @@ impl ApplyQueue {
             entries: VecDeque::new(),
             current: None,
             current_started_at: None,
+            current_units: 0,
             completed: Vec::new(),
             blocked: false,
             last_miss: None,
@@ -182,6 +200,16 @@ impl ApplyQueue {
     #[inline]
     pub(super) fn partial_response(&self) -> Option<(RequestId, usize)> {
         self.current.as_ref().map(|task| (task.id(), task.held_bytes()))
+    }
+
+    /// Returns the command that is partly applied. `call_of` returns the call that waits for a request.
+    #[inline]
+    pub(super) fn partial_write(
+        &self,
+        call_of: impl FnOnce(RequestId) -> Option<CallId>,
+    ) -> Option<PartialWrite> {
+        let call = call_of(self.current.as_ref()?.id());
+        Some(PartialWrite { index: self.applied.index + 1, call, units: self.current_units })
     }
 
     /// Stops building the response of the command that is partly applied.
@@ -277,6 +305,7 @@ impl ApplyQueue {
                 // No client waits for a request that came from another member, is replayed, or has timed out.
                 let is_awaited = is_awaited(current.id());
                 current.limit_response(if is_awaited { config.response_bytes_max } else { 0 });
+                let granted = budget.0;
                 match current.advance(store, budget) {
                     Ok(Progress::Done(mut result)) => {
                         if let Ok(Response::Auth { response: AuthResponse::Token(token, _), .. }) =
@@ -290,14 +319,21 @@ impl ApplyQueue {
                         self.has_unchecked_growth |= current.has_added_data() && !is_awaited;
                         self.results.push((current.id(), result));
                         let request_type = current.request_type().expect("the command has been decoded");
-                        self.current = None;
+                        (self.current, self.current_units) = (None, 0);
                         progress = EntryProgress::AppliedCommand(request_type);
                     }
                     Ok(Progress::More) => {
                         self.partial_step_count += 1;
+                        self.current_units += u64::from(granted - budget.0);
                         return Ok(EntryProgress::OutOfBudget);
                     }
-                    Err(miss) => return Ok(EntryProgress::Missed(miss)),
+                    Err(miss) => {
+                        // A retry that misses the same data again has made no progress.
+                        if self.last_miss.as_ref() != Some(&miss) {
+                            self.current_units += u64::from(granted - budget.0) + CACHE_MISS_UNITS;
+                        }
+                        return Ok(EntryProgress::Missed(miss));
+                    }
                 }
             }
         }

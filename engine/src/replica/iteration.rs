@@ -147,8 +147,8 @@ impl Replica {
     /// Returns when the driver must run the next iteration if no input arrives, apart from the timers of
     /// [`Replica::handle_timeout`].
     ///
-    /// That is at once when a budget ran out, or when a request that was
-    /// served after the outputs were drained has started a load or produced an event.
+    /// That is at once when a budget ran out, or when a request that was served after the outputs were drained has
+    /// started a load or produced an event.
     pub fn next_wakeup(&self) -> Wakeup {
         let shared = &self.shared;
         let scheduled = shared.scheduler.next_wakeup().or_now(!shared.events.is_empty());

@@ -119,7 +119,7 @@ use view::{MemberStatus, ReadView};
 
 pub use crate::auth::tokens::TokenLookup;
 pub use crate::caller::{CallId, Caller, InternalCall};
-pub use apply::AppliedCommand;
+pub use apply::{AppliedCommand, PartialWrite};
 pub use catch_up::CatchUpStats;
 pub use condition::{Condition, HealthReport, Majority, StuckCause};
 pub use config::Config;

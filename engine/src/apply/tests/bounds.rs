@@ -5,6 +5,7 @@ use storage::sched::Budget;
 use super::world::{PendingRead, World};
 use crate::apply::authorize::AuthorizeTask;
 use crate::apply::txn::CheckTask;
+use crate::apply::work;
 use crate::auth::permission::{Access, Permission};
 use crate::auth::tests::enabled;
 use crate::auth::{Auth, Principal};
@@ -280,4 +281,32 @@ fn lease_checkpoints_are_stored_in_slices() {
     let mut world = populate(World::new(0, 1, 0, 1 << 20), &[]);
     world.run(&Write::LeaseCheckpoint(vec![LeaseCheckpoint { id: LEASE, remaining: 5 }; 7])).unwrap();
     assert_eq!(world.interrupted_slices, 6);
+}
+
+#[test]
+fn estimate_of_a_range_follows_the_number_of_its_entries() {
+    let keys: Vec<Vec<u8>> = (0..30_000).map(|n| format!("k{:05}", n * 7919 % 30_000).into_bytes()).collect();
+    let mut world = populate(World::in_memory(), &keys);
+    let units = |world: &mut World, write: &Write<'_>| {
+        world.publish();
+        world.read(|view| Ok(work::estimate(&view.index, write, 0).units))
+    };
+    let delete = |keys| Write::DeleteRange(DeleteRange { keys, prev_kv: false });
+    let revoke = |id| Write::LeaseRevoke(id);
+    assert!((4 * 30_000..64 * 30_000).contains(&units(&mut world, &revoke(LEASE))));
+    assert!(units(&mut world, &revoke(LeaseId(8))) < 2000);
+    for has_tombstones in [false, true] {
+        for (start, len) in
+            (0..20_000).step_by(1999).flat_map(|start| [0, 10, 1000, 10_000].map(|len| (start, len)))
+        {
+            let [from, to] = [start, start + len].map(|n| format!("k{n:05}").into_bytes());
+            let write = Write::DeleteRange(DeleteRange { keys: KeyRange::new(&from, &to), prev_kv: false });
+            let estimate = units(&mut world, &write);
+            assert!(
+                (8 * len..64 * len + 2000).contains(&estimate),
+                "{estimate} for {len} keys, {has_tombstones}"
+            );
+        }
+        world.run(&delete(all_keys())).unwrap();
+    }
 }

@@ -323,6 +323,26 @@ impl<'a, R: ReadPages> IndexView<'a, R> {
         read::count(self.pages, &self.root, &from, Some(&end))
     }
 
+    /// Estimates the number of leaves that hold `keys`, including tombstones, in O(log n) time. It is at least one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if an inner page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    pub fn estimate_leaves(&self, keys: KeyRange<'_>) -> Result<u64, Error> {
+        let (from, end) = bounds(keys);
+        read::estimate_leaves(self.pages, &self.root, &from, &end)
+    }
+
+    /// Does the same as [`IndexView::estimate_leaves`] for the rows of `table` whose keys start with `prefix`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if an inner page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    pub fn estimate_row_leaves(&self, table: Table, prefix: &[u8]) -> Result<u64, Error> {
+        let from = table.key(prefix);
+        read::estimate_leaves(self.pages, &self.root, &from, &prefix_end(&from))
+    }
+
     /// Returns a scan of the newest versions of `keys` in key order, including tombstones.
     pub fn scan(&self, keys: KeyRange<'_>) -> EntryScan<'a, R> {
         let (from, end) = bounds(keys);

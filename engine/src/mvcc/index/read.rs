@@ -119,6 +119,30 @@ fn live_below<R: ReadPages>(pages: &R, root: &Root, key: &[u8]) -> Result<u64, E
     Ok(sum)
 }
 
+/// The number of children that [`estimate_leaves`] assumes of an inner page that it does not open.
+const TYPICAL_CHILDREN: u64 = 128;
+
+/// Estimates the number of leaves that hold the entries in `from..to`, which is at least one. It opens only the inner
+/// pages on the paths to both bounds, and is exact unless the range covers another inner page.
+///
+/// # Errors
+///
+/// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+pub fn estimate_leaves<R: ReadPages>(pages: &R, root: &Root, from: &[u8], to: &[u8]) -> Result<u64, Error> {
+    let to = to.max(from);
+    // At each level, these are the pages on both paths, and the number of pages between them.
+    let (mut first, mut last, mut between) = (root.page, root.page, 0u64);
+    for _ in 1..root.height {
+        let (first_node, last_node) = (open(pages, first, false)?, open(pages, last, false)?);
+        let (first_slot, last_slot) = (first_node.route(pages, from)?, last_node.route(pages, to)?);
+        let last_position = last_slot + if first == last { 0 } else { first_node.count() };
+        let children = last_position.saturating_sub(first_slot + 1) as u64;
+        between = between.saturating_mul(TYPICAL_CHILDREN).saturating_add(children);
+        (first, last) = (first_node.child(first_slot)?.page, last_node.child(last_slot)?.page);
+    }
+    Ok(between.saturating_add(if first == last { 1 } else { 2 }))
+}
+
 /// Opens a page and checks that it is a leaf if `leaf` is set, and an inner page otherwise.
 pub(super) fn open<R: ReadPages>(pages: &R, page_no: PageNo, leaf: bool) -> Result<Node<'_>, Error> {
     let node = Node::open(page_no, pages.page(page_no)?)?;

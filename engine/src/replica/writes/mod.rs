@@ -33,6 +33,7 @@ use raft::{Entry, EntryKind, LogPosition, ProposeError, Raft};
 use storage::sched::Wakeup;
 use storage::seeded;
 
+use super::apply::PartialWrite;
 use super::shared::SharedState;
 use super::{CallId, Caller, Event, InternalCall};
 use crate::apply::authorize;
@@ -445,8 +446,18 @@ impl WritesHandle<'_> {
     #[inline]
     pub fn partial_response(&self) -> Option<(CallId, usize)> {
         let (id, held_bytes) = self.shared.applies.partial_response()?;
+        Some((self.call_of(id)?, held_bytes))
+    }
+
+    /// Returns the command that is partly applied, whichever member has proposed it.
+    #[inline]
+    pub fn partial_write(&self) -> Option<PartialWrite> {
+        self.shared.applies.partial_write(|id| self.call_of(id))
+    }
+
+    fn call_of(&self, id: RequestId) -> Option<CallId> {
         match self.writes.proposals.caller(id)? {
-            Caller::Client(call) => Some((call, held_bytes)),
+            Caller::Client(call) => Some(call),
             Caller::View(_) | Caller::Internal(_) => None,
         }
     }
