@@ -30,6 +30,7 @@ use crate::rpc::health::HealthWatch;
 use crate::rpc::lease::keep_alive::KeepAlive;
 use crate::rpc::scan::ScanKind;
 use crate::watch::WatchCall;
+use crate::write_queue::WriteInFlight;
 
 /// The stage that an open call has reached, with the resources that it holds there.
 #[derive(Debug)]
@@ -39,6 +40,8 @@ pub(crate) enum CallState {
     Held(HeldRequest),
     /// The request arrived while the store was being replaced, and has not been authenticated.
     Suspended(HeldRequest),
+    /// The request waits only for its client's turn at the thread.
+    Ready(HeldRequest),
     /// An Auth request waits for its password to be hashed or verified.
     Password(Box<OwnedAuthRequest>),
     /// A scan is computing the response. The pin keeps the revision that it reads from being reclaimed.
@@ -67,6 +70,7 @@ impl CallState {
         match self {
             CallState::Held(_) => "Held",
             CallState::Suspended(_) => "Suspended",
+            CallState::Ready(_) => "Ready",
             CallState::Password(_) => "Password",
             CallState::Scanning { .. } => "Scanning",
             CallState::Responding(_) => "Responding",
@@ -90,6 +94,8 @@ pub(crate) struct HeldRequest {
     pub stage: Stage,
     /// Whether the call has had a read index by then.
     pub is_current: bool,
+    /// Whether the call has yet to be authenticated for the first time.
+    pub is_new: bool,
 }
 
 /// A `Defragment` call or a physical compaction that completes when reclaim has finished.
@@ -136,14 +142,14 @@ impl Wait {
 pub(crate) enum ReplyKind {
     /// The outcome is sent as it is. If it has no content, the response is an empty message.
     Plain,
-    /// A write whose message has this many bytes also leaves the budget for proposals.
-    Write(usize),
+    /// A write also leaves the budget for proposals.
+    Write(WriteInFlight),
     /// The response of `MemberAdd` also includes the new member.
     MemberAdd(Box<Member>),
     /// The outcome of `MemberPromote` is also counted.
     MemberPromote,
     /// A physical compaction at this revision also waits for reclaim.
-    PhysicalCompaction(Revision),
+    PhysicalCompaction(WriteInFlight, Revision),
 }
 
 /// The states and the waits of the open calls of one dispatcher.

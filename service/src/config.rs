@@ -53,7 +53,7 @@ pub struct Config {
     /// The limit on the memory held for clients, which the dispatchers of all threads share.
     pub client_memory: Arc<ClientMemory>,
     /// The units of work that the input of one client may take in one event-loop iteration. It must be
-    /// positive.
+    /// positive. The shares of forwarded and resumed calls, and the work of the writes in flight, follow from it.
     pub input_units: u32,
 }
 

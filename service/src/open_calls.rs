@@ -152,7 +152,9 @@ impl OpenCalls {
     /// Charges the memory that the state of a call holds to its connection.
     pub(crate) fn charge(&self, call_key: CallKey, server: &mut Transport) {
         let (bytes, is_working_memory) = match self.calls.get(call_key) {
-            Some(CallState::Held(request) | CallState::Suspended(request)) => (request.message.len(), false),
+            Some(CallState::Held(request) | CallState::Suspended(request) | CallState::Ready(request)) => {
+                (request.message.len(), false)
+            }
             Some(CallState::Password(request)) => (request.memory_bytes(), false),
             Some(CallState::Scanning { scan, .. }) => (scan.held_bytes(), true),
             Some(CallState::Responding(response)) => (response.held_bytes(), response.is_snapshot()),
@@ -247,6 +249,7 @@ impl OpenCalls {
             | CallState::HealthWatch(_)
             | CallState::Concurrency { .. }
             | CallState::Forwarded(_) => false,
+            CallState::Ready(request) => !request.is_new,
             CallState::AwaitingAuth(_) => !was_suspended,
             CallState::Watch(call) => call.is_sending() || !call.deferred.is_empty(),
             _ => true,

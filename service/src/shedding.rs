@@ -118,6 +118,7 @@ fn end_waiting_calls(cause: StuckCause, open: &mut OpenCalls) {
             Some(
                 CallState::Held(_)
                 | CallState::Suspended(_)
+                | CallState::Ready(_)
                 | CallState::Password(_)
                 | CallState::AwaitingAuth(_),
             ) => _ = open.with_call(call_key, |open, server| open.refuse(call_key, cause, server)),

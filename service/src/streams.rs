@@ -19,11 +19,13 @@ use crate::calls::{CallState, StreamAwaitingAuth, Wait};
 use crate::config::Config;
 use crate::connections::Transport;
 use crate::deferred::DeferredRequests;
+use crate::error::RpcError;
 use crate::ids::CallKey;
 use crate::open_calls::{OpenCalls, QUEUE_FULL_MESSAGE};
 use crate::route::Method;
 use crate::rpc::header::Header;
 use crate::rpc::lease::keep_alive::{KeepAlive, Next};
+use crate::rpc::lease::shorten_keep_alive;
 use crate::rpc::{StreamAction, replica_of};
 use crate::watch;
 
@@ -86,12 +88,15 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 Err(error) => StreamAction::fail(error),
             },
             Some(CallState::AwaitingAuth(stream)) => defer(&mut stream.messages, message),
-            _ => {
-                if let Some((forwarder, call)) = self.open.forwarded(call_key) {
-                    forwarder.send(call, message);
+            // The only request stream that is forwarded is that of `LeaseKeepAlive`.
+            _ => match (self.open.forwarded(call_key), shorten_keep_alive(message)) {
+                (Some((forwarder, call)), Ok(message)) => {
+                    forwarder.send(call, &message);
+                    StreamAction::Nothing
                 }
-                StreamAction::Nothing
-            }
+                (Some(_), Err(error)) => StreamAction::fail(RpcError::malformed_stream_message(&error)),
+                (None, _) => StreamAction::Nothing,
+            },
         })
     }
 

@@ -172,6 +172,12 @@ raft::seeded_bugs! {
     FifoQueues,
     /// The steps of locks and elections are charged to no client.
     UnchargedLockSteps,
+    /// Forwarded and resumed calls are served at once, without a budget.
+    UnlimitedForwardedInput,
+    /// The writes in flight are limited by their number and size, but not by the work of applying them.
+    UnchargedApply,
+    /// A write that names no key is proposed although its user does not exist.
+    ProposeForUnknownUser,
     /// A peer connection on which nothing arrives stays open.
     IgnoreSilence,
     /// A peer connection that is paused by backpressure is closed as silent.

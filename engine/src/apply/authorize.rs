@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use storage::pager::page::ReadPages;
 use storage::sched::Budget;
+use storage::seeded;
 
 use crate::auth::permission::Access;
 use crate::auth::{Auth, AuthRequest, Principal};
@@ -76,8 +77,8 @@ impl AuthorizeTask {
 ///
 /// # Errors
 ///
-/// Returns the error with which the write would be denied. An anonymous write is denied even if it has no
-/// effect, unless it is a login.
+/// Returns the error with which the write would be denied. Unless it is a login, the write of a caller who is
+/// anonymous or does not exist is denied even if it names no key. Applying must accept such a write, as etcd does.
 pub fn check_credentials<R: ReadPages>(
     auth: &Auth,
     view: &View<'_, R>,
@@ -89,9 +90,16 @@ pub fn check_credentials<R: ReadPages>(
         (Principal::Anonymous, _) => Err(ApiError::UserEmpty),
         (Principal::User(name, revision), _) if revision < auth.revision || !auth.has_user(name) => {
             // The first check of a key range fails, if the write has one.
-            match AuthorizeTask::default().advance(auth, view, principal, write, &mut Budget(1)) {
-                Ok(Progress::Done(decision)) => decision,
-                Ok(Progress::More) | Err(_) => Ok(()),
+            if let Ok(Progress::Done(decision)) =
+                AuthorizeTask::default().advance(auth, view, principal, write, &mut Budget(1))
+            {
+                decision?;
+            }
+            seeded!(ProposeForUnknownUser, return Ok(()));
+            match write {
+                _ if auth.has_user(name) => Ok(()),
+                Write::Auth(_) => auth.check_admin(principal),
+                _ => auth.check_revision(principal).and(Err(ApiError::PermissionDenied)),
             }
         }
         (Principal::User(..) | Principal::Member, _) => Ok(()),

@@ -169,6 +169,15 @@ impl Connection {
         }
     }
 
+    /// Returns the client to which the steps of an open call are charged.
+    #[inline]
+    pub(crate) fn client(&self, call: CallId) -> ClientId {
+        match &self.server {
+            Transport::Frontend(frontend) => frontend.source(call).client,
+            _ => self.owner(),
+        }
+    }
+
     /// Returns the credentials of an open call.
     pub(crate) fn credentials(&mut self, call: CallId) -> Credentials {
         match &mut self.server {

@@ -31,7 +31,7 @@ use net::h2::abuse;
 use storage::sched::{Scheduler, Task, Wakeup};
 
 use super::Dispatcher;
-use crate::calls::CallState;
+use crate::calls::{CallState, ReplyKind, Wait};
 use crate::connections::Transport;
 use crate::ids::ConnId;
 use crate::reads::Reads;
@@ -39,10 +39,7 @@ use crate::route::Method;
 use crate::write_queue::WriteQueue;
 
 /// The units of work that the writes which have waited for their turn may take in one iteration.
-const QUEUED_WRITES_UNITS_MAX: u32 = 64 << 10;
-
-/// The cost of proposing one such write, beyond that of decoding it.
-const QUEUED_WRITE_UNITS: u32 = 16;
+const QUEUED_WRITES_UNITS_MAX: u64 = 64 << 10;
 
 impl Dispatcher {
     /// Begins an iteration on the replica thread: proposes new and waiting writes, and applies committed
@@ -53,18 +50,13 @@ impl Dispatcher {
     /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
     pub fn advance_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         self.handle_local_input(now, replica)?;
-        self.decode_units = 0;
-        while self.decode_units < QUEUED_WRITES_UNITS_MAX
-            && let Some((call_key, stalled_since)) = self.writes.pop(replica.config().write_capacity())
+        let (capacity, timeout) = (replica.config().write_capacity(), replica.config().request_timeout);
+        let used_units_max = self.ready.used_units() + QUEUED_WRITES_UNITS_MAX;
+        while self.ready.used_units() < used_units_max
+            && let Some((call_key, has_expired)) = self.writes.pop(now, capacity, timeout)
         {
-            self.decode_units += QUEUED_WRITE_UNITS;
-            let has_expired = now >= stalled_since + replica.config().request_timeout;
-            self.resume_call(
-                now,
-                call_key,
-                if has_expired { Err(ApiError::DeadlineExceeded) } else { Ok(None) },
-                replica,
-            )?;
+            let outcome = if has_expired { Err(ApiError::DeadlineExceeded) } else { Ok(None) };
+            self.resume_call(now, call_key, outcome, replica)?;
         }
         if replica.store().awaits_reclaim() {
             replica.retention_mut().set_oldest_pin(self.oldest_pin(now));
@@ -79,6 +71,12 @@ impl Dispatcher {
     /// Returns [`Fatal`] if stored data that a call needs is corrupt.
     pub fn serve_replica(&mut self, now: Instant, replica: &mut Replica) -> Result<(), Fatal> {
         self.open.charge_partial_response(replica);
+        let partial = replica.writes_mut().partial_write();
+        let client = match partial.and_then(|partial| self.open.calls.find_wait(partial.call?)) {
+            Some(Wait::Outcome(_, ReplyKind::Write(charges))) => Some(charges.client),
+            _ => None,
+        };
+        self.writes.on_applying(now, partial, client);
         self.serve_reads(now, replica)?;
         while let Some(event) = replica.poll_event() {
             replica.scheduler().discard_sample();
@@ -150,7 +148,7 @@ impl Dispatcher {
             .next_wakeup()
             .min(self.open.watches.next_wakeup())
             .min(self.open.connections.admission().next_wakeup())
-            .or_now(can_resume || self.open.connections.has_pending_work())
+            .or_now(can_resume || !self.ready.is_empty() || self.open.connections.has_pending_work())
     }
 
     /// Returns the oldest revision that a scan, a streamed response or a watcher still needs. It first aborts
@@ -159,9 +157,11 @@ impl Dispatcher {
         self.reads.oldest_pin(now, &mut self.open)
     }
 
-    /// Returns whether scans, watch matching or local calls have work left, even if it must wait for a grant.
+    /// Returns whether scans, watch matching, postponed calls or local calls have work left, even if it must wait for
+    /// a grant.
     pub fn has_pending_work(&self) -> bool {
         self.reads.ready_count() > 0
+            || !self.ready.is_empty()
             || self.open.watches.has_more()
             || self.open.connections.local().has_pending_work()
     }
@@ -182,8 +182,8 @@ impl Dispatcher {
     }
 
     /// Serves the requests that local calls have sent, and cancels the calls that have been dropped. Every
-    /// iteration begins with this step, which also gives the clients new shares of the event loop, and sets
-    /// the end time of the calls that complete in it.
+    /// iteration begins with this step, which also gives the clients new shares of the event loop, continues the
+    /// calls that have waited for one, and sets the end time of the calls that complete in it.
     ///
     /// # Errors
     ///
@@ -191,6 +191,8 @@ impl Dispatcher {
     pub fn handle_local_input(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         let is_congested = self.open.is_congested();
         self.open.connections.begin_iteration(now, is_congested);
+        self.ready.begin_iteration();
+        self.continue_ready_calls(now, store)?;
         for _ in 0..self.open.connections.local().ready_count() {
             let Some(conn) = self.open.connections.local_mut().poll_ready() else { break };
             let Some(Transport::Local(server, _)) = self.open.connections.server(conn) else { continue };
@@ -255,7 +257,7 @@ impl Dispatcher {
     pub fn suspend(&mut self) {
         self.open.interrupt(std::mem::replace(&mut self.is_suspended, true));
         self.reads.clear();
-        self.writes = WriteQueue::default();
+        self.writes = WriteQueue::new(self.config.input_units);
     }
 
     /// Returns whether [`Dispatcher::suspend`] has been called and the dispatcher has not resumed since.

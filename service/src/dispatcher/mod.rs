@@ -6,11 +6,13 @@
 //! one batch per connection and iteration.
 //!
 //! The dispatcher only decides the order of steps; its components hold the state. This file has the type and
-//! its interface to the tasks of the event loop. `admit` checks a new call, `serve` takes it from there to its
-//! response, and `iteration` lists the steps that run in every iteration.
+//! its interface to the tasks of the event loop. `admit` checks a new call, `forwarded` receives one from a
+//! frontend thread, `serve` takes it from there to its response, and `iteration` lists the steps that run in every
+//! iteration.
 
 mod admit;
 mod audit;
+mod forwarded;
 mod iteration;
 mod serve;
 mod step;
@@ -38,6 +40,7 @@ use crate::ids::{CallKey, ConnId};
 use crate::open_calls::OpenCalls;
 use crate::pins::Pin;
 use crate::reads::Reads;
+use crate::ready_calls::ReadyCalls;
 use crate::responder::Responder;
 use crate::route::Method;
 use crate::rpc::StreamAction;
@@ -82,6 +85,7 @@ pub struct Dispatcher {
     responder: Responder,
     authn: Authenticator,
     passwords: PasswordQueue,
+    ready: ReadyCalls,
     writes: WriteQueue,
     shedding: Shedding,
     counters: Counters,
@@ -105,7 +109,8 @@ impl Dispatcher {
             reads,
             authn: Authenticator::new(&config),
             passwords: PasswordQueue::default(),
-            writes: WriteQueue::default(),
+            ready: ReadyCalls::new(config.input_units),
+            writes: WriteQueue::new(config.input_units),
             shedding: Shedding::default(),
             counters: Counters::default(),
             decode_units: 0,
@@ -183,6 +188,14 @@ impl Dispatcher {
             watchers: self.open.watches.counts().watchers,
             oldest_pin: self.reads.pins().oldest(),
         }
+    }
+
+    /// Returns the units of work that clients have been charged so far for their input, for the steps of calls that
+    /// were forwarded or have waited, and for applying their writes. The scheduler accounts for all other work.
+    pub fn charged_units(&self) -> u64 {
+        self.open.connections.admission().input_units()
+            + self.ready.used_units()
+            + self.writes.charged_units()
     }
 
     /// Keeps `revision` from being reclaimed until the result is dropped.

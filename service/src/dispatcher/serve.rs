@@ -6,6 +6,7 @@
 
 use std::time::Instant;
 
+use engine::apply::work;
 use engine::error::ApiError;
 use engine::lease::lessor::RenewalBlocker;
 use engine::membership::MemberChange;
@@ -13,7 +14,7 @@ use engine::replica::WriteTimings;
 use engine::replica::message::LeaseTimes;
 use engine::replica::view::ReadStore;
 use engine::replica::{Event, Fatal, ReadStart, Replica};
-use engine::request::{Compact, Write};
+use engine::request::Write;
 use engine::response::Response;
 use engine::types::Revision;
 use engine::validate;
@@ -30,15 +31,15 @@ use crate::authn::passwords::PasswordResult;
 use crate::authn::{AuthnResult, Caller, Credentials};
 use crate::calls::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
 use crate::connections::{Connection, Delegation, Transport};
-use crate::forward::{CallHead, ForwardedRequest, RequestBatch};
-use crate::ids::{CallKey, ConnId, Source};
+use crate::forward::CallHead;
+use crate::ids::{CallKey, ClientId, ConnId, Source};
 use crate::responder::Responder;
 use crate::route::{self, Freshness, Method};
 use crate::rpc::concurrency::cancel::CancelGuard;
 use crate::rpc::header::{Header, HeaderIds};
 use crate::rpc::{
-    self, Action, Condition, Context, Job, ReplicaRequest, Reply, Request, Stage, Stop, StreamAction,
-    Submission, replica_of,
+    self, Action, Condition, Context, Job, ReplicaRequest, Reply, Request, Stage, Stop, Submission,
+    replica_of,
 };
 use crate::streams::StreamStep;
 
@@ -113,8 +114,8 @@ impl Dispatcher {
             (connection.source(LOCAL_CALL_ID), connection.was_paused().then_some(Resource::EventLoop));
         let Connection { server, is_internal, is_member, common_name, user_label, renews_leases, .. } =
             connection;
-        // Work for calls that have resumed is not charged to this connection.
-        _ = (std::mem::take(&mut self.decode_units), self.authn.take_work());
+        // Work for other calls is not charged to this connection.
+        self.take_request_units();
         loop {
             let output_before = server.output_position();
             let event = match server.poll_event(now, input) {
@@ -193,9 +194,7 @@ impl Dispatcher {
                 }
                 grpc::Event::Cancelled { call } => self.open.release(CallKey { conn, call }),
             }
-            let units = REQUEST_UNITS
-                .saturating_add(std::mem::take(&mut self.decode_units))
-                .saturating_add(self.authn.take_work());
+            let units = self.take_request_units();
             let output_units = (server.output_position() - output_before) / BYTES_PER_UNIT;
             if let Some(left) = server.work_left() {
                 *left -= i64::from(units) + output_units as i64;
@@ -203,117 +202,29 @@ impl Dispatcher {
         }
     }
 
-    /// Serves the requests in a batch from a frontend thread.
-    ///
-    /// Requests remain in `batch` if [`wants_input`](crate::Connections::wants_input) is false for
-    /// `frontend`. The caller must pass them again after
-    /// [`poll_responses`](crate::Connections::poll_responses), and before any later batch.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Fatal`] if stored data that a call needs is corrupt.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `frontend` is the ID of a client's connection.
-    pub fn handle_requests(
-        &mut self,
-        now: Instant,
-        frontend: ConnId,
-        batch: &mut RequestBatch,
-        replica: &mut Replica,
-    ) -> Result<(), Fatal> {
-        self.open.connections.call_stats().advance(now);
-        let Some(mut connection) = self.open.connections.take(frontend) else { return Ok(()) };
-        let mut outcome = Ok(());
-        while outcome.is_ok()
-            && connection.server.frontend().has_room()
-            && let Some((call, request, data)) = batch.pop()
-        {
-            let call_key = CallKey { conn: frontend, call };
-            outcome = self.on_forwarded(now, call_key, request, data, &mut connection.server, replica);
-        }
-        batch.reset_if_empty();
-        self.open.restore(frontend, connection);
-        outcome
+    /// Returns the units of work of one request, apart from those for its bytes. They include all decoding and all
+    /// verification of tokens since the previous call.
+    #[inline]
+    fn take_request_units(&mut self) -> u32 {
+        REQUEST_UNITS
+            .saturating_add(std::mem::take(&mut self.decode_units))
+            .saturating_add(self.authn.take_work())
     }
 
-    /// Handles one item of a batch from a frontend thread, which has already admitted the call.
-    fn on_forwarded(
-        &mut self,
-        now: Instant,
-        call_key: CallKey,
-        mut request: ForwardedRequest,
-        data: &[u8],
-        server: &mut Transport,
-        replica: &mut Replica,
-    ) -> Result<(), Fatal> {
-        if let Some(auditor) = &mut self.open.auditor
-            && let Some(audited) = request.take_audited()
-        {
-            auditor.insert(call_key, audited);
-        }
-        let (id, frontend) = (call_key.call, server.frontend());
-        let action = match request {
-            ForwardedRequest::Unary { head, .. } | ForwardedRequest::Open(head)
-                if let Some(error) = replica.status().rejection() =>
-            {
-                frontend.open(id, head, data);
-                StreamAction::fail(error)
-            }
-            ForwardedRequest::Unary { mut head, is_validated } => {
-                let method = route::method_of(head.method);
-                let step = Step::new(now, call_key, method, data, head.source);
-                let caller = head.take_caller(replica.auth()).filter(|_| !self.is_suspended);
-                frontend.open(id, head, data);
-                let mut request = self.classify(method, data);
-                if let Ok(Request::ForReplica(ReplicaRequest::Txn { is_validated: flag, .. })) = &mut request
-                {
-                    *flag = is_validated;
-                }
-                let outcome = match caller {
-                    Some(caller) => self.run(step, &caller, request, replica)?,
-                    None => {
-                        self.authenticate_and_run(step, &frontend.credentials(id), request, replica, |_| {})?
-                    }
-                };
-                self.conclude(call_key, outcome, server, replica);
-                return Ok(());
-            }
-            ForwardedRequest::Open(head) if self.shedding.cause().is_some() => {
-                frontend.open(id, head, data);
-                self.reject(call_key, ApiError::Stuck, server);
-                return Ok(());
-            }
-            ForwardedRequest::Open(head) => {
-                let method = route::method_of(head.method);
-                frontend.open(id, head, data);
-                self.stream(now, call_key, replica).open(method, frontend.credentials(id));
-                StreamAction::Nothing
-            }
-            ForwardedRequest::Message => {
-                frontend.on_message(id, data.len());
-                self.stream(now, call_key, replica).on_message(data)?
-            }
-            ForwardedRequest::HalfClose => self.stream(now, call_key, replica).on_half_close(),
-            ForwardedRequest::Credit(bytes) => {
-                frontend.on_credit(id, bytes);
-                return Ok(());
-            }
-            ForwardedRequest::Cancel => {
-                frontend.on_cancel(id);
-                self.open.release(call_key);
-                return Ok(());
-            }
-        };
-        self.open.charge(call_key, server);
-        self.open.apply(call_key, action, server);
-        Ok(())
+    /// Charges `client` for a step that was not caused by this thread's input, and that has read or written `bytes`.
+    #[inline]
+    pub(super) fn charge_step(&mut self, client: ClientId, bytes: usize) {
+        let units = u64::from(self.take_request_units()) + (bytes / BYTES_PER_UNIT) as u64;
+        self.ready.charge(client, units);
     }
 
     /// Classifies a request, and notes the work of decoding it.
     #[inline]
-    fn classify<'a>(&mut self, method: Method, message: &'a [u8]) -> Result<Request<'a>, Malformed> {
+    pub(super) fn classify<'a>(
+        &mut self,
+        method: Method,
+        message: &'a [u8],
+    ) -> Result<Request<'a>, Malformed> {
         let request = rpc::classify(method, message, self.config.txn_ops_max);
         let units =
             request.as_ref().map_or((message.len() / MALFORMED_BYTES_PER_UNIT) as u32, Request::work_units);
@@ -350,7 +261,7 @@ impl Dispatcher {
 
     /// Authenticates a new request and runs its handler, or holds it until that is possible.
     #[inline]
-    fn authenticate_and_run(
+    pub(super) fn authenticate_and_run(
         &mut self,
         step: Step<'_>,
         credentials: &Credentials,
@@ -367,7 +278,7 @@ impl Dispatcher {
             if credentials.is_member() {
                 return Ok(ApiError::Reopening.into());
             }
-            self.open.calls.insert(call_key, CallState::Suspended(step.hold(Stage::New)));
+            self.open.calls.insert(call_key, CallState::Suspended(step.hold_new()));
             return Ok(Outcome::Waiting(None));
         }
         match self.authn.authenticate(now, method, credentials, &self.config, store) {
@@ -389,7 +300,7 @@ impl Dispatcher {
 
     /// Runs the handler of an authenticated request, and carries out its action.
     #[inline]
-    fn run(
+    pub(super) fn run(
         &mut self,
         mut step: Step<'_>,
         caller: &Caller,
@@ -589,19 +500,22 @@ impl Dispatcher {
         {
             return Some(error.into());
         }
+        let client = caller.client(step.source.client);
         if !self.writes.admits(replica.config().write_capacity())
             && stage != Stage::Proposing
             && *caller != Caller::Member
         {
-            self.writes.push(now, caller.client(step.source.client), call_key, message.len());
+            self.writes.push(now, client, call_key);
             calls.insert(call_key, CallState::Held(step.hold(Stage::Proposing)));
             return Some(Outcome::Waiting(Some(Resource::Proposals)));
         }
+        let estimate = work::estimate(&replica.store().view().index, &write, self.writes.puts_in_flight());
+        let charges = self.writes.charges(client, message.len(), estimate);
         let kind = match &write {
             Write::Compact(compact) if compact.physical => {
-                ReplyKind::PhysicalCompaction(Revision(compact.revision))
+                ReplyKind::PhysicalCompaction(charges, Revision(compact.revision))
             }
-            _ => ReplyKind::Write(message.len()),
+            _ => ReplyKind::Write(charges),
         };
         let proposed = calls.wait(Wait::Outcome(call_key, kind), |id| {
             replica.writes_mut().propose_as(now, id, caller.principal(), &write, message.len())
@@ -609,17 +523,13 @@ impl Dispatcher {
         if let Err(error) = proposed {
             return Some(error.into());
         }
-        self.writes.on_proposed(if matches!(write, Write::Compact(Compact { physical: true, .. })) {
-            0
-        } else {
-            message.len()
-        });
+        self.writes.on_proposed(charges);
         Some(Outcome::Proposed)
     }
 
     /// Ends a step: sends the response, or charges the call for what it holds while it waits.
     #[inline]
-    fn conclude(
+    pub(super) fn conclude(
         &mut self,
         call_key: CallKey,
         outcome: Outcome,
@@ -694,8 +604,9 @@ impl Dispatcher {
             }
         };
         match kind {
-            ReplyKind::Write(len) => self.writes.on_completed(len),
-            ReplyKind::PhysicalCompaction(_) => self.writes.on_completed(0),
+            ReplyKind::Write(charges) | ReplyKind::PhysicalCompaction(charges, _) => {
+                self.writes.on_completed(charges);
+            }
             ReplyKind::MemberPromote => self.counters.promotions.count(result.as_ref().err()),
             ReplyKind::Plain | ReplyKind::MemberAdd(_) => {}
         }
@@ -705,7 +616,7 @@ impl Dispatcher {
             (ReplyKind::MemberAdd(added), Ok(Some(Response::Members { members, .. }))) => {
                 Reply::Message(rpc::cluster::member_add(HeaderIds::of(store), &added, &members))
             }
-            (ReplyKind::PhysicalCompaction(compacted), Ok(response)) => {
+            (ReplyKind::PhysicalCompaction(_, compacted), Ok(response)) => {
                 let waiter = ReclaimWaiter { compacted, response, since: now };
                 let state = CallState::AwaitingReclaim(Box::new(waiter));
                 // The call may have ended while the compaction was being applied.
@@ -749,45 +660,98 @@ impl Dispatcher {
             }
             Some(_) => {}
         }
-        let HeldRequest { method, message, stage, is_current } = match self.open.calls.take(call_key) {
+        let mut request = match self.open.calls.take(call_key) {
             Some(CallState::Held(request) | CallState::Suspended(request)) => request,
             state => unreachable!("a call in state {state:?} was resumed"),
         };
         self.with_connection(call_key, |dispatcher, connection| {
-            let (authn, config) = (&mut dispatcher.authn, &dispatcher.config);
-            let resumed = outcome.and_then(|reply| {
-                let caller = authn.reauthenticate(
-                    now,
-                    method,
-                    &connection.credentials(call_key.call),
-                    config,
-                    store,
-                )?;
-                Ok((caller, reply.map_or(stage, Stage::LeaseTimes)))
-            });
-            let outcome = match resumed {
-                Ok((caller, stage)) => {
-                    let request = dispatcher.classify(method, &message);
-                    dispatcher.run(
-                        Step {
-                            now,
-                            call_key,
-                            method,
-                            message: &message,
-                            stage,
-                            is_current,
-                            source: connection.source(call_key.call),
-                        },
-                        &caller,
-                        request,
-                        store,
-                    )?
+            let client = connection.client(call_key.call);
+            match outcome {
+                Ok(reply) => request.stage = reply.map_or(request.stage, Stage::LeaseTimes),
+                Err(error) => {
+                    dispatcher.conclude(call_key, error.into(), &mut connection.server, store);
+                    return Ok(());
                 }
-                Err(error) => error.into(),
-            };
-            dispatcher.conclude(call_key, outcome, &mut connection.server, store);
+            }
+            // A write that has got its turn must take the room that is free for it.
+            if request.stage == Stage::Proposing || dispatcher.ready.admits(client) {
+                return dispatcher.continue_call(now, call_key, &request, connection, store);
+            }
+            dispatcher.postpone(call_key, client, request, &mut connection.server, store);
             Ok(())
         })
+    }
+
+    /// Makes a call that could take its next step wait until its `client` has a share of the thread again.
+    #[cold]
+    pub(super) fn postpone(
+        &mut self,
+        call_key: CallKey,
+        client: ClientId,
+        request: HeldRequest,
+        server: &mut Transport,
+        store: &impl ReadStore,
+    ) {
+        self.open.calls.insert(call_key, CallState::Ready(request));
+        self.ready.push(client, call_key);
+        self.conclude(call_key, Outcome::Waiting(Some(Resource::EventLoop)), server, store);
+    }
+
+    /// Continues the calls that have been postponed, as far as the shares of their clients allow.
+    #[inline]
+    pub(super) fn continue_ready_calls(
+        &mut self,
+        now: Instant,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
+        while let Some(call_key) = self.ready.pop() {
+            match self.open.calls.take(call_key) {
+                None => {}
+                Some(CallState::Ready(request)) => {
+                    self.with_connection(call_key, |dispatcher, connection| {
+                        dispatcher.continue_call(now, call_key, &request, connection, store)
+                    })?
+                }
+                Some(state) => unreachable!("a call in state {state:?} has waited for its share"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Authenticates a request that has been held, runs its handler, and charges its client for that.
+    fn continue_call(
+        &mut self,
+        now: Instant,
+        call_key: CallKey,
+        request: &HeldRequest,
+        connection: &mut Connection,
+        store: &mut impl ReadStore,
+    ) -> Result<(), Fatal> {
+        let &HeldRequest { method, ref message, stage, is_current, is_new } = request;
+        let (source, client) = (connection.source(call_key.call), connection.client(call_key.call));
+        let step = Step { now, call_key, method, message, stage, is_current, source };
+        let (credentials, output_before) =
+            (connection.credentials(call_key.call), connection.server.output_position());
+        let outcome = if !is_new {
+            match self.authn.reauthenticate(now, method, &credentials, &self.config, store) {
+                Ok(caller) => {
+                    let request = self.classify(method, message);
+                    self.run(step, &caller, request, store)?
+                }
+                Err(error) => error.into(),
+            }
+        } else if let Some(error) = store.status().rejection() {
+            error.into()
+        } else {
+            let request = self.classify(method, message);
+            self.authenticate_and_run(step, &credentials, request, store, |_| {})?
+        };
+        self.conclude(call_key, outcome, &mut connection.server, store);
+        self.charge_step(
+            client,
+            message.len() + connection.server.output_position().saturating_sub(output_before),
+        );
+        Ok(())
     }
 
     /// Continues the call that was waiting for a password job: responds with a JWT or an error, or proposes
@@ -848,7 +812,12 @@ impl Dispatcher {
         outcome
     }
 
-    fn stream<'a, S>(&'a mut self, now: Instant, call_key: CallKey, store: &'a mut S) -> StreamStep<'a, S> {
+    pub(super) fn stream<'a, S>(
+        &'a mut self,
+        now: Instant,
+        call_key: CallKey,
+        store: &'a mut S,
+    ) -> StreamStep<'a, S> {
         StreamStep {
             now,
             call_key,

@@ -48,7 +48,12 @@ impl<'a> Step<'a> {
     /// Returns a copy of the request, for a later step at `stage`.
     pub(super) fn hold(&self, stage: Stage) -> HeldRequest {
         let Step { method, message, is_current, .. } = *self;
-        HeldRequest { method, message: Bytes::copy_from_slice(message), stage, is_current }
+        HeldRequest { method, message: Bytes::copy_from_slice(message), stage, is_current, is_new: false }
+    }
+
+    /// Returns a copy of a request that has not been authenticated, so that it can begin later.
+    pub(super) fn hold_new(&self) -> HeldRequest {
+        HeldRequest { is_new: true, ..self.hold(Stage::New) }
     }
 
     /// Returns when `request` still needs a read index.

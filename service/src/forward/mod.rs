@@ -19,6 +19,8 @@
 //! - Requests that have not been polled wait in the frontend thread's *backlog*. Each one is charged to its
 //!   client's connection, and so is whatever the replica thread reports that it holds for the call. No call
 //!   fails because the backlog is long, unless the memory limit selects its client.
+//! - The replica thread serves forwarded calls within the shares of their clients, and keeps the others in its
+//!   call table. Costly requests of one client therefore hold up neither the batches nor Raft.
 //! - While a full batch waits in the backlog, the clients get no new shares of the frontend thread's time. Those
 //!   that send the most are then paused, so the backlog stays short for the others.
 //! - The replica thread takes no requests from a frontend thread, and encodes no streamed responses for it,

@@ -155,7 +155,7 @@ pub fn on_replica<'a>(
         MemberList => cluster::list(context, message, replica),
         MemberAdd => cluster::add(context, message, replica),
         MemberRemove | MemberUpdate | MemberPromote => cluster::change(context, method, message, replica),
-        Alarm => maintenance::alarm(message),
+        Alarm => maintenance::alarm(context, message, replica),
         Status => maintenance::status(context, message, replica),
         Defragment => maintenance::defragment(context, replica),
         Hash => maintenance::hash(context, replica),

@@ -14,6 +14,7 @@ mod cluster;
 mod cold_store;
 mod contenders;
 mod corruption;
+mod costly_requests;
 mod credit;
 mod defragment;
 mod fairness;

@@ -10,6 +10,8 @@
 pub mod keep_alive;
 pub mod scans;
 
+use std::borrow::Cow;
+
 use engine::auth::permission::Access;
 use engine::replica::Replica;
 use engine::request::Write;
@@ -119,6 +121,22 @@ pub fn decode_keep_alive(message: &[u8]) -> Result<LeaseId, Malformed> {
         }
     }
     Ok(id)
+}
+
+/// Returns a request of a `LeaseKeepAlive` stream in a form that takes constant time to decode.
+///
+/// # Errors
+///
+/// Returns [`Malformed`] if a long message is not valid protobuf.
+pub(crate) fn shorten_keep_alive(message: &[u8]) -> Result<Cow<'_, [u8]>, Malformed> {
+    /// The length of a tag and the largest lease ID.
+    const LEN_MAX: usize = 11;
+    if message.len() <= LEN_MAX {
+        return Ok(Cow::Borrowed(message));
+    }
+    let mut shortened = Vec::with_capacity(LEN_MAX);
+    put_varint_field(&mut shortened, 1, decode_keep_alive(message)?.0 as u64);
+    Ok(Cow::Owned(shortened))
 }
 
 /// Encodes one response of a `LeaseKeepAlive` stream. `ttl` is in seconds, and is 0 if the lease does not

@@ -1,7 +1,7 @@
 //! The Maintenance service. The messages of `Snapshot` are in [`snapshot`](mod@snapshot).
 //!
-//! Such calls are rare, so they use the prost types. An `Alarm` request is proposed like a write, and its
-//! response is encoded with those of other applied requests, by [`encoder`](super::encoder). The responses of
+//! Such calls are rare, so they use the prost types. An `Alarm` request that changes an alarm is proposed like a
+//! write. Every response of `Alarm` is encoded with those of applied requests, by [`encoder`](super::encoder). The responses of
 //! `Defragment` and `MoveLeader` have no header, and are therefore empty.
 
 pub mod snapshot;
@@ -11,6 +11,7 @@ use engine::membership::attributes::FoundingId;
 use engine::mvcc::hash::{HashTask, KvHash};
 use engine::replica::Replica;
 use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
+use engine::response::Response;
 use engine::snapshot::bbolt::contents::SnapshotMetadata;
 use engine::snapshot::bbolt::leases::Leases;
 use engine::types::MemberId;
@@ -28,15 +29,31 @@ use prost::Message;
 
 use super::header::{Header, HeaderIds};
 use super::scan::ScanKind;
-use super::{Action, Condition, Context, Job, Stage, Stop, Submission};
+use super::{Action, Condition, Context, Job, Reply, Stage, Stop, Submission};
 use crate::error::RpcError;
 use crate::health_report::{conditions, member_health};
 use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 use snapshot::Snapshot;
 
-/// Handles `Alarm`.
-pub(super) fn alarm(message: &[u8]) -> Result<Action<'static>, Stop> {
-    Ok(Action::Submit(Submission::Write(Write::Alarm(decode_alarm(message)?))))
+/// Handles `Alarm`. Listing the alarms is a linearizable read. etcd writes it to the log instead, which lets any
+/// holder of a certificate add entries, even one who is not a user.
+pub(super) fn alarm(
+    context: &Context<'_>,
+    message: &[u8],
+    replica: &Replica,
+) -> Result<Action<'static>, Stop> {
+    let alarm = decode_alarm(message)?;
+    if alarm.action != AlarmAction::Get {
+        return Ok(Action::Submit(Submission::Write(Write::Alarm(alarm))));
+    }
+    replica.auth().check_authenticated(context.caller.principal())?;
+    if context.stage == Stage::New {
+        return Ok(Action::Await(Condition::ReadIndex));
+    }
+    let store = replica.store();
+    let alarms =
+        store.alarms().filter(|(_, kind)| alarm.kind == AlarmKind::None || *kind == alarm.kind).collect();
+    Ok(Action::Reply(Reply::Response(Response::Alarm { revision: store.published_revision(), alarms })))
 }
 
 /// Handles `Status`.
