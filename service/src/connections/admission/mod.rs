@@ -8,7 +8,7 @@
 //! | Resource | A client that wants more than its share | Module |
 //! |---|---|---|
 //! | The time of the event loop | has its input paused until a later iteration | `turns` |
-//! | The memory for large requests | is given no flow-control credit until earlier ones are answered | `credit`, `stalls` |
+//! | The memory for large requests | is given no credit until earlier ones are answered | `credit`, `stalls` |
 //! | The memory for small writes | is not read until earlier ones are answered, if memory is short | `backlog` |
 //! | All memory held for clients | loses calls if it is the largest when the limit is exceeded | this one |
 //!
