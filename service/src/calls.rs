@@ -20,6 +20,7 @@ use crate::authn::Credentials;
 use crate::deferred::DeferredRequests;
 use crate::forward::ForwardedCall;
 use crate::ids::{CallKey, ClientId, ConnId, Key};
+use crate::loads::Loads;
 use crate::pins::Pin;
 use crate::response::StreamedResponse;
 use crate::route::Method;
@@ -164,6 +165,8 @@ pub(crate) struct Calls {
     responding: usize,
     /// The calls in [`CallState::AwaitingReclaim`], which are checked in every iteration.
     awaiting_reclaim: BTreeSet<(u64, u64)>,
+    /// The waits that follow a cache miss.
+    pub loads: Loads,
 }
 
 impl Calls {
@@ -255,6 +258,12 @@ impl Calls {
         wait: Wait,
         start: impl FnOnce(CallId) -> Result<(), E>,
     ) -> Result<(), E> {
+        let id = self.begin_wait(wait);
+        start(id).inspect_err(|_| drop(self.end_wait(id)))
+    }
+
+    #[inline]
+    fn begin_wait(&mut self, wait: Wait) -> CallId {
         if let Wait::Resume(call_key) = wait {
             // Otherwise a late event could continue a later stage of the call.
             debug_assert!(
@@ -262,8 +271,7 @@ impl Calls {
                 "{call_key:?} already waits to be resumed"
             );
         }
-        let id = CallId(self.waits.insert(wait).to_u64());
-        start(id).inspect_err(|_| drop(self.end_wait(id)))
+        CallId(self.waits.insert(wait).to_u64())
     }
 
     /// Lets a call wait to be resumed if `start` returns `true` for the ID of that wait, and returns that
@@ -271,6 +279,26 @@ impl Calls {
     #[inline]
     pub(crate) fn wait_if(&mut self, call_key: CallKey, start: impl FnOnce(CallId) -> bool) -> bool {
         self.wait(Wait::Resume(call_key), |id| if start(id) { Ok(()) } else { Err(()) }).is_ok()
+    }
+
+    /// Lets a call of `client` wait to be resumed after a cache miss. `fetch` starts the load, unless the client has
+    /// too many already. Returns whether it was started.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `fetch`.
+    pub(crate) fn wait_for_load<E>(
+        &mut self,
+        call_key: CallKey,
+        client: ClientId,
+        fetch: impl FnOnce(CallId) -> Result<(), E>,
+    ) -> Result<bool, E> {
+        let id = self.begin_wait(Wait::Resume(call_key));
+        let is_started = self.loads.start(client, id);
+        if is_started {
+            fetch(id).inspect_err(|_| drop(self.end_wait(id)))?;
+        }
+        Ok(is_started)
     }
 
     /// Returns the wait with this ID, or `None` if it has ended.
@@ -291,6 +319,7 @@ impl Calls {
                 self.resuming.remove(&call_key.map_key()),
                 "the wait of {call_key:?} was not listed"
             );
+            self.loads.on_ended(id);
         }
         Some(wait)
     }
@@ -298,6 +327,7 @@ impl Calls {
     /// Ends all waits, because their events will not come. Returns the calls that were waiting.
     pub(crate) fn end_all_waits(&mut self) -> Vec<CallKey> {
         self.resuming.clear();
+        self.loads = Loads::default();
         self.waits.drain().map(|(_, wait)| wait.call_key()).collect()
     }
 

@@ -49,6 +49,7 @@ pub mod http;
 mod ids;
 pub mod jwt;
 mod leader_check;
+mod loads;
 mod memory;
 mod open_calls;
 mod pins;

@@ -15,7 +15,7 @@ use engine::types::Revision;
 use net::grpc::{Code, Status};
 use storage::sched::{BYTES_PER_UNIT, QUANTUM, Task};
 
-use crate::calls::{CallState, Calls, ReclaimWaiter, Wait};
+use crate::calls::{CallState, Calls, ReclaimWaiter};
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 use crate::open_calls::OpenCalls;
@@ -132,7 +132,7 @@ impl Reads {
             Err(Stop::Miss(miss)) => {
                 // The task that waits for a load pays for it.
                 budget.pay((SYSTEM_CALL_BYTES / BYTES_PER_UNIT) as u32);
-                calls.wait(Wait::Resume(call_key), |id| store.fetch(&miss, id))?;
+                calls.wait_for_load(call_key, client, |id| store.fetch(&miss, id))?;
             }
         }
         Ok(None)

@@ -15,7 +15,7 @@ use engine::types::Revision;
 use net::grpc::Status;
 use storage::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
 
-use crate::calls::{CallState, Calls, Wait};
+use crate::calls::{CallState, Calls};
 use crate::connections::Transport;
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ConnId};
@@ -272,8 +272,12 @@ impl Responder {
         match &end {
             TurnEnd::Paused | TurnEnd::Drained => {}
             TurnEnd::Miss(miss) => {
-                open.calls.wait(Wait::Resume(call_key), |id| store.fetch(miss, id))?;
-                loaded_bytes = SYSTEM_CALL_BYTES + prefetch(call_key, open, store)?;
+                if open
+                    .calls
+                    .wait_for_load(call_key, server.client(call_key.call), |id| store.fetch(miss, id))?
+                {
+                    loaded_bytes = SYSTEM_CALL_BYTES + prefetch(call_key, open, store)?;
+                }
             }
             TurnEnd::Finished(status) => {
                 open.release(call_key);

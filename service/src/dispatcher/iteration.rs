@@ -25,7 +25,7 @@ use std::time::Instant;
 
 use engine::error::ApiError;
 use engine::replica::view::{ReadStore, ReadView};
-use engine::replica::{CallId, Fatal, Replica};
+use engine::replica::{CallId, Event, Fatal, Replica};
 use engine::types::Revision;
 use net::h2::abuse;
 use storage::sched::{Scheduler, Task, Wakeup};
@@ -82,6 +82,7 @@ impl Dispatcher {
             replica.scheduler().discard_sample();
             self.on_event(now, event, replica)?;
         }
+        self.retry_loads(now, replica)?;
         while let Some(call_key) = self.passwords.poll_displaced() {
             self.open.reject(call_key, abuse::PASSWORD_QUEUE_FULL);
         }
@@ -122,6 +123,7 @@ impl Dispatcher {
             pinned.scheduler().discard_sample();
             self.on_event(now, event, &mut pinned)?;
         }
+        self.retry_loads(now, &mut pinned)?;
         self.serve_reads(now, &mut pinned)
     }
 
@@ -148,6 +150,7 @@ impl Dispatcher {
             .next_wakeup()
             .min(self.open.watches.next_wakeup())
             .min(self.open.connections.admission().next_wakeup())
+            .or_now(self.has_retried_loads && self.open.calls.loads.has_waiting())
             .or_now(can_resume || !self.ready.is_empty() || self.open.connections.has_pending_work())
     }
 
@@ -203,6 +206,19 @@ impl Dispatcher {
             } else {
                 self.handle_input(now, conn, &mut &[][..], store)?
                     .expect("only HTTP/2 connections have connection errors");
+            }
+        }
+        Ok(())
+    }
+
+    /// Retries the calls that have waited for the earlier loads of their clients.
+    #[inline]
+    fn retry_loads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        self.has_retried_loads = false;
+        if self.open.calls.loads.has_waiting() {
+            for call in self.open.calls.loads.take_due() {
+                self.has_retried_loads = true;
+                self.on_event(now, Event::Resume { call }, store)?;
             }
         }
         Ok(())

@@ -91,6 +91,9 @@ pub struct Dispatcher {
     counters: Counters,
     /// The units of work that decoding has taken since they were last charged.
     decode_units: u32,
+    /// Whether this iteration has retried calls after a cache miss. They may have started no load, whose completion
+    /// would cause the next iteration.
+    has_retried_loads: bool,
     /// Lock and Election calls that the event loop has not taken yet.
     concurrency_calls: VecDeque<ConcurrencyCall>,
     /// Whether the store is being replaced; see [`Dispatcher::suspend`].
@@ -114,6 +117,7 @@ impl Dispatcher {
             shedding: Shedding::default(),
             counters: Counters::default(),
             decode_units: 0,
+            has_retried_loads: false,
             concurrency_calls: VecDeque::new(),
             is_suspended: false,
             is_stopping: false,

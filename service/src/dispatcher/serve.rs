@@ -400,7 +400,9 @@ impl Dispatcher {
                 return Ok(Some(Outcome::Waiting(None)));
             }
             Err(Stop::Miss(miss)) => {
-                calls.wait(Wait::Resume(call_key), |id| store.fetch(&miss, id))?;
+                calls.wait_for_load(call_key, caller.client(step.source.client), |id| {
+                    store.fetch(&miss, id)
+                })?;
                 CallState::Held(step.hold(step.stage))
             }
             Ok(Action::Await(condition)) => {

@@ -167,3 +167,27 @@ fn hash_reads_nothing_for_the_keys_that_have_changed_since_its_revision() {
     let read = take_read_bytes(&mut node);
     assert!(read < CHUNK_BYTES, "{read} bytes");
 }
+
+#[test]
+fn cold_reads_of_one_client_do_not_fill_the_queue_of_the_disk() {
+    for on_frontend in [false, true] {
+        crate::node::ON_FRONTEND.set(on_frontend);
+        let (mut node, busy) = cold_member(500, 100);
+        let other = node.connect_from(service::ConnKind::Grpc, WINDOW, Some(([192, 0, 2, 1], 5000).into()));
+        node.block_disk_ops(Some(Owner::History));
+        let flood: Vec<u32> =
+            (0..400).map(|n| node.send(busy, RANGE, &crate::get(&format!("k{n:06}")))).collect();
+        node.run_until_idle();
+        let get = node.send(other, RANGE, &crate::get("k000450"));
+        node.run_until_idle();
+        node.block_disk_ops(None);
+        let succeeded =
+            |node: &mut Node| flood.iter().filter(|&&id| node.stream(busy, id).status == Some(0)).count();
+        while node.stream(other, get).status.is_none() {
+            assert!(node.run_once(), "the get is stuck");
+        }
+        assert!(succeeded(&mut node) < flood.len() / 2, "{} gets went first", succeeded(&mut node));
+        node.run_until_idle();
+        assert_eq!(succeeded(&mut node), flood.len());
+    }
+}
