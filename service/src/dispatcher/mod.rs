@@ -94,6 +94,8 @@ pub struct Dispatcher {
     /// Whether this iteration has retried calls after a cache miss. They may have started no load, whose completion
     /// would cause the next iteration.
     has_retried_loads: bool,
+    /// See [`Dispatcher::decoded_units`].
+    decoded_units: u64,
     /// Lock and Election calls that the event loop has not taken yet.
     concurrency_calls: VecDeque<ConcurrencyCall>,
     /// Whether the store is being replaced; see [`Dispatcher::suspend`].
@@ -118,6 +120,7 @@ impl Dispatcher {
             counters: Counters::default(),
             decode_units: 0,
             has_retried_loads: false,
+            decoded_units: 0,
             concurrency_calls: VecDeque::new(),
             is_suspended: false,
             is_stopping: false,
@@ -200,6 +203,12 @@ impl Dispatcher {
         self.open.connections.admission().input_units()
             + self.ready.used_units()
             + self.writes.charged_units()
+    }
+
+    /// Returns the units of work that decoding requests has taken so far, whether or not a client was charged
+    /// for it. The simulator derives the length of an iteration from it. Only builds with debug assertions count.
+    pub fn decoded_units(&self) -> u64 {
+        self.decoded_units
     }
 
     /// Keeps `revision` from being reclaimed until the result is dropped.

@@ -229,6 +229,9 @@ impl Dispatcher {
         let units =
             request.as_ref().map_or((message.len() / MALFORMED_BYTES_PER_UNIT) as u32, Request::work_units);
         self.decode_units = self.decode_units.saturating_add(units);
+        if cfg!(debug_assertions) {
+            self.decoded_units += u64::from(REQUEST_UNITS) + u64::from(units);
+        }
         request
     }
 
