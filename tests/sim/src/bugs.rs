@@ -21,8 +21,8 @@ use crate::trace::Trace;
 /// Number of seeds to try before a bug is reported as not found.
 pub const SEEDS_MAX: u64 = 2_000;
 
-/// Number of seeds to try for a bug that has a directed scenario or needs a fairness run. One of the first
-/// should be enough.
+/// Number of seeds to try for a bug that has a directed scenario or needs a fairness or writer run. One of the
+/// first should be enough.
 const DIRECTED_SEEDS_MAX: u64 = 10;
 
 /// A seeded bug in either of the crates under test.
@@ -117,6 +117,13 @@ const FAIRNESS_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::UnlimitedInput),
     SeededBug::Engine(Bug::FifoQueues),
     SeededBug::Engine(Bug::UnchargedLockSteps),
+];
+
+/// Bugs that only have an effect while a hostile client writes.
+const WRITER_BUGS: &[SeededBug] = &[
+    SeededBug::Engine(Bug::UnlimitedForwardedInput),
+    SeededBug::Engine(Bug::UnchargedApply),
+    SeededBug::Engine(Bug::ProposeForUnknownUser),
 ];
 
 /// The bugs that random faults rarely expose, each with the directed scenario that does.
@@ -262,6 +269,8 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("all clients have gone", "client memory is released"),
     ("an ordinary client was refused", "hostile clients harm only themselves"),
     ("an ordinary client was delayed", "delays are bounded"),
+    ("caused an election", "leadership is stable"),
+    ("without valid credentials", "only valid callers reach the log"),
     ("exceeded its budget", "iterations are bounded"),
     ("a class is starving", "no class starves"),
     ("voted for both", "one vote per term"),
@@ -312,7 +321,7 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
 ///
 /// A bug that has a directed scenario is tested with a few seeds of that scenario. A bug that needs a data
 /// loss is tested with recovery runs, one that needs an operator with operator runs, one that needs competing
-/// clients with fairness runs, one that needs a lasting fault with liveness runs,
+/// clients with fairness or writer runs, one that needs a lasting fault with liveness runs,
 /// and one that needs a cluster with cluster runs. Any other bug is tested with
 /// single-member runs, and every tenth seed also tries some crash points, bit flips and lost files.
 pub fn find_bug(bug: SeededBug) -> Option<Detection> {
@@ -324,6 +333,8 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
         try_operator_seed
     } else if FAIRNESS_BUGS.contains(&bug) {
         try_fairness_seed
+    } else if WRITER_BUGS.contains(&bug) {
+        try_writers_seed
     } else if LINK_BUGS.contains(&bug) {
         try_links_seed
     } else if LIVENESS_BUGS.contains(&bug) {
@@ -340,7 +351,7 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
         SeededBug::enable(None);
         detection
     };
-    let is_targeted = bug.scenario().is_some() || FAIRNESS_BUGS.contains(&bug);
+    let is_targeted = bug.scenario().is_some() || FAIRNESS_BUGS.contains(&bug) || WRITER_BUGS.contains(&bug);
     let seeds = if is_targeted { DIRECTED_SEEDS_MAX } else { SEEDS_MAX };
     // A seed that also fails without the bug has not detected it.
     (0..seeds).find_map(|seed| run(Some(bug), seed).filter(|_| run(None, seed).is_none()))
@@ -380,6 +391,11 @@ fn try_liveness_seed(seed: u64) -> Option<Detection> {
 fn try_fairness_seed(seed: u64) -> Option<Detection> {
     let message = fairness::run(seed).err()?;
     Some(Detection { case: format!("fairness {seed}"), message })
+}
+
+fn try_writers_seed(seed: u64) -> Option<Detection> {
+    let message = fairness::writers::run(seed).err()?;
+    Some(Detection { case: format!("writers {seed}"), message })
 }
 
 fn try_cluster_seed(seed: u64) -> Option<Detection> {

@@ -3,7 +3,7 @@
 //! An *attack* is a series of bursts of requests that follow one [`Tactic`]. All requests are valid, and none
 //! changes the store, so the checker of replies need not know about them. The writes go through the Raft log
 //! but take the branch of a transaction that only reads. [`crate::world`] decides when and where each burst
-//! is sent. The hostile clients of [`crate::fairness`] call every method instead.
+//! is sent. The hostile clients of [`crate::fairness`] call every method and change the store instead.
 
 use bytes::Bytes;
 use engine::request::{CompareResult, SortOrder, SortTarget};

@@ -8,6 +8,7 @@ use clap::Parser;
 use sim::cluster::{self, recovery};
 use sim::coverage::{Coverage, CoveragePoint};
 use sim::directed::{self, Progress, Scenario};
+use sim::fairness::writers;
 use sim::outcome::{Outcome, Summary};
 use sim::parallel::run_all;
 use sim::seeds::{self, RunReport};
@@ -79,6 +80,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     fairness: Option<SeedSelection>,
 
+    /// Run seeds in which hostile clients send floods of costly writes, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    writers: Option<SeedSelection>,
+
     /// Run seeds of peer connections over slow, distant and proxied links, or run one and print its trace
     ///
     /// Each seed runs only once.
@@ -107,7 +114,7 @@ struct Args {
     bugs: Option<Option<String>>,
 }
 
-/// The value of `--cluster`, `--disk-faults`, `--recovery`, `--operator`, `--fairness`, `--links` or `--liveness`.
+/// The value of an option that takes one seed or a range, such as `--cluster`.
 #[derive(Clone, Debug)]
 enum SeedSelection {
     /// Run this seed once and print its trace.
@@ -149,6 +156,12 @@ fn main() -> ExitCode {
         }
         Args { fairness: Some(SeedSelection::Many(seeds)), .. } => {
             run_once_each("fairness", seeds, fairness::run)
+        }
+        Args { writers: Some(SeedSelection::One(seed)), .. } => {
+            print_trace(writers::world(seed), seed, writers::run_in)
+        }
+        Args { writers: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("writers", seeds, writers::run)
         }
         Args { links: Some(SeedSelection::One(seed)), .. } => print_links_trace(seed),
         Args { links: Some(SeedSelection::Many(seeds)), .. } => {

@@ -19,12 +19,17 @@ use crate::tasks::Tasks;
 
 /// The DER encoding of a client certificate for the user `root`. Only its name is ever read, so the random
 /// key does not affect a run.
-static ROOT_CERTIFICATE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+static ROOT_CERTIFICATE: LazyLock<Vec<u8>> = LazyLock::new(|| certificate("root"));
+
+/// The DER encoding of a client certificate for a user that never exists.
+static UNKNOWN_CERTIFICATE: LazyLock<Vec<u8>> = LazyLock::new(|| certificate("unknown"));
+
+fn certificate(user: &str) -> Vec<u8> {
     let mut params = rcgen::CertificateParams::default();
-    params.distinguished_name.push(rcgen::DnType::CommonName, "root");
+    params.distinguished_name.push(rcgen::DnType::CommonName, user);
     let key = rcgen::KeyPair::generate().expect("a key can be generated");
     params.self_signed(&key).expect("the certificate can be signed").der().to_vec()
-});
+}
 
 /// Identifies the connection of a client to a thread. Most clients have only one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,6 +142,15 @@ impl ServiceThread {
         &mut socket.client
     }
 
+    /// Gives the new connection of `client` a certificate for a user that does not exist.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the client has no connection.
+    pub fn present_unknown_certificate(&mut self, client: ClientId) {
+        self.dispatcher.connections_mut().set_client_cert(self.sockets[&client].conn, &UNKNOWN_CERTIFICATE);
+    }
+
     /// Accepts an HTTP/1 connection on which `client` has sent `request`, and returns the client's end.
     /// Unless `reads` is set, the client never reads the response.
     pub fn connect_http(&mut self, client: ClientId, request: Vec<u8>, reads: bool) -> HttpConnection {
@@ -148,6 +162,12 @@ impl ServiceThread {
     /// Returns the units of work that input has taken so far.
     pub fn input_units(&mut self) -> u64 {
         self.dispatcher.connections_mut().admission_mut().input_units()
+    }
+
+    /// Returns the units of all work so far: input, the tasks of the scheduler, and every decoding of a request.
+    /// The last part does not depend on what clients are charged. The first decoding of input counts twice.
+    pub fn work_units(&mut self) -> u64 {
+        self.input_units() + self.scheduler_checker.work_units() + self.dispatcher.decoded_units()
     }
 
     /// Closes the connection of `client`, if it has one. Unread bytes are lost in both directions.

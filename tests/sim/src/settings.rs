@@ -43,6 +43,10 @@ pub struct Settings {
     pub may_enable_auth: bool,
     /// Whether disks and frontend threads respond within one iteration, and few writes may be in flight.
     pub is_for_fairness: bool,
+    /// The simulated time that a unit of work takes on a replica thread. With `None`, work takes no time.
+    pub unit_time: Option<Duration>,
+    request_bytes_max: usize,
+    txn_ops_max: usize,
     /// How long a client waits for a reply. With `None` it waits until the member responds or exits.
     pub client_timeout: Option<Duration>,
     /// The mean latency of a disk operation, in microseconds.
@@ -109,6 +113,9 @@ impl Settings {
             },
             may_enable_auth: false,
             is_for_fairness: false,
+            unit_time: None,
+            request_bytes_max: REQUEST_BYTES_MAX,
+            txn_ops_max: OPS_MAX,
             client_timeout: None,
             disk_us: [20, 100, 1_000][rng.below(3) as usize],
             stall_one_in: 10 + rng.below(200),
@@ -233,6 +240,18 @@ impl Settings {
         (self.checkpoint_entries, self.checkpoint_idle) = (1_000, Duration::from_secs(2));
     }
 
+    /// Chooses the settings of a [writer run](crate::fairness::writers). The share of a client and the grants of
+    /// the scheduler have the same proportions as in a real server.
+    pub fn use_for_writers(&mut self, unit_time: Duration, request_bytes_max: usize, txn_ops_max: usize) {
+        let divisor = 16;
+        self.use_for_fairness(service::Config::INPUT_UNITS / divisor, 4 << 20);
+        (self.foreground_divisor, self.background_divisor) = (divisor, divisor);
+        (self.unit_time, self.request_bytes_max, self.txn_ops_max) =
+            (Some(unit_time), request_bytes_max, txn_ops_max);
+        // An odd number disables lease checkpoints, so that only clients add entries to the log.
+        self.clients |= 1;
+    }
+
     /// Chooses the settings of a [liveness run](crate::liveness). Only an injected fault makes a member slow, and
     /// most runs have no cache for the history, so that apply and client reads need the disk.
     pub fn use_for_liveness(&mut self, rng: &mut Pcg) {
@@ -254,7 +273,7 @@ impl Settings {
     /// Returns the replica configuration for these settings.
     pub fn replica_config(&self) -> Config {
         let mut config = Config::new(0xc1, MemberId(FIRST_MEMBER_ID), 1);
-        config.request_bytes_max = REQUEST_BYTES_MAX;
+        config.request_bytes_max = self.request_bytes_max;
         config.wal = wal::Config {
             mode: self.mode,
             block_bytes_max: 16 << 10,
@@ -310,10 +329,10 @@ impl Settings {
         service::Config {
             grpc: grpc::Config {
                 http,
-                message_len_max: 2 * REQUEST_BYTES_MAX,
+                message_len_max: 2 * self.request_bytes_max,
                 route: service::route::lookup,
             },
-            txn_ops_max: OPS_MAX,
+            txn_ops_max: self.txn_ops_max,
             range_chunk_bytes: REQUEST_BYTES_MAX as u64,
             etcd_version: EtcdVersion::default(),
             quota_bytes: 0,

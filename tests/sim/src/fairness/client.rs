@@ -2,9 +2,13 @@
 //!
 //! The delay of a call is the work that all threads of its member do between the request and the response.
 //! The simulated clock does not advance with work, so time would not reveal an iteration that is too long.
+//! The exception is a [writer run](super::writers), in which the delay is the time that the call takes.
+
+use std::time::Duration;
 
 use prost::Message;
 
+use super::writes::LARGEST_REQUEST_UNITS;
 use super::{Place, Run, WAIT_MAX, ensure};
 use crate::connection::{Connection, EndedCall, Reading};
 use crate::service_thread::{ClientId, ServiceThread};
@@ -50,18 +54,25 @@ const STEP_SCHEDULED_UNITS_MAX: u64 = 2_000_000;
 /// and for the address of each hostile client.
 const PASSWORD_JOBS_MAX: u64 = 2 + 2 * super::ATTACKERS_MAX;
 
+/// The longest time for each step of a call in a run in which work takes time, in units. A write may wait for the
+/// hostile writes in flight and for one more of each hostile client, while their input takes its share of the thread.
+/// A flood of costly writes takes ten times as long.
+const TIMED_STEP_UNITS_MAX: u64 = 24 * LARGEST_REQUEST_UNITS;
+
 /// The work that a member has done so far.
 #[derive(Clone, Copy, Debug)]
 struct Work {
     input_units: u64,
     scheduled_units: u64,
     password_jobs: u64,
+    time: Duration,
 }
 
 impl Work {
     fn of(world: &mut World, node: usize) -> Work {
-        let threads = world.threads(node);
+        let (time, threads) = (world.elapsed(), world.threads(node));
         Work {
+            time,
             input_units: threads.iter_mut().map(ServiceThread::input_units).sum(),
             scheduled_units: threads.iter().map(|thread| thread.scheduler_checker.work_units()).sum(),
             password_jobs: threads[0].password_jobs,
@@ -73,12 +84,16 @@ impl Work {
             input_units: self.input_units - before.input_units,
             scheduled_units: self.scheduled_units - before.scheduled_units,
             password_jobs: self.password_jobs - before.password_jobs,
+            time: self.time - before.time,
         }
     }
 
-    fn is_within(self, bound: Bound) -> bool {
-        let Work { input_units, scheduled_units, password_jobs } = self;
+    fn is_within(self, bound: Bound, unit_time: Option<Duration>) -> bool {
+        let Work { input_units, scheduled_units, password_jobs, time } = self;
+        let step_time = unit_time.map(|unit_time| unit_time * TIMED_STEP_UNITS_MAX as u32);
         match bound {
+            Bound::Turn if let Some(step_time) = step_time => time <= step_time,
+            Bound::Steps(steps) if let Some(step_time) = step_time => time <= step_time * steps as u32,
             Bound::Turn => input_units <= TURN_INPUT_UNITS_MAX && scheduled_units <= TURN_SCHEDULED_UNITS_MAX,
             Bound::Steps(steps) => {
                 input_units <= steps * STEP_INPUT_UNITS_MAX
@@ -235,7 +250,8 @@ impl Client<'_, '_> {
             outcome.ok_or_else(|| RunError::Violation(delayed(format!("more than {WAIT_MAX:?}"))))?;
         let delay = Work::of(&mut self.run.world(), place.node).since(work_before);
         self.run.record(format_args!("client {} {path} {bound:?} took {delay:?} {place:?}", self.index));
-        ensure(delay.is_within(bound), || delayed(format!("{delay:?}, which exceeds the bound {bound:?}")))?;
+        let is_within = delay.is_within(bound, self.run.world().settings().unit_time);
+        ensure(is_within, || delayed(format!("{delay:?}, which exceeds the bound {bound:?}")))?;
         Ok(outcome)
     }
 }

@@ -7,11 +7,16 @@
 //!
 //! The scripts check their own results, because the model of the other scenarios knows neither locks nor the
 //! writes of hostile clients. The checks that [`World`] makes after every event apply as usual.
+//!
+//! [`writers`] is a second scenario with the same well-behaved clients, in which the hostile ones send costly
+//! writes.
 
 mod attacker;
 mod client;
 mod messages;
 mod scripts;
+pub mod writers;
+mod writes;
 
 use std::cell::{RefCell, RefMut};
 use std::future::poll_fn;
@@ -70,6 +75,14 @@ pub fn run(seed: u64) -> Result<RunReport, String> {
 ///
 /// Returns the first violation or replica error.
 pub fn run_in(world: &mut World) -> Result<(), RunError> {
+    run_script(world, run_episodes)
+}
+
+/// Starts the members, runs `script`, and checks that they hold nothing when all clients have gone.
+fn run_script(
+    world: &mut World,
+    script: impl AsyncFnOnce(&Run<'_>) -> Result<(), RunError>,
+) -> Result<(), RunError> {
     for node in 0..world.nodes() {
         world.select_node(node);
         world.open()?;
@@ -79,7 +92,7 @@ pub fn run_in(world: &mut World) -> Result<(), RunError> {
     world.wait(Duration::from_secs(1))?;
     let rng = Pcg::new(world.rng.next_u64());
     let run = Run { world: RefCell::new(world), rng: RefCell::new(rng) };
-    run.block_on(run_episodes(&run))?;
+    run.block_on(script(&run))?;
     let world = run.world.into_inner();
     for node in 0..world.nodes() {
         world.select_node(node);

@@ -6,7 +6,8 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::try_join_all;
+use futures_util::future::{LocalBoxFuture, try_join_all};
+use net::pb::etcdserverpb::request_op;
 use net::pb::etcdserverpb::watch_request::RequestUnion;
 use net::pb::v3electionpb::{self as election, LeaderKey};
 use net::pb::{authpb, etcdserverpb as pb, v3lockpb as lock};
@@ -112,9 +113,42 @@ pub(super) async fn run_all(clients: &[Client<'_, '_>], target: Place, episode: 
         use_gateway(http_user, place(), value).boxed_local(),
         contend(kind, [(first, place()), (second, place()), (third, place())]).boxed_local(),
     ];
+    run_together(run, scripts, 500).await
+}
+
+/// Runs the scripts that need no large request and no lock at the same time, mostly at `target`. `episode` makes
+/// their values unique. Returns the number of writes that they have made.
+pub(super) async fn run_beside_writers(
+    clients: &[Client<'_, '_>],
+    target: Place,
+    episode: usize,
+) -> Result<u64, RunError> {
+    let [small, deleter, watcher, renewer, http_user, ..] = clients else {
+        unreachable!("there are {CLIENTS} clients");
+    };
+    let (run, value) = (small.run, format!("value {episode}"));
+    let place = || run.place_near(target);
+    let scripts = [
+        put_and_get(small, place(), value.clone()).boxed_local(),
+        delete_range(deleter, place()).boxed_local(),
+        watch(watcher, place(), value.clone()).boxed_local(),
+        use_gateway(http_user, place(), value).boxed_local(),
+        renew(renewer, place()).boxed_local(),
+    ];
+    // Each script but the renewal writes once.
+    let write_count = scripts.len() as u64 - 1;
+    run_together(run, scripts, 200_000).await.map(|()| write_count)
+}
+
+/// Runs `scripts` at the same time. Each starts within `start_us_max` microseconds.
+async fn run_together<const N: usize>(
+    run: &Run<'_>,
+    scripts: [LocalBoxFuture<'_, Outcome>; N],
+    start_us_max: u64,
+) -> Outcome {
     try_join_all(scripts.map(async |script| {
         // Some scripts start with the attack, and others after it has filled the queues.
-        run.sleep(Duration::from_micros(run.below(2) * run.below(500))).await;
+        run.sleep(Duration::from_micros(run.below(2) * run.below(start_us_max))).await;
         script.await
     }))
     .await
@@ -125,7 +159,8 @@ fn key_of(client: &Client<'_, '_>) -> Bytes {
     format!("{PREFIX}key-{}", client.index).into()
 }
 
-async fn log_in(client: &Client<'_, '_>, place: Place, name: String) -> Result<String, RunError> {
+/// Logs in as the user `name`, whose password is its name, and returns the token.
+pub(super) async fn log_in(client: &Client<'_, '_>, place: Place, name: String) -> Result<String, RunError> {
     let request = pb::AuthenticateRequest { password: name.clone(), name };
     let response = client.call(place, "/etcdserverpb.Auth/Authenticate", &request, Bound::Password).await;
     response.map(|response: pb::AuthenticateResponse| response.token)
@@ -158,6 +193,15 @@ async fn put_and_get(client: &Client<'_, '_>, place: Place, value: String) -> Ou
     put(client, place, &value, Bound::Steps(1)).await?;
     get(client, place, &value, true, Bound::Steps(1)).await?;
     get(client, client.run.random_place(), &value, false, Bound::Steps(1)).await
+}
+
+/// Deletes an empty range in a transaction. The server cannot know beforehand that this write is cheap.
+async fn delete_range(client: &Client<'_, '_>, place: Place) -> Outcome {
+    let prefix = format!("{PREFIX}empty/");
+    let delete = pb::DeleteRangeRequest { range_end: prefix_end(&prefix), key: prefix.into(), prev_kv: true };
+    let op = pb::RequestOp { request: Some(request_op::Request::RequestDeleteRange(delete)) };
+    let request = pb::TxnRequest { success: vec![op], ..Default::default() };
+    client.call(place, "/etcdserverpb.KV/Txn", &request, Bound::Steps(1)).await
 }
 
 async fn put_large_value(client: &Client<'_, '_>, place: Place, value: String) -> Outcome {

@@ -18,6 +18,7 @@
 //! - `attacks` runs the hostile clients.
 //! - `scripted` gives the clients of a [fairness run](crate::fairness) access to the threads.
 //! - `replica_thread` and `frontend` are the event loops of a member's threads.
+//! - `work_time` makes the work of a replica thread take simulated time.
 //! - `reopen` replaces a member's replica when it has received a Raft snapshot.
 //! - `cluster` delivers messages and runs the recovery phase (see [`crate::cluster`]).
 //! - [`holds`] keeps chosen messages in flight until a directed scenario releases them.
@@ -48,6 +49,7 @@ mod scripted;
 mod store_damage;
 mod transport;
 mod wal_reads;
+mod work_time;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -162,6 +164,7 @@ struct Process {
     next_iteration: Option<Duration>,
     /// The time for which the timer is scheduled.
     timer: Option<Instant>,
+    work_time: work_time::WorkTime,
 }
 
 /// A simulated machine. Its disk and its watch clients outlive its processes.
@@ -429,6 +432,7 @@ impl World {
             calls: BTreeSet::new(),
             next_iteration: None,
             timer: None,
+            work_time: work_time::WorkTime::default(),
         });
         self.on_replica_opened()?;
         self.schedule_in_process(Duration::ZERO, ProcessEvent::Timer);
@@ -503,6 +507,7 @@ impl World {
                 }
                 if self.postpone_if_paused(event)
                     || (matches!(process_event, ProcessEvent::Disk(_)) && self.postpone_if_stalled(event))
+                    || (process_event == ProcessEvent::Timer && self.postpone_if_busy(event))
                 {
                     return Ok(true);
                 }
@@ -543,7 +548,9 @@ impl World {
                 }
             }
         }
-        self.run_once()?;
+        if !self.defer_iteration_if_busy() {
+            self.run_once()?;
+        }
         Ok(true)
     }
 
@@ -555,6 +562,12 @@ impl World {
     /// Postpones `event` if the selected node's disk is stalled, and returns whether it did.
     fn postpone_if_stalled(&mut self, event: Event) -> bool {
         self.postpone_until(self.nodes[self.selected].disk_state.stalls_until, event)
+    }
+
+    /// Postpones `event` if the selected node's replica thread is busy, and returns whether it did.
+    fn postpone_if_busy(&mut self, event: Event) -> bool {
+        let until = self.process().work_time.busy_until;
+        self.postpone_until(until, event)
     }
 
     fn postpone_until(&mut self, until: Duration, event: Event) -> bool {

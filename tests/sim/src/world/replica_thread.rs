@@ -76,6 +76,7 @@ impl World {
             false => dispatcher.finish_iteration(replica.scheduler()),
         };
         scheduler_checker.check(now, replica.scheduler(), wakeup).map_err(RunError::Violation)?;
+        self.spend_work_time();
         let has_changed_stage = self.advance_reopen()?;
         let has_requests = self.send_responses();
         let has_input = self.process().threads[0].has_input();
@@ -90,6 +91,9 @@ impl World {
             Wakeup::At(due) => self.time_until(due),
             Wakeup::Never => return,
         };
+        // The timers that have waited for a busy thread run first.
+        let free_at = self.process().work_time.busy_until + Duration::from_micros(1);
+        let after = after.max(free_at.saturating_sub(self.now));
         let due = self.now + after;
         if self.process().next_iteration.is_none_or(|earliest| due < earliest) {
             self.process().next_iteration = Some(due);

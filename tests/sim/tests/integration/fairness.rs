@@ -1,8 +1,13 @@
-//! One fairness run. `cargo xtask sim --fairness` runs more.
+//! One fairness run and one writer run. `cargo xtask sim --fairness` and `--writers` run more.
 
 use sim::{fairness, seeds};
 
 #[test]
 fn fairness_run_passes_and_is_deterministic() {
     seeds::check_deterministic(3, fairness::run).unwrap();
+}
+
+#[test]
+fn writer_run_passes_and_is_deterministic() {
+    seeds::check_deterministic(3, fairness::writers::run).unwrap();
 }
