@@ -12,11 +12,15 @@
 //! Order therefore matters between sibling transactions (a delete followed by a put is rejected, the reverse
 //! is accepted), but not between the puts and deletes of one level. `deletes` holds single keys and non-empty
 //! bounded intervals.
+//!
+//! Two sets are always compared and merged by visiting the smaller one. The check therefore takes O(n log² n) time
+//! for n operations, however deeply they are nested.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::ApiError;
 use crate::request::{KeyRange, Op, RangeEnd};
+use crate::steps;
 
 /// Checks one branch of an outermost transaction.
 ///
@@ -65,15 +69,30 @@ impl<'a> WriteSet<'a> {
 
     /// Adds the writes of both branches of a nested transaction. Only one will run, so they may share keys.
     fn add_nested(&mut self, success: WriteSet<'a>, failure: WriteSet<'a>) -> Result<(), ApiError> {
-        for key in &success.puts {
-            self.add_put(key)?;
+        let nested = success.union(failure);
+        let conflicts = if nested.puts.len() <= self.len() {
+            nested.puts.iter().any(|key| self.puts.contains(key) || self.deletes.covers(key))
+        } else {
+            self.puts.iter().any(|key| nested.puts.contains(key)) || self.deletes.covers_any(&nested.puts)
+        };
+        *self = std::mem::take(self).union(nested);
+        if conflicts { Err(ApiError::DuplicateKey) } else { Ok(()) }
+    }
+
+    fn union(mut self, mut other: WriteSet<'a>) -> WriteSet<'a> {
+        if self.len() < other.len() {
+            std::mem::swap(&mut self, &mut other);
         }
-        for key in failure.puts.difference(&success.puts) {
-            self.add_put(key)?;
+        for key in other.puts {
+            steps::count();
+            self.puts.insert(key);
         }
-        self.deletes.extend(success.deletes);
-        self.deletes.extend(failure.deletes);
-        Ok(())
+        self.deletes.extend(other.deletes);
+        self
+    }
+
+    fn len(&self) -> usize {
+        self.puts.len() + self.deletes.points.len() + self.deletes.spans.len()
     }
 }
 
@@ -108,7 +127,14 @@ impl<'a> DeleteSet<'a> {
         self.spans.insert(first, bound);
     }
 
+    /// Returns whether one of `keys` is deleted. This visits the deleted ranges, and not the keys.
+    fn covers_any(&self, keys: &BTreeSet<&'a [u8]>) -> bool {
+        self.points.iter().any(|key| keys.contains(key))
+            || self.spans.iter().any(|(first, bound)| keys.range::<&[u8], _>(first..bound).next().is_some())
+    }
+
     pub(crate) fn covers(&self, key: &[u8]) -> bool {
+        steps::count();
         self.points.contains(key)
             || self.spans.range(..=key).next_back().is_some_and(|(_, bound)| key < *bound)
     }
@@ -140,6 +166,34 @@ mod tests {
 
     fn txn<'a>(success: &[Op<'a>], failure: &[Op<'a>]) -> Op<'a> {
         Op::Txn(Txn { compare: Vec::new(), success: success.to_vec(), failure: failure.to_vec() })
+    }
+
+    #[test]
+    fn conflicts_are_found_whichever_side_is_larger() {
+        let many = [put("a"), put("c"), put("e"), put("g")];
+        for (other, is_conflict) in [
+            (put("c"), true),
+            (put("d"), false),
+            (delete("c", ""), true),
+            (delete("d", ""), false),
+            (delete("c", "d"), true),
+            (delete("b", "c"), false),
+        ] {
+            let earlier = txn(&[other], &[]);
+            assert_eq!(check(&[earlier.clone(), txn(&many, &[])]).is_err(), is_conflict, "{earlier:?}");
+            let larger = txn(&["1", "2", "3", "4", "5"].map(put), &[]);
+            assert_eq!(check(&[larger, earlier, txn(&many, &[])]).is_err(), is_conflict);
+        }
+    }
+
+    #[test]
+    fn work_does_not_grow_with_the_depth_of_the_operations() {
+        let keys = ["a", "b", "c", "d"].map(put);
+        let steps_at = |depth| {
+            let nested = (0..depth).fold(txn(&keys, &[]), |inner, _| txn(&[inner], &[]));
+            steps::measure(|| assert_eq!(check(&[nested]), Ok(())))
+        };
+        assert_eq!(steps_at(1), steps_at(8));
     }
 
     #[test]
