@@ -88,6 +88,9 @@ const MEMBER: u8 = 2;
 /// protobuf decoding stops at 100 levels.
 const DEPTH_MAX: usize = 128;
 
+/// Maximum number of items for which the decoder reserves memory before it has read them.
+const RESERVED_ITEMS_MAX: usize = 128;
+
 /// Appends the encoded command to `out`.
 ///
 /// # Panics
@@ -483,17 +486,21 @@ impl<'a> Reader<'a> {
     /// Reads a transaction. `depth` is the number of nesting levels that are still allowed.
     fn txn(&mut self, depth: usize) -> Result<Txn<'a>, Undecodable> {
         let depth = depth.checked_sub(1).ok_or(Undecodable)?;
-        let mut txn = Txn::default();
-        for _ in 0..self.count()? {
-            txn.compare.push(self.compare()?);
+        Ok(Txn {
+            compare: self.list(Reader::compare)?,
+            success: self.list(|reader| reader.op(depth))?,
+            failure: self.list(|reader| reader.op(depth))?,
+        })
+    }
+
+    /// Reads a list. A short one gets no spare capacity, because a transaction may have very many of them.
+    fn list<T>(&mut self, item: impl Fn(&mut Self) -> Result<T, Undecodable>) -> Result<Vec<T>, Undecodable> {
+        let count = self.count()?;
+        let mut items = Vec::with_capacity(count.min(RESERVED_ITEMS_MAX));
+        for _ in 0..count {
+            items.push(item(self)?);
         }
-        for _ in 0..self.count()? {
-            txn.success.push(self.op(depth)?);
-        }
-        for _ in 0..self.count()? {
-            txn.failure.push(self.op(depth)?);
-        }
-        Ok(txn)
+        Ok(items)
     }
 
     fn op(&mut self, depth: usize) -> Result<Op<'a>, Undecodable> {

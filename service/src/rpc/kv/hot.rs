@@ -114,9 +114,10 @@ pub fn decode_compact(bytes: &[u8]) -> Result<Compact, Malformed> {
 
 /// Decodes a `TxnRequest`.
 ///
-/// Each list keeps at most `ops_max + 1` elements, which is enough for validation to reject it later with
-/// `too many operations`. Further elements are decoded, so that encoding errors take precedence, and then
-/// dropped. This bounds memory, because a decoded operation can be much larger than its encoding.
+/// A decoded operation can be much larger than its encoding, so the lists are measured before they are built, and
+/// get no spare capacity. Each keeps at most one element more than `ops_max` allows at its level, which is enough
+/// for validation to reject it later with `too many operations`. Further elements are decoded, so that encoding
+/// errors take precedence, and then dropped.
 ///
 /// # Errors
 ///
@@ -130,17 +131,37 @@ fn txn(bytes: &[u8], ops_max: usize, depth: usize) -> Result<Txn<'_>, Malformed>
     if depth > TXN_DEPTH_MAX {
         return Err(Malformed::TooDeep);
     }
+    let [compares, successes, failures] = list_lens(bytes);
+    let ops_left = ops_max.saturating_sub(compares.max(successes).max(failures));
+    let kept_max = ops_max.saturating_add(1);
+    let mut txn = Txn {
+        compare: Vec::with_capacity(compares.min(kept_max)),
+        success: Vec::with_capacity(successes.min(kept_max)),
+        failure: Vec::with_capacity(failures.min(kept_max)),
+    };
     let mut fields = Fields::new(bytes, "TxnRequest");
-    let mut txn = Txn::default();
     while let Some(tag) = fields.next_tag()? {
         match tag.number {
             1 => push_bounded(&mut txn.compare, compare(fields.bytes(tag, "Compare")?)?, ops_max),
-            2 => push_bounded(&mut txn.success, op(fields.bytes(tag, "Success")?, ops_max, depth)?, ops_max),
-            3 => push_bounded(&mut txn.failure, op(fields.bytes(tag, "Failure")?, ops_max, depth)?, ops_max),
+            2 => push_bounded(&mut txn.success, op(fields.bytes(tag, "Success")?, ops_left, depth)?, ops_max),
+            3 => push_bounded(&mut txn.failure, op(fields.bytes(tag, "Failure")?, ops_left, depth)?, ops_max),
             _ => fields.skip(tag)?,
         }
     }
     Ok(txn)
+}
+
+/// Returns the lengths of the three lists of a `TxnRequest`, as far as it is well-formed.
+fn list_lens(bytes: &[u8]) -> [usize; 3] {
+    let (mut fields, mut lens) = (Fields::new(bytes, "TxnRequest"), [0; 3]);
+    while let Ok(Some(tag)) = fields.next_tag()
+        && fields.skip(tag).is_ok()
+    {
+        if let number @ 1..=3 = tag.number {
+            lens[number as usize - 1] += 1;
+        }
+    }
+    lens
 }
 
 fn push_bounded<T>(list: &mut Vec<T>, item: T, ops_max: usize) {
@@ -489,6 +510,22 @@ mod tests {
         let delete = DeleteRange { keys: KeyRange::new(b"", b""), prev_kv: true };
         assert_eq!(decode_txn(other_kind, 128).unwrap().success, [Op::DeleteRange(delete)]);
         assert_eq!(decode_range(b"\x0a\x01a\x12\0").unwrap().keys, KeyRange::new(b"a", b""));
+    }
+
+    #[test]
+    fn nested_list_keeps_only_what_its_parent_leaves_and_has_no_spare_capacity() {
+        let op = |request| pb::RequestOp { request };
+        let inner = pb::TxnRequest { success: vec![op(None); 5], ..Default::default() };
+        let outer =
+            pb::TxnRequest { failure: vec![op(Some(Request::RequestTxn(inner))); 3], ..Default::default() };
+        let bytes = outer.encode_to_vec();
+        for (ops_max, kept) in [(8, 5), (5, 3), (2, 1)] {
+            let decoded = decode_txn(&bytes, ops_max).unwrap();
+            let Op::Txn(nested) = &decoded.failure[0] else { panic!("{decoded:?}") };
+            assert_eq!((nested.success.len(), nested.success.capacity()), (kept, kept));
+            let check = |txn: &Txn<'_>| engine::validate::check_txn(txn, ops_max);
+            assert_eq!(check(&decoded), check(&txn_of(&outer)));
+        }
     }
 
     #[test]
