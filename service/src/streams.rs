@@ -26,7 +26,7 @@ use crate::route::Method;
 use crate::rpc::header::Header;
 use crate::rpc::lease::keep_alive::{KeepAlive, Next};
 use crate::rpc::lease::shorten_keep_alive;
-use crate::rpc::{StreamAction, replica_of};
+use crate::rpc::{StreamAction, replica_of, work};
 use crate::watch;
 
 /// One step of a call with a request stream, and the components that it needs.
@@ -39,6 +39,8 @@ pub(crate) struct StreamStep<'a, S> {
     pub store: &'a mut S,
     /// Whether the store is being replaced.
     pub is_suspended: bool,
+    /// The units of work that the dispatcher has yet to charge, to which the step adds its own.
+    pub units: &'a mut u32,
 }
 
 impl<S: ReadStore> StreamStep<'_, S> {
@@ -80,6 +82,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
     /// awaits authentication.
     pub(crate) fn on_message(&mut self, message: &[u8]) -> Result<StreamAction, Fatal> {
         let call_key = self.call_key;
+        *self.units = self.units.saturating_add(work::field_units(message.len()));
         Ok(match self.open.calls.get_mut(call_key) {
             Some(CallState::Watch(call)) if !call.deferred.is_empty() => defer(&mut call.deferred, message),
             Some(CallState::Watch(_)) => self.on_watch_message(message),
@@ -250,6 +253,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 }
                 caller
             });
+            *self.units = self.units.saturating_add(call.take_work());
             match next {
                 Next::Idle => {}
                 Next::Respond(response) => return Ok(StreamAction::Message(response)),

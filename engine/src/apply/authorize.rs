@@ -21,6 +21,9 @@ use crate::request::{AlarmAction, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use crate::steps;
 use crate::types::LeaseId;
 
+/// The cost of finding and checking one key of a lease, beyond one unit. It takes two lookups in the index.
+pub(super) const LEASE_KEY_UNITS: u32 = 7;
+
 /// The result of a permission check. The outer error is a cache miss, and the inner error is a denial.
 type AuthzResult = Result<Result<(), ApiError>, CacheMiss>;
 
@@ -46,7 +49,7 @@ impl AuthorizeTask {
     /// Continues checking whether `principal` may perform `write`, until it is decided or `budget` is
     /// exhausted. The result is the denial to return to the client, if any.
     ///
-    /// Each key range and each visited lease key costs one unit. Every call must pass the same write and the
+    /// Each key range costs one unit, and each visited lease key a few. Every call must pass the same write and the
     /// same state.
     ///
     /// # Errors
@@ -127,26 +130,32 @@ impl<'a, 'v, R: ReadPages> Authorizer<'a, 'v, R> {
     /// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the
     /// client.
     pub fn check_txn(&self, txn: &Txn<'_>) -> AuthzResult {
-        self.run(|traversal| traversal.check_txn(txn, 0))
+        self.run(&mut 0, |traversal| traversal.check_txn(txn, 0))
     }
 
     /// Checks that the principal has `access` to every key attached to lease `id`. This visits at most one
-    /// key for each of the principal's permissions, and one that is denied.
+    /// key for each of the principal's permissions, and one that is denied. The work is added to `units`.
     ///
     /// # Errors
     ///
     /// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the
     /// client.
-    pub fn check_lease_keys(&self, access: Access, id: LeaseId) -> AuthzResult {
-        self.run(|traversal| traversal.check_lease_keys(access, id))
+    pub fn check_lease_keys(&self, access: Access, id: LeaseId, units: &mut u32) -> AuthzResult {
+        self.run(units, |traversal| traversal.check_lease_keys(access, id))
     }
 
-    fn run(&self, check: impl Fn(&mut Traversal<'_, 'v, R>) -> Result<(), Stop>) -> AuthzResult {
+    fn run(
+        &self,
+        units: &mut u32,
+        check: impl Fn(&mut Traversal<'_, 'v, R>) -> Result<(), Stop>,
+    ) -> AuthzResult {
         let (auth, view, principal) = (self.auth, self.view, self.principal);
         let task = &mut AuthorizeTask::default();
         loop {
             let budget = &mut Budget(u32::MAX);
-            match check(&mut Traversal { auth, view, principal, task, visited: 0, budget }) {
+            let outcome = check(&mut Traversal { auth, view, principal, task, visited: 0, budget });
+            *units = units.saturating_add(u32::MAX - budget.0);
+            match outcome {
                 Ok(()) => return Ok(Ok(())),
                 Err(Stop::Denied(error)) => return Ok(Err(error)),
                 Err(Stop::Missed(miss)) => return Err(miss),
@@ -262,6 +271,7 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
             self.spend()?;
             let next = first_lease_key(self.view, id, &self.task.next_lease_key).map_err(Stop::Missed)?;
             let Some(key) = next else { break };
+            self.budget.pay(LEASE_KEY_UNITS);
             self.budget.charge(key.len());
             self.auth.check(self.principal, access, KeyRange::new(&key, &[])).map_err(Stop::Denied)?;
             self.task.next_lease_key = match self.auth.granted_end(self.principal, access, &key) {

@@ -83,6 +83,7 @@ impl RevokeTask {
                 if !budget.spend() {
                     return Ok(false);
                 }
+                budget.charge(key.len());
                 let entry = attached_entry(store, id, key)?;
                 store.delete(key, &entry)?;
                 self.batch.pop_front();

@@ -46,6 +46,9 @@ use lease::RevokeTask;
 use op::OpTask;
 use txn::{BranchChoice, CheckTask, CompareTask};
 
+/// The cost of copying one user, role or permission, in units of [`Budget`].
+const AUTH_ITEM_UNITS: usize = 4;
+
 /// The outcome of a write: its response, or the error to return to the client.
 pub type ApplyResult = Result<Response, ApiError>;
 
@@ -242,7 +245,8 @@ impl ApplyTask {
                 lease::checkpoint(store, budget, checkpoints, &mut self.completed_ops)
             }
             Write::Auth(ref request) => {
-                budget.pay(u32::try_from(store.auth().rows_visited_by(request)).unwrap_or(u32::MAX));
+                let units = store.auth().items_visited_by(request).saturating_mul(AUTH_ITEM_UNITS);
+                budget.pay(u32::try_from(units).unwrap_or(u32::MAX));
                 apply_auth(store, principal, request).map(Progress::Done)
             }
             Write::Put(put) => self.advance_single(store, budget, Op::Put(put)),

@@ -100,6 +100,9 @@ impl OpTask {
             }
             (OpTask::SingleKey, _) if !budget.spend() => return Ok(Progress::More),
             (OpTask::SingleKey, Op::Range(range)) => {
+                if range.revision > 0 {
+                    budget.pay(Budget::OLD_VERSION_UNITS);
+                }
                 let response = range::read_one(&store.building(), range)?;
                 OpResponse::Range(response.expect("the revision was validated before execution"))
             }

@@ -180,7 +180,8 @@ fn evaluate_key<R: ReadPages>(
             let Some(found) = found else { return Ok(false) };
             let record =
                 view.history.record(found.seq)?.expect("a visible version must have a history record");
-            budget.charge(given.len());
+            // Looking up a mapped record verifies all of its bytes.
+            budget.charge(record.bytes().len());
             record.fields().value.cmp(given)
         }
     };

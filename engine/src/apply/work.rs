@@ -9,10 +9,13 @@
 
 use storage::pager::page::ReadPages;
 
+use super::authorize::LEASE_KEY_UNITS;
+use crate::auth::{Auth, Principal};
 use crate::lease::record;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Error, IndexView};
-use crate::request::{KeyRange, Op, Put, RangeEnd, Txn, Write};
+use crate::request::{Compare, CompareTarget, KeyRange, Op, Put, RangeEnd, Txn, Write};
+use crate::types::LeaseId;
 
 /// The work of an operation on one key, apart from that for the bytes of the request.
 const KEY_UNITS: u64 = 16;
@@ -23,8 +26,11 @@ const KEPT_VALUE_UNITS: u64 = 16 << 10;
 /// The work of an operation on a range within one leaf of the index.
 const RANGE_UNITS: u64 = 256;
 
-/// The work for each further leaf of a range. It is enough to delete all of its keys, or to read it from the disk.
+/// The work for each further leaf of a range. It is enough to visit all of its keys, or to read it from the disk.
 const LEAF_UNITS: u64 = 1024;
+
+/// Maximum number of keys of a lease that are counted one by one.
+const COUNTED_LEASE_KEYS_MAX: u64 = 512;
 
 /// An estimate of what applying a write takes. For a transaction, it is that of the more costly branch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,16 +60,38 @@ pub fn estimate<R: ReadPages>(index: &IndexView<'_, R>, write: &Write<'_>, earli
     match write {
         Write::Put(put) => of_put(put),
         Write::Txn(txn) => estimator.of_txn(txn),
-        Write::DeleteRange(delete) => estimator.of_keys(delete.keys),
-        Write::LeaseRevoke(id) => {
-            estimator.of_leaves(index.estimate_row_leaves(Table::LeaseKeys, &record::row(*id)))
-        }
+        Write::DeleteRange(delete) => estimator.of_delete(delete.keys),
+        Write::LeaseRevoke(id) => estimator.of_revoke(*id),
         // Only administrators can make users and roles large or numerous.
         Write::Auth(_) | Write::Compact(_) | Write::Alarm(_) | Write::LeaseCheckpoint(_) => {
             Estimate::of_units(RANGE_UNITS)
         }
         Write::LeaseGrant(_) => Estimate::of_units(KEY_UNITS),
     }
+}
+
+/// Estimates the further work of authorizing `write`. For each lease that it names, that visits up to one key for
+/// each permission of `principal`.
+pub fn authorization_units(auth: &Auth, principal: Principal<'_>, write: &Write<'_>) -> u64 {
+    let lease_count = match write {
+        Write::Put(put) => u64::from(put.lease != LeaseId::NONE),
+        Write::Txn(txn) => leased_put_count(txn),
+        Write::LeaseRevoke(_) => 1,
+        _ => 0,
+    };
+    if lease_count == 0 {
+        return 0;
+    }
+    lease_count * auth.write_permission_count(principal) as u64 * u64::from(1 + LEASE_KEY_UNITS)
+}
+
+fn leased_put_count(txn: &Txn<'_>) -> u64 {
+    let count = |op: &Op<'_>| match op {
+        Op::Put(put) => u64::from(put.lease != LeaseId::NONE),
+        Op::Txn(nested) => leased_put_count(nested),
+        Op::Range(_) | Op::DeleteRange(_) | Op::Unset => 0,
+    };
+    txn.success.iter().chain(&txn.failure).map(count).sum()
 }
 
 #[inline]
@@ -83,17 +111,45 @@ impl<R: ReadPages> Estimator<'_, '_, R> {
         let (success, failure) = (of_branch(&txn.success), of_branch(&txn.failure));
         let units = success.units.max(failure.units).max(KEY_UNITS);
         let branch = Estimate { units, puts: success.puts.max(failure.puts) };
-        txn.compare.iter().fold(branch, |sum, compare| sum.plus(self.of_keys(compare.keys)))
+        txn.compare.iter().fold(branch, |sum, compare| sum.plus(self.of_compare(compare)))
+    }
+
+    /// Comparing a value reads all of the stored one, which takes one unit for each KiB.
+    fn of_compare(&self, compare: &Compare<'_>) -> Estimate {
+        let value_units = match (compare.target, compare.keys.end) {
+            (CompareTarget::Value(_), RangeEnd::Single) => match self.index.get(compare.keys.key) {
+                Ok(entry) => entry.map_or(0, |entry| u64::from(entry.wire_len >> 10)),
+                Err(_) => LEAF_UNITS,
+            },
+            _ => 0,
+        };
+        self.of_keys(compare.keys).plus(Estimate::of_units(value_units))
     }
 
     fn of_op(&self, op: &Op<'_>) -> Estimate {
         match op {
             Op::Put(put) => of_put(put),
             Op::Range(range) => self.of_keys(range.keys),
-            Op::DeleteRange(delete) => self.of_keys(delete.keys),
+            Op::DeleteRange(delete) => self.of_delete(delete.keys),
             Op::Txn(nested) => self.of_txn(nested),
             Op::Unset => Estimate::default(),
         }
+    }
+
+    /// Deleting a key takes much more work than visiting it, so the live keys count in addition to their leaves.
+    fn of_delete(&self, keys: KeyRange<'_>) -> Estimate {
+        let key_count = if keys.end == RangeEnd::Single { 0 } else { self.index.count(keys).unwrap_or(0) };
+        self.of_keys(keys).plus(Estimate::of_units(key_count * KEY_UNITS))
+    }
+
+    fn of_revoke(&self, id: LeaseId) -> Estimate {
+        let prefix = record::row(id);
+        let (mut rows, mut key_count) = (self.index.rows(Table::LeaseKeys, &prefix), 0);
+        while key_count < COUNTED_LEASE_KEYS_MAX && matches!(rows.next(), Ok(Some(_))) {
+            key_count += 1;
+        }
+        let leaves = self.of_leaves(self.index.estimate_row_leaves(Table::LeaseKeys, &prefix));
+        leaves.plus(Estimate::of_units(key_count * KEY_UNITS))
     }
 
     fn of_keys(&self, keys: KeyRange<'_>) -> Estimate {

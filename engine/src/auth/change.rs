@@ -92,13 +92,22 @@ impl Auth {
         Ok((AuthResponse::Done, Some(after), invalidated))
     }
 
-    /// Returns the number of users or roles that `request` visits besides those that it names.
-    pub fn rows_visited_by(&self, request: &AuthRequest<'_>) -> usize {
+    /// Returns the number of users, roles and permissions that `request` visits besides those that it names.
+    pub fn items_visited_by(&self, request: &AuthRequest<'_>) -> usize {
         use AuthRequest::*;
-        match request {
-            UserList | RoleDelete(_) | RoleGrant(..) | RoleRevoke(..) => self.users.size(),
+        let permissions_of = |name: &[u8]| self.roles.get(name).map_or(0, |role| role.permissions.len());
+        match *request {
+            UserList => self.users.size(),
             RoleList => self.roles.size(),
-            _ => 0,
+            UserGet(name)
+            | UserChangePassword(name, _)
+            | UserGrantRole(name, _)
+            | UserRevokeRole(name, _) => self.users.get(name).map_or(0, |user| user.roles.len()),
+            RoleGet(name) => permissions_of(name),
+            RoleDelete(name) | RoleGrant(name, _) | RoleRevoke(name, ..) => {
+                self.users.size() + permissions_of(name)
+            }
+            Enable | Disable | Status | Authenticate(..) | UserAdd(..) | UserDelete(_) | RoleAdd(_) => 0,
         }
     }
 

@@ -206,6 +206,18 @@ impl Auth {
         self.granted_ranges(user, access).end_from(key).unwrap_or(RangeEnd::Single)
     }
 
+    /// Returns the number of permissions against which the writes of `principal` are checked. It is zero if they
+    /// need none.
+    pub fn write_permission_count(&self, principal: Principal<'_>) -> usize {
+        match principal {
+            Principal::User(name, _) if !self.is_root(principal) => self
+                .users
+                .get(name.as_bytes())
+                .map_or(0, |user| self.granted_ranges(user, Access::Write).count()),
+            _ => 0,
+        }
+    }
+
     /// Returns the key ranges on which the roles of `user` grant `access`.
     fn granted_ranges<'a>(&self, user: &'a User, access: Access) -> &'a GrantedRanges {
         let cache = match access {

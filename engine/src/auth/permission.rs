@@ -90,6 +90,11 @@ impl GrantedRanges {
         GrantedRanges { ranges }
     }
 
+    /// Returns the number of ranges from which the union was built.
+    pub fn count(&self) -> usize {
+        self.ranges.len()
+    }
+
     /// Returns whether the union contains every key in `requested`.
     pub fn covers(&self, requested: KeyRange<'_>) -> bool {
         match requested.end {

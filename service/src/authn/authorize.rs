@@ -32,13 +32,14 @@ impl Caller {
         Authorizer::new(auth, &store.view(), self.principal()).check_txn(txn)
     }
 
-    /// Checks that the caller has `access` to every key attached to a lease.
+    /// Checks that the caller has `access` to every key attached to a lease, and adds the work to `units`.
     pub fn authorize_lease(
         &self,
         access: Access,
         id: LeaseId,
         replica: &Replica,
+        units: &mut u32,
     ) -> Result<Result<(), ApiError>, CacheMiss> {
-        Authorizer::new(replica.auth(), &replica.view(), self.principal()).check_lease_keys(access, id)
+        Authorizer::new(replica.auth(), &replica.view(), self.principal()).check_lease_keys(access, id, units)
     }
 }

@@ -7,6 +7,7 @@
 use std::time::Instant;
 
 use engine::apply::work;
+use engine::auth::Principal;
 use engine::error::ApiError;
 use engine::lease::lessor::RenewalBlocker;
 use engine::membership::MemberChange;
@@ -226,8 +227,10 @@ impl Dispatcher {
         message: &'a [u8],
     ) -> Result<Request<'a>, Malformed> {
         let request = rpc::classify(method, message, self.config.txn_ops_max);
-        let units =
-            request.as_ref().map_or((message.len() / MALFORMED_BYTES_PER_UNIT) as u32, Request::work_units);
+        let units = match &request {
+            Ok(request) => request.work_units(message.len()),
+            Err(_) => (message.len() / MALFORMED_BYTES_PER_UNIT) as u32,
+        };
         self.decode_units = self.decode_units.saturating_add(units);
         if cfg!(debug_assertions) {
             self.decoded_units += u64::from(REQUEST_UNITS) + u64::from(units);
@@ -514,7 +517,12 @@ impl Dispatcher {
             calls.insert(call_key, CallState::Held(step.hold(Stage::Proposing)));
             return Some(Outcome::Waiting(Some(Resource::Proposals)));
         }
-        let estimate = work::estimate(&replica.store().view().index, &write, self.writes.puts_in_flight());
+        let mut estimate =
+            work::estimate(&replica.store().view().index, &write, self.writes.puts_in_flight());
+        if let principal @ Principal::User(..) = caller.principal() {
+            let units = work::authorization_units(replica.auth(), principal, &write);
+            estimate.units = estimate.units.saturating_add(units);
+        }
         let charges = self.writes.charges(client, message.len(), estimate);
         let kind = match &write {
             Write::Compact(compact) if compact.physical => {
@@ -831,6 +839,7 @@ impl Dispatcher {
             config: &self.config,
             store,
             is_suspended: self.is_suspended,
+            units: &mut self.decode_units,
         }
     }
 }

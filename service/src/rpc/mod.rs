@@ -11,6 +11,7 @@
 //! - [`kv`], [`lease`], [`cluster`], [`maintenance`], [`auth`], [`concurrency`] and [`health`] are the
 //!   services. `Watch` has a component of its own, because its streams share state.
 //! - [`scan`] lists the reads that run in slices.
+//! - `work` estimates what a request costs to decode and check.
 //! - [`header`] builds the `ResponseHeader`.
 //! - [`encoder`] encodes responses of any size incrementally, following a layout computed by `plan`. It reads
 //!   stored key-value pairs through [`records`].
@@ -31,10 +32,11 @@ pub mod request_key;
 pub mod scan;
 #[cfg(test)]
 pub(crate) mod testing;
+pub(crate) mod work;
 
 use engine::apply::read_txn;
 use engine::replica::Replica;
-use engine::request::{Op, Txn, Write};
+use engine::request::{Txn, Write};
 use net::pb::wire::Malformed;
 
 use crate::route::{KvMethod, Method, OnLearner};
@@ -62,28 +64,6 @@ pub enum ReplicaRequest<'a> {
     },
     /// The method and the encoded message of any other request.
     Encoded(Method, &'a [u8]),
-}
-
-/// The cost of decoding and checking one operation or comparison of a transaction, in units of work.
-const TXN_OP_UNITS: u32 = 4;
-
-impl Request<'_> {
-    /// Returns the units of work that the request takes to decode and check, beyond those for its bytes.
-    #[inline]
-    pub fn work_units(&self) -> u32 {
-        match self {
-            Request::Read(Read::Txn(txn)) | Request::ForReplica(ReplicaRequest::Txn { txn, .. }) => {
-                txn_units(txn)
-            }
-            _ => 0,
-        }
-    }
-}
-
-fn txn_units(txn: &Txn<'_>) -> u32 {
-    let op_units = |op: &Op<'_>| TXN_OP_UNITS + if let Op::Txn(nested) = op { txn_units(nested) } else { 0 };
-    txn.compare.len() as u32 * TXN_OP_UNITS
-        + txn.success.iter().chain(&txn.failure).map(op_units).sum::<u32>()
 }
 
 /// Decides which thread can serve a request. `txn_ops_max` is `--max-txn-ops`.

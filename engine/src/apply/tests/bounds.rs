@@ -69,7 +69,7 @@ fn authorize(world: &mut World, auth: &Auth, write: &Write<'_>) -> (Result<(), A
 }
 
 #[test]
-fn authorizing_a_lease_costs_one_unit_per_permission_however_many_puts_name_it() {
+fn authorizing_a_lease_takes_one_step_per_permission_however_many_puts_name_it() {
     let keys = names(50);
     let mut world = populate(World::in_memory(), &keys);
     let puts = keys.iter().map(|key| Op::Put(Put { key, lease: LEASE, ..Put::default() }));
@@ -79,11 +79,14 @@ fn authorizing_a_lease_costs_one_unit_per_permission_however_many_puts_name_it()
         key: key.to_vec(),
         range_end: end.to_vec(),
     };
-    // Each put costs one unit, and so does finding the end of the lease.
+    // Each put takes one step, and so does finding the end of the lease.
     let prefix = auth_with(vec![grant(b"k", b"l")]);
     assert_eq!(authorize(&mut world, &prefix, &txn), (Ok(()), 50 + 1 + 1));
     let single_keys = auth_with(keys.iter().map(|key| grant(key, b"")).collect());
     assert_eq!(authorize(&mut world, &single_keys, &txn), (Ok(()), 50 + 50 + 1));
+    let estimate = |auth, principal| work::authorization_units(auth, principal, &txn);
+    assert_eq!(estimate(&single_keys, ANN), 50 * estimate(&prefix, ANN));
+    assert_eq!((estimate(&prefix, ANN), estimate(&prefix, Principal::Member)), (50 * 8, 0));
 }
 
 #[test]
@@ -235,6 +238,18 @@ fn put_is_charged_for_the_bytes_that_it_stores() {
         assert!(matches!(progress, Ok(Progress::Done(Ok(_)))));
         assert_eq!(budget, Budget(100 - 1 - 8));
     }
+}
+
+#[test]
+fn comparison_of_a_value_is_charged_for_the_stored_bytes() {
+    let mut world = World::in_memory();
+    world.run(&Write::Put(Put { key: b"k", value: &[0; 8 << 10], ..Put::default() })).unwrap();
+    let compare = Compare { target: CompareTarget::Value(b""), ..true_compare(b"k") };
+    let (write, mut budget) = (Write::Txn(Txn { compare: vec![compare], ..Txn::default() }), Budget(100));
+    let progress = world.begin(&write).0.advance(&mut world.store, &mut budget);
+    assert!(matches!(progress, Ok(Progress::Done(Ok(_)))));
+    assert_eq!(budget, Budget(100 - 1 - 8));
+    assert_eq!(work::estimate(&world.store.view().index, &write, 0).units, 16 + 16 + 8);
 }
 
 /// Returns a compare that holds for every key.

@@ -45,6 +45,8 @@ pub(crate) struct KeepAlive {
     is_waiting: bool,
     /// Whether the client has sent its last request.
     half_closed: bool,
+    /// The units of work that permission checks have taken since they were last charged.
+    work_units: u32,
 }
 
 /// The next step of a stream. After `Wait`, `Load` and `ReadIndex`, the caller reports the end of the wait with
@@ -76,6 +78,11 @@ impl KeepAlive {
             queue.capacity().saturating_sub(QUEUE_CAPACITY_FREE) * size_of::<T>()
         }
         self.credentials.memory_bytes() + bytes_of(&self.unconfirmed) + bytes_of(&self.queue)
+    }
+
+    /// Returns the units of work that permission checks have taken since the previous call.
+    pub(crate) fn take_work(&mut self) -> u32 {
+        std::mem::take(&mut self.work_units)
     }
 
     /// Queues a request.
@@ -169,9 +176,9 @@ impl KeepAlive {
         replica: &mut Replica,
     ) -> Result<(), Next> {
         let allowed = match caller {
-            Ok(caller) if replica.auth().enabled => {
-                caller.authorize_lease(Access::Write, id, replica).map_err(Next::Load)?
-            }
+            Ok(caller) if replica.auth().enabled => caller
+                .authorize_lease(Access::Write, id, replica, &mut self.work_units)
+                .map_err(Next::Load)?,
             caller => caller.map(drop),
         };
         if !self.is_current && (allowed.is_err() || replica.status().is_auth_changing) {

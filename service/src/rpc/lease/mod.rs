@@ -12,7 +12,6 @@ pub mod scans;
 
 use std::borrow::Cow;
 
-use engine::auth::permission::Access;
 use engine::replica::Replica;
 use engine::request::Write;
 use engine::types::LeaseId;
@@ -61,15 +60,9 @@ pub(super) fn time_to_live(
     message: &[u8],
     replica: &Replica,
 ) -> Result<Action<'static>, Stop> {
-    let request = decode_time_to_live(message);
-    // Every stage checks the permissions, because keys may have been attached while the call waited.
-    match request {
-        Ok((id, true)) if replica.auth().enabled => {
-            context.caller.authorize_lease(Access::Read, id, replica)??
-        }
-        _ => replica.auth().check_authenticated(context.caller.principal())?,
-    }
-    let (id, wants_keys) = request?;
+    // The scan checks the permission for each key that it lists.
+    replica.auth().check_authenticated(context.caller.principal())?;
+    let (id, wants_keys) = decode_time_to_live(message)?;
     let leader_times = match context.stage {
         // The attached keys are read from this member's store, so it must be up to date first.
         _ if !context.is_current && replica.raft().leader().is_some() => {

@@ -39,8 +39,8 @@ impl LeaseKeyScan {
 
     /// Collects keys until the budget is used up, and returns the encoded response after the last one.
     ///
-    /// Each key is authorized as it is collected, because it may have been attached after the call was
-    /// authorized: while the leader was being queried, or between two slices of the scan.
+    /// Each key is authorized as it is collected, because it may have been attached after the call arrived:
+    /// while the leader was being queried, or between two slices of the scan.
     pub(in crate::rpc) fn advance(
         &mut self,
         now: Instant,
@@ -118,7 +118,10 @@ impl LeaseListScan {
                 self.response.extend_from_slice(header.field().as_slice());
                 break;
             };
-            self.caller.authorize_lease(Access::Read, id, replica)??;
+            let mut units = 0;
+            let allowed = self.caller.authorize_lease(Access::Read, id, replica, &mut units);
+            budget.pay(units);
+            allowed??;
             self.by_expiry.push(Reverse((replica.leases().lessor().expires_at(id), id)));
             self.last = Some(id);
         }
