@@ -163,6 +163,7 @@ pub(crate) fn ci(server: Server) -> Vec<Check> {
         server.check("process/quick", [get_etcd(&["etcd37"]), process_tests()]),
         server.check("etcd-common/quick", [etcd_common.env("SUITE_TIMEOUT", "5m")]),
         server.check("counts", program("counts", &[])),
+        check("costs", program("costs", &[])),
     ]);
     checks
 }

@@ -294,6 +294,11 @@ impl Scheduler {
         self.classes[class as usize].used
     }
 
+    /// Returns the units that `task` has used in the current iteration, beyond its assists.
+    pub fn used_by(&self, task: Task) -> u32 {
+        self.task_used[task as usize].max(0) as u32
+    }
+
     /// Returns the upper bound of [`Scheduler::used`] in the current iteration. The sum over all classes
     /// bounds the iteration.
     pub fn used_max(&self, class: Class) -> u32 {
