@@ -30,7 +30,12 @@ pub(crate) const FIELDS: usize = 2;
 pub(crate) const RATIOS: [Ratio; 5] = [
     Ratio { name: "instructions", of: |cost| cost.per_unit(cost.instructions), ceiling: 15_000.0 },
     Ratio { name: "allocations", of: |cost| cost.per_unit(cost.allocations), ceiling: 3.0 },
-    Ratio { name: "fields", of: |cost| cost.per_unit(cost.fields), ceiling: 10.0 },
+    // The server does not read the rest of a malformed request or of its stream.
+    Ratio {
+        name: "fields",
+        of: |cost| cost.per_unit(cost.fields * u64::from(cost.is_accepted)),
+        ceiling: 10.0,
+    },
     Ratio {
         name: "held memory",
         of: |cost| {
