@@ -30,7 +30,7 @@ pub(crate) struct WriteInFlight {
     pub client: ClientId,
     message_len: u32,
     units: u32,
-    puts: u32,
+    changes: u32,
 }
 
 /// The writes that are in flight, and those that wait to be proposed.
@@ -41,9 +41,9 @@ pub(crate) struct WriteQueue {
     in_flight: usize,
     /// The total length of their messages.
     in_flight_bytes: usize,
-    /// The total of their estimated work, and of the keys that they can create.
+    /// The total of their estimated work, and of the keys that they can create or delete.
     in_flight_units: u64,
-    in_flight_puts: u64,
+    in_flight_changes: u64,
     /// The command that is partly applied, as it was last reported.
     partial: Option<PartialWrite>,
     /// The waiting calls with their arrival times. Some of them may have ended.
@@ -62,7 +62,7 @@ impl WriteQueue {
             in_flight: 0,
             in_flight_bytes: 0,
             in_flight_units: 0,
-            in_flight_puts: 0,
+            in_flight_changes: 0,
             partial: None,
             waiting: FairQueue::default(),
             progressed_at: None,
@@ -75,10 +75,10 @@ impl WriteQueue {
         self.charged_units
     }
 
-    /// Returns the number of keys that the writes in flight can create.
+    /// Returns the number of keys that the writes in flight can create or delete.
     #[inline]
-    pub(crate) fn puts_in_flight(&self) -> u64 {
-        self.in_flight_puts
+    pub(crate) fn changes_in_flight(&self) -> u64 {
+        self.in_flight_changes
     }
 
     /// Returns whether a new write may be proposed at once. `capacity` is the result of
@@ -140,7 +140,7 @@ impl WriteQueue {
             client,
             message_len: message_len as u32,
             units: clamp(units),
-            puts: clamp(estimate.puts),
+            changes: clamp(estimate.changes),
         }
     }
 
@@ -150,7 +150,7 @@ impl WriteQueue {
         self.in_flight += 1;
         self.in_flight_bytes += write.message_len as usize;
         self.in_flight_units += u64::from(write.units);
-        self.in_flight_puts += u64::from(write.puts);
+        self.in_flight_changes += u64::from(write.changes);
         self.charged_units += u64::from(write.units);
         // A client that arrives while a large write is in flight must overtake the next one.
         if !self.waiting.is_empty() || u64::from(write.units) > self.units_max / SHARES_IN_FLIGHT {
@@ -164,7 +164,7 @@ impl WriteQueue {
         self.in_flight -= 1;
         self.in_flight_bytes -= write.message_len as usize;
         self.in_flight_units -= u64::from(write.units);
-        self.in_flight_puts -= u64::from(write.puts);
+        self.in_flight_changes -= u64::from(write.changes);
         debug_assert!(
             self.in_flight > 0 || (self.in_flight_bytes, self.in_flight_units) == (0, 0),
             "no write holds the charges of {self:?}"
@@ -215,7 +215,7 @@ mod tests {
     }
 
     fn propose(queue: &mut WriteQueue, client: &str, message_len: usize, units: u64) -> WriteInFlight {
-        let write = queue.charges(ClientId::named(client), message_len, Estimate { units, puts: 0 });
+        let write = queue.charges(ClientId::named(client), message_len, Estimate { units, changes: 0 });
         queue.on_proposed(write);
         write
     }

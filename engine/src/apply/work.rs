@@ -14,7 +14,9 @@ use crate::auth::{Auth, Principal};
 use crate::lease::record;
 use crate::mvcc::index::table::Table;
 use crate::mvcc::index::{Error, IndexView};
-use crate::request::{Compare, CompareTarget, KeyRange, Op, Put, RangeEnd, Txn, Write};
+use crate::request::{
+    Compare, CompareTarget, KeyRange, Op, Put, Range, RangeEnd, SortOrder, SortTarget, Txn, Write,
+};
 use crate::types::LeaseId;
 
 /// The work of an operation on one key, apart from that for the bytes of the request.
@@ -29,6 +31,9 @@ const RANGE_UNITS: u64 = 256;
 /// The work for each further leaf of a range. It is enough to visit all of its keys, or to read it from the disk.
 const LEAF_UNITS: u64 = 1024;
 
+/// The work of reading a value whose size is not known. It is enough for the largest that is allowed by default.
+const UNKNOWN_VALUE_UNITS: u64 = 2048;
+
 /// Maximum number of keys of a lease that are counted one by one.
 const COUNTED_LEASE_KEYS_MAX: u64 = 512;
 
@@ -38,25 +43,25 @@ pub struct Estimate {
     /// The units of work, apart from those for the bytes of the request. It is `u64::MAX` if a page of the index
     /// that tells the size of a range is not in memory.
     pub units: u64,
-    /// The number of keys that the write can create.
-    pub puts: u64,
+    /// The number of keys that the write can create or delete.
+    pub changes: u64,
 }
 
 impl Estimate {
     fn of_units(units: u64) -> Estimate {
-        Estimate { units, puts: 0 }
+        Estimate { units, changes: 0 }
     }
 
     fn plus(self, other: Estimate) -> Estimate {
-        Estimate { units: self.units.saturating_add(other.units), puts: self.puts + other.puts }
+        Estimate { units: self.units.saturating_add(other.units), changes: self.changes + other.changes }
     }
 }
 
-/// Estimates the work of `write` on the keys in `index`. Every range is assumed to gain `earlier_puts` keys before
-/// the write is applied.
+/// Estimates the work of `write` on the keys in `index`. Every range is assumed to gain `earlier_changes` keys or
+/// tombstones before the write is applied.
 #[inline]
-pub fn estimate<R: ReadPages>(index: &IndexView<'_, R>, write: &Write<'_>, earlier_puts: u64) -> Estimate {
-    let estimator = Estimator { index, earlier_puts };
+pub fn estimate<R: ReadPages>(index: &IndexView<'_, R>, write: &Write<'_>, earlier_changes: u64) -> Estimate {
+    let estimator = Estimator { index, earlier_changes };
     match write {
         Write::Put(put) => of_put(put),
         Write::Txn(txn) => estimator.of_txn(txn),
@@ -96,12 +101,12 @@ fn leased_put_count(txn: &Txn<'_>) -> u64 {
 
 #[inline]
 fn of_put(put: &Put<'_>) -> Estimate {
-    Estimate { units: if put.ignore_value { KEPT_VALUE_UNITS } else { KEY_UNITS }, puts: 1 }
+    Estimate { units: if put.ignore_value { KEPT_VALUE_UNITS } else { KEY_UNITS }, changes: 1 }
 }
 
 struct Estimator<'i, 'p, R> {
     index: &'i IndexView<'p, R>,
-    earlier_puts: u64,
+    earlier_changes: u64,
 }
 
 impl<R: ReadPages> Estimator<'_, '_, R> {
@@ -110,7 +115,7 @@ impl<R: ReadPages> Estimator<'_, '_, R> {
             |ops: &[Op<'_>]| ops.iter().fold(Estimate::default(), |sum, op| sum.plus(self.of_op(op)));
         let (success, failure) = (of_branch(&txn.success), of_branch(&txn.failure));
         let units = success.units.max(failure.units).max(KEY_UNITS);
-        let branch = Estimate { units, puts: success.puts.max(failure.puts) };
+        let branch = Estimate { units, changes: success.changes.max(failure.changes) };
         txn.compare.iter().fold(branch, |sum, compare| sum.plus(self.of_compare(compare)))
     }
 
@@ -121,15 +126,43 @@ impl<R: ReadPages> Estimator<'_, '_, R> {
                 Ok(entry) => entry.map_or(0, |entry| u64::from(entry.wire_len >> 10)),
                 Err(_) => LEAF_UNITS,
             },
+            (CompareTarget::Value(_), _) => self.value_units(compare.keys),
             _ => 0,
         };
         self.of_keys(compare.keys).plus(Estimate::of_units(value_units))
     }
 
+    /// Returns the work of reading the values of a range, whose sizes the inner pages do not tell.
+    fn value_units(&self, keys: KeyRange<'_>) -> u64 {
+        let key_count = self.index.count(keys).unwrap_or(u64::MAX).saturating_add(self.earlier_changes);
+        key_count.saturating_mul(UNKNOWN_VALUE_UNITS)
+    }
+
+    fn of_range(&self, range: &Range<'_>) -> Estimate {
+        let whole = self.of_keys(range.keys);
+        let is_in_key_order = range.target == SortTarget::Key && range.order != SortOrder::Descend;
+        // Finding an older version reads the records of the newer ones.
+        let is_older = range.revision > 0;
+        match (range.keys.end, u64::try_from(range.limit)) {
+            (RangeEnd::Single, _) if is_older => Estimate::of_units(UNKNOWN_VALUE_UNITS),
+            (RangeEnd::Single, _) => whole,
+            // The index has the count.
+            _ if range.count_only && !is_older => Estimate::of_units(RANGE_UNITS),
+            _ if is_older || range.target == SortTarget::Value => {
+                whole.plus(Estimate::of_units(self.value_units(range.keys)))
+            }
+            (_, Ok(limit @ 1..)) if is_in_key_order && range.filter.is_disabled() => {
+                let first = self.of_leaves(self.index.estimate_first_leaves(range.keys.key, limit));
+                Estimate::of_units(whole.units.min(first.units))
+            }
+            _ => whole,
+        }
+    }
+
     fn of_op(&self, op: &Op<'_>) -> Estimate {
         match op {
             Op::Put(put) => of_put(put),
-            Op::Range(range) => self.of_keys(range.keys),
+            Op::Range(range) => self.of_range(range),
             Op::DeleteRange(delete) => self.of_delete(delete.keys),
             Op::Txn(nested) => self.of_txn(nested),
             Op::Unset => Estimate::default(),
@@ -139,7 +172,7 @@ impl<R: ReadPages> Estimator<'_, '_, R> {
     /// Deleting a key takes much more work than visiting it, so the live keys count in addition to their leaves.
     fn of_delete(&self, keys: KeyRange<'_>) -> Estimate {
         let key_count = if keys.end == RangeEnd::Single { 0 } else { self.index.count(keys).unwrap_or(0) };
-        self.of_keys(keys).plus(Estimate::of_units(key_count * KEY_UNITS))
+        self.of_keys(keys).plus(Estimate { units: key_count * KEY_UNITS, changes: key_count })
     }
 
     fn of_revoke(&self, id: LeaseId) -> Estimate {
@@ -149,7 +182,7 @@ impl<R: ReadPages> Estimator<'_, '_, R> {
             key_count += 1;
         }
         let leaves = self.of_leaves(self.index.estimate_row_leaves(Table::LeaseKeys, &prefix));
-        leaves.plus(Estimate::of_units(key_count * KEY_UNITS))
+        leaves.plus(Estimate { units: key_count * KEY_UNITS, changes: key_count })
     }
 
     fn of_keys(&self, keys: KeyRange<'_>) -> Estimate {
@@ -162,6 +195,6 @@ impl<R: ReadPages> Estimator<'_, '_, R> {
     /// Applying reports the pages that are corrupt, so they count like those that are not in memory.
     fn of_leaves(&self, leaves: Result<u64, Error>) -> Estimate {
         let further_units = leaves.map_or(u64::MAX, |leaves| (leaves - 1).saturating_mul(LEAF_UNITS));
-        Estimate::of_units(further_units.saturating_add(RANGE_UNITS + self.earlier_puts))
+        Estimate::of_units(further_units.saturating_add(RANGE_UNITS + self.earlier_changes))
     }
 }

@@ -518,7 +518,7 @@ impl Dispatcher {
             return Some(Outcome::Waiting(Some(Resource::Proposals)));
         }
         let mut estimate =
-            work::estimate(&replica.store().view().index, &write, self.writes.puts_in_flight());
+            work::estimate(&replica.store().view().index, &write, self.writes.changes_in_flight());
         if let principal @ Principal::User(..) = caller.principal() {
             let units = work::authorization_units(replica.auth(), principal, &write);
             estimate.units = estimate.units.saturating_add(units);

@@ -138,25 +138,26 @@ fn replica_thread_decodes_forwarded_requests_within_the_shares_of_their_clients(
     ON_FRONTEND.set(true);
     let (mut node, admin) = node_with_auth();
     let root = token(&mut node, admin, "root");
-    let (stranger, other) = (connect(&mut node, 2), connect(&mut node, 1));
+    let (anonymous, other) = (connect(&mut node, 2), connect(&mut node, 1));
     let ops = (0..100).map(|number| get_op(&number.to_string())).chain([put_op("a", "1")]);
     let txn = pb::TxnRequest { success: ops.collect(), ..Default::default() };
     // All requests reach the replica thread in one batch.
     node.set_queues_full(true, false);
-    let flood: Vec<u32> = (0..FLOOD_LEN).map(|_| node.send(stranger, TXN, &txn)).collect();
+    let flood: Vec<u32> = (0..FLOOD_LEN).map(|_| node.send(anonymous, TXN, &txn)).collect();
     node.run_until_idle();
     let write = node.send_with(other, PUT, &[("token", &root)], &put("a", "1"));
     node.run_until_idle();
     node.set_queues_full(false, false);
-    let ended = |node: &mut Node| flood.iter().filter(|&&id| node.stream(stranger, id).end.is_some()).count();
+    let ended =
+        |node: &mut Node| flood.iter().filter(|&&id| node.stream(anonymous, id).end.is_some()).count();
     while succeeded(&mut node, other, &[write]) == 0 {
         assert!(node.run_once(), "the write is stuck");
     }
     assert!(ended(&mut node) <= 2, "{} requests went first", ended(&mut node));
     // A call that waits for its turn holds nothing once it is cancelled.
-    node.cancel(stranger, flood[FLOOD_LEN - 1]);
+    node.cancel(anonymous, flood[FLOOD_LEN - 1]);
     node.run_until_idle();
-    assert!(flood[..FLOOD_LEN - 1].iter().all(|&id| node.stream(stranger, id).status == Some(3)));
+    assert!(flood[..FLOOD_LEN - 1].iter().all(|&id| node.stream(anonymous, id).status == Some(3)));
     assert_eq!((node.open_calls(), node.forwarded_calls()), (0, 0));
 }
 

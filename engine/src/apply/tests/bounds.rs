@@ -13,8 +13,8 @@ use crate::error::ApiError;
 use crate::mvcc::CacheMiss;
 use crate::mvcc::range::{Progress, RangeTask};
 use crate::request::{
-    Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, LeaseCheckpoint, LeaseGrant, Op, Put,
-    Range, SortOrder, SortTarget, Txn, Write,
+    Compare, CompareResult, CompareTarget, DeleteRange, Filter, KeyRange, LeaseCheckpoint, LeaseGrant, Op,
+    Put, Range, SortOrder, SortTarget, Txn, Write,
 };
 use crate::steps;
 use crate::types::LeaseId;
@@ -324,4 +324,38 @@ fn estimate_of_a_range_follows_the_number_of_its_entries() {
         }
         world.run(&delete(all_keys())).unwrap();
     }
+}
+
+#[test]
+fn estimate_of_a_read_follows_what_it_must_visit() {
+    let keys: Vec<Vec<u8>> = (0..10_000).map(|n| format!("k{n:05}").into_bytes()).collect();
+    let mut world = populate(World::in_memory(), &keys);
+    let units = |world: &mut World, txn: Txn<'_>| {
+        world.publish();
+        let write = Write::Txn(txn);
+        world.read(|view| Ok(work::estimate(&view.index, &write, 0).units))
+    };
+    let read = |range| Txn { success: vec![Op::Range(range)], ..Txn::default() };
+    let (all, few) = (Range::of(all_keys()), Range::of(KeyRange::new(b"k00000", b"k00020")));
+    let limited = Range { limit: 10, ..all };
+    for cheap in [few, limited, Range { count_only: true, ..all }] {
+        assert!(units(&mut world, read(cheap)) < 2000, "{cheap:?}");
+    }
+    let filter = Filter { min_mod: 1, ..Filter::default() };
+    for costly in [
+        all,
+        Range { order: SortOrder::Descend, ..limited },
+        Range { target: SortTarget::Mod, ..limited },
+        Range { filter, ..limited },
+        Range { revision: 2, count_only: true, ..all },
+        Range { target: SortTarget::Value, ..few },
+    ] {
+        assert!(units(&mut world, read(costly)) > 30_000, "{costly:?}");
+    }
+    let compare = Compare { keys: few.keys, result: CompareResult::Equal, target: CompareTarget::Value(b"") };
+    assert!(units(&mut world, Txn { compare: vec![compare], ..Txn::default() }) > 30_000);
+    world
+        .run(&Write::DeleteRange(DeleteRange { keys: KeyRange::new(b"k00005", b"k09000"), prev_kv: false }))
+        .unwrap();
+    assert!(units(&mut world, read(limited)) > 30_000, "the scan passes the tombstones");
 }

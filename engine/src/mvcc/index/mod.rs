@@ -333,6 +333,15 @@ impl<'a, R: ReadPages> IndexView<'a, R> {
         read::estimate_leaves(self.pages, &self.root, &from, &end)
     }
 
+    /// Does the same as [`IndexView::estimate_leaves`] for a scan from `key` that ends after `live_count` live keys.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+    pub fn estimate_first_leaves(&self, key: &[u8], live_count: u64) -> Result<u64, Error> {
+        read::estimate_first_leaves(self.pages, &self.root, &Table::Keys.key(key), live_count)
+    }
+
     /// Does the same as [`IndexView::estimate_leaves`] for the rows of `table` whose keys start with `prefix`.
     ///
     /// # Errors

@@ -130,11 +130,45 @@ const TYPICAL_CHILDREN: u64 = 128;
 /// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
 pub fn estimate_leaves<R: ReadPages>(pages: &R, root: &Root, from: &[u8], to: &[u8]) -> Result<u64, Error> {
     let to = to.max(from);
+    leaves_between(pages, root, from, |node| node.route(pages, to))
+}
+
+/// Does the same as [`estimate_leaves`] for the range from `from` to the live key that follows `live_count` others.
+/// It also opens the leaf of `from`.
+///
+/// # Errors
+///
+/// Returns [`Error::Miss`] if a page must be loaded first, or [`Error::Corrupt`] if one is invalid.
+pub fn estimate_first_leaves<R: ReadPages>(
+    pages: &R,
+    root: &Root,
+    from: &[u8],
+    live_count: u64,
+) -> Result<u64, Error> {
+    let mut rank = live_below(pages, root, from)?.saturating_add(live_count);
+    leaves_between(pages, root, from, |node| {
+        let mut slot = 0;
+        while slot + 1 < node.count()
+            && let Some(rest) = rank.checked_sub(node.child(slot)?.live)
+        {
+            (rank, slot) = (rest, slot + 1);
+        }
+        Ok(slot)
+    })
+}
+
+/// Estimates the leaves from that of `from` to the one to which `route_last` leads by choosing a child of each page.
+fn leaves_between<R: ReadPages>(
+    pages: &R,
+    root: &Root,
+    from: &[u8],
+    mut route_last: impl FnMut(&Node<'_>) -> Result<usize, Error>,
+) -> Result<u64, Error> {
     // At each level, these are the pages on both paths, and the number of pages between them.
     let (mut first, mut last, mut between) = (root.page, root.page, 0u64);
     for _ in 1..root.height {
         let (first_node, last_node) = (open(pages, first, false)?, open(pages, last, false)?);
-        let (first_slot, last_slot) = (first_node.route(pages, from)?, last_node.route(pages, to)?);
+        let (first_slot, last_slot) = (first_node.route(pages, from)?, route_last(&last_node)?);
         let last_position = last_slot + if first == last { 0 } else { first_node.count() };
         let children = last_position.saturating_sub(first_slot + 1) as u64;
         between = between.saturating_mul(TYPICAL_CHILDREN).saturating_add(children);
