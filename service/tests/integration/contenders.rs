@@ -340,3 +340,24 @@ fn waiter_that_has_lost_its_permission_removes_its_key() {
         assert_eq!(contest.contenders(), [1]);
     });
 }
+
+#[test]
+fn repeated_waiter_that_is_cancelled_leaves_its_key_only_if_the_first_call_has_won() {
+    for first_wins in [false, true] {
+        for_all_contests(|method| {
+            let contest = Contest::new();
+            contest.win(method, 1);
+            let (first_guard, second_guard) = (CancelGuard::default(), CancelGuard::default());
+            let mut first = pin!(contest.contend(method, 2, &first_guard));
+            let mut second = pin!(contest.contend(method, 2, &second_guard));
+            assert_eq!(contest.run(first.as_mut(), Contest::STEPS), None);
+            assert_eq!(contest.run(second.as_mut(), Contest::STEPS), None);
+            let _open_guard = first_wins.then_some(first_guard);
+            drop(second_guard);
+            contest.revoke(1);
+            assert_eq!(contest.run(first, 2 * Contest::STEPS).unwrap().is_ok(), first_wins);
+            assert!(contest.run(second, Contest::STEPS).unwrap().is_err());
+            assert_eq!(contest.contenders(), if first_wins { vec![2] } else { vec![] });
+        });
+    }
+}

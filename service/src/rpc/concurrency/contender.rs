@@ -5,8 +5,9 @@
 //! its client may already have repeated the call with the same lease, through any member, and then uses the same
 //! key. Three rules make it safe to withdraw a key at any later time:
 //!
-//! - The call that has created a key deletes it only if nobody has written it since.
-//! - A call that finds its key *adopts* it by writing it again, unless this member knows that its creator has won.
+//! - A call that writes the key while nobody can hold the lock with it *owns* it, until somebody else writes it. The
+//!   owner may delete it. That is the call that has created the key, or one that has found it behind an older key.
+//! - Before any other call wins, it writes the key again, unless this member knows that a call has won with it.
 //! - Any other call deletes the key only while an older one exists, so that nobody can hold the lock with it. That
 //!   includes a call that does not know whether its write has taken effect.
 
@@ -61,15 +62,15 @@ impl Winners {
     }
 }
 
-/// What a call knows about its key. The numbers are the key's create revision.
+/// What a call knows about its key.
 #[derive(Clone, Copy, Debug)]
 enum Claim {
     /// The call has not seen the key.
     Unseen,
-    /// The call has created the key.
-    Created(i64),
-    /// The key existed before.
-    Found(i64),
+    /// The call owns the key for as long as that has this mod revision.
+    Owned(i64),
+    /// The key exists, and another call may have won with it.
+    Found,
 }
 
 /// The key of one `Lock` or `Campaign` call.
@@ -80,13 +81,23 @@ pub(super) struct Contender<'a, H> {
     pub key: Vec<u8>,
     lease: i64,
     claim: Cell<Claim>,
+    /// The create revision of the key when the call last saw it.
+    create_revision: Cell<i64>,
 }
 
 impl<'a, H: Host> Contender<'a, H> {
     pub(super) fn new(session: &'a Session<'a, H>, cancel: &'a CancelToken, name: &[u8], lease: i64) -> Self {
         let prefix = key_prefix(name);
         let key = contender_key(&prefix, lease);
-        Contender { session, cancel, prefix, key, lease, claim: Cell::new(Claim::Unseen) }
+        Contender {
+            session,
+            cancel,
+            prefix,
+            key,
+            lease,
+            claim: Cell::new(Claim::Unseen),
+            create_revision: Cell::new(0),
+        }
     }
 
     /// Creates or adopts the key, and gives it `value` if that is set. Returns its create revision, and the
@@ -107,23 +118,41 @@ impl<'a, H: Host> Contender<'a, H> {
             drop(request);
             let Some(found) = first_key_at(&response, 0) else {
                 let revision = response.header.as_ref().map_or(0, |header| header.revision);
-                self.claim.set(Claim::Created(revision));
+                self.claim.set(Claim::Owned(revision));
+                self.create_revision.set(revision);
                 return Ok((revision, response));
             };
             let revision = found.create_revision;
-            self.claim.set(Claim::Found(revision));
-            let may_be_withdrawn =
-                found.mod_revision == revision && !session.host.winners().contains(revision);
-            if !may_be_withdrawn && value.is_none_or(|value| found.value == value) {
+            self.claim.set(Claim::Found);
+            self.create_revision.set(revision);
+            if session.host.winners().contains(revision) && value.is_none_or(|value| found.value == value)
+                || self.rewrite(revision, value).await?
+            {
                 return Ok((revision, response));
             }
-            self.check_cancelled()?;
-            let rewrite = Request::RequestPut(PutRequest { ignore_value: value.is_none(), ..write() });
-            if session.txn(&if_create_revision(key, revision, vec![rewrite], Vec::new())).await?.succeeded {
-                return Ok((revision, response));
-            }
-            self.claim.set(Claim::Unseen);
         }
+    }
+
+    /// Writes the key that was created at `revision` again, which ends the ownership of any other call. The key keeps
+    /// its value unless `value` is set. Returns `false` if it has been deleted.
+    async fn rewrite(&self, revision: i64, value: Option<&[u8]>) -> Result<bool, ConcurrencyError> {
+        self.check_cancelled()?;
+        self.claim.set(Claim::Found);
+        let write = PutRequest {
+            ignore_value: value.is_none(),
+            ..put(&self.key, value.unwrap_or_default(), self.lease)
+        };
+        let is_oldest = txn_if(self.none_is_older(revision), Vec::new(), Vec::new());
+        let ops = vec![Request::RequestPut(write), Request::RequestTxn(is_oldest)];
+        let response = self.session.txn(&if_create_revision(&self.key, revision, ops, Vec::new())).await?;
+        match response.responses.last().and_then(|op| op.response.as_ref()) {
+            Some(response_op::Response::ResponseTxn(is_oldest)) if !is_oldest.succeeded => {
+                self.claim.set(Claim::Owned(response.header.as_ref().map_or(0, |header| header.revision)));
+            }
+            Some(_) => {}
+            None => self.claim.set(Claim::Unseen),
+        }
+        Ok(response.succeeded)
     }
 
     /// Waits until the key, which was created at `revision`, is the oldest. Returns the header of the read that
@@ -138,8 +167,12 @@ impl<'a, H: Host> Contender<'a, H> {
             self.session.range(&get(&self.key)).await
         });
         let own = waited.await.unwrap_or(Err(ConcurrencyError::Cancelled))?;
-        if own.kvs.first().is_some_and(|own| own.create_revision == revision) {
-            return Ok(own.header);
+        if let Some(key) = own.kvs.first().filter(|key| key.create_revision == revision) {
+            let has_other_owner =
+                matches!(self.claim.get(), Claim::Owned(written) if written != key.mod_revision);
+            if !has_other_owner || self.rewrite(revision, None).await? {
+                return Ok(own.header);
+            }
         }
         self.claim.set(Claim::Unseen);
         Err(lost)
@@ -151,9 +184,9 @@ impl<'a, H: Host> Contender<'a, H> {
         outcome: Result<T, ConcurrencyError>,
     ) -> Result<T, ConcurrencyError> {
         let error = match (outcome, self.claim.get()) {
-            (Ok(_), Claim::Created(_)) if self.cancel.is_cancelled() => ConcurrencyError::Cancelled,
-            (Ok(won), Claim::Created(revision) | Claim::Found(revision)) => {
-                self.session.host.winners().insert(revision);
+            (Ok(_), Claim::Owned(_)) if self.cancel.is_cancelled() => ConcurrencyError::Cancelled,
+            (Ok(won), Claim::Owned(_) | Claim::Found) => {
+                self.session.host.winners().insert(self.create_revision.get());
                 return Ok(won);
             }
             (Ok(_), Claim::Unseen) => unreachable!("a contender has won without a key"),
@@ -178,7 +211,7 @@ impl<'a, H: Host> Contender<'a, H> {
         let mut delay = RETRY_DELAY_MIN;
         for _ in 0..ATTEMPTS_MAX {
             let Err(failure) = self.try_withdraw(&session).await else { return };
-            if failure.is_denial() && matches!(self.claim.get(), Claim::Created(_)) {
+            if failure.is_denial() && matches!(self.claim.get(), Claim::Owned(_)) {
                 // The user was allowed to write the key, and has lost that permission since.
                 session.is_member = true;
             } else if failure.is_temporary() {
@@ -195,7 +228,7 @@ impl<'a, H: Host> Contender<'a, H> {
         let key = &self.key[..];
         let remove = || vec![Request::RequestDeleteRange(delete(key))];
         let request = match self.claim.get() {
-            Claim::Created(revision) => {
+            Claim::Owned(revision) => {
                 let is_unchanged = Compare {
                     target: compare::CompareTarget::Mod as i32,
                     key: key.to_vec().into(),
@@ -204,7 +237,7 @@ impl<'a, H: Host> Contender<'a, H> {
                 };
                 txn_if(is_unchanged, remove(), Vec::new())
             }
-            Claim::Found(revision) => self.unless_oldest(revision, remove()),
+            Claim::Found => self.unless_oldest(self.create_revision.get(), remove()),
             Claim::Unseen => {
                 // The deletion has no effect, but it puts this read into the log, behind the uncertain write.
                 let find = if_create_revision(key, 0, remove(), vec![key_only(get(key))]);
@@ -222,15 +255,19 @@ impl<'a, H: Host> Contender<'a, H> {
 
     /// Builds a transaction that runs `then` if the key was created at `revision` and an older contender exists.
     fn unless_oldest(&self, revision: i64, then: Vec<Request>) -> TxnRequest {
-        let none_is_older = Compare {
+        let nested = Request::RequestTxn(txn_if(self.none_is_older(revision), Vec::new(), then));
+        if_create_revision(&self.key, revision, vec![nested], Vec::new())
+    }
+
+    /// Builds a comparison that holds if no contender's key was created before `revision`.
+    fn none_is_older(&self, revision: i64) -> Compare {
+        Compare {
             result: compare::CompareResult::Greater as i32,
             target: compare::CompareTarget::Create as i32,
             key: self.prefix.clone().into(),
             range_end: prefix_end(&self.prefix).into(),
             target_union: Some(compare::TargetUnion::CreateRevision(revision - 1)),
-        };
-        let nested = Request::RequestTxn(txn_if(none_is_older, Vec::new(), then));
-        if_create_revision(&self.key, revision, vec![nested], Vec::new())
+        }
     }
 }
 
