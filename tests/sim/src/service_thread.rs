@@ -164,6 +164,11 @@ impl ServiceThread {
         self.dispatcher.connections_mut().admission_mut().input_units()
     }
 
+    /// Returns the part of [`ServiceThread::input_units`] by which single requests have exceeded their turns.
+    pub fn excess_units(&mut self) -> u64 {
+        self.dispatcher.connections_mut().admission_mut().excess_units()
+    }
+
     /// Returns the units of all work so far: input, the tasks of the scheduler, and every decoding of a request.
     /// The last part does not depend on what clients are charged. The first decoding of input counts twice.
     pub fn work_units(&mut self) -> u64 {

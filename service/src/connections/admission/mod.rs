@@ -71,6 +71,8 @@ pub struct Admission {
     turns: InputTurns,
     /// The units of work that all input has taken.
     input_units: u64,
+    /// The part of them by which requests, which cannot be divided, have exceeded a turn.
+    excess_units: u64,
     /// The units that the current input may use beyond its slice.
     later_units: i64,
     credit: CreditPool,
@@ -93,6 +95,7 @@ impl Admission {
             memory: MemoryAccount::new(Arc::clone(&config.client_memory)),
             turns: InputTurns::new(config.input_units),
             input_units: 0,
+            excess_units: 0,
             later_units: 0,
             credit: CreditPool::default(),
             stalls: Stalls::default(),
@@ -132,6 +135,11 @@ impl Admission {
     /// Returns the units of work that the input of all connections has taken so far.
     pub fn input_units(&self) -> u64 {
         self.input_units
+    }
+
+    /// Returns the part of [`Admission::input_units`] by which the last request of a turn has exceeded that turn.
+    pub fn excess_units(&self) -> u64 {
+        self.excess_units
     }
 
     /// Returns the exact number of bytes that are charged to the clients of this thread.
@@ -237,6 +245,7 @@ impl Admission {
         self.turns.end(connection, units - left, &mut self.clients);
         self.update_owner(connection);
         if left <= 0 {
+            self.excess_units += left.unsigned_abs();
             self.turns.pause(conn, connection, i64::MAX, &self.clients);
         }
         let was_interrupted =

@@ -15,7 +15,7 @@ use crate::service_thread::ClientId;
 use crate::world::{RunError, World};
 
 /// The maximum length of the padding in a request, in bytes. It is below the limit on requests.
-const PADDING_BYTES_MAX: u64 = 40 << 10;
+pub(super) const PADDING_BYTES_MAX: u64 = 40 << 10;
 
 /// The number of calls in a large flood. Their input takes several times the bound on a well-behaved call.
 const FLOOD_CALLS: u64 = 1500;

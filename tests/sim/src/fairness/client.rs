@@ -33,7 +33,11 @@ pub(super) enum Bound {
     Time,
 }
 
-/// The most work for input, in units, while a call waits that needs only a turn. It amounts to six iterations
+/// The most work by which single requests may exceed their turns during a step of a call, in units. Each hostile client
+/// may send the largest request as each of its two identities, at four units for each byte.
+const EXCESS_UNITS_MAX: u64 = 2 * super::ATTACKERS_MAX * 4 * super::attacker::PADDING_BYTES_MAX;
+
+/// The most other work for input, in units, while a call waits that needs only a turn. It amounts to six iterations
 /// in which all shares are used, and a large flood takes several times as much.
 const TURN_INPUT_UNITS_MAX: u64 = 5_000;
 
@@ -54,15 +58,17 @@ const STEP_SCHEDULED_UNITS_MAX: u64 = 2_000_000;
 /// and for the address of each hostile client.
 const PASSWORD_JOBS_MAX: u64 = 2 + 2 * super::ATTACKERS_MAX;
 
-/// The longest time for each step of a call in a run in which work takes time, in units. A write may wait for the
-/// hostile writes in flight and for one more of each hostile client, while their input takes its share of the thread.
-/// A flood of costly writes takes ten times as long.
-const TIMED_STEP_UNITS_MAX: u64 = 24 * LARGEST_REQUEST_UNITS;
+/// The longest time for each step of a call in a run in which work takes time, in units. A write may wait for six of
+/// the largest requests: four that fill the limit on writes in flight, and one more of each hostile client. Meanwhile
+/// their input can take four times as long as applying. A flood of costly writes takes at least eight times as long.
+const TIMED_STEP_UNITS_MAX: u64 = 6 * 5 * LARGEST_REQUEST_UNITS;
 
 /// The work that a member has done so far.
 #[derive(Clone, Copy, Debug)]
 struct Work {
+    /// The work for input, without `excess_units`.
     input_units: u64,
+    excess_units: u64,
     scheduled_units: u64,
     password_jobs: u64,
     time: Duration,
@@ -71,9 +77,11 @@ struct Work {
 impl Work {
     fn of(world: &mut World, node: usize) -> Work {
         let (time, threads) = (world.elapsed(), world.threads(node));
+        let excess_units = threads.iter_mut().map(ServiceThread::excess_units).sum();
         Work {
             time,
-            input_units: threads.iter_mut().map(ServiceThread::input_units).sum(),
+            excess_units,
+            input_units: threads.iter_mut().map(ServiceThread::input_units).sum::<u64>() - excess_units,
             scheduled_units: threads.iter().map(|thread| thread.scheduler_checker.work_units()).sum(),
             password_jobs: threads[0].password_jobs,
         }
@@ -82,6 +90,7 @@ impl Work {
     fn since(self, before: Work) -> Work {
         Work {
             input_units: self.input_units - before.input_units,
+            excess_units: self.excess_units - before.excess_units,
             scheduled_units: self.scheduled_units - before.scheduled_units,
             password_jobs: self.password_jobs - before.password_jobs,
             time: self.time - before.time,
@@ -89,14 +98,19 @@ impl Work {
     }
 
     fn is_within(self, bound: Bound, unit_time: Option<Duration>) -> bool {
-        let Work { input_units, scheduled_units, password_jobs, time } = self;
+        let Work { input_units, excess_units, scheduled_units, password_jobs, time } = self;
         let step_time = unit_time.map(|unit_time| unit_time * TIMED_STEP_UNITS_MAX as u32);
         match bound {
             Bound::Turn if let Some(step_time) = step_time => time <= step_time,
             Bound::Steps(steps) if let Some(step_time) = step_time => time <= step_time * steps as u32,
-            Bound::Turn => input_units <= TURN_INPUT_UNITS_MAX && scheduled_units <= TURN_SCHEDULED_UNITS_MAX,
+            Bound::Turn => {
+                excess_units <= EXCESS_UNITS_MAX
+                    && input_units <= TURN_INPUT_UNITS_MAX
+                    && scheduled_units <= TURN_SCHEDULED_UNITS_MAX
+            }
             Bound::Steps(steps) => {
-                input_units <= steps * STEP_INPUT_UNITS_MAX
+                excess_units <= steps * EXCESS_UNITS_MAX
+                    && input_units <= steps * STEP_INPUT_UNITS_MAX
                     && scheduled_units <= steps * STEP_SCHEDULED_UNITS_MAX
             }
             Bound::Password => password_jobs <= PASSWORD_JOBS_MAX,
