@@ -1,6 +1,6 @@
 //! Shares the time that a thread spends on the calls that do not come from its own input.
 //!
-//! Those are the calls that a frontend thread has forwarded, and those that continue after a wait. Any number of them
+//! Such calls have been forwarded by a frontend thread, or continue after a wait. Any number of them
 //! can become ready at once, and each is decoded anew. They therefore have the same budget as input: in one
 //! iteration a client may use one *share* of units, and all clients four. A call that finds either used up waits
 //! here. A step cannot be divided, so it may exceed the share, and its client repays the excess in the following

@@ -80,7 +80,7 @@ impl AuthorizeTask {
 ///
 /// # Errors
 ///
-/// Returns the error with which the write would be denied. Unless it is a login, the write of a caller who is
+/// Returns the error with which the write would be denied. Unless it is a login, the write of a caller that is
 /// anonymous or does not exist is denied even if it names no key. Applying must accept such a write, as etcd does.
 pub fn check_credentials<R: ReadPages>(
     auth: &Auth,

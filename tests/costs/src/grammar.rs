@@ -45,7 +45,7 @@ impl Random {
     }
 }
 
-/// What has been encoded for one candidate so far.
+/// The part of one candidate that has been encoded so far.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Encoded {
     /// The number of texts that have got a serial.

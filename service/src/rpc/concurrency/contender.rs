@@ -5,10 +5,10 @@
 //! its client may already have repeated the call with the same lease, through any member, and then uses the same
 //! key. Three rules make it safe to withdraw a key at any later time:
 //!
-//! - A call that writes the key while nobody can hold the lock with it *owns* it, until somebody else writes it. The
+//! - A call that writes the key while no client can hold the lock with it *owns* it, until the next write of it. The
 //!   owner may delete it. That is the call that has created the key, or one that has found it behind an older key.
 //! - Before any other call wins, it writes the key again, unless this member knows that a call has won with it.
-//! - Any other call deletes the key only while an older one exists, so that nobody can hold the lock with it. That
+//! - Any other call deletes the key only while an older one exists, so that no client can hold the lock with it. That
 //!   includes a call that does not know whether its write has taken effect.
 
 use std::cell::{Cell, RefCell};
@@ -62,7 +62,7 @@ impl Winners {
     }
 }
 
-/// What a call knows about its key.
+/// The state of the key as far as one call knows it.
 #[derive(Clone, Copy, Debug)]
 enum Claim {
     /// The call has not seen the key.

@@ -36,7 +36,7 @@ use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 use snapshot::Snapshot;
 
 /// Handles `Alarm`. Listing the alarms is a linearizable read. etcd writes it to the log instead, which lets any
-/// holder of a certificate add entries, even one who is not a user.
+/// holder of a certificate add entries, even without being a user.
 pub(super) fn alarm(
     context: &Context<'_>,
     message: &[u8],

@@ -35,7 +35,7 @@ impl Line {
     }
 }
 
-/// What one client has in the queue, and what it has lost.
+/// The lines that one client has in the queue, and those that it has lost.
 #[derive(Debug)]
 struct Account {
     name: Option<ClientText>,
