@@ -41,9 +41,10 @@ const EXCESS_UNITS_MAX: u64 = 2 * super::ATTACKERS_MAX * 4 * super::attacker::PA
 /// in which all shares are used, and a large flood takes several times as much.
 const TURN_INPUT_UNITS_MAX: u64 = 5_000;
 
-/// The most work for input during each step of another call. A write may have to wait for a turn of each
-/// hostile client at the log, which is 256 small writes long.
-const STEP_INPUT_UNITS_MAX: u64 = 40_000;
+/// The most work for input during each step of another call. Work takes no simulated time, so a member can handle
+/// the small requests of all floods while the call waits for a peer or the disk. [Writer runs](super::writers) bound
+/// such steps more tightly.
+const STEP_INPUT_UNITS_MAX: u64 = 80_000;
 
 /// The most work under the scheduler while a call waits that needs only a turn. It covers a few indivisible
 /// pieces of background work.
