@@ -293,7 +293,7 @@ pub enum Write<'a> {
     Txn(Txn<'a>),
     /// Compacts the history.
     Compact(Compact),
-    /// Activates, deactivates or lists alarms. Only the logs of etcd and of older releases hold a listing.
+    /// Activates, deactivates or lists alarms. Listing also goes through the log, as in etcd.
     Alarm(Alarm),
     /// Creates a lease.
     LeaseGrant(LeaseGrant),

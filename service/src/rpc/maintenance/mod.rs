@@ -1,7 +1,7 @@
 //! The Maintenance service. The messages of `Snapshot` are in [`snapshot`](mod@snapshot).
 //!
-//! Such calls are rare, so they use the prost types. An `Alarm` request that changes an alarm is proposed like a
-//! write. Every response of `Alarm` is encoded with those of applied requests, by [`encoder`](super::encoder). The responses of
+//! Such calls are rare, so they use the prost types. An `Alarm` request is proposed like a write, and its
+//! response is encoded with those of other applied requests, by [`encoder`](super::encoder). The responses of
 //! `Defragment` and `MoveLeader` have no header, and are therefore empty.
 
 pub mod snapshot;
@@ -35,19 +35,19 @@ use crate::health_report::{conditions, member_health};
 use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 use snapshot::Snapshot;
 
-/// Handles `Alarm`. Listing the alarms is a linearizable read. etcd writes it to the log instead, which lets any
-/// holder of a certificate add entries, even without being a user.
+/// Handles `Alarm`. As in etcd, even a listing goes through the log. A caller that is not a user must not add entries,
+/// but health checks list the alarms with any certificate, so such a caller gets a linearizable read instead.
 pub(super) fn alarm(
     context: &Context<'_>,
     message: &[u8],
     replica: &Replica,
 ) -> Result<Action<'static>, Stop> {
     let alarm = decode_alarm(message)?;
-    if alarm.action != AlarmAction::Get {
+    let is_unknown_user = context.caller.user_name().is_some_and(|name| !replica.auth().has_user(name));
+    if alarm.action != AlarmAction::Get || !is_unknown_user {
         return Ok(Action::Submit(Submission::Write(Write::Alarm(alarm))));
     }
-    replica.auth().check_authenticated(context.caller.principal())?;
-    if context.stage == Stage::New {
+    if !context.is_current {
         return Ok(Action::Await(Condition::ReadIndex));
     }
     let store = replica.store();
