@@ -1,6 +1,6 @@
 //! Warnings about security flags that have no effect in their combination with other flags.
 //!
-//! An operator who sets such a flag believes in a protection that does not exist. etcd accepts these combinations, so
+//! Such a flag makes the configuration look more secure than it really is. etcd accepts these combinations, so
 //! they cannot be errors. The rules look at the finished [`Config`], which is what the server acts on.
 
 use net::gocompat::url::Url;

@@ -1,6 +1,6 @@
 //! A single member with small limits, an in-memory disk, a simulated clock and one client connection.
 //!
-//! Its replica thread and its frontend thread, if it has one, both run on the caller's thread. Everything that their
+//! The member's replica thread and optional frontend thread both run on the calling thread. All work that their
 //! event loops do between the socket and the disk is [`counted`]. Password jobs are dropped, because they run on
 //! other threads and have their own queue.
 
