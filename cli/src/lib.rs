@@ -50,6 +50,7 @@ mod confirm;
 mod connection;
 mod debug;
 mod du;
+mod exit;
 mod flag_order;
 mod history;
 mod json;
