@@ -55,9 +55,7 @@ impl StoppedMember {
         let (dir, lost_identity) =
             DataDir::open_for_reading(&dirs.data_dir, dirs.wal_dir.as_deref(), LOCK_WAIT)?;
         let nonce = u64::from_le_bytes(server::lifecycle::random());
-        let mut config = replica::Config::new(dir.identity().cluster_id, dir.identity().member_id, nonce);
-        config.initial_members = dir.identity().initial_members.clone();
-        config.has_served = true;
+        let config = dir.identity().offline_config(nonce);
         let disk = FileDisk::read_only(dir.path(), dir.wal_dir());
         Ok(StoppedMember { disk, dir, config, nonce, lost_identity })
     }

@@ -5,6 +5,7 @@ mod export;
 mod import;
 mod member;
 pub(crate) mod restore;
+mod rollback;
 mod status;
 mod verify;
 mod wal;
@@ -41,16 +42,20 @@ pub(crate) enum Command {
     #[command(subcommand, verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Snapshot(SnapshotCommand),
 
-    /// Undo the import of etcd's data directory, so that etcd can start on it again.
+    /// Give the data directory of a stopped member to etcd.
     ///
-    /// The command deletes Kontiki's files. It works only until the imported member has voted
-    /// or followed a Kontiki leader. After that, use "kontiki utl snapshot export".
-    #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl rollback /var/lib/etcd")]
-    Rollback(member::DirArgs),
+    /// Run the command for every member, with its flags, ETCD_* variables or --config-file. It checks
+    /// the free space and etcd's quota, and prints the flags to change. It then writes etcd's files
+    /// with the same IDs, data and Raft log, and moves Kontiki's files to member/kontiki.N. An
+    /// imported member that has never voted or followed a leader gets etcd's own files back instead,
+    /// and needs no --etcd-version. If the command is interrupted, run it again.
+    #[command(verbatim_doc_comment, after_help = rollback::EXAMPLES)]
+    Rollback(rollback::RollbackArgs),
 
     /// Delete the files of etcd that an import has kept in the data directory of a stopped member.
     ///
-    /// Kontiki does not need these files. The command refuses while "kontiki utl rollback" is still possible.
+    /// Kontiki does not need these files. A rollback does not need them either once the member has
+    /// voted or followed a leader, and the command refuses until then.
     #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl delete-etcd-files /var/lib/etcd")]
     DeleteEtcdFiles(member::DirArgs),
 }
@@ -97,6 +102,8 @@ pub(crate) enum UtlError {
     Status(#[from] status::StatusError),
     #[error(transparent)]
     Import(#[from] server::datadir::import::ImportError),
+    #[error(transparent)]
+    Rollback(#[from] rollback::RollbackToolError),
 }
 
 /// The text that a command prints, and whether it found damage.
@@ -119,7 +126,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, UtlError> {
         Command::Snapshot(SnapshotCommand::Export(args)) => export::run(&args)?.into(),
         Command::Snapshot(SnapshotCommand::Status(args)) => status::run(&args)?.into(),
         Command::Verify(dirs) => verify::run(&dirs)?,
-        Command::Rollback(dirs) => import::roll_back(&dirs)?.into(),
+        Command::Rollback(args) => rollback::run(args)?.into(),
         Command::DeleteEtcdFiles(dirs) => import::delete_etcd_files(&dirs)?.into(),
     };
     Ok(if print_report(&report.text) && !report.is_damaged { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -52,6 +52,11 @@ impl ClusterMembers {
         self.removed.contains(&id)
     }
 
+    /// Returns the IDs of all removed members in ascending order.
+    pub fn removed(&self) -> impl Iterator<Item = MemberId> {
+        self.removed.iter().copied()
+    }
+
     /// Returns the version and the founding of the cluster.
     pub fn attributes(&self) -> ClusterAttributes {
         self.attributes

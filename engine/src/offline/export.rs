@@ -38,7 +38,7 @@ use crate::snapshot::transfer::install;
 use crate::types::Revision;
 
 /// The memory budget for chunks of the history, in bytes.
-const HISTORY_CACHE_BYTES: usize = 16 << 20;
+pub(super) const HISTORY_CACHE_BYTES: usize = 16 << 20;
 
 /// The settings of an export.
 #[derive(Clone, Debug)]
@@ -301,6 +301,7 @@ impl Exporter<'_> {
             leases: member.retry(|store| leases::read_all(&store.view()))?,
             alarms: member.store.alarms().collect(),
             members: member.store.members().members().cloned().collect(),
+            removed: Vec::new(),
             auth,
             storage_version: self.options.storage_version.clone(),
         };

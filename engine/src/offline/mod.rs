@@ -2,13 +2,15 @@
 //!
 //! - [`verify`] checks all files for damage.
 //! - [`export`] writes the member's data as an etcd snapshot file.
+//! - [`rollback`] reads the state from which etcd can continue as the member.
 //!
-//! Both block on a [`Disk`](storage::disk::Disk), which they only list and read. They run the server's startup
+//! All block on a [`Disk`](storage::disk::Disk), which they only list and read. They run the server's startup
 //! code on an [`OverlayDisk`](storage::disk::overlay::OverlayDisk), and therefore see the state that the server
 //! would start with. `docs/internals/offline-tools.md` describes the design.
 
 pub mod export;
 mod pages;
+pub mod rollback;
 mod salvaged;
 mod store;
 pub mod verify;

@@ -145,23 +145,47 @@ impl<'a> OfflineStore<'a> {
     ) -> Result<u64, ExportError> {
         let mut cache = PageCache::default();
         image.verify_first();
+        self.count_pages(&mut image, &mut cache, on_progress)?;
+        self.write_pages(&mut image, &mut cache, "writing the snapshot", out, on_progress)?;
+        let len = image.encoded_len();
+        let digest = image.digest();
+        out.write_all(&digest)?;
+        Ok(len + digest.len() as u64)
+    }
+
+    /// Makes the first pass over `image`, after which its length is known.
+    pub(super) fn count_pages(
+        &mut self,
+        image: &mut Image,
+        cache: &mut PageCache,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), Fatal> {
         let total = self.store.history().records().last_seq().0;
-        self.scan(&mut cache, |view, budget| {
+        self.scan(cache, |view, budget| {
             on_progress(StageProgress { stage: "reading the keys", done: image.records_visited(), total });
             image.count(view, budget)
-        })?;
+        })
+    }
+
+    /// Makes the second pass over `image`, which writes its pages to `out`.
+    pub(super) fn write_pages(
+        &mut self,
+        image: &mut Image,
+        cache: &mut PageCache,
+        stage: &'static str,
+        out: &mut dyn io::Write,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), ExportError> {
         let (mut done, total) = (0, image.encoded_len());
         while done < total {
-            on_progress(StageProgress { stage: "writing the snapshot", done, total });
+            on_progress(StageProgress { stage, done, total });
             // The caller must not try again with the same output, so this is not reported as damage.
-            self.scan(&mut cache, |view, budget| image.write(view, budget, WRITE_BYTES))
+            self.scan(cache, |view, budget| image.write(view, budget, WRITE_BYTES))
                 .map_err(ExportError::Read)?;
             out.write_all(image.buffered())?;
             done += image.buffered().len() as u64;
             image.consume(image.buffered().len());
         }
-        let digest = image.digest();
-        out.write_all(&digest)?;
-        Ok(total + digest.len() as u64)
+        Ok(())
     }
 }

@@ -15,6 +15,7 @@ mod audit;
 mod banner;
 mod check;
 mod error;
+mod etcd_flags;
 pub mod flags;
 mod loader;
 mod log_rotation;
@@ -24,6 +25,7 @@ mod settings;
 mod support;
 
 pub use crate::telemetry::tracing::TracingSettings;
+pub use etcd_flags::FlagChange;
 pub use loader::{Loaded, load};
 pub use security::{SelfSignedCert, TlsInfo};
 pub use settings::{

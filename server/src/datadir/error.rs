@@ -29,6 +29,18 @@ pub enum DataDirError {
          may be the newer; move away the files of the one that is out of date"
     )]
     EtcdBesideKontiki(PathBuf),
+    /// The given WAL directory holds no segment of etcd, so etcd must not be started.
+    #[error(
+        "etcd's WAL is not in {0}, and etcd would found a new cluster without it; give this command the member's \
+         --wal-dir, and mount that volume"
+    )]
+    EtcdWalMissing(PathBuf),
+    /// etcd's directory `snap`, which has the given path, cannot be renamed.
+    #[error(
+        "{0} is a mount point, but the import must rename it; mount that volume at the data directory instead, or \
+         move the data with `etcdctl snapshot save` and `kontiki utl snapshot restore`"
+    )]
+    SnapIsMountPoint(PathBuf),
     /// An offline tool was given etcd's data.
     #[error(
         "directory {0} contains etcd data that has not been imported; start Kontiki on it, or use etcdutl"

@@ -13,12 +13,12 @@ use std::path::Path;
 use super::{DataDirError, GUARD, sync_dir};
 
 /// An explanation for an operator who opens the file. Kontiki never reads it.
-pub(super) const TEXT: &str = "\
+const TEXT: &str = "\
 This directory holds the data of a Kontiki server, not of etcd.
 
 etcd needs a directory where this file is. If etcd is started here by mistake, it therefore exits
-instead of serving an empty cluster. Do not remove this file. To move the data to etcd, take a snapshot
-with `etcdctl snapshot save` and restore it with `etcdutl snapshot restore`.
+instead of serving an empty cluster. Do not remove this file. To give the data to etcd, run
+`kontiki utl rollback`.
 ";
 
 /// Durably creates the guard file in the member directory `member`, unless it exists. An empty directory of

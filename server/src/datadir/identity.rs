@@ -66,6 +66,14 @@ pub enum IdentityError {
 }
 
 impl Identity {
+    /// Returns the settings with which an offline tool opens the member. `nonce` is a random number.
+    pub fn offline_config(&self, nonce: u64) -> engine::replica::Config {
+        let mut config = engine::replica::Config::new(self.cluster_id, self.member_id, nonce);
+        config.initial_members.clone_from(&self.initial_members);
+        config.has_served = true;
+        config
+    }
+
     /// Clears the names of the initial members. With DNS discovery, a member's name is unknown to the others
     /// until it has started.
     pub fn without_names(mut self) -> Identity {

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{self, Path, PathBuf};
 
 use super::{
-    DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, IDENTITY, IDENTITY_IMPORT, IDENTITY_NEW, INDEX,
-    Identity, KNOWN_NAMES, MEMBER, RESTORING, etcd_segments, has_wal, is_wal_file, list, member_dir, stamp,
-    wal_path,
+    DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, IDENTITY, IDENTITY_NEW, INDEX, Identity,
+    KNOWN_NAMES, MEMBER, RESTORING, etcd_segments, has_wal, is_changing_servers, is_wal_file, list,
+    member_dir, stamp, wal_path,
 };
 
 /// The directory beside `member` in which automatic TLS stores its certificates.
@@ -18,7 +18,8 @@ const FIXTURES: &str = "fixtures";
 pub(super) enum Layout {
     /// The directory holds Kontiki's data, or none.
     Kontiki,
-    /// The directory holds etcd's data, which has not been imported or only in part.
+    /// The directory holds etcd's data, which has not been imported, or the files of an interrupted
+    /// import or rollback.
     Etcd,
 }
 
@@ -78,7 +79,8 @@ pub fn inspect(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Inspection, Da
 pub fn check_no_member_below(data_dir: &Path) -> Result<(), DataDirError> {
     let has_member = |dir: &PathBuf| {
         let member = member_dir(dir);
-        [IDENTITY, IDENTITY_IMPORT].iter().any(|name| member.join(name).exists())
+        member.join(IDENTITY).exists()
+            || is_changing_servers(&member)
             || member.join(GUARD).join(ETCD_DATABASE).exists()
             || etcd_segments(&member.join(ETCD_WAL)).is_ok_and(|segments| !segments.is_empty())
     };
@@ -115,16 +117,16 @@ pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<La
 /// Decides whose data `member` holds. If both servers may have written to it, neither is chosen.
 fn find_layout(member: &Path, wal_dir: Option<&Path>) -> Result<Layout, DataDirError> {
     let (snap, has) = (member.join(GUARD), |name: &str| member.join(name).exists());
-    let (has_kept_files, is_importing) = (member.join(ETCD_SNAP).is_dir(), has(IDENTITY_IMPORT));
+    let (has_kept_files, is_changing) = (member.join(ETCD_SNAP).is_dir(), is_changing_servers(member));
     let has_own_files =
-        has(IDENTITY) || has_kept_files || (!is_importing && (has(INDEX) || has(IDENTITY_NEW)));
+        has(IDENTITY) || has_kept_files || (!is_changing && (has(INDEX) || has(IDENTITY_NEW)));
     let error = if has_own_files { DataDirError::EtcdBesideKontiki } else { DataDirError::PartOfEtcd };
     if snap.is_dir() && !list(&snap)?.is_empty() {
         let is_usable = !has_own_files && snap.join(ETCD_DATABASE).exists();
         return if is_usable { Ok(Layout::Etcd) } else { Err(error(snap)) };
     }
-    if is_importing && !has(IDENTITY) {
-        return if has_kept_files && snap.is_file() {
+    if is_changing && !has(IDENTITY) {
+        return if has_kept_files && !snap.is_dir() {
             Ok(Layout::Etcd)
         } else {
             Err(error(member.to_owned()))
@@ -142,6 +144,11 @@ fn find_layout(member: &Path, wal_dir: Option<&Path>) -> Result<Layout, DataDirE
 pub(super) fn is_etcd_segment(name: &str) -> bool {
     let numbers = name.strip_suffix(".wal").and_then(|stem| stem.split_once('-'));
     numbers.is_some_and(|(sequence, index)| sequence.len() == 16 && index.len() == 16)
+}
+
+/// Returns true for a name that etcd uses in its WAL directory.
+pub(super) fn is_etcd_wal_file(name: &str) -> bool {
+    is_etcd_segment(name.strip_suffix(".broken").unwrap_or(name)) || ["0.tmp", "1.tmp"].contains(&name)
 }
 
 fn member_state(member: &Path, wal_dir: Option<&Path>) -> Result<DirState, DataDirError> {
@@ -174,10 +181,10 @@ fn holds_no_data(member: &Path, name: &str) -> bool {
 }
 
 /// Checks that a new member may use the directory `wal`: it holds no segment, or only those of an
-/// interrupted first start or import in `member`.
+/// interrupted first start, import or rollback in `member`.
 pub(super) fn check_wal_is_unused(member: &Path, wal: &Path) -> Result<(), DataDirError> {
     let is_own = wal == wal_path(member, None) || !stamp::read(member)?.is_disjoint(&stamp::read(wal)?);
-    let is_interrupted = member.join(IDENTITY_NEW).exists() || member.join(IDENTITY_IMPORT).exists();
+    let is_interrupted = member.join(IDENTITY_NEW).exists() || is_changing_servers(member);
     if has_wal(wal)? && !(is_own && is_interrupted) {
         return Err(DataDirError::LeftoverWal(member.to_owned(), wal.to_owned()));
     }

@@ -24,11 +24,13 @@
 
 mod error;
 mod guard;
+mod handover;
 mod identity;
 pub mod import;
 mod inspect;
 mod lock;
 mod restoring;
+pub mod rollback;
 mod stamp;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -58,6 +60,7 @@ const INCOMING: &str = "incoming";
 const WAL_MANIFEST: &str = "wal.manifest";
 const RESTORING: &str = "restoring";
 const IDENTITY_IMPORT: &str = "identity.import";
+const IDENTITY_ROLLBACK: &str = "identity.rollback";
 
 /// The name under which an import keeps etcd's directory `snap`.
 const ETCD_SNAP: &str = "snap.etcd";
@@ -85,6 +88,11 @@ pub fn member_dir(data_dir: &Path) -> PathBuf {
 /// run such a member, and this function tells so without opening it.
 pub fn is_refounded(member: &Path) -> bool {
     member.join(FileName::Refounded.path()).exists()
+}
+
+/// Returns whether an import or a rollback has begun in the member directory `member`, and has not ended.
+fn is_changing_servers(member: &Path) -> bool {
+    [IDENTITY_IMPORT, IDENTITY_ROLLBACK].iter().any(|name| member.join(name).exists())
 }
 
 /// Returns the WAL directory of the member directory `member`. `wal_dir` is the value of `--wal-dir`.
@@ -146,7 +154,7 @@ impl DataDir {
         lock::acquire(&file, Duration::ZERO).map_err(|error| lock_error(path, error))?;
         // Another process may have initialized the directory since the caller inspected it. Its data must not
         // be removed.
-        if path.join(IDENTITY).exists() || path.join(IDENTITY_IMPORT).exists() {
+        if path.join(IDENTITY).exists() || is_changing_servers(path) {
             // If this file stayed and the identity were lost, the data would pass for an unfinished start.
             deletion::remove_file(&new, Evidence::NoUserData)
                 .map_err(|error| DataDirError::Io(new, "remove", error))?;
@@ -303,12 +311,12 @@ impl DataDir {
     /// Returns the free space on the disk of the index and the history in bytes, or `None` if it cannot be
     /// found.
     pub fn free_bytes(&self) -> Option<u64> {
-        File::open(&self.path).and_then(|dir| free_bytes(&dir)).ok().flatten()
+        free_bytes_in(&self.path).ok().flatten()
     }
 
     /// Returns the free space on the disk of the WAL in bytes, or `None` if it cannot be found.
     pub fn free_wal_bytes(&self) -> Option<u64> {
-        File::open(self.wal_dir()).and_then(|dir| free_bytes(&dir)).ok().flatten()
+        free_bytes_in(&self.wal).ok().flatten()
     }
 
     /// Returns the identity of the member.
@@ -357,12 +365,18 @@ fn is_wal_file(name: &str) -> bool {
     FileName::parse(&Path::new(WAL).join(name)).is_some()
 }
 
+/// Returns the names of the engine's files in `dir`, which is the engine's directory `prefix`.
+fn engine_files(dir: &Path, prefix: &str) -> Result<Vec<String>, DataDirError> {
+    let mut names = list(dir)?;
+    names.retain(|name| FileName::parse(&Path::new(prefix).join(name)).is_some());
+    Ok(names)
+}
+
 /// Durably removes the engine's files of an interrupted first start. Other files stay, because the WAL
 /// directory may be shared with them.
 fn clear_unfinished(member: &Path, wal: &Path, evidence: Evidence) -> Result<(), DataDirError> {
     for (dir, prefix) in [(member, ""), (&member.join(HISTORY), HISTORY), (wal, WAL)] {
-        let mut names = list(dir)?;
-        names.retain(|name| FileName::parse(&Path::new(prefix).join(name)).is_some());
+        let names = engine_files(dir, prefix)?;
         for leftover in names.iter().map(|name| dir.join(name)) {
             deletion::remove_file(&leftover, evidence)
                 .map_err(|error| DataDirError::Io(leftover, "remove", error))?;
@@ -405,6 +419,39 @@ fn make_dir(path: &Path) -> Result<(), DataDirError> {
         // continues.
         _ => sync_dir(parent),
     }
+}
+
+/// Durably creates the file `name` in `dir`.
+fn create_file(dir: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirError> {
+    let path = dir.join(name);
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+    file.and_then(|mut file| file.write_all(contents).and_then(|()| file.sync_all()))
+        .map_err(|error| DataDirError::Io(path, "create", error))?;
+    sync_dir(dir)
+}
+
+/// Durably removes the file `name` from `dir`. The directory is synced even if the file is already gone,
+/// because an earlier process may have stopped before its sync.
+fn remove_file(dir: &Path, name: &str, evidence: Evidence) -> Result<(), DataDirError> {
+    match deletion::remove_file(&dir.join(name), evidence) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(DataDirError::Io(dir.join(name), "remove", error))
+        }
+        _ => sync_dir(dir),
+    }
+}
+
+/// Durably renames a file within `dir`.
+fn rename(dir: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
+    fs::rename(dir.join(from), dir.join(to))
+        .map_err(|error| DataDirError::Io(dir.join(from), "rename", error))?;
+    sync_dir(dir)
+}
+
+/// Returns the free space in `dir` in bytes, or `None` if its file system reports no size.
+fn free_bytes_in(dir: &Path) -> Result<Option<u64>, DataDirError> {
+    let free = File::open(dir).and_then(|dir| free_bytes(&dir));
+    free.map_err(|error| DataDirError::Io(dir.to_owned(), "find the free space of", error))
 }
 
 fn sync_dir(path: &Path) -> Result<(), DataDirError> {

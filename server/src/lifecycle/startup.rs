@@ -196,8 +196,9 @@ pub(super) fn load_jwt(config: &Config, log: &Logger) -> Result<Option<Arc<Jwt>>
 fn lock_data_dir(config: &Config, new_identity: Option<Identity>) -> Result<DataDir, RunError> {
     let wal_dir = config.wal_dir.as_deref();
     match new_identity {
-        None => DataDir::open(&config.data_dir, wal_dir, LOCK_WAIT)
-            .and_then(|dir| dir.restore_guard().map(|()| dir)),
+        None => DataDir::open(&config.data_dir, wal_dir, LOCK_WAIT).and_then(|dir| {
+            dir.restore_guard().and_then(|()| dir.remove_unfinished_rollback()).map(|()| dir)
+        }),
         Some(identity) => DataDir::create(&config.data_dir, wal_dir, identity),
     }
     .map_err(RunError::data_dir)

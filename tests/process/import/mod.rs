@@ -35,6 +35,7 @@ macro_rules! test_each_release {
 
 mod check;
 mod clusters;
+mod rollback;
 mod state;
 mod switch;
 
@@ -299,14 +300,15 @@ fn interrupt_import(binary: &Binary, site: Site, round: Round, file: &str) -> Re
     Ok(server.kill()?)
 }
 
-/// Checks that etcd failed to start because of the guard file.
+/// Checks that etcd failed to start because of the guard file or the outer guard.
 fn check_etcd_was_stopped(error: &StartError) {
+    let messages = ["failed to create snapshot directory", "both member and proxy directories exist"];
     let is_guarded = matches!(error, StartError::Exited { log, .. }
-        if log.iter().any(|line| line.contains("failed to create snapshot directory")));
+        if log.iter().any(|line| messages.iter().any(|message| line.contains(message))));
     assert!(is_guarded, "etcd neither ran nor exited because of the guard file: {error}");
 }
 
-/// Checks a member that has served: there is no way back to etcd, and it does not need etcd's files.
+/// Checks a member that has served: etcd's old files are not given back, and it does not need them.
 fn check_after_import(
     binary: &Binary,
     etcd: &Binary,

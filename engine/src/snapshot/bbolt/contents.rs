@@ -35,6 +35,8 @@ pub struct SnapshotMetadata {
     pub alarms: Vec<(MemberId, AlarmKind)>,
     /// All members of the cluster.
     pub members: Vec<Member>,
+    /// The IDs of the removed members. A restore does not need them.
+    pub removed: Vec<MemberId>,
     /// All leases.
     pub leases: Leases,
     /// The users and roles.
@@ -56,6 +58,8 @@ pub fn rows(metadata: &SnapshotMetadata) -> BTreeMap<&'static str, BucketRows> {
     let member =
         |member: &Member| (format!("{:x}", member.id).into_bytes(), member_json(member).into_bytes());
     rows.insert("members", metadata.members.iter().map(member).collect());
+    let removed = |id: &MemberId| (format!("{id:x}").into_bytes(), b"removed".to_vec());
+    rows.insert("members_removed", metadata.removed.iter().map(removed).collect());
     rows.insert("meta", meta_rows(metadata));
     rows
 }
@@ -184,6 +188,7 @@ mod tests {
             compacted: Revision(-1),
             alarms: vec![(MemberId(300), AlarmKind::NoSpace)],
             members: vec![member, learner],
+            removed: Vec::new(),
             leases: Leases::new(),
             auth,
             storage_version: "3.6.0".into(),

@@ -1,4 +1,4 @@
-//! The errors of an import from etcd, and of its rollback.
+//! The errors of an import from etcd.
 
 use std::path::PathBuf;
 
@@ -11,7 +11,7 @@ use crate::datadir::DataDirError;
 const RESTART_ADVICE: &str = "start etcd on this directory, wait until it is healthy, stop it with SIGTERM, \
     and start Kontiki again";
 
-/// The reason why etcd's data cannot be imported, given back or deleted. etcd's files are unchanged.
+/// The reason why etcd's data cannot be imported or deleted. etcd's files are unchanged.
 ///
 /// Unless noted otherwise, the first field is the path of the file or directory at fault.
 #[derive(Debug, thiserror::Error)]
@@ -103,13 +103,6 @@ pub enum ImportError {
     /// The WAL could not be written.
     #[error("cannot import etcd's data: {0}; etcd's files are unchanged")]
     Disk(#[from] DiskError),
-    /// The file system did not exchange `member/snap` with the guard file.
-    #[error(
-        "cannot exchange {0} with another file in one step: {1}; it must not be a mount point, and the file \
-         system must support RENAME_EXCHANGE. Otherwise move the data with `etcdctl snapshot save` and \
-         `kontiki utl snapshot restore`"
-    )]
-    Exchange(PathBuf, std::io::Error),
     /// The member directory holds no files of etcd.
     #[error("{0} holds no files that were kept by an import from etcd, so there is nothing to do")]
     NotImported(PathBuf),
@@ -119,11 +112,4 @@ pub enum ImportError {
          for a rollback. Start Kontiki, complete the switch, and then run this command again"
     )]
     RollbackOpen(PathBuf),
-    /// Kontiki has taken part in the cluster, so etcd's files are out of date.
-    #[error(
-        "cannot give {0} back to etcd: Kontiki has used the data, so etcd's files may lack acknowledged \
-         writes and votes. Run `kontiki utl snapshot export`, and restore that file with \
-         `etcdutl snapshot restore`"
-    )]
-    RollbackClosed(PathBuf),
 }

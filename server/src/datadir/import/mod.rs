@@ -1,17 +1,14 @@
 //! Imports the data directory of a stopped etcd member in place. `docs/internals/import.md` has the design.
 //!
-//! etcd's files are only read, and `member/snap` decides whose data counts. While it is a directory, etcd can
-//! run and Kontiki's files mean nothing. Once it is the guard file, etcd exits with an error. An import has
-//! four steps:
+//! etcd's files are only read. While etcd can start on them, Kontiki's files mean nothing. An import has four steps:
 //!
 //! 1. Read and check etcd's files.
-//! 2. Create `identity.import`, and then write and sync Kontiki's files beside etcd's. The guard file is
-//!    prepared under the name `snap.etcd`.
-//! 3. Exchange `snap` and `snap.etcd` in one atomic step. This is the commit point.
+//! 2. Create `identity.import`, and then write and sync Kontiki's files beside etcd's.
+//! 3. [Hand the directory over](super::handover) to Kontiki. Its first operation is the commit point.
 //! 4. Rename `identity.import` to `identity`.
 //!
 //! After a crash before step 3, the next start deletes Kontiki's files and begins again, because etcd may
-//! have run in between. After a later crash it only repeats step 4. A rollback takes the steps backwards.
+//! have run in between. After a later crash it completes steps 3 and 4.
 //!
 //! [`ImportPreview`] makes the checks of step 1 while etcd is still running.
 
@@ -24,10 +21,9 @@ mod source;
 mod wal;
 
 use std::cell::Cell;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use engine::checkpoint_meta::IndexedConfState;
@@ -36,21 +32,23 @@ use engine::membership::record::Row;
 use engine::replica::markers;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::{self, RestorePlan};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use storage::deletion::{self, Evidence};
-use storage::disk::file::{FileDisk, free_bytes};
+use storage::disk::file::FileDisk;
 use storage::disk::{Disk, DiskError, FileName};
 use storage::wal::recover::Voters;
 use storage::wal::{self as kontiki_wal, HardState};
 
 pub use self::entry::ApplyLimits;
+pub(super) use self::entry::{MEMBERSHIP_CHANGE, REQUEST};
 pub use self::error::ImportError;
-pub use self::preview::{DatabaseSummary, ExchangeSupport, ImportPreview, check_exchange};
+pub use self::preview::{DatabaseSummary, ImportPreview};
 use self::source::{EtcdMember, EtcdState};
+pub(super) use self::wal::{CHECKSUM, ENTRY, METADATA, SNAPSHOT, STATE};
+use super::handover::{KeptFiles, Paths};
 use super::{
-    DataDir, DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_IMPORT,
-    Identity, WAL, clear_unfinished, etcd_segments, guard, inspect, list, lock, lock_dir, lock_error,
-    make_dir, member_dir, stamp, sync_dir, wal_path,
+    DataDir, DataDirError, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_IMPORT, IDENTITY_ROLLBACK,
+    Identity, WAL, clear_unfinished, create_file, etcd_segments, free_bytes_in, inspect, is_changing_servers,
+    list, lock_dir, make_dir, remove_file, rename, stamp, sync_dir,
 };
 use crate::runtime::random;
 use crate::telemetry::logging::Logger;
@@ -61,33 +59,24 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// The space that a WAL needs in addition to its entries: its first segment and the preallocated ones.
 const WAL_OVERHEAD_BYTES: u64 = 32 << 20;
 
-/// The directories that take part in an import.
-struct Paths {
-    member: PathBuf,
-    /// Kontiki's WAL directory.
-    wal: PathBuf,
-    /// etcd's WAL directory. With `--wal-dir` it is the same as Kontiki's, and the file names differ.
-    etcd_wal: PathBuf,
-}
-
-impl Paths {
-    fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Paths {
-        let member = member_dir(data_dir);
-        let etcd_wal = wal_dir.map_or_else(|| member.join(ETCD_WAL), Path::to_owned);
-        Paths { wal: wal_path(&member, wal_dir), etcd_wal, member }
-    }
-
-    fn is_owned_by_etcd(&self) -> bool {
-        self.member.join(GUARD).is_dir()
-    }
-}
-
 /// Returns whether etcd can start on `data_dir`, which it cannot from the commit point of an import on.
 pub fn is_owned_by_etcd(data_dir: &Path) -> bool {
     Paths::new(data_dir, None).is_owned_by_etcd()
 }
 
-/// Imports etcd's data in `data_dir`, or completes an import that was interrupted. The directory must be in
+/// Checks that the import can rename `member/snap` in `data_dir`.
+///
+/// # Errors
+///
+/// Returns [`DataDirError::SnapIsMountPoint`] if it cannot.
+pub fn check_snap_is_movable(data_dir: &Path) -> Result<(), DataDirError> {
+    Paths::new(data_dir, None).check_snap_is_movable()
+}
+
+/// Imports etcd's data in `data_dir`, or completes an import that was interrupted. It also takes back a directory
+/// that an interrupted rollback has not given to etcd yet.
+///
+/// The directory must be in
 /// the state [`DirState::Etcd`](super::DirState::Etcd), and can then be opened with [`DataDir::open`].
 ///
 /// `wal_dir` is the value of `--wal-dir`. The call blocks, and waits up to `wait` for each lock.
@@ -105,19 +94,22 @@ pub fn import(
 ) -> Result<(), ImportError> {
     let paths = Paths::new(data_dir, wal_dir);
     let member = &paths.member;
-    let snap = member.join(if paths.is_owned_by_etcd() { GUARD } else { ETCD_SNAP });
-    // bbolt takes the same lock, so it excludes etcd as well as a second import.
-    let _database_lock = lock_file(&snap.join(ETCD_DATABASE), member, wait)?;
+    let _database_lock = paths.lock_database(wait)?;
     if member.join(IDENTITY).exists() {
         return Err(DataDirError::InitializedConcurrently(member.clone()).into());
     }
-    if paths.is_owned_by_etcd() {
+    if paths.is_owned_by_etcd() || !is_changing_servers(member) {
         log.info("importing etcd's data directory", &[("data-dir", &data_dir)]);
+        paths.check_snap_is_movable()?;
+        paths.give_to_etcd()?;
         convert(&paths, limits, wait, log)?;
-        exchange_guard(member)?;
     }
-    // An earlier process may have stopped between the exchange and its sync.
-    sync_dir(member)?;
+    paths.give_to_kontiki()?;
+    if paths.has(IDENTITY_ROLLBACK) {
+        rename(member, IDENTITY_ROLLBACK, IDENTITY)?;
+        log.warn("cancelled an interrupted rollback to etcd", &[("data-dir", &data_dir)]);
+        return Ok(());
+    }
     rename(member, IDENTITY_IMPORT, IDENTITY)?;
     log.info("imported etcd's data directory, and kept etcd's files", &[("data-dir", &data_dir)]);
     Ok(())
@@ -163,6 +155,9 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
 
     let _wal_lock = lock_dir(&paths.etcd_wal, wait)?;
     inspect::check_wal_is_unused(&paths.member, &paths.wal)?;
+    if paths.has(IDENTITY_ROLLBACK) {
+        KeptFiles::resume(paths)?.take_own_files()?;
+    }
     remove_own_files(paths, Evidence::UnfinishedCopy)?;
     check_import_space(paths, &source, database.size_bytes())?;
 
@@ -230,10 +225,7 @@ fn check_import_space(
 
 /// Checks that `dir` has `needed_bytes` of free space. Returns false if its file system reports no size.
 fn check_space(dir: &Path, needed_bytes: u64) -> Result<bool, ImportError> {
-    let free = File::open(dir).and_then(|dir| free_bytes(&dir));
-    let free_bytes =
-        free.map_err(|error| DataDirError::Io(dir.to_owned(), "find the free space of", error))?;
-    match free_bytes {
+    match free_bytes_in(dir)? {
         Some(free_bytes) if free_bytes < needed_bytes => {
             Err(ImportError::NoSpace { path: dir.to_owned(), needed_bytes, free_bytes })
         }
@@ -263,8 +255,7 @@ fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -
     let rows = [&[Row::Cluster(attributes)], source.member_rows.as_slice()].concat();
     restore::build_store(plan, &rows, source.applied, &members, &mut disk)?;
     write_wal(source, &members, &mut disk)?;
-    markers::mark_imported(&mut disk)?;
-    Ok(create_file(member, ETCD_SNAP, guard::TEXT.as_bytes())?)
+    Ok(markers::mark_imported(&mut disk)?)
 }
 
 /// Creates Kontiki's WAL with the hard state and the entries of `source`.
@@ -308,55 +299,19 @@ fn remove_own_files(paths: &Paths, evidence: Evidence) -> Result<(), DataDirErro
         // A directory that is a mount point or holds other files stays, and does no harm.
         let _ = fs::remove_dir(dir);
     }
-    [ETCD_SNAP, IDENTITY_IMPORT].iter().try_for_each(|name| remove_file(member, name, Evidence::NoUserData))
+    remove_file(member, IDENTITY_IMPORT, Evidence::NoUserData)
 }
 
-/// Deletes Kontiki's state and gives `data_dir` back to etcd, as it was before the import. If the call is
-/// interrupted, calling it again completes it.
-///
-/// # Errors
-///
-/// Returns [`ImportError::RollbackClosed`] if the member has voted or followed a leader,
-/// [`ImportError::NotImported`] if there is no import to undo, and another error if the directory is in use or
-/// a file operation fails.
-pub fn roll_back(data_dir: &Path, wal_dir: Option<&Path>, wait: Duration) -> Result<(), ImportError> {
-    let paths = Paths::new(data_dir, wal_dir);
-    let member = &paths.member;
-    let is_complete = member.join(IDENTITY).exists();
-    let dir = is_complete.then(|| DataDir::open(data_dir, wal_dir, wait)).transpose()?;
-    if dir.as_ref().is_some_and(|dir| !dir.is_rollback_open()) {
-        return Err(ImportError::RollbackClosed(data_dir.to_owned()));
-    } else if !is_complete && !member.join(IDENTITY_IMPORT).exists() {
-        return Err(ImportError::NotImported(data_dir.to_owned()));
-    }
-    let snap = member.join(if paths.is_owned_by_etcd() { GUARD } else { ETCD_SNAP });
-    let _database_lock = lock_file(&snap.join(ETCD_DATABASE), member, wait)?;
-    if dir.is_none() && member.join(IDENTITY).exists() {
-        return Err(DataDirError::InitializedConcurrently(member.clone()).into());
-    }
-    // Without its WAL, etcd would found a new cluster.
-    if etcd_segments(&paths.etcd_wal)?.is_empty() {
-        return Err(
-            DataDirError::Io(paths.etcd_wal, "find etcd's WAL in", io::ErrorKind::NotFound.into()).into()
-        );
-    }
-    let _wal_lock = dir.is_none().then(|| lock_dir(&paths.etcd_wal, wait)).transpose()?;
-    if let Some(dir) = &dir {
-        dir.restore_guard()?;
-        rename(member, IDENTITY, IDENTITY_IMPORT)?;
-    } else {
-        // Opening a complete directory has made this check. A wrong `--wal-dir` may belong to another member.
-        inspect::check_wal_is_unused(member, &paths.wal)?;
-    }
-    if !paths.is_owned_by_etcd() {
-        exchange_guard(member)?;
-    }
-    sync_dir(member)?;
-    Ok(remove_own_files(&paths, Evidence::Operator)?)
+/// Takes steps 3 and 2 backwards, which leaves the directory as it was before the import. It passes through the same
+/// states as an import, so either can follow a crash of the other. The caller holds the locks.
+pub(super) fn undo(paths: &Paths) -> Result<(), DataDirError> {
+    paths.give_to_etcd()?;
+    remove_own_files(paths, Evidence::Operator)
 }
 
 impl DataDir {
-    /// Returns whether the member was imported from etcd and can still be given back to it.
+    /// Returns whether the member was imported from etcd and has promised nothing since, so that etcd's files
+    /// are still up to date.
     pub fn is_rollback_open(&self) -> bool {
         self.path.join(FileName::RollbackOpen.path()).exists()
     }
@@ -378,13 +333,9 @@ impl DataDir {
         }
         let default_wal = self.path.join(ETCD_WAL);
         for dir in [&default_wal, &self.wal] {
-            let is_etcd_file = |name: &&String| {
-                inspect::is_etcd_segment(name.strip_suffix(".broken").unwrap_or(name))
-                    || ["0.tmp", "1.tmp"].contains(&name.as_str())
-            };
             list(dir)?
                 .iter()
-                .filter(is_etcd_file)
+                .filter(|name| inspect::is_etcd_wal_file(name))
                 .try_for_each(|name| remove_file(dir, name, Evidence::Operator))?;
         }
         if default_wal.canonicalize().ok() != self.wal.canonicalize().ok() {
@@ -398,45 +349,5 @@ impl DataDir {
     }
 }
 
-/// Swaps etcd's directory and the guard file, so that there is no moment at which `snap` is missing.
-fn exchange_guard(member: &Path) -> Result<(), ImportError> {
-    let snap = member.join(GUARD);
-    renameat_with(CWD, &snap, CWD, member.join(ETCD_SNAP), RenameFlags::EXCHANGE)
-        .map_err(|error| ImportError::Exchange(snap, error.into()))
-}
-
-fn lock_file(path: &Path, member: &Path, wait: Duration) -> Result<File, DataDirError> {
-    let file = File::open(path).map_err(|error| DataDirError::Io(path.to_owned(), "open", error))?;
-    lock::acquire(&file, wait).map_err(|error| lock_error(member, error))?;
-    Ok(file)
-}
-
-/// Durably creates the file `name` in `dir`.
-fn create_file(dir: &Path, name: &str, contents: &[u8]) -> Result<(), DataDirError> {
-    let path = dir.join(name);
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-    file.and_then(|mut file| file.write_all(contents).and_then(|()| file.sync_all()))
-        .map_err(|error| DataDirError::Io(path, "create", error))?;
-    sync_dir(dir)
-}
-
-/// Durably removes the file `name` from `dir`. The directory is synced even if the file is already gone,
-/// because an earlier process may have stopped before its sync.
-fn remove_file(dir: &Path, name: &str, evidence: Evidence) -> Result<(), DataDirError> {
-    match deletion::remove_file(&dir.join(name), evidence) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(DataDirError::Io(dir.join(name), "remove", error))
-        }
-        _ => sync_dir(dir),
-    }
-}
-
-/// Durably renames a file within `dir`.
-fn rename(dir: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
-    fs::rename(dir.join(from), dir.join(to))
-        .map_err(|error| DataDirError::Io(dir.join(from), "rename", error))?;
-    sync_dir(dir)
-}
-
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -11,14 +11,13 @@ use engine::membership::record::Row;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::RestorePlan;
 use engine::types::{Member, MemberId};
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
-use tuning::probe::file_system::FileSystem;
 
 use super::entry::ApplyLimits;
 use super::error::ImportError;
 use super::source::{DatabaseFile, EtcdMember, EtcdState};
-use super::{Paths, check_import_space, read_source};
-use crate::datadir::{GUARD, inspect, member_dir};
+use super::{check_import_space, read_source};
+use crate::datadir::handover::Paths;
+use crate::datadir::inspect;
 
 /// The number of times that the files are read before the check gives up, and the pause after each.
 const ATTEMPTS_MAX: usize = 60;
@@ -26,10 +25,6 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
 
 /// The number of consecutive attempts that must fail in the same way before the error is reported.
 const CONFIRMATIONS: usize = 3;
-
-/// The file systems that are known to support `RENAME_EXCHANGE`, and those that are known not to.
-const WITH_EXCHANGE: [&str; 7] = ["bcachefs", "btrfs", "ext3", "ext4", "f2fs", "tmpfs", "xfs"];
-const WITHOUT_EXCHANGE: [&str; 6] = ["9p", "ceph", "cifs", "nfs", "nfs4", "smb3"];
 
 /// An etcd member whose WAL, version and membership the import accepts.
 pub struct ImportPreview {
@@ -170,38 +165,6 @@ fn confirm<T>(
         std::thread::sleep(pause);
     }
     Err(ImportError::Changing(path.to_owned()))
-}
-
-/// The support for exchanging `member/snap` with the guard file. Each field is the type of the file system.
-#[derive(Debug, PartialEq, Eq)]
-pub enum ExchangeSupport {
-    /// The file system supports the exchange.
-    Known(String),
-    /// The support depends on the version or the configuration of the file system.
-    Unknown(String),
-}
-
-/// Finds out, without trying it, whether the import can exchange `member/snap` in `data_dir`.
-///
-/// # Errors
-///
-/// Returns [`ImportError::Exchange`] if the directory is a mount point, or if its file system lacks the
-/// operation.
-pub fn check_exchange(data_dir: &Path) -> Result<ExchangeSupport, ImportError> {
-    let member = member_dir(data_dir);
-    let snap = member.join(GUARD);
-    let status = statx(CWD, &snap, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
-    let name = FileSystem::of(&member).name;
-    let problem = if status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)) {
-        "it is a mount point".to_owned()
-    } else if WITHOUT_EXCHANGE.contains(&name.as_str()) {
-        format!("its file system is {name}")
-    } else if WITH_EXCHANGE.contains(&name.as_str()) {
-        return Ok(ExchangeSupport::Known(name));
-    } else {
-        return Ok(ExchangeSupport::Unknown(name));
-    };
-    Err(ImportError::Exchange(snap, std::io::Error::other(problem)))
 }
 
 #[cfg(test)]

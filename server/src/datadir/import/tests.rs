@@ -1,6 +1,7 @@
 //! Tests of the import on small directories in etcd's format. `tests/process/import` uses real etcd.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use engine::auth::{AuthRequest, Principal};
 use engine::command;
@@ -18,8 +19,10 @@ use storage::wal::EntryId;
 use super::entry::Effect;
 use super::wal::{CHECKSUM, ENTRY, EtcdEntry, EtcdLog, METADATA, SNAPSHOT, STATE, WalDamage};
 use super::*;
-use crate::datadir::{DirState, INDEX, inspect};
+use crate::datadir::rollback::{RollbackError, RollbackOutcome, RollbackSettings, roll_back};
+use crate::datadir::{DirState, INDEX, inspect, member_dir};
 use crate::telemetry::logging::Options;
+use crate::version::EtcdVersion;
 
 const LIMITS: ApplyLimits = ApplyLimits { learners_max: 1, lease_ttl_min_seconds: 2 };
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
@@ -242,6 +245,12 @@ fn effect(kind: u64, data: Vec<u8>) -> Effect {
     Effect::of(&EtcdEntry { id: EntryId::default(), kind, data }, LIMITS).unwrap()
 }
 
+/// Converts the entry of etcd with the given `kind` and `data`.
+pub(in crate::datadir) fn import_entry(kind: u64, data: Vec<u8>) -> kontiki_wal::Entry {
+    let entry = EtcdEntry { id: EntryId { index: 1, term: 1 }, kind, data: data.clone() };
+    effect(kind, data).into_entry(&entry, LIMITS)
+}
+
 #[test]
 fn request_keeps_its_user_only_if_etcd_authorizes_it_when_applying() {
     let ann = Principal::User("ann", 7);
@@ -353,8 +362,21 @@ impl EtcdDir {
         import(self.0.path(), None, LIMITS, Duration::ZERO, &log)
     }
 
-    fn roll_back(&self) -> Result<(), ImportError> {
-        roll_back(self.0.path(), None, Duration::ZERO)
+    fn roll_back(&self) -> Result<RollbackOutcome, RollbackError> {
+        self.roll_back_with(None)
+    }
+
+    fn roll_back_with(&self, wal_dir: Option<&Path>) -> Result<RollbackOutcome, RollbackError> {
+        let settings = RollbackSettings {
+            data_dir: self.0.path(),
+            wal_dir,
+            etcd_version: Some(EtcdVersion::V3_6),
+            quota_bytes: None,
+            learners_max: 1,
+            is_dry_run: false,
+            wait: Duration::ZERO,
+        };
+        roll_back(&settings, &mut |_| {}, &mut |_| {})
     }
 
     fn open(&self) -> DataDir {
@@ -371,9 +393,9 @@ impl EtcdDir {
         (log.hard_state, log.last().index)
     }
 
-    /// Returns every path below `member`, with the contents of the files.
+    /// Returns every path in the data directory, with the contents of the files.
     fn contents(&self) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
-        let (mut all, mut pending) = (BTreeMap::new(), vec![self.member()]);
+        let (mut all, mut pending) = (BTreeMap::new(), vec![self.0.path().to_owned()]);
         while let Some(path) = pending.pop() {
             pending.extend(fs::read_dir(&path).into_iter().flatten().map(|entry| entry.unwrap().path()));
             all.insert(path.clone(), fs::read(path).ok());
@@ -558,8 +580,8 @@ fn rollback_of_an_interrupted_import_leaves_another_members_wal_alone() {
     let wal = other.member().join("log");
     fs::copy(other.member().join(ETCD_WAL).join(FIRST_SEGMENT), wal.join(FIRST_SEGMENT)).unwrap();
     let before = other.contents();
-    let outcome = roll_back(interrupted.0.path(), Some(&wal), Duration::ZERO);
-    assert!(matches!(outcome, Err(ImportError::DataDir(DataDirError::LeftoverWal(..)))), "{outcome:?}");
+    let outcome = interrupted.roll_back_with(Some(&wal));
+    assert!(matches!(outcome, Err(RollbackError::DataDir(DataDirError::LeftoverWal(..)))), "{outcome:?}");
     assert!(other.contents() == before);
 }
 
@@ -626,19 +648,40 @@ fn lack_of_space_is_reported() {
 fn rollback_restores_the_directory_exactly_until_it_is_closed() {
     let dir = EtcdDir::typical();
     let before = dir.contents();
-    assert!(matches!(dir.roll_back(), Err(ImportError::NotImported(_))));
+    assert_eq!(dir.roll_back().unwrap(), RollbackOutcome::Unchanged);
     dir.import().unwrap();
     assert_eq!(dir.imported_log(), (HardState { term: 2, vote: Some(MemberId(1)), commit: 4 }, 5));
     assert!(dir.member().join(GUARD).is_file() && dir.member().join("unverified").exists());
     let in_use = dir.open();
-    assert!(matches!(dir.roll_back(), Err(ImportError::DataDir(DataDirError::Locked(..)))));
+    assert!(matches!(dir.roll_back(), Err(RollbackError::DataDir(DataDirError::Locked(..)))));
     drop(in_use);
     dir.roll_back().unwrap();
     assert!(dir.contents() == before);
 
     dir.import().unwrap();
     remove_file(&dir.member(), "rollback-open", Evidence::NoUserData).unwrap();
-    assert!(matches!(dir.roll_back(), Err(ImportError::RollbackClosed(_))));
+    assert!(matches!(dir.roll_back(), Err(RollbackError::Unfit(_))), "the member is unverified");
+}
+
+#[test]
+fn later_rollback_writes_the_same_raft_state_and_keeps_all_files() {
+    let dir = EtcdDir::typical();
+    let before = dir.read();
+    for number in 1..=2 {
+        dir.import().unwrap();
+        for marker in ["rollback-open", "unverified"] {
+            remove_file(&dir.member(), marker, Evidence::NoUserData).unwrap();
+        }
+        let kept = dir.member().join(format!("kontiki.{number}"));
+        assert_eq!(dir.roll_back().unwrap(), RollbackOutcome::Converted(vec![kept.clone()]));
+        for name in ["identity", "index.db", "snap.etcd/db", &format!("wal/{FIRST_SEGMENT}")] {
+            assert!(member_dir(&kept).join(name).exists(), "{name}");
+        }
+        let after = dir.read();
+        assert_eq!((after.identity, after.applied), (before.identity, before.applied));
+        assert_eq!((after.hard_state, &after.entries), (before.hard_state, &before.entries));
+        assert_eq!((&after.conf_state, &after.member_rows), (&before.conf_state, &before.member_rows));
+    }
 }
 
 #[test]
@@ -649,39 +692,50 @@ fn etcds_files_can_be_deleted_only_after_the_rollback_is_closed() {
     remove_file(&dir.member(), "rollback-open", Evidence::NoUserData).unwrap();
     dir.open().delete_etcd_files().unwrap();
     assert!(!dir.member().join(ETCD_SNAP).exists() && !dir.member().join(ETCD_WAL).exists());
-    assert!(matches!(dir.roll_back(), Err(ImportError::RollbackClosed(_))));
     assert_eq!(dir.imported_log().1, 5);
+    remove_file(&dir.member(), "unverified", Evidence::NoUserData).unwrap();
+    assert!(matches!(dir.roll_back(), Ok(RollbackOutcome::Converted(_))));
 }
 
 /// Undoing the last steps of an import gives the states that a crash leaves, in an import or in a rollback.
 #[test]
 fn interrupted_import_or_rollback_can_be_completed_in_either_direction() {
-    for (undone_steps, rolls_back) in (1..=3).flat_map(|steps| [(steps, false), (steps, true)]) {
+    for (undone_steps, rolls_back) in (1..=6).flat_map(|steps| [(steps, false), (steps, true)]) {
         let dir = EtcdDir::typical();
         let (member, mut before, mut last_index) = (dir.member(), dir.contents(), 5);
         dir.import().unwrap();
         rename(&member, IDENTITY, IDENTITY_IMPORT).unwrap();
+        let outer_guard = dir.0.path().join("proxy");
         if undone_steps >= 2 {
-            exchange_guard(&member).unwrap();
+            fs::write(&outer_guard, "").unwrap();
+        }
+        if undone_steps >= 3 {
+            remove_file(&member, GUARD, Evidence::NoUserData).unwrap();
+        }
+        if undone_steps >= 4 {
+            rename(&member, ETCD_SNAP, GUARD).unwrap();
+        }
+        if undone_steps >= 5 {
+            remove_file(dir.0.path(), "proxy", Evidence::NoUserData).unwrap();
             // etcd can run now, and acknowledges another write.
             let segment = Segment::new().puts(1..=6, 2).state(2, 4).bytes;
             dir.write(&format!("wal/{FIRST_SEGMENT}"), &segment);
             before.insert(member.join(ETCD_WAL).join(FIRST_SEGMENT), Some(segment));
             last_index = 6;
         }
-        if undone_steps >= 3 {
-            [ETCD_SNAP, "rollback-open"]
-                .iter()
-                .for_each(|name| remove_file(&member, name, Evidence::NoUserData).unwrap());
+        if undone_steps >= 6 {
+            remove_file(&member, "rollback-open", Evidence::NoUserData).unwrap();
             [INDEX, IDENTITY_IMPORT].iter().for_each(|name| dir.write(name, b""));
         }
         assert_eq!(inspect(dir.0.path(), None).unwrap().state, DirState::Etcd);
+        assert_eq!(is_owned_by_etcd(dir.0.path()), undone_steps >= 5);
         if rolls_back {
             dir.roll_back().unwrap();
             assert!(dir.contents() == before, "{undone_steps} steps");
         } else {
             dir.import().unwrap();
             assert_eq!(dir.imported_log().1, last_index, "{undone_steps} steps");
+            assert!(member.join(GUARD).is_file() && !outer_guard.exists(), "{undone_steps} steps");
         }
     }
 }

@@ -16,11 +16,11 @@ use storage::wal::{EntryId, HardState, Identity};
 
 use super::fields::{bytes, integer, integer_list};
 
-pub(super) const METADATA: u64 = 1;
-pub(super) const ENTRY: u64 = 2;
-pub(super) const STATE: u64 = 3;
-pub(super) const CHECKSUM: u64 = 4;
-pub(super) const SNAPSHOT: u64 = 5;
+pub(in crate::datadir) const METADATA: u64 = 1;
+pub(in crate::datadir) const ENTRY: u64 = 2;
+pub(in crate::datadir) const STATE: u64 = 3;
+pub(in crate::datadir) const CHECKSUM: u64 = 4;
+pub(in crate::datadir) const SNAPSHOT: u64 = 5;
 
 const WORD_BYTES: usize = 8;
 

@@ -1,7 +1,7 @@
 //! Predicts whether a member can be switched from etcd, while etcd is still serving. `kontiki migrate check`
 //! prints the results.
 //!
-//! Once a majority has been switched, the way back needs a snapshot. These checks find what would otherwise
+//! Once a majority has been switched, the way back costs a second pause. These checks find what would otherwise
 //! fail only then. They change nothing. The configuration is checked by `dry_run`, and the data by the code
 //! of the import. `members` contacts the peer URLs, and `proxy` looks for an HTTP proxy in front of them.
 
@@ -20,7 +20,7 @@ use super::dry_run::dry_run;
 use super::error::RunError;
 use super::settings::apply_limits;
 use crate::config::Config;
-use crate::datadir::import::{ExchangeSupport, ImportError, ImportPreview, check_exchange};
+use crate::datadir::import::{ImportError, ImportPreview, check_snap_is_movable};
 use crate::datadir::{self, DataDirError, DirState, member_dir};
 use crate::telemetry::logging::Logger;
 
@@ -69,7 +69,9 @@ fn check_directory(config: &Config) -> CheckResult {
         Ok(DirState::Etcd) if datadir::import::is_owned_by_etcd(&config.data_dir) => {
             return CheckResult::passed(SUBJECT, format!("{dir} holds an etcd member"));
         }
-        Ok(DirState::Etcd) => format!("the import of {dir} was interrupted; start Kontiki to complete it"),
+        Ok(DirState::Etcd) => format!(
+            "an import or a rollback of {dir} was interrupted; start Kontiki, or run `kontiki utl rollback`"
+        ),
         Ok(DirState::Initialized(_)) => {
             format!("{dir} already holds a Kontiki member; run this check on the nodes that still have etcd")
         }
@@ -92,10 +94,7 @@ fn check_flags(config: &Config, log: &Logger) -> CheckResult {
         return CheckResult::failed(SUBJECT, failure.cause());
     }
     if config.force_new_cluster {
-        return CheckResult::failed(
-            SUBJECT,
-            "--force-new-cluster would remove the other members and close the rollback at once; remove it",
-        );
+        return CheckResult::failed(SUBJECT, "--force-new-cluster would remove the other members; remove it");
     }
     if config.io_backend == Some(IoBackendKind::IoUring)
         && let Err(error) = ring::allowed().and_then(|()| limits::check_memlock(limits::memlock_bytes()))
@@ -126,17 +125,8 @@ fn check_owner(data_dir: &Path) -> CheckResult {
 
 fn check_file_system(data_dir: &Path) -> CheckResult {
     const SUBJECT: &str = "File system";
-    match check_exchange(data_dir) {
-        Ok(ExchangeSupport::Known(name)) => {
-            CheckResult::passed(SUBJECT, format!("{name} supports RENAME_EXCHANGE"))
-        }
-        Ok(ExchangeSupport::Unknown(name)) => CheckResult::warning(
-            SUBJECT,
-            format!(
-                "the import needs RENAME_EXCHANGE, and whether this file system ({name}) has it cannot be \
-                 told without writing; use a member with the same storage for the trial"
-            ),
-        ),
+    match check_snap_is_movable(data_dir) {
+        Ok(()) => CheckResult::passed(SUBJECT, "member/snap is not a mount point"),
         Err(error) => CheckResult::failed(SUBJECT, error),
     }
 }

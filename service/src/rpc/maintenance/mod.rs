@@ -145,6 +145,7 @@ pub(super) fn snapshot_of(replica: &Replica, leases: Leases, version: EtcdVersio
         compacted: state.compacted,
         alarms: replica.store().alarms().collect(),
         members: replica.members().members().cloned().collect(),
+        removed: Vec::new(),
         leases,
         auth: replica.auth().clone(),
         storage_version: SNAPSHOT_FILE_VERSION.to_owned(),

@@ -1,0 +1,327 @@
+//! Reads what etcd needs in order to take the place of a stopped member: the last checkpoint as etcd's database,
+//! the term and the vote, and every later entry. `docs/internals/rollback.md` has the design.
+//!
+//! No entry is applied to the store, so an entry that stops the server cannot stop a rollback. etcd applies them
+//! when it starts. However, it does not repeat all of Kontiki's checks. The users and the members are therefore
+//! followed through the log, and an entry that one of those checks rejects loses its content.
+
+use std::io;
+use std::time::Instant;
+
+use bytes::Bytes;
+use raft::{ConfChange, ConfState};
+use storage::disk::overlay::OverlayDisk;
+use storage::disk::{Disk, FileName};
+use storage::sched::Budget;
+use storage::wal::recover::Voters;
+use storage::wal::{self, Entry, EntryId, HardState};
+
+use super::export::{ExportError, HISTORY_CACHE_BYTES};
+use super::pages::PageCache;
+use super::store::OfflineStore;
+use crate::apply::authorize::AuthorizeTask;
+use crate::auth::{Auth, AuthRequest};
+use crate::checkpoint_meta::{CONF_CHANGE, IndexedConfState};
+use crate::command::{self, Command};
+use crate::membership::change::MemberProposal;
+use crate::membership::{ClusterMembers, MemberChange};
+use crate::mvcc::range::Progress;
+use crate::progress::{OnProgress, StageProgress};
+use crate::replica::{Config, Fatal, WritableStore, open};
+use crate::request::Write;
+use crate::snapshot::bbolt::contents::SnapshotMetadata;
+use crate::snapshot::bbolt::image::Image;
+use crate::snapshot::bbolt::leases;
+use crate::types::{Member, MemberId, Revision};
+
+/// The marker files of a member whose data must not become etcd's, each with the state that it records.
+const UNFIT_MARKERS: [(FileName, UnfitMember); 4] = [
+    (FileName::Quarantine, UnfitMember::Quarantined),
+    (FileName::UnverifiedRepair, UnfitMember::Unverified),
+    (FileName::UnverifiedImport, UnfitMember::Unverified),
+    (FileName::Refounded, UnfitMember::Refounded),
+];
+
+/// A state in which etcd could not safely continue as the member, because it has no such state itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnfitMember {
+    /// The index or the history is damaged.
+    #[error("its data is quarantined")]
+    Quarantined,
+    /// The member has not compared its imported or repaired data with a peer's.
+    #[error("its imported or repaired data has not been verified")]
+    Unverified,
+    /// The member has lost entries or a vote, and must not count towards a quorum.
+    #[error("it is recovering entries that it has lost")]
+    Recovering,
+    /// The member has founded a second cluster by accident.
+    #[error("it has lost its data and founded a second cluster")]
+    Refounded,
+    /// The member has joined a cluster, and has no entry yet.
+    #[error("it has not received any data")]
+    Empty,
+    /// The member's ID can never be used again.
+    #[error("it has been removed from its cluster")]
+    Removed,
+}
+
+/// The reason why a member cannot be read for a rollback.
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    /// The files are readable, but the member is in a state that etcd cannot continue.
+    #[error(transparent)]
+    Unfit(#[from] UnfitMember),
+    /// The files cannot be read.
+    #[error(transparent)]
+    Read(#[from] ExportError),
+}
+
+/// What etcd must do when it applies an entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Nothing. The entry is empty, has been rejected, or concerns only Kontiki.
+    None,
+    /// Apply this encoded [command]. A change of keys is still to be authorized, and any other has been.
+    Command(Bytes),
+    /// Make this valid change. The second field is the member afterwards, and holds only the ID after a removal.
+    Membership(MemberChange, Member),
+}
+
+/// The part of the Raft state that follows the checkpoint.
+#[derive(Debug, Default)]
+pub struct LogTail {
+    /// The term, the vote and the highest index that is known to be committed.
+    pub hard_state: HardState,
+    /// The entries after the checkpoint, with consecutive indexes.
+    pub entries: Vec<(EntryId, Action)>,
+    /// The total size of those entries in Kontiki's encoding, in bytes.
+    pub size_bytes: u64,
+}
+
+/// The state of a member, from which a rollback writes etcd's files.
+pub struct RollbackSource<'a> {
+    /// The last entry whose effect the database includes.
+    pub applied: EntryId,
+    /// The revision of the database.
+    pub revision: Revision,
+    /// The members as of `applied`.
+    pub members: ClusterMembers,
+    /// The later entries.
+    pub tail: LogTail,
+    /// The highest number of learners that the cluster has from `applied` on.
+    pub learners_max: usize,
+    /// The name of a user or role that is not valid UTF-8, if there is one from `applied` on.
+    pub non_utf8_name: Option<Vec<u8>>,
+    /// Messages about problems that the server's startup tolerates.
+    pub warnings: Vec<String>,
+    store: OfflineStore<'a>,
+    image: Image,
+    cache: PageCache,
+}
+
+impl<'a> RollbackSource<'a> {
+    /// Opens the stopped member on `disk`, which is only read. `storage_version` is the version that the database
+    /// declares, such as `3.6.0`. `nonce` is a random number, as for [`open::open`].
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`SourceError`] if the member is unfit, or if the server could not open it either.
+    pub fn open(
+        config: Config,
+        disk: &'a mut dyn Disk,
+        storage_version: &str,
+        nonce: u64,
+        now: Instant,
+        on_progress: OnProgress<'_>,
+    ) -> Result<RollbackSource<'a>, SourceError> {
+        let (config, mut disk) = prepare(config, disk)?;
+        let identity = wal::Identity { cluster: config.cluster, member: config.member };
+        on_progress(StageProgress { stage: "reading the WAL", done: 0, total: 0 });
+        let opened = open::open(config, &mut disk, None, nonce, now).map_err(ExportError::from)?;
+        if opened.replica.raft().is_recovering() || opened.replica.raft().has_lost_state() {
+            return Err(UnfitMember::Recovering.into());
+        }
+        let (applied, warnings) = (opened.replica.published(), opened.warnings.clone());
+        let log = wal::recover(&mut disk, identity, applied, Voters::Multiple).map_err(ExportError::from)?;
+        let last = log.last();
+        if last.index == 0 {
+            return Err(UnfitMember::Empty.into());
+        } else if opened.replica.members().is_removed(identity.member) {
+            return Err(UnfitMember::Removed.into());
+        }
+        // etcd begins with the configuration of the checkpoint, and does not campaign until it has applied the
+        // committed changes. It must reach the configuration in which this member has already counted votes.
+        let configured = log.conf_state.as_deref().and_then(IndexedConfState::decode);
+        let commit = log.hard_state.commit.max(configured.map_or(0, |conf| conf.index));
+        let term = log.hard_state.term.max(last.term);
+        let vote = log.hard_state.vote.filter(|_| term == log.hard_state.term);
+        let hard_state = HardState { term, vote, commit: commit.clamp(applied.index, last.index) };
+
+        let store = OfflineStore::new(opened.into_store(), disk);
+        let mut source = RollbackSource::at_checkpoint(store, applied, storage_version, on_progress)?;
+        source.follow(hard_state, log.entries).map_err(ExportError::Read)?;
+        Ok(RollbackSource { warnings, ..source })
+    }
+
+    /// Reads only the last checkpoint, which is possible while the member is running. The result has no log and
+    /// no position, and is good only for checks. The member may delete what is being read, so an error can be
+    /// temporary.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`SourceError`] if the member is unfit, or if its checkpoint cannot be read.
+    pub fn preview(
+        config: Config,
+        disk: &'a mut dyn Disk,
+        storage_version: &str,
+        on_progress: OnProgress<'_>,
+    ) -> Result<RollbackSource<'a>, SourceError> {
+        let (config, mut disk) = prepare(config, disk)?;
+        let store = open::open_checkpoint(&config, &mut disk).map_err(ExportError::from)?;
+        let store = OfflineStore::new(store, disk);
+        Ok(RollbackSource::at_checkpoint(store, EntryId::default(), storage_version, on_progress)?)
+    }
+
+    fn at_checkpoint(
+        mut store: OfflineStore<'a>,
+        applied: EntryId,
+        storage_version: &str,
+        on_progress: OnProgress<'_>,
+    ) -> Result<RollbackSource<'a>, ExportError> {
+        let (state, members) = (store.store.published_state(), store.store.members().clone());
+        let metadata = SnapshotMetadata {
+            applied,
+            conf_state: conf_state(&members),
+            compacted: state.compacted,
+            leases: store.retry(|store| leases::read_all(&store.view()))?,
+            alarms: store.store.alarms().collect(),
+            members: members.members().cloned().collect(),
+            removed: members.removed().collect(),
+            auth: store.store.auth().clone(),
+            storage_version: storage_version.to_owned(),
+        };
+        let mut names = metadata.auth.users.keys().chain(metadata.auth.roles.keys());
+        let non_utf8_name = names.find(|name| str::from_utf8(name).is_err()).cloned();
+        let (mut image, mut cache) = (Image::new(metadata, state.revision), PageCache::default());
+        store.count_pages(&mut image, &mut cache, on_progress)?;
+        Ok(RollbackSource {
+            applied,
+            revision: state.revision,
+            learners_max: conf_state(&members).learners.len(),
+            members,
+            tail: LogTail::default(),
+            non_utf8_name,
+            warnings: Vec::new(),
+            store,
+            image,
+            cache,
+        })
+    }
+
+    /// Decides the action of each entry after the checkpoint.
+    fn follow(&mut self, hard_state: HardState, entries: Vec<Entry>) -> Result<(), Fatal> {
+        let (mut auth, mut members) = (self.store.store.auth().clone(), self.members.clone());
+        self.tail.hard_state = hard_state;
+        for entry in entries {
+            let undecodable = || Fatal::UndecodableEntry(entry.index);
+            let action = if entry.kind == CONF_CHANGE {
+                let change = ConfChange::decode(&entry.data).map_err(|_| undecodable())?;
+                let action =
+                    membership_action(&mut members, MemberProposal::decode(&change).ok_or_else(undecodable)?);
+                self.learners_max = self.learners_max.max(conf_state(&members).learners.len());
+                action
+            } else if entry.data.is_empty() {
+                Action::None
+            } else {
+                let command = command::decode(&entry.data).map_err(|_| undecodable())?;
+                let is_rejected = is_rejected(&self.store.store, &mut auth, &command);
+                if let Write::Auth(AuthRequest::UserAdd(name, ..) | AuthRequest::RoleAdd(name)) =
+                    command.write
+                    && !is_rejected
+                    && str::from_utf8(name).is_err()
+                {
+                    self.non_utf8_name = Some(name.to_vec());
+                }
+                if is_rejected { Action::None } else { Action::Command(entry.data.clone()) }
+            };
+            self.tail.size_bytes += entry.data.len() as u64;
+            self.tail.entries.push((entry.id(), action));
+        }
+        Ok(())
+    }
+
+    /// Returns the voters and learners as of [`RollbackSource::applied`].
+    pub fn conf_state(&self) -> ConfState {
+        conf_state(&self.members)
+    }
+
+    /// Returns the size of etcd's database, in bytes.
+    pub fn database_bytes(&self) -> u64 {
+        self.image.encoded_len()
+    }
+
+    /// Writes etcd's database to `out`, without the hash that a snapshot file has. It can be called only once.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`ExportError`] if a record is damaged or if writing fails. `out` is then incomplete.
+    pub fn write_database(
+        &mut self,
+        out: &mut dyn io::Write,
+        on_progress: OnProgress<'_>,
+    ) -> Result<(), ExportError> {
+        self.store.write_pages(&mut self.image, &mut self.cache, "writing etcd's database", out, on_progress)
+    }
+}
+
+/// Checks the marker files, and returns the settings and the disk with which to open the member.
+fn prepare(mut config: Config, disk: &mut dyn Disk) -> Result<(Config, OverlayDisk<'_>), SourceError> {
+    let files = disk.list().map_err(ExportError::from)?;
+    let has = |marker| files.iter().any(|(file, _)| *file == marker);
+    if let Some((_, state)) = UNFIT_MARKERS.into_iter().find(|(marker, _)| has(*marker)) {
+        return Err(state.into());
+    }
+    (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
+    Ok((config, OverlayDisk::new(disk).map_err(ExportError::from)?))
+}
+
+/// Returns the configuration that corresponds to `members`. The one in a checkpoint can be newer than its members.
+fn conf_state(members: &ClusterMembers) -> ConfState {
+    let ids = |is_learner| -> Vec<MemberId> {
+        members.members().filter(|member| member.is_learner == is_learner).map(|member| member.id).collect()
+    };
+    ConfState::new(ids(false), ids(true))
+}
+
+/// Makes the proposed change to `members` if it is valid, and returns what etcd must do about it.
+fn membership_action(members: &mut ClusterMembers, proposal: MemberProposal) -> Action {
+    let MemberProposal { change, learners_max, .. } = proposal;
+    if matches!(change, MemberChange::SetCluster { .. }) || members.check(&change, learners_max).is_err() {
+        return Action::None;
+    }
+    *members = members.with_change(&change);
+    let member = members.get(change.id()).cloned().unwrap_or(Member { id: change.id(), ..Member::default() });
+    Action::Membership(change, member)
+}
+
+/// Returns whether `command` has no effect for a reason that depends only on `auth`, and updates `auth`.
+///
+/// The permissions for keys can depend on the keys of a lease, so etcd must check them. It does so by the same rules.
+fn is_rejected(store: &WritableStore, auth: &mut Auth, command: &Command<'_>) -> bool {
+    match &command.write {
+        Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) | Write::LeaseRevoke(_) => false,
+        Write::Auth(request) => match auth.execute(command.principal, request) {
+            Ok((_, changed, _)) => {
+                *auth = changed.unwrap_or_else(|| auth.clone());
+                !request.is_change()
+            }
+            Err(_) => true,
+        },
+        write @ (Write::Compact(_) | Write::Alarm(_) | Write::LeaseGrant(_) | Write::LeaseCheckpoint(_)) => {
+            // These checks do not read the store.
+            let (view, budget) = (store.building(), &mut Budget(u32::MAX));
+            let decision = AuthorizeTask::default().advance(auth, &view, command.principal, write, budget);
+            matches!(decision, Ok(Progress::Done(Err(_))))
+        }
+    }
+}

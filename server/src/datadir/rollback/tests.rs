@@ -1,0 +1,214 @@
+//! Tests that the import reads what a rollback encodes. `import::tests` checks the states of the directory, and
+//! `tests/process/import` uses real etcd.
+
+use engine::auth::permission::{Access, Permission};
+use engine::auth::{AuthRequest, Principal};
+use engine::command::{self, RequestId};
+use engine::membership::MemberChange;
+use engine::membership::change::MemberProposal;
+use engine::offline::rollback::Action;
+use engine::request::*;
+use engine::types::{LeaseId, Member, MemberId};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use raft::ConfChange;
+
+use super::entry::{ROOT, encode};
+use super::{RollbackError, check_quota};
+use crate::datadir::import::tests::import_entry;
+
+fn bytes() -> impl Strategy<Value = &'static [u8]> {
+    select(vec![&b""[..], b"\0", b"a", b"\xffkey", &[7; 300]])
+}
+
+fn number() -> impl Strategy<Value = i64> {
+    prop_oneof![-2..3_i64, any::<i64>()]
+}
+
+fn keys() -> impl Strategy<Value = KeyRange<'static>> {
+    (bytes(), bytes()).prop_map(|(key, end)| KeyRange::new(key, end))
+}
+
+fn put() -> impl Strategy<Value = Put<'static>> {
+    (bytes(), bytes(), number(), any::<[bool; 3]>()).prop_map(|(key, value, lease, flags)| {
+        let [prev_kv, ignore_value, ignore_lease] = flags;
+        Put { key, value, lease: LeaseId(lease), prev_kv, ignore_value, ignore_lease }
+    })
+}
+
+fn delete_range() -> impl Strategy<Value = DeleteRange<'static>> {
+    (keys(), any::<bool>()).prop_map(|(keys, prev_kv)| DeleteRange { keys, prev_kv })
+}
+
+fn range() -> impl Strategy<Value = Range<'static>> {
+    let order = select(vec![SortOrder::None, SortOrder::Ascend, SortOrder::Descend]);
+    let target = select(vec![
+        SortTarget::Key,
+        SortTarget::Version,
+        SortTarget::Create,
+        SortTarget::Mod,
+        SortTarget::Value,
+    ]);
+    (keys(), vec(number(), 6), order, target, any::<[bool; 3]>()).prop_map(
+        |(keys, n, order, target, flags)| {
+            let [serializable, keys_only, count_only] = flags;
+            let filter = Filter { min_mod: n[2], max_mod: n[3], min_create: n[4], max_create: n[5] };
+            Range {
+                keys,
+                limit: n[0],
+                revision: n[1],
+                order,
+                target,
+                serializable,
+                keys_only,
+                count_only,
+                filter,
+            }
+        },
+    )
+}
+
+fn compare() -> impl Strategy<Value = Compare<'static>> {
+    use CompareResult::*;
+    let target = prop_oneof![
+        number().prop_map(CompareTarget::Version),
+        number().prop_map(CompareTarget::Create),
+        number().prop_map(CompareTarget::Mod),
+        number().prop_map(CompareTarget::Lease),
+        bytes().prop_map(CompareTarget::Value),
+        Just(CompareTarget::Unknown(9)),
+    ];
+    (keys(), select(vec![Equal, Greater, Less, NotEqual, Unknown(-3)]), target)
+        .prop_map(|(keys, result, target)| Compare { keys, result, target })
+}
+
+fn txn(op: impl Strategy<Value = Op<'static>> + Clone) -> impl Strategy<Value = Txn<'static>> {
+    (vec(compare(), 0..3), vec(op.clone(), 0..3), vec(op, 0..3)).prop_map(|(compare, success, failure)| Txn {
+        compare,
+        success,
+        failure,
+    })
+}
+
+fn op() -> BoxedStrategy<Op<'static>> {
+    prop_oneof![
+        put().prop_map(Op::Put),
+        delete_range().prop_map(Op::DeleteRange),
+        range().prop_map(Op::Range)
+    ]
+    .prop_recursive(3, 20, 3, |op| txn(op).prop_map(Op::Txn))
+    .boxed()
+}
+
+fn auth_change() -> impl Strategy<Value = AuthRequest<'static>> {
+    use AuthRequest::*;
+    let access = select(vec![Access::Read, Access::Write, Access::ReadWrite]);
+    (bytes(), bytes(), bytes(), access).prop_flat_map(|(name, second, third, access)| {
+        let permission = Permission { access, key: second.to_vec(), range_end: third.to_vec() };
+        select(vec![
+            Enable,
+            Disable,
+            UserAdd(name, second, false),
+            UserAdd(name, &[], true),
+            UserDelete(name),
+            UserChangePassword(name, second),
+            UserGrantRole(name, second),
+            UserRevokeRole(name, second),
+            RoleAdd(name),
+            RoleDelete(name),
+            RoleGrant(name, Some(permission)),
+            RoleRevoke(name, second, third),
+        ])
+    })
+}
+
+fn write() -> impl Strategy<Value = Write<'static>> {
+    let action = select(vec![AlarmAction::Activate, AlarmAction::Deactivate]);
+    let kind = select(vec![AlarmKind::NoSpace, AlarmKind::Corrupt]);
+    let checkpoint =
+        (number(), number()).prop_map(|(id, remaining)| LeaseCheckpoint { id: LeaseId(id), remaining });
+    prop_oneof![
+        put().prop_map(Write::Put),
+        delete_range().prop_map(Write::DeleteRange),
+        txn(op()).prop_map(Write::Txn),
+        (number(), any::<bool>())
+            .prop_map(|(revision, physical)| Write::Compact(Compact { revision, physical })),
+        (action, any::<u64>(), kind).prop_map(|(action, id, kind)| Write::Alarm(Alarm {
+            action,
+            member: MemberId(id),
+            kind
+        })),
+        (number(), 2..i64::MAX).prop_map(|(id, ttl)| Write::LeaseGrant(LeaseGrant { id: LeaseId(id), ttl })),
+        number().prop_map(|id| Write::LeaseRevoke(LeaseId(id))),
+        vec(checkpoint, 0..3).prop_map(Write::LeaseCheckpoint),
+        auth_change().prop_map(Write::Auth),
+    ]
+}
+
+/// Returns `write` with each read of its outermost transaction in a transaction of its own.
+fn with_nested_reads(mut write: Write<'static>) -> Write<'static> {
+    if let Write::Txn(txn) = &mut write {
+        for op in txn.success.iter_mut().chain(&mut txn.failure).filter(|op| matches!(op, Op::Range(_))) {
+            *op = Op::Txn(Txn { success: vec![op.clone()], ..Txn::default() });
+        }
+    }
+    write
+}
+
+proptest! {
+    #[test]
+    fn import_returns_the_command_that_was_encoded(
+        write in write(),
+        principal in select(vec![Principal::Anonymous, Principal::User("ann", 7), Principal::Member]),
+    ) {
+        let mut encoded = Vec::new();
+        command::encode(&mut encoded, RequestId(5), principal, &write);
+        let (kind, payload) = encode(&Action::Command(encoded.into()));
+        let entry = import_entry(kind, payload);
+        let imported = command::decode(&entry.data).unwrap();
+        let is_for_keys =
+            matches!(write, Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) | Write::LeaseRevoke(_));
+        if is_for_keys && principal != Principal::Member {
+            prop_assert_eq!(imported.principal, principal);
+        } else {
+            prop_assert!([ROOT, Principal::Member].contains(&imported.principal));
+        }
+        prop_assert_eq!(imported.write, with_nested_reads(write));
+    }
+}
+
+#[test]
+fn import_returns_the_membership_change_that_was_encoded() {
+    let (id, urls) = (MemberId(u64::MAX), vec!["http://a:1".to_owned(), "https://\"b\":2".to_owned()]);
+    let voter = Member {
+        id,
+        name: "m".into(),
+        peer_urls: urls.clone(),
+        client_urls: urls.clone(),
+        is_learner: false,
+    };
+    let learner = Member { is_learner: true, ..voter.clone() };
+    for (change, member) in [
+        (MemberChange::Add(voter.clone()), &voter),
+        (MemberChange::Add(learner.clone()), &learner),
+        (MemberChange::Promote(id), &voter),
+        (MemberChange::Update { id, peer_urls: urls.clone() }, &learner),
+        (MemberChange::Register { id, name: "m".into(), client_urls: urls.clone() }, &voter),
+        (MemberChange::Remove(id), &Member { id, ..Member::default() }),
+    ] {
+        let (kind, payload) = encode(&Action::Membership(change.clone(), member.clone()));
+        let imported = ConfChange::decode(&import_entry(kind, payload).data).unwrap();
+        assert_eq!(MemberProposal::decode(&imported).unwrap().change, change);
+    }
+}
+
+#[test]
+fn database_must_fit_into_the_quota_and_should_leave_room() {
+    const MIB: u64 = 1 << 20;
+    assert_eq!(check_quota(80 * MIB, Some(100 * MIB)).unwrap(), None);
+    assert_eq!(check_quota(u64::from(u32::MAX), None).unwrap(), None);
+    let warning = check_quota(90 * MIB, Some(100 * MIB)).unwrap().unwrap();
+    assert!(warning.ends_with(&format!("--quota-backend-bytes={}", 180 * MIB)), "{warning}");
+    assert!(matches!(check_quota(100 * MIB, Some(100 * MIB)), Err(RollbackError::Quota { .. })));
+}
