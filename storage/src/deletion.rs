@@ -1,12 +1,14 @@
-//! The only interface through which the server and its subcommands delete or reuse files that can hold user
-//! data.
+//! The only interface through which the server and its subcommands delete, replace or reuse files that can hold
+//! user data.
 //!
-//! Every function takes the [`Evidence`] that the data is no longer the last good copy, and checks that this
-//! kind of evidence can apply to the file. `cargo xtask tidy` rejects deletions anywhere else, and
-//! `docs/internals/deletion.md` lists the callers.
+//! Every function that can destroy data takes the [`Evidence`] that the data is no longer the last good copy,
+//! and checks that this kind of evidence can apply to the file. `cargo xtask tidy` rejects deletions anywhere else,
+//! and `docs/internals/deletion.md` lists the callers.
 
 use std::path::Path;
 use std::{fs, io};
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use crate::disk::{FileName, Op};
 
@@ -100,9 +102,74 @@ pub fn remove_directory(path: &Path, evidence: Evidence) -> io::Result<()> {
     fs::remove_dir_all(path)
 }
 
+/// Renames the file `from` to `to`, and thereby deletes any file at `to`. The caller syncs the directory.
+///
+/// # Errors
+///
+/// Returns the error of the system call.
+pub fn replace_file(from: &Path, to: &Path, _: Evidence) -> io::Result<()> {
+    fs::rename(from, to)
+}
+
+/// Renames the file or directory `from` to `to`, unless that would replace anything but an empty directory. The
+/// caller syncs the directory.
+///
+/// The check is atomic on every file system. On one that has neither `RENAME_NOREPLACE` nor hard links, a crash can
+/// leave an empty file at `to`.
+///
+/// # Errors
+///
+/// Returns [`io::ErrorKind::AlreadyExists`] if a file cannot be renamed because `to` exists, even as a dangling
+/// symbolic link. Otherwise it returns the error of a system call.
+pub fn rename_without_replacing(from: &Path, to: &Path) -> io::Result<()> {
+    if from.symlink_metadata()?.is_dir() {
+        // The kernel lets a directory replace only an empty one.
+        return fs::rename(from, to);
+    }
+    // File systems report a missing feature with many different errors. Any real problem recurs in the last method.
+    let is_final = |error: &io::Error| error.kind() == io::ErrorKind::AlreadyExists;
+    rename_with_flag(from, to)
+        .or_else(|error| if is_final(&error) { Err(error) } else { rename_by_link(from, to) })
+        .or_else(|error| if is_final(&error) { Err(error) } else { rename_over_placeholder(from, to) })
+}
+
+fn rename_with_flag(from: &Path, to: &Path) -> io::Result<()> {
+    Ok(renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE)?)
+}
+
+fn rename_by_link(from: &Path, to: &Path) -> io::Result<()> {
+    fs::hard_link(from, to)?;
+    // The file has its new name, and a second name that remains does no harm.
+    let _ = fs::remove_file(from);
+    Ok(())
+}
+
+/// Claims the name `to` by creating an empty file there, and then replaces that file.
+fn rename_over_placeholder(from: &Path, to: &Path) -> io::Result<()> {
+    drop(fs::File::create_new(to)?);
+    fs::rename(from, to).inspect_err(|_| _ = fs::remove_file(to))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_method_of_renaming_replaces_a_file_or_a_symbolic_link() {
+        for rename in [rename_without_replacing, rename_with_flag, rename_by_link, rename_over_placeholder] {
+            let dir = tempfile::tempdir().unwrap();
+            let [from, file, link, free] = ["from", "file", "link", "free"].map(|name| dir.path().join(name));
+            fs::write(&from, "new").unwrap();
+            fs::write(&file, "old").unwrap();
+            std::os::unix::fs::symlink(&free, &link).unwrap();
+            for taken in [&file, &link] {
+                assert_eq!(rename(&from, taken).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+            }
+            rename(&from, &free).unwrap();
+            assert_eq!([file, free].map(|path| fs::read_to_string(path).unwrap()), ["old", "new"]);
+            assert!(!from.exists());
+        }
+    }
 
     #[test]
     fn files_with_user_data_are_never_deleted_as_markers() {
