@@ -12,7 +12,8 @@ use server::datadir::DirState;
 use server::lifecycle::{DryRun, dry_run, load_config};
 use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 
-use crate::output::{print_line, printable};
+use crate::exit::success_if;
+use crate::output::{note, print_report, printable};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -41,17 +42,18 @@ pub(crate) fn run(args: CheckConfigArgs) -> Result<ExitCode, CheckConfigError> {
         Loaded::Failed(failure, _) => return Err(CheckConfigError::Invalid(failure.cause())),
         Loaded::EarlyExit(exit) => return Ok(exit.print()),
         Loaded::Help => {
-            let _ = print_line(server::config::flags::help_text());
-            return Ok(ExitCode::SUCCESS);
+            return Ok(success_if(print_report(format_args!("{}\n", server::config::flags::help_text()))));
         }
     };
     let log = Logger::open(&Options::for_terminal()).map_err(CheckConfigError::Log)?;
     let checked = dry_run(&config, &log);
     log.flush();
     let found = checked.map_err(|failure| CheckConfigError::Invalid(failure.cause()))?;
-    // The exit status is the result, whether or not anything reads the text.
-    let _ = print_line(summary(&config, &found));
-    Ok(ExitCode::SUCCESS)
+    let is_printed = print_report(summary(&config, &found));
+    for problem in &found.certificate_problems {
+        note(format_args!("error: {}", printable(problem.to_string().as_bytes())));
+    }
+    Ok(success_if(is_printed && found.certificate_problems.is_empty()))
 }
 
 fn summary(config: &Config, found: &DryRun) -> String {
@@ -75,8 +77,12 @@ fn summary(config: &Config, found: &DryRun) -> String {
     let expiry = found.first_expiry.as_ref().map(|expiry| ("Next expiry", expiry.describe(now)));
     let line = |(label, value): (&str, String)| format!("  {label:<16}{}\n", printable(value.as_bytes()));
     let rows: String = rows.into_iter().chain(expiry).map(line).collect();
+    let verdict = match found.certificate_problems.is_empty() {
+        true => "The configuration is valid.",
+        false => "A server would start, but its TLS connections would fail.",
+    };
     format!(
-        "The configuration is valid.\n\n{rows}\n\
-         This command did not try the ports, the other members, the I/O backend or the stored data."
+        "{verdict}\n\n{rows}\n\
+         This command did not try the ports, the other members, the I/O backend or the stored data.\n"
     )
 }

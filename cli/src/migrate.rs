@@ -10,7 +10,8 @@ use server::config::Loaded;
 use server::lifecycle::{CheckResult, CheckStatus, check_migration, load_config};
 use server::telemetry::logging::{Logger, OpenError, Options, redact_urls};
 
-use crate::output::{counted, print_line, printable};
+use crate::exit;
+use crate::output::{counted, print_report, printable};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -24,7 +25,9 @@ pub(crate) enum Command {
     /// Run the command on every node, with etcd's flags, ETCD_* variables or --config-file, and with
     /// its proxy variables. It checks the flags, etcd's version, the WAL, the whole database, the free
     /// space and the file system. It also contacts every member at its peer URL, and warns about HTTP
-    /// proxies. It changes nothing and takes no lock. The exit status is 0 only if no check fails.
+    /// proxies. It changes nothing and takes no lock.
+    ///
+    /// The exit status is 1 if a check fails, and otherwise 3 if one could not be made.
     #[command(verbatim_doc_comment, after_help = EXAMPLES)]
     Check(CheckArgs),
 }
@@ -42,10 +45,9 @@ pub(crate) struct CheckArgs {
 pub(crate) struct LogError(OpenError);
 
 pub(crate) fn run(Command::Check(args): Command) -> Result<ExitCode, LogError> {
-    let mut statuses = Vec::new();
-    // The exit status is the result, whether or not anything reads the text.
+    let (mut statuses, mut is_printed) = (Vec::new(), true);
     let mut report = |result: CheckResult| {
-        let _ = print_line(line(&result));
+        is_printed = is_printed && print_report(line(&result) + "\n");
         statuses.push(result.status);
     };
     match load_config([vec!["kontiki".into()], args.flags].concat()) {
@@ -61,33 +63,58 @@ pub(crate) fn run(Command::Check(args): Command) -> Result<ExitCode, LogError> {
             report(CheckResult::failed("Flags", exit.stderr.lines().next().unwrap_or_default()))
         }
         Loaded::Help => {
-            let _ = print_line(server::config::flags::help_text());
-            return Ok(ExitCode::SUCCESS);
+            return Ok(exit::success_if(print_report(format_args!(
+                "{}\n",
+                server::config::flags::help_text()
+            ))));
         }
     }
-    let _ = print_line(format_args!("\n{}", verdict(&statuses)));
-    Ok(if statuses.contains(&CheckStatus::Failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    let (text, status) = verdict(&statuses);
+    Ok(if is_printed && print_report(format_args!("\n{text}\n")) { status } else { ExitCode::FAILURE })
 }
 
 fn line(result: &CheckResult) -> String {
     let status = match result.status {
         CheckStatus::Passed => "ok",
         CheckStatus::Warning => "WARNING",
+        CheckStatus::Unchecked => "UNKNOWN",
         CheckStatus::Failed => "FAILED",
     };
     format!("{status:<9}{:<16}{}", result.subject, printable(redact_urls(&result.detail).as_bytes()))
 }
 
-fn verdict(statuses: &[CheckStatus]) -> String {
-    let count = |status| statuses.iter().filter(|found| **found == status).count() as u64;
-    match (count(CheckStatus::Failed), count(CheckStatus::Warning)) {
-        (0, 0) => "This member can be switched to Kontiki.".to_owned(),
-        (0, warnings) => {
-            format!(
-                "This member can be switched to Kontiki, but read the {} first.",
-                counted(warnings, "warning")
-            )
+/// Returns the last line of the output, and the exit status.
+fn verdict(statuses: &[CheckStatus]) -> (String, ExitCode) {
+    let worst = statuses.iter().copied().max().unwrap_or(CheckStatus::Passed);
+    let count = |noun| counted(statuses.iter().filter(|status| **status == worst).count() as u64, noun);
+    match worst {
+        CheckStatus::Passed => ("This member can be switched to Kontiki.".to_owned(), ExitCode::SUCCESS),
+        CheckStatus::Warning => (
+            format!("This member can be switched to Kontiki, but read the {} first.", count("warning")),
+            ExitCode::SUCCESS,
+        ),
+        CheckStatus::Unchecked => (
+            format!("No check failed, but {} could not be made. Check that yourself first.", count("check")),
+            ExitCode::from(exit::PARTIAL),
+        ),
+        CheckStatus::Failed => {
+            (format!("Do not switch this cluster yet: {} failed.", count("check")), ExitCode::FAILURE)
         }
-        (failures, _) => format!("Do not switch this cluster yet: {} failed.", counted(failures, "check")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use CheckStatus::*;
+
+    use super::*;
+
+    #[test]
+    fn worst_result_decides_the_exit_status() {
+        for (statuses, status) in
+            [([Warning, Passed], 0), ([Unchecked, Warning], 3), ([Failed, Unchecked], 1)]
+        {
+            assert_eq!(verdict(&statuses).1, ExitCode::from(status), "{statuses:?}");
+        }
     }
 }

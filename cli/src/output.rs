@@ -44,11 +44,16 @@ pub(crate) fn note(line: impl std::fmt::Display) {
     let _ = writeln!(io::stderr(), "{}", printable_document(&redact_urls(&line.to_string())));
 }
 
-/// Prints the report of a command whose exit status is a verdict. Returns false if the report has been lost for
-/// another reason than that its reader has gone.
+/// Prints the report of a command whose exit status does not depend on it alone. Returns what [`is_delivered`] does.
 pub(crate) fn print_report(text: impl std::fmt::Display) -> bool {
     let text = printable_document(&text.to_string());
-    let result = write!(io::stdout().lock(), "{text}").and_then(|()| io::stdout().flush());
+    is_delivered(write!(io::stdout().lock(), "{text}"))
+}
+
+/// Flushes standard output after a write that had the result `written`. Returns false, and says why, if the text has
+/// been lost for another reason than that its reader has gone.
+pub(crate) fn is_delivered(written: io::Result<()>) -> bool {
+    let result = written.and_then(|()| io::stdout().flush());
     let error = result.err().filter(|error| error.kind() != io::ErrorKind::BrokenPipe);
     error.inspect(|error| note(format_args!("error: cannot write the output: {error}"))).is_none()
 }

@@ -124,17 +124,20 @@ fn check_config_binds_no_port_and_creates_no_file() -> Result<()> {
 }
 
 #[test]
-fn check_config_warns_about_certificates_that_do_not_fit() -> Result<()> {
+fn check_config_fails_for_names_that_peers_reject_and_warns_about_those_for_clients() -> Result<()> {
     let config @ ConfigSite { https, .. } = &ConfigSite::new()?;
-    let files =
-        "--cert-file=DIR/a.crt --key-file=DIR/a.key --peer-cert-file=DIR/a.crt --peer-key-file=DIR/a.key";
-    for (host, allowed, warns) in [("localhost", "a", false), ("127.0.0.1", "b", true)] {
+    let files = "--cert-file=DIR/a.crt --key-file=DIR/a.key --peer-cert-file=DIR/a.crt \
+                 --peer-key-file=DIR/a.key --listen-peer-urls=https://127.0.0.1:1";
+    for (host, allowed) in [("localhost", "a"), ("127.0.0.1", "a"), ("localhost", "b")] {
         let flags =
             format!("{files} --advertise-client-urls=https://{host}:1 --peer-cert-allowed-cn={allowed}");
         let (code, text) = config.run(&["check-config"], &format!("{https} {flags}"))?;
-        let found =
-            ["does not cover an advertised URL", "excludes this member"].map(|part| text.contains(part));
-        assert!(code == Some(0) && found == [warns; 2], "check-config {flags} printed:\n{text}");
+        let (warns, fails) = (host != "localhost", allowed != "a");
+        let found = ["does not cover an advertised URL", "reject CN=a"].map(|part| text.contains(part));
+        assert!(
+            code == Some(fails.into()) && found == [warns, fails],
+            "check-config {flags} printed:\n{text}"
+        );
     }
     Ok(())
 }

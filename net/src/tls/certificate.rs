@@ -31,8 +31,10 @@ const ANY_PURPOSE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.37.0"
 
 /// The side of a connection that a certificate must be allowed to authenticate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub enum Purpose {
+    /// The side that opens the connection.
     Client,
+    /// The side that accepts the connection.
     Server,
 }
 
@@ -143,6 +145,11 @@ impl Certificate {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// Returns whether `now` is within the validity period.
+    pub(super) fn is_valid_at(&self, now: UnixTime) -> bool {
+        (self.not_before..=self.not_after).contains(&now)
     }
 
     /// Checks that the certificate may be part of a chain for `purpose` at the time `now`.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
+use std::time::Duration;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -14,9 +15,13 @@ use x509_cert::der::Decode;
 
 use super::certificate::X509;
 
-/// The serial numbers of revoked certificates, without leading zero bytes.
+/// The revocation lists of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Crl(BTreeSet<Vec<u8>>);
+pub struct Crl {
+    /// The serial numbers of revoked certificates, without leading zero bytes.
+    serials: BTreeSet<Vec<u8>>,
+    next_update: Option<Duration>,
+}
 
 /// An error from parsing a CRL or checking a certificate against it. The texts follow Go and etcd.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,26 +50,33 @@ impl Crl {
         let sections = sections.map_err(|error| malformed(&error))?;
         let lists =
             if sections.is_empty() { vec![file] } else { sections.iter().map(AsRef::as_ref).collect() };
-        let mut serials = BTreeSet::new();
+        let (mut serials, mut next_updates) = (BTreeSet::new(), Vec::new());
         for list in lists {
             let list = CertificateList::<Raw>::from_der(list).map_err(|error| malformed(&error))?;
+            next_updates.extend(list.tbs_cert_list.next_update.map(|time| time.to_unix_duration()));
             let revoked = list.tbs_cert_list.revoked_certificates.unwrap_or_default();
             serials.extend(revoked.iter().map(|entry| strip_leading_zeros(entry.serial_number.as_bytes())));
         }
-        Ok(Crl(serials))
+        Ok(Crl { serials, next_update: next_updates.into_iter().min() })
     }
 
-    /// Fails with etcd's error text if any certificate in `chain` is revoked. A certificate that cannot be
-    /// parsed also fails, because its serial number is unknown.
-    pub(super) fn check<'a>(
-        &self,
-        chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
-    ) -> Result<(), CrlError> {
+    /// Returns the time since the Unix epoch at which the first of the lists expires. It still applies afterwards.
+    pub fn next_update(&self) -> Option<Duration> {
+        self.next_update
+    }
+
+    /// Checks that no certificate in `chain` is revoked.
+    ///
+    /// # Errors
+    ///
+    /// Fails with etcd's error text if one is. A certificate that cannot be parsed also fails, because its serial
+    /// number is unknown.
+    pub fn check<'a>(&self, chain: impl IntoIterator<Item = &'a CertificateDer<'a>>) -> Result<(), CrlError> {
         for certificate in chain {
             let certificate = X509::from_der(certificate)
                 .map_err(|error| CrlError::MalformedCertificate(error.to_string()))?;
             let serial = strip_leading_zeros(certificate.tbs_certificate().serial_number().as_bytes());
-            if self.0.contains(&serial) {
+            if self.serials.contains(&serial) {
                 return Err(CrlError::SerialRevoked(hex(&serial)));
             }
         }

@@ -8,7 +8,7 @@
 //! [`protocol`] selects versions and cipher suites, [`identity`] and [`crl`] parse the files, and [`names`]
 //! extracts the names from a certificate. [`trust`] verifies chains, and [`verifier`] adds etcd's checks of
 //! client certificates. [`server`] and [`client`] combine these into configurations for accepting and opening
-//! connections.
+//! connections. [`own_chain`] applies the same rules to a member's own certificates.
 //!
 //! The cryptography provider is `ring`, because it builds in seconds and needs only a C compiler. As a
 //! result, post-quantum key exchange is not supported, and `ecdsa` has to add P-521 and SHA-512.
@@ -24,6 +24,7 @@ pub mod expiry;
 pub mod identity;
 mod limits;
 pub mod names;
+pub mod own_chain;
 pub mod protocol;
 pub mod rejection;
 pub mod server;

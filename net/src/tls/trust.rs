@@ -49,6 +49,11 @@ impl TrustStore {
         self.certificates.is_empty()
     }
 
+    /// Returns whether `now` is within the validity period of any trusted certificate.
+    pub fn has_valid_at(&self, now: UnixTime) -> bool {
+        self.certificates.iter().any(|certificate| certificate.is_valid_at(now))
+    }
+
     /// Returns the subjects of the trusted certificates, from which a client selects its own certificate.
     pub(super) fn subjects(&self) -> Vec<DistinguishedName> {
         self.anchors.iter().map(|anchor| DistinguishedName::in_sequence(&anchor.subject)).collect()

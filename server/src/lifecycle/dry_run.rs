@@ -6,11 +6,10 @@ use std::path::Path;
 
 use net::gocompat::url::Scheme;
 use net::tls::expiry::CertificateExpiry;
-use net::tls::names::CertNames;
 use rustix::fs::{Access, access};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::UnixTime;
 
+use super::certificate_check::{self, CertificateProblem};
 use super::error::RunError;
 use super::listeners::resolve;
 use super::startup::{check_host, inspect_data_dir, load_jwt, load_tls};
@@ -21,13 +20,15 @@ use crate::datadir::{DirState, check_no_member_below, member_dir};
 use crate::telemetry::logging::{Logger, Output};
 use crate::tls::ExpiryLog;
 
-/// The result of [`dry_run`] for a valid configuration.
+/// The result of [`dry_run`] for a configuration with which a member would start.
 #[derive(Debug)]
 pub struct DryRun {
     /// The contents of the data directory.
     pub state: DirState,
     /// The configured certificate that expires first, if there is one.
     pub first_expiry: Option<CertificateExpiry>,
+    /// The reasons why TLS connections would fail. They do not prevent a start.
+    pub certificate_problems: Vec<CertificateProblem>,
 }
 
 /// Checks whether a member could start with `config`. Warnings are written to `log`.
@@ -65,7 +66,8 @@ fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {
         }
     }
     ExpiryLog::default().observe(UnixTime::now().as_secs(), &expiries, log);
-    warn_about_names(config, log);
+    let is_new = matches!(state, DirState::Fresh | DirState::Unfinished);
+    let certificate_problems = certificate_check::check(config, is_new, UnixTime::now(), log);
     load_jwt(config, log)?;
     let (clients, peers) = (&config.listen_client_urls, &config.listen_peer_urls);
     for url in
@@ -75,7 +77,7 @@ fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {
             resolve(url)?;
         }
     }
-    if matches!(state, DirState::Fresh | DirState::Unfinished) {
+    if is_new {
         check_cluster_flags(config, log).map_err(RunError::Bootstrap)?;
         if config.initial_cluster_state == ClusterState::New {
             check_no_member_below(&config.data_dir).map_err(RunError::data_dir)?;
@@ -86,41 +88,9 @@ fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {
     }
     Ok(DryRun {
         state,
+        certificate_problems,
         first_expiry: expiries.into_iter().min_by_key(|expiry| expiry.not_after_unix_seconds),
     })
-}
-
-/// Warns if clients or peers are likely to reject the names in the member's certificates. These are not errors,
-/// because a proxy may present another certificate, and the other members may allow other names.
-fn warn_about_names(config: &Config, log: &Logger) {
-    let peer = &config.peer_tls;
-    for (file, urls) in [
-        (&config.client_tls.cert_file, &config.advertise_client_urls),
-        (&peer.cert_file, &config.initial_advertise_peer_urls),
-    ] {
-        let Ok(certificate) = CertificateDer::from_pem_file(file) else { continue };
-        let names = CertNames::of(&certificate);
-        for url in urls.iter().filter(|url| url.scheme() == Scheme::Https) {
-            if let Ok(host) = ServerName::try_from(url.host())
-                && let Err(error) = names.check_host(&host)
-            {
-                log.warn(
-                    "the certificate does not cover an advertised URL; add the host to its alternative names",
-                    &[("file", file), ("error", &error.to_string())],
-                );
-            }
-        }
-    }
-    let file = if peer.client_cert_file.is_empty() { &peer.cert_file } else { &peer.client_cert_file };
-    if let Ok(certificate) = CertificateDer::from_pem_file(file)
-        && let Err(error) = peer.allowed.check(&certificate)
-    {
-        log.warn(
-            "--peer-cert-allowed-cn or --peer-cert-allowed-hostname excludes this member's own certificate, so \
-             members with the same flag will reject it",
-            &[("file", file), ("common-name", &error.names.common_name)],
-        );
-    }
 }
 
 /// Checks that `path` can be written, or could be created together with its parents. At most `created_max`

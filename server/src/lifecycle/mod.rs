@@ -15,6 +15,7 @@
 //! peers can repair re-executes itself; see `crate::damage`.
 
 mod bus_error;
+mod certificate_check;
 mod certificates;
 mod dry_run;
 mod error;
@@ -46,6 +47,7 @@ use crate::config::{self, Config, HostInfo, Loaded};
 use crate::datadir::member_dir;
 pub use crate::runtime::random;
 use crate::telemetry::logging::Logger;
+pub use certificate_check::CertificateProblem;
 pub use dry_run::{DryRun, dry_run};
 use error::RunError;
 pub use migrate_check::{CheckResult, CheckStatus, ReportCheck, check_migration};

@@ -85,6 +85,7 @@ fn expired_certificate_is_reported_until_it_is_replaced(binary: &Binary) -> Resu
             .args(["--key-file", &path("server.key")])
             .args(["--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://127.0.0.1:1"])
             .output()?;
+        assert_eq!(check.status.code(), Some(is_expired.into()), "{check:?}");
         for output in [status, check] {
             let expected = format!("{file} (CN=s) {phrase}");
             assert!(String::from_utf8_lossy(&output.stdout).contains(&expected), "{output:?}");

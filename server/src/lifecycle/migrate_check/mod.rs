@@ -12,11 +12,13 @@ mod report;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use net::tls::expiry::ExpiryState;
+use rustls::pki_types::UnixTime;
 use tuning::probe::{limits, ring};
 use tuning::profile::IoBackendKind;
 
 pub use self::report::{CheckResult, CheckStatus, ReportCheck};
-use super::dry_run::dry_run;
+use super::dry_run::{DryRun, dry_run};
 use super::error::RunError;
 use super::settings::apply_limits;
 use crate::config::Config;
@@ -44,7 +46,13 @@ pub fn check_migration(config: &Config, log: &Logger, report: ReportCheck<'_>) {
     if !is_etcd {
         return;
     }
-    report(check_flags(config, log));
+    match dry_run(config, log) {
+        Ok(found) => {
+            report(check_flags(config));
+            check_certificates(&found, report);
+        }
+        Err(failure) => report(CheckResult::failed("Flags", failure.cause())),
+    }
     report(check_owner(&config.data_dir));
     report(check_file_system(&config.data_dir));
     if let Some(manager) = manager_of(&config.data_dir) {
@@ -88,11 +96,22 @@ fn check_directory(config: &Config) -> CheckResult {
     CheckResult::failed(SUBJECT, problem)
 }
 
-fn check_flags(config: &Config, log: &Logger) -> CheckResult {
-    const SUBJECT: &str = "Flags";
-    if let Err(failure) = dry_run(config, log) {
-        return CheckResult::failed(SUBJECT, failure.cause());
+/// etcd's open connections outlive its certificates, but the switch makes new ones.
+fn check_certificates(found: &DryRun, report: ReportCheck<'_>) {
+    const SUBJECT: &str = "Certificates";
+    let (problems, now) = (&found.certificate_problems, UnixTime::now().as_secs());
+    problems.iter().for_each(|problem| report(CheckResult::failed(SUBJECT, problem)));
+    if let Some(expiry) = found.first_expiry.as_ref().filter(|_| problems.is_empty()) {
+        report(match expiry.state(now) {
+            ExpiryState::Valid => CheckResult::passed(SUBJECT, expiry.describe(now)),
+            _ => CheckResult::warning(SUBJECT, expiry.describe(now)),
+        });
     }
+}
+
+/// Makes the checks of the flags that `dry_run` leaves out.
+fn check_flags(config: &Config) -> CheckResult {
+    const SUBJECT: &str = "Flags";
     if config.force_new_cluster {
         return CheckResult::failed(SUBJECT, "--force-new-cluster would remove the other members; remove it");
     }
@@ -182,7 +201,7 @@ fn check_database(config: &Config, preview: &ImportPreview, report: ReportCheck<
         report(CheckResult::warning(SUBJECT, detail));
     }
     report(match preview.check_space(summary.size_bytes) {
-        Ok((needed, false)) => CheckResult::warning(
+        Ok((needed, false)) => CheckResult::unchecked(
             "Free space",
             format!(
                 "the import needs about {} MiB, and the file system does not report its free space",

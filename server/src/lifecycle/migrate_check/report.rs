@@ -9,6 +9,8 @@ pub enum CheckStatus {
     Passed,
     /// The operator must decide whether the finding matters.
     Warning,
+    /// The check could not be made.
+    Unchecked,
     /// The member must not be switched.
     Failed,
 }
@@ -31,6 +33,10 @@ impl CheckResult {
 
     pub(super) fn warning(subject: &'static str, detail: impl Display) -> CheckResult {
         CheckResult { subject, status: CheckStatus::Warning, detail: detail.to_string() }
+    }
+
+    pub(super) fn unchecked(subject: &'static str, detail: impl Display) -> CheckResult {
+        CheckResult { subject, status: CheckStatus::Unchecked, detail: detail.to_string() }
     }
 
     /// Creates the result of a check that has failed.
