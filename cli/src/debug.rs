@@ -4,10 +4,9 @@
 //! most when members are down. Secrets are removed by the members (`/status/config`), so none reach this
 //! command. etcd has no such endpoint, and its configuration is therefore left out.
 
-use std::fs::OpenOptions;
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
 
@@ -23,7 +22,9 @@ use service::http::status::{CONFIG_PATH, DATA_PATH};
 
 use crate::cluster::{advertised_endpoints, http_failure};
 use crate::connection::{ConnectionArgs, ConnectionError};
-use crate::output::{note, print_line, printable, size};
+use crate::exit;
+use crate::new_file::{NewFile, NewFileError, remove_if_interrupted};
+use crate::output::{counted, note, print_report, printable, size};
 
 pub(crate) const EXAMPLES: &str = "\
 Example:
@@ -48,7 +49,7 @@ pub(crate) enum Command {
     /// The archive holds the member list, the host checks of `kontiki tune check`, and each member's
     /// version, Raft status, metrics, status report and configuration without secrets. It contains
     /// key prefixes and client addresses, but no values. Parts that cannot be fetched are listed
-    /// and left out. The exit status is 1 if no member answered.
+    /// and left out. The exit status is then 3, or 1 if no member answered.
     #[command(verbatim_doc_comment, after_help = EXAMPLES)]
     Bundle(BundleArgs),
 }
@@ -58,6 +59,10 @@ pub(crate) struct BundleArgs {
     /// File to create [default: kontiki-debug-TIME.tar.gz]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
+
+    /// Replace the file if it already exists
+    #[arg(long)]
+    overwrite: bool,
 
     /// Directory whose disk the host checks examine
     #[arg(long, value_name = "DIR", default_value = ".")]
@@ -74,8 +79,8 @@ pub(crate) enum BundleError {
     Connection(#[from] ConnectionError),
     #[error(transparent)]
     Client(#[from] client::Error),
-    #[error("cannot write {0}: {1}; choose another file with --output")]
-    Write(PathBuf, io::Error),
+    #[error(transparent)]
+    Output(#[from] NewFileError),
 }
 
 /// The reason why a file is missing from the archive.
@@ -107,6 +112,17 @@ struct Part {
     contents: Result<Vec<u8>, Missing>,
 }
 
+impl Part {
+    /// Returns whether the part exists but could not be fetched. etcd has no status report and no configuration.
+    fn has_failed(&self) -> bool {
+        match &self.contents {
+            Ok(_) => false,
+            Err(Missing::NotFound(path)) => ![DATA_PATH, CONFIG_PATH].contains(&path.as_str()),
+            Err(_) => true,
+        }
+    }
+}
+
 /// The files and errors from one endpoint.
 struct Collected {
     endpoint: Endpoint,
@@ -119,6 +135,9 @@ pub(crate) fn run(Command::Bundle(args): Command) -> Result<ExitCode, BundleErro
     let client = args.connection.client()?;
     let now = jiff::Timestamp::now();
     let name = format!("kontiki-debug-{}", now.strftime("%Y%m%dT%H%M%SZ"));
+    let path = args.output.unwrap_or_else(|| format!("{name}.tar.gz").into());
+    let archive = NewFile::create(&path, args.overwrite)?;
+    remove_if_interrupted(vec![archive.temporary_path()]);
     let mut parts = block_on(async { Ok::<_, client::Error>(collect_cluster(&client).await) })?;
     let has_answer = parts.iter().any(|part| part.contents.is_ok());
     parts.push(Part {
@@ -132,14 +151,18 @@ pub(crate) fn run(Command::Bundle(args): Command) -> Result<ExitCode, BundleErro
         path: "README.txt".into(),
         contents: Ok(format!("Collected at {now:.0}.\n\n{listing}\n").into()),
     });
-    let path = args.output.unwrap_or_else(|| format!("{name}.tar.gz").into());
-    write_archive(&path, &name, now, &parts).map_err(|error| BundleError::Write(path.clone(), error))?;
-    // The archive is complete, whether or not anything reads the listing.
-    let _ = print_line(format_args!("Wrote {}:\n\n{listing}", path.display()));
+    write_archive(archive.file(), &name, now, &parts).map_err(|error| archive.error(error))?;
+    archive.finish()?;
+    let is_printed = print_report(format_args!("Wrote {}:\n\n{listing}\n", path.display()));
     if !has_answer {
         note("error: no member answered, so the bundle describes only this host; check --endpoints");
+        return Ok(ExitCode::FAILURE);
     }
-    Ok(if has_answer { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let failed = parts.iter().filter(|part| part.has_failed()).count() as u64;
+    if failed > 0 {
+        note(format_args!("warning: the bundle lacks {}; its README.txt says why", counted(failed, "part")));
+    }
+    Ok(exit::complete_if(is_printed && failed == 0))
 }
 
 /// Collects from the client's endpoints, and then from the members that they list and that have not answered yet.
@@ -269,8 +292,8 @@ fn listing(parts: &[Part]) -> String {
     if missing.is_empty() { present } else { format!("{present}\nNot collected:\n{missing}") }
 }
 
-/// Creates the archive at `path`, which only its owner may read. All files are in the directory `root`.
-fn write_archive(path: &Path, root: &str, now: jiff::Timestamp, parts: &[Part]) -> io::Result<()> {
+/// Writes the archive to `file`. All files are in the directory `root`.
+fn write_archive(mut file: &File, root: &str, now: jiff::Timestamp, parts: &[Part]) -> io::Result<()> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for part in parts {
         let Ok(contents) = &part.contents else { continue };
@@ -283,7 +306,7 @@ fn write_archive(path: &Path, root: &str, now: jiff::Timestamp, parts: &[Part]) 
         archive.append_data(&mut header, format!("{root}/{}", part.path), &contents[..])?;
     }
     let compressed = archive.into_inner()?.finish()?;
-    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(&compressed)
+    file.write_all(&compressed)
 }
 
 #[cfg(test)]

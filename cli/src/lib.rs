@@ -58,6 +58,7 @@ mod kubernetes;
 mod kv;
 mod man;
 mod migrate;
+mod new_file;
 mod output;
 mod status;
 mod top;
@@ -187,6 +188,8 @@ enum Command {
     /// One endpoint is enough to find all members. The rates are their sum, averaged over the last
     /// five seconds, and are estimates under load. If authentication is enabled, the command needs
     /// the root role. It does not work with etcd. Press q to quit.
+    ///
+    /// The exit status of a single report is 3 if it lacks a member.
     #[command(verbatim_doc_comment, after_help = top::EXAMPLES)]
     Top(top::TopArgs),
 
@@ -198,8 +201,10 @@ enum Command {
     ///
     /// The command reads the flags, the ETCD_* variables or --config-file as a server would. It also
     /// checks the TLS files, the data directory and the initial cluster. It binds no port, contacts no
-    /// member and creates no file. Run it as the server's user. The exit status is 0 only if the
-    /// checks pass.
+    /// member and creates no file. Run it as the server's user.
+    ///
+    /// The exit status is 1 if a server would not start, or if it would start with a certificate
+    /// that is not valid now or that its peers would reject.
     #[command(verbatim_doc_comment, after_help = check_config::EXAMPLES)]
     CheckConfig(check_config::CheckConfigArgs),
 
@@ -227,7 +232,8 @@ enum Command {
     ///
     /// It does not start if an alarm is active, if the prefix has keys, or if its writes would come
     /// close to the quota. Without --rate, it stops early instead. The exit status is 1 if a request
-    /// failed or the server could not sustain the rate.
+    /// failed or the server could not sustain the rate. It is 3 if the measurement ended early, or if
+    /// the keys could not be deleted after it.
     #[command(verbatim_doc_comment, after_help = bench::EXAMPLES)]
     Bench(bench::BenchArgs),
 
@@ -259,8 +265,9 @@ pub fn is_command(args: &[OsString]) -> bool {
 
 /// Runs the subcommand that `args` names, or prints the help that it requests, and returns the exit status.
 ///
-/// The first element of `args` is the program name. The status is 0 on success, 1 if the command fails, and
-/// 2 for a usage error. Results and help go to standard output, and errors go to standard error.
+/// The first element of `args` is the program name. The status is 0 if everything was done, 1 if the command
+/// fails, 2 for a usage error, and 3 for a partial result. Results and help go to standard output, and errors go
+/// to standard error.
 pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
     let args = flag_order::command_first(args.into_iter().map(Into::into).collect(), &Cli::command());
     if let Some(name) = args.get(1).and_then(|name| name.to_str()).filter(|name| ETCD_PROXIES.contains(name))
@@ -304,15 +311,12 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
             ExitCode::from(2)
         }
         // clap also represents a request for help as an error, with exit status 0.
-        Err(help) => {
-            let _ = help.print();
-            ExitCode::SUCCESS
-        }
+        Err(help) => exit::success_if(output::is_delivered(help.print())),
     }
 }
 
 fn parse(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Command, clap::Error> {
-    let after_help = format!("{EXAMPLES}\n\n{}", server::config::flags::help_text());
+    let after_help = format!("{EXAMPLES}\n\n{}\n\n{}", exit::HELP, server::config::flags::help_text());
     let matches = Cli::command().after_help(after_help).try_get_matches_from(args)?;
     Ok(Cli::from_arg_matches(&matches)?.command)
 }
@@ -322,6 +326,7 @@ fn print_completion(shell: Shell) -> Result<ExitCode, CommandError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "kontiki", &mut script);
     io::stdout().write_all(&script)?;
+    io::stdout().flush()?;
     Ok(ExitCode::SUCCESS)
 }
 

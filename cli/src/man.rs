@@ -3,7 +3,8 @@
 //! The pages are generated from the same definitions as `--help`. There is one for each command, and
 //! `kontiki.1` also lists the server flags.
 
-use std::path::{Path, PathBuf};
+use std::io::Write;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::{fs, io};
 
@@ -12,9 +13,15 @@ use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
 use server::config::flags;
 
+use crate::exit;
+use crate::new_file::{NewFile, NewFileError};
+
 pub(crate) const EXAMPLES: &str = "\
 Example:
   kontiki man /usr/local/share/man/man1";
+
+/// The permissions of a page, before the umask is applied.
+const PAGE_MODE: u32 = 0o666;
 
 /// The arguments of `kontiki man`.
 #[derive(Debug, Args)]
@@ -22,28 +29,32 @@ pub(crate) struct ManArgs {
     /// The directory for the pages. It is created if it does not exist.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-}
 
-/// The pages could not be written.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot write the manual pages to {}: {source}", dir.display())]
-pub(crate) struct ManError {
-    dir: PathBuf,
-    source: io::Error,
+    /// Replace pages that already exist
+    #[arg(long)]
+    overwrite: bool,
 }
 
 /// Writes the pages of `program` and of all its subcommands.
-pub(crate) fn run(args: ManArgs, program: Command) -> Result<ExitCode, ManError> {
+pub(crate) fn run(args: ManArgs, program: Command) -> Result<ExitCode, NewFileError> {
     let mut program = program.disable_help_subcommand(true);
     program.build();
-    fs::create_dir_all(&args.dir)
-        .and_then(|()| write_pages(&program, &args.dir, &server_flags()))
-        .map_err(|source| ManError { dir: args.dir, source })?;
+    let mut pages = Vec::new();
+    render_pages(&program, &main_appendix(), &mut pages)
+        .and_then(|()| fs::create_dir_all(&args.dir))
+        .map_err(|error| NewFileError::Write(args.dir.clone(), error))?;
+    pages.iter().try_for_each(|(name, _)| NewFile::check(&args.dir.join(name), args.overwrite))?;
+    for (name, page) in pages {
+        let new = NewFile::with_mode(&args.dir.join(name), args.overwrite, PAGE_MODE)?;
+        new.file().write_all(&page).map_err(|error| new.error(error))?;
+        new.finish()?;
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the page of `command`, which ends with `appendix`, and the pages of its subcommands.
-fn write_pages(command: &Command, dir: &Path, appendix: &Roff) -> io::Result<()> {
+/// Adds the file name and the text of the page of `command`, which ends with `appendix`, to `pages`. The pages of
+/// its subcommands follow.
+fn render_pages(command: &Command, appendix: &Roff, pages: &mut Vec<(String, Vec<u8>)>) -> io::Result<()> {
     // clap_mangen would join the lines of the examples into one paragraph.
     let man = Man::new(command.clone().after_help(None::<&str>))
         .date(server::version::KONTIKI)
@@ -61,15 +72,20 @@ fn write_pages(command: &Command, dir: &Path, appendix: &Roff) -> io::Result<()>
     man.render(&mut page)?;
     examples.to_writer(&mut page)?;
     appendix.to_writer(&mut page)?;
-    fs::write(dir.join(man.get_filename()), page)?;
+    pages.push((man.get_filename(), page));
     let mut subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
-    subcommands.try_for_each(|subcommand| write_pages(subcommand, dir, &Roff::new()))
+    subcommands.try_for_each(|subcommand| render_pages(subcommand, &Roff::new(), pages))
 }
 
-/// Returns the section about the server flags. It relies on the layout of their help, which is etcd's: a
-/// title ends with a colon, a flag is indented by two spaces, and its description by more.
-fn server_flags() -> Roff {
+/// Returns the sections about the exit status and the server flags. It relies on the layout of the flags' help,
+/// which is etcd's: a title ends with a colon, a flag is indented by two spaces, and its description by more.
+fn main_appendix() -> Roff {
     let mut roff = Roff::new();
+    roff.control("SH", ["EXIT STATUS"]).control("nf", []);
+    for line in exit::HELP.lines() {
+        roff.text([roman(line)]);
+    }
+    roff.control("fi", []);
     roff.control("SH", ["SERVER FLAGS"]);
     let help = flags::help_text();
     for paragraph in help.split("\n\n").skip(1) {
@@ -93,6 +109,18 @@ fn server_flags() -> Roff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_existing_page_stops_the_command_before_it_writes_any() {
+        let dir = tempfile::tempdir().unwrap();
+        let (page, args) =
+            (dir.path().join("kontiki-man.1"), ["kontiki", "man", dir.path().to_str().unwrap()]);
+        fs::write(&page, "mine").unwrap();
+        assert_eq!(crate::run(args), ExitCode::FAILURE);
+        assert_eq!((fs::read(&page).unwrap(), fs::read_dir(&dir).unwrap().count()), (b"mine".into(), 1));
+        assert_eq!(crate::run(args.into_iter().chain(["--overwrite"])), ExitCode::SUCCESS);
+        assert_ne!(fs::read(&page).unwrap(), b"mine");
+    }
 
     #[test]
     fn pages_cover_nested_commands_and_every_server_flag() {

@@ -75,7 +75,8 @@ fn examples_of_subcommands_are_valid_command_lines() {
 fn main_help_lists_the_commands_before_the_server_flags() {
     for line in ["--help", "-h", "help"] {
         let help = help(line);
-        let parts = ["\n  utl ", "\n  tune ", "\n  bench ", "\n  --name ", "\n  --unsafe-no-fsync "];
+        let parts =
+            ["\n  utl ", "\n  tune ", "\n  bench ", exit::HELP, "\n  --name ", "\n  --unsafe-no-fsync "];
         assert!(parts.map(|part| help.find(part).expect(part)).is_sorted(), "{help}");
     }
 }
@@ -101,8 +102,8 @@ const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p kontiki-cli command_re
 fn command_reference() -> String {
     let mut page = format!(
         "# Commands\n\n<!-- This page is generated. To update it, run: {UPDATE_COMMAND} -->\n\n\
-         Without a command, `kontiki` starts the server; see [Server flags](flags.md).\n\
-         A command exits with status 0 on success, 1 on failure, and 2 for a usage error.\n"
+         Without a command, `kontiki` starts the server; see [Server flags](flags.md).\n\n```text\n{}\n```\n",
+        exit::HELP
     );
     for (path, _) in all_commands().into_iter().skip(1) {
         let help = help(&format!("{path} --help"));

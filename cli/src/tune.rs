@@ -11,7 +11,8 @@ use clap::Subcommand;
 use tuning::check;
 use tuning::disk::{self, Grade};
 
-use crate::output::print_report;
+use crate::exit;
+use crate::output::{note, print_report};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -21,11 +22,15 @@ Examples:
 /// How long `tune disk` writes to the disk. The help text states this value.
 const DISK_TEST_DURATION: Duration = Duration::from_secs(10);
 
+/// The directories below which the kernel shows the settings that `tune check` reads.
+const KERNEL_DIRS: [&str; 2] = ["/proc/self", "/sys/devices"];
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// List the settings of this host that increase latency, and how to fix each.
     ///
-    /// The command changes no settings. The exit status is 1 if it finds a problem.
+    /// The command changes no settings. The exit status is 1 if it finds a problem, and 3 if
+    /// /proc or /sys is not mounted, so that most settings cannot be read.
     #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki tune check /var/lib/kontiki")]
     Check {
         /// Directory in which the server will store its data
@@ -52,17 +57,25 @@ pub(crate) struct MeasureError {
 }
 
 pub(crate) fn run(command: Command) -> Result<ExitCode, MeasureError> {
-    let passed = match command {
-        Command::Check { dir } => check_host(&dir),
-        Command::Disk { dir } => measure_disk(dir)?,
-    };
-    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    match command {
+        Command::Check { dir } => Ok(check_host(&dir)),
+        Command::Disk { dir } => measure_disk(dir).map(exit::success_if),
+    }
 }
 
-/// Prints the problems of this host, and returns true if there are none.
-fn check_host(dir: &Path) -> bool {
+/// Prints the problems of this host.
+fn check_host(dir: &Path) -> ExitCode {
     let (text, passed) = host_report(dir);
-    print_report(text) && passed
+    if print_report(text) && passed { status_without_findings(&KERNEL_DIRS) } else { ExitCode::FAILURE }
+}
+
+/// Returns the status of a check that has found no problem. That means little if one of `kernel_dirs` is missing.
+fn status_without_findings(kernel_dirs: &[&str]) -> ExitCode {
+    let missing = kernel_dirs.iter().find(|dir| !Path::new(dir).is_dir());
+    if let Some(dir) = missing {
+        note(format_args!("warning: {dir} cannot be read, so some settings were not checked"));
+    }
+    exit::complete_if(missing.is_none())
 }
 
 /// Returns the text that lists the problems of this host, and whether there are none.
@@ -93,6 +106,12 @@ fn measure_disk(dir: PathBuf) -> Result<bool, MeasureError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn host_whose_settings_are_hidden_is_only_partly_checked() {
+        assert_eq!(status_without_findings(&["/"]), ExitCode::SUCCESS);
+        assert_eq!(status_without_findings(&["/", "/absent/devices"]), ExitCode::from(exit::PARTIAL));
+    }
 
     #[test]
     fn directory_that_does_not_exist_yet_is_checked_through_its_parent() {

@@ -85,7 +85,7 @@ fn open_copy(binary: &Binary, site: Site) -> Result<(Server, bool)> {
         Err((error, site)) if error.to_string().contains(&CUT_COMMAND.join(" ")) => {
             let directory = site.data_dir().display().to_string();
             let cut = binary.run(&[&CUT_COMMAND[..], &[&directory]].concat(), HANG_TIMEOUT)?;
-            assert!(cut.status.success(), "cutting the WAL of the copy failed: {cut:?}");
+            assert!(cut.status.code() == Some(3), "cutting the WAL of the copy failed: {cut:?}");
             Server::start_at(binary, site, &[]).map(|server| (server, true))
         }
         started => started.map(|server| (server, false)),

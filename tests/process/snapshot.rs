@@ -152,7 +152,8 @@ fn directory_of_a_killed_server_is_verified_and_exported_unless_it_is_damaged() 
     }
     let exported = std::fs::metadata(file)?.modified()?;
     expect(&verify, 1, ".seg: ")?;
-    expect(&export, 1, "Nothing was exported")?;
+    expect(&export, 1, "add --overwrite")?;
+    expect(&[&export[..], &["--overwrite"]].concat(), 1, "Nothing was exported")?;
     assert_eq!(std::fs::metadata(file)?.modified()?, exported, "a failed export replaced the file");
     Ok(())
 }
@@ -202,8 +203,8 @@ fn damaged_history_of_the_only_member_is_salvaged() -> Result<()> {
     let (_, site) = restored.terminate()?;
     flip(&site, b"current")?;
     let before = modification_times(&site.data_dir())?;
-    let (code, output) = export(&site, &["--accept-data-loss"])?;
-    assert!(code == Some(0) && output.contains("MISSING"), "{output}");
+    let (code, output) = export(&site, &["--accept-data-loss", "--overwrite"])?;
+    assert!(code == Some(3) && output.contains("MISSING"), "{output}");
     assert_eq!(modification_times(&site.data_dir())?, before, "the export modified the directory");
     let report = std::fs::read_to_string(file.with_added_extension("lost"))?;
     assert!(report.contains("lost key \"key\", written at revision 3\nlost revision 3\n"), "{report}");
@@ -216,9 +217,9 @@ fn damaged_history_of_the_only_member_is_salvaged() -> Result<()> {
 fn advice_for_a_lost_identity_file_or_wal_directory_works() -> Result<()> {
     let (binary, scratch) = (&subject::kontiki()?, Scratch::new("snapshot")?);
     let file = &scratch.path().join("rescued.db");
-    let run = |args: &[&str]| -> Result<()> {
+    let run = |args: &[&str], code: i32| -> Result<()> {
         let exit = binary.run(args, RESTORE_TIMEOUT)?;
-        assert!(exit.status.success(), "{exit:?}");
+        assert_eq!(exit.status.code(), Some(code), "{exit:?}");
         Ok(())
     };
     let has_key = |server: &Server| -> Result<bool> {
@@ -235,7 +236,7 @@ fn advice_for_a_lost_identity_file_or_wal_directory_works() -> Result<()> {
         } else {
             std::fs::write(&identity, &intact[1..])?
         }
-        run(&["utl", "snapshot", "export", &data_dir, &file.display().to_string()])?;
+        run(&["utl", "snapshot", "export", "--overwrite", &data_dir, &file.display().to_string()], 0)?;
         assert!(has_key(&restore(binary, binary, &["utl"], file, &[])?)?);
     }
 
@@ -245,7 +246,7 @@ fn advice_for_a_lost_identity_file_or_wal_directory_works() -> Result<()> {
     let refusal = binary.run(&["utl", "verify", &data_dir], RESTORE_TIMEOUT)?.output.join("\n");
     let command = refusal.split('`').find_map(|part| part.strip_prefix("kontiki ")).expect(&refusal);
     std::fs::create_dir(wal)?;
-    run(&command.split(' ').collect::<Vec<_>>())?;
+    run(&command.split(' ').collect::<Vec<_>>(), 3)?;
     assert!(has_key(&Server::start_at(binary, site, &[]).map_err(|(error, _)| error)?)?);
     Ok(())
 }
@@ -276,8 +277,9 @@ fn history_is_kept_and_exported_if_the_index_and_the_wal_are_lost() -> Result<()
         let refusal = refusal.to_string();
         assert!(refusal.contains("snapshot export") && !refusal.contains("wal cut"), "{refusal}");
         let (data_dir, file) = (site.data_dir().display().to_string(), &scratch.path().join("rescued.db"));
-        assert!(!run(&["wal", "cut", &data_dir])?.status.success());
-        assert!(run(&["snapshot", "export", &data_dir, &file.display().to_string()])?.status.success());
+        assert_eq!(run(&["wal", "cut", &data_dir])?.status.code(), Some(1));
+        let export = run(&["snapshot", "export", "--overwrite", &data_dir, &file.display().to_string()])?;
+        assert_eq!(export.status.code(), Some(3), "{export:?}");
         let restored = restore(binary, binary, &["utl"], file, &[])?;
         assert_eq!(expect_ok(Client::open(restored.client())?.range(&range("key", "")))?.count, 1);
     }

@@ -5,10 +5,12 @@
 //! `clients`, `terminal` and `membership_log` check what programs that start or use etcd rely on.
 //! `cluster` starts three members and kills the leader, and `frontend_threads` serves with several threads.
 //! `formats` opens a recorded data directory and restores recorded backups.
+//! `exit_status` checks that no subcommand reports a success after doing less than was asked for.
 
 mod browsers;
 mod clients;
 mod cluster;
+mod exit_status;
 mod flags;
 mod formats;
 mod frontend_threads;

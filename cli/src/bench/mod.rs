@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 
 use crate::cluster::{self, CommandError};
 use crate::connection::ConnectionArgs;
+use crate::exit;
 use crate::kv::KeyRange;
 use crate::output::{counted, note, print_line, size};
 use crate::status::survey;
@@ -137,8 +138,6 @@ pub(crate) enum BenchError {
     RateNotSustained,
     #[error("the benchmark was interrupted")]
     Interrupted,
-    #[error("{0}\nKeys may be left. To delete them, run `kontiki del {KEY_PREFIX} --prefix`.")]
-    Cleanup(Box<BenchError>),
 }
 
 impl From<client::Error> for BenchError {
@@ -174,10 +173,15 @@ pub(crate) fn run(args: &BenchArgs) -> Result<ExitCode, BenchError> {
             result = delete_keys(&client, schedule.rate) => result.map_err(BenchError::from),
             () = signals.next() => Err(BenchError::Interrupted),
         };
-        if let (Err(error), Err(_)) = (&outcome, &cleanup) {
+        let Err(error) = cleanup else { return outcome };
+        let status = outcome.map(|_| ExitCode::from(exit::PARTIAL)).unwrap_or_else(|error| {
             note(format_args!("error: {error}"));
-        }
-        cleanup.map_err(|error| BenchError::Cleanup(error.into())).and(outcome).map(|()| ExitCode::SUCCESS)
+            ExitCode::FAILURE
+        });
+        note(format_args!(
+            "error: {error}\nKeys may be left. To delete them, run `kontiki del {KEY_PREFIX} --prefix`."
+        ));
+        Ok(status)
     })
 }
 
@@ -306,13 +310,14 @@ fn target(client: &Client, connection: &Connection) -> Result<Target, BenchError
     })
 }
 
-/// Writes the keys if the measurement needs them, measures, and prints the results.
+/// Writes the keys if the measurement needs them, measures, and prints the results. Returns the status
+/// for a partial result if the measurement has ended early.
 fn generate_load(
     schedule: &Schedule,
     target: &Target,
     endpoint: &Endpoint,
     is_interrupted: &AtomicBool,
-) -> Result<(), BenchError> {
+) -> Result<ExitCode, BenchError> {
     let broken = |error| BenchError::Connection(endpoint.clone(), error);
     let check = |summary: Summary| match summary.failures {
         0 if is_interrupted.load(Ordering::Relaxed) => Err(BenchError::Interrupted),
@@ -327,7 +332,8 @@ fn generate_load(
         check(schedule.write_keys(target, is_interrupted).map_err(broken)?)?;
     }
     let summary = schedule.measure(target, is_interrupted).map_err(broken)?;
-    if schedule.is_exhausted(summary.completed) {
+    let is_exhausted = schedule.is_exhausted(summary.completed);
+    if is_exhausted {
         let seconds = summary.elapsed.as_secs_f64();
         note(format_args!("The measurement stopped after {seconds:.1} seconds, to stay below the quota."));
     }
@@ -337,7 +343,14 @@ fn generate_load(
             _ => Err(CommandError::Output(error)),
         })?;
     }
-    check(summary)
+    let has_results = summary.operations > 0;
+    match check(summary) {
+        Err(BenchError::Interrupted) if has_results => {
+            note("The benchmark was interrupted, so the results cover only a part of the measurement.");
+            Ok(ExitCode::from(exit::PARTIAL))
+        }
+        result => result.map(|()| exit::complete_if(!is_exhausted)),
+    }
 }
 
 fn report(summary: &Summary) -> String {

@@ -12,6 +12,7 @@ use std::{env, fs};
 use clap::Args;
 use client::Endpoint;
 use server::datadir::{self, DirState};
+use storage::deletion;
 use tokio::time::{sleep, timeout};
 
 use super::error::{ChartError, RETRY_INTERVAL, WaitLog};
@@ -68,7 +69,7 @@ pub(super) async fn run(args: &StartArgs) -> Result<(), ChartError> {
     };
     if let StartMode::Replace(id) = mode {
         let kept = args.data_dir.with_extension(format!("removed-{id:x}"));
-        fs::rename(&args.data_dir, &kept)
+        deletion::rename_without_replacing(&args.data_dir, &kept)
             .map_err(|error| ChartError::File("rename", args.data_dir.clone(), error))?;
         note(format_args!("Moved the data of the removed member {id:x} to {}.", kept.display()));
     }

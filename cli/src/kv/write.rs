@@ -14,8 +14,8 @@ use super::lines::Lines;
 use super::range::RangeArgs;
 use crate::cluster::{self, CommandError};
 use crate::connection::ConnectionArgs;
-use crate::json;
-use crate::output::{Format, OutputArgs, counted, note};
+use crate::output::{Format, OutputArgs, counted, is_delivered, note};
+use crate::{exit, json};
 
 pub(crate) const PUT_EXAMPLES: &str = "\
 Examples:
@@ -83,16 +83,23 @@ pub(crate) fn put(args: PutArgs) -> Result<ExitCode, CommandError> {
         ..PutRequest::default()
     };
     let response: PutResponse = write_once(&client, "/etcdserverpb.KV/Put", request)?;
-    let mut lines = Lines::stdout();
-    match args.output.format {
-        Format::Json => writeln!(lines.out, "{}", json::put(&response))?,
+    Ok(report_write(|lines| match args.output.format {
+        Format::Json => writeln!(lines.out, "{}", json::put(&response)),
         Format::Table => {
             writeln!(lines.out, "Wrote 1 key at revision {}", response.header.unwrap_or_default().revision)?;
-            response.prev_kv.iter().try_for_each(|kv| lines.key_value(kv))?;
+            response.prev_kv.iter().try_for_each(|kv| lines.key_value(kv))
         }
+    }))
+}
+
+/// Prints the result of a write that has been applied. If that fails, the status must not invite a second write.
+fn report_write(print: impl FnOnce(&mut Lines) -> io::Result<()>) -> ExitCode {
+    let mut lines = Lines::stdout();
+    let is_printed = is_delivered(print(&mut lines).and_then(|()| lines.out.flush()));
+    if !is_printed {
+        note("The write has been applied. Only its output is missing.");
     }
-    lines.out.flush()?;
-    Ok(ExitCode::SUCCESS)
+    exit::complete_if(is_printed)
 }
 
 /// Reads standard input to its end. Empty input is an error, because it usually comes from a command that failed.
@@ -116,19 +123,16 @@ pub(crate) fn del(args: &DelArgs) -> Result<ExitCode, CommandError> {
     let request = DeleteRangeRequest { key: range.key, range_end: range.end, prev_kv: args.prev_kv };
     let response: DeleteRangeResponse =
         write_once(&args.connection.client()?, "/etcdserverpb.KV/DeleteRange", request)?;
-    let mut lines = Lines::stdout();
-    match args.output.format {
-        Format::Json => writeln!(lines.out, "{}", json::delete(&response))?,
-        Format::Table if response.deleted == 0 => writeln!(lines.out, "Deleted 0 keys")?,
+    Ok(report_write(|lines| match args.output.format {
+        Format::Json => writeln!(lines.out, "{}", json::delete(&response)),
+        Format::Table if response.deleted == 0 => writeln!(lines.out, "Deleted 0 keys"),
         Format::Table => {
             let (keys, header) =
                 (counted(response.deleted as u64, "key"), response.header.unwrap_or_default());
             writeln!(lines.out, "Deleted {keys} at revision {}", header.revision)?;
-            response.prev_kvs.iter().try_for_each(|kv| lines.key_value(kv))?;
+            response.prev_kvs.iter().try_for_each(|kv| lines.key_value(kv))
         }
-    }
-    lines.out.flush()?;
-    Ok(ExitCode::SUCCESS)
+    }))
 }
 
 /// Sends `request` to one member. It is not repeated after a failure, because it may have been applied, and a

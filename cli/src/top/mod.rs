@@ -25,7 +25,8 @@ use tokio::time::sleep;
 
 use crate::cluster::{CommandError, http_failure};
 use crate::connection::ConnectionArgs;
-use crate::output::{Format, OutputArgs, print_line, printable};
+use crate::exit;
+use crate::output::{Format, OutputArgs, counted, note, print_report, printable};
 use crate::status::{MemberReport, NoStatus, Survey, survey};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -93,14 +94,27 @@ pub(crate) fn run(args: &TopArgs) -> Result<ExitCode, CommandError> {
         if usage.members.iter().all(|member| member.error.is_some()) {
             return Err(CommandError::NoUsageReport(screen::member_errors(&usage)));
         }
-        match args.output.format {
-            Format::Json => print_line(serde_json::to_string(&usage).map_err(io::Error::from)?)?,
+        let report = match args.output.format {
+            Format::Json => serde_json::to_string(&usage).map_err(io::Error::from)?,
             Format::Table if args.once || !io::stdout().is_terminal() => {
-                print_line(screen::render(&usage, measure, usize::MAX, screen::width()).join("\n"))?;
+                screen::render(&usage, measure, usize::MAX, screen::width()).join("\n")
             }
-            Format::Table => show_live(&client, members, usage, measure).await?,
+            Format::Table => {
+                show_live(&client, members, usage, measure).await?;
+                return Ok(ExitCode::SUCCESS);
+            }
+        };
+        if !print_report(report + "\n") {
+            return Ok(ExitCode::FAILURE);
         }
-        Ok(ExitCode::SUCCESS)
+        let missing = usage.members.iter().filter(|member| member.error.is_some()).count() as u64;
+        if missing > 0 {
+            note(format_args!("warning: the report lacks the traffic of {}", counted(missing, "member")));
+        }
+        for endpoint in &members.foreign_endpoints {
+            note(format_args!("warning: the report lacks {endpoint}, which belongs to a different cluster"));
+        }
+        Ok(exit::complete_if(missing == 0 && members.foreign_endpoints.is_empty()))
     })
 }
 

@@ -14,6 +14,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
+use crate::exit;
 use crate::output::print_report;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -74,13 +75,15 @@ pub(crate) enum SnapshotCommand {
     ///
     /// Both etcd and Kontiki can restore the file. It includes every entry of the WAL, also those
     /// that the member did not know to be committed. The data directory is not modified.
+    ///
+    /// The exit status is 3 if a file was written that may lack data.
     #[command(verbatim_doc_comment, after_help = export::EXAMPLES)]
     Export(export::ExportArgs),
 
     /// Print the hash, revision, number of keys, size and storage version of a snapshot file.
     ///
-    /// The numbers and formats are those of etcdutl. If the file ends with a SHA-256 hash, the
-    /// command also verifies it.
+    /// The numbers and formats are those of etcdutl. The command also verifies the SHA-256 hash at
+    /// the end of the file. The exit status is 3 if there is none, as in a copy of member/snap/db.
     #[command(
         verbatim_doc_comment,
         after_help = "Example:\n  kontiki utl snapshot status backup.db -w table"
@@ -106,16 +109,28 @@ pub(crate) enum UtlError {
     Rollback(#[from] rollback::RollbackToolError),
 }
 
-/// The text that a command prints, and whether it found damage.
+/// The text that a command prints, and how it has ended.
 #[derive(Debug)]
 struct ToolReport {
     text: String,
-    is_damaged: bool,
+    outcome: Outcome,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// A command that only reads has found no damage. The text is its whole result.
+    Intact,
+    /// A check has found damage.
+    Damaged,
+    /// A command has written everything that was asked for.
+    Done,
+    /// The result lacks data, or a check could not be made.
+    Partial,
 }
 
 impl From<String> for ToolReport {
     fn from(text: String) -> ToolReport {
-        ToolReport { text, is_damaged: false }
+        ToolReport { text, outcome: Outcome::Done }
     }
 }
 
@@ -123,11 +138,17 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, UtlError> {
     let report = match command {
         Command::Wal(command) => wal::run(command)?,
         Command::Snapshot(SnapshotCommand::Restore(args)) => restore::run(&args)?.into(),
-        Command::Snapshot(SnapshotCommand::Export(args)) => export::run(&args)?.into(),
-        Command::Snapshot(SnapshotCommand::Status(args)) => status::run(&args)?.into(),
+        Command::Snapshot(SnapshotCommand::Export(args)) => export::run(&args)?,
+        Command::Snapshot(SnapshotCommand::Status(args)) => status::run(&args)?,
         Command::Verify(dirs) => verify::run(&dirs)?,
         Command::Rollback(args) => rollback::run(args)?.into(),
         Command::DeleteEtcdFiles(dirs) => import::delete_etcd_files(&dirs)?.into(),
     };
-    Ok(if print_report(&report.text) && !report.is_damaged { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let is_printed = print_report(&report.text);
+    Ok(match report.outcome {
+        Outcome::Intact => exit::success_if(is_printed),
+        Outcome::Damaged => ExitCode::FAILURE,
+        Outcome::Done => exit::complete_if(is_printed),
+        Outcome::Partial => ExitCode::from(exit::PARTIAL),
+    })
 }

@@ -254,7 +254,7 @@ fn check_destination_is_unused(config: &Config) -> Result<(), RestoreError> {
     if !is_unused {
         return Err(RestoreError::DataDirInUse(config.data_dir.clone()));
     }
-    match config.wal_dir.as_ref().filter(|dir| dir.exists()) {
+    match config.wal_dir.as_ref().filter(|dir| dir.symlink_metadata().is_ok()) {
         Some(dir) => Err(RestoreError::WalDirExists(dir.clone())),
         None => Ok(()),
     }

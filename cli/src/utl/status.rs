@@ -9,6 +9,9 @@ use clap::{Args, ValueEnum};
 use engine::snapshot::bbolt::read::{self, Database};
 use engine::snapshot::bbolt::status::{SnapshotStatus, status};
 
+use super::{Outcome, ToolReport};
+use crate::output::note;
+
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Snapshot file, or a copy of etcd's member/snap/db
@@ -35,17 +38,25 @@ pub(crate) enum StatusError {
     InvalidSnapshot(#[from] read::Error),
 }
 
-/// Reads the snapshot and returns the text to print.
-pub(super) fn run(args: &StatusArgs) -> Result<String, StatusError> {
+/// Reads the snapshot and returns the report to print.
+pub(super) fn run(args: &StatusArgs) -> Result<ToolReport, StatusError> {
     let read_error = |error| StatusError::ReadFile(args.file.clone(), error);
     let file = File::open(&args.file).map_err(read_error)?;
     let len = file.metadata().map_err(read_error)?.len();
     let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
-    let database = match Database::open(&read_at, len, false) {
-        Err(read::Error::MissingHash) => Database::open(&read_at, len, true),
-        opened => opened,
+    let (database, outcome) = match Database::open(&read_at, len, false) {
+        Err(read::Error::MissingHash) => (Database::open(&read_at, len, true), Outcome::Partial),
+        opened => (opened, Outcome::Intact),
     };
-    Ok(render(&status(&database?)?, args.write_out))
+    let text = render(&status(&database?)?, args.write_out);
+    if outcome == Outcome::Partial {
+        note(format_args!(
+            "warning: {} does not end with a hash, so it could not be verified. Unless it is a copy of etcd's \
+             member/snap/db, it is incomplete.",
+            args.file.display()
+        ));
+    }
+    Ok(ToolReport { text, outcome })
 }
 
 fn render(status: &SnapshotStatus, format: Format) -> String {

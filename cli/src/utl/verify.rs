@@ -11,8 +11,8 @@ use server::datadir::DataDirError;
 use storage::disk::DiskError;
 use storage::wal::recover::Voters;
 
-use super::ToolReport;
 use super::member::{DirArgs, StoppedMember, progress_printer};
+use super::{Outcome, ToolReport};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VerifyError {
@@ -65,7 +65,8 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         next_step(&report, member, dirs)
     });
     let is_damaged = is_refounded || lost_identity.is_some() || !report.problems.is_empty();
-    Ok(ToolReport { text: lines.join("\n") + "\n", is_damaged })
+    let outcome = if is_damaged { Outcome::Damaged } else { Outcome::Intact };
+    Ok(ToolReport { text: lines.join("\n") + "\n", outcome })
 }
 
 /// Returns the verdict and the next command to run.

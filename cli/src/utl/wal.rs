@@ -3,20 +3,22 @@
 //! The checking and truncating are done by `storage::wal::inspect`.
 
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::Subcommand;
 use engine::checkpoint_meta::{CheckpointMeta, MetaError};
 use engine::replica;
 use engine::replica::open::{self, find_voters};
 use server::datadir::{self, DataDir, DataDirError, LOCK_WAIT};
+use storage::deletion::{self, Evidence};
 use storage::disk::DiskError;
 use storage::disk::file::FileDisk;
 use storage::pager;
 use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{EntryId, Identity, inspect};
 
-use super::ToolReport;
 use super::member::DirArgs;
+use super::{Outcome, ToolReport};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -36,7 +38,7 @@ pub(crate) enum Command {
     ///
     /// The command copies the WAL to member/log.bak, and then discards everything
     /// from the first corrupt block onwards. Run "kontiki utl wal check" first to see which entries
-    /// are affected.
+    /// are affected. The exit status is 3 if the WAL that remains may lack acknowledged entries.
     #[command(verbatim_doc_comment)]
     #[command(after_help = "Example:\n  kontiki utl wal cut --accept-data-loss /var/lib/kontiki/data")]
     Cut {
@@ -88,9 +90,7 @@ pub(crate) enum WalToolError {
 pub(super) fn run(command: Command) -> Result<ToolReport, WalToolError> {
     match command {
         Command::Check(dirs) => check(&dirs.data_dir, dirs.wal_dir.as_deref()),
-        Command::Cut { accept_data_loss: true, dirs } => {
-            Ok(cut(&dirs.data_dir, dirs.wal_dir.as_deref())?.into())
-        }
+        Command::Cut { accept_data_loss: true, dirs } => cut(&dirs.data_dir, dirs.wal_dir.as_deref()),
         Command::Cut { accept_data_loss: false, .. } => Err(WalToolError::NotConfirmed),
     }
 }
@@ -107,16 +107,16 @@ fn check(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError
     let applied = read_applied(&mut disk)?;
     let report = inspect::check(&mut disk, applied.index)?;
     let dirs = DirArgs { data_dir: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned) };
+    let is_intact = report.result.is_intact() && report.warnings.is_empty();
     Ok(ToolReport {
         text: format!(
             "{report}. Only the WAL was checked. To check all files, run: kontiki utl verify {dirs}\n"
         ),
-        is_damaged: !matches!(report.result, inspect::CheckResult::Intact { .. })
-            || !report.warnings.is_empty(),
+        outcome: if is_intact { Outcome::Intact } else { Outcome::Damaged },
     })
 }
 
-fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
+fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> {
     let dir = DataDir::open_with_lost_wal(path, wal_dir, LOCK_WAIT)?;
     let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
     let applied = read_applied(&mut disk)?;
@@ -124,10 +124,6 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     let dirs = DirArgs { data_dir: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned) };
     if report.result == inspect::CheckResult::IndexBehind || open::has_history_without_index(&mut disk)? {
         return Err(WalToolError::NoIndex(dirs));
-    }
-    let backup = dir.path().join("log.bak");
-    if backup.exists() {
-        return Err(WalToolError::BackupExists(backup));
     }
     let &datadir::Identity { cluster_id, member_id, ref initial_members } = dir.identity();
     let nonce = u64::from_le_bytes(server::lifecycle::random());
@@ -139,19 +135,31 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<String, WalToolError> {
     if is_empty && voters == Voters::Single {
         return Err(WalToolError::NothingLeft(dirs));
     }
-    let mut copy = FileDisk::with_wal_dir(&backup, backup.join("log")).map_err(WalToolError::CreateBackup)?;
+    let backup = dir.path().join("log.bak");
+    fs::create_dir(&backup).map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => WalToolError::BackupExists(backup.clone()),
+        _ => WalToolError::CreateBackup(DiskError::new(format!("create {}", backup.display()), &error)),
+    })?;
     let identity = Identity { cluster: cluster_id, member: member_id };
-    inspect::cut(&mut disk, &mut copy, identity, applied, voters, config.wal, nonce)?;
-    Ok(format!(
-        "{report}\nTruncated the WAL after its last intact block. A copy of the original is in {}.\n",
-        backup.display()
-    ))
+    let result = FileDisk::open(&backup).map_err(WalToolError::CreateBackup).and_then(|mut copy| {
+        Ok(inspect::cut(&mut disk, &mut copy, identity, applied, voters, config.wal, nonce)?)
+    });
+    if matches!(result, Err(WalToolError::CreateBackup(_) | WalToolError::Cut(inspect::CutError::Backup(_))))
+    {
+        // The WAL is unchanged, and a part of a copy would block the next attempt.
+        let _ = deletion::remove_directory(&backup, Evidence::UnfinishedCopy);
+    }
+    result?;
+    let (done, outcome) = match report.result.is_intact() {
+        true => ("The WAL has lost no acknowledged entry.", Outcome::Done),
+        false => ("Truncated the WAL after its last intact block.", Outcome::Partial),
+    };
+    let text = format!("{report}\n{done} A copy of the original is in {}.\n", backup.display());
+    Ok(ToolReport { text, outcome })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-    use std::path::PathBuf;
     use std::time::Instant;
 
     use engine::replica::force_new_cluster::force_new_cluster;
@@ -197,7 +205,7 @@ mod tests {
             fs::write(path.join("member/identity"), identity.encode()).unwrap();
             let before = names(parent.path());
             match cut(&path, Some(&wal_dir)) {
-                Ok(_) => assert!(has_peer),
+                Ok(report) => assert!(has_peer && report.outcome == Outcome::Partial, "{report:?}"),
                 Err(WalToolError::NothingLeft(_)) if !has_peer => assert_eq!(names(parent.path()), before),
                 Err(error) => panic!("{error}"),
             }
@@ -213,12 +221,13 @@ mod tests {
         assert!(!path.join("member/log").exists());
         let index = fs::read(path.join("member/index.db")).unwrap();
         let before = names(parent.path());
-        let ToolReport { text: report, is_damaged } = check(&path, Some(&wal_dir)).unwrap();
-        assert!(!is_damaged && report.contains("Only the WAL was checked"), "{report}");
+        let ToolReport { text: report, outcome } = check(&path, Some(&wal_dir)).unwrap();
+        assert!(outcome == Outcome::Intact && report.contains("Only the WAL was checked"), "{report}");
         assert!(report.contains("WAL of member 2 of cluster 1") && report.contains("\nintact. "), "{report}");
         assert_eq!(names(parent.path()), before);
         assert_eq!(fs::read(path.join("member/index.db")).unwrap(), index);
-        cut(&path, Some(&wal_dir)).unwrap();
+        assert_eq!(cut(&path, Some(&wal_dir)).unwrap().outcome, Outcome::Done);
+        assert!(matches!(cut(&path, Some(&wal_dir)), Err(WalToolError::BackupExists(_))));
         assert!(check(&path, Some(&wal_dir)).is_ok());
         assert!(!path.join("member/log").exists() && path.join("member/log.bak").is_dir());
     }

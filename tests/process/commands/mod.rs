@@ -186,6 +186,12 @@ impl Outcome {
         self.require(|outcome| outcome.contains(text), &format!("mention {text:?}"))
     }
 
+    /// Requires the exit status of a partial result, and `text` on standard output or standard error.
+    #[track_caller]
+    fn is_partial_with(self, text: &str) -> Outcome {
+        self.require(|outcome| outcome.status == Some(3), "exit with 3").mentions(text)
+    }
+
     #[track_caller]
     fn fails_with(self, text: &str) -> Outcome {
         self.require(|outcome| outcome.has_failed_with(text), &format!("fail with {text:?}"))

@@ -211,7 +211,7 @@ fn members_report_without_a_quorum(binary: &Binary) -> Result<()> {
     wait_for_report(address, &token, "a lost member", |report| {
         count(report, "is_connected", false.into()) == 1
     })?;
-    let (listing, contents) = bundle(binary, dir.path(), address, &[&format!("--user=root:{SECRET}")])?;
+    let (listing, contents) = bundle(binary, dir.path(), address, &[&format!("--user=root:{SECRET}")], 3)?;
     let (written, missing) = listing.split_once("Not collected:").unwrap_or_default();
     for file in ["version.json", "metrics.txt", "status.json", "config.json", "raft.json"] {
         let names =
@@ -235,14 +235,20 @@ fn bundle_works_with_etcd() -> Result<()> {
     let binary = &subject::kontiki()?;
     let dir = Scratch::new("status")?;
     let etcd = Server::start(&Binary::etcd()?, &[&format!("--initial-cluster-token={SECRET}")])?;
-    let (listing, _) = bundle(binary, dir.path(), etcd.client(), &[])?;
+    let (listing, _) = bundle(binary, dir.path(), etcd.client(), &[], 0)?;
     assert!(listing.contains("config.json: the server has no"), "etcd has no configuration:\n{listing}");
     Ok(())
 }
 
-/// Runs `kontiki debug bundle`, checks the parts that every bundle has, and returns the command's output and
-/// the contents of all files.
-fn bundle(binary: &Binary, dir: &Path, address: SocketAddr, flags: &[&str]) -> Result<(String, String)> {
+/// Runs `kontiki debug bundle`, checks its exit status and the parts that every bundle has, and returns the
+/// command's output and the contents of all files.
+fn bundle(
+    binary: &Binary,
+    dir: &Path,
+    address: SocketAddr,
+    flags: &[&str],
+    code: i32,
+) -> Result<(String, String)> {
     let file = dir.join("bundle.tar.gz");
     let own = [
         format!("--endpoints={address}"),
@@ -253,7 +259,7 @@ fn bundle(binary: &Binary, dir: &Path, address: SocketAddr, flags: &[&str]) -> R
         ["debug", "bundle", "--command-timeout=30s", "--dial-timeout=30s", &own[0], &own[1], &own[2]];
     let result = binary.run(&[&command, flags].concat(), 2 * HANG_TIMEOUT)?;
     let listing = result.output.join("\n");
-    assert!(result.status.success(), "debug bundle failed:\n{listing}");
+    assert_eq!(result.status.code(), Some(code), "debug bundle printed:\n{listing}");
     let extracted = Command::new("tar").arg("-xzOf").arg(&file).output()?;
     assert!(extracted.status.success(), "tar cannot read the bundle: {extracted:?}");
     let contents = String::from_utf8_lossy(&extracted.stdout).into_owned();
