@@ -68,7 +68,7 @@ struct Boundary {
     remedy: &'static str,
 }
 
-const BOUNDARIES: [Boundary; 6] = [
+const BOUNDARIES: [Boundary; 7] = [
     Boundary {
         inside: &["raft/src/"],
         except: &[],
@@ -136,6 +136,23 @@ const BOUNDARIES: [Boundary; 6] = [
         words: &["fs::remove_file", "remove_dir_all", " Op::Remove", "(Op::Remove"],
         remedy: "a deletion needs evidence that a better copy exists; use `storage::deletion`",
     },
+    Boundary {
+        inside: &["cli/src/"],
+        except: &[],
+        words: &[
+            "fs::rename",
+            "renameat",
+            ".persist(",
+            "fs::write",
+            "fs::copy",
+            "File::create(",
+            ".write(true)",
+            ".append(true)",
+            "OFlags::TRUNC",
+            "unlink",
+        ],
+        remedy: "this can replace an existing file; use `NewFile` or `storage::deletion`",
+    },
 ];
 
 /// Returns the violations in `file`.
@@ -195,7 +212,10 @@ fn is_test(path: &str) -> bool {
 
 /// Returns the lines before the test module, with their indexes. Tests may use clocks and files.
 fn product_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    text.lines().enumerate().take_while(|(_, line)| line.trim() != "#[cfg(test)]")
+    // Code may follow the declaration of a test module that has its own file.
+    let begins_tests = |line: &str, next: &str| line.trim() == "#[cfg(test)]" && !next.ends_with(';');
+    let with_next = text.lines().zip(text.lines().skip(1).chain([""]));
+    with_next.take_while(move |(line, next)| !begins_tests(line, next)).map(|(line, _)| line).enumerate()
 }
 
 #[cfg(test)]
@@ -233,6 +253,9 @@ mod tests {
         check("net/src/h2/stream.rs", "let now = Instant::now();", 1);
         check("service/src/dispatcher/tests/node.rs", "let now = Instant::now();", 0);
         check("service/src/dispatcher/tests.rs", "let now = Instant::now();", 0);
+        check("cli/src/man.rs", "fs::write(path, page)?;", 1);
+        check("cli/src/utl/export.rs", "temporary.persist(path)?;", 1);
+        check("cli/src/chart/mod.rs", "#[cfg(test)]\nmod tests;\nfs::rename(a, b)?;", 1);
     }
 
     #[test]
