@@ -176,13 +176,24 @@ impl Raft {
 
     /// Campaigns before the election timeout, unless this member is stuck or an election is in progress.
     pub(crate) fn campaign_early(&mut self) {
-        if self.role == Role::Follower
-            && self.config.pre_vote
-            && !self.failover.is_stuck
-            && !self.failover.is_supporting()
-        {
+        if self.role == Role::Follower && self.may_campaign_early() {
             self.campaign();
         }
+    }
+
+    /// Starts a pre-vote now, because a quorum that has no leader may just have become reachable. A pre-candidate
+    /// repeats its requests, which were lost if it sent them before that.
+    ///
+    /// The call has no effect without pre-votes, or if this member knows a leader, is stuck, or is taking part in
+    /// an election.
+    pub fn campaign_if_leaderless(&mut self) {
+        if self.leader.is_none() && self.role != Role::Candidate && self.may_campaign_early() {
+            self.campaign();
+        }
+    }
+
+    fn may_campaign_early(&self) -> bool {
+        self.config.pre_vote && !self.failover.is_stuck && !self.failover.is_supporting()
     }
 
     /// Leaves the election to the member that has just been granted a vote or a pre-vote, for half an election timeout.

@@ -56,9 +56,9 @@ impl PeerSink for ThreadContext<Replica> {
     }
 
     fn on_connected(&self, member: MemberId, supported: ClusterVersion) {
-        let replica = &mut self.state.borrow_mut().store;
-        replica.peers_mut().on_connected(Instant::now(), member);
-        replica.peers_mut().on_peer_version(member, supported);
+        self.state.borrow_mut().store.peers_mut().on_connected(Instant::now(), member);
+        self.state.borrow_mut().store.peers_mut().on_peer_version(member, supported);
+        self.wake();
     }
 
     fn on_disconnected(&self, member: MemberId) {

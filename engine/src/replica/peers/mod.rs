@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use raft::{ConfChange, Evidence, MemberId, Raft};
+use storage::disk::FileName;
 use storage::wal;
 
 use super::condition::StuckCause;
@@ -226,9 +227,16 @@ impl PeersHandle<'_> {
     }
 
     /// Reports that `member` is connected, whichever of the two has dialled.
+    ///
+    /// An imported member starts a pre-vote as soon as it is connected to a quorum. A majority has then left etcd,
+    /// so there is no earlier leader to wait for.
     pub fn on_connected(&mut self, now: Instant, member: MemberId) {
         self.peers.liveness.on_connected(now, member);
         self.shared.raft.report_connected(member);
+        if self.shared.markers.has(FileName::UnverifiedImport) && self.view().voters_missing_for_quorum() == 0
+        {
+            self.shared.raft.campaign_if_leaderless();
+        }
     }
 
     /// Reports that the last connection with `member` has ended. If it was the leader and stays silent, an

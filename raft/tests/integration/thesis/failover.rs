@@ -165,3 +165,18 @@ fn survivor_does_not_wait_for_the_campaign_of_a_disconnected_voter() {
         assert_eq!(ticks_until_campaign(&mut raft, 3, Stopped), ticks);
     }
 }
+
+#[test]
+fn reachable_quorum_starts_a_pre_vote_only_without_a_leader_or_an_election() {
+    let request_count = |raft: &mut Raft| {
+        raft.campaign_if_leaderless();
+        run(raft).len()
+    };
+    let mut raft = follower(1, 2);
+    assert_eq!(request_count(&mut raft), 0, "the member has a leader");
+    raft.campaign();
+    run(&mut raft);
+    assert_eq!((request_count(&mut raft), raft.term()), (4, Term(1)), "a pre-candidate asks again");
+    send(&mut raft, (3, 1), 2, pre_vote(2, 1));
+    assert_eq!(request_count(&mut raft), 0, "the member supports another candidate");
+}

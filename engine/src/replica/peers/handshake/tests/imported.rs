@@ -70,6 +70,45 @@ fn member_promises_nothing_and_serves_nothing_until_it_has_a_quorum() {
     assert_eq!(cluster.failures, []);
 }
 
+/// Reports to both members of each pair that they are connected.
+fn connect(cluster: &mut TestCluster, pairs: &[(u64, u64)]) {
+    let now = cluster.now;
+    for (local, peer) in pairs.iter().flat_map(|&(a, b)| [(a, b), (b, a)]) {
+        cluster.replica(MemberId(local)).peers_mut().on_connected(now, MemberId(peer));
+    }
+}
+
+#[test]
+fn connected_quorum_of_imported_members_serves_before_an_election_timeout() {
+    let quorums: [&[(u64, u64)]; 3] = [&[(1, 3)], &[(2, 3)], &[(1, 2), (1, 3), (2, 3)]];
+    // A member that has waited is already a pre-candidate.
+    for (pairs, has_waited) in quorums.into_iter().flat_map(|pairs| [(pairs, false), (pairs, true)]) {
+        let mut cluster = stopped_after(&put(b"a", false));
+        start_unverified(&mut cluster, MemberId(3));
+        if has_waited {
+            cluster.settle();
+        }
+        for id in [1, 2].into_iter().filter(|id| pairs.contains(&(*id, 3))) {
+            start_unverified(&mut cluster, MemberId(id));
+        }
+        let replayed_at = cluster.now + Duration::from_millis(50);
+        cluster.run_until(|cluster| cluster.now >= replayed_at);
+        connect(&mut cluster, pairs);
+        cluster.run_until(is_verified);
+        let elapsed = cluster.now - replayed_at;
+        let limit = cluster.replica(MemberId(3)).config().election_timeout() / 2;
+        assert!(elapsed < limit, "{pairs:?} took {elapsed:?}; has waited: {has_waited}");
+    }
+}
+
+#[test]
+fn member_that_was_not_imported_waits_for_its_election_timeout() {
+    let mut cluster = stopped_after(&put(b"a", false));
+    [1, 2].into_iter().for_each(|id| cluster.start(MemberId(id), OLD).unwrap());
+    connect(&mut cluster, &[(1, 2)]);
+    assert!(cluster.running.values().all(|replica| replica.shared.raft.role() == raft::Role::Follower));
+}
+
 #[test]
 fn nothing_leaves_a_member_until_its_rollback_is_durably_closed() {
     let mut cluster = stopped_after(&put(b"a", false));
