@@ -472,14 +472,14 @@ fn damaged_or_incomplete_directory_is_rejected() {
 #[test]
 fn locked_directory_is_rejected() {
     let dir = EtcdDir::typical();
-    let _lock = lock_file(&dir.member().join("snap/db"), &dir.member(), Duration::ZERO).unwrap();
+    let _lock = Paths::new(dir.0.path(), None).lock_database(Duration::ZERO).unwrap();
     dir.assert_rejected("is in use by");
 }
 
 #[test]
 fn preview_ignores_the_lock_and_changes_nothing() {
     let dir = EtcdDir::typical();
-    let _lock = lock_file(&dir.member().join("snap/db"), &dir.member(), Duration::ZERO).unwrap();
+    let _lock = Paths::new(dir.0.path(), None).lock_database(Duration::ZERO).unwrap();
     let before = dir.contents();
     let preview = ImportPreview::read(dir.0.path(), None, LIMITS).unwrap();
     assert_eq!((preview.cluster_id(), preview.member_id(), preview.members().count()), (9, MemberId(1), 1));
