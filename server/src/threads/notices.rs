@@ -71,7 +71,7 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
         ),
         Notice::SheddingEnded => log.info("serving clients again", &[]),
         Notice::RollbackClosed => {
-            log.info("joining a quorum of Kontiki members; rollback to etcd's files is closed", &[]);
+            log.info("joining a quorum of Kontiki members; etcd's old files are now out of date", &[]);
         }
         Notice::MarkerFailed { reason } => log.warn(
             "cannot update a marker file in the data directory; retrying every second. Check the disk, and its \
