@@ -14,7 +14,8 @@
 //!                            lane (1; 0 is urgent, 1 is bulk), version (string),
 //!                            number of peer URLs (1), each peer URL (string),
 //!                            dialled URL (string), state, liveness
-//!                  response: kind (1), number (8), text (string), and for kind 0: state, liveness
+//!                  response: kind (1), number (8), text (string), and for kind 0: state, liveness;
+//!                            for kind 7: member ID (8)
 //!                  state:    cluster version (4), founding identifier (8; 0 if unknown), founding index (8),
 //!                            flags (1; 1: the receiver has run, 2: the sender speaks for its cluster,
 //!                            4: the sender was restored or imported)
@@ -37,12 +38,13 @@
 //! | 4 | rejected: dialer is too old | cluster version | |
 //! | 5 | rejected: different format | listener's format number | |
 //! | 6 | rejected: different founding | listener's founding identifier | |
+//! | 7 | rejected: dialer's URL is listed under other IDs | listener's cluster ID | |
 //! | other | rejected | | the reason, for a dialer that does not know the kind |
 
 use bytes::BufMut;
 use engine::membership::attributes::FoundingId;
 use engine::membership::version::ClusterVersion;
-use engine::replica::handshake::PeerState;
+use engine::replica::handshake::{Listing, PeerState};
 use engine::types::MemberId;
 
 use super::{Lane, Malformed};
@@ -167,6 +169,14 @@ pub enum HandshakeError {
         /// The identifier of the listener's founding.
         theirs: FoundingId,
     },
+    /// The listener has data, and lists the dialer's peer URL under the given IDs.
+    #[error(
+        "the peer has data, and knows this member's peer URL as member {:x} of cluster {:x}. To rejoin that \
+         cluster, stop this member, move its data directory away, and start it again",
+        .0.member,
+        .0.cluster
+    )]
+    Listed(Listing),
     /// The listener uses a different protocol format.
     #[error(
         "the peer uses protocol format {theirs}, but this member uses format {FORMAT}, so the two cannot be in \
@@ -267,6 +277,7 @@ impl HelloResponse {
                 HandshakeError::Removed => (3, 0, ""),
                 HandshakeError::TooOld { cluster } => (4, u64::from(cluster.0), ""),
                 HandshakeError::Founding { theirs } => (6, FoundingId::encode(Some(*theirs)), ""),
+                HandshakeError::Listed(listing) => (7, listing.cluster, ""),
                 HandshakeError::Format { theirs } => (5, u64::from(*theirs), ""),
                 HandshakeError::Other(reason_text) => (u8::MAX, 0, reason_text.as_str()),
             },
@@ -278,6 +289,8 @@ impl HelloResponse {
             if let HelloResponse::Accepted { state, liveness, .. } = self {
                 put_state(body, state);
                 put_liveness(body, *liveness);
+            } else if let HelloResponse::Rejected { reason: HandshakeError::Listed(listing) } = self {
+                body.put_u64_le(listing.member.0);
             }
         })
     }
@@ -307,6 +320,7 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
             4 => HandshakeError::TooOld { cluster: ClusterVersion(u32::try_from(number).ok()?) },
             5 => HandshakeError::Format { theirs: u16::try_from(number).ok()? },
             6 => HandshakeError::Founding { theirs: FoundingId::decode(number)? },
+            7 => HandshakeError::Listed(Listing { cluster: number, member: MemberId(body.read_u64()?) }),
             _ => HandshakeError::Other(text),
         };
         Some(HelloResponse::Rejected { reason })
@@ -455,6 +469,7 @@ mod tests {
             HandshakeError::TooOld { cluster: ClusterVersion(2) },
             HandshakeError::Founding { theirs: FoundingId::new(0xf) },
             HandshakeError::Format { theirs: 2 },
+            HandshakeError::Listed(Listing { cluster: 0xc, member: MemberId(0xd) }),
             HandshakeError::Other("a reason from a later version".into()),
         ];
         let Hello { version, state, liveness, .. } = hello();

@@ -99,6 +99,47 @@ fn member_left_from_an_earlier_restore_of_the_same_snapshot_is_kept_apart() -> R
     Ok(())
 }
 
+/// The restore gives the cluster other IDs than the flags of its members do.
+#[test]
+fn emptied_members_of_a_cluster_with_another_token_wait_or_are_repaired() -> Result<()> {
+    let (binary, scratch) = (&subject::kontiki()?, Scratch::new("restored")?);
+    let (mut cluster, [snapshot, _]) = wiped_cluster_with_snapshots(binary, scratch.path())?;
+    for index in 0..3 {
+        restore_with(binary, &mut cluster, index, &snapshot, &["--initial-cluster-token=restore-1"])?;
+        cluster.launch(index)?;
+    }
+    assert_all_have(&mut cluster, "first")?;
+
+    // One member starts empty while the others are down, so only a handshake can tell it its IDs.
+    (1..3).try_for_each(|index| cluster.kill(index))?;
+    wipe(&mut cluster, 0)?;
+    cluster.launch(0)?;
+    assert_logs(&mut cluster, 0, "serving peer traffic");
+    (1..3).try_for_each(|index| cluster.launch(index))?;
+    assert_logs(&mut cluster, 0, "lists its peer URL under other IDs");
+    assert_all_have(&mut cluster, "first")?;
+
+    // Two members start empty while the third is running.
+    (0..2).try_for_each(|index| wipe(&mut cluster, index))?;
+    for index in 0..2 {
+        cluster.launch(index)?;
+        assert_logs(&mut cluster, index, "To found a new cluster instead");
+        assert_logs(&mut cluster, index, "repair from peers started");
+    }
+    assert_eq!(count(&mut cluster, 2, "ID mismatch"), 0, "start scripts delete the data after this text");
+
+    // These are the steps that the message gives. The member with the data is kept apart when it returns.
+    cluster.kill(2)?;
+    (0..2).try_for_each(|index| wipe(&mut cluster, index))?;
+    (0..2).try_for_each(|index| cluster.launch(index))?;
+    (0..2).try_for_each(|index| cluster.wait_ready(index))?;
+    assert!(!has_key(cluster.clients()[0], "first")?);
+    cluster.launch(2)?;
+    assert_logs(&mut cluster, 2, OTHER_FOUNDING);
+    assert_eq!(count(&mut cluster, 2, "ID mismatch"), 0, "start scripts delete the data after this text");
+    Ok(())
+}
+
 /// Returns three stopped members with empty data directories, a snapshot with the key `first`, and another
 /// that also has the key `second`.
 fn wiped_cluster_with_snapshots(binary: &Binary, dir: &Path) -> Result<(Cluster, [PathBuf; 2])> {
@@ -124,6 +165,16 @@ fn export(binary: &Binary, cluster: &mut Cluster, index: usize, file: &Path) -> 
 }
 
 fn restore(binary: &Binary, cluster: &mut Cluster, index: usize, file: &Path) -> Result<()> {
+    restore_with(binary, cluster, index, file, &[])
+}
+
+fn restore_with(
+    binary: &Binary,
+    cluster: &mut Cluster,
+    index: usize,
+    file: &Path,
+    flags: &[&str],
+) -> Result<()> {
     let members = cluster.members();
     let initial: Vec<_> =
         members.iter().map(|member| format!("{}=http://{}", member.name, member.addrs.peer)).collect();
@@ -135,8 +186,7 @@ fn restore(binary: &Binary, cluster: &mut Cluster, index: usize, file: &Path) ->
         format!("--initial-cluster={}", initial.join(",")),
         format!("--initial-advertise-peer-urls=http://{}", member.addrs.peer),
     ];
-    let args: Vec<_> =
-        ["utl", "snapshot", "restore"].into_iter().chain(args.iter().map(String::as_str)).collect();
+    let args = [&["utl", "snapshot", "restore"], flags, &args.each_ref().map(String::as_str)].concat();
     let exit = binary.run(&args, HANG_TIMEOUT)?;
     assert!(exit.status.success(), "{exit:?}");
     Ok(())

@@ -57,6 +57,12 @@ pub(super) enum BootstrapError {
          snapshot of it and restore that with `kontiki utl snapshot restore` instead"
     )]
     EtcdCluster(Url),
+    #[error(
+        "this member has no data, and does not found a cluster, because {url} in its --initial-cluster is a member \
+         of the running cluster {id:x}. To join that cluster, run `etcdctl member add`, and start this member with \
+         the flags that it prints. To found a new cluster, first stop that member and move its data directory away"
+    )]
+    OtherCluster { url: Url, id: u64 },
 }
 
 /// A peer URL that cannot be parsed. The field is the parser's message.

@@ -10,7 +10,8 @@
 //!   least one other member must respond.
 //!
 //! Unlike in etcd, a member that has run before may start with an empty data directory in either state. It
-//! keeps its ID and joins the running cluster, whose leader repairs it.
+//! keeps its ID and joins the running cluster, whose leader repairs it. It is recognized by its peer URLs, because
+//! the IDs of a restored or imported cluster need not be those that its flags give.
 //!
 //! Everything here blocks, because it runs before the event loop starts.
 
@@ -24,6 +25,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use client::Endpoint;
+use engine::replica::handshake::Listing;
 use engine::types::{Member, MemberId};
 use net::gocompat::url::{self, Url};
 
@@ -66,7 +68,7 @@ struct BootstrapIo<'a> {
 /// cluster, and includes the member itself only if it has run before and so has lost its data.
 ///
 /// `peer_tls` is used for peer URLs with a secure scheme. With v3 discovery, the call blocks until
-/// all members have registered.
+/// all members have registered. `listing` holds this member's IDs if a peer's handshake has already revealed them.
 ///
 /// # Errors
 ///
@@ -75,6 +77,7 @@ struct BootstrapIo<'a> {
 pub fn bootstrap(
     config: &Config,
     peer_tls: Option<&TlsConfigs>,
+    listing: Option<Listing>,
     log: &Logger,
 ) -> Result<(Identity, Vec<Member>), StartupError> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
@@ -91,7 +94,8 @@ pub fn bootstrap(
             error => PeerRequestError::Request(error),
         })
     };
-    plan(config, BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up_with_system, log })
+    let io = BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up_with_system, log };
+    listing.map_or_else(|| plan(config, io), |listing| Ok(rejoin_as(config, listing, io)))
 }
 
 /// Determines the identity of a member that is restored from a snapshot into a new cluster.
@@ -136,6 +140,7 @@ pub fn check_cluster_flags(config: &Config, log: &Logger) -> Result<(), StartupE
 fn plan(config: &Config, io: BootstrapIo<'_>) -> Result<(Identity, Vec<Member>), StartupError> {
     create_or_join(config, io).map_err(|error| match error {
         BootstrapError::EtcdCluster(_)
+        | BootstrapError::OtherCluster { .. }
         | BootstrapError::Membership { error: MembershipError::LocalMemberMissing(_), .. } => {
             StartupError::own(error.to_string())
         }
@@ -199,14 +204,8 @@ fn create_cluster(
         _ => &config.initial_cluster_token,
     };
     let identity = cluster.identity_of(&config.name, token);
-    // The other members are usually not running yet, so failed requests are not logged.
-    let timeout = NEW_CLUSTER_TIMEOUT.max(config.election_timeout / 2);
-    let peers = PeerClient { http_get: io.http_get, timeout, log: None };
-    if let Ok(remote) = peers.cluster(&cluster.urls_except(&config.name)) {
-        reject_etcd(&remote)?;
-        if remote.members.iter().any(|member| member.id == identity.member_id && member.has_registered()) {
-            return Ok(rejoin(remote, identity.member_id));
-        }
+    if let Some(rejoined) = find_earlier_cluster(config, cluster, &identity, io)? {
+        return Ok(rejoined);
     }
     let identity = match &config.discovery {
         None => Ok(identity),
@@ -229,6 +228,70 @@ fn create_cluster(
         Some(Discovery::Srv(_)) => Ok(identity.without_names()),
     }?;
     Ok((identity, Vec::new()))
+}
+
+/// Returns the client for the other initial members. They are usually not running yet, so failed requests are not
+/// logged.
+fn initial_peers<'a>(config: &Config, io: BootstrapIo<'a>) -> PeerClient<'a> {
+    let timeout = NEW_CLUSTER_TIMEOUT.max(config.election_timeout / 2);
+    PeerClient { http_get: io.http_get, timeout, log: None }
+}
+
+/// Asks the other initial members whether the local member, whose flags give it `identity`, has run before. Returns
+/// the result of [`rejoin`] if it has. The first response does not settle that, because it may come from another
+/// emptied member.
+///
+/// Fails if some of them run in a cluster that does not know the local member, and the rest could found a second
+/// cluster without them.
+fn find_earlier_cluster(
+    config: &Config,
+    cluster: &InitialCluster,
+    identity: &Identity,
+    io: BootstrapIo<'_>,
+) -> Result<Option<(Identity, Vec<Member>)>, BootstrapError> {
+    let local_urls = cluster.urls_of(&config.name).unwrap_or_default();
+    let is_local = |member: &&Member| {
+        let urls = parse_urls(&member.peer_urls).unwrap_or_default();
+        // Only the URLs of a member with the same name are looked up, because a lost member's would take long.
+        urls.iter().any(|url| local_urls.contains(url))
+            || (member.name == config.name && same_addresses(&urls, local_urls, io.resolve).is_ok())
+    };
+    let mut foreign = Vec::new();
+    for other in identity.initial_members.iter().filter(|member| member.id != identity.member_id) {
+        let urls = cluster.urls_of(&other.name).unwrap_or_default();
+        let Ok(remote) = initial_peers(config, io).cluster(urls) else { continue };
+        reject_etcd(&remote)?;
+        if !remote.members.iter().any(Member::has_registered) {
+            continue;
+        }
+        let by_id = remote.members.iter().find(|member| member.id == identity.member_id);
+        let local = by_id.or_else(|| remote.members.iter().find(is_local));
+        match local.map(|member| (member.id, member.has_registered())) {
+            Some((member_id, true)) => return Ok(Some(rejoin(remote, member_id))),
+            None if remote.id != identity.cluster_id => foreign.push(remote),
+            Some((_, false)) | None => {}
+        }
+    }
+    let count = identity.initial_members.len();
+    match foreign.first().filter(|_| 2 * (count - foreign.len()) > count) {
+        Some(remote) => Err(BootstrapError::OtherCluster { url: remote.reported_by.clone(), id: remote.id }),
+        None => Ok(None),
+    }
+}
+
+/// Works like [`rejoin`] for a member whose IDs are known. If it cannot reach the others, they will dial it.
+fn rejoin_as(config: &Config, listing: Listing, io: BootstrapIo<'_>) -> (Identity, Vec<Member>) {
+    let urls = initial_cluster(config, io).unwrap_or_default().urls_except(&config.name);
+    let mut remotes = urls.chunks(1).filter_map(|url| initial_peers(config, io).cluster(url).ok());
+    let remote = remotes.find(|remote| remote.id == listing.cluster);
+    let mut members = remote.map(|remote| remote.members).unwrap_or_default();
+    if members.iter().all(|member| member.id != listing.member) {
+        members.push(Member { id: listing.member, ..Member::default() });
+    }
+    (
+        Identity { cluster_id: listing.cluster, member_id: listing.member, initial_members: Vec::new() },
+        members,
+    )
 }
 
 /// Returns the identity of the member `member_id` of `remote`, which has lost its data, and all members.

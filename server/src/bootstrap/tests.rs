@@ -146,6 +146,38 @@ fn member_that_has_run_before_rejoins_its_cluster() {
     );
 }
 
+/// The flags of member `c` in a cluster of three.
+const C: &str = "--name=c --initial-advertise-peer-urls=http://10.0.0.7:1 \
+                 --initial-cluster=a=http://10.0.0.1:1,b=http://10.0.0.2:1,c=http://10.0.0.7:1";
+
+#[test]
+fn emptied_member_finds_its_other_ids_whichever_peer_has_the_data() {
+    let emptied = r#"[{"id":1,"peerURLs":["http://10.0.0.7:1"],"name":"c"}]"#;
+    let peers = ["http://10.0.0.1:1/members", "http://10.0.0.2:1/members"];
+    for (name, url) in [("renamed", "http://10.0.0.7:1"), ("c", "http://a.example:1")] {
+        let intact = format!(r#"[{{"id":9,"peerURLs":["{url}"],"name":"{name}","clientURLs":["{url}"]}}]"#);
+        for at in 0..2 {
+            let responses =
+                [(peers[at], KONTIKI_HEADERS, &*intact), (peers[1 - at], KONTIKI_HEADERS, emptied)];
+            let (identity, _) = plan_with_peers(&responses, C).unwrap();
+            let expected = Identity { cluster_id: 0xc1, member_id: MemberId(9), initial_members: Vec::new() };
+            assert_eq!(identity, expected);
+        }
+    }
+}
+
+#[test]
+fn empty_majority_founds_no_cluster_beside_an_initial_member_of_another() {
+    let other =
+        r#"[{"id":9,"peerURLs":["http://10.0.0.1:1"],"name":"a","clientURLs":["http://10.0.0.1:2"]}]"#;
+    let responses =
+        ["http://10.0.0.1:1/members", "http://10.0.0.2:1/members"].map(|url| (url, KONTIKI_HEADERS, other));
+    let failure = plan_with_peers(&responses[..1], C).unwrap_err();
+    assert!(failure.error().contains("is a member of the running cluster c1"), "{}", failure.error());
+    // A minority cannot elect a leader, so it starts and logs the mismatch, as in etcd.
+    assert_eq!(plan_with_peers(&responses, C).unwrap().0, plan_without_peers(C).unwrap());
+}
+
 fn join(members: &str, version: &str) -> Result<(Identity, Vec<Member>), String> {
     let responses: Responses<'_> = &[
         ("http://10.0.0.1:1/members", KONTIKI_HEADERS, members),

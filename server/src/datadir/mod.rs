@@ -194,6 +194,18 @@ impl DataDir {
         committed
     }
 
+    /// Reverses [`DataDir::commit`] for a member whose log has never been used, so that the next start creates the
+    /// directory again.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DataDirError::Io`] if the rename or the sync fails.
+    pub fn uncommit(&self) -> Result<(), DataDirError> {
+        let (from, to) = (self.path.join(IDENTITY), self.path.join(IDENTITY_NEW));
+        fs::rename(&from, to).map_err(|error| DataDirError::Io(from, "rename", error))?;
+        sync_dir(&self.path)
+    }
+
     /// Opens and locks an initialized data directory, waiting up to `wait` for each lock.
     ///
     /// # Errors

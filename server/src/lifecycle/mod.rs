@@ -97,6 +97,9 @@ pub fn run(config: Config) -> ExitCode {
                 ExitReason::Signal(signal) => signal.terminate_process(),
                 ExitReason::Removed => return ExitCode::SUCCESS,
                 ExitReason::Incompatible(StopReason::TooOld(error)) => RunError::TooOld(error),
+                ExitReason::Incompatible(StopReason::Listed(listing)) => {
+                    unreachable!("the process restarts as {listing:?} instead of shutting down")
+                }
                 ExitReason::Incompatible(StopReason::Refounded { .. }) => {
                     RunError::Refounded(member_dir(&config.data_dir))
                 }

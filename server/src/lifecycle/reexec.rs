@@ -1,7 +1,7 @@
 //! Restarts the server by replacing the process image, which keeps the process ID.
 //!
-//! A member does this when it finds damage while it is running (see `crate::damage`), and to install a Raft
-//! snapshot if its address space is limited (see `reopen`).
+//! A member does this when it finds damage while it is running (see `crate::damage`), to install a Raft
+//! snapshot if its address space is limited (see `reopen`), and to take the IDs under which a peer lists it.
 //!
 //! The restart must work even if the program or the configuration file has been moved or changed since the
 //! member started. The kernel keeps the program reachable as `/proc/self/exe`, and the contents of the
@@ -14,6 +14,8 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::OnceLock;
 
+use engine::replica::handshake::Listing;
+use engine::types::MemberId;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::runtime::listen::close_on_exec;
@@ -25,6 +27,9 @@ const REEXEC_MARKER: &str = "KONTIKI_STARTED_OVER";
 
 /// The environment variable in which [`reexec`] names the copy of the configuration file.
 const CONFIG_COPY: &str = "KONTIKI_STARTED_OVER_CONFIG";
+
+/// The environment variable in which [`reexec_as`] passes on the cluster ID and the member ID.
+const LISTING: &str = "KONTIKI_STARTED_OVER_AS";
 
 /// The contents of the configuration file with which the member was started.
 static CONFIG: OnceLock<Vec<u8>> = OnceLock::new();
@@ -48,8 +53,25 @@ pub(super) fn was_reexeced() -> bool {
 /// Executes this program again with the same arguments. All file descriptors except the standard streams are
 /// closed, as if the process had been killed. Returns only on failure.
 pub(super) fn reexec() -> io::Error {
-    reset_affinity();
+    execute(reexec_command())
+}
+
+/// Works like [`reexec`], and makes [`inherited_listing`] return `listing` in the new process.
+pub(super) fn reexec_as(listing: Listing) -> io::Error {
     let mut command = reexec_command();
+    command.env(LISTING, format!("{}/{}", listing.cluster, listing.member.0));
+    execute(command)
+}
+
+/// Returns the IDs that an earlier process has passed to [`reexec_as`].
+pub(super) fn inherited_listing() -> Option<Listing> {
+    let text = std::env::var(LISTING).ok()?;
+    let (cluster, member) = text.split_once('/')?;
+    Some(Listing { cluster: cluster.parse().ok()?, member: MemberId(member.parse().ok()?) })
+}
+
+fn execute(mut command: Command) -> io::Error {
+    reset_affinity();
     let config = CONFIG.get();
     match close_on_exec().and_then(|()| config.map(|config| pass_config(&mut command, config)).transpose()) {
         Ok(_copy) => command.exec(),

@@ -182,7 +182,7 @@ pub(super) async fn serve(
     runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses, is_reachable, election_timeout));
 
     let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
-    shutdown::shut_down(&replica, reason, ports.guards, config).await;
+    shutdown::shut_down(&replica, reason, ports.guards, config, &dir).await;
     if let Some(tracer) = &template.tracer {
         tracer.flush(runtime).await;
     }

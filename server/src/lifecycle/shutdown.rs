@@ -5,13 +5,15 @@
 
 use std::time::{Duration, Instant};
 
-use engine::replica::handshake::StopReason;
+use engine::replica::handshake::{Listing, StopReason};
 
 use super::listeners::{self, ListenGuard};
+use super::reexec::reexec_as;
 use super::signals::{Signal, Signals};
 use super::systemd;
 use crate::config::Config;
 use crate::conn::ConnectionHandler;
+use crate::datadir::DataDir;
 use crate::telemetry::logging::Logger;
 use crate::threads::ReplicaThread;
 
@@ -64,12 +66,30 @@ pub(super) async fn wait_for_exit_reason(thread: &ReplicaThread, signals: &Signa
     }
 }
 
+/// Gives up the unused data directory `dir`, and restarts the process under the IDs in `listing`. No client has been
+/// served, so there is nothing to shut down.
+fn start_over_as(listing: Listing, dir: &DataDir, log: &Logger) -> ! {
+    log.warn(
+        "this member started empty, but a cluster with data lists its peer URL under other IDs; restarting to \
+         rejoin that cluster. To found a new cluster instead, first stop all members of the old one, and then start \
+         the new members with empty data directories",
+        &[
+            ("cluster-id", &format!("{:x}", listing.cluster)),
+            ("local-member-id", &format!("{:x}", listing.member)),
+        ],
+    );
+    log.flush();
+    let error = dir.uncommit().map_or_else(|error| error.to_string(), |()| reexec_as(listing).to_string());
+    log.exit("cannot restart the process. Start the member again", &[("error", &error)])
+}
+
 /// Logs `reason` and stops the member.
 pub(super) async fn shut_down(
     thread: &ReplicaThread,
     reason: ExitReason,
     listeners: Vec<ListenGuard>,
     config: &Config,
+    dir: &DataDir,
 ) {
     let log = &thread.context().log;
     match reason {
@@ -83,6 +103,7 @@ pub(super) async fn shut_down(
             "a member of an earlier cluster has connected; shutting down",
             &[("remote-peer-id", &format!("{peer:x}"))],
         ),
+        ExitReason::Incompatible(StopReason::Listed(listing)) => start_over_as(listing, dir, log),
         ExitReason::Removed => {
             let error = "the member has been permanently removed from the cluster";
             log.warn("server error", &[("error", &error)]);

@@ -17,6 +17,7 @@ use super::host_limits;
 use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind, bind_clients};
 use super::open_replica::{ReplicaOpener, supports_mmap};
+use super::reexec::inherited_listing;
 use super::settings::{apply_limits, replica_config};
 use super::signals::Signals;
 use crate::bootstrap::bootstrap;
@@ -99,7 +100,8 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
         (None, Vec::new())
     } else {
         let peer_tls = credentials.peer_tls.as_ref().map(|(_, configs)| configs);
-        let (identity, members) = bootstrap(config, peer_tls, log).map_err(RunError::Bootstrap)?;
+        let (identity, members) =
+            bootstrap(config, peer_tls, inherited_listing(), log).map_err(RunError::Bootstrap)?;
         // A member that joins a running cluster has no initial members, and gets the cluster's data.
         if !identity.initial_members.is_empty() {
             datadir::check_no_member_below(&config.data_dir).map_err(RunError::data_dir)?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use engine::membership::version::ClusterVersion;
 use engine::replica::Replica;
-use engine::replica::handshake::{PeerState, Refusal};
+use engine::replica::handshake::{Listing, PeerState, Refusal};
 use engine::replica::message::Message;
 use engine::types::MemberId;
 
@@ -36,8 +36,12 @@ impl PeerSink for ThreadContext<Replica> {
         self.state.borrow_mut().store.peers_mut().check(member, state)
     }
 
-    fn on_other_cluster(&self, member: MemberId, state: &PeerState) -> bool {
-        self.state.borrow_mut().store.peers_mut().check_other_cluster(member, state)
+    fn on_other_ids(&self, member: MemberId, expected: Listing, state: &PeerState) -> Option<Refusal> {
+        self.state.borrow_mut().store.peers_mut().check_other_ids(member, expected, state)
+    }
+
+    fn listing_of(&self, own: Listing, peer_urls: &[String], state: &PeerState) -> Option<Listing> {
+        self.state.borrow().store.peers().listing_of(own, peer_urls, state)
     }
 
     fn on_handshake(&self, member: MemberId, state: &PeerState) {
@@ -81,6 +85,10 @@ impl PeerSink for ThreadContext<Replica> {
 
     fn on_local_member_too_old(&self, cluster: ClusterVersion) {
         self.state.borrow_mut().store.peers_mut().on_rejected_as_too_old(cluster);
+    }
+
+    fn on_local_member_listed(&self, listing: Listing) {
+        self.state.borrow_mut().store.peers_mut().on_listed(listing);
     }
 
     fn is_member(&self, member: MemberId) -> bool {

@@ -75,6 +75,7 @@ impl Handshake {
                 match reason {
                     HandshakeError::Removed => sink.on_local_member_removed(),
                     HandshakeError::TooOld { cluster } => sink.on_local_member_too_old(cluster),
+                    HandshakeError::Listed(listing) => sink.on_local_member_listed(listing),
                     _ => {}
                 }
                 Err(io::Error::other(reason))
@@ -133,7 +134,13 @@ fn dial_error(refusal: Refusal, state: &PeerState) -> io::Error {
         (Refusal::OtherFounding(_) | Refusal::RestoredPeer, Some(theirs)) => {
             return io::Error::other(HandshakeError::Founding { theirs });
         }
-        (Refusal::OtherFounding(_) | Refusal::RestoredPeer | Refusal::UnknownPeer, _) => {
+        (
+            Refusal::OtherFounding(_)
+            | Refusal::RestoredPeer
+            | Refusal::EarlierCluster
+            | Refusal::UnknownPeer,
+            _,
+        ) => {
             "this member does not list the peer; either this member has not caught up yet, or one of the two has \
              lost its data or belongs to another founding of the cluster"
         }
@@ -153,6 +160,15 @@ pub(super) fn handshake_error(refusal: Refusal) -> HandshakeError {
             "this member was restored or imported, but the peer started empty and has already founded a cluster \
              with other empty members. Stop those members, move their data directories away, and restore the same \
              snapshot on them"
+        }
+        Refusal::EarlierCluster => {
+            "the peer was a member of this cluster, but now belongs to another founding of the cluster with other \
+             IDs: a majority was started with empty or earlier data directories. Compare the sides with \
+             `etcdctl endpoint status`, or with `kontiki utl verify` once they are stopped, then stop the members \
+             whose data you do not need and move their data directories away"
+        }
+        Refusal::MustStop(StopReason::Listed(_)) => {
+            "the peer started empty with other IDs, and is restarting to rejoin this cluster"
         }
         Refusal::UnknownPeer => {
             "the peer does not list this member; either the peer has not caught up yet, or it has lost its \

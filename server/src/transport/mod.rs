@@ -42,7 +42,7 @@ use context::SocketContext;
 use driver::Driver;
 use engine::membership::ClusterMembers;
 use engine::membership::attributes::FoundingId;
-use engine::replica::handshake::{PeerState, Refusal, StopReason};
+use engine::replica::handshake::{Listing, PeerState};
 use engine::replica::message::Message;
 use engine::types::{Member, MemberId};
 use handshake::{Handshake, handshake_error, peer_url};
@@ -275,14 +275,19 @@ impl<P: PeerSink> Transport<P> {
     /// Checks the handshake of a peer. One that `is_trusted` has presented a certificate, or needs none.
     fn validate_hello(&self, hello: &Hello, is_trusted: bool) -> Result<(), HandshakeError> {
         let SocketContext { local, sink, .. } = &self.driver.shared;
+        let expected = Listing { cluster: hello.cluster, member: hello.to };
         // A peer that has dialled another URL has merely reached an address that was reassigned.
-        if hello.cluster != local.cluster_id
+        if expected != (Listing { cluster: local.cluster_id, member: local.member_id })
             && is_trusted
             && local.peer_urls.borrow().contains(&hello.dialled_url)
-            && sink.on_other_cluster(hello.from, &hello.state)
+            && let Some(refusal) = sink.on_other_ids(hello.from, expected, &hello.state)
         {
             // The peer holds the good data, so it must not log a cluster ID mismatch.
-            return Err(handshake_error(Refusal::MustStop(StopReason::Refounded { peer: hello.from })));
+            return Err(handshake_error(refusal));
+        }
+        let own = Listing { cluster: hello.cluster, member: hello.from };
+        if let Some(listing) = sink.listing_of(own, &hello.peer_urls, &hello.state) {
+            return Err(HandshakeError::Listed(listing));
         }
         local.validate_hello(hello)?;
         sink.check_peer(hello.from, &hello.state).map_err(handshake_error)

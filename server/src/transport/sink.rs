@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use engine::membership::version::ClusterVersion;
-use engine::replica::handshake::{PeerState, Refusal};
+use engine::replica::handshake::{Listing, PeerState, Refusal};
 use engine::replica::message::Message;
 use engine::types::MemberId;
 
@@ -50,9 +50,13 @@ pub(crate) trait PeerSink: 'static {
     /// outcome can change while the connection is open.
     fn check_peer(&self, member: MemberId, state: &PeerState) -> Result<(), Refusal>;
 
-    /// Reports that `member` of another cluster has dialled one of this member's peer URLs and sent `state`.
-    /// Returns whether this member stops for that reason.
-    fn on_other_cluster(&self, member: MemberId, state: &PeerState) -> bool;
+    /// Reports that `member` has dialled one of this member's peer URLs and sent `state`, but has `expected`
+    /// other IDs there. Returns the refusal to send in place of a mismatch of the IDs, if there is one.
+    fn on_other_ids(&self, member: MemberId, expected: Listing, state: &PeerState) -> Option<Refusal>;
+
+    /// Returns the IDs that a dialer with `peer_urls` and `state` should have instead of its `own`, if it may be
+    /// an emptied member of this cluster.
+    fn listing_of(&self, own: Listing, peer_urls: &[String], state: &PeerState) -> Option<Listing>;
 
     /// Reports that a handshake with `member` has succeeded in either direction, before the connection
     /// carries any message. The member may have announced new URLs, which take effect at the next call of
@@ -77,6 +81,9 @@ pub(crate) trait PeerSink: 'static {
 
     /// Reports that a peer rejected this member's handshake because the cluster is at version `cluster`.
     fn on_local_member_too_old(&self, cluster: ClusterVersion);
+
+    /// Reports that a peer rejected this member's handshake because it lists this member under other IDs.
+    fn on_local_member_listed(&self, listing: Listing);
 
     /// Returns whether `member` currently belongs to the cluster.
     fn is_member(&self, member: MemberId) -> bool;

@@ -1,8 +1,11 @@
-//! Decides whether two members with the same cluster ID may exchange messages.
+//! Decides whether two members may exchange messages.
 //!
 //! Both ends of a connection send their [`PeerState`] in the handshake, and each checks the other's with
 //! [`PeersHandle::check`] before it reads or sends any message. The check compares the foundings and the versions
 //! of the two members. `docs/internals/cluster-identity.md` gives the reasons for each rule.
+//!
+//! Members that disagree about their IDs never exchange messages, but one of them may learn from the other's
+//! [`Listing`] that it has lost its data.
 
 use storage::seeded;
 
@@ -11,6 +14,7 @@ use crate::membership::ClusterMembers;
 use crate::membership::attributes::{Founding, FoundingId, Origin};
 use crate::membership::version::{ClusterVersion, TooOld, VersionSupport};
 use crate::mvcc::store::StoreState;
+use crate::replica::shared::SharedState;
 use crate::types::MemberId;
 
 /// The state that a member sends to a peer in a handshake.
@@ -35,6 +39,18 @@ pub struct PeerState {
     pub speaks_for_cluster: bool,
 }
 
+/// The IDs under which a cluster knows the member at some peer URL.
+///
+/// An empty member derives its IDs from its flags. Those of its cluster differ after a restore with another
+/// token, after an import, and after the member has been replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listing {
+    /// The ID of the cluster.
+    pub cluster: u64,
+    /// The ID of the member.
+    pub member: MemberId,
+}
+
 /// The reason why a member does not accept messages from a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
@@ -46,6 +62,9 @@ pub enum Refusal {
     OtherFounding(FoundingId),
     /// The peer's log starts from a restored or imported store, and this member's log from an empty one.
     RestoredPeer,
+    /// The peer lists this member in another cluster, but this member has since founded one with other empty
+    /// members.
+    EarlierCluster,
     /// The peer is not a member, and either it knows no founding or this member is the only voter.
     UnknownPeer,
     /// The peer has shown that this member must stop.
@@ -63,6 +82,9 @@ pub enum StopReason {
         /// The member of the old cluster that has connected to this member.
         peer: MemberId,
     },
+    /// This member started empty, and a cluster with data lists its peer URL under other IDs. Its own log is
+    /// unused, so it must start again under those IDs, as a member that has lost its data.
+    Listed(Listing),
 }
 
 /// The state of the local member that a peer's handshake is checked against.
@@ -175,8 +197,7 @@ impl<'a> PeersView<'a> {
             founding: founding.map(|founding| founding.id),
             founding_index: self.founding_index(),
             is_restored: founding.is_some_and(Founding::is_restored),
-            receiver_has_run: members.get(peer).is_some_and(|member| member.has_registered())
-                || self.peers.registered_in_wal.contains(&peer),
+            receiver_has_run: self.has_run(peer),
             speaks_for_cluster: self.shared.is_caught_up_leader() || is_only_other_voter,
         })
     }
@@ -194,6 +215,39 @@ impl<'a> PeersView<'a> {
         let check = self.peer_check();
         check.founding.is_none_or(|founding| founding.origin == Origin::Bootstrap)
             && check.is_refounded(&PeerState { receiver_has_run: true, ..PeerState::default() })
+    }
+
+    /// Returns the IDs that a dialer should have instead of its `own`, if it may be an emptied member of this
+    /// cluster. It has sent `peer_urls` and `state`. The driver rejects such a dialer with these IDs, which the
+    /// dialer passes to [`PeersHandle::on_listed`].
+    pub fn listing_of(self, own: Listing, peer_urls: &[String], state: &PeerState) -> Option<Listing> {
+        let (members, config) = (self.shared.store.members(), &self.shared.config);
+        if state.founding.is_some() || (own.cluster == config.cluster && members.get(own.member).is_some()) {
+            return None;
+        }
+        let listed = members.members().find(|member| {
+            member.id != config.member && member.peer_urls.iter().any(|url| peer_urls.contains(url))
+        })?;
+        let should_have_data = self.has_run(listed.id) || self.founding().is_some_and(Founding::is_restored);
+        should_have_data.then_some(Listing { cluster: config.cluster, member: listed.id })
+    }
+
+    /// Returns whether this member's log shows that `peer` has registered.
+    fn has_run(self, peer: MemberId) -> bool {
+        self.shared.store.members().get(peer).is_some_and(|member| member.has_registered())
+            || self.peers.registered_in_wal.contains(&peer)
+    }
+
+    /// Returns whether this member is one of several initial members, and holds nothing but what it has derived
+    /// from its flags.
+    fn is_unused_initial_member(self) -> bool {
+        let SharedState { config, raft, .. } = self.shared;
+        config.initial_members.len() > 1
+            && self.founding().is_none()
+            && self.peer_check().is_store_unused
+            && !self.shared.mode().is_quarantined()
+            && !self.shared.mode().is_installing()
+            && !raft.is_from_leader(raft.last_index())
     }
 
     /// Returns the founding of this member's log, if it is known.
@@ -311,17 +365,45 @@ impl PeersHandle<'_> {
         outcome
     }
 
-    /// Checks the handshake of a member of another cluster that has dialled one of this member's own peer
-    /// URLs. Returns whether this member must stop, because it has replaced a member of that cluster with an
-    /// empty cluster of its own. The driver must have authenticated the peer if that is configured.
-    pub fn check_other_cluster(&mut self, peer: MemberId, state: &PeerState) -> bool {
+    /// Checks the handshake of a `peer` that has dialled one of this member's own peer URLs, but `expected` other
+    /// IDs there. The driver must have authenticated the peer if that is configured, and must reject it.
+    ///
+    /// Returns a refusal if the peer's cluster is the one that this member has belonged to. The peer may then hold
+    /// the only copy of the data, so it must not be told that it is the one with the wrong ID.
+    pub fn check_other_ids(
+        &mut self,
+        peer: MemberId,
+        expected: Listing,
+        state: &PeerState,
+    ) -> Option<Refusal> {
+        if (state.receiver_has_run || state.is_restored) && self.on_listed(expected) {
+            return Some(Refusal::MustStop(StopReason::Listed(expected)));
+        }
         let check = self.view().peer_check();
         let is_bootstrapped = check.founding.is_some_and(|founding| founding.origin == Origin::Bootstrap);
-        let must_stop = is_bootstrapped && check.is_refounded(state);
-        if must_stop {
-            self.request_stop(StopReason::Refounded { peer });
+        if !is_bootstrapped || expected.cluster == self.shared.config.cluster {
+            return None;
         }
-        must_stop
+        if check.is_refounded(state) {
+            self.request_stop(StopReason::Refounded { peer });
+            return Some(Refusal::MustStop(StopReason::Refounded { peer }));
+        }
+        (state.receiver_has_run && !check.is_sole_initial_member).then_some(Refusal::EarlierCluster)
+    }
+
+    /// Reports that a cluster with data lists this member's peer URL under the IDs in `listing`. Returns whether
+    /// this member stops for that reason, with [`StopReason::Listed`]. It then no longer votes.
+    pub fn on_listed(&mut self, listing: Listing) -> bool {
+        let config = &self.shared.config;
+        // A peer that expects another initial member has merely dialled an outdated address.
+        let is_initial_member = listing.cluster == config.cluster
+            && config.initial_members.iter().any(|member| member.id == listing.member);
+        if is_initial_member || !self.view().is_unused_initial_member() {
+            return false;
+        }
+        self.shared.raft.report_data_loss();
+        self.request_stop(StopReason::Listed(listing));
+        true
     }
 
     /// Reports that a peer has rejected this member's handshake because the cluster is at version `cluster`.

@@ -1,6 +1,7 @@
 //! Tests of the handshake rules, and of clusters whose members run different releases.
 
 mod imported;
+mod listed;
 mod repaired;
 
 use std::collections::BTreeMap;
@@ -32,7 +33,7 @@ const TOO_OLD: TooOld = TooOld { supported: V1, cluster: V2 };
 const STEPS_MAX: usize = 3000;
 
 fn member(id: MemberId) -> Member {
-    Member { id, ..Member::default() }
+    Member { id, peer_urls: vec![format!("http://m{id}:2380")], ..Member::default() }
 }
 
 fn founding(id: u64, origin: Origin) -> Option<Founding> {
