@@ -37,8 +37,12 @@ pub(super) struct Directory {
     pub disk: MemDisk,
     /// The initial members in the identity file, or `None` before the first start has succeeded.
     pub initial_members: Option<Vec<Member>>,
+    /// The cluster ID in the identity file, or `None` before the first start has succeeded.
+    pub cluster: Option<u64>,
     /// Whether `--initial-cluster` names only this member, as it does for the first member under kubeadm.
     pub is_started_alone: bool,
+    /// Whether a process has found a founding in this directory.
+    pub has_held_data: bool,
     /// Whether a fault or the operator has changed a file, so that the member may report damage.
     pub may_be_damaged: bool,
     /// The file that the operator has moved out of the directory, with its contents.
@@ -49,6 +53,12 @@ pub(super) struct Directory {
 }
 
 impl Directory {
+    /// Returns a directory that a restore or an import has created on `disk`.
+    pub(super) fn with_data(disk: MemDisk, cluster: u64, initial_members: Vec<Member>) -> Directory {
+        let (cluster, initial_members) = (Some(cluster), Some(initial_members));
+        Directory { disk, cluster, initial_members, has_held_data: true, ..Directory::default() }
+    }
+
     /// Moves the file that was set aside back, over any file of the same name.
     pub(super) fn put_back(&mut self) {
         if let Some((file, content)) = self.aside.take() {

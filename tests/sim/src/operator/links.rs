@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use engine::replica::Replica;
-use engine::replica::handshake::{PeerState, Refusal};
+use engine::replica::handshake::{Listing, PeerState, Refusal};
 use engine::replica::message::Message;
 use engine::types::MemberId;
 
-use super::host::id_of;
+use super::host::{id_of, member_of};
 use super::site::Site;
 
 /// The time after a rejected handshake until the dialer tries again.
@@ -135,7 +135,10 @@ impl Site {
                 let Some(listener) = listener.peers().handshake_state(MemberId(id_of(from))) else {
                     return Ok(());
                 };
-                if self.is_accepted(from, to, &dialer) && self.on_handshake(to, from, &dialer)? {
+                if self.has_same_cluster(from, to, &dialer)
+                    && self.is_accepted(from, to, &dialer)
+                    && self.on_handshake(to, from, &dialer)?
+                {
                     let replica = self.hosts[to].replica_mut().expect("it runs");
                     replica.peers_mut().on_connected(now, MemberId(id_of(from)));
                     replica.peers_mut().on_peer_version(MemberId(id_of(from)), dialer.supported_version);
@@ -161,6 +164,27 @@ impl Site {
             }
         }
         Ok(())
+    }
+
+    /// Compares the cluster IDs of two running hosts. If they differ, this lets both draw their conclusions from the
+    /// dialer's `state` and from the rejection, and closes the connection.
+    fn has_same_cluster(&mut self, from: usize, to: usize, state: &PeerState) -> bool {
+        let [ours, theirs] =
+            [from, to].map(|host| self.hosts[host].replica().expect("it runs").config().cluster);
+        if ours == theirs {
+            return true;
+        }
+        let [own, expected] = [from, to].map(|host| Listing { cluster: ours, member: MemberId(id_of(host)) });
+        let listener = self.hosts[to].replica_mut().expect("it runs");
+        let refusal = listener.peers_mut().check_other_ids(own.member, expected, state);
+        if refusal.is_none()
+            && let Some(listing) = listener.peers().listing_of(own, &member_of(from).peer_urls, state)
+        {
+            self.hosts[from].replica_mut().expect("it runs").peers_mut().on_listed(listing);
+        }
+        self.log(to, format_args!("refuses host {from} of another cluster: {refusal:?}"));
+        self.reject(from, to);
+        false
     }
 
     /// Lets the listener check the dialer's `state`, and closes the connection if it refuses.

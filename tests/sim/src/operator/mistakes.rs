@@ -91,7 +91,7 @@ impl Site {
         Ok((self.export(host, false)?, self.serve()?))
     }
 
-    fn wipe(&mut self, host: usize) {
+    pub(super) fn wipe(&mut self, host: usize) {
         self.replace_directory(host, Directory::default(), "is wiped");
     }
 
@@ -110,7 +110,7 @@ impl Site {
     }
 
     /// Restores `backup` on `hosts` with Kontiki's tool, or with `etcdutl` followed by an import.
-    fn restore_on(&mut self, hosts: &[usize], backup: &Backup) -> Result<Copies, String> {
+    pub(super) fn restore_on(&mut self, hosts: &[usize], backup: &Backup) -> Result<Copies, String> {
         let log = EtcdLog { applied: self.restored_position(), entries: Vec::new() };
         // The two tools derive the same founding, except from an empty snapshot.
         let uses_etcdutl = self.rng.one_in(3) || backup.contents.revision == 1;
@@ -286,8 +286,10 @@ fn copy_other_store(site: &mut Site, _: Healthy) -> Result<Expectation, String> 
     let replica = site.hosts[members[0]].replica().expect("every member of a healthy cluster runs");
     let rows = replica.members().members().cloned().collect();
     let (disk, _) = site.build_store(&backup, replica.peers().founding(), rows, replica.published())?;
-    let initial_members = site.hosts[members[0]].directory.initial_members.clone();
-    let directory = Directory { disk, initial_members, may_be_damaged: true, ..Directory::default() };
+    let Directory { cluster, ref initial_members, .. } = site.hosts[members[0]].directory;
+    let initial_members = initial_members.clone();
+    let directory =
+        Directory { disk, cluster, initial_members, may_be_damaged: true, ..Directory::default() };
     site.replace_directory(members[0], directory, "gets the store of another directory");
     let copies = vec![healthy.copies(&members[1..])];
     Ok(Expectation { copies, heals_to: Some(healthy.founding), ..Expectation::default() })

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use engine::membership::attributes::{Founding, FoundingId, Origin};
 use engine::quarantine;
+use engine::replica::handshake::{Listing, StopReason};
 use engine::replica::message::Message;
 use engine::replica::{CallId, Config, Direction, Event, Fatal, open};
 use engine::request::{Alarm, AlarmAction, AlarmKind, Compact, Put, Write};
@@ -19,7 +20,7 @@ use storage::disk::mem::MemDisk;
 use storage::disk::pcg::Pcg;
 use storage::sched::Policy;
 
-use super::host::{Host, Process, id_of, member_of};
+use super::host::{Directory, Host, Process, id_of, member_of};
 use super::known_data::{Contents, KEY_COUNT, KnownFoundings, Version};
 use super::links::Link;
 use super::markers::{FailedWrites, MarkerCoverage, breaks_rollback};
@@ -50,6 +51,9 @@ pub struct Site {
     pub(super) foundings: KnownFoundings,
     /// The founding whose snapshot the operator has restored a second time in this episode.
     pub(super) restored_again: Option<FoundingId>,
+    /// The cluster ID that a restore or an import gives. In some runs, it differs from that of the flags, as it does
+    /// with another token.
+    pub(super) restored_cluster: u64,
     pub(super) now: Instant,
     origin: Instant,
     pub(super) config: Config,
@@ -91,6 +95,7 @@ impl Site {
             lost_one_in: 0,
             foundings: KnownFoundings::default(),
             restored_again: None,
+            restored_cluster: config.cluster + u64::from(matches!(seed % 8, 3 | 4)),
             now: origin,
             origin,
             config,
@@ -146,6 +151,7 @@ impl Site {
         let listed = if directory.is_started_alone { &[host][..] } else { &self.members };
         let flag = || listed.iter().copied().map(member_of).collect();
         Config {
+            cluster: directory.cluster.unwrap_or(self.config.cluster),
             member: MemberId(id_of(host)),
             initial_members: directory.initial_members.clone().unwrap_or_else(flag),
             has_served: directory.initial_members.is_some(),
@@ -160,19 +166,29 @@ impl Site {
     /// Starts the server on `host`, unless it is running. It stays stopped if it refuses to start for a good
     /// reason.
     pub(super) fn start(&mut self, host: usize) -> Result<(), String> {
+        self.start_as(host, None)
+    }
+
+    /// Works like [`Site::start`]. A `listing` holds the IDs that a peer has revealed to the previous process.
+    fn start_as(&mut self, host: usize, listing: Option<Listing>) -> Result<(), String> {
         if self.hosts[host].process.is_some() {
             return Ok(());
         }
         let (mut config, nonce) = (self.config(host), self.nonce());
         // At its first start, the server looks for itself in the member lists of its peers.
-        let lists_as_registered = |peer: &usize| {
-            let member =
-                self.hosts[*peer].replica().and_then(|replica| replica.members().get(MemberId(id_of(host))));
-            !self.links[host][*peer].is_cut && member.is_some_and(|member| member.has_registered())
+        let cluster_of_registration = |peer: &usize| {
+            let replica = self.hosts[*peer].replica().filter(|_| !self.links[host][*peer].is_cut)?;
+            replica.members().get(MemberId(id_of(host)))?.has_registered().then_some(replica.config().cluster)
         };
         let asks_peers = !config.has_served && !self.hosts[host].directory.is_started_alone;
-        config.has_lost_data = asks_peers && self.members.iter().any(lists_as_registered);
-        let (initial_members, now) = (config.initial_members.clone(), self.now);
+        let found = self.members.iter().find_map(cluster_of_registration).filter(|_| asks_peers);
+        if let Some(cluster) = listing.map(|listing| listing.cluster).or(found) {
+            if cluster != config.cluster {
+                config.initial_members.clear();
+            }
+            (config.cluster, config.has_lost_data) = (cluster, true);
+        }
+        let (initial_members, cluster, now) = (config.initial_members.clone(), config.cluster, self.now);
         let opened = open::open_or_repair(config, &mut self.hosts[host].directory.disk, None, nonce, now);
         let opened = match opened {
             _ if self.hosts[host].is_power_off() => {
@@ -196,7 +212,7 @@ impl Site {
         if let Some(damage) = damage.as_ref().filter(|_| !directory.may_be_damaged) {
             return Err(format!("an intact store was quarantined on host {host}: {damage}"));
         }
-        directory.initial_members = Some(initial_members);
+        (directory.initial_members, directory.cluster) = (Some(initial_members), Some(cluster));
         let was_rebuilt = opened.was_repaired && raft.conf_state().voters.len() == 1;
         let replay_end = if was_rebuilt { raft.last_index().0 } else { 0 };
         *process = Some(Process {
@@ -278,6 +294,14 @@ impl Site {
             let raft = process.replica.raft();
             directory.is_aside_outdated |=
                 directory.aside.is_some() && raft.is_recovering() && raft.leader().is_some();
+            if let Some(StopReason::Listed(listing)) = process.replica.peers().stop_reason() {
+                if directory.has_held_data {
+                    return Err(format!("host {host} gives up a directory that has held data"));
+                }
+                self.replace_directory(host, Directory::default(), "starts again under other IDs");
+                return self.start_as(host, Some(listing));
+            }
+            directory.has_held_data |= process.replica.peers().founding().is_some();
             if process.replica.peers().stop_reason().is_some() {
                 process.replica.stop();
             }

@@ -69,3 +69,45 @@ fn no_space_alarm_clears_itself_only_when_most_disks_have_room() {
         site.serve().unwrap();
     }
 }
+
+/// The seeds cover three and five members, both tools for a restore, and equal and different cluster IDs.
+#[test]
+fn emptied_majority_of_a_restored_cluster_serves_nothing_if_a_member_with_data_is_in_reach() {
+    for seed in 0..48 {
+        let mut site = Site::new(seed);
+        site.require_convergence(None).unwrap();
+        site.serve().unwrap();
+        let (backup, members) = (site.export(0, false).unwrap(), site.shuffled_members());
+        site.restore_on(&members, &backup).unwrap();
+        let healthy = site.require_convergence(None).unwrap();
+
+        let (emptied, intact) = members.split_at(members.len() / 2 + 1);
+        emptied.iter().for_each(|host| site.wipe(*host));
+        for (&empty, &other) in
+            emptied.iter().flat_map(|empty| intact.iter().map(move |other| (empty, other)))
+        {
+            site.links[empty][other].is_cut = seed / 8 % 3 == 1;
+            site.links[other][empty].is_cut = seed / 8 % 3 == 2;
+        }
+        let (early, late) = emptied.split_at(if seed < 24 { 0 } else { emptied.len() - 1 });
+        if !early.is_empty() {
+            intact.iter().for_each(|host| site.stop(*host));
+            early.iter().for_each(|host| site.start(*host).unwrap());
+            site.wait(2);
+        }
+        intact.iter().chain(late).for_each(|host| site.start(*host).unwrap());
+        site.wait(5);
+        for &host in emptied {
+            let replica = site.hosts[host].replica().unwrap();
+            let is_waiting =
+                replica.raft().is_recovering() && replica.config().cluster == site.restored_cluster;
+            assert!(is_waiting, "seed {seed}: {}", site.describe());
+        }
+
+        // These are the steps that the log gives.
+        members.iter().for_each(|host| site.stop(*host));
+        site.members = vec![intact[0]];
+        let founding = site.force(intact[0], &healthy.contents).unwrap();
+        site.require_convergence(Some(founding)).unwrap();
+    }
+}

@@ -86,6 +86,11 @@ impl Site {
         Identity { cluster: self.config(host).cluster, member: MemberId(id_of(host)) }
     }
 
+    /// Returns the IDs that a restore or an import gives to `host`.
+    fn restored_identity(&mut self, host: usize) -> Identity {
+        Identity { cluster: self.restored_cluster, ..self.identity(host) }
+    }
+
     fn initial_members(&self) -> Vec<Member> {
         self.members.iter().copied().map(member_of).collect()
     }
@@ -136,7 +141,7 @@ impl Site {
     /// Returns the founding of members that are imported from `backup` with a log that ends at `last`, and
     /// begins its known data.
     pub(super) fn found(&mut self, backup: &Backup, last: EntryId) -> Result<FoundingId, String> {
-        let cluster = self.identity(0).cluster;
+        let cluster = self.restored_identity(0).cluster;
         let founding = backup.with_plan(|plan| restore::import_founding(plan, cluster, last))?;
         let id = founding.expect("an exported file can be read").id;
         *self.foundings.of(id) = KnownData::starting_from(&backup.contents);
@@ -150,11 +155,11 @@ impl Site {
 
     /// Replaces the directory of `host` as `kontiki utl snapshot restore` does.
     pub(super) fn restore(&mut self, host: usize, backup: &Backup) -> Result<(), String> {
-        let (identity, initial_members) = (self.identity(host), self.initial_members());
+        let (identity, initial_members) = (self.restored_identity(host), self.initial_members());
         let target = RestoreTarget { identity, initial_members, wal: self.config(host).wal };
         let (mut disk, nonce) = (MemDisk::new(), self.nonce());
         backup.with_plan(|plan| restore::restore(plan, &target, &mut disk, nonce))?.expect("the disk works");
-        let directory = Directory { disk, initial_members: Some(target.initial_members), ..<_>::default() };
+        let directory = Directory::with_data(disk, identity.cluster, target.initial_members);
         self.replace_directory(host, directory, &format!("restores revision {}", backup.contents.revision));
         Ok(())
     }
@@ -180,7 +185,7 @@ impl Site {
     /// Replaces the directory of `host` as the server does when it imports an etcd member whose database is
     /// `backup`.
     pub(super) fn import(&mut self, host: usize, backup: &Backup, log: &EtcdLog) -> Result<(), String> {
-        let (identity, config, nonce) = (self.identity(host), self.config(host), self.nonce());
+        let (identity, config, nonce) = (self.restored_identity(host), self.config(host), self.nonce());
         let last = log.entries.last().map_or(log.applied, Entry::id);
         let founding = backup.with_plan(|plan| restore::import_founding(plan, identity.cluster, last))?;
         let mut founding = founding.ok();
@@ -202,7 +207,7 @@ impl Site {
             writer.on_completed(token, disk.run(op)).expect("the disk works");
         }
         markers::mark_imported(&mut disk).expect("the disk works");
-        let directory = Directory { disk, initial_members: Some(Vec::new()), ..<_>::default() };
+        let directory = Directory::with_data(disk, identity.cluster, Vec::new());
         self.replace_directory(host, directory, &format!("imports {:?} to {last:?}", log.applied));
         Ok(())
     }
