@@ -141,7 +141,10 @@ impl<'a, 'v, R: ReadPages> Authorizer<'a, 'v, R> {
     /// The outer error is a [`CacheMiss`] on the index. The inner error is the denial to return to the
     /// client.
     pub fn check_lease_keys(&self, access: Access, id: LeaseId, units: &mut u32) -> AuthzResult {
-        self.run(units, |traversal| traversal.check_lease_keys(access, id))
+        self.run(units, |traversal| {
+            traversal.check_authenticated()?;
+            traversal.check_lease_keys(access, id)
+        })
     }
 
     fn run(
@@ -194,6 +197,7 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
                 self.auth.check_admin(self.principal).map_err(Stop::Denied)
             }
             Write::LeaseGrant(_) => self.check_authenticated(),
+            // As in etcd, this needs no user if the lease has no keys. Only `check_credentials` requires one.
             Write::LeaseRevoke(id) => self.check_lease_keys(Access::Write, *id),
             // `Auth::execute` does its own permission checks.
             Write::Auth(_) => Ok(()),
@@ -263,7 +267,6 @@ impl<R: ReadPages> Traversal<'_, '_, R> {
     /// The permission that covers one key also covers all later keys up to the end of its range, so those are
     /// skipped. The work therefore depends on the number of permissions, and not on the size of the lease.
     fn check_lease_keys(&mut self, access: Access, id: LeaseId) -> Result<(), Stop> {
-        self.check_authenticated()?;
         if self.auth.is_root(self.principal) || self.task.passed_leases.contains(&id) {
             return Ok(());
         }

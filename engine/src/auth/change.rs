@@ -165,7 +165,8 @@ impl Auth {
                 invalidated = InvalidatedTokens::User(name.to_owned());
             }
             UserChangePassword(name, password) => {
-                self.user_mut(name)?.password = password.to_vec();
+                let user = self.user_mut(name)?;
+                user.password = if user.no_password { Vec::new() } else { password.to_vec() };
                 invalidated = InvalidatedTokens::User(name.to_owned());
             }
             UserGrantRole(name, role) => {

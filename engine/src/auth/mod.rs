@@ -17,6 +17,7 @@ mod change;
 pub mod permission;
 pub mod record;
 pub mod request;
+mod search_tree;
 pub mod tokens;
 
 use std::sync::OnceLock;
@@ -218,6 +219,12 @@ impl Auth {
         }
     }
 
+    /// Returns whether the roles of `principal` grant `access` to different ranges with the same first key.
+    pub fn has_tied_permissions(&self, principal: Principal<'_>, access: Access) -> bool {
+        let Principal::User(name, _) = principal else { return false };
+        self.users.get(name.as_bytes()).is_some_and(|user| self.granted_ranges(user, access).has_ties())
+    }
+
     /// Returns the key ranges on which the roles of `user` grant `access`.
     fn granted_ranges<'a>(&self, user: &'a User, access: Access) -> &'a GrantedRanges {
         let cache = match access {
@@ -228,9 +235,9 @@ impl Auth {
         cache.get_or_init(|| {
             let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
             let permissions = roles.flat_map(|role| &role.permissions);
-            GrantedRanges::new(
-                permissions.filter(|granted| granted.access.covers(access)).map(Permission::keys),
-            )
+            // Old releases of etcd stored permissions with an empty key, which allow nothing there.
+            let effective = permissions.filter(|granted| granted.is_valid() && granted.access.covers(access));
+            GrantedRanges::new(effective.map(Permission::keys))
         })
     }
 

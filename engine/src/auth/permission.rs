@@ -2,6 +2,9 @@
 //!
 //! Granted ranges that overlap or are adjacent count as one range, as in etcd's `range_perm_cache.go`.
 
+use std::sync::OnceLock;
+
+use super::search_tree::SearchTree;
 use crate::key_range::{KeyRange, RangeEnd};
 use crate::steps;
 
@@ -55,14 +58,18 @@ impl Permission {
 /// A union of granted key ranges that is searched in O(log n) time.
 #[derive(Debug)]
 pub struct GrantedRanges {
-    /// The ranges, sorted by their first keys.
+    /// The ranges, sorted by their first keys, and then by their ends.
     ranges: Vec<GrantedRange>,
+    /// The positions in `ranges`, arranged as in etcd. It is built by the first check of an inverted range.
+    tree: OnceLock<SearchTree>,
 }
 
 #[derive(Debug)]
 struct GrantedRange {
     first: Vec<u8>,
     end: ExclusiveEnd,
+    /// The position of the range before the ranges were sorted.
+    given_at: usize,
     /// The position of the range with the greatest end among this one and those before it.
     furthest: usize,
     /// The position of the range with the greatest end among those that are joined to this one without a gap.
@@ -70,14 +77,21 @@ struct GrantedRange {
 }
 
 impl GrantedRanges {
-    /// Builds the union of `granted` in O(n log n) time.
+    /// Builds the union of `granted` in O(n log n) time. The ranges must be in the order of the user's roles,
+    /// and of each role's permissions.
     pub fn new<'a>(granted: impl Iterator<Item = KeyRange<'a>>) -> GrantedRanges {
-        let range = |keys: KeyRange<'_>| {
+        let range = |(given_at, keys): (usize, KeyRange<'_>)| {
             steps::count();
-            GrantedRange { first: keys.key.to_vec(), end: ExclusiveEnd::of(keys), furthest: 0, merged: 0 }
+            GrantedRange {
+                first: keys.key.to_vec(),
+                end: ExclusiveEnd::of(keys),
+                given_at,
+                furthest: 0,
+                merged: 0,
+            }
         };
-        let mut ranges: Vec<_> = granted.map(range).collect();
-        ranges.sort_unstable_by(|a, b| a.first.cmp(&b.first));
+        let mut ranges: Vec<_> = granted.enumerate().map(range).collect();
+        ranges.sort_by(|a, b| (&a.first, &a.end).cmp(&(&b.first, &b.end)));
         for at in 1..ranges.len() {
             let before = ranges[at - 1].furthest;
             ranges[at].furthest = if ranges[at].end > ranges[before].end { at } else { before };
@@ -87,7 +101,7 @@ impl GrantedRanges {
             let joined = ranges.get(at + 1).filter(|next| ranges[furthest].end.reaches(&next.first));
             ranges[at].merged = joined.map_or(furthest, |next| next.merged);
         }
-        GrantedRanges { ranges }
+        GrantedRanges { ranges, tree: OnceLock::new() }
     }
 
     /// Returns the number of ranges from which the union was built.
@@ -95,19 +109,49 @@ impl GrantedRanges {
         self.ranges.len()
     }
 
-    /// Returns whether the union contains every key in `requested`.
+    /// Returns whether two different ranges have the same first key.
+    pub fn has_ties(&self) -> bool {
+        self.ranges.windows(2).any(|pair| pair[0].first == pair[1].first && pair[0].end != pair[1].end)
+    }
+
+    /// Returns whether the union contains every key in `requested`. As in etcd, a range without keys is covered
+    /// only if its first key is granted.
     pub fn covers(&self, requested: KeyRange<'_>) -> bool {
         match requested.end {
             RangeEnd::Single => self.merged_end(requested.key).is_some(),
             RangeEnd::Unbounded => self.merged_end(requested.key) == Some(&ExclusiveEnd::Unbounded),
-            RangeEnd::Before(bound) if requested.key < bound => {
+            RangeEnd::Before(bound) if requested.key <= bound => {
                 self.merged_end(requested.key).is_some_and(|end| end.reaches(bound))
             }
-            // The range is empty or inverted. As in etcd, it is denied unless one granted range spans it.
-            RangeEnd::Before(bound) => self
-                .last_starting(|first| first < bound)
-                .is_some_and(|range| self.ranges[range.furthest].end.is_after(requested.key)),
+            RangeEnd::Before(bound) => self.covers_inverted(requested.key, bound),
         }
+    }
+
+    /// Decides on a range whose `bound` is below its `key`.
+    ///
+    /// etcd searches its tree for a range that contains `key`, but stops at one that lies between `bound` and
+    /// `key`. The request touches no key either way, but the decision also applies to the rest of its transaction.
+    fn covers_inverted(&self, key: &[u8], bound: &[u8]) -> bool {
+        let tree = self.tree.get_or_init(|| {
+            let mut order: Vec<usize> = (0..self.ranges.len()).collect();
+            order.sort_unstable_by_key(|&at| self.ranges[at].given_at);
+            SearchTree::new(&order)
+        });
+        let mut next = tree.root();
+        while let Some(at) = next {
+            steps::count();
+            let (range, [lower, higher]) = (&self.ranges[at], tree.children(at));
+            if key < &range.first[..] {
+                next = lower;
+            } else if bound <= &range.first[..] {
+                return range.end.is_after(key);
+            } else if self.ranges[range.furthest].end.is_after(key) {
+                return true;
+            } else {
+                next = higher;
+            }
+        }
+        false
     }
 
     /// Returns the end of the granted keys that follow `key` without a gap, or `None` if `key` is not granted.
@@ -119,17 +163,12 @@ impl GrantedRanges {
     }
 
     fn merged_end(&self, key: &[u8]) -> Option<&ExclusiveEnd> {
-        let range = self.last_starting(|first| first <= key)?;
-        Some(&self.ranges[range.merged].end).filter(|end| end.is_after(key))
-    }
-
-    /// Returns the last range whose first key satisfies `is_early`, which must hold for a prefix of them.
-    fn last_starting(&self, is_early: impl Fn(&[u8]) -> bool) -> Option<&GrantedRange> {
         let count = self.ranges.partition_point(|range| {
             steps::count();
-            is_early(&range.first)
+            &range.first[..] <= key
         });
-        self.ranges[..count].last()
+        let range = self.ranges[..count].last()?;
+        Some(&self.ranges[range.merged].end).filter(|end| end.is_after(key))
     }
 }
 

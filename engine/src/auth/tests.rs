@@ -83,7 +83,27 @@ fn granted_ranges_cover_a_request_only_without_gaps() {
     assert!(covers(&[("m", "\0"), ("a", "n")], "a", "\0"));
     assert!(!covers(&[], "a", ""));
     assert!(covers(&[("c", "d"), ("a", "b")], "a", "") && !covers(&[("a", "c")], "c", ""));
-    assert!(covers(&[("0", "z")], "b", "a") && !covers(&[("b", "z")], "b", "a") && !covers(&[], "b", "a"));
+    assert!(covers(&[("m", "p")], "m", "m") && covers(&[("m", "")], "m", "m"));
+    assert!(!covers(&[("m", "p")], "p", "p") && !covers(&[("m", "p")], "l", "l"));
+    assert!(covers(&[("0", "z")], "b", "a") && covers(&[("b", "z")], "b", "a") && !covers(&[], "b", "a"));
+    // etcd stops its search at a range between the two keys of an inverted request.
+    assert!(covers(&[("m", "p"), ("c", "d")], "n", "a") && !covers(&[("c", "d"), ("m", "p")], "n", "a"));
+}
+
+#[test]
+fn stored_permission_with_an_empty_key_allows_nothing() {
+    let mut auth = enabled();
+    let permissions = Vec::from_iter(permission(Access::ReadWrite, "", "\0"));
+    auth.roles.insert_mut(b"rest".to_vec(), Role { permissions });
+    let outcome = auth.check(Principal::User("ann", 12), Access::Write, KeyRange::new(b"k", b""));
+    assert_eq!(outcome, Err(ApiError::PermissionDenied));
+}
+
+#[test]
+fn user_without_a_password_does_not_get_one() {
+    let change = AuthRequest::UserChangePassword(b"ann", b"hash");
+    let after = enabled().execute(Principal::Member, &change).unwrap().1.unwrap();
+    assert_eq!((after.revision, after.users[&b"ann"[..]].password.len()), (13, 0));
 }
 
 #[test]
@@ -229,7 +249,15 @@ proptest::proptest! {
         for requested in keys.iter().flat_map(|key| ends.iter().map(|end| KeyRange::new(key, end))) {
             let expected = match requested.end {
                 RangeEnd::Before(bound) if bound <= requested.key => {
-                    granted.iter().any(|keys| keys.key < bound && keys.contains(requested.key))
+                    let is_granted = granted.iter().any(|keys| keys.contains(requested.key));
+                    let is_between = |keys: &KeyRange<'_>| {
+                        (bound..requested.key).contains(&keys.key) && !keys.contains(requested.key)
+                    };
+                    // The shape of etcd's tree then decides. `tests/process/import` compares that with etcd.
+                    if is_granted && granted.iter().any(is_between) {
+                        continue;
+                    }
+                    is_granted
                 }
                 _ => (probes.iter().filter(|key| requested.contains(key)))
                     .all(|key| granted.iter().any(|keys| keys.contains(key))),

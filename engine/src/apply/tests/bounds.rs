@@ -121,6 +121,23 @@ fn skipping_granted_ranges_decides_like_checking_every_key_of_the_lease() {
     assert!((100..1900).contains(&allowed), "{allowed} of 2000 checks passed");
 }
 
+/// Such a revocation is in the log if it was proposed just before authentication was enabled.
+#[test]
+fn revocation_without_a_user_is_applied_only_to_a_lease_without_keys_and_is_never_proposed() {
+    let (auth, anonymous, revoke) = (enabled(), Principal::Anonymous, Write::LeaseRevoke(LEASE));
+    for (key_count, expected) in [(0, Ok(())), (1, Err(ApiError::UserEmpty))] {
+        let mut world = populate(World::in_memory(), &names(key_count));
+        let mut task = AuthorizeTask::default();
+        let (applied, _) = count_slices(&mut world, |world, budget| {
+            task.advance(&auth, &world.store.view(), anonymous, &revoke, budget)
+        });
+        assert_eq!(applied, expected);
+        let proposed =
+            crate::apply::authorize::check_credentials(&auth, &world.store.view(), anonymous, &revoke);
+        assert_eq!(proposed, Err(ApiError::UserEmpty));
+    }
+}
+
 #[test]
 fn transaction_check_costs_one_unit_per_operation_and_sees_earlier_deletes() {
     let keys = names(20);
