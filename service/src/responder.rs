@@ -255,7 +255,7 @@ impl Responder {
         store: &mut impl ReadStore,
     ) -> Result<(), Fatal> {
         let (granted, before) = (turn.budget.0, server.output_position());
-        let needs_send = server.http2().is_none_or(|server| server.output().is_empty());
+        let needs_send = server.http2().is_none_or(|server| server.output_len() == 0);
         let out = &mut Output { server, call: call_key.call, turn: &mut turn, scratch: &mut self.scratch };
         let (end, can_grow) = match open.calls.get_mut(call_key) {
             Some(CallState::Responding(response)) => {

@@ -6,6 +6,10 @@
 //!
 //! A caller with a large response avoids queueing altogether. It registers with [`Sender::want_writable`],
 //! and [`Sender::poll_writable`] later tells it how many bytes the windows and the output can take.
+//!
+//! Consecutive writes to a stream share a DATA frame, so a caller may produce a response in pieces of any size.
+//! Every frame costs the client work and memory, and clients limit the number of small ones that they buffer.
+//! Nothing is delayed to fill a frame: a frame stops growing when the output is handed to the socket.
 
 use super::flow::SendWindow;
 use super::frame::{self, HEAD_LEN, PAYLOAD_LEN_MAX, flag, kind};
@@ -20,11 +24,39 @@ pub(super) struct Output {
     /// The frames. The first `sent` bytes have already been written.
     pub(super) buf: Vec<u8>,
     sent: usize,
+    /// The last DATA frame, if it may still grow.
+    open_frame: Option<OpenFrame>,
+}
+
+/// A DATA frame that the next write to its stream extends, unless another frame has followed it.
+#[derive(Clone, Copy, Debug)]
+struct OpenFrame {
+    stream: u32,
+    /// The offset of the frame's header in the buffer.
+    start: usize,
+    /// The offset after the frame's payload.
+    end: usize,
 }
 
 impl Output {
-    pub(super) fn pending(&self) -> &[u8] {
+    /// Returns the bytes to write. They never change afterwards, because TLS may encrypt them long before it
+    /// reports them as written.
+    pub(super) fn pending(&mut self) -> &[u8] {
+        self.open_frame = None;
         &self.buf[self.sent..]
+    }
+
+    /// Makes the buffer end with a DATA frame of `stream` to which payload can be appended, and returns the
+    /// offset of its header. The header of a new frame is a placeholder.
+    fn begin_data(&mut self, stream: u32) -> usize {
+        let len = self.buf.len();
+        match self.open_frame {
+            Some(open) if open.stream == stream && open.end == len => open.start,
+            _ => {
+                self.buf.extend_from_slice(&[0; HEAD_LEN]);
+                len
+            }
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -50,6 +82,7 @@ impl Output {
             self.len()
         );
         self.sent += bytes;
+        self.open_frame = None;
         if self.sent == self.buf.len() {
             self.buf.clear();
             self.buf.shrink_to(OUTPUT_RETAINED_BYTES_MAX);
@@ -81,7 +114,7 @@ pub(super) struct Sender {
     pub(super) sent_response: bool,
     /// Responses completed but not yet added to the abuse counters.
     pub(super) finished: u32,
-    /// Frames of responses sent but not yet added to the abuse counters.
+    /// Frames of responses sent but not yet added to the abuse counters. A frame counts again each time it grows.
     pub(super) frames: u32,
 }
 
@@ -126,23 +159,23 @@ impl Sender {
 
     /// Sends the bytes that `fill` appends, and queues the part that cannot be sent yet.
     ///
-    /// `fill` writes directly into the output behind a placeholder frame header, so the common case needs no
-    /// copy.
+    /// `fill` writes directly into the output behind a frame header, so the common case needs no copy.
     pub(super) fn data(&mut self, streams: &mut Streams, key: StreamKey, fill: impl FnOnce(&mut Vec<u8>)) {
         debug_assert!(
             streams.expect_mut(key).trailers.is_none(),
             "data was sent after the trailers of stream {}",
             key.id
         );
-        let start = self.out.buf.len();
+        let previous_end = self.out.buf.len();
         let capacity = self.capacity(streams, key);
-        self.out.buf.extend_from_slice(&[0; HEAD_LEN]);
+        let start = self.out.begin_data(key.id);
+        let fill_start = self.out.buf.len();
         fill(&mut self.out.buf);
-        let len = self.out.buf.len() - start - HEAD_LEN;
+        let len = self.out.buf.len() - fill_start;
         let send_len = len.min(capacity);
         if send_len < len {
             let stream = streams.expect_mut(key);
-            let tail = start + HEAD_LEN + send_len;
+            let tail = fill_start + send_len;
             self.spare_bytes -= stream.spare_queue_bytes();
             stream.queue.extend_from_slice(&self.out.buf[tail..]);
             self.spare_bytes += stream.spare_queue_bytes();
@@ -152,13 +185,13 @@ impl Sender {
             self.schedule(streams, key);
         }
         if send_len == 0 {
-            self.out.buf.truncate(start);
+            self.out.buf.truncate(previous_end);
             return;
         }
         self.window.take(send_len);
         streams.expect_mut(key).send_window.take(send_len);
         self.sent_response = true;
-        self.frame_data(start, send_len, key.id);
+        self.end_data(start, key.id);
     }
 
     /// Returns how many bytes the stream can send without queueing.
@@ -204,17 +237,18 @@ impl Sender {
             stream.scheduled = false;
             self.spare_bytes -= stream.spare_queue_bytes();
             let capacity = self.window.available().min(stream.send_window.available());
-            let len = stream.queued().min(capacity).min(PAYLOAD_LEN_MAX);
-            if len > 0 {
+            let sendable = stream.queued().min(capacity);
+            if sendable > 0 {
+                let start = self.out.begin_data(key.id);
+                let len = sendable.min(start + HEAD_LEN + PAYLOAD_LEN_MAX - self.out.buf.len());
                 let part = stream.queue_sent..stream.queue_sent + len;
-                self.out.buf.extend_from_slice(&frame::head(len, kind::DATA, 0, key.id));
                 self.out.buf.extend_from_slice(&stream.queue[part]);
                 stream.queue_sent += len;
                 stream.send_window.take(len);
                 self.window.take(len);
                 self.queued_bytes -= len;
                 self.sent_response = true;
-                self.frames = self.frames.saturating_add(1);
+                self.end_data(start, key.id);
             }
             // Compact the queue only when at least half of it has been sent, so that the cost of moving the
             // remainder is amortized.
@@ -297,8 +331,11 @@ impl Sender {
         }
     }
 
-    /// Turns the `len` bytes after the placeholder header at `start` into one or more DATA frames.
-    fn frame_data(&mut self, start: usize, len: usize, id: u32) {
+    /// Turns everything after the header at `start`, which is from [`Output::begin_data`], into DATA frames.
+    fn end_data(&mut self, start: usize, id: u32) {
+        let end = self.out.buf.len();
+        let len = end - start - HEAD_LEN;
+        self.out.open_frame = (len <= OPEN_FRAME_LEN_MAX).then_some(OpenFrame { stream: id, start, end });
         if len <= PAYLOAD_LEN_MAX {
             return self.write_head(start, len, kind::DATA, 0, id);
         }
@@ -328,6 +365,10 @@ fn split_into_frames(buf: &mut Vec<u8>, start: usize) -> usize {
     }
     frames
 }
+
+/// Payload length up to which a DATA frame is extended. Bytes that overflow a frame must be moved to make room for
+/// the next header, and with this limit a write of up to half a frame never overflows.
+const OPEN_FRAME_LEN_MAX: usize = PAYLOAD_LEN_MAX / 2;
 
 /// High-water mark of the output. At or above it, new data is queued on its stream and no stream is reported
 /// as writable.
@@ -405,6 +446,49 @@ mod tests {
         assert!(sender.window.adjust(1 << 20));
         sender.send_queued(&mut streams);
         assert_eq!(frames(&mut sender), [(0, 1, 13_616), (0, 3, 13_616), (0, 5, 16_384), (0, 5, 6_384)]);
+    }
+
+    #[test]
+    fn writes_of_any_size_arrive_intact_in_frames_that_are_half_full_on_average() {
+        let body: Vec<u8> = (0..60_000u32).map(|n| (n % 251) as u8).collect();
+        for sizes in [&[1][..], &[20, 0], &[8_192], &[8_193], &[30, 16_384], &[8_000, 40_000], &[16_385]] {
+            for window in [0, 7, 10_000, 60_000] {
+                let (mut sender, mut streams, keys) = set_up(window, 1);
+                let mut rest = &body[..];
+                for size in sizes.iter().cycle() {
+                    let part = rest.split_off(..rest.len().min(*size)).unwrap();
+                    sender.data(&mut streams, keys[0], |buf| buf.extend_from_slice(part));
+                    if rest.is_empty() {
+                        break;
+                    }
+                }
+                while sender.queued_bytes > 0 {
+                    assert!(streams.expect_mut(keys[0]).send_window.adjust(100));
+                    sender.on_window(&mut streams, keys[0]);
+                    sender.send_queued(&mut streams);
+                }
+                let (mut input, mut sent, mut count) = (sender.out.pending(), Vec::new(), 0);
+                while let Some(frame) = frame::Frame::take(&mut input).unwrap() {
+                    sent.extend_from_slice(frame.payload);
+                    count += 1;
+                }
+                assert!(sent == body, "{sizes:?}, window {window}");
+                assert!(count <= body.len().div_ceil(OPEN_FRAME_LEN_MAX), "{count}: {sizes:?}, {window}");
+            }
+        }
+    }
+
+    #[test]
+    fn frame_does_not_grow_across_another_frame_or_after_it_was_handed_to_the_socket() {
+        let (mut sender, mut streams, keys) = set_up(1 << 20, 2);
+        let mut write = |sender: &mut Sender, key| sender.data(&mut streams, key, |buf| buf.push(1));
+        [0, 0, 1, 0].into_iter().for_each(|index| write(&mut sender, keys[index]));
+        frame::put_window_update(&mut sender.out.buf, 0, 1);
+        write(&mut sender, keys[0]);
+        let handed = sender.out.pending().to_vec();
+        write(&mut sender, keys[0]);
+        assert!(sender.out.pending().starts_with(&handed));
+        assert_eq!(frames(&mut sender), [(0, 1, 2), (0, 3, 1), (0, 1, 1), (8, 0, 4), (0, 1, 1), (0, 1, 1)]);
     }
 
     #[test]

@@ -377,8 +377,7 @@ fn bidirectional_stream_delivers_messages_across_frame_boundaries() {
         "! message 1 \"a\"",
         "! message 1 \"bc\"",
         &format!("< headers 1 {HEAD}"),
-        "< data 1 \"\\x00\\x00\\x00\\x00\\x01a\"",
-        "< data 1 \"\\x00\\x00\\x00\\x00\\x02bc\"",
+        "< data 1 \"\\x00\\x00\\x00\\x00\\x01a\\x00\\x00\\x00\\x00\\x02bc\"",
     ]);
     client.feed(&data(1, b"ef", flag::END_STREAM));
     client.expect(&[

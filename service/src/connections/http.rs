@@ -49,7 +49,7 @@ impl HttpConnection<'_> {
     /// read them, or `None` if the request was cancelled or the connection is closed.
     pub fn push_body(&mut self, request: grpc::CallId, body: &[u8]) -> Option<usize> {
         self.update(|server| {
-            server.push_http_body(request, body).then(|| server.queued(request) + server.output().len())
+            server.push_http_body(request, body).then(|| server.queued(request) + server.output_len())
         })?
     }
 

@@ -235,7 +235,7 @@ impl Transport {
     #[inline]
     pub(crate) fn output_position(&self) -> usize {
         match self {
-            Http2(server) => server.output().len(),
+            Http2(server) => server.output_len(),
             Local(local, _) => local.sent_bytes(),
             Frontend(frontend) => frontend.sent_bytes(),
         }

@@ -19,6 +19,7 @@ mod credit;
 mod defragment;
 mod fairness;
 mod forward;
+mod frames;
 mod frontend;
 mod frontend_auth;
 mod full_store;

@@ -35,6 +35,8 @@ pub struct Stream {
     pub body: BytesMut,
     /// The types of the frames, with consecutive DATA frames listed once.
     pub shape: Vec<&'static str>,
+    /// The number of DATA frames.
+    pub data_frames: usize,
     /// The gRPC status code, if it has arrived.
     pub status: Option<u32>,
     /// The message of the gRPC status, after percent-decoding.
@@ -153,6 +155,7 @@ impl Client {
                 let credit = stream.credit.checked_sub(frame.payload.len() as u64);
                 stream.credit = credit.ok_or_else(|| invalid("DATA exceeds the flow-control window"))?;
                 stream.body.extend_from_slice(frame.content()?);
+                stream.data_frames += 1;
                 if stream.shape.last() != Some(&"DATA") {
                     stream.shape.push("DATA");
                 }

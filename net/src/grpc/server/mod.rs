@@ -401,10 +401,17 @@ impl Server {
         self.calls.get(id.0.slot()).is_some_and(|call| call.id == id && call.phase != CallPhase::Done)
     }
 
-    /// Returns the bytes that are waiting to be written to the socket.
+    /// Returns the bytes that are waiting to be written to the socket. Later responses start a new frame, so use
+    /// [`Self::output_len`] unless the bytes are about to be written.
     #[inline]
-    pub fn output(&self) -> &[u8] {
+    pub fn output(&mut self) -> &[u8] {
         self.http.output()
+    }
+
+    /// Returns the length of [`Self::output`].
+    #[inline]
+    pub fn output_len(&self) -> usize {
+        self.http.output_len()
     }
 
     /// Records that the first `bytes` bytes of the output were written.
@@ -525,7 +532,7 @@ impl Server {
     /// Returns whether the client is holding up the call's response: the flow-control windows have no room for
     /// a full frame, or the socket has not accepted earlier output.
     pub fn is_blocked_by_client(&mut self, id: CallId) -> bool {
-        self.http.send_capacity(id.0) < h2::frame::PAYLOAD_LEN_MAX || !self.http.output().is_empty()
+        self.http.send_capacity(id.0) < h2::frame::PAYLOAD_LEN_MAX || self.http.output_len() > 0
     }
 
     /// Sets the memory, in bytes, that the caller holds for a call in addition to its queued data. It counts

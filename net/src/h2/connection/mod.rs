@@ -374,10 +374,17 @@ impl Connection {
         self.limit.take()
     }
 
-    /// Returns the bytes that are waiting to be written to the socket.
+    /// Returns the bytes that are waiting to be written to the socket. Later responses start a new frame, so use
+    /// [`Self::output_len`] unless the bytes are about to be written.
     #[inline]
-    pub fn output(&self) -> &[u8] {
+    pub fn output(&mut self) -> &[u8] {
         self.sender.out.pending()
+    }
+
+    /// Returns the length of [`Self::output`].
+    #[inline]
+    pub fn output_len(&self) -> usize {
+        self.sender.out.len()
     }
 
     /// Records that the first `bytes` bytes of the output were written, and refills the output from the
