@@ -34,6 +34,14 @@ use crate::transport::{self, TlsConfig};
 /// more often than `--grpc-keepalive-min-time`, which defaults to 5 seconds.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 
+/// The bytes that the server may send on a stream before the caller reads them.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+
+/// The flow-control window of a connection. The `h2` crate also derives from it how many small frames it buffers
+/// before it closes the connection. This size lets a whole stream window of the smallest watch responses wait for
+/// a caller that is busy. The windows of the streams still bound the memory.
+const CONNECTION_WINDOW_BYTES: u32 = 32 * STREAM_WINDOW_BYTES;
+
 /// The user name and password of an etcd user.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
@@ -197,6 +205,8 @@ impl Client {
         let origin = origin.map_err(|_| Error::InvalidAddress(endpoint.address.clone()))?;
         let (sender, io_task) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .keep_alive_interval(self.keepalive_time.max(KEEPALIVE_TIME_MIN))
             .keep_alive_timeout(self.keepalive_timeout.unwrap_or(timeout))
             .handshake(stream)
@@ -386,6 +396,7 @@ impl GrpcService<Body> for Channel {
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::io::{Read, Write};
 
     use bytes::Bytes;
     use http_body_util::{BodyExt, Full};
@@ -444,5 +455,55 @@ mod tests {
         let error = range(None).unwrap_err().to_string();
         assert!(error.starts_with("127.0.0.1:"), "{error}");
         assert!(error.ends_with(": etcdserver: user name is empty"), "{error}");
+    }
+
+    /// Responds to the first call with `count` small messages, each as soon as it is ready, and to others with none.
+    fn send_one_by_one(mut socket: std::net::TcpStream, count: usize) -> std::io::Result<()> {
+        let now = std::time::Instant::now();
+        let mut http = net::h2::Connection::new(net::h2::Config::default(), now);
+        let (mut message, mut input, mut buffer) = (Vec::new(), Vec::new(), [0; 1024]);
+        let response = RangeResponse { count: -1, ..Default::default() };
+        net::grpc::frame::put(&mut message, false, |out| out.extend(response.encode_to_vec()));
+        while let len @ 1.. = socket.read(&mut buffer)? {
+            input.extend_from_slice(&buffer[..len]);
+            let mut rest = &input[..];
+            while let Some(event) = http.poll_event(now, &mut rest).unwrap() {
+                let net::h2::Event::Headers { stream, .. } = event else { continue };
+                http.send_headers(stream, &[(":status", b"200")]);
+                for _ in 0..if stream.id() == 1 { count } else { 0 } {
+                    http.send_data(stream, |out| out.extend_from_slice(&message));
+                    socket.write_all(http.output())?;
+                    http.consume_output(now, http.output_len());
+                }
+                http.finish(stream, &[("grpc-status", b"0")]);
+            }
+            input = rest.to_vec();
+            while http.output_len() > 0 {
+                socket.write_all(http.output())?;
+                http.consume_output(now, http.output_len());
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn small_responses_wait_for_a_busy_caller() {
+        const COUNT: usize = 20_000;
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let stub = Endpoint::parse(&listener.local_addr().unwrap().to_string(), false);
+        std::thread::spawn(move || send_one_by_one(listener.accept()?.0, COUNT));
+        let received = block_on(async {
+            let client = Client { request_timeout: Duration::from_secs(600), ..Client::new(Vec::new()) };
+            let mut connection = client.connect(&stub).await?;
+            let mut call =
+                async || connection.stream::<(), ()>("/a.A/B", futures_util::stream::empty()).await;
+            // The second call is answered after all responses of the first have arrived.
+            let (mut first, _, mut received) = (call().await?, call().await?, 0);
+            while first.message().await?.is_some() {
+                received += 1;
+            }
+            Ok::<_, Error>(received)
+        });
+        assert_eq!(received.unwrap(), COUNT);
     }
 }
