@@ -231,6 +231,12 @@ pub(crate) async fn member_status(connection: &mut Connection) -> Result<StatusR
     call(connection, "/etcdserverpb.Maintenance/Status", StatusRequest {}).await
 }
 
+/// Returns the storage quota in `status`, or `None` if it is disabled. etcd's default is assumed for a server that
+/// does not report its quota, such as etcd 3.5.
+pub(crate) fn quota_bytes(status: &StatusResponse) -> Option<u64> {
+    u64::try_from(status.db_size_quota).ok().map(|bytes| if bytes == 0 { 2 << 30 } else { bytes })
+}
+
 /// Asks the member at the other end of `connection` for its own health and that of its peers. etcd reports none.
 pub(crate) async fn member_health(connection: &mut Connection) -> Result<Vec<MemberHealth>, RequestError> {
     let request = HealthRequest { wants_health: true };

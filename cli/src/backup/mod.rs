@@ -84,8 +84,9 @@ pub(crate) enum Command {
     /// snapshots.
     ///
     /// With --into-cluster, the command shows how the selected keys differ from the chosen point,
-    /// asks for confirmation, and sets them back. It skips keys that have or had a lease. It leaves
-    /// out any key that changes after the comparison, and then exits with status 1.
+    /// asks for confirmation, and sets them back. It skips keys that have or had a lease, leaves out
+    /// any key that changes after the comparison, and stops before the cluster reaches its quota.
+    /// It then exits with status 3, or with 1 if it has changed nothing.
     #[command(verbatim_doc_comment, after_help = restore::EXAMPLES)]
     Restore(Box<restore::RestoreArgs>),
 }
@@ -200,7 +201,7 @@ pub(crate) fn run(command: Command) -> Result<ExitCode, BackupError> {
         Command::List(args) => inspect::list(&args).map(|()| ExitCode::SUCCESS),
         Command::Verify(args) => inspect::verify(&args),
         Command::Remove(args) => remove(&args).map(|()| ExitCode::SUCCESS),
-        Command::Restore(args) => restore::run(&args).map(|()| ExitCode::SUCCESS),
+        Command::Restore(args) => restore::run(&args),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use ::backup::{Error, Rebuilt, RestorePoint, Time};
 use clap::{ArgAction, Args, value_parser};
@@ -76,12 +77,16 @@ pub(crate) struct RestoreArgs {
     live: IntoClusterArgs,
 }
 
-pub(super) fn run(args: &RestoreArgs) -> Result<(), BackupError> {
+pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
     if args.live.into_cluster {
         return into_cluster::run(&args.live, |file| {
             rebuild(args, file, |error| Error::TemporaryFile(error).into())
         });
     }
+    restore_all_keys(args).map(|()| ExitCode::SUCCESS)
+}
+
+fn restore_all_keys(args: &RestoreArgs) -> Result<(), BackupError> {
     if let Some(path) = &args.snapshot_file {
         return write_snapshot(args, path);
     }

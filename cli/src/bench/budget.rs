@@ -5,10 +5,10 @@
 
 use net::pb::etcdserverpb::StatusResponse;
 
+use crate::cluster::quota_bytes;
+
 /// The space that one version of a key takes besides its key and value, as in `docs/guides/sizing.md`.
 const VERSION_OVERHEAD_BYTES: u64 = 100;
-/// etcd's default quota. It is assumed for a server that does not report its quota, such as etcd 3.5.
-const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// The keys and values that a benchmark writes.
 #[derive(Clone, Copy, Debug)]
@@ -54,9 +54,7 @@ impl Space {
     /// Returns the space of the member that has the least room, or `None` if all have disabled their quota.
     pub(super) fn tightest<'a>(statuses: impl Iterator<Item = &'a StatusResponse>) -> Option<Space> {
         let space = |status: &StatusResponse| {
-            let quota = u64::try_from(status.db_size_quota).ok()?;
-            let quota_bytes = if quota == 0 { DEFAULT_QUOTA_BYTES } else { quota };
-            Some(Space { size_bytes: status.db_size.max(0) as u64, quota_bytes })
+            Some(Space { size_bytes: status.db_size.max(0) as u64, quota_bytes: quota_bytes(status)? })
         };
         statuses.filter_map(space).min_by_key(Space::allowance)
     }

@@ -3,10 +3,12 @@
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
+use std::sync::mpsc;
 use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::Result;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use kontiki_tests::harness::client::{Client, expect_ok};
@@ -17,7 +19,7 @@ use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
 use super::security::enable_auth;
 use super::terminal::Terminal;
-use super::{Shell, Tools, without_fsync};
+use super::{Outcome, Shell, Tools, without_fsync};
 use crate::subject;
 
 const QUESTION: &str = "[y/N]";
@@ -108,7 +110,12 @@ fn only_confirmed_keys_without_leases_or_later_changes_are_restored(
     setup.run(&["del k m", "put kb 3", "put kd 3", "put ke 3 --lease 7", "put knew 3"])?;
 
     let (restore, revision) = (format!("{command} --prefix k --prefix ka"), shell.revision()?);
-    shell.kontiki(&format!("{command} --prefix typo --yes"))?.fails_with("none of the selected keys");
+    for typo in ["--prefix typo", "--prefix knew", "--exact-key k", "--kubernetes-namespace typo"] {
+        shell.kontiki(&format!("{restore} {typo} --yes"))?.fails_with(&format!("matches {typo}."));
+    }
+    shell.kontiki(&format!("{restore} --prefix typo --delete-new-keys --yes"))?.fails_with("--prefix typo");
+    shell.kontiki(&format!("{command} --exact-key klock --yes"))?.fails_with("skips 1 key");
+    shell.kontiki(&format!("{command} --exact-key ke --only-missing"))?.succeeds();
     shell.kontiki(&format!("{restore} --dry-run --yes"))?.succeeds().mentions("or now):\n  ke\n  klock\n");
     shell.kontiki(&restore)?.fails_with("--yes");
     assert_eq!(Terminal::until(shell, &restore, QUESTION)?.answer("\n")?.status, Some(1));
@@ -117,11 +124,13 @@ fn only_confirmed_keys_without_leases_or_later_changes_are_restored(
     let mut waiting = Terminal::until(shell, &restore, QUESTION)?;
     setup.run(&["put kc 4", "put kd 4"])?;
     shell.etcdctl(&format!("compaction {}", revision + 2))?;
-    waiting.answer("y\n")?.fails_with("left out 2 keys").mentions("Left out kc").mentions("Left out kd");
+    waiting.answer("y\n")?.is_partial_with("left out 2 keys").mentions("Left out kc").mentions("Left out kd");
     assert_eq!(setup.contents("''")?, "ka 2 kb 1 kc 4 kd 4 ke 3 knew 3");
 
-    setup.run(&[&format!("{restore} --yes --delete-new-keys")])?;
+    shell.kontiki(&format!("{restore} --yes --delete-new-keys"))?.is_partial_with("skips 2 keys");
     assert_eq!(setup.contents("''")?, "ka 2 kb 1 kc 1 kd 1 ke 3");
+    // Without a point, the newest state is restored.
+    let restore = format!("backup restore {} --into-cluster --prefix ka", setup.backup_flags());
     shell.kontiki(&restore)?.succeeds().mentions("nothing to change");
 
     setup.run(&["del ka"])?;
@@ -159,39 +168,101 @@ fn copy_to_another_cluster_survives_low_limits_an_alarm_and_a_lost_response(
     let alarm = pb::AlarmRequest { action, member_id: 1, alarm: pb::AlarmType::Nospace.into() };
     expect_ok(Client::open(server.client())?.alarm(&alarm))?;
     shell.kontiki(&restore)?.fails_with("NOSPACE").mentions("after 0 of 137");
+    shell.kontiki(&format!("{restore} --dry-run"))?.fails_with("NOSPACE");
     shell.etcdctl("alarm disarm")?;
 
-    let proxy = tools.with(format!("--endpoints={}", start_proxy(server.client(), b"last-value")?));
-    proxy.kontiki(&restore)?.fails_with("may or may not");
+    let disconnect = |client: &TcpStream| client.shutdown(Shutdown::Both);
+    let proxy =
+        tools.with(format!("--endpoints={}", start_proxy(server.client(), b"last-value", disconnect)?));
+    proxy.kontiki(&restore)?.is_partial_with("may or may not").mentions("\n  klast\n");
     assert!(setup.contents("k")?.starts_with("k0 small"));
-    shell
-        .kontiki(&format!("{restore} --exact-key large"))?
-        .fails_with("Left out large, which needs a higher");
+    shell.kontiki(&format!("{restore} --exact-key large"))?.require(
+        // The transaction whose response was lost may have been the last one.
+        |outcome| {
+            matches!(outcome.status, Some(1 | 3)) && outcome.contains("Left out large, which needs a higher")
+        },
+        "leave out the large key",
+    );
     assert!(setup.contents("''")? == source.contents("k")?, "the keys differ");
     assert_eq!(setup.history("klast", "")?.matches("update").count(), 0, "a key was written twice");
     Ok(())
 }
 
-/// Starts a proxy that disconnects a client just before it forwards the request that contains `text`.
-fn start_proxy(server: SocketAddr, text: &'static [u8]) -> io::Result<SocketAddr> {
+/// Starts a proxy that calls `act` with the client's socket just before it forwards a request that contains `text`.
+fn start_proxy(
+    server: SocketAddr,
+    text: &'static [u8],
+    act: impl Fn(&TcpStream) -> io::Result<()> + Clone + Send + 'static,
+) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr();
     thread::spawn(move || -> io::Result<()> {
         loop {
             let (mut client, mut upstream) = (listener.accept()?.0, TcpStream::connect(server)?);
             client.set_nodelay(true).and(upstream.set_nodelay(true))?;
-            let (mut from, mut to) = (upstream.try_clone()?, client.try_clone()?);
+            let (mut from, mut to, act) = (upstream.try_clone()?, client.try_clone()?, act.clone());
             thread::spawn(move || io::copy(&mut from, &mut to));
-            let mut buffer = vec![0; 1 << 16];
-            while let Ok(len @ 1..) = client.read(&mut buffer) {
-                if buffer[..len].windows(text.len()).any(|window| window == text) {
-                    client.shutdown(Shutdown::Both)?;
+            thread::spawn(move || -> io::Result<()> {
+                let mut buffer = vec![0; 1 << 16];
+                while let Ok(len @ 1..) = client.read(&mut buffer) {
+                    if buffer[..len].windows(text.len()).any(|window| window == text) {
+                        act(&client)?;
+                    }
+                    upstream.write_all(&buffer[..len])?;
                 }
-                upstream.write_all(&buffer[..len])?;
-            }
+                Ok(())
+            });
         }
     });
     address
+}
+
+test_against_each_server!(restore_stops_before_the_quota_and_after_a_signal, etcd: #[ignore = "is slow"]);
+
+fn restore_stops_before_the_quota_and_after_a_signal(tools: &Tools, binary: &Binary) -> Result<()> {
+    let source = Setup::start(tools, &without_fsync(subject::kontiki()?), &[])?;
+    source.put_all(["a0".into()], "first-value")?;
+    source.put_all((1..200).map(|number| format!("a{number}")), &"v".repeat(10_000))?;
+    source.put_all((0..30).map(|number| format!("b{number}")), &"v".repeat(100_000))?;
+    let restore = source.back_up(&[])? + " --allow-other-cluster --yes --prefix a";
+    let setup @ Setup { shell, server, .. } =
+        &Setup::start(tools, binary, &["--quota-backend-bytes=4000000", "--max-txn-ops=8"])?;
+    for flags in ["--prefix b", "--prefix b --dry-run"] {
+        shell.kontiki(&format!("{restore} {flags}"))?.fails_with("too close to the NOSPACE alarm");
+    }
+    shell.kontiki(&format!("{restore} --prefix b --dry-run --ignore-quota"))?.succeeds();
+    assert_eq!(shell.revision()?, 1);
+
+    // The proxy holds the first transaction back for as long as the sender of a message exists.
+    let (held, holds) = mpsc::channel();
+    let hold = move |_: &TcpStream| {
+        let (release, released) = mpsc::channel::<()>();
+        let _ = held.send(release);
+        let _ = released.recv();
+        Ok(())
+    };
+    let proxy = tools.with(format!("--endpoints={}", start_proxy(server.client(), b"first-value", hold)?));
+    let start = || proxy.command(&tools.kontiki.path, &restore).spawn();
+    let mut unsent = Vec::new();
+    for signals in [&[Signal::TERM][..], &[Signal::INT, Signal::TERM]] {
+        let child = start()?;
+        unsent.push(holds.recv_timeout(HANG_TIMEOUT)?);
+        signals.iter().try_for_each(|signal| kill_process(Pid::from_child(&child), *signal))?;
+        Outcome::new(&restore, child.wait_with_output()?)
+            .is_partial_with("after 0 of 200 keys")
+            .mentions("\n  a0\n");
+    }
+    // The server rejects these transactions for their number of keys.
+    drop(unsent);
+
+    // Another client takes the room while the first transaction that the server accepts is on its way.
+    let child = start()?;
+    (0..4).try_for_each(|_| holds.recv_timeout(HANG_TIMEOUT).map(drop))?;
+    let release = holds.recv_timeout(HANG_TIMEOUT)?;
+    setup.put_all((0..24).map(|number| format!("other{number}")), &"v".repeat(100_000))?;
+    drop((release, holds));
+    Outcome::new(&restore, child.wait_with_output()?).is_partial_with("too close to the NOSPACE alarm");
+    setup.run(&["put other 1"])
 }
 
 #[test]

@@ -32,6 +32,13 @@ impl<'a> Batches<'a> {
         &self.rest[..self.rest.iter().take(self.keys).enumerate().take_while(fits).count()]
     }
 
+    /// Limits the current batch to `keys` keys, which must not be 0.
+    pub(super) fn shorten(&mut self, keys: usize) {
+        if keys < self.current().len() {
+            self.keys = keys;
+        }
+    }
+
     /// Moves past a batch that has been applied. Batches grow slowly, so that few exceed a lowered limit.
     pub(super) fn applied(&mut self) {
         self.rest = &self.rest[self.current().len()..];

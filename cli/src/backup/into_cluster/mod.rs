@@ -1,49 +1,49 @@
 //! `kontiki backup restore --into-cluster`, which writes some keys of a backup to a running cluster.
 //!
-//! The command reads the keys of a `selection` from both sides, shows a `plan`, and writes it in `batches`. Each
-//! write is conditional on the revision that its key had when the plan was made. Nothing else depends on the state of
-//! the cluster at that time, so the question may stay open across compactions and restarts. The command keeps no
-//! state either: after an interruption, another run finds the differences that remain.
+//! The command reads the keys of a `selection` from both sides, shows a `plan`, and has `write` send it in
+//! `batches`, for as long as the `quotas` of the members leave `room`. Each write is conditional on the revision that
+//! its key had when the plan was made. Nothing else depends on the state of the cluster at that time, so the question
+//! may stay open across compactions and restarts. The command keeps no state either: after an interruption, another
+//! run finds the differences that remain.
 
 mod batches;
 mod plan;
+mod quotas;
+mod room;
 mod selection;
+mod write;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::process::ExitCode;
 
 use ::backup::{Error, Rebuilt, SavedKeys};
 use bytes::Bytes;
 use clap::Args;
 use client::{Client, Connection};
-use net::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
-use net::pb::etcdserverpb::request_op::Request;
-use net::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-};
+use net::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use net::pb::mvccpb::KeyValue;
 
-use self::batches::Batches;
 use self::plan::{Action, LiveKey, Options, Step};
+use self::quotas::{QuotaError, Quotas};
 use self::selection::{OTHER_DESTINATIONS, Selection};
+use self::write::{StopCause, Tally};
 use super::{BackupError, print, show_progress};
-use crate::cluster::{self, CommandError, RequestError};
+use crate::cluster::{self, CommandError};
 use crate::connection::ConnectionArgs;
+use crate::exit::PARTIAL;
 use crate::kubernetes::is_terminating_container;
 use crate::kv::Pages;
-use crate::output::{Progress, counted, note, printable};
+use crate::output::{counted, note, printable, size};
 
 /// The number of keys that are listed for each action, except in a dry run.
 const LISTED_KEYS_MAX: usize = 20;
-
-/// Parts of the errors with which a server rejects a transaction for its size.
-const LIMIT_ERRORS: [&str; 3] = ["too many operations", "request is too large", "larger than max"];
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Restore into a running cluster")]
 pub(super) struct IntoClusterArgs {
     /// Write the selected keys to the cluster at --endpoints, instead of creating a data directory
-    #[arg(long, requires = "selected", requires = "point", conflicts_with_all = OTHER_DESTINATIONS)]
+    #[arg(long, requires = "selected", conflicts_with_all = OTHER_DESTINATIONS)]
     pub(super) into_cluster: bool,
 
     #[command(flatten)]
@@ -68,10 +68,11 @@ pub(crate) enum IntoClusterError {
     #[error("the endpoints now lead to another cluster, {0:x}, so nothing was written. Check --endpoints")]
     ClusterChanged(u64),
     #[error(
-        "none of the selected keys existed at revision {0}. Check their spelling, or choose another point. \
-         `kontiki history KEY --from URL` shows when a key existed"
+        "nothing was written, because no key at revision {revision} matches {}. Check the spelling, or choose \
+         another point with --to-time or --to-revision. `kontiki history KEY --from URL` shows when a key existed",
+        .flags.join(" or ")
     )]
-    NothingSaved(i64),
+    Unmatched { flags: Vec<String>, revision: i64 },
     #[error(
         "the backup may lack writes from before that time, and this restore would undo them. Find the revision \
          with `kontiki history KEY --from URL` and give --to-revision, or restore with --only-missing"
@@ -82,22 +83,60 @@ pub(crate) enum IntoClusterError {
          Choose a point before the deletion began; `kontiki history {0} --from URL` shows its versions"
     )]
     Terminating(String),
+    #[error(transparent)]
+    Quota(#[from] QuotaError),
+    #[error(
+        "the NOSPACE alarm is active, so the cluster would reject the keys. Run `kontiki status` to see what to do"
+    )]
+    Alarm,
     #[error(
         "{cause}\nThe restore has stopped after {written} of {total} keys. {}Run the command again to see what \
          remains, and to write it.",
-        if cause.is_rejection() { "" } else { "One more transaction may or may not have been applied. " }
+        if *unknown == 0 { String::new() } else { format!("Another {unknown} may or may not have been written. ") }
     )]
-    Stopped { cause: Box<RequestError>, written: u64, total: u64 },
+    Stopped { cause: Box<StopCause>, written: u64, unknown: u64, total: u64 },
     #[error(
         "the restore has left out {}, as listed above. Another run would replace a key that has changed, so look \
          at it with `kontiki history` first",
-        counted(*.0, "key")
+        counted(*left_out, "key")
     )]
-    Incomplete(u64),
+    Incomplete { written: u64, left_out: u64 },
+    #[error(
+        "the restore skips {} with a lease, as listed above. Only the owner of such a key can write it again; \
+         `kontiki history KEY --from URL` shows its value",
+        counted(*skipped, "key")
+    )]
+    Skipped { written: u64, skipped: u64 },
+}
+
+impl IntoClusterError {
+    /// Returns whether the restore has changed some keys, or may have.
+    fn is_partial(&self) -> bool {
+        match *self {
+            IntoClusterError::Stopped { written, unknown, .. } => written + unknown > 0,
+            IntoClusterError::Incomplete { written, .. } | IntoClusterError::Skipped { written, .. } => {
+                written > 0
+            }
+            _ => false,
+        }
+    }
 }
 
 /// Runs the command. `rebuild` writes the chosen state to a file as a snapshot.
 pub(super) fn run(
+    args: &IntoClusterArgs,
+    rebuild: impl FnOnce(&File) -> Result<Rebuilt, BackupError>,
+) -> Result<ExitCode, BackupError> {
+    match restore(args, rebuild) {
+        Err(BackupError::IntoCluster(error)) if error.is_partial() => {
+            note(format_args!("error: {error}"));
+            Ok(ExitCode::from(PARTIAL))
+        }
+        result => result.map(|()| ExitCode::SUCCESS),
+    }
+}
+
+fn restore(
     args: &IntoClusterArgs,
     rebuild: impl FnOnce(&File) -> Result<Rebuilt, BackupError>,
 ) -> Result<(), BackupError> {
@@ -118,12 +157,15 @@ pub(super) fn run(
     }
     let saved = SavedKeys::read(&file, selection.matcher(), &mut show_progress())?;
     drop(file);
-    if saved.keys.is_empty() && !options.delete_new_keys {
-        return Err(IntoClusterError::NothingSaved(rebuilt.revision).into());
-    }
 
     let steps = client::block_on(async { compare(args, &reconnect().await?, &saved).await })?;
+    let flags = selection
+        .unmatched(steps.iter().filter(|step| step.action != Action::KeepNew).map(|step| &step.key[..]));
+    if !flags.is_empty() {
+        return Err(IntoClusterError::Unmatched { flags, revision: rebuilt.revision }.into());
+    }
     show(&steps, if options.dry_run { usize::MAX } else { LISTED_KEYS_MAX })?;
+    let skipped = steps.iter().filter(|step| step.action == Action::SkipLeased).count() as u64;
     let steps = plan::writes(steps);
     if rebuilt.may_lack_writes && steps.iter().any(|step| step.action != Action::Create) {
         return Err(IntoClusterError::UncertainTime.into());
@@ -142,14 +184,33 @@ pub(super) fn run(
              deleted owners, and may delete their restored dependents again.",
         );
     }
-    if steps.is_empty() {
+    if steps.is_empty() && skipped > 0 {
+        return Err(IntoClusterError::Skipped { written: 0, skipped }.into());
+    } else if steps.is_empty() {
         return print("There is nothing to change.");
-    } else if options.dry_run {
-        return print(format_args!("Without --dry-run, this would change {keys}."));
+    }
+    let mut quotas = client::block_on(async {
+        Ok::<_, BackupError>(match options.ignore_quota {
+            true => Quotas::ignored(&steps),
+            false => Quotas::check(&client, cluster_id, &steps).await.map_err(IntoClusterError::Quota)?,
+        })
+    })?;
+    if options.dry_run {
+        // A real run learns of the alarm from its first transaction.
+        if quotas.room.has_alarm() && steps.iter().any(|step| step.action != Action::Delete) {
+            return Err(IntoClusterError::Alarm.into());
+        }
+        let growth = size(quotas.room.rest_bytes());
+        return print(format_args!("Without --dry-run, this would change {keys} and add about {growth}."));
     } else if !options.yes {
         crate::confirm::confirm(&format!("Change {keys} in cluster {cluster_id:x}?"))?;
     }
-    client::block_on(async { write(reconnect().await?, &steps, &saved).await })
+    client::block_on(async {
+        let (connection, mut tally) = (reconnect().await?, Tally::default());
+        quotas.connect(&client, &connection).await;
+        let end = write::write(connection, &steps, &saved, &mut quotas, &mut tally).await;
+        conclude(&tally, end, steps.len() as u64, skipped)
+    })
 }
 
 /// Connects to a member, and returns the ID of its cluster. A read needs no permission beyond the selection.
@@ -197,63 +258,33 @@ fn show(steps: &[Step], listed_max: usize) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Sends each transaction once. One whose outcome is unknown is not repeated, because that could create a key again
-/// which another client has deleted in between.
-async fn write(mut connection: Connection, steps: &[Step], saved: &SavedKeys) -> Result<(), BackupError> {
-    let (mut batches, mut progress) = (Batches::new(steps), Progress::new("Writing the keys"));
-    let (total, mut written, mut revisions) = (steps.len() as u64, 0, None);
-    while let batch @ [_, ..] = batches.current() {
-        let result = cluster::call(&mut connection, "/etcdserverpb.KV/Txn", transaction(batch, saved)?).await;
-        let reason = match result {
-            Ok(TxnResponse { succeeded: true, header, .. }) => {
-                let revision = header.unwrap_or_default().revision;
-                revisions.get_or_insert((revision, revision)).1 = revision;
-                written += batch.len() as u64;
-                batches.applied();
-                progress.update(written, total);
-                continue;
-            }
-            Ok(_) => "has changed meanwhile",
-            Err(cause) if exceeds_a_limit(&cause) => "needs a higher --max-request-bytes on the server",
-            Err(cause) => {
-                return Err(IntoClusterError::Stopped { cause: cause.into(), written, total }.into());
-            }
-        };
-        if let Some(step) = batches.rejected() {
-            progress.suspend(|| note(format_args!("Left out {}, which {reason}.", printable(&step.key))));
-        }
-    }
-    drop(progress);
+/// Says what has been written, and fails unless that is all `total` keys and none was `skipped`.
+fn conclude(
+    tally: &Tally<'_>,
+    end: Result<(), StopCause>,
+    total: u64,
+    skipped: u64,
+) -> Result<(), BackupError> {
+    let &Tally { written, revisions, unknown } = tally;
     let keys = counted(written, "key");
-    match revisions {
-        Some((first, last)) if first == last => print(format_args!("Changed {keys} at revision {last}."))?,
-        Some((first, last)) => print(format_args!("Changed {keys} at revisions {first} to {last}."))?,
-        None => {}
+    let printed = match revisions {
+        Some((first, last)) if first == last => print(format_args!("Changed {keys} at revision {last}.")),
+        Some((first, last)) => print(format_args!("Changed {keys} at revisions {first} to {last}.")),
+        None => Ok(()),
+    };
+    if !unknown.is_empty() {
+        note("The outcome of one transaction is unknown. It has changed all of these keys or none:");
+        unknown.iter().for_each(|step| note(format_args!("  {}", printable(&step.key))));
     }
-    if written == total { Ok(()) } else { Err(IntoClusterError::Incomplete(total - written).into()) }
-}
-
-fn exceeds_a_limit(failure: &RequestError) -> bool {
-    failure.error.server_message().is_some_and(|text| LIMIT_ERRORS.iter().any(|part| text.contains(part)))
-}
-
-fn transaction(batch: &[Step], saved: &SavedKeys) -> Result<TxnRequest, Error> {
-    let mut txn = TxnRequest::default();
-    for step in batch {
-        let key = step.key.clone();
-        txn.compare.push(Compare {
-            key: key.clone(),
-            target: CompareTarget::Mod.into(),
-            target_union: Some(TargetUnion::ModRevision(step.mod_revision)),
-            ..Compare::default()
-        });
-        let request = match step.saved.map(|key| saved.value(&key)).transpose()? {
-            Some(value) => Request::RequestPut(PutRequest { key, value, ..Default::default() }),
-            None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
-        };
-        txn.success.push(RequestOp { request: Some(request) });
+    let unknown = unknown.len() as u64;
+    match end {
+        Err(cause) => Err(IntoClusterError::Stopped { cause: cause.into(), written, unknown, total }.into()),
+        Ok(()) if written < total => {
+            Err(IntoClusterError::Incomplete { written, left_out: total - written }.into())
+        }
+        Ok(()) if skipped > 0 => Err(IntoClusterError::Skipped { written, skipped }.into()),
+        Ok(()) => printed,
     }
-    Ok(txn)
 }
 
 #[cfg(test)]
@@ -261,13 +292,16 @@ mod tests {
     use crate::tests::parse_line;
 
     #[test]
-    fn no_flag_is_ignored_and_neither_the_keys_nor_the_point_have_a_default() {
+    fn no_flag_is_ignored_and_the_keys_have_no_default() {
         let is_valid = |flags: &str| parse_line(&format!("backup restore --from x {flags}")).is_ok();
         assert!(is_valid("--into-cluster --to-revision 5 --prefix a --prefix b --exact-key c"));
-        for flags in ["--prefix a", "--to-revision 5", "--to-revision 5 --prefix="] {
+        assert!(is_valid("--into-cluster --prefix a"));
+        for flags in ["--to-revision 5", "--to-revision 5 --prefix="] {
             assert!(!is_valid(&format!("--into-cluster {flags}")), "{flags}");
         }
-        for flag in ["--prefix a", "--kubernetes-namespace a", "--dry-run", "--into-cluster"] {
+        for flag in
+            ["--prefix a", "--kubernetes-namespace a", "--dry-run", "--ignore-quota", "--into-cluster"]
+        {
             for other in ["", "--data-dir d", "--snapshot-file f", "--auto-bump-revision"] {
                 assert!(!is_valid(&format!("--to-revision 5 {flag} {other}")), "{flag} {other}");
             }

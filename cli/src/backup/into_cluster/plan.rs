@@ -18,11 +18,15 @@ pub(super) struct Options {
 
     /// Also delete the selected keys that did not exist at the chosen point
     #[arg(long)]
-    pub(super) delete_new_keys: bool,
+    delete_new_keys: bool,
 
     /// Accept a backup of a cluster with another ID
     #[arg(long)]
     pub(super) allow_other_cluster: bool,
+
+    /// Write the keys even if they may exceed the storage quota, which stops the writes of all clients
+    #[arg(long)]
+    pub(super) ignore_quota: bool,
 
     /// List every key that differs, and write nothing
     #[arg(long)]
@@ -62,10 +66,10 @@ impl Action {
         match (saved, live) {
             (Some(_), Some(live)) if live.has_saved_value && saved_lease == live_lease => Action::KeepEqual,
             (None, _) if !options.delete_new_keys => Action::KeepNew,
+            (Some(_), Some(_)) if options.only_missing => Action::KeepChanged,
             _ if saved_lease != 0 || live_lease != 0 => Action::SkipLeased,
             (None, _) => Action::Delete,
             (_, None) => Action::Create,
-            _ if options.only_missing => Action::KeepChanged,
             _ => Action::Replace,
         }
     }

@@ -13,7 +13,7 @@ use net::pb::mvccpb::KeyValue;
 use crate::cluster::CommandError;
 use crate::kubernetes::{self, namespace_prefix};
 use crate::kv::{KeyRange, Pages};
-use crate::output::Progress;
+use crate::output::{Progress, printable};
 
 #[derive(Debug, Args)]
 #[group(requires = "into_cluster", conflicts_with_all = OTHER_DESTINATIONS)]
@@ -57,13 +57,38 @@ impl Selection {
         }
     }
 
+    /// Returns each flag, with its value, that selects none of `keys`.
+    pub(super) fn unmatched<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> Vec<String> {
+        let (mut prefixes, mut namespaces) = (self.prefix.clone(), self.kubernetes_namespace.clone());
+        let mut exact: BTreeSet<Bytes> = self.exact_key.iter().cloned().collect();
+        for key in keys {
+            prefixes.retain(|prefix| !key.starts_with(prefix));
+            exact.remove(key);
+            namespaces.retain(|name| {
+                self.namespace_key(name) != key
+                    && namespace_prefix(&self.kubernetes_prefix, name, key).is_none()
+            });
+        }
+        let flag = |name, value: &[u8]| format!("--{name} {}", printable(value));
+        (prefixes.iter().map(|prefix| flag("prefix", prefix)))
+            .chain(exact.iter().map(|key| flag("exact-key", key)))
+            .chain(namespaces.iter().map(|name| flag("kubernetes-namespace", name.as_bytes())))
+            .collect()
+    }
+
     pub(super) fn is_of_kubernetes(&self, key: &[u8]) -> bool {
         key.starts_with(self.kubernetes_prefix.as_bytes())
     }
 
     fn exact_keys(&self) -> impl Iterator<Item = Bytes> {
-        let key = |name| Bytes::from(format!("{}namespaces/{name}", self.kubernetes_prefix));
-        self.kubernetes_namespace.iter().map(key).chain(self.exact_key.iter().cloned())
+        self.kubernetes_namespace
+            .iter()
+            .map(|name| self.namespace_key(name))
+            .chain(self.exact_key.iter().cloned())
+    }
+
+    fn namespace_key(&self, name: &str) -> Bytes {
+        format!("{}namespaces/{name}", self.kubernetes_prefix).into()
     }
 
     fn namespace_prefix<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
