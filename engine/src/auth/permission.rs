@@ -77,8 +77,8 @@ struct GrantedRange {
 }
 
 impl GrantedRanges {
-    /// Builds the union of `granted` in O(n log n) time. The ranges must be in the order of the user's roles,
-    /// and of each role's permissions.
+    /// Builds the union of `granted` in O(n log n) time. Each range must contain a key, and they must be in the
+    /// order of the user's roles and of each role's permissions.
     pub fn new<'a>(granted: impl Iterator<Item = KeyRange<'a>>) -> GrantedRanges {
         let range = |(given_at, keys): (usize, KeyRange<'_>)| {
             steps::count();

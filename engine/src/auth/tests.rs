@@ -243,7 +243,8 @@ proptest::proptest! {
     ) {
         let keys: Vec<Vec<u8>> = (1..=6).flat_map(|byte| [vec![byte], vec![byte, 0]]).collect();
         let ends: Vec<Vec<u8>> = keys.iter().cloned().chain([vec![], vec![0]]).collect();
-        let granted: Vec<_> = granted.iter().map(|&(key, end)| KeyRange::new(&keys[key], &ends[end])).collect();
+        let granted = granted.iter().map(|&(key, end)| KeyRange::new(&keys[key], &ends[end]));
+        let granted: Vec<_> = granted.filter(|keys| keys.contains(keys.key)).collect();
         let merged = GrantedRanges::new(granted.iter().copied());
         let probes: Vec<Vec<u8>> = (1..=6).flat_map(|byte| [vec![byte], vec![byte, 0], vec![byte, 1]]).collect();
         for requested in keys.iter().flat_map(|key| ends.iter().map(|end| KeyRange::new(key, end))) {
