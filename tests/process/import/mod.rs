@@ -36,6 +36,7 @@ macro_rules! test_each_release {
 mod check;
 mod clusters;
 mod rollback;
+mod round_trip;
 mod state;
 mod switch;
 

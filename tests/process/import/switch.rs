@@ -12,6 +12,7 @@ use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::rollback::roll_back;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
@@ -92,7 +93,7 @@ fn switch_in_random_ways(voters: usize, count: u64) -> Result<()> {
 
 fn switch(plan: Plan, random: &mut Random) -> Result<()> {
     println!("{plan:?}");
-    // Rollback would close without a quorum if a waiting member obeyed this flag.
+    // A waiting member that obeyed this flag would vote for itself, and so lose the use of etcd's own files.
     let (etcd, subject) = (Binary::etcd()?, subject::kontiki()?.with_flags(&["--pre-vote=false"]));
     let (porcupine, scratch) = (Porcupine::build()?, Scratch::new("switch")?);
     let cluster = Cluster::start(&etcd, Network::Loopback, scratch.path(), plan.voters)?;
@@ -128,9 +129,6 @@ fn switch_under_load(
         assert!(wait_until(HANG_TIMEOUT, is_voter).is_some(), "the learner was not promoted");
     }
     rounds.verify(watchers, &record.calls)?;
-    rounds.cluster.kill(0)?;
-    let mut switch = Switch { cluster: &mut rounds.cluster, etcd, subject, plan, random };
-    assert!(!switch.roll_back(0)?, "rollback succeeded on a member that has served");
     let mut log = rounds.cluster.members().iter().flat_map(|member| member.log());
     assert!(plan.diverges || !log.any(|line| line.contains(MISMATCH)), "equal members found a mismatch");
     Ok(())
@@ -164,7 +162,7 @@ impl Switch<'_> {
             // Every waiting member has now been through an election timeout.
             thread::sleep(2 * ELECTION_TIMEOUT);
             self.cluster.kill(trial[0])?;
-            assert!(self.roll_back(trial[0])?, "rollback failed on a member that has only waited");
+            roll_back(self.subject, self.etcd, &self.cluster.members()[trial[0]].flags())?;
             self.cluster.use_binary(self.etcd.clone());
             self.cluster.launch(trial[0])?;
             self.cluster.wait_ready(trial[0])?;
@@ -235,12 +233,6 @@ impl Switch<'_> {
             "the etcd members are not ready beside the waiting ones"
         );
         Ok(())
-    }
-
-    /// Runs `kontiki utl rollback` on a stopped member, and returns whether it succeeded.
-    fn roll_back(&mut self, index: usize) -> Result<bool> {
-        let dir = self.data_dir(index).display().to_string();
-        Ok(self.subject.run(&["utl", "rollback", &dir], HANG_TIMEOUT)?.status.success())
     }
 
     /// Changes a value in the bbolt file of a stopped etcd member, which has no checksums.

@@ -72,7 +72,8 @@ impl Member {
         format!("{}://{}", self.peer_scheme, self.addrs.peer)
     }
 
-    fn flags(&self) -> Vec<String> {
+    /// Returns the flags that are specific to this member. Its process also gets those of its [`Binary`].
+    pub fn flags(&self) -> Vec<String> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let (client, peer) = (format!("{scheme}://{}", self.addrs.client), self.peer_url());
         let listens = format!("{}://{}", self.peer_scheme, self.addrs.peer_listen);

@@ -1,7 +1,8 @@
 //! Support code shared by the differential tests, the process tests and the benchmarks.
 //!
 //! - Servers: [`server`] runs one etcd-compatible program as a child process, and [`cluster`] runs several as
-//!   the members of one cluster. [`scratch`] provides temporary directories and free ports.
+//!   the members of one cluster. [`scratch`] provides temporary directories and free ports, and [`rollback`] gives a
+//!   Kontiki member to etcd.
 //! - Networks: [`network`] assigns addresses to members and can partition them. [`relay`] is a TCP proxy that
 //!   delays or records traffic.
 //! - Faults: [`disk`] mounts a file system that can be filled or frozen, and [`hang`] blocks system calls.
@@ -34,6 +35,7 @@ pub mod range_reader;
 pub mod relay;
 pub mod remote_clients;
 pub mod requests;
+pub mod rollback;
 pub mod scratch;
 pub mod secure;
 pub mod server;
