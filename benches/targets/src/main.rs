@@ -53,14 +53,10 @@ struct Args {
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
 
-    /// For soak and outages: the file for a copy of the table [default: soak.md or outages.md in the test data
+    /// For soak, outages and switch-outage: the file for a copy of the table [default: NAME.md in the test data
     /// directory]
     #[arg(long, value_name = "FILE")]
     table: Option<PathBuf>,
-
-    /// For switch-outage: the size of etcd's database. The disk needs space for 15 times as much
-    #[arg(long, value_name = "N", default_value_t = 1024)]
-    database_mib: u64,
 
     /// For round-trips, catch-up, log-memory and slow-link: the sizes, rates and durations, in percent of
     /// those for which the targets are set
@@ -72,6 +68,9 @@ struct Args {
 
     #[command(flatten)]
     outages: outages::Options,
+
+    #[command(flatten)]
+    switch_outage: switch_outage::Options,
 
     /// Flags for the server, such as --kontiki-io-backend=epoll
     #[arg(last = true, value_name = "SERVER_FLAG")]
@@ -113,7 +112,7 @@ enum Measurement {
     Outages,
     /// Slow requests during hours of Kubernetes-like load
     Soak,
-    /// The pause in writes during a switch from etcd, which has no target (needs etcd)
+    /// The pause in writes during a switch from etcd, and during a rollback (needs etcd)
     SwitchOutage,
     /// The network round trips per request, with 40 ms between members (needs etcd)
     RoundTrips,
@@ -163,7 +162,10 @@ impl Measurement {
                     report,
                 )
             }
-            Measurement::SwitchOutage => switch_outage::run(binary, args.database_mib),
+            Measurement::SwitchOutage => {
+                let table = args.table.clone().unwrap_or_else(|| scratch_root().join("switch-outage.md"));
+                switch_outage::run(binary, &args.switch_outage, &table, report)
+            }
             Measurement::RoundTrips => round_trips::run(binary, args.size_percent, report),
             Measurement::CatchUp => catch_up::under_writes(binary, args.size_percent, report),
             Measurement::LogMemory => catch_up::log_memory(binary, args.size_percent, report),

@@ -1,6 +1,12 @@
 //! Prints each figure next to its target, and remembers the misses and the measurements that failed.
 
 use std::fmt::Debug;
+use std::process::Command;
+use std::{fs, thread};
+
+use anyhow::Result;
+use kontiki_tests::harness::server::Binary;
+use kontiki_tests::harness::wait::HANG_TIMEOUT;
 
 /// The outcome of the measurements so far.
 #[derive(Debug, Default)]
@@ -49,6 +55,23 @@ impl Report {
         }
         self.problems.is_empty()
     }
+}
+
+/// Returns a Markdown table with the date, the host and the versions of `subject` and etcd. More rows can follow.
+pub(crate) fn describe_setup(subject: &Binary) -> Result<String> {
+    let version = |binary: &Binary| -> Result<String> {
+        let lines = binary.run(&["--version"], HANG_TIMEOUT)?.output;
+        let line = lines.iter().find(|line| line.starts_with("Kontiki")).or(lines.first());
+        Ok(line.map(|line| line.replace(" Version:", "")).unwrap_or_default())
+    };
+    Ok(format!(
+        "| Setup | |\n|---|---|\n| Date | {} |\n| Host | Linux {}, {} CPUs |\n| Servers | {}, {} |\n",
+        String::from_utf8_lossy(&Command::new("date").arg("+%F").output()?.stdout).trim(),
+        fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),
+        thread::available_parallelism()?,
+        [vec![version(subject)?], subject.flags.clone()].concat().join(" "),
+        version(&Binary::etcd()?)?,
+    ))
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
-//! Measures how long writes pause when a cluster of three is switched from etcd, for both procedures of
-//! `docs/guides/migrate-from-etcd.md`. For comparison, it also measures one restart of etcd on the same
-//! store.
+//! Measures how long writes pause when a cluster of three is switched from etcd, and when it is rolled back, with
+//! the procedures of `docs/guides/migrate-from-etcd.md`.
 //!
-//! Clients that know all endpoints write all the time, and the pause is the longest time in which none of
-//! them had a write acknowledged. The members share one host, so imports that run together compete for its
-//! disk and processors. These figures have no target.
+//! Clients that know all endpoints write all the time, and the pause is the longest time in which none of them had
+//! a write acknowledged. Every member also has an open watch, which delays a graceful exit of etcd. The members
+//! share one host, so conversions that run together compete for its disk and processors.
 
+use std::fs;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -17,19 +18,24 @@ use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::requests::{op, put, txn};
+use kontiki_tests::harness::rollback::roll_back;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Binary, Process};
 use kontiki_tests::harness::wait::wait_until;
+use kontiki_tests::harness::watcher::Watcher;
 use rustix::process::Signal;
 
+use crate::report::{Report, describe_setup};
 use crate::write_gap::longest_gap;
 
 /// The log message of a switched member that has no quorum of switched members yet.
-const WAITING: &str = "waiting for more members to be switched";
+const KONTIKI_WAITING: &str = "waiting for more members to be switched";
+/// The log message of an etcd member that has opened its files and its peer port.
+const ETCD_WAITING: &str = "serving peer traffic";
 /// The length of a stored value, which is typical of a Kubernetes object.
 const VALUE_BYTES: usize = 2048;
 /// The number of puts in each transaction that fills the store.
-const BATCH_KEYS: u64 = 8;
+const BATCH_KEYS: u64 = 16;
 /// The number of clients that fill the store.
 const FILL_CLIENTS: u64 = 8;
 /// The time after which a client gives up a write and sends another. A member that has lost its leader holds
@@ -37,37 +43,61 @@ const FILL_CLIENTS: u64 = 8;
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time after which a step is considered to hang. It allows for the import of a large store.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+/// The size of a small store, up to which [`PAUSE_TARGET`] applies.
+const SMALL_MIB: u64 = 8;
+/// The target for the pause during a switch from etcd.
+const PAUSE_TARGET: Duration = Duration::from_secs(3);
 
-/// Switches one cluster with each procedure, after filling etcd's database to at least `size_mib` MiB.
-pub(crate) fn run(binary: &Binary, size_mib: u64) -> Result<()> {
-    // The snapshot count is kubeadm's. It limits the part of the WAL that a restart and an import read.
-    let flags =
-        [format!("--quota-backend-bytes={}", (2048 + 2 * size_mib) << 20), "--snapshot-count=10000".into()];
-    let [subject, etcd] = [binary.clone(), Binary::etcd()?]
-        .map(|binary| Binary { flags: [&binary.flags[..], &flags].concat(), ..binary });
-    for (procedure, group_len) in [("the rest together", 2), ("one at a time", 1)] {
+/// The command-line options of the measurement.
+#[derive(Debug, clap::Args)]
+#[group(id = "switch-outage")]
+pub(crate) struct Options {
+    /// For switch-outage: the sizes of etcd's database. The disk needs space for 15 times the largest
+    #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [SMALL_MIB, 1024])]
+    database_mib: Vec<u64>,
+
+    /// For switch-outage: the number of times that each cluster is switched and rolled back
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Direction {
+    Switch,
+    Rollback,
+}
+
+/// Measures both directions for each size of the database, and writes the report to `path`.
+pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut Report) -> Result<()> {
+    let mut text = format!(
+        "# The switch from etcd, and the rollback\n\n\
+         `cargo xtask targets switch-outage` wrote this report. The figures are the longest pause in writes of each \
+         round.\nAll three members share the host, and each has an open watch.\n\n{}\n\
+         | Database | etcd to Kontiki | Kontiki to etcd |\n|---|---|---|\n",
+        describe_setup(subject)?
+    );
+    for &size_mib in &options.database_mib {
         let scratch = Scratch::new("switch-outage")?;
-        let mut cluster = Cluster::start(&etcd, Network::Loopback, scratch.path(), 3)?;
-        let leader = cluster.wait_leader()?;
-        let size_bytes = fill(cluster.clients()[leader], size_mib << 20)?;
-        println!("  {procedure}, with a database of {} MiB", size_bytes >> 20);
-        // The leader goes last, so that the procedures start from the same situation.
-        let order = [1, 2, 0].map(|offset| (leader + offset) % 3);
-        cluster.wait_applied(
-            cluster.status(leader).and_then(|status| status.header).map_or(0, |h| h.revision),
-        )?;
-        if group_len == 2 {
-            let started = Instant::now();
-            println!("    restarting etcd on member {}", order[0]);
-            replace(&mut cluster, &order[..1])?;
-            wait_for_write(&mut cluster, order[0])?;
-            println!("  one restart of an etcd follower took {:.2?}", started.elapsed());
+        let mut members = Members::start(subject, size_mib, &scratch)?;
+        let leader = members.cluster.wait_leader()?;
+        let filled_mib = fill(members.cluster.clients()[leader], size_mib << 20)? >> 20;
+        println!("  with a database of {filled_mib} MiB");
+        let (mut switches, mut rollbacks) = (Vec::new(), Vec::new());
+        for _ in 0..options.rounds {
+            switches.push(members.measure(Direction::Switch)?);
+            rollbacks.push(members.measure(Direction::Rollback)?);
         }
-        cluster.use_binary(subject.clone());
-        let pause = longest_gap(&mut cluster, |cluster| switch(cluster, order, group_len))?;
-        println!("  writes paused for {pause:.2?} with {procedure}");
+        text += &format!("| {filled_mib} MiB | {} | {} |\n", list(&switches), list(&rollbacks));
+        if let Some(&longest) = switches.iter().max().filter(|_| size_mib <= SMALL_MIB) {
+            report.at_most("longest pause during the switch of a small store", longest, PAUSE_TARGET);
+        }
     }
-    Ok(())
+    println!("\n{text}");
+    fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
+}
+
+fn list(pauses: &[Duration]) -> String {
+    pauses.iter().map(|pause| format!("{:.1} s", pause.as_secs_f64())).collect::<Vec<_>>().join(", ")
 }
 
 /// Writes new keys until the database has `size_bytes`, and returns its actual size.
@@ -94,59 +124,110 @@ fn fill(address: SocketAddr, size_bytes: u64) -> Result<u64> {
     Ok(size(&mut Client::open(address)?)?)
 }
 
-/// Switches the first member of `order` as a trial, and then the others in groups of `group_len`.
-fn switch(cluster: &mut Cluster, order: [usize; 3], group_len: usize) -> Result<()> {
-    let started = Instant::now();
-    println!("    switching member {} as a trial", order[0]);
-    replace(cluster, &order[..1])?;
-    ensure!(
-        process(cluster, order[0]).wait_for_line(WAITING, STEP_TIMEOUT),
-        "the first member does not wait for a quorum: {:?}",
-        cluster.members()[order[0]].log()
-    );
-    println!("    the trial member was waiting after {:.2?}", started.elapsed());
-    // The trial member must have missed some writes, as it does in a cluster that is in use.
-    wait_for_write(cluster, order[2])?;
-    for group in order[1..].chunks(group_len) {
+/// A cluster, and the two servers that its members run in turn.
+struct Members {
+    cluster: Cluster,
+    subject: Binary,
+    etcd: Binary,
+}
+
+impl Members {
+    /// Starts three etcd members with room for a database of `size_mib` MiB.
+    fn start(subject: &Binary, size_mib: u64, scratch: &Scratch) -> Result<Members> {
+        let quota = format!("--quota-backend-bytes={}", (2048 + 2 * size_mib) << 20);
+        // The snapshot count is kubeadm's. It limits the part of the WAL that a restart and an import read.
+        let flags = [quota.as_str(), "--snapshot-count=10000"];
+        let [subject, etcd] = [subject.clone(), Binary::etcd()?].map(|binary| binary.with_flags(&flags));
+        let cluster = Cluster::start(&etcd, Network::Loopback, scratch.path(), 3)?;
+        Ok(Members { cluster, subject, etcd })
+    }
+
+    /// Moves all members to the other server, and returns the longest pause in writes.
+    fn measure(&mut self, direction: Direction) -> Result<Duration> {
+        let Members { cluster, subject, etcd } = self;
+        let leader = cluster.wait_leader()?;
+        let revision = revision(cluster, leader)?;
+        cluster.wait_applied(revision)?;
+        // The watchers reconnect to their member until they are dropped.
+        let _watchers: Vec<Watcher> =
+            cluster.clients().into_iter().map(|member| Watcher::resuming(&[member], 0, revision)).collect();
+        cluster.use_binary(if direction == Direction::Switch { subject.clone() } else { etcd.clone() });
+        // The leader goes last, so that all rounds start from the same situation.
+        let order = [1, 2, 0].map(|offset| (leader + offset) % 3);
+        let pause =
+            longest_gap(cluster, |cluster| Procedure { cluster, subject, etcd, direction }.follow(order))?;
+        println!("  {direction:?}: writes paused for {pause:.2?}");
+        if direction == Direction::Rollback {
+            for member in cluster.members() {
+                fs::remove_dir_all(member.dir().join("data/member/kontiki.1"))?;
+            }
+        }
+        Ok(pause)
+    }
+}
+
+fn revision(cluster: &Cluster, index: usize) -> Result<i64> {
+    let status = expect_ok(Client::open(cluster.clients()[index])?.status())?;
+    Ok(status.header.unwrap_or_default().revision)
+}
+
+/// The operator's steps in one direction.
+struct Procedure<'a> {
+    cluster: &'a mut Cluster,
+    subject: &'a Binary,
+    etcd: &'a Binary,
+    direction: Direction,
+}
+
+impl Procedure<'_> {
+    /// Changes the first member of `order` as a trial, and then the others together.
+    fn follow(&mut self, order: [usize; 3]) -> Result<()> {
+        let is_switch = self.direction == Direction::Switch;
+        self.replace(&order[..1], Signal::TERM)?;
+        let waiting = if is_switch { KONTIKI_WAITING } else { ETCD_WAITING };
+        ensure!(
+            self.process(order[0]).wait_for_line(waiting, STEP_TIMEOUT),
+            "the first member does not wait for a quorum: {:?}",
+            self.cluster.members()[order[0]].log()
+        );
+        // The trial member must have missed some writes, as it does in a cluster that is in use.
+        self.wait_for_write(order[2])?;
         let started = Instant::now();
-        println!("    switching members {group:?}");
-        replace(cluster, group)?;
-        group.iter().chain(&order[..1]).try_for_each(|&index| wait_for_write(cluster, index))?;
-        println!("    all switched members accepted writes after {:.2?}", started.elapsed());
+        self.replace(&order[1..], if is_switch { Signal::KILL } else { Signal::TERM })?;
+        order.iter().try_for_each(|&index| self.wait_for_write(index))?;
+        println!("    all members accepted writes after {:.2?}", started.elapsed());
+        Ok(())
     }
-    Ok(())
-}
 
-fn process(cluster: &mut Cluster, index: usize) -> &mut Process {
-    cluster.members()[index].process().expect("every member has been launched")
-}
+    fn process(&mut self, index: usize) -> &mut Process {
+        self.cluster.members()[index].process().expect("every member has been launched")
+    }
 
-/// Sends SIGTERM to the members `indexes`, and launches each again as soon as it has exited.
-fn replace(cluster: &mut Cluster, indexes: &[usize]) -> Result<()> {
-    let (started, mut stopping) = (Instant::now(), indexes.to_vec());
-    indexes.iter().try_for_each(|&index| process(cluster, index).signal(Signal::TERM))?;
-    while !stopping.is_empty() {
-        let mut exited = None;
+    /// Sends `signal` to the members `indexes`, and launches the other server on them when all have exited.
+    fn replace(&mut self, indexes: &[usize], signal: Signal) -> Result<()> {
+        let started = Instant::now();
+        indexes.iter().try_for_each(|&index| self.process(index).signal(signal))?;
+        wait_until(STEP_TIMEOUT, || indexes.iter().all(|&index| !self.process(index).is_running()))
+            .context("a member did not exit")?;
+        println!("    members {indexes:?} had exited after {:.2?}", started.elapsed());
+        if self.direction == Direction::Rollback {
+            let flags: Vec<_> = indexes.iter().map(|&index| self.cluster.members()[index].flags()).collect();
+            let (subject, etcd) = (self.subject, self.etcd);
+            on_threads(flags.len() as u64, |number| roll_back(subject, etcd, &flags[number as usize]))?;
+            println!("    they were rolled back after {:.2?}", started.elapsed());
+        }
+        Ok(indexes.iter().try_for_each(|&index| self.cluster.launch(index))?)
+    }
+
+    fn wait_for_write(&mut self, index: usize) -> Result<()> {
+        let (address, mut has_written) = (self.cluster.clients()[index], false);
         wait_until(STEP_TIMEOUT, || {
-            exited = stopping.iter().position(|&index| !process(cluster, index).is_running());
-            exited.is_some()
+            has_written = try_write(address).is_ok();
+            has_written || !self.process(index).is_running()
         });
-        let exited = exited.context("etcd did not exit after SIGTERM")?;
-        let index = stopping.remove(exited);
-        println!("    etcd exited on member {index} after {:.2?}", started.elapsed());
-        cluster.launch(index)?;
+        ensure!(has_written, "member {index} accepts no write: {:?}", self.cluster.members()[index].log());
+        Ok(())
     }
-    Ok(())
-}
-
-fn wait_for_write(cluster: &mut Cluster, index: usize) -> Result<()> {
-    let (address, mut has_written) = (cluster.clients()[index], false);
-    wait_until(STEP_TIMEOUT, || {
-        has_written = try_write(address).is_ok();
-        has_written || !process(cluster, index).is_running()
-    });
-    ensure!(has_written, "member {index} accepts no write: {:?}", cluster.members()[index].log());
-    Ok(())
 }
 
 fn try_write(address: SocketAddr) -> std::io::Result<()> {

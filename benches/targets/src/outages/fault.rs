@@ -325,7 +325,7 @@ fn has_dropped_packets() -> Result<bool> {
 }
 
 /// Runs a program with its arguments, and returns its standard output without surrounding white space.
-pub(super) fn output_of(command: &[String]) -> Result<String> {
+fn output_of(command: &[String]) -> Result<String> {
     let output = Command::new(&command[0]).args(&command[1..]).output();
     let output = output.with_context(|| format!("cannot run {}", command[0]))?;
     ensure!(output.status.success(), "{}: {}", command.join(" "), String::from_utf8_lossy(&output.stderr));

@@ -25,8 +25,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::Binary;
 
-use crate::report::Report;
-use fault::output_of;
+use crate::report::{Report, describe_setup};
 use row::{Column, Figures, Row, parse_numbers};
 use table::{Contender, Table};
 
@@ -160,25 +159,13 @@ fn run_child(
 
 /// Returns the title of the report, and the description of the setup.
 fn introduction(subject: &Binary, options: &Options) -> Result<String> {
-    let version = |binary: &Binary| -> Result<String> {
-        let text = output_of(&[binary.path.display().to_string(), "--version".into()])?;
-        let line = text.lines().find(|line| line.starts_with("Kontiki")).or(text.lines().next());
-        Ok(line.unwrap_or_default().replace(" Version:", ""))
-    };
     Ok(format!(
         "# Outages\n\n\
          `cargo xtask targets outages` wrote this report. [The method](../../README.md#outages) explains the columns.\n\n\
-         | Setup | |\n|---|---|\n\
-         | Date | {} |\n\
-         | Host | Linux {}, {} CPUs |\n\
-         | Servers | {}, {} |\n\
+         {}\
          | Tries | {} for each row and server, {} at a time |\n\
          | Load | A write and a read every {} ms, during {} s of each fault |\n\n",
-        output_of(&["date".into(), "+%F".into()])?,
-        fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),
-        thread::available_parallelism()?,
-        [vec![version(subject)?], subject.flags.clone()].concat().join(" "),
-        version(&Binary::etcd()?)?,
+        describe_setup(subject)?,
         options.tries,
         options.jobs,
         options.interval_ms,
