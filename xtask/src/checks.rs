@@ -286,8 +286,8 @@ fn deployment_checks(server: Server) -> Vec<Check> {
 }
 
 /// The scenarios in `tests/kubeadm`.
-const KUBEADM_SCENARIOS: [&str; 5] =
-    ["helm", "new-cluster", "single-node", "switch-upgrade-restore", "systemd"];
+const KUBEADM_SCENARIOS: [&str; 6] =
+    ["helm", "new-cluster", "round-trip", "single-node", "switch-upgrade-restore", "systemd"];
 
 /// Returns the step that runs the process tests under cargo-nextest, to which filters can be appended.
 pub(crate) fn process_tests() -> Step {

@@ -13,6 +13,7 @@ source "$LAB_REPOSITORY/tests/kubeadm/lib/kubernetes.sh"
 source "$LAB_REPOSITORY/tests/kubeadm/lib/members.sh"
 source "$LAB_REPOSITORY/tests/kubeadm/lib/guide.sh"
 source "$LAB_REPOSITORY/tests/kubeadm/lib/writer.sh"
+source "$LAB_REPOSITORY/tests/kubeadm/lib/migration.sh"
 
 # The limit of every wait. It only ends a wait that would never succeed, so it is generous enough for a busy host.
 WAIT_SECONDS_MAX=600

@@ -6,6 +6,8 @@ ACKNOWLEDGED=/var/tmp/acknowledged
 acknowledged_count() { on hub cat "$ACKNOWLEDGED" | wc -l; }
 acknowledged_more_than() { (($(acknowledged_count) > $1)); }
 
+wait_for_ten_writes() { eventually acknowledged_more_than $(($(acknowledged_count) + 9)); }
+
 # Starts the writer, and waits for its first acknowledged write.
 start_writer() {
   on cp1 sed -En 's/.*client-(certificate|key)-data: //p' /etc/kubernetes/admin.conf | base64 --decode |
@@ -19,7 +21,7 @@ start_writer() {
 # Waits until the cluster has acknowledged ten more writes, stops the writer, and looks for all that it has written.
 no_write_is_lost() {
   local acknowledged stored lost pause_seconds
-  eventually acknowledged_more_than $(($(acknowledged_count) + 9))
+  wait_for_ten_writes
   on hub systemctl stop writer
   acknowledged=$(on hub cat "$ACKNOWLEDGED")
   # An API server that has just been restarted rejects requests until it has loaded the roles.
@@ -29,4 +31,24 @@ no_write_is_lost() {
   pause_seconds=$(awk 'NR > 1 { print $2 - previous } { previous = $2 }' <<<"$acknowledged" | sort -n | tail -n 1)
   say "$(wc -l <<<"$acknowledged") writes were acknowledged, and the longest pause was $pause_seconds s"
   [ -z "$lost" ] || { echo "these $(wc -l <<<"$lost") writes were lost: ${lost//$'\n'/ }"; return 1; }
+}
+
+# watch-configmaps appends the name and the revision of each event to this file on cp1.
+WATCHED=/var/tmp/watched
+
+# Starts a client that watches the writer's keys through all three members. Call it before start_writer.
+start_watcher() {
+  local revision endpoints=https://${ADDRESS[cp1]}:2379,https://${ADDRESS[cp2]}:2379,https://${ADDRESS[cp3]}:2379
+  revision=$(etcdctl_on cp1 get none -w json | jq --exit-status .header.revision)
+  on cp1 systemd-run --collect --unit watcher \
+    watch-configmaps "$WATCHED" "$revision" /lab/etcd36/etcdctl "${TLS_FLAGS[@]}" --endpoints "$endpoints"
+}
+
+# Succeeds if the watcher has had exactly one event for each acknowledged write. Call it after no_write_is_lost.
+every_write_was_watched() {
+  local acknowledged watched missed
+  acknowledged=$(on hub cut -d' ' -f1 "$ACKNOWLEDGED" | sort) &&
+    watched=$(on cp1 cut -d' ' -f1 "$WATCHED" | sort | uniq --unique) &&
+    missed=$(comm -23 <(echo "$acknowledged") <(echo "$watched")) || return 1
+  [ -z "$missed" ] || { echo "these writes had no event, or several: ${missed//$'\n'/ }"; return 1; }
 }
