@@ -6,6 +6,7 @@
 //! removed some or all of its neighbours.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hasher};
 
 use fixedbitset::FixedBitSet;
 
@@ -22,6 +23,15 @@ use crate::wire::{self, KeyValue};
 /// The highest revision or auth revision that a restored store may have. It leaves room for future writes.
 const REVISION_MAX: i64 = i64::MAX / 2;
 
+/// The memory for the keys that one pass over a file checks. It holds about two million keys.
+const LIVE_BYTES_MAX: usize = 256 << 20;
+
+/// The approximate memory of a key that is being checked, without its name.
+const LIVE_KEY_BYTES: usize = 104;
+
+/// The number of passes beyond which more memory is used instead. It is a power of two.
+const PASSES_MAX: u64 = 64;
+
 /// A snapshot file that has passed all checks, and the state that restoring it creates.
 pub struct RestorePlan<'a> {
     pub(super) database: &'a Database<'a>,
@@ -34,7 +44,7 @@ pub struct RestorePlan<'a> {
 }
 
 impl<'a> RestorePlan<'a> {
-    /// Reads and checks all of `database`. The names of all keys are held in memory meanwhile.
+    /// Reads and checks all of `database`. A file with millions of keys is read several times, to limit the memory.
     ///
     /// `bump` is the number of revisions to skip (`--bump-revision`), for clients that have seen revisions
     /// newer than the snapshot. If it is positive, all earlier revisions are compacted. Zero changes nothing.
@@ -44,12 +54,26 @@ impl<'a> RestorePlan<'a> {
     /// Returns [`Error::Corrupt`] if a page or row cannot be decoded, [`Error::Inconsistent`] if rows
     /// contradict each other, and [`Error::Disk`] if reading fails.
     pub fn new(database: &'a Database<'a>, bump: i64) -> Result<RestorePlan<'a>, Error> {
+        RestorePlan::within(database, bump, LIVE_BYTES_MAX)
+    }
+
+    /// Does the work of [`RestorePlan::new`], with `live_bytes_max` of memory for the keys.
+    pub(super) fn within(
+        database: &'a Database<'a>,
+        bump: i64,
+        live_bytes_max: usize,
+    ) -> Result<RestorePlan<'a>, Error> {
         if !database.bucket_names().any(|name| name == b"key") {
             return Err(Error::Inconsistent("it has no bucket named key".into()));
         }
         let compacted = read_compaction_revision(database)?;
-        let mut keys = KeyChecker::new(compacted, bump > 0);
-        database.for_each_row("key", |key, value| keys.add(KeyRow::parse(key, value)?))?;
+        let leases = read_leases(database)?;
+        let lease_ids = leases.keys().copied().collect();
+        let mut keys = KeyChecker::new(compacted, bump > 0, live_bytes_max);
+        while keys.begin_pass() {
+            database.for_each_row("key", |key, value| keys.add(KeyRow::parse(key, value)?))?;
+            keys.check_leases(&lease_ids)?;
+        }
         // The compaction revision is the higher one if the compaction has removed the newest rows.
         let revision = keys.last.0.max(compacted).max(Revision::INITIAL);
         let (mut state, mut bumped) = (StoreState { revision, compacted }, keys.bumped);
@@ -63,8 +87,6 @@ impl<'a> RestorePlan<'a> {
                 "revision {revision} plus a bump of {bump} exceeds the maximum"
             )));
         }
-        let leases = read_leases(database)?;
-        keys.check_leases(&leases.keys().copied().collect())?;
         let mut warnings = Vec::new();
         let mut table_rows = Vec::new();
         table_rows.extend(bumped.map(|at| (Table::Bump, at.0.to_be_bytes().to_vec(), Vec::new())));
@@ -166,13 +188,45 @@ struct LiveKey {
     lease: LeaseId,
 }
 
+/// The keys whose hash leaves `remainder` when it is divided by `divisor`.
+#[derive(Clone, Copy)]
+struct Partition {
+    divisor: u64,
+    remainder: u64,
+}
+
+impl Partition {
+    const ALL: Partition = Partition { divisor: 1, remainder: 0 };
+
+    fn contains(self, key: &[u8]) -> bool {
+        self.divisor == 1 || {
+            let mut hasher = DefaultHasher::new();
+            hasher.write(key);
+            hasher.finish() % self.divisor == self.remainder
+        }
+    }
+
+    fn halves(self) -> [Partition; 2] {
+        [0, self.divisor]
+            .map(|step| Partition { divisor: 2 * self.divisor, remainder: self.remainder + step })
+    }
+}
+
 /// Checks the rows of the `key` bucket against each other, and finds the obsolete ones.
+///
+/// The versions of one key do not depend on those of another. When the keys no longer fit in memory, half of them are
+/// therefore left to a later pass over the rows.
 struct KeyChecker {
     /// The compaction revision of the file.
     compacted: Revision,
     /// Whether the restore compacts at a revision after all rows.
     compacts_all: bool,
+    /// The keys that the current pass checks, and those that are left to later passes.
+    partition: Partition,
+    postponed: Vec<Partition>,
     live: BTreeMap<Box<[u8]>, LiveKey>,
+    live_bytes: usize,
+    live_bytes_max: usize,
     obsolete: FixedBitSet,
     row_count: usize,
     /// The main revision and sub revision of the last row.
@@ -182,11 +236,15 @@ struct KeyChecker {
 }
 
 impl KeyChecker {
-    fn new(compacted: Revision, compacts_all: bool) -> KeyChecker {
+    fn new(compacted: Revision, compacts_all: bool, live_bytes_max: usize) -> KeyChecker {
         KeyChecker {
             compacted,
             compacts_all,
+            partition: Partition::ALL,
+            postponed: vec![Partition::ALL],
             live: BTreeMap::new(),
+            live_bytes: 0,
+            live_bytes_max,
             obsolete: FixedBitSet::new(),
             row_count: 0,
             last: (Revision(0), 0),
@@ -194,13 +252,35 @@ impl KeyChecker {
         }
     }
 
+    /// Prepares for the first row, or returns false if all keys have been checked.
+    fn begin_pass(&mut self) -> bool {
+        let Some(partition) = self.postponed.pop() else { return false };
+        self.live.clear();
+        (self.partition, self.live_bytes) = (partition, 0);
+        (self.row_count, self.last, self.bumped) = (0, (Revision(0), 0), None);
+        true
+    }
+
+    /// Leaves half of the keys of the current pass to a later one.
+    fn postpone_half(&mut self) {
+        let [kept, postponed] = self.partition.halves();
+        self.partition = kept;
+        self.postponed.push(postponed);
+        self.live.retain(|key, _| kept.contains(key));
+        self.live_bytes = self.live.keys().map(|key| LIVE_KEY_BYTES + key.len()).sum();
+    }
+
     fn add(&mut self, row: KeyRow<'_>) -> Result<(), Error> {
         let KeyRow { main, sub, is_tombstone, kv } = row;
         if (main, sub) <= self.last || Some(main) == self.bumped {
             return Err(row.inconsistent("has the same revision as the row before it"));
         }
+        let is_checked = self.partition.contains(kv.key);
         if main > self.compacted {
-            self.check_uncompacted(&row)?;
+            self.check_follows_previous_row(&row)?;
+            if is_checked {
+                self.check_follows_previous_version(&row)?;
+            }
         }
         let position = self.row_count;
         (self.row_count, self.last) = (position + 1, (main, sub));
@@ -209,10 +289,21 @@ impl KeyChecker {
             self.obsolete.grow_and_insert(position);
             return Ok(());
         }
+        if !is_checked {
+            return Ok(());
+        }
         let KeyValue { create_revision, version, .. } = kv;
         let put = LiveKey { position, create_revision, version, lease: LeaseId(kv.lease) };
         let replaced =
             if is_tombstone { self.live.remove(kv.key) } else { self.live.insert(kv.key.into(), put) };
+        match (is_tombstone, &replaced) {
+            (false, None) => self.live_bytes += LIVE_KEY_BYTES + kv.key.len(),
+            (true, Some(_)) => self.live_bytes -= LIVE_KEY_BYTES + kv.key.len(),
+            _ => {}
+        }
+        if self.live_bytes > self.live_bytes_max && self.partition.divisor < PASSES_MAX {
+            self.postpone_half();
+        }
         if let Some(replaced) = replaced.filter(|_| self.compacts_all || main <= self.compacted) {
             self.obsolete.grow_and_insert(replaced.position);
         }
@@ -223,9 +314,8 @@ impl KeyChecker {
         Ok(())
     }
 
-    /// Checks that a row after the compaction revision directly follows the previous row, and the previous
-    /// version of its key.
-    fn check_uncompacted(&self, row: &KeyRow<'_>) -> Result<(), Error> {
+    /// Checks that a row after the compaction revision directly follows the previous row.
+    fn check_follows_previous_row(&self, row: &KeyRow<'_>) -> Result<(), Error> {
         if row.is_bump() {
             return Err(Error::Inconsistent(format!("revision {} is empty but not compacted", row.main)));
         }
@@ -237,6 +327,11 @@ impl KeyChecker {
                 row.main
             )));
         }
+        Ok(())
+    }
+
+    /// Checks that a row after the compaction revision directly follows the previous version of its key.
+    fn check_follows_previous_version(&self, row: &KeyRow<'_>) -> Result<(), Error> {
         let found = (row.kv.create_revision, row.kv.version);
         let expected = match self.live.get(row.kv.key) {
             None if row.is_tombstone => return Err(row.inconsistent("is deleted but does not exist")),

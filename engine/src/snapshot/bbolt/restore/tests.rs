@@ -586,3 +586,29 @@ fn mutated_snapshot_is_either_rejected_or_served() {
     }
     assert!((30..130).contains(&accepted), "{accepted} files were accepted");
 }
+
+#[test]
+fn check_in_several_passes_has_the_same_result_as_one_in_a_single_pass() {
+    for seed in 0..150 {
+        let mut rng = Pcg::new(seed);
+        let mut rows = random_rows(&mut rng);
+        let (compacted, bump) = (rng.below(rows.len() as u64 + 2) as i64, 50 * (rng.below(4) / 3) as i64);
+        if seed % 2 == 0 {
+            mutate(&mut rows, &mut rng);
+        }
+        let file = file_of_rows(&rows, compacted);
+        let read = |buffer: &mut [u8], at: u64| io::Read::read_exact(&mut &file[at as usize..], buffer);
+        let database = Database::open(&read, file.len() as u64, true).unwrap();
+        let [single, few, many] = [usize::MAX, 150, 0].map(|live_bytes_max| {
+            let (plan, mut versions) =
+                (RestorePlan::within(&database, bump, live_bytes_max).ok()?, Vec::new());
+            let visit = |row: KeyRow<'_>| {
+                versions.push((row.main, row.sub));
+                Ok::<_, Error>(())
+            };
+            plan.for_each_version(visit).unwrap();
+            Some((plan.state.revision, plan.table_rows, versions))
+        });
+        assert_eq!([few, many], [single.clone(), single], "seed {seed}");
+    }
+}
