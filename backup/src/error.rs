@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use engine::snapshot::bbolt::read;
 
@@ -92,12 +91,34 @@ pub enum Error {
     /// The address for metrics cannot be bound.
     #[error("cannot serve metrics on {0}: {1}")]
     Listen(SocketAddr, io::Error),
-    /// The last changes could not be written in the given time after a signal.
-    #[error("the last changes could not be written within {0:?}. The next run reads them from the cluster")]
-    NotFlushed(Duration),
-    /// A second signal has ended the process before it had written everything.
-    #[error("a second signal has stopped the backup. The next run reads what is missing from the cluster")]
-    Aborted,
+    /// The process has stopped as it was asked to, but the backup is not known to be complete. The string says why.
+    #[error("the backup has stopped, but {0}")]
+    Incomplete(String),
+    /// The target belongs to another cluster than the one that is to be backed up.
+    #[error(
+        "{url} holds the backup of cluster {recorded:x}, but the endpoints lead to cluster {found:x}. If that has \
+         replaced the old cluster, for example by a restore, start the backup with --new-cluster-id={found:x}. \
+         Otherwise correct --endpoints, or give each cluster a target of its own"
+    )]
+    OtherCluster {
+        /// The URL of the target.
+        url: String,
+        /// The ID in the newest chain.
+        recorded: u64,
+        /// The ID of the cluster.
+        found: u64,
+    },
+    /// The target holds a backup, but does not allow the read that would show of which cluster.
+    #[error(
+        "{cause}. The backup in this target is unverified, and may be that of another cluster. Allow reading, or \
+         give --new-cluster-id={found:x} to begin a new chain that is unverified too"
+    )]
+    UnknownCluster {
+        /// The error of the read.
+        cause: Box<Error>,
+        /// The ID of the cluster that is to be backed up.
+        found: u64,
+    },
     /// An endpoint without TLS leads to a port that expects it.
     #[error(
         "{0} expects TLS. Give the endpoint as https://{0}, with --cacert, and with --cert and --key if needed"
@@ -106,6 +127,12 @@ pub enum Error {
     /// A chain cannot be removed, because a process may be writing it.
     #[error("chain {0} was written a moment ago. Stop the backup process before you remove it")]
     ChainInUse(u32),
+    /// A chain is not removed, because nothing shows what it holds.
+    #[error(
+        "chain {0} is not removed, because it cannot be read, so it may be a backup that you need: {1}. Make it \
+         readable. If you are sure that it is of no use, delete the folder chain-{0:06} of the target yourself"
+    )]
+    UnreadableChain(u32, String),
     /// A chain is not removed, because no other has a snapshot.
     #[error("chain {0} is the only backup in this target. If you no longer need it, delete the whole target")]
     OnlyBackup(u32),
@@ -169,7 +196,11 @@ impl Error {
             Error::Cluster(error) => !advice(error).is_empty(),
             Error::Target { error, .. } => self.is_denied() || s3::is_mistake(&with_causes(error)),
             Error::TemporaryFile(error) => error.kind() == io::ErrorKind::NotFound || is_read_only(error),
-            Error::NeedsTls(_) | Error::MissingRecipient(_) | Error::UnsupportedFormat { .. } => true,
+            Error::NeedsTls(_)
+            | Error::MissingRecipient(_)
+            | Error::UnsupportedFormat { .. }
+            | Error::OtherCluster { .. }
+            | Error::UnknownCluster { .. } => true,
             _ => false,
         }
     }
@@ -178,8 +209,22 @@ impl Error {
     pub(crate) fn is_denied(&self) -> bool {
         let Error::Target { error, .. } = self else { return false };
         let mut causes = std::iter::successors(std::error::Error::source(error), |&cause| cause.source());
-        with_causes(error).contains("AccessDenied")
+        let message = with_causes(error);
+        // S3 has the same status for wrong credentials, but then names another code.
+        let is_forbidden = matches!(**error, object_store::Error::PermissionDenied { .. });
+        message.contains("AccessDenied")
+            || (is_forbidden && !message.contains("<Code>"))
             || causes.any(|cause| cause.downcast_ref().is_some_and(is_read_only))
+    }
+
+    /// Returns whether an object is damaged or gone, so that reading it again will not help.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.is_not_found() || matches!(self, Error::Damaged { .. })
+    }
+
+    /// Returns whether an object is encrypted to a key that was not given.
+    pub(crate) fn is_about_an_identity(&self) -> bool {
+        matches!(self, Error::MissingIdentity(_) | Error::WrongIdentity(_))
     }
 
     /// Returns whether an object that was listed no longer exists.

@@ -15,6 +15,7 @@ use crate::keys::for_each_version;
 use crate::rebuild::snapshot_error;
 use crate::target::Target;
 use crate::time::Time;
+use crate::undecrypted::Undecrypted;
 use crate::{ReportProgress, timeline};
 
 /// One version of a key in a backup.
@@ -30,25 +31,37 @@ pub struct SavedVersion {
     pub is_from_snapshot: bool,
 }
 
-/// Passes each version of `key` to `visit`, oldest first, and returns sentences that say where versions may be
-/// missing. If `only` is given, only that chain is read.
+/// The places where versions may be missing from the result of [`history`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HistoryGaps {
+    /// Sentences about revisions that the cluster had compacted before the backup could save them.
+    pub compacted: Vec<String>,
+    /// Sentences about objects that are damaged, and about revisions that no readable object has.
+    pub problems: Vec<String>,
+    /// The objects that no identity decrypts.
+    pub undecrypted: Vec<String>,
+}
+
+/// Passes each version of `key` to `visit`, oldest first. If `only` is given, only that chain is read.
 ///
 /// # Errors
 ///
-/// Fails if there is no such chain, or if the target or a temporary file fails. Damaged objects are left out.
+/// Fails if there is no such chain, if the target's identities decrypt nothing, or if the target or a temporary file
+/// fails. Objects that are damaged or encrypted to another key are left out.
 pub async fn history(
     target: &Target,
     key: &[u8],
     only: Option<u32>,
     visit: &mut dyn FnMut(SavedVersion),
     progress: ReportProgress<'_>,
-) -> Result<Vec<String>, Error> {
+) -> Result<HistoryGaps, Error> {
     let mut chains = target.chains().await?;
     chains.retain(|chain| !chain.is_empty() && only.is_none_or(|number| chain.number == number));
     if chains.is_empty() {
         return Err(only.map_or(Error::NoSnapshot, Error::NoSuchChain));
     }
-    let mut search = Search { target, key, visit, progress, searched: 1, notes: Vec::new() };
+    let (gaps, undecrypted) = Default::default();
+    let mut search = Search { target, key, visit, progress, searched: 1, gaps, undecrypted };
     for timeline in timeline::split(&chains) {
         // The first write to a store has revision 2.
         search.searched = 1;
@@ -56,7 +69,7 @@ pub async fn history(
             search.read_chain(chain).await?;
         }
     }
-    Ok(search.notes)
+    Ok(HistoryGaps { undecrypted: search.undecrypted.finish(target)?, ..search.gaps })
 }
 
 struct Search<'a> {
@@ -66,7 +79,8 @@ struct Search<'a> {
     progress: ReportProgress<'a>,
     /// The revision up to which the current timeline has been searched.
     searched: i64,
-    notes: Vec<String>,
+    gaps: HistoryGaps,
+    undecrypted: Undecrypted,
 }
 
 impl Search<'_> {
@@ -75,6 +89,7 @@ impl Search<'_> {
         for index in 0..chain.segments.len() {
             let Some(segment) = segments.next().await else { break };
             (self.progress)("Reading the changes", index as u64, chain.segments.len() as u64);
+            let Some(segment) = self.undecrypted.segment(chain.segments[index], segment) else { continue };
             let Some(segment) = self.unless_lost(segment)? else { continue };
             if segment.after_revision() > self.searched {
                 // Requests that are not polled during the download of a snapshot would time out.
@@ -96,19 +111,21 @@ impl Search<'_> {
     async fn read_snapshots(&mut self, chain: &Chain, last: i64) -> Result<(), Error> {
         let target = self.target;
         for name in &chain.snapshots {
-            if name.revision.min(last) > self.searched {
+            if name.revision.min(last) > self.searched && !self.undecrypted.contains(name) {
                 let report = |done| (self.progress)("Downloading a snapshot", done, name.size_bytes);
                 let result = target.download(name, report).await.and_then(|spool| {
                     let result =
                         spool.open(|database| self.read_rows(database, name, name.revision.min(last)));
                     result.map_err(|error| snapshot_error(target, name, error))
                 });
-                self.unless_lost(result)?;
+                if let Some(result) = self.undecrypted.snapshot(*name, result) {
+                    self.unless_lost(result)?;
+                }
             }
         }
         if self.searched < last {
             let (number, first) = (chain.number, self.searched + 1);
-            self.notes.push(format!("Chain {number} lacks the revisions {first} to {last}."));
+            self.gaps.problems.push(format!("Chain {number} lacks the revisions {first} to {last}."));
         }
         Ok(())
     }
@@ -139,7 +156,7 @@ impl Search<'_> {
         let rows = ["finishedCompactRev", "scheduledCompactRev"].map(|name| meta.get(name.as_bytes()));
         let compacted = rows.into_iter().filter_map(|row| Some(RowKey::parse(row?)?.0.0)).max();
         if let Some(compacted) = compacted.filter(|&compacted| compacted > first) {
-            self.notes.push(format!(
+            self.gaps.compacted.push(format!(
                 "Chain {chain} may lack versions from the revisions {first} to {}, which had been compacted.",
                 last.min(compacted - 1)
             ));
@@ -150,7 +167,7 @@ impl Search<'_> {
     /// Returns `None` for an object that is damaged, or that has expired since it was listed.
     fn unless_lost<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
         match result {
-            Err(error @ Error::Damaged { .. }) => self.notes.push(format!("{error}.")),
+            Err(error @ Error::Damaged { .. }) => self.gaps.problems.push(format!("{error}.")),
             Err(error) if error.is_not_found() => {}
             result => return result.map(Some),
         }

@@ -1,11 +1,13 @@
 //! Lists and verifies the contents of a target. Both are safe while a backup is being written to it.
 
+use std::collections::HashSet;
+
 use engine::snapshot::bbolt::restore::RestorePlan;
 use futures_util::StreamExt;
 use serde::Serialize;
 
 use crate::ReportProgress;
-use crate::catalog::{Chain, SnapshotName};
+use crate::catalog::{Chain, SegmentName, SnapshotName};
 use crate::error::Error;
 use crate::rebuild::{check_revision, snapshot_error};
 use crate::segment::Position;
@@ -13,6 +15,7 @@ use crate::spool::snapshot_revision;
 use crate::target::Target;
 use crate::time::Time;
 use crate::timeline;
+use crate::undecrypted::Undecrypted;
 
 /// The contents of one chain, which records one unbroken history of one cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -158,20 +161,44 @@ pub struct Verification {
     pub snapshots: u64,
     /// The number of intact segments.
     pub segments: u64,
-    /// A description of each damaged or missing object. The backup is intact if there is none.
+    /// A description of each damaged or missing object.
     pub problems: Vec<String>,
+    /// The objects that no identity decrypts. Only their checksums have been verified.
+    pub undecrypted: Vec<String>,
 }
 
-impl Verification {
-    /// Notes damage, and returns `None` for it. An object that retention has just deleted is not damage.
-    fn check<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
-        match result {
-            Ok(value) => return Ok(Some(value)),
+/// The objects that [`verify`] could not use.
+#[derive(Default)]
+struct Failures {
+    problems: Vec<String>,
+    /// The paths of the objects that were listed but not found. Retention may have deleted them meanwhile.
+    missing: Vec<String>,
+}
+
+impl Failures {
+    /// Returns what was read from `path`. `result` is `None` if the object could not be decrypted.
+    fn check<T>(&mut self, path: String, result: Option<Result<T, Error>>) -> Result<Option<T>, Error> {
+        match result.transpose() {
             Err(error @ Error::Damaged { .. }) => self.problems.push(error.to_string()),
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error),
+            Err(error) if error.is_not_found() => self.missing.push(path),
+            result => return result,
         }
         Ok(None)
+    }
+
+    /// Returns the problems, including the missing objects that are still listed.
+    async fn finish(mut self, target: &Target) -> Result<Vec<String>, Error> {
+        if !self.missing.is_empty() {
+            let mut listed = HashSet::new();
+            for Chain { snapshots, segments, .. } in target.listed_chains().await? {
+                listed.extend(
+                    snapshots.iter().map(SnapshotName::path).chain(segments.iter().map(SegmentName::path)),
+                );
+            }
+            let lost = self.missing.iter().filter(|path| listed.contains(*path));
+            self.problems.extend(lost.map(|path| format!("{} is listed but not found", target.url_of(path))));
+        }
+        Ok(self.problems)
     }
 }
 
@@ -180,34 +207,38 @@ impl Verification {
 ///
 /// # Errors
 ///
-/// Fails if the target has no snapshot or cannot be read or decrypted, or if a temporary file fails. Damage is not
-/// an error.
+/// Fails if the target has no snapshot or cannot be read, if its identities decrypt nothing, or if a temporary file
+/// fails. Damage is not an error.
 pub async fn verify(target: &Target, progress: ReportProgress<'_>) -> Result<Verification, Error> {
     let chains = target.chains().await?;
     let snapshots = || chains.iter().flat_map(|chain| &chain.snapshots);
     if snapshots().next().is_none() {
         return Err(Error::NoSnapshot);
     }
-    let mut report = Verification::default();
+    let (mut report, mut failures) = (Verification::default(), Failures::default());
+    let mut undecrypted = Undecrypted::default();
     let (mut done, total) = (0, chains.iter().map(|chain| chain.segments.len() as u64).sum());
     for chain in &chains {
         // Retention deletes the snapshots of a chain first, so only segments after a snapshot must exist.
         if let Some(first) = chain.snapshots.first()
             && chain.segments.first().is_none_or(|segment| segment.after_revision > first.revision)
         {
-            report.problems.push(format!("the segments after {} are missing", target.url_of(&first.path())));
+            failures
+                .problems
+                .push(format!("the segments after {} are missing", target.url_of(&first.path())));
         }
         let mut segments = target.segments(&chain.segments).enumerate();
         let mut previous: Option<Position> = None;
         while let Some((index, segment)) = segments.next().await {
             done += 1;
             progress("Verifying the changes", done, total);
-            let (name, segment) = (chain.segments[index], report.check(segment)?);
+            let name = chain.segments[index];
+            let segment = failures.check(name.path(), undecrypted.segment(name, segment))?;
             let url = target.url_of(&name.path());
             if index > 0 && name.sequence > chain.segments[index - 1].sequence + 1 {
-                report.problems.push(format!("the segment before {url} is missing"));
+                failures.problems.push(format!("the segment before {url} is missing"));
             } else if segment.as_ref().zip(previous).is_some_and(|(segment, end)| !segment.continues(&end)) {
-                report.problems.push(format!("{url} does not continue the segment before it"));
+                failures.problems.push(format!("{url} does not continue the segment before it"));
             }
             report.segments += u64::from(segment.is_some());
             previous = segment.map(|segment| segment.end);
@@ -215,11 +246,22 @@ pub async fn verify(target: &Target, progress: ReportProgress<'_>) -> Result<Ver
     }
     let (mut done, total) = (0, snapshots().map(|name| name.size_bytes).sum());
     for name in snapshots() {
-        let result =
-            check_snapshot(target, name, |bytes| progress("Verifying the snapshots", done + bytes, total))
-                .await;
-        report.snapshots += u64::from(report.check(result)?.is_some());
+        let mut progress = |bytes| progress("Verifying the snapshots", done + bytes, total);
+        let result = match check_snapshot(target, name, &mut progress).await {
+            // Without any identity, the object has not been read yet.
+            Err(error @ Error::MissingIdentity(_)) => {
+                target.check_stored(name, progress).await.and(Err(error))
+            }
+            result => result,
+        };
+        let intact = failures.check(name.path(), undecrypted.snapshot(*name, result))?;
+        report.snapshots += u64::from(intact.is_some());
         done += name.size_bytes;
+    }
+    report.problems = failures.finish(target).await?;
+    report.undecrypted = undecrypted.finish(target)?;
+    if report.snapshots == 0 && report.problems.is_empty() && report.undecrypted.is_empty() {
+        return Err(Error::NoSnapshot);
     }
     Ok(report)
 }

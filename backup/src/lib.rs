@@ -11,18 +11,22 @@
 //! - [`history()`] lists the versions of one key.
 //! - A target with [`Recipients`] encrypts what it writes, and one with [`Identities`] decrypts what it reads.
 //!
-//! The modules `catalog`, `segment`, `recorder`, `timeline`, `retention` and `select` make the decisions and do
-//! no I/O. The asynchronous functions need a Tokio runtime, and may block it while they work on temporary files.
+//! The modules `catalog`, `location`, `segment`, `recorder`, `timeline`, `retention` and `select` make the decisions
+//! and do no I/O. The asynchronous functions need a Tokio runtime, and may block it while they work on temporary files.
 //!
 //! The glossary, `docs/internals/glossary.md`, defines the terms that are specific to Kontiki.
 
 mod catalog;
 mod codec;
+mod deletion;
+mod download;
 mod error;
 mod history;
 mod inspect;
 mod keys;
+mod location;
 mod merge;
+mod read_back;
 mod rebuild;
 mod recorder;
 mod remove;
@@ -38,10 +42,11 @@ mod target;
 mod tests;
 mod time;
 mod timeline;
+mod undecrypted;
 
 pub use codec::{Identities, KeyError, Recipients};
 pub use error::Error;
-pub use history::{SavedVersion, history};
+pub use history::{HistoryGaps, SavedVersion, history};
 pub use inspect::{ChainSummary, RestorableRange, SnapshotSummary, Verification, list, verify};
 pub use keys::{SavedKey, SavedKeys};
 pub use rebuild::{Rebuilt, rebuild};

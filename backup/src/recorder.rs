@@ -139,6 +139,11 @@ impl Recorder {
         !self.ahead.is_empty()
     }
 
+    /// Returns the highest revision that the cluster is known to have.
+    pub(crate) fn cluster_revision(&self) -> i64 {
+        self.ahead.back().map_or(self.revision(), |cluster| cluster.revision)
+    }
+
     /// Returns whether a compaction or a change of users is not in a segment yet.
     pub(crate) fn has_unwatched_change(&self) -> bool {
         !self.unwatched.is_empty()

@@ -2,6 +2,7 @@
 
 use crate::ReportProgress;
 use crate::catalog::{Chain, SegmentName, SnapshotName, removal_path};
+use crate::deletion::Evidence;
 use crate::error::Error;
 use crate::inspect::check_snapshot;
 use crate::segment::WRITER_TIMEOUT;
@@ -24,8 +25,8 @@ impl<'a> Removal<'a> {
     ///
     /// # Errors
     ///
-    /// Fails if the chain does not exist, if a process may still be writing it, if no other chain has an intact
-    /// snapshot, or if the target fails.
+    /// Fails if the chain does not exist or cannot be read, if a process may still be writing it, if no other chain has
+    /// an intact snapshot, or if the target fails.
     pub async fn prepare(
         target: &'a Target,
         number: u32,
@@ -36,6 +37,11 @@ impl<'a> Removal<'a> {
         let index =
             others.iter().position(|chain| chain.number == number).ok_or(Error::NoSuchChain(number))?;
         let chain = others.remove(index);
+        // Only its end shows which cluster a chain records and how far. An interrupted removal has seen that.
+        if chain.end.is_none() && chain.removed_revision.is_none() {
+            let reason = chain.read_error.unwrap_or_else(|| "it has no intact segment".into());
+            return Err(Error::UnreadableChain(number, reason));
+        }
         let remaining = match chain.snapshots.is_empty() {
             true => None,
             false => Some(find_intact(target, &others, number, progress).await?),
@@ -85,7 +91,7 @@ impl<'a> Removal<'a> {
         target.put_new(&removal_path(chain.number, chain.highest_revision()), Default::default()).await?;
         let snapshots = chain.snapshots.iter().map(SnapshotName::path);
         let paths: Vec<String> = snapshots.chain(chain.segments.iter().map(SegmentName::path)).collect();
-        target.delete(&paths, log).await
+        target.remove(&paths, Evidence::Operator, log).await
     }
 }
 
@@ -117,7 +123,7 @@ async fn find_intact(
         for name in chain.snapshots.iter().rev() {
             let report = |done| progress("Checking the backup that remains", done, name.size_bytes);
             let result = match name.is_encrypted && !target.has_identities() {
-                true => target.download_stored(name, report).await.map(drop),
+                true => target.check_stored(name, report).await,
                 false => check_snapshot(target, name, report).await,
             };
             match result {

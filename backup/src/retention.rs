@@ -2,47 +2,61 @@
 
 use crate::catalog::{Chain, SnapshotName};
 use crate::time::Time;
-use crate::timeline;
 
 /// The number of snapshots of each timeline that are kept whatever their age, so that one damaged snapshot loses
 /// nothing.
 const SNAPSHOTS_MIN: usize = 2;
 
-/// Returns the paths of the objects that no restore to `window_start` or a later time needs. The last
-/// backup of a timeline never expires.
+/// The objects of one timeline that are no longer needed, provided that certain snapshots are intact.
+#[derive(Debug, Default)]
+pub(crate) struct Expiry {
+    /// Snapshots come first. If the paths are deleted in order, every remaining snapshot has its segments at all times.
+    pub paths: Vec<String>,
+    /// The oldest snapshots that remain, which take the place of the deleted ones. They must be read back first.
+    pub successors: Vec<SnapshotName>,
+}
+
+/// Returns the objects of the timeline `chains` that no restore to `window_start` or a later time needs. The last
+/// backup of a timeline never expires. The snapshots in `unusable` take the place of no other.
 ///
 /// No snapshot from between `window_start` and `now` expires, even if a later one has an earlier time because the clock
 /// was wrong.
-///
-/// Snapshots come first. If the paths are deleted in order, every remaining snapshot has its segments at all times.
-pub(crate) fn expired(chains: &[Chain], window_start: Time, now: Time) -> Vec<String> {
-    timeline::split(chains).flat_map(|chains| expired_in_timeline(chains, window_start, now)).collect()
-}
-
-fn expired_in_timeline(chains: &[Chain], window_start: Time, now: Time) -> Vec<String> {
-    let snapshots: Vec<&SnapshotName> = chains.iter().flat_map(|chain| &chain.snapshots).collect();
-    let is_outside = |snapshot: &&&SnapshotName| snapshot.time <= window_start || snapshot.time > now;
-    let before_window = &snapshots[..snapshots.iter().take_while(is_outside).count()];
+pub(crate) fn expired(chains: &[Chain], unusable: &[SnapshotName], window_start: Time, now: Time) -> Expiry {
+    let all = || chains.iter().flat_map(|chain| &chain.snapshots).copied();
+    let is_outside = |snapshot: &SnapshotName| snapshot.time <= window_start || snapshot.time > now;
+    let is_usable = |snapshot: &SnapshotName| !unusable.contains(snapshot);
+    let usable: Vec<SnapshotName> = all().filter(is_usable).collect();
+    let before_window = &usable[..all().take_while(is_outside).filter(is_usable).count()];
     let Some(needed) = before_window.iter().rposition(|snapshot| snapshot.time <= window_start) else {
-        return Vec::new();
+        return Expiry::default();
     };
-    let (older, kept) = snapshots.split_at(needed.min(snapshots.len().saturating_sub(SNAPSHOTS_MIN)));
+    let kept = &usable[needed.min(usable.len().saturating_sub(SNAPSHOTS_MIN))..];
     let oldest_kept = kept[0];
-    let mut paths: Vec<String> = older.iter().map(|snapshot| snapshot.path()).collect();
+    let mut paths: Vec<String> =
+        all().take_while(|snapshot| *snapshot != oldest_kept).map(|snapshot| snapshot.path()).collect();
     for chain in chains.iter().filter(|chain| chain.number <= oldest_kept.chain) {
         let kept =
             if chain.number == oldest_kept.chain { chain.segments_after(oldest_kept.revision) } else { &[] };
         paths
             .extend(chain.segments[..chain.segments.len() - kept.len()].iter().map(|segment| segment.path()));
     }
-    paths
+    let successors = kept.iter().take(if paths.is_empty() { 0 } else { SNAPSHOTS_MIN }).copied().collect();
+    Expiry { paths, successors }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::catalog::tests::{chain, ending};
     use crate::select::{RestorePoint, candidates};
+    use crate::timeline;
+
+    /// Returns the expired paths of all timelines if every snapshot is intact.
+    pub(crate) fn expired(chains: &[Chain], window_start: Time, now: Time) -> Vec<String> {
+        timeline::split(chains)
+            .flat_map(|chains| super::expired(chains, &[], window_start, now).paths)
+            .collect()
+    }
 
     fn example() -> Vec<Chain> {
         let chains = [
@@ -86,6 +100,27 @@ mod tests {
         assert_eq!(counts(250), [(1, 2), (0, 2), (4, 6), (0, 1)]);
         assert_eq!(counts(i64::MAX), [(0, 0), (0, 0), (2, 3), (0, 1)]);
         assert_eq!(expired(&[chain(1, &[], &[0, 5])], Time(i64::MAX), Time(i64::MAX)), [""; 0]);
+    }
+
+    #[test]
+    fn unusable_snapshots_displace_no_usable_one() {
+        let chains =
+            [chain(1, &[(5, 100), (15, 200), (25, 300), (35, 400), (45, 500)], &[0, 10, 20, 30, 40])];
+        let all = &chains[0].snapshots;
+        for (mask, start) in (0..32).flat_map(|mask| [50, 250, 450, 900].map(|start| (mask, Time(start)))) {
+            let (unusable, usable): (Vec<SnapshotName>, Vec<_>) =
+                all.iter().partition(|snapshot| (mask >> (snapshot.revision / 10)) & 1 == 1);
+            let Expiry { paths, successors } = super::expired(&chains, &unusable, start, Time(999));
+            let kept: Vec<_> = usable.iter().filter(|name| !paths.contains(&name.path())).copied().collect();
+            assert!(kept.len() >= usable.len().min(SNAPSHOTS_MIN), "{mask} {start}");
+            let needed = usable.iter().rfind(|name| name.time <= start);
+            assert!(needed.map_or(paths.is_empty(), |name| kept.contains(name)), "{mask} {start}");
+            if !paths.is_empty() {
+                assert_eq!(successors, kept[..kept.len().min(SNAPSHOTS_MIN)]);
+                let segments = chains[0].segments_after(kept[0].revision);
+                assert!(segments.iter().all(|name| !paths.contains(&name.path())));
+            }
+        }
     }
 
     #[test]

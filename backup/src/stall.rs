@@ -5,12 +5,17 @@
 //! sets `TCP_USER_TIMEOUT`. Each piece of a response must arrive within [`STALL_TIMEOUT`]. The progress of a
 //! request's body is hidden by the buffers of sockets and proxies, so the response may begin as late as the body
 //! would arrive over the slowest supported link.
+//!
+//! This layer also corrects the status of a partial response. Some servers send 200 instead of 206, which
+//! `object_store` rejects.
 
 use std::io;
 use std::time::Duration;
 
 use futures_util::stream;
 use http_body_util::{BodyExt, StreamBody};
+use hyper::StatusCode;
+use hyper::header::{CONTENT_RANGE, RANGE};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
@@ -36,14 +41,19 @@ impl HttpConnector for StallConnector {
 }
 
 #[derive(Debug)]
-struct StallDetector(HttpClient);
+pub(crate) struct StallDetector(pub HttpClient);
 
 #[async_trait::async_trait]
 impl HttpService for StallDetector {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let sending = Duration::from_secs(request.body().content_length() as u64 / BYTES_PER_SECOND_MIN);
-        let response =
+        let has_range = request.headers().contains_key(RANGE);
+        let mut response =
             timeout(STALL_TIMEOUT + sending, self.0.execute(request)).await.map_err(|_| stalled())??;
+        if has_range && response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE)
+        {
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        }
         Ok(response.map(|body| {
             let frames = stream::try_unfold(body, |mut body| async move {
                 let frame = timeout(STALL_TIMEOUT, body.frame()).await.map_err(|_| stalled())?;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,13 +20,16 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 
 use crate::catalog::{self, AuthState, Chain, ChainEnd, SegmentName, SnapshotName};
 use crate::codec::{DecodeError, Identities, Recipients};
+use crate::deletion::{self, Evidence, UPLOADS};
+use crate::download::{Download, file_error};
 use crate::error::{Error, with_causes};
+use crate::location::Location;
 use crate::segment::{Header, Position, Segment, SegmentError};
 use crate::spool::{Spool, unblock};
 use crate::stall::StallConnector;
 use crate::time::Time;
 
-/// The size of each request with which a snapshot is transferred.
+/// The size of each request with which a snapshot is written.
 const PART_BYTES: u64 = 8 << 20;
 
 /// The number of parts that S3 allows for one object. Larger snapshots use larger parts.
@@ -35,14 +38,11 @@ const PARTS_MAX: u64 = 10_000;
 /// The size beyond which a snapshot is not decompressed. It is far above that of any store.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 
-/// The number of attempts for one part, before the transfer of the whole snapshot fails.
+/// The number of attempts for one part or piece, before the transfer of the whole snapshot fails.
 const PART_ATTEMPTS: usize = 3;
 
 /// The number of segments that are requested at the same time.
 const CONCURRENT_READS: usize = 8;
-
-/// The folder in which each unfinished multipart upload to S3 has an object that holds its ID.
-const UPLOADS: &str = "unfinished-uploads";
 
 /// The place where a backup is stored, and the keys with which it is encrypted and decrypted.
 #[derive(Clone, Debug)]
@@ -93,20 +93,15 @@ impl Target {
         let invalid =
             |reason: &dyn ToString| Error::InvalidTarget { url: url.into(), reason: reason.to_string() };
         let name = url.trim_end_matches('/').to_owned();
-        if let Some(path) = directory_of(url) {
-            let path = fs::canonicalize(path).map_err(|error| invalid(&error))?;
-            let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| invalid(&error))?;
-            let store = Arc::new(store.with_fsync(true).with_automatic_cleanup(true));
-            return Ok(Target::new(name, store, Path::default(), Kind::Directory(path)));
-        }
-        let location = url.strip_prefix("s3://").filter(|location| !location.is_empty());
-        let location = location.ok_or_else(|| invalid(&"give a directory or s3://BUCKET/PREFIX"))?;
-        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-        if bucket.contains(['@', ':']) {
-            let reason =
-                "give only the bucket in the URL, and the endpoint and credentials in AWS_* variables";
-            return Err(Error::InvalidTarget { url: "the S3 URL".into(), reason: reason.into() });
-        }
+        let (bucket, prefix) = match parse(url)? {
+            Location::S3 { bucket, prefix } => (bucket, prefix),
+            Location::Directory(path) => {
+                let path = fs::canonicalize(path).map_err(|error| invalid(&error))?;
+                let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| invalid(&error))?;
+                let store = Arc::new(store.with_fsync(true).with_automatic_cleanup(true));
+                return Ok(Target::new(name, store, Path::default(), Kind::Directory(path)));
+            }
+        };
         // The call fails only if a provider is already installed.
         #[expect(deprecated, reason = "the server uses the same provider; see `net::tls`")]
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -133,8 +128,10 @@ impl Target {
             DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
             path.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
         };
-        let created = directory_of(url).map_or(Ok(()), create);
-        created.map_err(|error| Error::InvalidTarget { url: url.into(), reason: error.to_string() })?;
+        if let Location::Directory(path) = parse(url)? {
+            create(path)
+                .map_err(|error| Error::InvalidTarget { url: url.into(), reason: error.to_string() })?;
+        }
         Target::open(url)
     }
 
@@ -220,12 +217,20 @@ impl Target {
 
     /// Returns all chains with their ends, from the oldest to the newest.
     pub(crate) async fn chains(&self) -> Result<Vec<Chain>, Error> {
+        self.chains_despite(|_| false).await
+    }
+
+    /// Returns all chains like [`Target::chains`], also if the end of the newest has an error that `is_tolerated`.
+    pub(crate) async fn chains_despite(&self, is_tolerated: fn(&Error) -> bool) -> Result<Vec<Chain>, Error> {
         let mut chains = self.listed_chains().await?;
         for (age, chain) in chains.iter_mut().rev().enumerate() {
             // An old chain may be archived or unreadable, which must not keep the others from being used.
             let header = self.last_header(&chain.segments).await;
             chain.read_error = header.as_ref().err().map(Error::to_string);
-            let header = if age == 0 { header? } else { header.unwrap_or(None) };
+            let header = match header {
+                Err(error) if age == 0 && !is_tolerated(&error) => return Err(error),
+                header => header.unwrap_or(None),
+            };
             chain.end = header.map(|Header { end, is_encrypted, .. }| ChainEnd {
                 sequence: end.sequence,
                 is_encrypted,
@@ -249,7 +254,7 @@ impl Target {
         for &name in segments.iter().rev() {
             match self.header(name).await {
                 Ok(header) => return Ok(Some(header)),
-                Err(error) if error.is_not_found() || matches!(error, Error::Damaged { .. }) => {}
+                Err(error) if error.is_lost() => {}
                 Err(error) => return Err(error),
             }
         }
@@ -258,8 +263,13 @@ impl Target {
 
     /// Returns whether the storage reports that there is no object at `path`.
     pub(crate) async fn is_missing(&self, path: &str) -> bool {
-        let first_byte = self.store.get_range(&self.locate(path), 0..1).await;
-        matches!(first_byte, Err(object_store::Error::NotFound { .. }))
+        let location = self.locate(path);
+        let probe = match self.store.head(&location).await {
+            // A range is the second choice, because a storage that ignores it begins to send the whole object.
+            Err(object_store::Error::Generic { .. }) => self.store.get_range(&location, 0..1).await.map(drop),
+            head => head.map(drop),
+        };
+        matches!(probe, Err(object_store::Error::NotFound { .. }))
     }
 
     /// Returns when the object at `path` was written, by the clock of the storage.
@@ -329,7 +339,12 @@ impl Target {
 
     /// Deletes objects in order, and passes a description of each deletion to `log`. Segments that follow each
     /// other share one description, because there are thousands.
-    pub(crate) async fn delete(&self, paths: &[String], log: &dyn Fn(&str)) -> Result<(), Error> {
+    pub(crate) async fn remove(
+        &self,
+        paths: &[String],
+        evidence: Evidence,
+        log: &dyn Fn(&str),
+    ) -> Result<(), Error> {
         let chain_of_segment =
             |path: &String| path.split_once("/changes-").map(|(chain, _)| chain.to_owned());
         let are_related = |a: &String, b: &String| {
@@ -338,7 +353,7 @@ impl Target {
         for group in paths.chunk_by(are_related) {
             let (mut count, mut result) = (0, Ok(()));
             while count < group.len() && result.is_ok() {
-                result = self.delete_one(&group[count]).await;
+                result = self.remove_one(&group[count], evidence).await;
                 count += usize::from(result.is_ok());
             }
             match &group[..count] {
@@ -353,11 +368,10 @@ impl Target {
         Ok(())
     }
 
-    async fn delete_one(&self, path: &str) -> Result<(), Error> {
-        match self.store.delete(&self.locate(path)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failure("delete", path)(error)),
-        }
+    async fn remove_one(&self, path: &str, evidence: Evidence) -> Result<(), Error> {
+        deletion::remove(&*self.store, &self.locate(path), evidence)
+            .await
+            .map_err(self.failure("delete", path))
     }
 
     /// Copies a snapshot to a temporary file as an etcd snapshot file. `progress` counts up to `name.size_bytes`, half
@@ -371,7 +385,8 @@ impl Target {
         if is_encrypted && !self.has_identities() {
             return Err(self.cannot_decrypt(&name.path()));
         }
-        let stored = self.download_stored(name, |done| progress(done / 2)).await?;
+        let mut stored = Spool::new()?;
+        self.read_stored(name, &mut stored, |done| progress(done / 2)).await?;
         let mut spool = if is_encrypted { Spool::encrypted()? } else { Spool::new()? };
         let mut input = stored.reader(|done| progress(name.size_bytes.midpoint(done)));
         match self.identities.decode(&mut input, is_encrypted, SNAPSHOT_BYTES_MAX, &mut spool) {
@@ -382,25 +397,39 @@ impl Target {
         }
     }
 
-    /// Copies the object of a snapshot to a temporary file, and verifies the checksum in its name. `progress` receives
-    /// the number of bytes copied.
-    pub(crate) async fn download_stored(
+    /// Reads the object of a snapshot as a restore does, but only verifies its checksum. That needs neither an identity
+    /// nor a temporary file. `progress` receives the number of bytes read.
+    pub(crate) async fn check_stored(
         &self,
         name: &SnapshotName,
+        progress: impl FnMut(u64),
+    ) -> Result<(), Error> {
+        self.read_stored(name, &mut io::sink(), progress).await
+    }
+
+    /// Copies the object of a snapshot to `output`, and verifies the checksum in its name.
+    async fn read_stored(
+        &self,
+        name: &SnapshotName,
+        output: &mut dyn Write,
         mut progress: impl FnMut(u64),
-    ) -> Result<Spool, Error> {
-        let (path, spool) = (name.path(), Spool::new()?);
-        let (location, failure) = (self.locate(&path), self.failure("read", &path));
-        for start in (0..name.size_bytes).step_by(PART_BYTES as usize) {
-            let end = name.size_bytes.min(start + PART_BYTES);
-            let read = || async { self.store.get_range(&location, start..end).await.map_err(&failure) };
-            spool.append(with_attempts(read).await?).await?;
-            progress(end);
+    ) -> Result<(), Error> {
+        let path = name.path();
+        let (mut download, failure) =
+            (Download::new(&*self.store, self.locate(&path)), self.failure("read", &path));
+        let (mut hasher, mut len) = (crc32fast::Hasher::new(), 0);
+        while len <= name.size_bytes
+            && let Some(piece) = with_attempts(async || download.next().await.map_err(&failure)).await?
+        {
+            hasher.update(&piece);
+            output.write_all(&piece).map_err(Error::TemporaryFile)?;
+            len += piece.len() as u64;
+            progress(len.min(name.size_bytes));
         }
-        if name.checksum != spool.checksum().map_err(Error::TemporaryFile)? {
-            return Err(self.damaged(&path, "its checksum does not match"));
+        match (len, hasher.finalize()) == (name.size_bytes, name.checksum) {
+            true => Ok(()),
+            false => Err(self.damaged(&path, "its checksum does not match")),
         }
-        Ok(spool)
     }
 
     /// Compresses and encrypts a snapshot of `chain` on another thread. Returns the object and its name.
@@ -432,7 +461,9 @@ impl Target {
             (0..len).step_by(part_bytes as usize).map(|start| spool.read(start, part_bytes.min(len - start)));
         let Kind::S3(s3) = &self.kind else {
             // Dropping this upload removes its temporary file.
-            let mut upload = self.store.put_multipart(&location).await.map_err(&failure)?;
+            let mut upload = deletion::begin_upload(&*self.store, &location, Evidence::UnfinishedCopy)
+                .await
+                .map_err(&failure)?;
             for part in parts {
                 upload.put_part(part.await?.into()).await.map_err(&failure)?;
             }
@@ -442,21 +473,26 @@ impl Target {
         let id = s3.create_multipart(&location).await.map_err(&failure)?;
         let marker = format!("{UPLOADS}/{path}");
         let send = async {
-            self.store.put(&self.locate(&marker), id.clone().into()).await.map_err(&failure)?;
+            deletion::replace(&*self.store, &self.locate(&marker), id.clone().into(), Evidence::NoUserData)
+                .await
+                .map_err(&failure)?;
             let mut ids = Vec::new();
             for (index, part) in parts.enumerate() {
                 let part = part.await?;
-                let write = || async {
-                    s3.put_part(&location, &id, index, part.clone().into()).await.map_err(&failure)
-                };
+                let write =
+                    async || s3.put_part(&location, &id, index, part.clone().into()).await.map_err(&failure);
                 ids.push(with_attempts(write).await?);
             }
-            s3.complete_multipart(&location, &id, ids).await.map(drop).map_err(&failure)
+            deletion::complete_upload(s3, &location, &id, ids, Evidence::UnfinishedCopy)
+                .await
+                .map_err(&failure)
         };
         let result = send.await;
-        if result.is_ok() || s3.abort_multipart(&location, &id).await.is_ok() {
+        if result.is_ok()
+            || deletion::abort_upload(s3, &location, &id, Evidence::UnfinishedCopy).await.is_ok()
+        {
             // A marker that remains does no harm, and the credentials may not allow deletions.
-            let _ = self.delete_one(&marker).await;
+            let _ = self.remove_one(&marker, Evidence::NoUserData).await;
         }
         result
     }
@@ -464,12 +500,13 @@ impl Target {
     /// Aborts the uploads that have a marker, and returns their paths.
     async fn abort_uploads(&self, s3: &AmazonS3) -> Result<Vec<String>, Error> {
         let mut aborted = Vec::new();
-        for path in self.list(UPLOADS).await?.into_keys().rev() {
+        let paths = self.list(UPLOADS).await?.into_keys().rev();
+        for path in paths.filter(|path| is_known(path)) {
             let marker = format!("{UPLOADS}/{path}");
             let id = String::from_utf8_lossy(&self.get(&marker).await?).into_owned();
             // The upload may have been completed or aborted already, and servers report that in different ways.
-            let _ = s3.abort_multipart(&self.locate(&path), &id).await;
-            match self.delete_one(&marker).await {
+            let _ = deletion::abort_upload(s3, &self.locate(&path), &id, Evidence::UnfinishedCopy).await;
+            match self.remove_one(&marker, Evidence::NoUserData).await {
                 // Every upload has left its marker then, and earlier processes have seen the older ones.
                 Err(error) if error.is_denied() => break,
                 result => result.map(|()| aborted.push(marker))?,
@@ -492,27 +529,25 @@ impl Target {
                 for file in fs::read_dir(root.join(chain)).into_iter().flatten().flatten() {
                     // `LocalFileSystem` writes an object as `NAME#NUMBER` first, and does not list such files.
                     let path = format!("{chain}/{}", file.file_name().to_string_lossy());
-                    if path
-                        .split_once('#')
-                        .is_some_and(|(path, _)| !catalog::chains([(path.into(), 0)]).is_empty())
-                    {
-                        fs::remove_file(file.path())?;
+                    if path.split_once('#').is_some_and(|(path, _)| is_known(path)) {
+                        deletion::remove_file(&file.path(), Evidence::UnfinishedCopy)?;
                         removed.push(path);
                     }
                 }
             }
             Ok(removed)
         };
-        let generic =
-            |error: io::Error| object_store::Error::Generic { store: "directory", source: error.into() };
-        unblock(remove).await.map_err(generic).map_err(self.failure("remove partial files from", ""))
+        unblock(remove).await.map_err(file_error).map_err(self.failure("remove partial files from", ""))
     }
 }
 
-/// Repeats the transfer of one part. `object_store` does not repeat a request that has taken long.
-async fn with_attempts<T, F: Future<Output = Result<T, Error>>>(
-    transfer: impl Fn() -> F,
-) -> Result<T, Error> {
+/// Returns whether `path` has the name of an object of a chain.
+fn is_known(path: &str) -> bool {
+    !catalog::chains([(path.into(), 0)]).is_empty()
+}
+
+/// Repeats the transfer of one part or piece. `object_store` does not repeat a request that has taken long.
+async fn with_attempts<T>(mut transfer: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
     for _ in 1..PART_ATTEMPTS {
         match transfer().await {
             Err(error) if !error.is_mistake() && !error.is_not_found() => {}
@@ -522,9 +557,10 @@ async fn with_attempts<T, F: Future<Output = Result<T, Error>>>(
     transfer().await
 }
 
-/// Returns the path in `url` if it names a directory.
-fn directory_of(url: &str) -> Option<&str> {
-    url.strip_prefix("file://").or((!url.contains("://")).then_some(url))
+fn parse(url: &str) -> Result<Location<'_>, Error> {
+    // The part before an at sign may be a password.
+    let shown = || if url.contains('@') { "the given URL".into() } else { format!("{url:?}") };
+    Location::parse(url).map_err(|error| Error::InvalidTarget { url: shown(), reason: error.to_string() })
 }
 
 #[cfg(test)]
@@ -532,13 +568,95 @@ mod tests {
     use std::sync::Mutex;
 
     use client::block_on;
+    use http_body_util::StreamBody;
+    use hyper::body::Frame;
     use object_store::ClientOptions;
     use object_store::client::{
-        HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService,
+        HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
+        HttpService,
     };
 
     use super::*;
     use crate::catalog::tests::chain;
+    use crate::stall::StallDetector;
+
+    fn target_in(bucket: impl HttpConnector) -> Target {
+        let builder = crate::s3::configure("bucket", "", []).unwrap().with_skip_signature(true);
+        let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+        let s3 = builder.with_retry(retry).with_http_connector(bucket).build().unwrap();
+        Target::new("s3://bucket".into(), Arc::new(s3.clone()), Path::default(), Kind::S3(s3))
+    }
+
+    /// The response of a bucket to a request for a range.
+    #[derive(Clone, Copy, Debug)]
+    enum Ranges {
+        Status(u16),
+        Ignored,
+    }
+
+    /// A bucket with one object, which it sends byte by byte. The first `failures` responses end with an error after
+    /// ten more bytes of the object than the one before.
+    #[derive(Clone, Debug)]
+    struct UnreliableBucket {
+        object: Vec<u8>,
+        ranges: Ranges,
+        failures: usize,
+        /// The number of failures and of bytes so far.
+        sent: Arc<Mutex<(usize, usize)>>,
+    }
+
+    impl HttpConnector for UnreliableBucket {
+        fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+            Ok(HttpClient::new(StallDetector(HttpClient::new(self.clone()))))
+        }
+    }
+
+    #[async_trait::async_trait]
+    impl HttpService for UnreliableBucket {
+        async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+            let (mut response, mut start, len) = (hyper::Response::builder(), 0, self.object.len());
+            if let (Some(range), Ranges::Status(status)) = (request.headers().get("Range"), self.ranges) {
+                start = range.to_str().unwrap().trim_matches(|c: char| !c.is_numeric()).parse().unwrap();
+                response = response
+                    .status(status)
+                    .header("Content-Range", format!("bytes {start}-{}/{len}", len - 1));
+            }
+            let bucket = self.clone();
+            let frames = stream::iter(start..len).map(move |at| {
+                let (failures, bytes) = &mut *bucket.sent.lock().unwrap();
+                if *failures < bucket.failures && at == 10 * (*failures + 1) {
+                    *failures += 1;
+                    return Err(HttpError::new(HttpErrorKind::Interrupted, io::Error::other("reset")));
+                }
+                *bytes += 1;
+                Ok(Frame::data(Bytes::from(vec![bucket.object[at]])))
+            });
+            let body = HttpResponseBody::new(StreamBody::new(frames));
+            Ok(response.header("Content-Length", len - start).body(body).unwrap())
+        }
+    }
+
+    #[test]
+    fn snapshot_is_read_once_however_the_storage_answers_a_request_for_a_range() {
+        let object: Vec<u8> = (0..100).collect();
+        let name = chain(1, &[(5, 100)], &[]).snapshots[0];
+        let name = SnapshotName { checksum: crc32fast::hash(&object), size_bytes: 100, ..name };
+        for (ranges, failures, sent_bytes) in [
+            (Ranges::Status(206), 9, 100),
+            (Ranges::Status(200), 9, 100),
+            (Ranges::Ignored, 0, 100),
+            (Ranges::Ignored, 2, 130),
+        ] {
+            let bucket = UnreliableBucket { object: object.clone(), ranges, failures, sent: Arc::default() };
+            let (target, mut output) = (target_in(bucket.clone()), Vec::new());
+            block_on(target.read_stored(&name, &mut output, drop)).unwrap();
+            assert_eq!(
+                (&output, *bucket.sent.lock().unwrap()),
+                (&object, (failures, sent_bytes)),
+                "{ranges:?}"
+            );
+        }
+    }
 
     /// A bucket that accepts every write and denies every deletion. It counts the completed uploads.
     #[derive(Clone, Debug, Default)]
@@ -571,10 +689,7 @@ mod tests {
     #[test]
     fn snapshots_are_saved_without_the_permission_to_delete() {
         let bucket = AppendOnlyBucket::default();
-        let builder = crate::s3::configure("bucket", "", []).unwrap().with_skip_signature(true);
-        let s3 = builder.with_http_connector(bucket.clone()).build().unwrap();
-        let (store, prefix) = (Arc::new(s3.clone()), Path::default());
-        let target = Target::new("s3://bucket".into(), store, prefix, Kind::S3(s3));
+        let target = target_in(bucket.clone());
         let names = chain(1, &[(5, 100), (9, 200)], &[]).snapshots;
         let deleted = block_on(async {
             let spool = Spool::new()?;
@@ -582,7 +697,7 @@ mod tests {
             for &name in &names {
                 target.upload(&SnapshotName { size_bytes: 1, ..name }, &spool).await?;
             }
-            target.delete(&[names[0].path()], &|deletion| panic!("{deletion}")).await
+            target.remove(&[names[0].path()], Evidence::Operator, &|deletion| panic!("{deletion}")).await
         });
         assert_eq!(*bucket.0.lock().unwrap(), 2);
         assert!(deleted.is_err_and(|error| error.is_denied()));

@@ -19,6 +19,7 @@ use tempfile::TempDir;
 use crate::catalog::{AuthState, Chain, SnapshotName, Unwatched};
 use crate::codec::tests::keys;
 use crate::merge::{Merger, UNKNOWN_LEASE_TTL_SECONDS};
+use crate::read_back::ReadBack;
 use crate::recorder::tests::cluster;
 use crate::recorder::{Observation, Recorder};
 use crate::segment::tests::{change, delete, put};
@@ -316,7 +317,9 @@ fn missing_or_wrong_identity_is_not_damage_and_never_leads_to_an_older_backup() 
                 fs::remove_file(backup.dir.path().join(backup.chain.snapshots[1].path())).unwrap();
             }
             assert_eq!(backup.ranges(), [(2, 10)]);
-            assert!(block_on(verify(&backup.target, &mut |_, _, _| {})).is_err_and(is_expected));
+            let report = block_on(verify(&backup.target, &mut |_, _, _| {})).unwrap();
+            let counts = (report.problems.len(), report.undecrypted.len());
+            assert_eq!(counts, (0, 1 + usize::from(has_encrypted_snapshot)), "{report:?}");
             for point in [RestorePoint::Latest, RestorePoint::Revision(6), RestorePoint::Time(Time(8000))] {
                 assert!(backup.restore(point).is_err_and(is_expected), "{point:?}");
             }
@@ -371,7 +374,74 @@ fn unreadable_old_chain_is_reported_and_kept_but_does_not_count_as_a_backup() {
     let file = tempfile::tempfile().unwrap();
     block_on(rebuild(&backup.target, RestorePoint::Latest, Some(2), &file, &mut |_, _, _| {})).unwrap();
     assert!(matches!(backup.removal(2), Err(Error::OnlyIntactBackup(2, _))));
-    assert!(backup.removal(1).is_ok());
+    assert!(matches!(backup.removal(1), Err(Error::UnreadableChain(1, _))));
+}
+
+#[test]
+fn chain_without_an_intact_segment_is_not_removed() {
+    for is_missing in [false, true] {
+        let backup = Backup::new();
+        backup.add_chain();
+        for name in &backup.chain.segments {
+            match is_missing {
+                true => fs::remove_file(backup.dir.path().join(name.path())).unwrap(),
+                false => backup.edit(&name.path(), Vec::clear),
+            }
+        }
+        assert!(matches!(backup.removal(1), Err(Error::UnreadableChain(1, _))));
+    }
+}
+
+#[test]
+fn verify_and_history_use_what_the_given_keys_can_read() {
+    let rotated = || Backup::encoded(|revision| keys(if revision < 6 { "first" } else { "second" }).0);
+    let search = |backup: &Backup, key: &str| {
+        let mut revisions = Vec::new();
+        let visit = &mut |version: crate::SavedVersion| revisions.push(version.kv.mod_revision);
+        let gaps = block_on(crate::history(&backup.target, key.as_bytes(), None, visit, &mut |_, _, _| {}));
+        gaps.map(|gaps| (revisions, !gaps.undecrypted.is_empty()))
+    };
+    for (name, segments, late) in [("first", 4, vec![]), ("second", 2, vec![10])] {
+        let backup = rotated().with_identities(keys(name).1);
+        let report = block_on(verify(&backup.target, &mut |_, _, _| {})).unwrap();
+        assert_eq!((report.snapshots, report.segments, report.problems.len()), (1, segments, 0), "{name}");
+        assert!(report.undecrypted[1].starts_with(&format!("{} segments, from", 6 - segments)), "{report:?}");
+        assert_eq!(search(&backup, "key-4").unwrap(), (vec![4], true));
+        assert_eq!(search(&backup, "key-10").unwrap(), (late, true));
+        backup.chain.snapshots.iter().for_each(|name| backup.edit(&name.path(), |bytes| bytes[100] ^= 1));
+        assert_eq!(backup.problems().len(), 2, "damage is found without the key");
+    }
+    let backup = rotated();
+    assert!(matches!(block_on(verify(&backup.target, &mut |_, _, _| {})), Err(Error::MissingIdentity(_))));
+    assert!(matches!(search(&backup, "key-4"), Err(Error::MissingIdentity(_))));
+}
+
+#[test]
+fn retention_deletes_a_snapshot_only_after_two_newer_ones_have_been_read_back() {
+    let faults: [fn(&Backup, &str); 2] = [
+        |backup, path| backup.edit(path, |bytes| bytes[100] ^= 1),
+        |backup, path| fs::remove_file(backup.dir.path().join(path)).unwrap(),
+    ];
+    for (lost, expected) in [(&[][..], &[8, 10][..]), (&[10], &[6, 8]), (&[8], &[6, 10]), (&[8, 10], &[2, 6])]
+    {
+        for fault in faults {
+            let backup = Backup::encoded(|_| keys("first").0);
+            for revision in [8, 10] {
+                block_on(save_snapshot(&backup.target, 1, revision, Time(9000), snapshot(revision))).unwrap();
+            }
+            let chains = block_on(backup.target.chains()).unwrap();
+            let (bad, good): (Vec<SnapshotName>, Vec<_>) =
+                chains[0].snapshots.iter().partition(|name| lost.contains(&name.revision));
+            bad.iter().for_each(|name| fault(&backup, &name.path()));
+            let (read_back, now) = (ReadBack::new(&backup.target), Time(1 << 40));
+            assert_eq!(
+                block_on(read_back.delete_expired(&chains, now, now, &|_| {})).is_ok(),
+                lost.is_empty()
+            );
+            let kept = good.iter().filter(|name| backup.dir.path().join(name.path()).exists());
+            assert_eq!(kept.map(|name| name.revision).collect::<Vec<_>>(), expected);
+        }
+    }
 }
 
 #[test]
@@ -399,7 +469,7 @@ fn backup_of_version_1_is_rejected_and_never_counts_as_damaged_or_expired() {
     assert!(block_on(list(&backup.target)).unwrap()[0].problems[0].contains(message));
     assert!(backup.restore(RestorePoint::Latest).unwrap().1 == snapshot(2));
     let chains = block_on(backup.target.chains()).unwrap();
-    assert_eq!(crate::retention::expired(&chains, Time(1 << 40), Time(1 << 41)), [""; 0]);
+    assert_eq!(crate::retention::tests::expired(&chains, Time(1 << 40), Time(1 << 41)), [""; 0]);
 }
 
 #[test]

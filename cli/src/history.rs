@@ -8,7 +8,7 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ::backup::SavedVersion;
+use ::backup::{HistoryGaps, SavedVersion};
 use bytes::Bytes;
 use clap::Args;
 use client::{Client, Connection, Watcher};
@@ -17,11 +17,11 @@ use net::pb::mvccpb::KeyValue;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::backup::{BackupError, IdentityArgs, show_progress};
+use crate::backup::{BackupError, IdentityArgs, describe_undecrypted, show_progress};
 use crate::cluster::{self, CommandError, RequestError};
 use crate::connection::ConnectionArgs;
 use crate::output::{Format, OutputArgs, Progress, note, print_line, table};
-use crate::{json, kv};
+use crate::{exit, json, kv};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -60,19 +60,24 @@ pub(crate) struct HistoryArgs {
 pub(crate) fn run(args: &HistoryArgs) -> Result<ExitCode, BackupError> {
     let key = Bytes::copy_from_slice(args.key.as_encoded_bytes());
     let mut listing = Listing { format: args.output.format, rows: Vec::new(), printed: Ok(()) };
-    let notes = match &args.from {
+    let HistoryGaps { compacted, problems, undecrypted } = match &args.from {
         Some(url) => {
             let target = args.identities.open(url)?;
             let visit = &mut |version: SavedVersion| listing.add(&version.kv, Some(&version));
             client::block_on(::backup::history(&target, &key, args.chain, visit, &mut show_progress()))?
         }
-        None => client::block_on(read_cluster(args.connection.client()?, key, &mut listing))?,
+        None => {
+            let compacted = client::block_on(read_cluster(args.connection.client()?, key, &mut listing))?;
+            HistoryGaps { compacted, ..HistoryGaps::default() }
+        }
     };
     match listing.finish() {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(BackupError::Output(error)),
-        _ => notes.iter().for_each(note),
+        _ => compacted.iter().chain(&problems).chain(&describe_undecrypted(&undecrypted)).for_each(note),
     }
-    Ok(ExitCode::SUCCESS)
+    // Every history begins at a compaction sooner or later, so that does not make the result partial.
+    let is_complete = problems.is_empty() && undecrypted.is_empty();
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(exit::PARTIAL) })
 }
 
 /// Lists the versions up to the current revision, and returns sentences that say where some may be missing.

@@ -161,6 +161,7 @@ enum Command {
     ///
     /// A cluster has the versions since its last compaction. A backup usually reaches further back,
     /// and also has their times. The JSON output has one line for each version, with the whole value.
+    /// The exit status is 3 if a part of the backup is damaged, missing or encrypted to another key.
     #[command(verbatim_doc_comment, after_help = history::EXAMPLES)]
     History(history::HistoryArgs),
 

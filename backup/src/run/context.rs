@@ -6,13 +6,15 @@ use std::time::Duration;
 use client::{Client, Endpoint, TlsConfig};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::member::{Member, within};
 use super::monitor::Monitor;
+use super::session::POLL_INTERVAL;
+use super::stop::{Coverage, FAILURE_TIMEOUT, Stop};
 use super::{ReadTls, RunOptions};
 use crate::error::{Error, is_about_a_certificate};
+use crate::read_back::ReadBack;
 use crate::recorder::Observation;
 use crate::target::Target;
 
@@ -38,10 +40,10 @@ pub(super) struct Context<'a> {
     pub target: &'a Target,
     pub options: RunOptions,
     pub monitor: Monitor<'a>,
-    /// Whether the process has been asked to stop.
-    pub stopping: watch::Sender<bool>,
-    /// Set by each step that brings a stopping process closer to its end.
-    pub has_progressed: Cell<bool>,
+    pub read_back: ReadBack<'a>,
+    pub stop: Stop,
+    /// The coverage at the last attempt to start, or at the end of the last chain.
+    pub coverage: Cell<Coverage>,
     /// Whether this process has ever had a snapshot and written a segment.
     pub has_started: Cell<bool>,
 }
@@ -61,8 +63,9 @@ impl<'a> Context<'a> {
             target,
             options,
             monitor,
-            stopping: watch::Sender::new(false),
-            has_progressed: Cell::new(false),
+            read_back: ReadBack::new(target),
+            stop: Stop::default(),
+            coverage: Cell::default(),
             has_started: Cell::new(false),
         }
     }
@@ -142,8 +145,12 @@ impl<'a> Context<'a> {
         Err(error.into())
     }
 
-    pub(super) async fn stopped(&self) {
-        let _ = self.stopping.subscribe().wait_for(|&is_stopping| is_stopping).await;
+    /// Waits until a process that has been asked to stop should no longer wait for `activity` to recover.
+    pub(super) async fn has_given_up(&self, activity: &'static str) {
+        self.stop.after(FAILURE_TIMEOUT).await;
+        while !self.monitor.is_failing(activity) {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 }
 

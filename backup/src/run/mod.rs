@@ -7,6 +7,7 @@ mod context;
 mod member;
 mod monitor;
 mod session;
+mod stop;
 mod writer;
 
 use std::cell::RefCell;
@@ -14,22 +15,19 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use client::{Client, TlsConfig};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use self::context::{Connected, Context};
 pub use self::monitor::Level;
 use self::monitor::Monitor;
 use self::session::{Session, SessionError};
+use self::stop::{Base, Coverage, Signals};
 use self::writer::{End, Start};
 use crate::catalog::Chain;
 use crate::error::Error;
 use crate::recorder::{Break, Recorder};
 use crate::target::Target;
 use crate::time::Time;
-
-/// The time without progress after which a process that has been asked to stop gives up its last changes.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause after a failed attempt to start. Each attempt lists the target and authenticates to a member.
 const START_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,6 +45,10 @@ pub struct RunOptions {
     pub listen_metrics: Option<SocketAddr>,
     /// Whether a target without recipients may continue an encrypted backup in plain text.
     pub may_end_encryption: bool,
+    /// The ID of a cluster that may take over a target which holds the backup of another one.
+    pub new_cluster_id: Option<u64>,
+    /// Ends the process. It is called on another thread if the process is blocked for too long after a signal.
+    pub on_hang: fn(),
 }
 
 /// Reads the certificates, the key and the CAs of a client from their files.
@@ -55,14 +57,15 @@ pub type ReadTls<'a> = &'a dyn Fn() -> Result<TlsConfig, Box<dyn std::error::Err
 /// Backs up the cluster of `client` to `target` until the process receives SIGTERM or SIGINT. This function blocks,
 /// and has a runtime of its own. Failures of the cluster and the target are passed to `log` and retried.
 ///
-/// The process may outlive its certificate, so each new connection takes its TLS settings from `read_tls`.
+/// After the signal, the function has 18 seconds to save what the cluster had acknowledged before it. The process may
+/// outlive its certificate, so each new connection takes its TLS settings from `read_tls`.
 ///
 /// # Errors
 ///
-/// Fails if the client has no endpoints, if the metrics address cannot be bound, or if the last changes cannot be
-/// written after the signal. Until the backup has started once, it also fails after an error that no retry
-/// can resolve, such as a rejected certificate or password, a missing bucket, a target that it may not write, or
-/// an encrypted backup for which it has no recipients.
+/// Returns [`Error::Incomplete`] unless the backup is known to be complete and has been read back. Fails if the client
+/// has no endpoints, or if the metrics address cannot be bound. Until the backup has started once, it also fails after
+/// an error that no retry can resolve, such as a rejected certificate or password, a missing bucket, a target that it
+/// may not write or that belongs to another cluster, or an encrypted backup for which it has no recipients.
 pub fn run(
     client: &Client,
     read_tls: ReadTls<'_>,
@@ -83,36 +86,29 @@ pub fn run(
 }
 
 async fn supervise(context: &Context<'_>) -> Result<(), Error> {
-    let mut terminate = signal(SignalKind::terminate()).map_err(client::Error::Runtime)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(client::Error::Runtime)?;
+    let mut signals = Signals::new().map_err(client::Error::Runtime)?;
+    stop::spawn_watchdog(context.options.on_hang).map_err(client::Error::Runtime)?;
     let listener = match context.options.listen_metrics {
         Some(address) => Some(monitor::listen(address).await.map_err(|error| Error::Listen(address, error))?),
         None => None,
     };
-    let mut signalled = async || tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} };
-    let stalled = async {
-        loop {
-            context.has_progressed.set(false);
-            sleep(STOP_TIMEOUT).await;
-            if !context.has_progressed.get() {
-                break Error::NotFlushed(STOP_TIMEOUT);
-            }
+    let receive_signals = async {
+        for _ in 0..2 {
+            signals.next().await;
+            context.stop.handle_signal();
         }
-    };
-    let stop = async {
-        signalled().await;
-        context.stopping.send_replace(true);
-        tokio::select! { error = stalled => error, () = signalled() => Error::Aborted }
+        None
     };
     let serve_metrics = async {
         context.monitor.serve(listener?).await;
         Some(())
     };
     tokio::select! {
-        result = write_chains(context) => result,
-        error = stop => Err(error),
+        result = write_chains(context) => result?,
+        Some(()) = receive_signals => unreachable!("a signal ends the process through `write_chains`"),
         Some(()) = serve_metrics => unreachable!("the metrics are served until the future is dropped"),
     }
+    context.coverage.get().shortfall().map_or(Ok(()), |shortfall| Err(Error::Incomplete(shortfall)))
 }
 
 /// Writes one chain after another until the process is asked to stop.
@@ -128,7 +124,11 @@ async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
                 sleep(START_RETRY_INTERVAL).await;
             }
         };
-        let start = tokio::select! { start = start => start?, () = context.stopped() => return Ok(()) };
+        let start = tokio::select! {
+            start = start => start?,
+            () = context.has_given_up(STARTING) => return Ok(()),
+            () = context.stop.deadline() => return Ok(()),
+        };
         context.monitor.succeeded(STARTING);
         match writer::write(context, start).await {
             End::Stopped => return Ok(()),
@@ -146,28 +146,49 @@ async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
 /// reason why this process stopped writing its last chain.
 async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Start, Error> {
     let Context { target, monitor, options, .. } = context;
-    let mut chains = target.chains().await?;
+    let mut chains = target.chains_despite(Error::is_denied).await?;
+    let owner = chains.iter().rev().find_map(|chain| chain.end).map(|end| end.cluster_id);
     let was_encrypted = chains.iter().rev().find_map(Chain::is_encrypted);
     if was_encrypted == Some(true) && !target.has_recipients() && !options.may_end_encryption {
         return Err(Error::MissingRecipient(target.url().into()));
     }
     let newest = chains.pop().unwrap_or_default();
+    let base = if newest.snapshots.is_empty() { Base::Missing } else { Base::Unverified };
+    let saved = Some(newest.highest_revision());
+    context.coverage.update(|known| Coverage { saved, is_final: false, base, ..known });
     let last = match newest.segments.last() {
         Some(&name) => Some(target.header(name).await),
         None => None,
     };
     // The cluster is observed last, so that it is not behind a segment that another process has just written.
     let Connected { ref client, member, cluster } = context.connect(None).await?;
+    context.coverage.update(|known| Coverage { seen: cluster.revision, ..known });
     if previous.is_none() {
         member.check_root_role().await?;
+    }
+    // A process that has lost the target must not take it back as soon as the new writer restarts.
+    let found = cluster.cluster_id;
+    let may_take_over = options.new_cluster_id == Some(found) && !matches!(previous, Some(End::Displaced(_)));
+    if let Some(recorded) = owner.filter(|&recorded| recorded != found && !may_take_over) {
+        return Err(Error::OtherCluster { url: target.url().into(), recorded, found });
     }
     let end = last.as_ref().and_then(|last| last.as_ref().ok()).map(|last| last.end.clone());
     let (mut reason, mut is_gap) = (None, false);
     let mut broken = |cause: &Break| (reason, is_gap) = (Some(cause.to_string()), cause.is_gap());
     match (last, previous) {
-        (_, Some(End::Broken(chain, cause))) if *chain == newest.number => broken(cause),
+        // If the target does not show its owner, a change of the cluster needs the checks below.
+        (_, Some(End::Broken(chain, cause)))
+            if *chain == newest.number
+                && (owner.is_some() || !matches!(cause, Break::OtherCluster { .. })) =>
+        {
+            broken(cause)
+        }
         (None, _) => {}
         (Some(Err(error @ Error::Damaged { .. })), _) => reason = Some(error.to_string()),
+        (Some(Err(error)), _) if error.is_denied() && may_take_over => reason = Some(error.to_string()),
+        (Some(Err(error)), _) if error.is_denied() => {
+            return Err(Error::UnknownCluster { cause: Box::new(error), found });
+        }
         (Some(Err(error)), _) => return Err(error),
         (Some(Ok(last)), _) => {
             let may_have_writer = last.may_have_writer(Time::now());

@@ -52,6 +52,7 @@ pub(super) struct Monitor<'a> {
     pub last_success: Gauge,
     pub last_snapshot: Gauge,
     pub revision: IntGauge,
+    pub unverified: IntGauge,
     pub abandoned_chains: IntGauge,
     pub errors: IntCounter,
     pub uploaded_bytes: IntCounter,
@@ -72,6 +73,10 @@ impl<'a> Monitor<'a> {
         let last_snapshot =
             Gauge::new("kontiki_backup_last_snapshot_timestamp_seconds", "The time of the newest snapshot.");
         let revision = IntGauge::new("kontiki_backup_revision", "The newest revision that can be restored.");
+        let unverified = IntGauge::new(
+            "kontiki_backup_unverified",
+            "Whether the newest snapshot or the first segment of this process has yet to be read back.",
+        );
         let abandoned_chains = IntGauge::new(
             "kontiki_backup_abandoned_chains",
             "The number of chains that hold the last backup of a store which has been restored, emptied or replaced.",
@@ -86,6 +91,7 @@ impl<'a> Monitor<'a> {
             last_success: add(&registry, last_success),
             last_snapshot: add(&registry, last_snapshot),
             revision: add(&registry, revision),
+            unverified: add(&registry, unverified),
             abandoned_chains: add(&registry, abandoned_chains),
             errors: add(&registry, errors),
             uploaded_bytes: add(&registry, uploaded),

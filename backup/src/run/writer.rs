@@ -1,7 +1,8 @@
 //! Extends one chain, with tasks that run concurrently and retry their own failures.
 //!
-//! One task records the revisions of the watch, one writes them as segments, one takes snapshots, and one applies
-//! the retention policy. A slow snapshot therefore does not delay the segments.
+//! One task records the revisions of the watch, one writes them as segments, one takes snapshots, one reads back
+//! what has not been verified, and one applies the retention policy. A slow snapshot therefore does not delay the
+//! segments.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -17,14 +18,15 @@ use super::context::{Connected, Context};
 use super::member::{AUTH_INTERVAL, Member};
 use super::monitor::Level;
 use super::session::{POLL_INTERVAL, Session, SessionError};
-use crate::catalog::{AuthState, Chain, SnapshotName};
+use super::stop::{Base, CATCH_UP_TIMEOUT, Coverage};
+use crate::catalog::{AuthState, Chain, SegmentName, SnapshotName};
 use crate::error::Error;
-use crate::recorder::{Break, Recorder};
+use crate::recorder::{Break, Observation, Recorder};
 use crate::segment::{Segment, WRITER_TIMEOUT};
 use crate::spool::{Spool, snapshot_revision, unblock};
 use crate::target::SnapshotFile;
 use crate::time::Time;
-use crate::{retention, timeline};
+use crate::timeline;
 
 /// The time between two segments of a busy cluster. It leaves three of the promised five seconds for the upload.
 const SEGMENT_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,13 +58,14 @@ const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// The longest pause after a failed snapshot. Each attempt is a lot of work for the cluster or the target.
 const SNAPSHOT_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// After a signal, the watch has this long to deliver the writes that were acknowledged before it.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest pause after a failure to read the backup back.
+const READ_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 const FOLLOWING: &str = "following the cluster";
 const WRITING: &str = "writing changes";
 const SNAPSHOTTING: &str = "taking a snapshot";
 const UPLOADING: &str = "writing a snapshot";
+const READING: &str = "reading the backup back";
 const EXPIRING: &str = "deleting old backups";
 
 /// A chain and a watch that continues it.
@@ -115,8 +118,17 @@ struct Writer<'a> {
     member: watch::Sender<Option<Member>>,
     /// The last revision in the target, or 0 until this process has written a segment.
     written: watch::Sender<i64>,
+    /// The last segment that this process has written.
+    segment: Cell<Option<SegmentName>>,
+    /// Whether one of the segments of this process has been read back.
+    has_read_segment: Cell<bool>,
+    /// The newest snapshot that is not known to be damaged or gone.
     snapshot: Cell<Option<SnapshotName>>,
     needs_snapshot: Cell<bool>,
+    /// The state of the cluster after the signal to stop.
+    goal: Cell<Option<Observation>>,
+    /// Wakes the task that reads the backup back.
+    check_unverified: Notify,
     /// Wakes the task that takes snapshots.
     check_snapshot: Notify,
     /// Wakes the task that lists the target and applies the retention policy.
@@ -135,8 +147,12 @@ pub(super) async fn write(context: &Context<'_>, start: Start) -> End {
         recorder,
         member: watch::Sender::new(None),
         written: watch::Sender::new(0),
+        segment: Cell::new(None),
+        has_read_segment: Cell::new(false),
         snapshot: Cell::new(snapshot),
         needs_snapshot: Cell::new(needs_snapshot),
+        goal: Cell::new(None),
+        check_unverified: Notify::new(),
         check_snapshot: Notify::new(),
         list_target: Notify::new(),
         end: RefCell::new(None),
@@ -145,18 +161,24 @@ pub(super) async fn write(context: &Context<'_>, start: Start) -> End {
         let end = tokio::select! {
             cause = writer.record(session) => End::Broken(chain, cause),
             () = writer.catch_up_when_stopped() => End::Stopped,
+            () = context.has_given_up(FOLLOWING) => End::Stopped,
+            () = context.stop.after(CATCH_UP_TIMEOUT) => End::Stopped,
         };
         writer.member.send_replace(None);
         writer.end.replace(Some(end));
         std::future::pending().await
     };
-    tokio::select! {
+    let end = tokio::select! {
         result = writer.write_segments() => result.unwrap_or_else(End::Failed),
         end = writer.apply_retention() => end,
         end = record => end,
         Err(error) = writer.take_snapshots() => End::Failed(error),
+        never = writer.read_back_unverified() => match never {},
         never = writer.report_to_members() => match never {},
-    }
+        () = context.stop.deadline() => End::Stopped,
+    };
+    context.coverage.set(writer.coverage());
+    end
 }
 
 impl Writer<'_> {
@@ -213,41 +235,75 @@ impl Writer<'_> {
         }
     }
 
-    /// Waits for a signal, and then until the changes that were acknowledged before it have been recorded.
+    /// Waits for a signal, and then until the changes that were acknowledged before it have been recorded. Also waits
+    /// for a verified snapshot with the current users and roles, unless the attempts to get one are failing.
     async fn catch_up_when_stopped(&self) {
-        self.context.stopped().await;
-        let Some(member) = self.member.borrow().clone() else { return };
-        let catch_up = async {
-            let cluster = member.observe_with_auth_within(Duration::ZERO).await.ok()?;
-            self.recorder.borrow_mut().observe(cluster).ok()?;
-            self.recorded(cluster.revision).await;
-            Some(cluster.unwatched.auth)
+        let Context { monitor, stop, .. } = self.context;
+        stop.after(Duration::ZERO).await;
+        let cluster = self.observe().await;
+        self.goal.set(Some(cluster));
+        self.recorded(cluster.revision).await;
+        let awaits_snapshot = || {
+            self.lacks_snapshot_with(cluster.unwatched.auth)
+                && !monitor.is_failing(SNAPSHOTTING)
+                && !monitor.is_failing(UPLOADING)
         };
-        if let Ok(Some(auth)) = timeout(CATCH_UP_TIMEOUT, catch_up).await {
-            self.save_auth(auth).await;
+        if awaits_snapshot() {
+            monitor.log(
+                Level::Info,
+                "a snapshot is saved before the backup stops. Another signal stops at once",
+            );
+            self.check_snapshot.notify_one();
+        }
+        let awaits_read =
+            || self.snapshot.get().is_some() && !self.is_verified() && !monitor.is_failing(READING);
+        while awaits_snapshot() || awaits_read() {
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until a snapshot has the users and roles of the state `auth`, unless that cannot be saved now.
-    async fn save_auth(&self, auth: AuthState) {
-        let Context { monitor, has_progressed, .. } = self.context;
-        let must_wait = || {
-            self.snapshot.get().is_some_and(|last| last.auth < auth)
-                && ![FOLLOWING, SNAPSHOTTING, UPLOADING]
-                    .into_iter()
-                    .any(|activity| monitor.is_failing(activity))
-        };
-        if must_wait() {
-            let message =
-                "users or roles have changed, so a snapshot is saved first. Another signal stops at once";
-            monitor.log(Level::Info, message);
-            self.check_snapshot.notify_one();
+    /// Reads and records the current state of the cluster, through as many sessions as that takes.
+    async fn observe(&self) -> Observation {
+        let mut sessions = self.member.subscribe();
+        loop {
+            let member = sessions.borrow_and_update().clone();
+            let observe = async { member?.observe_with_auth_within(Duration::ZERO).await.ok() };
+            let cluster =
+                tokio::select! { biased; _ = sessions.changed() => None, cluster = observe => cluster };
+            if let Some(cluster) =
+                cluster.filter(|&cluster| self.recorder.borrow_mut().observe(cluster).is_ok())
+            {
+                return cluster;
+            }
+            sleep(RETRY_INTERVAL_MIN).await;
         }
-        while must_wait() {
-            // The transfers have their own timeouts, except on a file system that hangs. Heartbeats rule that out.
-            let uploaded = monitor.uploaded_bytes.get();
-            sleep(POLL_INTERVAL).await;
-            has_progressed.set(has_progressed.get() || monitor.uploaded_bytes.get() > uploaded);
+    }
+
+    fn lacks_snapshot_with(&self, auth: AuthState) -> bool {
+        self.snapshot.get().is_none_or(|last| last.auth < auth)
+    }
+
+    /// Returns whether the newest snapshot and a segment of this process have been read back.
+    fn is_verified(&self) -> bool {
+        self.has_read_segment.get()
+            && self.snapshot.get().is_some_and(|name| self.context.read_back.is_intact(&name))
+    }
+
+    fn coverage(&self) -> Coverage {
+        let (goal, written) = (self.goal.get(), *self.written.borrow());
+        let base = match self.snapshot.get() {
+            None => Base::Missing,
+            Some(_) if !self.is_verified() => Base::Unverified,
+            Some(_) if goal.is_some_and(|goal| self.lacks_snapshot_with(goal.unwatched.auth)) => {
+                Base::LacksUsers
+            }
+            Some(_) => Base::Complete,
+        };
+        Coverage {
+            saved: if written > 0 { Some(written) } else { self.context.coverage.get().saved },
+            seen: goal.map_or(self.recorder.borrow().cluster_revision(), |goal| goal.revision),
+            is_final: goal.is_some(),
+            base,
         }
     }
 
@@ -266,17 +322,15 @@ impl Writer<'_> {
             let end = if self.recorder.borrow().queued_bytes() == 0 { self.end.take() } else { None };
             segment.is_last_of_run = end.is_some();
             let (revision, complete) = (segment.end.revision, Time(segment.end.complete_ms));
+            let name = segment.name();
             if !self.write_segment(segment).await? {
                 return Ok(End::Displaced(self.chain));
-            }
-            // Heartbeats would keep a stopping process alive for ever.
-            if revision > *self.written.borrow() {
-                self.context.has_progressed.set(true);
             }
             if std::mem::replace(&mut last_write, Time::now()).distance(Time::now()) >= WRITER_TIMEOUT {
                 // Another process may have taken over meanwhile.
                 self.list_target.notify_one();
             }
+            self.segment.set(Some(name));
             self.written.send_replace(revision);
             self.update_metrics(complete);
             if let Some(end) = end {
@@ -340,13 +394,62 @@ impl Writer<'_> {
         Ok(true)
     }
 
-    /// Updates the metrics. Without a snapshot, the segments do not count as a backup.
+    /// Updates the metrics. The segments count as a backup only with a snapshot, and only after the read back.
     fn update_metrics(&self, complete: Time) {
         let Context { monitor, has_started, .. } = self.context;
-        if let Some(snapshot) = self.snapshot.get() {
+        let Some(snapshot) = self.snapshot.get() else { return };
+        has_started.set(true);
+        monitor.unverified.set(i64::from(!self.is_verified()));
+        if self.is_verified() {
             monitor.set_backup(snapshot.time, complete, *self.written.borrow());
-            has_started.set(true);
         }
+    }
+
+    /// Reads back the first segment of this process, and a snapshot that it has found or could not read at once.
+    async fn read_back_unverified(&self) -> Infallible {
+        let Context { target, monitor, read_back, .. } = self.context;
+        let mut backoff = Backoff::up_to(READ_RETRY_INTERVAL_MAX);
+        let failed = |error| monitor.failed(READING, format_args!("{error}. The backup is unverified"));
+        self.written(1).await;
+        let (mut segment, mut has_lost_segment) = (self.segment.get(), false);
+        while let Some(name) = segment {
+            let Err(error) = target.header(name).await else { break };
+            let is_lost = error.is_lost();
+            failed(error);
+            backoff.pause().await;
+            if is_lost {
+                (segment, has_lost_segment) = (self.segment.get(), true);
+            }
+        }
+        self.has_read_segment.set(true);
+        if has_lost_segment {
+            // No restore can pass the lost segment.
+            self.replace_snapshot();
+        }
+        loop {
+            while let Some(name) = self.snapshot.get()
+                && let Err(error) = read_back.check(&name).await
+            {
+                if error.is_lost() && self.snapshot.get() == Some(name) {
+                    monitor.errors.inc();
+                    monitor.log(Level::Warn, format_args!("{error}; taking a new snapshot"));
+                    self.replace_snapshot();
+                } else {
+                    failed(error);
+                    backoff.pause().await;
+                }
+            }
+            monitor.succeeded(READING);
+            backoff.reset();
+            self.check_unverified.notified().await;
+        }
+    }
+
+    /// Stops counting on the current snapshot, and asks for a new one.
+    fn replace_snapshot(&self) {
+        self.context.monitor.set_backup(Time(0), Time(0), 0);
+        self.snapshot.set(None);
+        self.check_snapshot.notify_one();
     }
 
     /// Sends the metrics to the status page of each endpoint. Failures are ignored, because etcd has no such page.
@@ -433,20 +536,32 @@ impl Writer<'_> {
         Ok(Some(SnapshotFile { spool, revision, time, auth }))
     }
 
-    /// Writes a snapshot, however many attempts that takes.
+    /// Writes a snapshot, however many attempts that takes. It is written again if it comes back damaged or not at all.
     async fn upload(&self, name: SnapshotName, spool: Spool) -> Result<(), Error> {
-        let Context { target, monitor, .. } = self.context;
+        let Context { target, monitor, read_back, .. } = self.context;
         // A snapshot that is ahead of the segments might not belong to the history with which they continue.
         self.written(name.revision).await;
         let mut backoff = Backoff::up_to(SNAPSHOT_RETRY_INTERVAL_MAX);
-        while let Err(error) = target.upload(&name, &spool).await {
+        let read = loop {
+            let error = match target.upload(&name, &spool).await {
+                Ok(()) => match read_back.check(&name).await {
+                    Err(error) if error.is_lost() => error,
+                    read => break read,
+                },
+                Err(error) => error,
+            };
             self.context.tolerate(UPLOADING, error)?;
             backoff.pause().await;
-        }
+        };
         monitor.succeeded(UPLOADING);
         monitor.uploaded_bytes.inc_by(name.size_bytes);
-        let url = target.url_of(&name.path());
-        monitor.log(Level::Info, format_args!("saved a snapshot of revision {} as {url}", name.revision));
+        let saved =
+            format!("saved a snapshot of revision {} as {}", name.revision, target.url_of(&name.path()));
+        match read {
+            Ok(()) => monitor.log(Level::Info, saved),
+            Err(error) => monitor.log(Level::Warn, format_args!("{saved}, but it is unverified: {error}")),
+        }
+        self.check_unverified.notify_one();
         self.snapshot.set(Some(name));
         self.needs_snapshot.set(false);
         self.list_target.notify_one();
@@ -460,7 +575,7 @@ impl Writer<'_> {
         let mut has_warned = false;
         loop {
             let (known, mut probed) = (self.snapshot.get(), Vec::new());
-            let result = match target.chains().await {
+            let result = match target.chains_despite(Error::is_denied).await {
                 Ok(chains) => {
                     let next = (self.chain, self.recorder.borrow().next_sequence());
                     let newest = chains.last().and_then(|chain| chain.segments.last());
@@ -492,9 +607,9 @@ impl Writer<'_> {
     }
 
     async fn delete_expired(&self, chains: &[Chain]) -> Result<(), Error> {
-        let (Context { target, monitor, options, .. }, now) = (self.context, Time::now());
-        let expired = retention::expired(chains, now.minus(options.retain), now);
-        target.delete(&expired, &|deletion| monitor.log(Level::Info, deletion)).await
+        let (Context { monitor, options, read_back, .. }, now) = (self.context, Time::now());
+        let log = |deletion: &str| monitor.log(Level::Info, deletion);
+        read_back.delete_expired(chains, now.minus(options.retain), now, &log).await
     }
 
     /// Reports what a listing shows about the backups. `known` is the snapshot that existed before the listing
@@ -506,8 +621,10 @@ impl Writer<'_> {
         if known.is_some() && current.is_none() && self.snapshot.get() == known {
             monitor.errors.inc();
             monitor.log(Level::Warn, "objects have disappeared from the target; taking a new snapshot");
-            monitor.set_backup(Time(0), Time(0), 0);
-            self.snapshot.set(None);
+            self.replace_snapshot();
+        }
+        if let Some(known) = known {
+            self.context.read_back.forget_deleted(chains, known);
         }
         let abandoned: Vec<&Chain> = timeline::abandoned(chains).collect();
         for chain in abandoned.iter().filter(|_| abandoned.len() as i64 > monitor.abandoned_chains.get()) {

@@ -6,7 +6,8 @@ use ::backup::ChainSummary;
 use clap::Args;
 use serde_json::json;
 
-use super::{BackupError, IdentityArgs, print, show_progress};
+use super::{BackupError, IdentityArgs, describe_undecrypted, print, show_progress};
+use crate::exit;
 use crate::output::{Format, OutputArgs, printable, size, table};
 
 #[derive(Debug, Args)]
@@ -22,15 +23,17 @@ pub(crate) struct InspectArgs {
     output: OutputArgs,
 }
 
-pub(super) fn list(args: &InspectArgs) -> Result<(), BackupError> {
+pub(super) fn list(args: &InspectArgs) -> Result<ExitCode, BackupError> {
     let chains = client::block_on(::backup::list(&args.identities.open(&args.from)?))?;
     if chains.is_empty() {
         return Err(BackupError::NoBackup(args.from.clone()));
     }
     match args.output.format {
-        Format::Json => print(json!({ "chains": chains })),
-        Format::Table => print(tables(&chains)),
+        Format::Json => print(json!({ "chains": chains }))?,
+        Format::Table => print(tables(&chains))?,
     }
+    let is_complete = chains.iter().all(|chain| chain.problems.is_empty());
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(exit::PARTIAL) })
 }
 
 fn tables(chains: &[ChainSummary]) -> String {
@@ -81,17 +84,22 @@ pub(super) fn verify(args: &InspectArgs) -> Result<ExitCode, BackupError> {
         client::block_on(::backup::verify(&args.identities.open(&args.from)?, &mut show_progress()))?;
     let intact =
         format!("Intact snapshots: {}. Intact segments of changes: {}.", report.snapshots, report.segments);
+    let (status, result) = match (report.problems.is_empty(), report.undecrypted.is_empty()) {
+        (true, true) => (ExitCode::SUCCESS, "The backup is intact."),
+        (true, false) => {
+            (ExitCode::from(exit::PARTIAL), "The backup is only partly verified. No damage was found.")
+        }
+        (false, _) => {
+            (ExitCode::FAILURE, "The backup is damaged. Restores that need none of these objects still work.")
+        }
+    };
     match args.output.format {
         Format::Json => print(json!(report))?,
-        Format::Table if report.problems.is_empty() => {
-            print(format_args!("{intact}\nThe backup is intact."))?
-        }
         Format::Table => {
+            describe_undecrypted(&report.undecrypted).iter().try_for_each(print)?;
             report.problems.iter().try_for_each(|problem| print(printable(problem.as_bytes())))?;
-            print(format_args!(
-                "{intact}\nThe backup is damaged. Restores that need none of these objects still work."
-            ))?;
+            print(format_args!("{intact}\n{result}"))?;
         }
     }
-    Ok(if report.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(status)
 }

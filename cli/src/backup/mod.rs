@@ -18,6 +18,7 @@ use server::telemetry::logging::printable_document;
 use crate::cluster::CommandError;
 use crate::confirm::{NotConfirmed, confirm};
 use crate::connection::{ConnectionArgs, ConnectionError};
+use crate::exit;
 use crate::output::{Progress, printable};
 use crate::utl::restore::RestoreError;
 
@@ -35,6 +36,9 @@ Examples:
   kontiki backup run --to s3://backups/kontiki --retain 7d --listen-metrics 0.0.0.0:2382 \\
     --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379";
 
+/// The time for which a process that hangs waits for its last message to be written.
+const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_millis(200);
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Back up a running Kontiki or etcd cluster until the command is stopped.
@@ -45,10 +49,15 @@ pub(crate) enum Command {
     /// It continues where it stopped when it is restarted. With authentication, it needs the
     /// root role. The settings for S3 come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
     /// AWS_REGION and AWS_ENDPOINT_URL. TMPDIR needs room for one snapshot and its compressed copy.
+    ///
+    /// After SIGTERM or SIGINT, the command saves the last changes and exits within 20 seconds. The
+    /// status is 0 if the backup has all earlier writes and has been read back, and otherwise 3.
     #[command(verbatim_doc_comment, after_help = RUN_EXAMPLES)]
     Run(Box<RunArgs>),
 
     /// Show the snapshots of a backup, and the revisions and times that can be restored.
+    ///
+    /// The exit status is 3 if the end of a chain could not be read.
     #[command(
         verbatim_doc_comment,
         after_help = "Example:\n  kontiki backup list --from s3://backups/kontiki"
@@ -57,7 +66,8 @@ pub(crate) enum Command {
 
     /// Read a whole backup, and check that nothing in it is damaged or missing.
     ///
-    /// The exit status is 0 if the backup is intact, otherwise 1.
+    /// The exit status is 0 if the backup is intact, 1 if it is damaged, and 3 if the rest is intact
+    /// but some objects are encrypted to a key that was not given.
     #[command(
         verbatim_doc_comment,
         after_help = "Example:\n  kontiki backup verify --from s3://backups/kontiki"
@@ -116,6 +126,11 @@ pub(crate) struct RunArgs {
     /// Continue an encrypted backup in plain text
     #[arg(long, conflicts_with_all = ["recipient", "recipients_file"])]
     no_encryption: bool,
+
+    /// Let the cluster with this ID take over a target that holds the backup of another cluster;
+    /// "kontiki backup restore" prints the ID
+    #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
+    new_cluster_id: Option<u64>,
 
     /// Serve Prometheus metrics at /metrics on this address
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
@@ -197,24 +212,51 @@ impl From<client::Error> for BackupError {
 
 pub(crate) fn run(command: Command) -> Result<ExitCode, BackupError> {
     match command {
-        Command::Run(args) => back_up(&args).map(|()| ExitCode::SUCCESS),
-        Command::List(args) => inspect::list(&args).map(|()| ExitCode::SUCCESS),
+        Command::Run(args) => back_up(&args),
+        Command::List(args) => inspect::list(&args),
         Command::Verify(args) => inspect::verify(&args),
         Command::Remove(args) => remove(&args).map(|()| ExitCode::SUCCESS),
         Command::Restore(args) => restore::run(&args),
     }
 }
 
-fn back_up(args: &RunArgs) -> Result<(), BackupError> {
+fn back_up(args: &RunArgs) -> Result<ExitCode, BackupError> {
     // A backup holds all values and the password hashes, and `object_store` has no setting for file modes.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let RunArgs { snapshot_interval, retain, listen_metrics, .. } = *args;
+    let RunArgs { snapshot_interval, retain, listen_metrics, new_cluster_id, .. } = *args;
     let recipients =
         Recipients::load(&args.recipient, &args.recipients_file).map_err(::backup::Error::Key)?;
     let (client, target) = (args.connection.client()?, Target::create(&args.to)?.with_recipients(recipients));
+    let may_end_encryption = args.no_encryption;
     let options =
-        RunOptions { snapshot_interval, retain, listen_metrics, may_end_encryption: args.no_encryption };
-    Ok(::backup::run(&client, &|| Ok(args.connection.tls()?), &target, options, &log)?)
+        RunOptions { snapshot_interval, retain, listen_metrics, may_end_encryption, new_cluster_id, on_hang };
+    match ::backup::run(&client, &|| Ok(args.connection.tls()?), &target, options, &log) {
+        Ok(()) => Ok(ExitCode::SUCCESS),
+        Err(error @ ::backup::Error::Incomplete(_)) => {
+            log(Level::Error, &error.to_string());
+            Ok(ExitCode::from(exit::PARTIAL))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Ends a backup that is blocked after a signal. The log may be what blocks it, so another thread writes the message.
+fn on_hang() {
+    let message =
+        "the backup has stopped, but a file system or its log hangs, so the last changes may be missing";
+    let _ = std::thread::Builder::new().spawn(|| log(Level::Error, message));
+    std::thread::sleep(LAST_MESSAGE_TIMEOUT);
+    std::process::exit(exit::PARTIAL.into());
+}
+
+/// Returns the lines that name the objects which the identities of a command do not decrypt.
+pub(crate) fn describe_undecrypted(objects: &[String]) -> Vec<String> {
+    let heading = "These objects were not read, because they need another --identity:";
+    let heading = (!objects.is_empty()).then(|| heading.to_owned());
+    heading
+        .into_iter()
+        .chain(objects.iter().map(|object| format!("  {}", printable(object.as_bytes()))))
+        .collect()
 }
 
 fn remove(RemoveArgs { from, chain, yes, identities }: &RemoveArgs) -> Result<(), BackupError> {

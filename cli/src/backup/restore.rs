@@ -111,8 +111,15 @@ fn restore_all_keys(args: &RestoreArgs) -> Result<(), BackupError> {
     if bump > 0 && start <= highest {
         return Err(BackupError::BumpTooSmall { start, highest });
     }
+    let cluster_id = member.cluster_id();
     note("Writing the data directory...");
     print(member.restore(&file, Path::new(&args.from), false)?.trim_end())?;
+    if rebuilt.cluster_ids.last() != Some(&cluster_id) {
+        print(format_args!(
+            "To back up the restored cluster to the same target, add --new-cluster-id={cluster_id:x} to \
+             `kontiki backup run`."
+        ))?;
+    }
     if args.to_revision.is_none() || is_automatic {
         let point = match rebuilt.same_point {
             RestorePoint::Time(time) => format!("--to-time {time}"),

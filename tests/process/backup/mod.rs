@@ -6,10 +6,13 @@
 //! hashes.
 
 pub(crate) mod encryption;
+mod large;
 mod members;
 mod mistakes;
 mod random;
+mod read_back;
 mod source;
+mod stopping;
 mod storage;
 mod timelines;
 mod unwatched;
@@ -273,6 +276,14 @@ impl Backup {
         self.wait(&format!("revision {revision}"), || self.metric("revision") >= Some(revision as f64))
     }
 
+    /// Sends SIGTERM, and requires the status of a partial result with `text` in the last line of the log.
+    fn expect_partial_stop(&mut self, text: &str) -> Result<()> {
+        let (status, lines) = (self.process.terminate()?, self.process.lines());
+        let has_text = lines.last().is_some_and(|line| line.contains(text));
+        assert!(status.and_then(|status| status.code()) == Some(3) && has_text, "{status:?}: {lines:#?}");
+        Ok(())
+    }
+
     fn count_lines(&self, text: &str) -> usize {
         self.process.lines().iter().filter(|line| line.contains(text)).count()
     }
@@ -355,6 +366,12 @@ impl Check {
 
     fn start_backup_of(&self, endpoints: &[SocketAddr], flags: &[&str]) -> Result<Backup> {
         Backup::start(&self.tool, &self.storage.url(), endpoints, &[&["--user=root:secret"], flags].concat())
+    }
+
+    /// Returns the flag that lets the current cluster take over the target.
+    fn new_cluster_flag(&mut self) -> Result<String> {
+        let id = expect_ok(self.source.client.status())?.header.unwrap_or_default().cluster_id;
+        Ok(format!("--new-cluster-id={id:x}"))
     }
 
     /// Runs a subcommand of `kontiki backup`, and returns whether it succeeded and its output.

@@ -168,7 +168,8 @@ impl Run {
                 let choices = [recipient("first"), recipient("second"), "--no-encryption".into()];
                 let encryption = self.random.pick(&choices).as_str();
                 println!("{encryption}");
-                self.check.start_backup(&["--snapshot-interval=1s", RETAIN, encryption])?
+                let cluster = self.check.new_cluster_flag()?;
+                self.check.start_backup(&["--snapshot-interval=1s", RETAIN, encryption, &cluster])?
             }
         };
         // One snapshot may have begun before the step.

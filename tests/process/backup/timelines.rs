@@ -5,7 +5,7 @@ use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Server;
 
-use super::{Check, Variant};
+use super::{Check, PROGRESS_TIMEOUT, Variant};
 
 /// The empty member has the old cluster ID. While no backup runs, it passes the old revision and Raft index and
 /// compacts, so that only its founding shows that it is another store.
@@ -48,13 +48,39 @@ fn member_that_comes_back_empty_does_not_displace_the_backup() -> Result<()> {
 }
 
 #[test]
+fn other_cluster_takes_over_a_target_only_with_the_flag_that_its_restore_has_printed() -> Result<()> {
+    let check = &mut Check::start(Variant::OneMember)?;
+    let backup = check.start_backup(&[])?;
+    backup.wait_for_line("saved a snapshot")?;
+    check.stop(backup)?;
+    let (restored, output) = check.restore(&["--initial-cluster-token=other"])?;
+    let new =
+        output.split(' ').find(|word| word.starts_with("--new-cluster-id=")).expect("a flag is printed");
+    let old = check.new_cluster_flag()?;
+    let expect_refusal = |endpoint, flags: &[&str], advice: &str| -> Result<()> {
+        let (before, mut backup) = (check.chains()?, check.start_backup_of(&[endpoint], flags)?);
+        let status = backup.process.wait(PROGRESS_TIMEOUT)?.and_then(|status| status.code());
+        assert!(status == Some(1) && backup.count_lines(advice) == 1, "{:?}", backup.process.lines());
+        assert_eq!(check.chains()?, before, "a process for another cluster has written something");
+        Ok(())
+    };
+    expect_refusal(restored.client(), &[], new)?;
+    expect_refusal(restored.client(), &[&old], new)?;
+    let mut backup = check.start_backup_of(&[restored.client()], &[new])?;
+    backup.wait_for_line("/chain-000002/snapshot-")?;
+    assert!(backup.process.terminate()?.is_some_and(|status| status.success()));
+    expect_refusal(check.cluster.clients()[0], &[], &old)
+}
+
+#[test]
 fn second_restore_of_kubernetes_starts_above_the_first_even_after_its_chain_is_removed() -> Result<()> {
     let check = &mut Check::start(Variant::OneMember)?;
     let revision = |server: &Server| -> Result<i64> {
         Ok(expect_ok(Client::open(server.client())?.status())?.header.unwrap_or_default().revision)
     };
     let back_up = |check: &mut Check| -> Result<i64> {
-        let backup = check.start_backup(&[])?;
+        let cluster = check.new_cluster_flag()?;
+        let backup = check.start_backup(&[&cluster])?;
         backup.wait_for_revision(check.source.revision)?;
         check.stop(backup).map(|()| check.source.revision)
     };

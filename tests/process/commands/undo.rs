@@ -79,7 +79,12 @@ impl<'a> Setup<'a> {
 
     /// Returns the change and the revision of each version. A star marks one whose time is known.
     fn history(&self, args: &str, note: &str) -> Result<String> {
-        let outcome = self.shell.kontiki(&format!("history {args} -w json"))?.succeeds().mentions(note);
+        self.history_with_status(args, note, 0)
+    }
+
+    fn history_with_status(&self, args: &str, note: &str, status: i32) -> Result<String> {
+        let outcome = self.shell.kontiki(&format!("history {args} -w json"))?.mentions(note);
+        assert_eq!(outcome.status, Some(status), "{outcome:?}");
         assert_eq!(outcome.stderr.is_empty(), note.is_empty(), "{outcome:?}");
         let describe = |line| {
             let version: Value = serde_json::from_str(line)?;
@@ -311,7 +316,7 @@ fn history_has_deletions_and_says_what_is_missing(tools: &Tools, binary: &Binary
             fs::write(file.path(), "damaged")?;
         }
     }
-    assert_eq!(setup.history(&saved, "lacks the revisions 2 to 6")?, "update 7*, delete 8*");
+    assert_eq!(setup.history_with_status(&saved, "lacks the revisions 2 to 6", 3)?, "update 7*, delete 8*");
     Ok(())
 }
 
