@@ -306,7 +306,8 @@ check_restore() {
   start_members "${members[@]}"
   expect_value colour green
 
-  # The restored cluster is backed up too, and can repair a member.
+  # The restored cluster has a new ID. It is backed up too, and can repair a member.
+  kubectl get deployment kontiki-backup -o yaml | grep -e --new-cluster-id= || fail "the backup lacks the new ID"
   start_backup
   put_and_await_backup colour red
   stop_pod kontiki-1

@@ -50,6 +50,20 @@ https://{{ include "kontiki.hosts" . | replace "," ":2379,https://" }}:2379
 /var/lib/kontiki/{{ .Values.restore.token | default "data" }}
 {{- end }}
 
+{{/* The peer URL of the member that a restore creates. */}}
+{{- define "kontiki.restoredPeerUrl" -}}
+https://{{ include "kontiki.name" . }}-0.{{ include "kontiki.domain" . }}:2380
+{{- end }}
+
+{{/*
+The ID of the cluster that a restore creates. As in etcd, a member's ID is the start of the SHA-1 of its peer URL and
+the token, and the cluster's ID is the start of the SHA-1 of that ID in binary. Only urlParse can decode hexadecimal.
+*/}}
+{{- define "kontiki.restoredClusterId" -}}
+{{- $member := print (include "kontiki.restoredPeerUrl" .) .Values.restore.token | sha1sum | trunc 16 -}}
+{{ (regexReplaceAll ".." $member "%${0}" | print "#" | urlParse).fragment | sha1sum | trunc 16 }}
+{{- end }}
+
 {{/* The name of the Secret with a certificate. The argument is (list ROOT ROLE), for server, peer or client. */}}
 {{- define "kontiki.secret" -}}
 {{- $root := first . -}}

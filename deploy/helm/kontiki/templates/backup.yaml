@@ -31,6 +31,9 @@ spec:
             - --snapshot-interval={{ .Values.backup.snapshotInterval }}
             - --retain={{ .Values.backup.retain }}
             - --listen-metrics=0.0.0.0:2381
+            {{- if .Values.restore.token }}
+            - --new-cluster-id={{ include "kontiki.restoredClusterId" . }}
+            {{- end }}
             {{- range .Values.backup.recipients }}
             - {{ printf "--recipient=%s" . | quote }}
             {{- end }}

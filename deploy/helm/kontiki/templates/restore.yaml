@@ -5,7 +5,7 @@
 {{- if and $restore.revision $restore.time }}
 {{- fail "set only one of restore.revision and restore.time" }}
 {{- end }}
-{{- $peerUrl := printf "https://%s-0.%s:2380" $name (include "kontiki.domain" .) }}
+{{- $peerUrl := include "kontiki.restoredPeerUrl" . }}
 # The Job restores the first member as a cluster of one, which the others join later. It creates a new data directory
 # beside the old one, and deletes nothing.
 apiVersion: batch/v1
