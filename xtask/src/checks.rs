@@ -205,11 +205,14 @@ fn slow_process_checks(server: Server) -> Vec<Check> {
             tests,
         ]
     };
-    let soak = ["--run-ignored", "only", "--profile", "unlimited", "--no-capture", "cluster::soak::"];
+    let long = |filter| {
+        [process_tests().args(["--run-ignored", "only", "--profile", "unlimited", "--no-capture", filter])]
+    };
     vec![
-        server.check("process/slow", ignored("not test(/^(cluster|upgrade)::/)")),
+        server.check("process/slow", ignored("not test(/^(cluster|upgrade|backup::large)::/)")),
         server.check("process/cluster", ignored("test(/^cluster::/) - test(/^cluster::soak::/)")),
-        server.check("soak", [process_tests().args(soak)]),
+        server.check("soak", long("cluster::soak::")),
+        server.check("process/large-backup", long("backup::large::")),
         server.check("process/upgrade", [script("upgrade/run.sh", &[&server.path()])]),
     ]
 }
