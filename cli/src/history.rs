@@ -76,8 +76,7 @@ pub(crate) fn run(args: &HistoryArgs) -> Result<ExitCode, BackupError> {
         _ => compacted.iter().chain(&problems).chain(&describe_undecrypted(&undecrypted)).for_each(note),
     }
     // Every history begins at a compaction sooner or later, so that does not make the result partial.
-    let is_complete = problems.is_empty() && undecrypted.is_empty();
-    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(exit::PARTIAL) })
+    Ok(exit::complete_if(problems.is_empty() && undecrypted.is_empty()))
 }
 
 /// Lists the versions up to the current revision, and returns sentences that say where some may be missing.

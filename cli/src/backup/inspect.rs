@@ -32,8 +32,7 @@ pub(super) fn list(args: &InspectArgs) -> Result<ExitCode, BackupError> {
         Format::Json => print(json!({ "chains": chains }))?,
         Format::Table => print(tables(&chains))?,
     }
-    let is_complete = chains.iter().all(|chain| chain.problems.is_empty());
-    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::from(exit::PARTIAL) })
+    Ok(exit::complete_if(chains.iter().all(|chain| chain.problems.is_empty())))
 }
 
 fn tables(chains: &[ChainSummary]) -> String {

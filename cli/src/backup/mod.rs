@@ -19,6 +19,7 @@ use crate::cluster::CommandError;
 use crate::confirm::{NotConfirmed, confirm};
 use crate::connection::{ConnectionArgs, ConnectionError};
 use crate::exit;
+use crate::new_file::NewFileError;
 use crate::output::{Progress, printable};
 use crate::utl::restore::RestoreError;
 
@@ -90,7 +91,7 @@ pub(crate) enum Command {
     ///
     /// Without --to-revision or --to-time, the command restores the newest state. To restore
     /// several members, restore the same revision on each, with the same --initial-cluster and
-    /// --initial-cluster-token. Existing data is never overwritten. TMPDIR needs room for two
+    /// --initial-cluster-token. A data directory is never overwritten. TMPDIR needs room for two
     /// snapshots.
     ///
     /// With --into-cluster, the command shows how the selected keys differ from the chosen point,
@@ -198,8 +199,8 @@ pub(crate) enum BackupError {
     BumpTooSmall { start: i64, highest: i64 },
     #[error("{0} holds no backup. Check the URL, or start `kontiki backup run`")]
     NoBackup(String),
-    #[error("cannot create {0}: {1}")]
-    CreateFile(PathBuf, io::Error),
+    #[error(transparent)]
+    NewFile(#[from] NewFileError),
     #[error("cannot write the output: {0}")]
     Output(io::Error),
 }

@@ -13,6 +13,7 @@ use jiff::tz::TimeZone;
 
 use super::into_cluster::{self, IntoClusterArgs};
 use super::{BackupError, IdentityArgs, print, show_progress};
+use crate::new_file::{self, NewFile};
 use crate::output::note;
 use crate::utl::restore::NewMemberArgs;
 
@@ -62,6 +63,10 @@ pub(crate) struct RestoreArgs {
     /// Write an etcd snapshot to this new file, instead of creating a data directory
     #[arg(long, value_name = "FILE", conflicts_with = "NewMemberArgs")]
     snapshot_file: Option<PathBuf>,
+
+    /// Replace the file of --snapshot-file if it exists
+    #[arg(long, requires = "snapshot_file", conflicts_with_all = ["NewMemberArgs", "into_cluster"])]
+    overwrite: bool,
 
     /// Start far above every revision that the backup has seen, and mark all earlier ones as compacted
     /// (default: true for the data of Kubernetes)
@@ -136,19 +141,10 @@ fn restore_all_keys(args: &RestoreArgs) -> Result<(), BackupError> {
 }
 
 fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<(), BackupError> {
-    let failure = |error| BackupError::CreateFile(path.to_owned(), error);
-    if path.exists() {
-        return Err(failure(io::ErrorKind::AlreadyExists.into()));
-    }
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    // If the command is interrupted, the file remains. It holds all values, so its name must not hide it.
-    let mut prefix = path.file_name().unwrap_or_default().to_owned();
-    prefix.push(".part-");
-    let file = tempfile::Builder::new().prefix(&prefix).tempfile_in(dir).map_err(failure)?;
-    let rebuilt = rebuild(args, file.as_file(), failure)?;
-    file.as_file().sync_all().map_err(failure)?;
-    file.persist_noclobber(path).map_err(|error| failure(error.error))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failure)?;
+    let file = NewFile::create(path, args.overwrite)?;
+    new_file::remove_if_interrupted(vec![file.temporary_path()]);
+    let rebuilt = rebuild(args, file.file(), |error| file.error(error).into())?;
+    file.finish()?;
     print(format_args!("Saved revision {} as {}.", rebuilt.revision, path.display()))?;
     if rebuilt.is_kubernetes {
         let bump = rebuilt.safe_bump();
