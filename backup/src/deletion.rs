@@ -1,7 +1,7 @@
 //! The only calls that delete or replace an object of a target.
 //!
 //! As in [`storage::deletion`], each function takes the [`Evidence`] that the object is not the last good copy, and
-//! checks that this kind of evidence can apply to it. `cargo xtask tidy` rejects such calls anywhere else in this crate.
+//! checks that this kind of evidence can apply to it. `cargo xtask tidy` rejects such calls in other modules.
 
 use bytes::Bytes;
 use object_store::aws::AmazonS3;

@@ -68,7 +68,7 @@ struct Boundary {
     remedy: &'static str,
 }
 
-const BOUNDARIES: [Boundary; 7] = [
+const BOUNDARIES: [Boundary; 8] = [
     Boundary {
         inside: &["raft/src/"],
         except: &[],
@@ -125,6 +125,7 @@ const BOUNDARIES: [Boundary; 7] = [
             "server/src/datadir/",
             "server/src/lifecycle/",
             "server/src/damage.rs",
+            "backup/src/",
             "cli/src/",
         ],
         except: &[
@@ -137,7 +138,7 @@ const BOUNDARIES: [Boundary; 7] = [
         remedy: "a deletion needs evidence that a better copy exists; use `storage::deletion`",
     },
     Boundary {
-        inside: &["cli/src/"],
+        inside: &["backup/src/", "cli/src/"],
         except: &[],
         words: &[
             "fs::rename",
@@ -152,6 +153,25 @@ const BOUNDARIES: [Boundary; 7] = [
             "unlink",
         ],
         remedy: "this can replace an existing file; use `NewFile` or `storage::deletion`",
+    },
+    Boundary {
+        inside: &["backup/src/"],
+        except: &["backup/src/deletion.rs"],
+        words: &[
+            ".delete(",
+            ".delete_stream(",
+            ".put(",
+            "PutMode::Overwrite",
+            "PutMode::Update",
+            "PutOptions",
+            ".put_multipart",
+            ".complete_multipart(",
+            ".abort_multipart(",
+            ".copy(",
+            ".copy_opts(",
+            ".rename",
+        ],
+        remedy: "this can delete or replace an object of a backup; use the crate's `deletion` module",
     },
 ];
 
@@ -253,6 +273,10 @@ mod tests {
         check("net/src/h2/stream.rs", "let now = Instant::now();", 1);
         check("service/src/dispatcher/tests/node.rs", "let now = Instant::now();", 0);
         check("service/src/dispatcher/tests.rs", "let now = Instant::now();", 0);
+        check("backup/src/target.rs", "fs::remove_file(path)?;", 1);
+        check("backup/src/target.rs", "self.store.delete(&location).await?;", 1);
+        check("backup/src/target.rs", "self.store.put(&location, bytes).await?;", 1);
+        check("backup/src/deletion.rs", "store.delete(location).await?;", 0);
         check("cli/src/man.rs", "fs::write(path, page)?;", 1);
         check("cli/src/utl/export.rs", "temporary.persist(path)?;", 1);
         check("cli/src/chart/mod.rs", "#[cfg(test)]\nmod tests;\nfs::rename(a, b)?;", 1);
