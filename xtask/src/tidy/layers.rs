@@ -146,7 +146,9 @@ const BOUNDARIES: [Boundary; 8] = [
             ".persist(",
             "fs::write",
             "fs::copy",
-            "File::create(",
+            " File::create(",
+            "(File::create(",
+            ":File::create(",
             ".write(true)",
             ".append(true)",
             "OFlags::TRUNC",
@@ -277,6 +279,8 @@ mod tests {
         check("backup/src/target.rs", "self.store.delete(&location).await?;", 1);
         check("backup/src/target.rs", "self.store.put(&location, bytes).await?;", 1);
         check("backup/src/deletion.rs", "store.delete(location).await?;", 0);
+        check("cli/src/man.rs", "let file = File::create(path)?;", 1);
+        check("cli/src/man.rs", "let file = NewFile::create(path, overwrite)?;", 0);
         check("cli/src/man.rs", "fs::write(path, page)?;", 1);
         check("cli/src/utl/export.rs", "temporary.persist(path)?;", 1);
         check("cli/src/chart/mod.rs", "#[cfg(test)]\nmod tests;\nfs::rename(a, b)?;", 1);
