@@ -40,6 +40,7 @@ pub(crate) fn run(args: CheckConfigArgs) -> Result<ExitCode, CheckConfigError> {
     let config = match load_config([vec!["kontiki".into()], args.flags].concat()) {
         Loaded::Serve(config) => config,
         Loaded::Failed(failure, _) => return Err(CheckConfigError::Invalid(failure.cause())),
+        Loaded::EarlyExit(exit) if exit.code == 0 => return Ok(success_if(print_report(exit.stdout))),
         Loaded::EarlyExit(exit) => return Ok(exit.print()),
         Loaded::Help => {
             return Ok(success_if(print_report(format_args!("{}\n", server::config::flags::help_text()))));

@@ -57,7 +57,9 @@ pub(crate) fn run(Command::Check(args): Command) -> Result<ExitCode, LogError> {
             log.flush();
         }
         Loaded::Failed(failure, _) => report(CheckResult::failed("Flags", failure.cause())),
-        Loaded::EarlyExit(exit) if exit.code == 0 => return Ok(exit.print()),
+        Loaded::EarlyExit(early) if early.code == 0 => {
+            return Ok(exit::success_if(print_report(early.stdout)));
+        }
         // The first line names the flag that was rejected, and the usage follows.
         Loaded::EarlyExit(exit) => {
             report(CheckResult::failed("Flags", exit.stderr.lines().next().unwrap_or_default()))

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use tuning::check;
 use tuning::disk::{self, Grade};
+use tuning::probe::direct;
 
 use crate::exit;
 use crate::output::{note, print_report};
@@ -97,6 +98,11 @@ fn nearest_existing(dir: &Path) -> &Path {
 
 /// Prints the write latency of the disk under `dir`, and returns true if the disk is fast enough.
 fn measure_disk(dir: PathBuf) -> Result<bool, MeasureError> {
+    // An in-memory file system may accept the writes, and would pass for an excellent disk.
+    if let Err(error) = direct::unit(&dir) {
+        note(format_args!("error: {}", error.0));
+        return Ok(false);
+    }
     let seconds = DISK_TEST_DURATION.as_secs();
     print_report(format_args!("Measuring write latency in {} for {seconds} seconds...\n", dir.display()));
     let report = disk::measure(&dir, DISK_TEST_DURATION).map_err(|error| MeasureError { dir, error })?;
@@ -106,6 +112,11 @@ fn measure_disk(dir: PathBuf) -> Result<bool, MeasureError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn memory_does_not_pass_for_a_fast_disk() {
+        assert!(!measure_disk("/dev/shm".into()).unwrap());
+    }
 
     #[test]
     fn host_whose_settings_are_hidden_is_only_partly_checked() {
