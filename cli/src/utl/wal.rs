@@ -101,11 +101,20 @@ fn read_applied(disk: &mut FileDisk) -> Result<EntryId, WalToolError> {
     Ok(CheckpointMeta::decode(&bytes).map_err(WalToolError::Checkpoint)?.applied)
 }
 
+/// Checks the WAL of a member that has an identity. Such a member has written a block, so a WAL without one is lost.
+fn inspect_wal(disk: &mut FileDisk, applied: EntryId) -> Result<inspect::Report, RecoverError> {
+    let mut report = inspect::check(disk, applied.index)?;
+    if report.identity.is_none() && report.result.is_intact() {
+        report.result = inspect::CheckResult::Empty;
+    }
+    Ok(report)
+}
+
 fn check(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> {
     let dir = DataDir::open_with_lost_wal(path, wal_dir, LOCK_WAIT)?;
     let mut disk = FileDisk::read_only(dir.path(), dir.wal_dir());
     let applied = read_applied(&mut disk)?;
-    let report = inspect::check(&mut disk, applied.index)?;
+    let report = inspect_wal(&mut disk, applied)?;
     let dirs = DirArgs { data_dir: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned) };
     let is_intact = report.result.is_intact() && report.warnings.is_empty();
     Ok(ToolReport {
@@ -120,7 +129,7 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> 
     let dir = DataDir::open_with_lost_wal(path, wal_dir, LOCK_WAIT)?;
     let mut disk = FileDisk::existing(dir.path(), dir.wal_dir());
     let applied = read_applied(&mut disk)?;
-    let report = inspect::check(&mut disk, applied.index)?;
+    let report = inspect_wal(&mut disk, applied)?;
     let dirs = DirArgs { data_dir: path.to_owned(), wal_dir: wal_dir.map(Path::to_owned) };
     if report.result == inspect::CheckResult::IndexBehind || open::has_history_without_index(&mut disk)? {
         return Err(WalToolError::NoIndex(dirs));
@@ -204,6 +213,7 @@ mod tests {
             let identity = datadir::Identity { cluster_id: 1, member_id: MemberId(2), initial_members };
             fs::write(path.join("member/identity"), identity.encode()).unwrap();
             let before = names(parent.path());
+            assert_eq!(check(&path, Some(&wal_dir)).unwrap().outcome, Outcome::Damaged);
             match cut(&path, Some(&wal_dir)) {
                 Ok(report) => assert!(has_peer && report.outcome == Outcome::Partial, "{report:?}"),
                 Err(WalToolError::NothingLeft(_)) if !has_peer => assert_eq!(names(parent.path()), before),
