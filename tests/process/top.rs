@@ -66,9 +66,9 @@ fn load_on_another_member_is_found() -> Result<()> {
     })?;
     let member = &report["members"][stopped];
     assert!(member["error"].is_string(), "the stopped member is not marked: {report}");
-    let (succeeded, table) = top(binary, asked, &[])?;
+    let (code, table) = top(binary, asked, &[])?;
     assert!(
-        succeeded && table.contains("Not included:") && table.contains("USER AGENT"),
+        code == Some(3) && table.contains("Not included:") && table.contains("USER AGENT"),
         "top did not print one table to a pipe: {table}"
     );
     Ok(())
@@ -159,7 +159,8 @@ fn wait_for_report(
             thread::sleep(Duration::from_millis(300));
             output =
                 top(binary, endpoint, &flags).map_or_else(|error| error.to_string(), |(_, output)| output);
-            report = serde_json::from_str(&output).unwrap_or_default();
+            // A warning on standard error accompanies a partial report.
+            report = output.lines().find_map(|line| serde_json::from_str(line).ok()).unwrap_or_default();
             is_expected(&report)
         });
         is_done.store(true, Ordering::Relaxed);
@@ -170,17 +171,17 @@ fn wait_for_report(
     Ok(report)
 }
 
-/// Runs `kontiki top`, and returns whether it succeeded and what it printed.
-fn top(binary: &Binary, endpoint: SocketAddr, flags: &[&str]) -> Result<(bool, String)> {
+/// Runs `kontiki top`, and returns its exit code and what it printed.
+fn top(binary: &Binary, endpoint: SocketAddr, flags: &[&str]) -> Result<(Option<i32>, String)> {
     let endpoints = format!("--endpoints={endpoint}");
     let args = [&["top", &endpoints, "--dial-timeout=20s", "--command-timeout=20s"], flags].concat();
     let finished = binary.run(&args, 2 * HANG_TIMEOUT)?;
-    Ok((finished.status.success(), finished.output.join("\n")))
+    Ok((finished.status.code(), finished.output.join("\n")))
 }
 
 fn expect_failure(binary: &Binary, endpoint: SocketAddr, flags: &[&str], text: &str) -> Result<()> {
-    let (succeeded, output) = top(binary, endpoint, flags)?;
-    assert!(!succeeded && output.contains(text), "expected an error with {text:?}, but got: {output}");
+    let (code, output) = top(binary, endpoint, flags)?;
+    assert!(code == Some(1) && output.contains(text), "expected an error with {text:?}, but got: {output}");
     Ok(())
 }
 
