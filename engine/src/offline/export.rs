@@ -15,9 +15,8 @@ use std::time::Instant;
 use raft::ConfState;
 use storage::deletion::{self, Evidence};
 use storage::disk::overlay::OverlayDisk;
-use storage::disk::{Disk, DiskError, Durability, FileName, Op, Outcome, Output};
-use storage::pager::page::PAGE_SIZE;
-use storage::pager::{self, layout};
+use storage::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
+use storage::pager;
 use storage::seeded;
 use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{self, EntryId, inspect};
@@ -188,11 +187,7 @@ impl Start {
             Start::Checkpoint => {}
             Start::ReceivedSnapshot if !files.any(|file| file == FileName::Incoming) => return Ok(false),
             Start::ReceivedSnapshot => quarantine::begin(disk, "export")?,
-            Start::PreviousCheckpoint => {
-                let Some((slot, _)) = salvage::newest_checkpoint(disk)? else { return Ok(false) };
-                let (offset, data) = (layout::offset_of(slot), vec![0; PAGE_SIZE].into());
-                disk.run(Op::Write { file: FileName::Index, offset, data, durability: Durability::Cached })?;
-            }
+            Start::PreviousCheckpoint => return salvage::hide_newest_checkpoint(disk),
             Start::EmptyStore => {
                 for file in files.filter(|file| matches!(file, FileName::Index | FileName::History(_))) {
                     disk.run(deletion::remove(file, Evidence::Operator))?;

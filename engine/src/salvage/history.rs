@@ -14,12 +14,20 @@ use super::index::IndexRemains;
 use crate::checkpoint_meta::CheckpointMeta;
 use crate::mvcc::history::REPLACEMENT_SEGMENT_GAP;
 use crate::mvcc::history::directory::ChunkInfo;
-use crate::mvcc::history::record::{self, Record};
+use crate::mvcc::history::record::{self, Change, HEADER_LEN, NewRecord, Record};
+use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
 use crate::snapshot::transfer::hint::Hint;
 use crate::types::{LeaseId, Revision, Seq};
+use crate::wire::KeyValue;
+
+/// The segment number of the records in [`HistoryRemains::rebuilt`].
+pub(super) const REBUILT_SEGMENT: u64 = u64::MAX;
+
+/// The maximum number of damaged records whose headers are kept.
+const DAMAGED_RECORDS_MAX: usize = 1 << 16;
 
 /// The summary of an intact record. Its value stays on the disk.
 #[derive(Clone, Debug)]
@@ -34,12 +42,91 @@ pub(super) struct Version {
     /// The result of [`content_checksum`] for the key and the value.
     pub checksum: u32,
     pub is_tombstone: bool,
-    pub creates_key: bool,
+    /// The key's create revision and version, which are zero in a tombstone.
+    pub created: Revision,
+    pub version: i64,
     pub ends_transaction: bool,
     pub segment: u64,
     /// The position of the record in its segment, and its length, in bytes.
     pub offset: u64,
     pub len: u32,
+}
+
+impl Version {
+    /// Summarizes `record`, which is at `offset` of `segment`. Returns `None` if its fields are inconsistent.
+    pub(super) fn of(record: &Record<'_>, segment: u64, offset: u64) -> Option<Version> {
+        let Hint { key, entry } = Hint::from_record(record)?;
+        Some(Version {
+            key: key.into(),
+            seq: entry.seq,
+            prev: record.prev().unwrap_or(Seq(0)),
+            main: entry.modified,
+            sub: record.sub(),
+            lease: entry.lease,
+            checksum: content_checksum(key, record.fields().value),
+            is_tombstone: entry.tombstone,
+            created: entry.created,
+            version: entry.version,
+            ends_transaction: record.is_last(),
+            segment,
+            offset,
+            len: record.bytes().len() as u32,
+        })
+    }
+
+    pub(super) fn creates_key(&self) -> bool {
+        !self.is_tombstone && self.version == 1
+    }
+
+    /// Returns the index entry that follows from this record alone.
+    pub(super) fn entry(&self) -> KeyEntry {
+        let Version { seq, main: modified, created, version, lease, is_tombstone: tombstone, len, .. } =
+            *self;
+        KeyEntry { seq, modified, created, version, wire_len: len - HEADER_LEN as u32, lease, tombstone }
+    }
+}
+
+/// What is left of a record whose checksum is wrong. Any of it may be damaged.
+pub(super) struct DamagedRecord {
+    pub seq: Seq,
+    /// The key and the fields other than the value, if they can be decoded.
+    pub fields: Option<(Vec<u8>, KeyEntry)>,
+    header: [u8; HEADER_LEN],
+}
+
+impl DamagedRecord {
+    /// Reads the record at the start of `bytes`, if its header is plausible.
+    fn read(bytes: &[u8]) -> Option<DamagedRecord> {
+        let len = Record::claimed_len(bytes)?;
+        let header = *bytes.first_chunk()?;
+        let seq = record::header_fields(&header).seq;
+        let fields = KeyValue::parse(&bytes[HEADER_LEN..len]).map(|fields| {
+            let entry = KeyEntry {
+                seq,
+                modified: Revision(fields.mod_revision),
+                created: Revision(fields.create_revision),
+                version: fields.version,
+                wire_len: (len - HEADER_LEN) as u32,
+                lease: LeaseId(fields.lease),
+                tombstone: fields.version == 0,
+            };
+            (fields.key.to_vec(), entry)
+        });
+        Some(DamagedRecord { seq, fields, header })
+    }
+
+    /// Returns the record with these contents, if it then has the length and the checksum in its header.
+    pub(super) fn with_contents(&self, key: &[u8], change: Change<'_>) -> Option<Vec<u8>> {
+        let header = record::header_fields(&self.header);
+        let contents = NewRecord { main: header.main, sub: header.sub, prev: None, key, change };
+        if HEADER_LEN + contents.wire_len() != header.len {
+            return None;
+        }
+        let mut bytes = Vec::new();
+        record::encode(&mut bytes, self.seq, None, &contents);
+        bytes[..HEADER_LEN].copy_from_slice(&self.header);
+        Record::parse(&bytes).is_ok().then_some(bytes)
+    }
 }
 
 /// Returns a checksum by which a put in the WAL can be compared with a record.
@@ -54,6 +141,9 @@ pub(super) struct HistoryRemains {
     pub versions: Vec<Version>,
     /// The revisions of the chunks that have lost records. It is `None` if the list of chunks is incomplete.
     pub damaged_chunks: Option<Vec<RangeInclusive<Revision>>>,
+    pub damaged_records: Vec<DamagedRecord>,
+    /// The records that have been rebuilt from the WAL, in the format of a segment.
+    pub rebuilt: Vec<u8>,
     /// The names of the keys, which all their versions share.
     keys: BTreeSet<Rc<[u8]>>,
 }
@@ -110,39 +200,39 @@ impl HistoryRemains {
                 }
                 // A value can contain bytes that look like a record. The value of a damaged record is
                 // therefore skipped if the next record in the sequence confirms its length.
-                _ => Record::claimed_len(&bytes[at..])
-                    .map(|len| len.next_multiple_of(record::ALIGN))
-                    .filter(|len| match parse(at + len) {
-                        Some(Ok(next)) => self
-                            .versions
-                            .last()
-                            .is_some_and(|last| next.seq().0.wrapping_sub(last.seq.0) == 2),
-                        _ => false,
-                    })
-                    .unwrap_or(record::ALIGN),
+                _ => {
+                    if self.damaged_records.len() < DAMAGED_RECORDS_MAX {
+                        self.damaged_records.extend(DamagedRecord::read(&bytes[at..]));
+                    }
+                    Record::claimed_len(&bytes[at..])
+                        .map(|len| len.next_multiple_of(record::ALIGN))
+                        .filter(|len| match parse(at + len) {
+                            Some(Ok(next)) => self
+                                .versions
+                                .last()
+                                .is_some_and(|last| next.seq().0.wrapping_sub(last.seq.0) == 2),
+                            _ => false,
+                        })
+                        .unwrap_or(record::ALIGN)
+                }
             };
         }
     }
 
     fn add(&mut self, record: &Record<'_>, segment: u64, offset: u64) {
-        let Some(Hint { key, entry }) = Hint::from_record(record) else { return };
-        let name = self.keys.get(key).cloned().unwrap_or_else(|| key.into());
-        self.keys.insert(Rc::clone(&name));
-        self.versions.push(Version {
-            key: name,
-            seq: entry.seq,
-            prev: record.prev().unwrap_or(Seq(0)),
-            main: entry.modified,
-            sub: record.sub(),
-            lease: entry.lease,
-            checksum: content_checksum(key, record.fields().value),
-            is_tombstone: entry.tombstone,
-            creates_key: !entry.tombstone && entry.version == 1,
-            ends_transaction: record.is_last(),
-            segment,
-            offset,
-            len: record.bytes().len() as u32,
-        });
+        let Some(version) = Version::of(record, segment, offset) else { return };
+        let key = self.keys.get(&version.key).cloned().unwrap_or_else(|| Rc::clone(&version.key));
+        self.keys.insert(Rc::clone(&key));
+        self.versions.push(Version { key, ..version });
+    }
+
+    /// Adds sealed and padded `records` to the history, which was read up to `checkpoint`.
+    pub(super) fn add_rebuilt(&mut self, records: Vec<Vec<u8>>, checkpoint: Option<CheckpointMeta>) {
+        for bytes in records {
+            self.add(&Record::trusted(&bytes), REBUILT_SEGMENT, self.rebuilt.len() as u64);
+            self.rebuilt.extend(bytes);
+        }
+        self.sort(checkpoint);
     }
 
     /// Orders the records, and removes the copies that reclaim has made. Records that contradict each other

@@ -59,6 +59,13 @@ impl LogRemains {
         self.entries.last().map_or(self.boundary, Entry::id)
     }
 
+    /// Returns the entries up to `last`, or `None` if that is neither one of them nor their boundary.
+    pub(super) fn entries_through(&self, last: EntryId) -> Option<&[Entry]> {
+        let entries =
+            self.entries.get(..usize::try_from(last.index.checked_sub(self.boundary.index)?).ok()?)?;
+        (entries.last().map_or(self.boundary, Entry::id) == last).then_some(entries)
+    }
+
     /// Iterates over the descriptions of the entries.
     pub(super) fn effects(&self) -> impl Iterator<Item = Effects<'_>> {
         self.entries.iter().map(Effects::of)
@@ -140,7 +147,7 @@ pub(super) struct Effects<'a> {
 }
 
 impl<'a> Effects<'a> {
-    fn of(entry: &'a Entry) -> Effects<'a> {
+    pub(super) fn of(entry: &'a Entry) -> Effects<'a> {
         let mut effects = Effects::default();
         let command = command::decode(&entry.data).ok().filter(|_| entry.kind == checkpoint_meta::NORMAL);
         let Some(Command { principal, write, .. }) = command else { return effects };
@@ -187,9 +194,13 @@ impl<'a> Effects<'a> {
         !self.puts.is_empty() || !self.deletes.is_empty() || self.revoked.is_some()
     }
 
-    fn may_have_written(&self, version: &Version) -> bool {
+    pub(super) fn may_delete(&self, key: &[u8]) -> bool {
+        self.revoked.is_some() || self.deletes.iter().any(|keys| keys.contains(key))
+    }
+
+    pub(super) fn may_have_written(&self, version: &Version) -> bool {
         if version.is_tombstone {
-            return self.revoked.is_some() || self.deletes.iter().any(|keys| keys.contains(&version.key));
+            return self.may_delete(&version.key);
         }
         let is_same = |(put, checksum): &(Put<'_>, u32)| put.ignore_value || *checksum == version.checksum;
         self.puts.iter().any(|put| *put.0.key == *version.key && is_same(put))

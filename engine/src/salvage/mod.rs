@@ -2,7 +2,8 @@
 //!
 //! The index knows the newest version of every key but has no values. The history has the values, but does
 //! not know whether it is complete. Salvage reads what is left of both, lets each fill the gaps of the other,
-//! and describes the rest in a [`LossReport`]. It never modifies the damaged files.
+//! and rebuilds lost records from the WAL. It describes the rest in a [`LossReport`], and never modifies the
+//! damaged files.
 //!
 //! An [export](crate::offline::export) salvages whatever it can. The only voter of a cluster
 //! [repairs](crate::replica::open::open_or_repair) itself in this way only if nothing is lost.
@@ -11,15 +12,20 @@
 mod history;
 mod index;
 mod log;
+mod outcomes;
+mod rebuild;
 mod report;
 mod select;
+mod timeline;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use raft::ConfState;
+use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, DiskError};
-use storage::wal::Identity;
+use storage::wal::{EntryId, Identity};
 
 use crate::auth::{self, Auth};
 use crate::checkpoint_meta::IndexedConfState;
@@ -32,7 +38,7 @@ use crate::request::{CompareTarget, KeyRange};
 use crate::types::{LeaseId, Revision};
 use history::{HistoryRemains, Version};
 use index::IndexRemains;
-pub(crate) use index::newest_checkpoint;
+pub(crate) use index::{hide_newest_checkpoint, newest_checkpoint};
 use log::{LogRemains, keys_in};
 pub use report::LossReport;
 use select::CurrentKeys;
@@ -51,6 +57,8 @@ pub(crate) const PLACEHOLDER: &[u8] = b"\0the value of this key was lost before 
 pub(crate) struct Salvage {
     /// The records of the new store.
     versions: Vec<Version>,
+    /// The bytes of those records that were rebuilt from the WAL.
+    rebuilt: Bytes,
     /// The lost keys that WAL entries depend on. They exist in the new store, with the value [`PLACEHOLDER`],
     /// so that these entries have the same results and revisions as they first had.
     pub placeholders: BTreeMap<Vec<u8>, KeyEntry>,
@@ -87,7 +95,8 @@ impl Salvage {
             Some(log) => log,
             None => LogRemains::read(disk, identity, None)?.unwrap_or_default(),
         };
-        let history = HistoryRemains::read(disk, &index, checkpoint, on_progress)?;
+        let mut history = HistoryRemains::read(disk, &index, checkpoint, on_progress)?;
+        rebuild::rebuild_records(disk, identity, &index, checkpoint, &mut history)?;
         let mut before = index.checkpoint.map_or(StoreState::INITIAL, |checkpoint| checkpoint.state);
         before.revision =
             before.revision.max(history.versions.last().map_or(Revision::INITIAL, |last| last.main));
@@ -100,14 +109,14 @@ impl Salvage {
         let is_aligned = checkpoint.is_some() || log.align(&history.versions[complete..]);
         let is_damaged = |table: &Table| checkpoint.is_none() || !index.is_complete(*table);
         let members = index.row(Table::Misc, store::MEMBERS_ROW).and_then(IndexedConfState::decode);
-        let alone = || IndexedConfState { conf_state: ConfState::new([identity.member], []), index: 0 };
         let mut salvage = Salvage {
+            rebuilt: std::mem::take(&mut history.rebuilt).into(),
             versions: select::needed_versions(history, &keys, state.compacted),
             placeholders: BTreeMap::new(),
             rows: Vec::new(),
             state,
             required_compaction,
-            members: members.unwrap_or_else(alone),
+            members: members.unwrap_or_else(|| only_member(identity)),
             log,
             suspends_auth: false,
             loss: LossReport {
@@ -128,26 +137,54 @@ impl Salvage {
         Ok(salvage)
     }
 
-    /// Works like [`Salvage::read`], but returns `None` unless the new store has everything that a client can
-    /// still read once the WAL has been applied.
+    /// Returns a store that has everything that a client can still read once the WAL has been applied, if there is
+    /// one. It tries the newest checkpoint, the previous one, and the empty store.
     pub(crate) fn without_loss(
         disk: &mut dyn Disk,
         identity: Identity,
     ) -> Result<Option<Salvage>, DiskError> {
-        if newest_checkpoint(disk)?.is_none() {
-            return Ok(None);
+        let Some((_, newest)) = newest_checkpoint(disk)? else { return Ok(None) };
+        let disk = &mut OverlayDisk::new(disk)?;
+        let is_usable = |salvage: &Salvage| {
+            salvage.is_lossless() && salvage.log.entries_through(newest.applied).is_some()
+        };
+        while newest_checkpoint(disk)?.is_some() {
+            let salvage = Salvage::read(disk, identity, &mut |_| {})?;
+            if is_usable(&salvage) {
+                return Ok(Some(salvage));
+            }
+            hide_newest_checkpoint(disk)?;
         }
-        let salvage = Salvage::read(disk, identity, &mut |_| {})?;
-        let Salvage { log, loss, state, required_compaction, .. } = &salvage;
-        let auth_rows = salvage.rows.iter().filter(|(table, ..)| *table == Table::Auth);
+        let log = LogRemains::read(disk, identity, Some(EntryId::default()))?;
+        Ok(log.map(|log| Salvage::empty_store(identity, log)).filter(is_usable))
+    }
+
+    /// Returns the store of a new cluster, which `log` must continue.
+    fn empty_store(identity: Identity, log: LogRemains) -> Salvage {
+        Salvage {
+            versions: Vec::new(),
+            rebuilt: Bytes::new(),
+            placeholders: BTreeMap::new(),
+            rows: Vec::new(),
+            state: StoreState::INITIAL,
+            required_compaction: StoreState::INITIAL.compacted,
+            members: only_member(identity),
+            log,
+            suspends_auth: false,
+            loss: LossReport::default(),
+        }
+    }
+
+    fn is_lossless(&self) -> bool {
+        let Salvage { log, loss, state, required_compaction, .. } = self;
+        let auth_rows = self.rows.iter().filter(|(table, ..)| *table == Table::Auth);
         let auth = Auth::from_rows(
             auth_rows.filter_map(|(_, key, value)| auth::record::parse_row(key, value)).collect(),
         );
         let is_history_needed =
             loss.compacted.is_some() && log.compaction(state.revision, &auth) < Some(*required_compaction);
         let other_loss = LossReport { lost_revisions: Vec::new(), compacted: None, ..loss.clone() };
-        let is_lossless = log.is_complete && !is_history_needed && other_loss == LossReport::default();
-        Ok(is_lossless.then_some(salvage))
+        log.is_complete && !is_history_needed && other_loss == LossReport::default()
     }
 
     /// Returns whether nothing at all could be read.
@@ -234,4 +271,9 @@ impl Salvage {
         let puts = self.log.effects().flat_map(|entry| entry.puts);
         puts.filter(|(put, _)| put.ignore_value).map(|(put, _)| put.key.to_vec()).collect()
     }
+}
+
+/// Returns the configuration for a store that has none. Any configuration in the WAL takes precedence.
+fn only_member(identity: Identity) -> IndexedConfState {
+    IndexedConfState { conf_state: ConfState::new([identity.member], []), index: 0 }
 }

@@ -103,7 +103,7 @@ pub(super) fn required_compaction(
 ) -> Revision {
     let after_gaps = lost_revisions(history, state).last().map(|range| range.end().next());
     let is_chain_broken =
-        |version: &&Version| !version.creates_key && history.find(version.prev, &version.key).is_none();
+        |version: &&Version| !version.creates_key() && history.find(version.prev, &version.key).is_none();
     let after_chains = history.versions.iter().rev().find(is_chain_broken).map(|version| version.main);
     // A key that is created again after reclaim has forgotten it does not point to its older records.
     let mut reachable =

@@ -5,7 +5,7 @@ use storage::disk::lenient::LenientDisk;
 use storage::disk::{self, Disk, Durability, FileName};
 use storage::pager;
 
-use super::history::Version;
+use super::history::{REBUILT_SEGMENT, Version};
 use super::{PLACEHOLDER, Salvage};
 use crate::mvcc::history;
 use crate::mvcc::history::import::HistoryImporter;
@@ -48,7 +48,7 @@ impl Salvage {
                 done: total - rest.len() as u64,
                 total,
             });
-            let (batch, bytes) = read_batch(source, rest)?;
+            let (batch, bytes) = read_batch(source, &self.rebuilt, rest)?;
             for version in batch {
                 while let Some((key, entry)) = placeholders.next_if(|(_, entry)| entry.seq < version.seq) {
                     store.add_placeholder(key, entry)?;
@@ -82,7 +82,11 @@ fn either<'a>(target: &'a mut Option<&mut dyn Disk>, source: &'a mut dyn Disk) -
 }
 
 /// Reads the first of `versions` and those that closely follow it in its file. Returns them, and their bytes.
-fn read_batch<'a>(disk: &mut dyn Disk, versions: &'a [Version]) -> Result<(&'a [Version], Bytes), Error> {
+fn read_batch<'a>(
+    disk: &mut dyn Disk,
+    rebuilt: &Bytes,
+    versions: &'a [Version],
+) -> Result<(&'a [Version], Bytes), Error> {
     let (first, end_of) = (&versions[0], |version: &Version| version.offset + u64::from(version.len));
     let is_near = |pair: &&[Version]| {
         pair[1].segment == first.segment
@@ -90,6 +94,9 @@ fn read_batch<'a>(disk: &mut dyn Disk, versions: &'a [Version]) -> Result<(&'a [
     };
     let last = versions.windows(2).take_while(is_near).count();
     let (file, len) = (FileName::History(first.segment), end_of(&versions[last]) - first.offset);
+    if first.segment == REBUILT_SEGMENT {
+        return Ok((&versions[..=last], rebuilt.slice(first.offset as usize..)));
+    }
     Ok((&versions[..=last], disk::read(&mut LenientDisk::new(disk), file, first.offset, len as usize)?))
 }
 

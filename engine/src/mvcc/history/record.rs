@@ -156,6 +156,29 @@ pub fn seal(bytes: &mut [u8], last: bool) {
     bytes[CRC..CRC + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
+/// The fields of a header that locate its record.
+#[derive(Clone, Copy, Debug)]
+pub struct HeaderFields {
+    /// The length of the whole record, in bytes.
+    pub len: usize,
+    /// The sequence number.
+    pub seq: Seq,
+    /// The main revision.
+    pub main: Revision,
+    /// The position in the transaction.
+    pub sub: u32,
+}
+
+/// Decodes `header` without any validation, for a record that may be damaged.
+pub fn header_fields(header: &[u8; HEADER_LEN]) -> HeaderFields {
+    HeaderFields {
+        len: u32_at(header, LENGTH) as usize,
+        seq: Seq(u64_at(header, SEQ)),
+        main: Revision(u64_at(header, MAIN) as i64),
+        sub: u32_at(header, SUB),
+    }
+}
+
 /// A borrowed record whose bytes are known to be valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use storage::disk::BLOCK_SIZE;
 
 use super::*;
+use crate::auth::permission::{Access, Permission};
 use crate::auth::{AuthRequest, Principal, ROOT};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::RowKey;
@@ -499,5 +500,190 @@ fn unreadable_wal_block_is_exported_like_a_corrupt_one() {
         assert!(
             exported.accepted_loss.is_some() && Snapshot::parse(&snapshot).current.contains_key(&b"d"[..])
         );
+    }
+}
+
+impl Member {
+    /// Proposes `write` on behalf of `user`, and waits for its result, whatever that is.
+    fn write_as(&mut self, user: &str, write: &Write<'_>) {
+        let principal = Principal::User(user, self.replica.auth().revision);
+        self.replica.writes_mut().propose_as(self.now, CallId(1), principal, write, 1).unwrap();
+        self.run_until(|replica| {
+            std::iter::from_fn(|| replica.poll_event())
+                .any(|event| matches!(event, Event::Applied { call: CallId(1), .. }))
+        });
+    }
+
+    /// Writes every kind of request, each surrounded by requests of the same size that have no effect.
+    fn write_among_lookalikes(&mut self, round: u8) {
+        let names = ["a", "b", "c", "d"].map(|name| format!("k{}{name}", round % 2).into_bytes());
+        let [a, b, c, d] = names.each_ref().map(Vec::as_slice);
+        let values = [0, 1, 2, 3, 4].map(|n| [round * 8 + n; 500]);
+        let put = |key, n: usize| Put { key, value: &values[n], ..Put::default() };
+        let wrong = |key| Put { key, value: &[255; 500], ..Put::default() };
+        let lease = LeaseId(100 + i64::from(round));
+        let delete = DeleteRange { keys: KeyRange::new(a, c), prev_kv: false };
+        for write in [
+            Write::Put(put(a, 0)),
+            Write::Put(Put { lease: LeaseId(9), ..wrong(a) }),
+            Write::Txn(txn(a, CompareTarget::Value(&values[0]), vec![TxnOp::Put(put(a, 1))], wrong(a))),
+            Write::Txn(Txn { failure: Vec::new(), ..create(wrong(a)) }),
+            Write::Txn(txn(
+                a,
+                CompareTarget::Value(&values[1]),
+                vec![
+                    TxnOp::Put(Put { lease: LeaseId(7), ..put(b, 2) }),
+                    TxnOp::Txn(txn(a, CompareTarget::Version(0), vec![TxnOp::Put(wrong(c))], put(c, 3))),
+                ],
+                wrong(b),
+            )),
+            Write::Put(Put { key: c, ignore_value: true, ..Put::default() }),
+            Write::Put(Put { ignore_lease: true, ..put(b, 4) }),
+            Write::Put(Put { ignore_lease: true, ..wrong(d) }),
+            Write::LeaseGrant(LeaseGrant { id: lease, ttl: 600 }),
+            Write::Put(Put { lease, ..put(d, 0) }),
+            Write::LeaseRevoke(lease),
+            Write::DeleteRange(if round == 1 {
+                delete
+            } else {
+                DeleteRange { keys: KeyRange::new(d, b""), ..delete }
+            }),
+        ] {
+            self.write_as("bob", &write);
+            self.write_denied("ann", &Write::Put(wrong(a)));
+        }
+    }
+
+    /// Stops the member and erases its previous checkpoint, so that nothing but the WAL overlaps the history.
+    fn stop_with_one_checkpoint(self) -> MemDisk {
+        let mut disk = self.stop();
+        let (newest, _) = crate::salvage::newest_checkpoint(&mut disk).unwrap().unwrap();
+        zero_block(&mut disk, FileName::Index, 1 - newest.0 as usize);
+        disk
+    }
+}
+
+fn txn<'a>(key: &'a [u8], target: CompareTarget<'a>, success: Vec<TxnOp<'a>>, failure: Put<'a>) -> Txn<'a> {
+    let compare = Compare { keys: KeyRange::new(key, b""), result: CompareResult::Equal, target };
+    Txn { compare: vec![compare], success, failure: vec![TxnOp::Put(failure)] }
+}
+
+/// Returns a transaction that makes `put` if its key does not exist.
+fn create(put: Put<'_>) -> Txn<'_> {
+    Txn { failure: Vec::new(), ..txn(put.key, CompareTarget::Version(0), vec![TxnOp::Put(put)], put) }
+}
+
+/// Returns a restored member with authentication, on which `bob` may use the keys from `k` on and `ann` none.
+fn member_with_users() -> Member {
+    let mut member = restored_member();
+    let permission = Permission { access: Access::ReadWrite, key: b"k".to_vec(), range_end: vec![0] };
+    for request in [
+        AuthRequest::UserAdd(ROOT, b"hash", false),
+        AuthRequest::UserAdd(b"ann", b"hash", false),
+        AuthRequest::UserAdd(b"bob", b"hash", false),
+        AuthRequest::RoleAdd(ROOT),
+        AuthRequest::RoleAdd(b"writer"),
+        AuthRequest::RoleGrant(b"writer", Some(permission)),
+        AuthRequest::UserGrantRole(ROOT, ROOT),
+        AuthRequest::UserGrantRole(b"bob", b"writer"),
+        AuthRequest::Enable,
+    ] {
+        member.write(&Write::Auth(request));
+    }
+    member
+}
+
+#[test]
+fn wal_before_the_checkpoint_replaces_the_records_that_it_has_written() {
+    for is_compacted in [false, true] {
+        // The first key is in a segment of its own, which stays intact.
+        let mut member = member_with_users();
+        (0..40).for_each(|n| member.put(&key(n), 250));
+        let first_revision = member.revision();
+        for round in 0..6 {
+            member.write_among_lookalikes(round);
+            if is_compacted && round == 2 {
+                let revision = member.revision();
+                member.compact();
+                member.run_until(|replica| replica.store().is_reclaimed(revision));
+            }
+        }
+        member.put(b"last", 251);
+        let (hash, mut disk) = (member.hash(), member.stop_with_one_checkpoint());
+        let (_, intact) = salvage(&mut disk);
+        let (mut rebuilt, mut copies) = (0, 0);
+        for file in store_files(&mut disk).into_iter().filter(|file| *file != FileName::Index) {
+            for (damage, mut copy) in all_damaged_copies(&disk, file) {
+                let (loss, found) = salvage(&mut copy);
+                check_loss(&intact, &found, &loss, &damage);
+                let is_recent = |revision: &Revision| *revision > first_revision;
+                assert!(!loss.lost_keys.values().any(is_recent), "{damage}: {loss:?}");
+                let mut member = repair(copy, true);
+                assert!(member.is_some() || loss != LossReport::default(), "{damage}");
+                assert!(member.as_mut().is_none_or(|member| member.hash() == hash), "{damage}");
+                (rebuilt, copies) = (rebuilt + usize::from(member.is_some()), copies + 1);
+            }
+        }
+        assert!(2 * rebuilt > copies, "only {rebuilt} of {copies} damaged copies were repaired");
+    }
+}
+
+/// Returns copies of `disk` in which the record with value `n` has a flipped bit, or is erased with its block.
+fn copies_without_value(disk: &mut MemDisk, n: u8) -> [MemDisk; 2] {
+    let (mut flipped, mut erased) = (disk.clone(), disk.clone());
+    let (file, at) = find_value(disk, n, |file| matches!(file, FileName::History(_)));
+    flip_history(&mut flipped, n);
+    zero_block(&mut erased, file, at as usize / BLOCK_SIZE);
+    [flipped, erased]
+}
+
+#[test]
+fn requests_without_effect_do_not_replace_a_value_that_is_older_than_the_wal() {
+    let mut member = member_with_users();
+    let put = |key, value| Put { key, value, ..Put::default() };
+    member.write(&Write::Txn(create(put(b"k1", &[1; 500]))));
+    member.write(&Write::Txn(create(put(b"k2", &[2; 500]))));
+    let mut member = member.checkpoint_twice(5).checkpoint_twice(7);
+    // These requests would explain the end of the history, if they had been the first of their kind.
+    member.write(&Write::Txn(create(put(b"k1", &[1; 500]))));
+    member.write(&Write::Txn(create(put(b"k2", &[9; 500]))));
+    member.write_denied("ann", &Write::Put(put(b"k2", &[9; 500])));
+    let mut disk = member.stop_with_one_checkpoint();
+    let (_, intact) = salvage(&mut disk);
+    for mut copy in copies_without_value(&mut disk, 2) {
+        let (loss, found) = salvage(&mut copy);
+        check_loss(&intact, &found, &loss, "k2 is damaged");
+        assert!(loss.lost_keys.contains_key(&b"k2"[..]), "{loss:?}");
+        assert!(repair(copy, false).is_none());
+    }
+}
+
+#[test]
+fn checksum_identifies_a_value_whose_position_is_not_proved() {
+    let mut member = restored_member().checkpoint_twice(5);
+    for n in [1, 2] {
+        member.write(&Write::Txn(create(Put { key: b"k", value: &[n; 500], ..Put::default() })));
+    }
+    let (hash, mut disk) = (member.hash(), member.stop_with_one_checkpoint());
+    let (_, intact) = salvage(&mut disk);
+    flip_history(&mut disk, 1);
+    assert_eq!(salvage(&mut disk), (LossReport::default(), intact));
+    assert_eq!(repair(disk, true).unwrap().hash(), hash);
+}
+
+#[test]
+fn only_voter_is_repaired_from_its_previous_checkpoint_or_its_whole_wal() {
+    for is_restored in [false, true] {
+        let mut member = if is_restored { restored_member() } else { Member::start(MemDisk::new(), 1) };
+        member.write(&Write::LeaseGrant(LeaseGrant { id: LeaseId(8), ttl: 600 }));
+        member.put(b"a", 1);
+        let hash = member.hash();
+        let mut disk = if is_restored { member.stop() } else { member.stop_with_one_checkpoint() };
+        let (_, newest) = crate::salvage::newest_checkpoint(&mut disk).unwrap().unwrap();
+        let root_offset = storage::pager::layout::offset_of(newest.root.page);
+        zero_block(&mut disk, FileName::Index, root_offset as usize / BLOCK_SIZE);
+        let mut member = repair(disk, true).unwrap_or_else(|| panic!("restored: {is_restored}"));
+        assert_eq!(member.hash(), hash);
+        member.write(&Write::LeaseRevoke(LeaseId(8)));
     }
 }
