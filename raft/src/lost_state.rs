@@ -9,6 +9,9 @@
 //! entries that every intact voter lacks, it must refuse them its vote, and no leader might ever be elected.
 //! After it has refused a candidate and [`HANDOVER_TIMEOUTS`] election timeouts have passed without a leader,
 //! it therefore campaigns, replicates its log, and transfers leadership to that candidate at once.
+//!
+//! The member can also regain a state without any leader. Applied entries are committed, so the state of any
+//! other member serves as a snapshot if this member's log contains its last entry.
 
 use crate::confchange::ConfChange;
 use crate::raft::Raft;
@@ -73,6 +76,27 @@ impl Raft {
         self.outbox.open_write();
         self.outbox.conf_state(meta.conf_state.clone());
         self.switch_conf(meta.conf_state.clone());
+    }
+
+    /// Returns whether [`accept_peer_snapshot`](Self::accept_peer_snapshot) would accept `meta`. A member
+    /// that has also lost entries does not trust its log, and waits for a leader.
+    pub fn can_use_peer_snapshot(&self, meta: &SnapshotMeta) -> bool {
+        self.has_lost_state() && !self.is_recovering() && self.log.matches(meta.index, meta.term)
+    }
+
+    /// Accepts the applied state of a member that need not be the leader, if this member's state is lost and
+    /// its log contains the snapshot's last entry. The result is reported by
+    /// [`has_accepted_snapshot_within_log`](Self::has_accepted_snapshot_within_log).
+    ///
+    /// The term, the vote, the log and the configuration do not change. The member becomes one that has
+    /// restarted from an old checkpoint.
+    pub fn accept_peer_snapshot(&mut self, meta: &SnapshotMeta) {
+        let is_usable = self.can_use_peer_snapshot(meta);
+        let Some(lost) = self.lost_state.as_mut().filter(|_| is_usable) else { return };
+        lost.has_kept_log = true;
+        // The caller installs the snapshot when this write is durable, and with it all earlier entries.
+        self.outbox.open_write();
+        self.outbox.conf_state(self.conf.clone());
     }
 
     /// Records that `candidate` is refused because its log is behind.

@@ -116,6 +116,16 @@ pub enum Notice {
         /// Whether the free disk space set that limit, and not the configuration.
         is_disk_short: bool,
     },
+    /// This member is quarantined and has no leader, and its WAL does not reach back to the state of an intact
+    /// member. At most one notice is produced in 30 seconds.
+    IntactMemberTooFarBehind {
+        /// The ID of the intact member.
+        member: MemberId,
+        /// The index of the last entry that the intact member has applied.
+        applied: u64,
+        /// The index of the first entry in this member's log.
+        first_index: u64,
+    },
     /// A member, which may be this one, is stuck. The notice is repeated every minute.
     MemberStuck {
         /// The ID of the member.

@@ -10,6 +10,7 @@ use storage::pager::{self, PagerError};
 
 use super::message::{HealthBody, MembershipBody, Message, SnapshotBody};
 use super::shared::SharedState;
+use super::snapshot::repair::WITHOUT_LEADER;
 use super::{
     AppliedCommand, Caller, CheckpointJob, EndedTransfer, Event, Fatal, InternalCall, Mode, Notice, Replica,
     Work,
@@ -223,6 +224,7 @@ impl Replica {
         (self.peers.poll_notice())
             .or_else(|| self.health.poll_notice())
             .or_else(|| self.wal_reader.poll_notice())
+            .or_else(|| self.repair.poll_notice())
             .or_else(|| self.retention.poll_notice())
             .or_else(|| self.shared.markers.poll_notice())
     }
@@ -340,10 +342,26 @@ impl Replica {
                     if shared.is_caught_up_leader() {
                         self.snapshot_sender.on_request(from);
                     }
+                } else if self.may_repair_without_leader(now) {
+                    self.snapshot_sender.on_request_without_leader(from);
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns whether this member sends its state to a quarantined member although it is not the leader.
+    ///
+    /// An index and a term identify a state only if a leader has appended that entry. The first entries of an
+    /// emptied or restored member are not of that kind.
+    fn may_repair_without_leader(&self, now: Instant) -> bool {
+        let raft = &self.shared.raft;
+        self.repair.is_leaderless(now, 1)
+            && self.mode() == Mode::Serving
+            && !raft.is_recovering()
+            && !self.integrity.is_verifying_repair()
+            && !self.integrity.is_verifying_import()
+            && raft.is_from_leader(raft.applied_index())
     }
 
     fn step_raft(&mut self, message: raft::Message) -> Result<(), StepError> {
@@ -375,9 +393,15 @@ impl Replica {
         }
         let SharedState { snapshot_receiver: receiver, raft, store, outbox, .. } = &mut self.shared;
         let sender = &mut self.snapshot_sender;
+        if receiver.is_receiving(from, transfer_id) {
+            self.repair.on_sender_heard(now);
+        }
         match body {
             SnapshotBody::Chunk { meta, size_bytes, bytes } => {
                 raft.check_term_increase(meta.term)?;
+                if let (WITHOUT_LEADER, raft::Payload::Snapshot { meta }) = (meta.term, &meta.payload) {
+                    self.repair.on_offer(now, from, meta.index, raft);
+                }
                 if receiver.accepts(from, &meta) {
                     let transfer = (transfer_id, meta, size_bytes);
                     receiver.on_chunk(now, transfer, &bytes, raft, store.history(), outbox);

@@ -11,6 +11,7 @@ use storage::seeded;
 use super::apply::EntryProgress;
 use super::markers::MarkedState;
 use super::shared::SharedState;
+use super::snapshot::repair::WITHOUT_LEADER;
 use super::{Caller, Event, Fatal, InstallProgress, InternalCall, Mode, Replica, tokens};
 use crate::apply::ApplyResult;
 use crate::command::RequestId;
@@ -107,6 +108,7 @@ impl Replica {
             shared.raft.tick();
         }
         peers.tick(now, &shared.raft);
+        self.repair.tick(now, &shared.raft);
         if shared.raft.leader().is_some() {
             shared.log.wal_mut().release_cut_segments();
         }
@@ -358,7 +360,10 @@ impl Replica {
         };
         // If Raft accepts the snapshot, it logs the snapshot's configuration together with this index.
         self.membership.set_conf_index(snapshot.conf_index);
-        let _ = raft.step(snapshot.message);
+        match (snapshot.message.term, &snapshot.message.payload) {
+            (WITHOUT_LEADER, raft::Payload::Snapshot { meta }) => raft.accept_peer_snapshot(meta),
+            _ => _ = raft.step(snapshot.message),
+        }
         self.drain_raft();
         let SharedState { snapshot_receiver, raft, log, outbox, .. } = &mut self.shared;
         if raft.has_accepted_snapshot_within_log() {

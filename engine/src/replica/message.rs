@@ -77,7 +77,7 @@ pub enum Message {
         /// The leader's chunk or probe, or the recipient's response.
         body: SnapshotBody,
     },
-    /// Asks the leader for a snapshot, because the sender's index or history is damaged.
+    /// Asks for a snapshot, because the sender's index or history is damaged. It goes to the leader if there is one.
     SnapshotRequest {
         /// The member ID of the sender.
         from: MemberId,

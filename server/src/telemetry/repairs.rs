@@ -47,7 +47,7 @@ impl RepairKind {
         match self {
             RepairKind::Store => {
                 "the index or the history is damaged. This member rejects client requests until a snapshot \
-                 from the leader has replaced both"
+                 from another member has replaced both"
             }
             RepairKind::Wal => {
                 "the WAL has lost entries or votes that this member acknowledged. It does not vote or count \
@@ -60,7 +60,7 @@ impl RepairKind {
     fn advice(self) -> &'static str {
         match self {
             RepairKind::Store => {
-                "The repair needs a leader with intact data, and disk space for a second copy of the \
+                "The repair needs a member with intact data, and disk space for a second copy of the \
                  database. Run `etcdctl endpoint status` for each member, and start those that are down. If \
                  every member is damaged, stop them, run `kontiki utl verify` on each data directory, and \
                  follow the disaster recovery guide"

@@ -78,6 +78,18 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
              free space and inodes",
             &[("error", reason)],
         ),
+        Notice::IntactMemberTooFarBehind { member, applied, first_index } => log.warn(
+            "cannot repair this member from an intact one, because this member's WAL no longer holds the entries \
+             that the intact one lacks. Start all members that are down. If there is still no leader, stop all \
+             members, run `kontiki utl snapshot export --accept-data-loss` on each damaged one, and restore the \
+             most complete snapshot. Starting the intact member with --force-new-cluster instead loses every \
+             write that it lacks",
+            &[
+                ("intact-member-id", &hex(member)),
+                ("intact-applied-index", applied),
+                ("local-first-index", first_index),
+            ],
+        ),
         Notice::WalBudgetExceeded { bytes_max, is_disk_short } => {
             let message = if *is_disk_short {
                 "the disk has no space for the WAL that a lagging follower needs, so the follower will need a new \

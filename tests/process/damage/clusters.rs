@@ -89,6 +89,26 @@ fn restored_cluster_survives_two_empty_indexes_or_a_wiped_member() -> Result<()>
     run_cell(&template, SETTINGS[1], Part::MemberDir, Damage::Missing, Repairs)
 }
 
+/// The graceful stop gives the damaged members checkpoints that include the entries which the third one lacks.
+#[test]
+fn two_damaged_members_are_repaired_from_an_intact_member_that_is_behind() -> Result<()> {
+    let (mut members, mut data) = (Members::new(&subject::kontiki()?, 3)?, Data::default());
+    members.start_all(&[])?;
+    data.write_initial(members.client(0))?;
+    data.hash(members.client(2))?;
+    members.stop(2)?;
+    data.write_versions(members.client(0), Phase::Checkpointed, 10)?;
+    let hash = data.hash(members.client(0))?;
+    data.hash(members.client(1))?;
+    for member in 0..2 {
+        members.stop(member)?;
+        std::fs::remove_dir_all(members.member_dir(member).join("history"))?;
+    }
+    (0..3).try_for_each(|member| members.launch(member, &[]))?;
+    (0..3).for_each(|member| assert_serves(&members, member, &data, hash));
+    data.write_versions(members.client(0), Phase::AfterDamage, 1)
+}
+
 #[test]
 fn damage_reference_shows_the_outcomes_of_clusters() {
     let mut table = "| File | Damage | Two members | One member, restored | Two members, restored |\n\

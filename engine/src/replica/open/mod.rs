@@ -301,7 +301,7 @@ pub(super) fn open_with_policy(
     // deleted or created before this point.
     store.history().remove_unreferenced_segments(disk).map_err(Error::History)?;
     remove_short_reserve(disk, config.reserve_bytes)?;
-    let state = RestoredState { recovered, raft, conf_index, store, loader, leases };
+    let state = RestoredState { recovered, applied, raft, conf_index, store, loader, leases };
     Ok(OpenedReplica { warnings, discarded, ..start(config, disk, state, nonce, now)? })
 }
 
@@ -347,6 +347,8 @@ fn check_wal_replaces_store(config: &Config, disk: &mut dyn Disk) -> Result<(), 
 /// The parts of a replica that have been restored from the data directory.
 struct RestoredState {
     recovered: Recovered,
+    /// The last entry that counts as applied. Only the log of a quarantined member begins before it.
+    applied: EntryId,
     raft: Raft,
     /// The index of the newest change that Raft's configuration includes.
     conf_index: u64,
@@ -363,8 +365,7 @@ fn start(
     nonce: u64,
     now: Instant,
 ) -> Result<OpenedReplica, Error> {
-    let RestoredState { recovered, mut raft, conf_index, store, loader, leases } = state;
-    let applied = recovered.boundary;
+    let RestoredState { recovered, applied, mut raft, conf_index, store, loader, leases } = state;
     if raft.is_recovering() {
         wal::save_manifest(disk, &recovered).map_err(|error| Error::Wal(error.into()))?;
     }
@@ -392,7 +393,7 @@ fn start(
         space: Space::new(&config, has_reserve, applied.index > 0),
         integrity: Integrity::new(&config, nonce, now),
         health: Health::new(&config),
-        retention: Retention::new(&config, applied, now),
+        retention: Retention::new(&config, recovered.boundary, now),
         wal_reader: WalReader::default(),
         snapshot_sender: SnapshotSender::new(&config, nonce),
         repair: Repair::new(&config),

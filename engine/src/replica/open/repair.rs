@@ -1,8 +1,9 @@
 //! Opens a member whose index or history is damaged, so that it can be repaired.
 //!
 //! The damaged files are [quarantined](crate::quarantine). If there are other voters, the replica is built
-//! from the WAL alone, with an empty store that is never written to the disk. The only voter can only
-//! [salvage](crate::salvage) its own files, and does so only if that loses nothing.
+//! from the WAL alone, with an empty store that is never written to the disk. The only voter
+//! [salvages](crate::salvage) its own files, and does so only if that loses nothing. Otherwise it turns to its
+//! learners, if it has any.
 
 use std::fs::File;
 use std::time::Instant;
@@ -12,7 +13,7 @@ use storage::disk::mem::MemDisk;
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, DiskError, FileName};
 use storage::pager;
-use storage::wal::recover::Voters;
+use storage::wal::recover::{RecoveryStatus, Voters};
 use storage::wal::{self, Recovered};
 
 use super::{Error, OpenedReplica, RestoredState, newest_conf, open, open_raft, start};
@@ -78,6 +79,9 @@ pub fn open_or_repair(
                 } else if rebuild(&config, disk, &marker)? {
                     was_repaired = true;
                     warning = Some(format!("rebuilt the store without losing any data: {}", marker.reason));
+                } else if let Some(recovered) = recover_for_learners(&config, disk) {
+                    check_repair_count(&config, disk, &marker)?;
+                    return open_quarantined(config, disk, marker, recovered, discarded, nonce, now);
                 } else {
                     quarantine::cancel(disk).map_err(Error::Quarantine)?;
                     return Err(found.unwrap_or(Error::Corrupt(marker.reason)));
@@ -192,6 +196,31 @@ fn recover_for_repair(config: &Config, disk: &mut dyn Disk) -> Result<Option<Rec
     Ok(has_other_voters.then_some(recovered))
 }
 
+/// Recovers the WAL of the only voter without relying on the index. Returns `None` unless the WAL is intact and
+/// there is a learner, whose state it may continue.
+fn recover_for_learners(config: &Config, disk: &mut dyn Disk) -> Option<Recovered> {
+    let recovered = recover_without_index(config, disk).ok().filter(is_intact)?;
+    let newest = newest_conf(&recovered, None).ok()??;
+    (!newest.conf_state.learners.is_empty()).then_some(recovered)
+}
+
+fn is_intact(recovered: &Recovered) -> bool {
+    recovered.status == RecoveryStatus::Intact && recovered.loss.wal.is_none()
+}
+
+/// Extends the log of `recovered` back to the oldest entry that the WAL retains, because the intact members may
+/// lack entries that the damaged checkpoint includes. Returns `None` if those blocks add nothing or are damaged.
+fn with_older_entries(config: &Config, disk: &mut dyn Disk, recovered: &Recovered) -> Option<Recovered> {
+    let identity = wal::Identity { cluster: config.cluster, member: config.member };
+    let oldest = wal::oldest_boundary(disk, identity).ok().filter(|oldest| *oldest < recovered.boundary)?;
+    let longer = wal::recover(disk, identity, oldest, Voters::Multiple).ok().filter(is_intact)?;
+    let is_same_log = longer.last() == recovered.last()
+        && longer.entries.iter().any(|entry| entry.id() == recovered.boundary);
+    let mut longer = is_same_log.then_some(longer)?;
+    (longer.hard_state, longer.warnings) = (recovered.hard_state, recovered.warnings.clone());
+    Some(longer)
+}
+
 /// Returns whether there are other voters, as [`open_or_repair`] decides it when the index is damaged.
 /// Returns `None` if the WAL is unreadable or has never been written.
 pub(crate) fn find_voters_without_index(config: &Config, disk: &mut dyn Disk) -> Option<Voters> {
@@ -223,8 +252,11 @@ fn open_quarantined(
     now: Instant,
 ) -> Result<OpenedReplica, Error> {
     config.raft.nonce = nonce;
+    let applied = recovered.boundary;
+    let longer = is_intact(&recovered).then(|| with_older_entries(&config, disk, &recovered)).flatten();
+    let recovered = longer.unwrap_or(recovered);
     let newest = newest_conf(&recovered, None)?;
-    let (mut raft, conf_index) = open_raft(&config, disk, &recovered, recovered.boundary, newest)?;
+    let (mut raft, conf_index) = open_raft(&config, disk, &recovered, applied, newest)?;
     raft.lose_state(LogIndex(conf_index));
     let mut memory = MemDisk::new();
     let writer = pager::open(&mut memory, None, config.index_limits).map_err(Error::Index)?.writer;
@@ -237,7 +269,7 @@ fn open_quarantined(
     let mut warnings = recovered.warnings.clone();
     warnings.extend(discarded.iter().map(|error| format!("{error}; discarded the received snapshot")));
     let (loader, leases) = (pager::Loader::new(), Vec::new());
-    let state = RestoredState { recovered, raft, conf_index, store, loader, leases };
+    let state = RestoredState { recovered, applied, raft, conf_index, store, loader, leases };
     let opened = start(config, disk, state, nonce, now)?;
     Ok(OpenedReplica { warnings, discarded, damage: Some(marker.reason), replayed: 0, ..opened })
 }

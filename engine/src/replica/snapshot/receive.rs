@@ -24,6 +24,7 @@ use storage::disk::{FileName, Op, Outcome, Owner, Token};
 use storage::pager::PagerError;
 use storage::seeded;
 
+use super::repair::WITHOUT_LEADER;
 use super::transfers::{Direction, EndedTransfer, EndedTransfers, TransferMeter, TransferProgress};
 use super::window::TransferTimes;
 use crate::mvcc::history::History;
@@ -156,6 +157,11 @@ impl SnapshotReceiver {
         raft_message.from == from && raft_message.to == self.local_id && !self.is_installing()
     }
 
+    /// Returns whether the current transfer is the one with `transfer_id` from the member `from`.
+    pub(crate) fn is_receiving(&self, from: MemberId, transfer_id: u64) -> bool {
+        self.spool.as_ref().is_some_and(|spool| spool.transfer_id == transfer_id && spool.meta.from == from)
+    }
+
     /// Records the free space on the disk, in bytes. `None` means that it is unknown or unlimited.
     pub(crate) fn set_free_bytes(&mut self, free_bytes: Option<u64>) {
         self.free_bytes = free_bytes;
@@ -206,6 +212,10 @@ impl SnapshotReceiver {
             Some(spool) if spool.transfer_id == transfer_id && spool.meta.from == from => spool,
             _ if chunk.start() != Seq(0) => {
                 return outbox.send_snapshot(from, transfer_id, SnapshotBody::UnknownTransfer);
+            }
+            // The leader's snapshot is newer, and the two transfers would keep replacing each other.
+            _ if raft_message.term == WITHOUT_LEADER && raft.has_active_leader() => {
+                return outbox.send_snapshot(from, transfer_id, SnapshotBody::Obsolete);
             }
             _ => {
                 self.abandon();
@@ -282,6 +292,10 @@ impl SnapshotReceiver {
                 spool.commit();
             }
             return None;
+        }
+        if spool.meta.term == WITHOUT_LEADER {
+            // Raft keeps its configuration, so the snapshot may be older than that.
+            return Some(CompleteSnapshot { message: spool.meta.clone(), conf_index });
         }
         let header = spool.header.as_ref().expect("a complete spool has a header");
         // Imported members record their configuration at different indexes, so the snapshot's own index of
@@ -383,6 +397,13 @@ fn check_relevance(
     outbox: &mut Outbox,
 ) -> Option<Term> {
     let raft::Payload::Snapshot { meta } = &raft_message.payload else { return None };
+    if raft_message.term == WITHOUT_LEADER {
+        if !raft.can_use_peer_snapshot(meta) {
+            outbox.send_snapshot(raft_message.from, transfer_id, SnapshotBody::Obsolete);
+            return None;
+        }
+        return Some(meta.term);
+    }
     if raft_message.term < raft.term() {
         // The sender is no longer the leader. Raft responds to that itself.
         let _ = raft.step(raft_message.clone());

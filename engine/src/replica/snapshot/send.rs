@@ -14,6 +14,7 @@ use storage::sched::{BYTES_PER_UNIT, Scheduler, Task};
 use storage::seeded;
 use storage::wal::EntryId;
 
+use super::repair::WITHOUT_LEADER;
 use super::transfers::{Direction, EndedTransfer, EndedTransfers, TransferMeter, TransferProgress};
 use super::window::{SendWindow, TransferTimes};
 use crate::checkpoint_meta::IndexedConfState;
@@ -48,11 +49,14 @@ const TRANSFERS_MAX: usize = 2;
 /// The snapshot transfers from this member to its followers.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotSender {
+    local_id: MemberId,
     times: TransferTimes,
     /// The followers that need a snapshot and whose transfer has not begun.
     requested: Vec<MemberId>,
     /// The members of `requested` that asked for the snapshot themselves, to replace a damaged store.
     damaged: BTreeSet<MemberId>,
+    /// The members of `damaged` whose request this member has accepted because there is no leader.
+    without_leader: BTreeSet<MemberId>,
     transfers: BTreeMap<MemberId, OutgoingTransfer>,
     /// The members that had no space for their last snapshot, and when they may be offered the next one.
     postponed: BTreeMap<MemberId, Instant>,
@@ -96,6 +100,7 @@ impl SnapshotSender {
     /// other process run.
     pub(crate) fn new(config: &Config, nonce: u64) -> SnapshotSender {
         SnapshotSender {
+            local_id: config.member,
             times: TransferTimes::new(config),
             last_transfer_id: nonce,
             ..SnapshotSender::default()
@@ -173,6 +178,15 @@ impl SnapshotSender {
         }
     }
 
+    /// Works like [`SnapshotSender::on_request`] on a member that has no leader. The transfer does not depend on
+    /// this member's role or term.
+    pub(crate) fn on_request_without_leader(&mut self, from: MemberId) {
+        self.on_request(from);
+        if self.damaged.contains(&from) {
+            self.without_leader.insert(from);
+        }
+    }
+
     /// Begins the requested transfers, as far as the limit allows.
     ///
     /// The store must be fully published up to the entry `published`, and that must include the configuration
@@ -224,7 +238,7 @@ impl SnapshotSender {
             term: Term(header.applied.term),
             conf_state: header.members.conf_state.clone(),
         };
-        let is_damaged = self.damaged.remove(&to);
+        let (is_damaged, is_without_leader) = (self.damaged.remove(&to), self.without_leader.remove(&to));
         let raft_message = if raft.begin_snapshot(to, meta.clone()) {
             // Raft has just queued its snapshot message, which must travel with the chunks, not on its own.
             loop {
@@ -236,6 +250,9 @@ impl SnapshotSender {
             }
         } else if let Some(from) = raft.leader().filter(|_| is_damaged && raft.is_leader()) {
             raft::Message { from, to, term: raft.term(), payload: raft::Payload::Snapshot { meta } }
+        } else if is_without_leader {
+            let payload = raft::Payload::Snapshot { meta };
+            raft::Message { from: self.local_id, to, term: WITHOUT_LEADER, payload }
         } else {
             return self.abort(to, raft);
         };
@@ -259,7 +276,7 @@ impl SnapshotSender {
     }
 
     /// Sends one chunk per transfer if the scheduler has a grant for them. Aborts the transfers that
-    /// have timed out, and all of them if this member is no longer the leader.
+    /// have timed out, and those that this member began as the leader if it no longer is.
     pub(crate) fn send_chunks(
         &mut self,
         now: Instant,
@@ -272,7 +289,8 @@ impl SnapshotSender {
         let (mut failed, mut misses) = (Vec::new(), Vec::new());
         let granted_bytes = scheduler.grant(Task::RaftSnapshot).0 as usize * BYTES_PER_UNIT;
         for (&to, transfer) in &mut self.transfers {
-            if !raft.is_leader() || transfer.window.has_timed_out(now) {
+            let is_deposed = !raft.is_leader() && transfer.raft_message.term != WITHOUT_LEADER;
+            if is_deposed || transfer.window.has_timed_out(now) {
                 failed.push(to);
                 continue;
             }
@@ -343,9 +361,12 @@ impl SnapshotSender {
     }
 
     /// Handles a follower's report that it already has everything in the snapshot, which completes the
-    /// transfer.
+    /// transfer. If the snapshot is not a leader's, the report means that the recipient cannot use it.
     pub(crate) fn on_obsolete(&mut self, now: Instant, from: MemberId, transfer_id: u64, raft: &mut Raft) {
         if let Some(transfer) = self.transfer_mut(from, transfer_id) {
+            if transfer.raft_message.term == WITHOUT_LEADER {
+                return self.abort(from, raft);
+            }
             let end = Seq(transfer.header.last_seq.0 + 1);
             self.on_ack(now, from, transfer_id, end, raft);
         }

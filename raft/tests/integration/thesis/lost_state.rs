@@ -151,3 +151,26 @@ fn snapshot_of_committed_entries_is_useful_only_without_a_state() {
     assert_eq!(useful(Raft::new(config_without_pre_vote(), restored.clone()).unwrap()), [6]);
     assert_eq!(useful(without_state(restored, 0)), [3, 4, 5, 6], "the log must continue the snapshot");
 }
+
+#[test]
+fn snapshot_of_a_peer_is_accepted_only_within_an_intact_log_and_changes_nothing_else() {
+    let conf_state = ConfState::new([1, 2].map(MemberId), []);
+    let meta = |index, term| raft::SnapshotMeta {
+        index: LogIndex(index),
+        term: Term(term),
+        conf_state: conf_state.clone(),
+    };
+    let accepts = |mut raft: Raft, meta| {
+        let before = raft.status();
+        raft.accept_peer_snapshot(&meta);
+        assert_eq!(raft.status(), before);
+        raft.has_accepted_snapshot_within_log()
+    };
+    let log = || stored(&[1, 2, 2]);
+    assert!(accepts(without_state(log(), 0), meta(2, 2)));
+    assert!(!accepts(without_state(log(), 0), meta(2, 1)), "the entry is another one");
+    assert!(!accepts(without_state(log(), 0), meta(4, 2)), "the log lacks the entry");
+    assert!(!accepts(Raft::new(config_without_pre_vote(), log()).unwrap(), meta(2, 2)));
+    let recovering = Some(RecoveryTarget { term: Term(2), index: LogIndex(9) });
+    assert!(!accepts(without_state(Restored { recovering, ..log() }, 0), meta(2, 2)));
+}

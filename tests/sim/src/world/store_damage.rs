@@ -6,8 +6,8 @@
 //! was flipped fails the run.
 
 use engine::quarantine;
-use engine::replica::Fatal;
 use engine::replica::open::OpenedReplica;
+use engine::replica::{Fatal, Notice};
 
 use super::{RunError, World};
 use crate::coverage::CoveragePoint;
@@ -52,6 +52,11 @@ impl World {
     /// Returns whether a process is running on `node` with its data in quarantine.
     pub fn is_quarantined(&self, node: usize) -> bool {
         self.nodes[node].process.as_ref().is_some_and(|process| process.replica.mode().is_quarantined())
+    }
+
+    /// Takes the notices that the process on `node` has for the operator.
+    pub fn take_notices(&mut self, node: usize) -> Vec<Notice> {
+        std::iter::from_fn(|| self.nodes[node].process.as_mut()?.replica.poll_notice()).collect()
     }
 
     /// Returns whether flipped bits on the selected node explain `error`.

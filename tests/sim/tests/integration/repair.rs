@@ -1,11 +1,14 @@
-//! Scripted cases in which members of a three-member cluster repair a damaged index or history.
+//! Scripted cases in which members of a cluster repair a damaged index or history.
 
 use std::time::Duration;
 
-use engine::replica::open;
+use engine::membership::MemberChange;
+use engine::replica::{Notice, open};
 use sim::cluster;
 use sim::coverage::CoveragePoint;
+use sim::directed::script::{Script, id, put};
 use sim::faults::bit_rot::Region;
+use sim::world::members::member_of;
 use sim::world::{RunError, World};
 use storage::disk::mem::Fault;
 use storage::disk::{Disk, FileName};
@@ -101,6 +104,154 @@ fn damaged_members_hand_their_entries_to_an_intact_member_that_is_behind() {
         world.inspect_all().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         assert_eq!(repairs(&world), 2);
     }
+}
+
+/// Returns a converged cluster of `voters` voters and then `learners` learners, which write a checkpoint after
+/// every entry and retain their WAL.
+fn checkpointing_cluster(seed: u64, voters: usize, learners: usize) -> World {
+    let mut world = cluster::without_faults(seed);
+    world.membership.enabled = true;
+    let settings = world.settings_mut();
+    settings.checkpoint_every_entry();
+    settings.serve_followers_from_the_wal();
+    settings.use_fast_disks();
+    world.heal_all().unwrap();
+    world.converge().unwrap();
+    for node in voters..3 {
+        change(&mut world, MemberChange::Remove(id(node)));
+        world.decommission(node);
+        world.converge().unwrap();
+    }
+    for is_learner in (3..voters).map(|_| false).chain((0..learners).map(|_| true)) {
+        let node = world.add_node();
+        change(&mut world, MemberChange::Add(member_of(node, is_learner)));
+        world.heal_all().unwrap();
+        world.converge().unwrap();
+    }
+    write(&mut world, 0..3);
+    world.converge().unwrap();
+    world
+}
+
+/// Makes `change` through node 0.
+fn change(world: &mut World, change: MemberChange) {
+    world.select_node(0);
+    let number = world.request_change(change).unwrap();
+    world.run_until(|world| world.change_response(number).is_some()).unwrap();
+    assert!(matches!(world.change_response(number), Some(Ok(_))), "{:?}", world.change_response(number));
+}
+
+/// Makes one put for each of `numbers` through node 0.
+fn write(world: &mut World, numbers: std::ops::Range<u32>) {
+    let mut script = Script { world };
+    numbers.for_each(|number| script.call(0, put(number)).unwrap());
+}
+
+/// Kills the `intact` nodes, and makes `count` puts without them, which the checkpoints of the others include.
+fn leave_behind(world: &mut World, intact: &[usize], count: u32) {
+    for node in intact {
+        world.select_node(*node);
+        world.kill();
+    }
+    world.wait(Duration::from_secs(5)).unwrap();
+    write(world, 100..100 + count);
+    world.wait(Duration::from_secs(3)).unwrap();
+}
+
+/// Stops `node` and empties its history files. Its checkpoint stays readable.
+fn destroy_history(world: &mut World, node: usize) {
+    world.select_node(node);
+    world.kill();
+    world.corrupt_store(Region::History, 0);
+    for (file, _) in world.disk_mut().list().unwrap() {
+        if matches!(file, FileName::History(_)) {
+            world.disk_mut().put(file, Vec::new());
+        }
+    }
+}
+
+#[test]
+fn intact_member_behind_the_damaged_checkpoints_repairs_the_others() {
+    // The voters, the learners, the intact nodes, and the number of writes that these lack.
+    let cases: [(usize, usize, &[usize], u32); 6] = [
+        (3, 0, &[2], 3),
+        (3, 0, &[2], 80),
+        (5, 0, &[3, 4], 5),
+        (5, 0, &[4], 5),
+        (3, 1, &[3], 5),
+        (1, 1, &[3], 5),
+    ];
+    for (seed, (voters, learners, intact, behind)) in (0..).zip(cases) {
+        let mut world = checkpointing_cluster(seed, voters, learners);
+        leave_behind(&mut world, intact, behind);
+        let damaged = world.running_members();
+        for &node in &damaged {
+            // The only voter would rebuild its history from the WAL.
+            if voters == 1 { destroy_index(&mut world, node) } else { destroy_history(&mut world, node) }
+        }
+        world.heal_all().unwrap();
+        world.inspect_all().unwrap_or_else(|error| panic!("case {seed}: {error}"));
+        assert_eq!(repairs(&world), damaged.len() as u64, "case {seed}");
+    }
+}
+
+#[test]
+fn intact_member_that_has_missed_a_membership_change_repairs_the_others() {
+    let mut world = checkpointing_cluster(1, 3, 1);
+    leave_behind(&mut world, &[3], 2);
+    change(&mut world, MemberChange::Remove(id(2)));
+    world.decommission(2);
+    leave_behind(&mut world, &[], 3);
+    (0..2).for_each(|node| destroy_history(&mut world, node));
+    world.heal_all().unwrap();
+    world.inspect_all().unwrap();
+    assert_eq!(repairs(&world), 2);
+}
+
+#[test]
+fn repair_without_a_leader_survives_a_power_cut_of_any_member() {
+    for cut in 0..24 {
+        let mut world = checkpointing_cluster(cut, 3, (cut % 2) as usize);
+        let intact = 2 + (cut % 2) as usize;
+        leave_behind(&mut world, &[intact], 4);
+        (0..intact).for_each(|node| destroy_history(&mut world, node));
+        world.heal_all().unwrap();
+        let is_receiving = |world: &World| {
+            (0..intact).any(|node| {
+                world.replica_of(node).is_some_and(|replica| replica.mode().is_installing())
+                    || repairs(world) > 0
+            })
+        };
+        match cut % 4 {
+            0 | 1 => world.run_until(is_receiving).unwrap(),
+            _ => world.wait(Duration::from_millis(2900 + 50 * cut)).unwrap(),
+        }
+        (0..cut * 3).for_each(|_| _ = world.step().unwrap());
+        world.select_node((cut / 4) as usize % (intact + 1));
+        world.cut_power();
+        world.heal_all().unwrap();
+        world.inspect_all().unwrap_or_else(|error| panic!("cut {cut}: {error}"));
+    }
+}
+
+#[test]
+fn intact_member_behind_the_retained_wal_is_reported_and_replaces_nothing() {
+    let mut world = cluster::without_faults(1);
+    let settings = world.settings_mut();
+    settings.checkpoint_every_entry();
+    settings.retain_no_entries();
+    settings.use_fast_disks();
+    world.heal_all().unwrap();
+    write(&mut world, 0..3);
+    world.converge().unwrap();
+    leave_behind(&mut world, &[2], 100);
+    (0..2).for_each(|node| destroy_history(&mut world, node));
+    world.heal_all().unwrap();
+    world.wait(Duration::from_secs(30)).unwrap();
+    assert!(world.is_quarantined(0) && world.is_quarantined(1));
+    assert_eq!(repairs(&world), 0);
+    let is_advice = |notice: &Notice| matches!(notice, Notice::IntactMemberTooFarBehind { member, .. } if *member == id(2));
+    assert!((0..2).all(|node| world.take_notices(node).iter().any(is_advice)));
 }
 
 #[test]
