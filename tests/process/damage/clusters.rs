@@ -205,7 +205,7 @@ fn data_files(member: &Path) -> BTreeSet<PathBuf> {
 fn assert_serves(members: &Members, member: usize, data: &Data, hash: u32) {
     let mut result = Ok(());
     wait_until(WAIT_TIMEOUT, || {
-        result = data.check_all(members.client(member), hash);
+        result = data.check_all(members.client(member), Some(hash));
         !matches!(result, Err(ReadError::Unavailable(_)))
     });
     if let Err(ReadError::Unavailable(text) | ReadError::Wrong(text)) = result {

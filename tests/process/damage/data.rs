@@ -231,8 +231,9 @@ impl Data {
     }
 
     /// Reads everything that was acknowledged from the member at `address`: the keys at the current and at
-    /// old revisions, all events since the compaction, the lease, and the hash, which must equal `hash`.
-    pub(super) fn check_all(&self, address: SocketAddr, hash: u32) -> Result<(), ReadError> {
+    /// old revisions, all events since the compaction, the lease, and the hash, which must equal `hash` if
+    /// that is known.
+    pub(super) fn check_all(&self, address: SocketAddr, hash: Option<u32>) -> Result<(), ReadError> {
         let client = &mut connect(address)?;
         // A serializable read may be stale, but it must show a state that existed.
         self.check_list(client, &pb::RangeRequest { serializable: true, ..all_keys() })?;
@@ -249,6 +250,7 @@ impl Data {
         self.check_events(address)?;
         self.check_lease(client)?;
         let found = response("hash", client.hash_kv(revision))?.hash;
+        let hash = hash.unwrap_or(found);
         require(found == hash, || format!("the hash is {found}, and that of an intact member is {hash}"))
     }
 

@@ -110,9 +110,8 @@ impl<'a> Experiment<'a> {
             self.wait_for_scrub();
         }
         let hash = match self.intact.first() {
-            Some(&member) => self.data.hash(self.members.client(member))?,
-            // A single member whose history is damaged while it runs must fail before it gets to the hash.
-            None => hash.unwrap_or_default(),
+            Some(&member) => Some(self.data.hash(self.members.client(member))?),
+            None => hash,
         };
         let mut outcome = self.observe(hash);
         if outcome == Outcome::Refuses && self.has_logged(BUS_ERROR) {
@@ -198,7 +197,7 @@ impl<'a> Experiment<'a> {
     }
 
     /// Reads from the damaged member until it has served everything or has exited.
-    fn observe(&mut self, hash: u32) -> Outcome {
+    fn observe(&mut self, hash: Option<u32>) -> Outcome {
         let address = self.members.client(self.damaged);
         let mut result = Err(ReadError::Unavailable(String::new()));
         wait_until(WAIT_TIMEOUT, || {
@@ -264,7 +263,7 @@ impl<'a> Experiment<'a> {
     }
 
     /// Checks the exit of the member, that a second start ends in the same way, and that the others serve.
-    fn check_refusal(&mut self, location: &Location, hash: u32) -> Result<()> {
+    fn check_refusal(&mut self, location: &Location, hash: Option<u32>) -> Result<()> {
         self.check_exit(location)?;
         self.members.launch(self.damaged, &[])?;
         let outcome = self.observe(hash);
@@ -301,7 +300,7 @@ impl<'a> Experiment<'a> {
             let other = self.data.hash(self.members.client(member))?;
             assert_eq!(other, hash, "m{member} and the damaged member have different hashes");
         }
-        let outcome = self.observe(hash);
+        let outcome = self.observe(Some(hash));
         assert_eq!(outcome, self.cell.expected, "further writes changed the outcome");
         Ok(())
     }

@@ -133,7 +133,12 @@ pub(super) fn locate(image: &Image, part: Part) -> Option<Location> {
             let newest = locate(image, Part::HistoryNewest)?;
             with_values(FileKind::HistorySegment, Phase::Unchanged).find(|old| old.path != newest.path)
         }
-        Part::HistoryNewest => with_values(FileKind::HistorySegment, Phase::Checkpointed).next(),
+        // The WAL always retains the second half of these values. The last ones are in the chunk that a running
+        // member holds in memory.
+        Part::HistoryNewest => files(FileKind::HistorySegment).find_map(|(path, file)| {
+            let offsets: Vec<u64> = file.find(Phase::Checkpointed.tag()).collect();
+            Some(Location::file(path, *offsets.get(offsets.len() * 5 / 8)?))
+        }),
         // A truncation within a page would change the mapped page in memory, which is a documented limit.
         Part::Index => Some(Location::file(INDEX.as_ref(), locate(image, Part::IndexTree)?.page?.start)),
         Part::IndexMeta | Part::IndexOldMeta => {

@@ -197,7 +197,8 @@ const WHILE_STOPPED: &[Row] = &[
     (Part::WalUnused, &[Flipped], HARMLESS),
     (Part::WalSpare, ALL_BUT_OLDER, HARMLESS),
     (Part::HistoryOld, ALL_BUT_OLDER, NEEDS_PEERS),
-    (Part::HistoryNewest, ALL, NEEDS_PEERS),
+    (Part::HistoryNewest, &[Missing, Empty, Zeroed, Older], NEEDS_PEERS),
+    (Part::HistoryNewest, &[Truncated, Flipped], [Repairs; 3]),
     (Part::Index, &[Missing, Empty, Zeroed, Older], NEEDS_PEERS),
     (Part::Index, &[Truncated], [Repairs; 3]),
     (Part::IndexMeta, &[Zeroed, Flipped, Older], HARMLESS),
@@ -213,13 +214,13 @@ const WHILE_STOPPED: &[Row] = &[
 
 const FOUND_BY_READ: &[Row] = &[
     (Part::HistoryOld, &[Truncated, Flipped], NEEDS_PEERS),
-    (Part::HistoryNewest, &[Truncated, Flipped], NEEDS_PEERS),
+    (Part::HistoryNewest, &[Truncated, Flipped], [Repairs; 3]),
     (Part::Index, &[Truncated], [Repairs; 3]),
 ];
 
 const FOUND_BY_SCRUB: &[Row] = &[
     (Part::HistoryOld, &[Truncated, Flipped], NEEDS_PEERS),
-    (Part::HistoryNewest, &[Truncated, Flipped], NEEDS_PEERS),
+    (Part::HistoryNewest, &[Truncated, Flipped], [Repairs; 3]),
     (Part::Index, &[Truncated], [Repairs; 3]),
     (Part::IndexTree, &[Flipped], [Repairs; 3]),
 ];
