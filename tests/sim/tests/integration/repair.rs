@@ -250,7 +250,10 @@ fn intact_member_behind_the_retained_wal_is_reported_and_replaces_nothing() {
     world.wait(Duration::from_secs(30)).unwrap();
     assert!(world.is_quarantined(0) && world.is_quarantined(1));
     assert_eq!(repairs(&world), 0);
-    let is_advice = |notice: &Notice| matches!(notice, Notice::IntactMemberTooFarBehind { member, .. } if *member == id(2));
+    let is_advice = |notice: &Notice| match notice {
+        Notice::IntactMemberTooFarBehind { member, .. } => *member == id(2),
+        _ => false,
+    };
     assert!((0..2).all(|node| world.take_notices(node).iter().any(is_advice)));
 }
 
