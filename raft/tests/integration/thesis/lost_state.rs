@@ -155,15 +155,16 @@ fn snapshot_of_committed_entries_is_useful_only_without_a_state() {
 #[test]
 fn snapshot_of_a_peer_is_accepted_only_within_an_intact_log_and_changes_nothing_else() {
     let conf_state = ConfState::new([1, 2].map(MemberId), []);
-    let meta = |index, term| raft::SnapshotMeta {
+    let meta = |index, term| SnapshotMeta {
         index: LogIndex(index),
         term: Term(term),
         conf_state: conf_state.clone(),
     };
     let accepts = |mut raft: Raft, meta| {
-        let before = raft.status();
+        let state = |raft: &Raft| (raft.hard_state(), terms(raft), raft.conf_state().clone());
+        let before = state(&raft);
         raft.accept_peer_snapshot(&meta);
-        assert_eq!(raft.status(), before);
+        assert_eq!(state(&raft), before);
         raft.has_accepted_snapshot_within_log()
     };
     let log = || stored(&[1, 2, 2]);
