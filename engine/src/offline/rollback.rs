@@ -20,15 +20,16 @@ use super::export::{ExportError, HISTORY_CACHE_BYTES};
 use super::pages::PageCache;
 use super::store::OfflineStore;
 use crate::apply::authorize::AuthorizeTask;
-use crate::auth::{Auth, AuthRequest};
+use crate::auth::permission::Access;
+use crate::auth::{Auth, AuthRequest, Principal};
 use crate::checkpoint_meta::{CONF_CHANGE, IndexedConfState};
-use crate::command::{self, Command};
+use crate::command::{self, Command, RequestId};
 use crate::membership::change::MemberProposal;
 use crate::membership::{ClusterMembers, MemberChange};
 use crate::mvcc::range::Progress;
 use crate::progress::{OnProgress, StageProgress};
 use crate::replica::{Config, Fatal, WritableStore, open};
-use crate::request::Write;
+use crate::request::{KeyRange, Op, RangeEnd, Txn, Write};
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::leases;
@@ -242,7 +243,11 @@ impl<'a> RollbackSource<'a> {
                 {
                     self.non_utf8_name = Some(name.to_vec());
                 }
-                if is_rejected { Action::None } else { Action::Command(entry.data.clone()) }
+                match command.write {
+                    _ if is_rejected => Action::None,
+                    Write::Txn(txn) => txn_action(&auth, command.id, command.principal, txn),
+                    _ => Action::Command(entry.data.clone()),
+                }
             };
             self.tail.size_bytes += entry.data.len() as u64;
             self.tail.entries.push((entry.id(), action));
@@ -304,6 +309,38 @@ fn membership_action(members: &mut ClusterMembers, proposal: MemberProposal) -> 
     Action::Membership(change, member)
 }
 
+/// Returns what etcd must do about `txn`. Its versions differ in how they authorize a transaction, so
+/// the permissions that depend only on `auth` are decided here.
+fn txn_action(auth: &Auth, id: RequestId, principal: Principal<'_>, mut txn: Txn<'_>) -> Action {
+    if !authorize_ranges(auth, principal, &mut txn) {
+        return Action::None;
+    }
+    let mut encoded = Vec::new();
+    command::encode(&mut encoded, id, principal, &Write::Txn(txn));
+    Action::Command(encoded.into())
+}
+
+/// Returns whether `principal` may access every key range of `txn`, and replaces each inverted range with an empty
+/// one. Neither has any keys, but etcd 3.6 can deny an inverted range that etcd 3.7 permits.
+fn authorize_ranges(auth: &Auth, principal: Principal<'_>, txn: &mut Txn<'_>) -> bool {
+    let permits = |access, keys: KeyRange<'_>| auth.check(principal, access, keys).is_ok();
+    let authorize = |access, is_returned: bool, keys: &mut KeyRange<'_>| {
+        let is_permitted = permits(access, *keys) && (!is_returned || permits(Access::Read, *keys));
+        if matches!(keys.end, RangeEnd::Before(bound) if bound < keys.key) {
+            keys.end = RangeEnd::Before(keys.key);
+        }
+        is_permitted
+    };
+    txn.compare.iter_mut().all(|compare| authorize(Access::Read, false, &mut compare.keys))
+        && txn.success.iter_mut().chain(&mut txn.failure).all(|op| match op {
+            Op::Range(range) => authorize(Access::Read, false, &mut range.keys),
+            Op::Put(put) => authorize(Access::Write, put.prev_kv, &mut KeyRange::new(put.key, &[])),
+            Op::DeleteRange(delete) => authorize(Access::Write, delete.prev_kv, &mut delete.keys),
+            Op::Txn(nested) => authorize_ranges(auth, principal, nested),
+            Op::Unset => true,
+        })
+}
+
 /// Returns whether `command` has no effect for a reason that depends only on `auth`, and updates `auth`.
 ///
 /// The permissions for keys can depend on the keys of a lease, so etcd must check them. It does so by the same rules.
@@ -323,5 +360,27 @@ fn is_rejected(store: &WritableStore, auth: &mut Auth, command: &Command<'_>) ->
             let decision = AuthorizeTask::default().advance(auth, &view, command.principal, write, budget);
             matches!(decision, Ok(Progress::Done(Err(_))))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::tests::enabled;
+    use crate::request::Range;
+
+    #[test]
+    fn denied_transaction_is_dropped_and_a_permitted_one_keeps_no_inverted_range() {
+        let (auth, ann) = (enabled(), Principal::User("ann", 12));
+        let txn = |key: &'static [u8], end: &'static [u8]| {
+            let read = Op::Range(Range::of(KeyRange::new(key, end)));
+            Txn { failure: vec![Op::Txn(Txn { success: vec![read], ..Txn::default() })], ..Txn::default() }
+        };
+        assert_eq!(txn_action(&auth, RequestId(1), ann, txn(b"m", b"n")), Action::None);
+        let Action::Command(encoded) = txn_action(&auth, RequestId(1), ann, txn(b"y", b"w")) else {
+            panic!("the transaction was dropped");
+        };
+        let command = command::decode(&encoded).unwrap();
+        assert_eq!((command.principal, command.write), (ann, Write::Txn(txn(b"y", b"y"))));
     }
 }
