@@ -201,7 +201,7 @@ impl ApplyTask {
     ) -> Result<Progress<ApplyResult>, CacheMiss> {
         let mut decoded = Decoded::new(entry).map_err(|Undecodable| self.decode_error())?;
         self.request_type = Some(RequestType::of(&decoded.command.write));
-        if let Some(error) = check_alarms(store, &decoded.command.write) {
+        if let Some(error) = alarm_error(&decoded.command.write, |kind| store.has_alarm(kind)) {
             return Ok(Progress::Done(Err(error)));
         }
         self.advance_command(store, budget, &mut decoded)
@@ -383,7 +383,7 @@ impl ApplyTask {
 ///
 /// CORRUPT rejects changes to keys, lease grants and revocations, and compactions. NOSPACE rejects only the
 /// writes that can grow the store.
-fn check_alarms<W: WritePages>(store: &Store<W>, write: &Write<'_>) -> Option<ApiError> {
+pub fn alarm_error(write: &Write<'_>, is_active: impl Fn(AlarmKind) -> bool) -> Option<ApiError> {
     let (writes, grows) = match write {
         Write::Put(_) => (true, true),
         Write::DeleteRange(_) | Write::Compact(_) => (true, false),
@@ -393,10 +393,10 @@ fn check_alarms<W: WritePages>(store: &Store<W>, write: &Write<'_>) -> Option<Ap
         Write::LeaseRevoke(_) => (true, false),
         Write::Alarm(_) | Write::LeaseCheckpoint(_) | Write::Auth(_) => (false, false),
     };
-    if writes && store.has_alarm(AlarmKind::Corrupt) {
+    if writes && is_active(AlarmKind::Corrupt) {
         return Some(ApiError::Corrupt);
     }
-    (grows && store.has_alarm(AlarmKind::NoSpace)).then_some(ApiError::NoSpace)
+    (grows && is_active(AlarmKind::NoSpace)).then_some(ApiError::NoSpace)
 }
 
 fn apply_compact<W: WritePages>(store: &mut Store<W>, compact: Compact) -> ApplyResult {

@@ -99,6 +99,8 @@ impl Effect {
                 Some(request) => v2_effect(request),
                 None => request_effect(&entry.data, limits),
             },
+            // etcd logs a request that names the ID 0, and then rejects it.
+            MEMBERSHIP_CHANGE if integer(&entry.data, 3)? == 0 => Ok(Effect::None),
             MEMBERSHIP_CHANGE => membership_change(&entry.data).map(Effect::Membership),
             kind => Err(ConvertError::UnknownType(kind)),
         }

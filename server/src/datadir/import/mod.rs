@@ -12,6 +12,7 @@
 //!
 //! [`ImportPreview`] makes the checks of step 1 while etcd is still running.
 
+mod ambiguity;
 mod entry;
 mod error;
 mod fields;

@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use storage::wal::{Entry, EntryId, HardState, Identity};
 
+use super::ambiguity::{self, Ambiguity};
 use super::entry::{ApplyLimits, Effect, MEMBERSHIP_CHANGE, MemberJson, membership_change, v2_request};
 use super::error::ImportError;
 use super::fields::{bytes, integer};
@@ -75,6 +76,18 @@ impl DatabaseFile {
             error => error.to_string(),
         };
         ImportError::Damaged(self.path.clone(), problem)
+    }
+
+    /// Returns the first of `entries` whose outcome in this `version` of etcd is unknown, and the reason.
+    fn find_ambiguity(
+        &self,
+        entries: &[Entry],
+        version: &[u64],
+    ) -> Result<Option<(u64, Ambiguity)>, ImportError> {
+        let read_at = |buffer: &mut [u8], offset: u64| self.read_at(buffer, offset);
+        Database::open(&read_at, self.len, true)
+            .and_then(|database| ambiguity::find(&database, entries, version))
+            .map_err(|error| self.error(error))
     }
 
     fn read_state(&self) -> Result<StoredState, ImportError> {
@@ -243,6 +256,18 @@ impl EtcdMember {
         }
         if stored.is_downgrading {
             return Err(ImportError::Downgrade(database.path));
+        }
+        let version = minor_version(&stored.cluster_version);
+        match database.find_ambiguity(&entries, &version)? {
+            Some((index, reason)) if state == EtcdState::Stopped => {
+                return Err(ImportError::Entry(wal.to_owned(), index, reason.to_string()));
+            }
+            // A running etcd is about to store the outcome, but its clients may repeat the request.
+            Some((index, reason)) => warnings.push(format!(
+                "entry {index} of etcd's WAL may have had another outcome in etcd: {reason}. etcd leaves no such \
+                 entry if it is stopped with SIGTERM"
+            )),
+            None => {}
         }
         let conf_state = check_membership(&stored, &log, &database.path)?;
         warnings.extend(correct_learner_flags(&mut stored.members, &conf_state));

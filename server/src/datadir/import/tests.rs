@@ -297,6 +297,7 @@ fn membership_changes_and_registrations_are_converted() {
     ] {
         assert!(matches!(effect, Effect::Membership(found) if found == expected), "{expected:?}");
     }
+    assert!(matches!(effect(1, message(&[(2, 1)], &[])), Effect::None), "a removal of the ID 0");
 }
 
 /// A row of etcd's database, with the name of its bucket.
@@ -511,6 +512,49 @@ fn downgrade_is_rejected_unless_it_was_cancelled() {
     EtcdDir::new(&downgrading, &log()).assert_rejected("is being downgraded");
     EtcdDir::new(&database(3, 2, &[]), &log().entry(4, 2, 0, &set(1))).assert_rejected("is being downgraded");
     EtcdDir::new(&downgrading, &log().entry(4, 2, 0, &set(0))).read();
+}
+
+/// Returns a member of etcd `version` that has not applied `requests`. Before them, it enables authentication,
+/// and `ann` gets write access to the keys from `m` to `p`.
+fn member_with_requests(version: &str, requests: &[&[u8]]) -> EtcdDir {
+    let permission = message(&[(1, 1)], &[(2, b"m"), (3, b"p")]);
+    let setup = [
+        request(1100, &message(&[], &[(1, b"root")])),
+        request(1104, &message(&[], &[(1, b"root"), (2, b"root")])),
+        request(1100, &message(&[], &[(1, b"ann")])),
+        request(1200, &message(&[], &[(1, b"app")])),
+        request(1203, &message(&[], &[(1, b"app"), (2, &permission)])),
+        request(1104, &message(&[], &[(1, b"ann"), (2, b"app")])),
+        request(1000, &[]),
+    ];
+    let all = (4..).zip(setup.iter().map(Vec::as_slice).chain(requests.iter().copied()));
+    let log = all.fold(Segment::new().puts(1..=3, 2), |log, (index, data)| log.entry(index, 2, 0, data));
+    EtcdDir::new(&database(3, 2, &[("cluster", "clusterVersion", version.as_bytes())]), &log)
+}
+
+#[test]
+fn entry_whose_outcome_is_unknown_is_never_imported_silently() {
+    let ann = message(&[(3, 99)], &[(2, b"ann")]);
+    let txn = |number, body: &[u8]| {
+        message(&[], &[(6, &message(&[], &[(2, &message(&[], &[(number, body)]))])), (100, &ann)])
+    };
+    let (put, inverted) =
+        (txn(2, &message(&[], &[(1, b"n")])), txn(3, &message(&[], &[(1, b"o"), (2, b"n")])));
+    let permission = message(&[(1, 1)], &[(2, b"m"), (3, b"q")]);
+    let root = message(&[(3, 7)], &[(2, b"root")]);
+    let tie = message(&[], &[(1203, &message(&[], &[(1, b"app"), (2, &permission)])), (100, &root)]);
+    let alarm = |action, kind| request(10, &message(&[(1, action), (2, 1), (3, kind)], &[]));
+    let assert_accepted = |member: EtcdDir| assert_eq!(member.read().warnings, [""; 0]);
+
+    assert_accepted(member_with_requests("3.6.0", &[&inverted, &tie, &put]));
+    member_with_requests("3.6.0", &[&tie, &inverted]).assert_rejected("a transaction of the user \"ann\"");
+    assert_accepted(member_with_requests("3.7.0", &[&tie, &inverted]));
+
+    assert_accepted(member_with_requests("3.5.0", &[&alarm(1, 1), &put]));
+    let after_both =
+        |version| member_with_requests(version, &[&alarm(1, 1), &alarm(1, 2), &alarm(2, 2), &put]);
+    after_both("3.5.0").assert_rejected("does not always enforce");
+    assert_accepted(after_both("3.6.0"));
 }
 
 const SNAPSHOT_FILE: &str = "snap/0000000000000002-0000000000000003.snap";

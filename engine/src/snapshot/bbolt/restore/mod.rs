@@ -33,7 +33,7 @@ use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Member, Revision, Seq};
 pub use founding::of_import as import_founding;
 use plan::KeyRow;
-pub use plan::{RestorePlan, read_leases};
+pub use plan::{RestorePlan, read_alarms, read_auth, read_leases};
 
 /// The term of the entries that add the initial members.
 const BOOTSTRAP_TERM: u64 = 1;

@@ -16,8 +16,9 @@ use crate::lease::record::{self as lease, Lease, TTL_MAX};
 use crate::mvcc::index::table::Table;
 use crate::mvcc::rows::RowKey;
 use crate::mvcc::store::{self, StoreState};
+use crate::request::AlarmKind;
 use crate::snapshot::bbolt::read::{Database, Error};
-use crate::types::{LeaseId, Revision};
+use crate::types::{LeaseId, MemberId, Revision};
 use crate::wire::{self, KeyValue};
 
 /// The highest revision or auth revision that a restored store may have. It leaves room for future writes.
@@ -93,8 +94,8 @@ impl<'a> RestorePlan<'a> {
         for (id, lease) in leases {
             table_rows.push((Table::Lease, lease::row(id).to_vec(), lease.encode().to_vec()));
         }
-        for row in read_alarms(database, &mut warnings)? {
-            table_rows.push((Table::Alarm, row, Vec::new()));
+        for (member, kind) in read_alarms(database, &mut warnings)? {
+            table_rows.push((Table::Alarm, alarm_row(member.0, kind as u8), Vec::new()));
         }
         for (key, value) in read_auth(database, &mut warnings)?.rows() {
             table_rows.push((Table::Auth, key, value));
@@ -396,24 +397,40 @@ pub fn read_leases(database: &Database<'_>) -> Result<BTreeMap<LeaseId, Lease>, 
     Ok(leases)
 }
 
-/// Returns the keys of the rows of the alarm table.
-fn read_alarms(database: &Database<'_>, warnings: &mut Vec<String>) -> Result<Vec<Vec<u8>>, Error> {
-    let mut rows = Vec::new();
+fn alarm_row(member: u64, kind: u8) -> Vec<u8> {
+    [&member.to_be_bytes()[..], &[kind]].concat()
+}
+
+/// Returns the alarms of a snapshot file, and adds a message to `warnings` for each one that is left out.
+///
+/// # Errors
+///
+/// Returns an error if a page cannot be read, or if a row is malformed.
+pub fn read_alarms(
+    database: &Database<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<(MemberId, AlarmKind)>, Error> {
+    let mut alarms = Vec::new();
     for key in database.rows("alarm")?.into_keys() {
         let [member, kind] = decode_varint_fields(&key).ok_or_else(|| Error::malformed_row("alarm", &key))?;
-        let row = u8::try_from(kind).ok().map(|kind| [&member.to_be_bytes()[..], &[kind]].concat());
-        match row.filter(|row| store::parse_alarm_row(row).is_some()) {
-            Some(row) => rows.push(row),
+        let row = u8::try_from(kind).ok().map(|kind| alarm_row(member as u64, kind));
+        match row.and_then(|row| store::parse_alarm_row(&row)) {
+            Some(alarm) => alarms.push(alarm),
             None => {
                 warnings.push(format!("left out an alarm of member {member:x} with the unknown type {kind}"))
             }
         }
     }
-    Ok(rows)
+    Ok(alarms)
 }
 
-/// Reads the auth buckets. Users and roles have the same encoding there as in Kontiki's auth table.
-fn read_auth(database: &Database<'_>, warnings: &mut Vec<String>) -> Result<Auth, Error> {
+/// Reads the auth buckets, and adds a message to `warnings` for each role of which a part is left out. Users and
+/// roles have the same encoding there as in Kontiki's auth table.
+///
+/// # Errors
+///
+/// Returns an error if a page cannot be read, or if a row is malformed.
+pub fn read_auth(database: &Database<'_>, warnings: &mut Vec<String>) -> Result<Auth, Error> {
     let state = database.rows("auth")?;
     let enabled = state.get(&b"authEnabled"[..]).is_some_and(|value| value[..] == [1]);
     let revision = match state.get(&b"authRevision"[..]) {
