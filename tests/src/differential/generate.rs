@@ -144,7 +144,8 @@ impl Generator {
         }
     }
 
-    fn key(&mut self) -> Vec<u8> {
+    /// Returns one of the keys that the calls use.
+    pub fn key(&mut self) -> Vec<u8> {
         self.random.pick(&KEYS).to_vec()
     }
 
@@ -171,7 +172,8 @@ impl Generator {
         request
     }
 
-    fn end(&mut self, key: &[u8]) -> Vec<u8> {
+    /// Returns a `range_end` for `key`. The range may be a single key, open-ended, empty or inverted.
+    pub fn end(&mut self, key: &[u8]) -> Vec<u8> {
         match self.random.below(6) {
             0 => Vec::new(),
             1 => b"\0".to_vec(),
