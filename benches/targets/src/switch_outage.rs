@@ -43,6 +43,8 @@ const FILL_CLIENTS: u64 = 8;
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time after which a step is considered to hang. It allows for the import of a large store.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+/// The time that the guide gives etcd between SIGTERM and SIGKILL.
+const KILL_DELAY: Duration = Duration::from_millis(300);
 /// The size of a small store, up to which [`PAUSE_TARGET`] applies.
 const SMALL_MIB: u64 = 8;
 /// The target for the pause during a switch from etcd.
@@ -183,7 +185,7 @@ impl Procedure<'_> {
     /// Changes the first member of `order` as a trial, and then the others together.
     fn follow(&mut self, order: [usize; 3]) -> Result<()> {
         let is_switch = self.direction == Direction::Switch;
-        self.replace(&order[..1], Signal::TERM)?;
+        self.replace(&order[..1], None)?;
         let waiting = if is_switch { KONTIKI_WAITING } else { ETCD_WAITING };
         ensure!(
             self.process(order[0]).wait_for_line(waiting, STEP_TIMEOUT),
@@ -193,7 +195,7 @@ impl Procedure<'_> {
         // The trial member must have missed some writes, as it does in a cluster that is in use.
         self.wait_for_write(order[2])?;
         let started = Instant::now();
-        self.replace(&order[1..], if is_switch { Signal::KILL } else { Signal::TERM })?;
+        self.replace(&order[1..], is_switch.then_some(KILL_DELAY))?;
         order.iter().try_for_each(|&index| self.wait_for_write(index))?;
         println!("    all members accepted writes after {:.2?}", started.elapsed());
         Ok(())
@@ -203,10 +205,19 @@ impl Procedure<'_> {
         self.cluster.members()[index].process().expect("every member has been launched")
     }
 
-    /// Sends `signal` to the members `indexes`, and launches the other server on them when all have exited.
-    fn replace(&mut self, indexes: &[usize], signal: Signal) -> Result<()> {
+    /// Stops the members `indexes`, and launches the other server on them when all have exited. Those that still run
+    /// after `kill_delay` are killed.
+    fn replace(&mut self, indexes: &[usize], kill_delay: Option<Duration>) -> Result<()> {
         let started = Instant::now();
-        indexes.iter().try_for_each(|&index| self.process(index).signal(signal))?;
+        indexes.iter().try_for_each(|&index| self.process(index).signal(Signal::TERM))?;
+        if let Some(delay) = kill_delay {
+            std::thread::sleep(delay);
+            for &index in indexes {
+                if self.process(index).is_running() {
+                    self.process(index).signal(Signal::KILL)?;
+                }
+            }
+        }
         wait_until(STEP_TIMEOUT, || indexes.iter().all(|&index| !self.process(index).is_running()))
             .context("a member did not exit")?;
         println!("    members {indexes:?} had exited after {:.2?}", started.elapsed());
