@@ -12,7 +12,7 @@ unsafe extern "C" {
 }
 
 /// Restricts the lookup of host names to `/etc/hosts` and DNS. Call this before any thread is started.
-pub fn use_built_in_sources() {
+pub(crate) fn use_built_in_sources() {
     // SAFETY: Both arguments are static C strings, and no other thread is resolving a name. If the call
     // fails, glibc keeps the host's configuration.
     unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
