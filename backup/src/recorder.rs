@@ -35,7 +35,9 @@ pub(crate) struct Observation {
 pub(crate) enum Break {
     #[error("the cluster has the ID {found:x}, but the chain is a backup of cluster {recorded:x}")]
     OtherCluster { recorded: u64, found: u64 },
-    #[error("the cluster has been restored or replaced, and its history is not the one in the chain")]
+    #[error(
+        "the cluster has been restored, replaced or imported again, so its history may not be the one in the chain"
+    )]
     OtherHistory,
     #[error("it is encrypted, and the server does not identify its store, so that may have been replaced")]
     Unverifiable,

@@ -59,6 +59,11 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
              --initial-cluster.",
             dir.path().display()
         )
+    } else if server::datadir::is_kept_by_rollback(dir.path()) {
+        format!(
+            "These files are from before a rollback to etcd, so no server starts on them. To save their data, \
+             run:\n  kontiki utl snapshot export {dirs} old.db"
+        )
     } else if let Some(problem) = &lost_identity {
         format!("DAMAGED {problem}:\n  kontiki utl snapshot export {dirs} rescued.db")
     } else {

@@ -5,6 +5,7 @@
 //! when it starts. However, it does not repeat all of Kontiki's checks. The users and the members are therefore
 //! followed through the log, and an entry that one of those checks rejects loses its content.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Instant;
 
@@ -29,7 +30,7 @@ use crate::membership::{ClusterMembers, MemberChange};
 use crate::mvcc::range::Progress;
 use crate::progress::{OnProgress, StageProgress};
 use crate::replica::{Config, Fatal, WritableStore, open};
-use crate::request::{KeyRange, Op, RangeEnd, Txn, Write};
+use crate::request::{AlarmKind, KeyRange, Op, RangeEnd, Txn, Write};
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::leases;
@@ -113,6 +114,8 @@ pub struct RollbackSource<'a> {
     pub learners_max: usize,
     /// The name of a user or role that is not valid UTF-8, if there is one from `applied` on.
     pub non_utf8_name: Option<Vec<u8>>,
+    /// The kinds of alarms that are active as of `applied`.
+    pub alarms: BTreeSet<AlarmKind>,
     /// Messages about problems that the server's startup tolerates.
     pub warnings: Vec<String>,
     store: OfflineStore<'a>,
@@ -212,6 +215,7 @@ impl<'a> RollbackSource<'a> {
             members,
             tail: LogTail::default(),
             non_utf8_name,
+            alarms: store.store.alarms().map(|(_, kind)| kind).collect(),
             warnings: Vec::new(),
             store,
             image,

@@ -21,6 +21,7 @@ mod error;
 mod initial;
 mod remote;
 
+use std::cmp::Reverse;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -239,7 +240,7 @@ fn initial_peers<'a>(config: &Config, io: BootstrapIo<'a>) -> PeerClient<'a> {
 
 /// Asks the other initial members whether the local member, whose flags give it `identity`, has run before. Returns
 /// the result of [`rejoin`] if it has. The first response does not settle that, because it may come from another
-/// emptied member.
+/// emptied member, or from one that a restore has left out.
 ///
 /// Fails if some of them run in a cluster that does not know the local member, and the rest could found a second
 /// cluster without them.
@@ -256,7 +257,7 @@ fn find_earlier_cluster(
         urls.iter().any(|url| local_urls.contains(url))
             || (member.name == config.name && same_addresses(&urls, local_urls, io.resolve).is_ok())
     };
-    let mut foreign = Vec::new();
+    let (mut foreign, mut earlier) = (Vec::new(), Vec::new());
     for other in identity.initial_members.iter().filter(|member| member.id != identity.member_id) {
         let urls = cluster.urls_of(&other.name).unwrap_or_default();
         let Ok(remote) = initial_peers(config, io).cluster(urls) else { continue };
@@ -267,16 +268,26 @@ fn find_earlier_cluster(
         let by_id = remote.members.iter().find(|member| member.id == identity.member_id);
         let local = by_id.or_else(|| remote.members.iter().find(is_local));
         match local.map(|member| (member.id, member.has_registered())) {
-            Some((member_id, true)) => return Ok(Some(rejoin(remote, member_id))),
+            Some((member_id, true)) => earlier.push((remote, member_id)),
             None if remote.id != identity.cluster_id => foreign.push(remote),
             Some((_, false)) | None => {}
         }
+    }
+    if let Some((remote, member_id)) = most_reported(earlier, |(remote, _)| remote.id) {
+        return Ok(Some(rejoin(remote, member_id)));
     }
     let count = identity.initial_members.len();
     match foreign.first().filter(|_| 2 * (count - foreign.len()) > count) {
         Some(remote) => Err(BootstrapError::OtherCluster { url: remote.reported_by.clone(), id: remote.id }),
         None => Ok(None),
     }
+}
+
+/// Returns the first of the `responses` that name the most frequent cluster ID.
+fn most_reported<T>(mut responses: Vec<T>, cluster_id: impl Fn(&T) -> u64) -> Option<T> {
+    let count = |id| responses.iter().filter(|response| cluster_id(response) == id).count();
+    let best = (0..responses.len()).min_by_key(|&at| Reverse(count(cluster_id(&responses[at]))))?;
+    Some(responses.swap_remove(best))
 }
 
 /// Works like [`rejoin`] for a member whose IDs are known. If it cannot reach the others, they will dial it.
@@ -307,7 +318,14 @@ fn join_cluster(
 ) -> Result<(Identity, Vec<Member>), BootstrapError> {
     let timeout = JOIN_TIMEOUT.max(config.request_timeout());
     let peers = PeerClient { http_get: io.http_get, timeout, log: Some(io.log) };
-    let remote = peers.cluster(&cluster.urls_except(&config.name))?;
+    let urls = cluster.urls_except(&config.name);
+    let first = peers.cluster(&urls)?;
+    // The first response may come from a member that a restore has left out. Two others can outweigh it.
+    let later: Vec<_> = urls.chunks(1).skip_while(|url| url[0] != first.reported_by).skip(1).collect();
+    let later =
+        later.iter().filter(|_| later.len() > 1).flat_map(|url| initial_peers(config, io).cluster(url));
+    let remote = most_reported([first].into_iter().chain(later).collect(), |remote| remote.id);
+    let remote = remote.expect("there is at least one response");
     reject_etcd(&remote)?;
     // The flags of a member that has run before list the members of that time, so they are not validated.
     let local_urls = cluster.urls_of(&config.name).unwrap_or_default();

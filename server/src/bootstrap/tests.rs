@@ -167,6 +167,21 @@ fn emptied_member_finds_its_other_ids_whichever_peer_has_the_data() {
 }
 
 #[test]
+fn emptied_member_joins_the_cluster_that_most_peers_report() {
+    let listed =
+        r#"[{"id":9,"peerURLs":["http://10.0.0.7:1"],"name":"c","clientURLs":["http://10.0.0.7:2"]}]"#;
+    let left_out = [KONTIKI_HEADERS, &[("x-etcd-cluster-id", "c0")]].concat();
+    let left_out: Vec<_> = left_out.into_iter().filter(|(_, value)| *value != "c1").collect();
+    let peers = ["http://10.0.0.1:1/members", "http://10.0.0.2:1/members", "http://10.0.0.3:1/members"];
+    for (at, state) in (0..3).flat_map(|at| [(at, "new"), (at, "existing")]) {
+        let headers = |peer| if peer == at { &left_out[..] } else { KONTIKI_HEADERS };
+        let responses: Vec<_> = (0..3).map(|peer| (peers[peer], headers(peer), listed)).collect();
+        let flags = format!("{C},d=http://10.0.0.3:1 --initial-cluster-state={state}");
+        assert_eq!(plan_with_peers(&responses, &flags).unwrap().0.cluster_id, 0xc1, "{at}, {state}");
+    }
+}
+
+#[test]
 fn empty_majority_founds_no_cluster_beside_an_initial_member_of_another() {
     let other =
         r#"[{"id":9,"peerURLs":["http://10.0.0.1:1"],"name":"a","clientURLs":["http://10.0.0.1:2"]}]"#;

@@ -41,6 +41,13 @@ pub enum DataDirError {
          move the data with `etcdctl snapshot save` and `kontiki utl snapshot restore`"
     )]
     SnapIsMountPoint(PathBuf),
+    /// The directory holds the files that a rollback to etcd has kept.
+    #[error(
+        "directory {0} holds files from before a rollback to etcd, which lack all later writes and votes; start \
+         the server on the member's own data directory. To return to this old state, save it with \
+         `kontiki utl snapshot export` and restore that file"
+    )]
+    KeptByRollback(PathBuf),
     /// An offline tool was given etcd's data.
     #[error(
         "directory {0} contains etcd data that has not been imported; start Kontiki on it, or use etcdutl"

@@ -18,9 +18,9 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use storage::deletion::Evidence;
 
 use super::{
-    DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_ROLLBACK, WAL,
-    create_file, engine_files, guard, inspect, list, lock, lock_error, make_dir, member_dir, remove_file,
-    rename, stamp, sync_dir, wal_path,
+    DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, HISTORY, IDENTITY, IDENTITY_ROLLBACK,
+    ROLLED_BACK, WAL, create_file, engine_files, guard, inspect, list, lock, lock_error, make_dir,
+    member_dir, remove_file, rename, stamp, sync_dir, wal_path,
 };
 
 /// The name of the outer guard. etcd takes it for the data of a v2 proxy, which cannot be a member as well.
@@ -56,11 +56,15 @@ impl Paths {
         self.member.join(GUARD).is_dir() && !self.data_dir.join(OUTER_GUARD).is_file()
     }
 
-    /// Locks etcd's database, wherever it is. bbolt takes the same lock, so it excludes etcd as well as another
-    /// import or rollback.
-    pub(super) fn lock_database(&self, wait: Duration) -> Result<File, DataDirError> {
+    /// Returns the path of etcd's database, wherever its directory is now.
+    pub(super) fn database(&self) -> PathBuf {
         let snap = if self.member.join(GUARD).is_dir() { GUARD } else { ETCD_SNAP };
-        let path = self.member.join(snap).join(ETCD_DATABASE);
+        self.member.join(snap).join(ETCD_DATABASE)
+    }
+
+    /// Locks etcd's database. bbolt takes the same lock, so it excludes etcd as well as another import or rollback.
+    pub(super) fn lock_database(&self, wait: Duration) -> Result<File, DataDirError> {
+        let path = self.database();
         let file = File::open(&path).map_err(|error| DataDirError::Io(path, "open", error))?;
         lock::acquire(&file, wait).map_err(|error| lock_error(&self.member, error))?;
         Ok(file)
@@ -189,8 +193,7 @@ impl<'a> KeptFiles<'a> {
     /// Moves the files that an earlier import has kept, so that a rollback can use their names.
     pub(super) fn take_etcd_files(&self) -> Result<(), DataDirError> {
         let Paths { member, etcd_wal, .. } = self.paths;
-        self.create(&self.member())?;
-        guard::install(&self.member())?;
+        self.create_member()?;
         for dir in [&member.join(ETCD_WAL), etcd_wal] {
             let names: Vec<_> =
                 list(dir)?.into_iter().filter(|name| inspect::is_etcd_wal_file(name)).collect();
@@ -206,7 +209,7 @@ impl<'a> KeptFiles<'a> {
         let Paths { member, wal, .. } = self.paths;
         // A wrong `--wal-dir` may belong to another member. The stamps show that, so they go after the segments.
         inspect::check_wal_is_unused(member, wal)?;
-        self.create(&self.member())?;
+        self.create_member()?;
         for (dir, prefix) in [(wal, WAL), (&member.join(HISTORY), HISTORY), (member, "")] {
             self.take(dir, &engine_files(dir, prefix)?, prefix)?;
         }
@@ -242,6 +245,16 @@ impl<'a> KeptFiles<'a> {
         }
         sync_dir(&destination)?;
         sync_dir(dir)
+    }
+
+    /// Creates the directory, with the files that keep both servers from starting on it.
+    fn create_member(&self) -> Result<(), DataDirError> {
+        let member = self.member();
+        self.create(&member)?;
+        if !member.join(ROLLED_BACK).exists() {
+            create_file(&member, ROLLED_BACK, &[])?;
+        }
+        guard::install(&member)
     }
 
     fn create(&self, dir: &Path) -> Result<(), DataDirError> {

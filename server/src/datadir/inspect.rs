@@ -6,8 +6,8 @@ use std::path::{self, Path, PathBuf};
 
 use super::{
     DataDirError, ETCD_DATABASE, ETCD_SNAP, ETCD_WAL, GUARD, IDENTITY, IDENTITY_NEW, INDEX, Identity,
-    KNOWN_NAMES, MEMBER, RESTORING, etcd_segments, has_wal, is_changing_servers, is_wal_file, list,
-    member_dir, stamp, wal_path,
+    KNOWN_NAMES, MEMBER, RESTORING, etcd_segments, has_wal, is_changing_servers, is_kept_by_rollback,
+    is_wal_file, list, member_dir, stamp, wal_path,
 };
 
 /// The directory beside `member` in which automatic TLS stores its certificates.
@@ -154,7 +154,9 @@ pub(super) fn is_etcd_wal_file(name: &str) -> bool {
 fn member_state(member: &Path, wal_dir: Option<&Path>) -> Result<DirState, DataDirError> {
     let mut names = list_except_wal(member, wal_dir)?;
     let has = |name: &str| member.join(name).symlink_metadata().is_ok();
-    if has(IDENTITY) {
+    if is_kept_by_rollback(member) {
+        return Err(DataDirError::KeptByRollback(member.to_owned()));
+    } else if has(IDENTITY) {
         let file = member.join(IDENTITY);
         let bytes = fs::read(&file).map_err(|error| DataDirError::IdentityUnreadable(file.clone(), error))?;
         let identity = Identity::decode(&bytes).map_err(|error| DataDirError::Identity(file, error))?;

@@ -61,6 +61,7 @@ const WAL_MANIFEST: &str = "wal.manifest";
 const RESTORING: &str = "restoring";
 const IDENTITY_IMPORT: &str = "identity.import";
 const IDENTITY_ROLLBACK: &str = "identity.rollback";
+const ROLLED_BACK: &str = "rolled-back";
 
 /// The name under which an import keeps etcd's directory `snap`.
 const ETCD_SNAP: &str = "snap.etcd";
@@ -88,6 +89,12 @@ pub fn member_dir(data_dir: &Path) -> PathBuf {
 /// run such a member, and this function tells so without opening it.
 pub fn is_refounded(member: &Path) -> bool {
     member.join(FileName::Refounded.path()).exists()
+}
+
+/// Returns whether the member directory `member` holds the files that a rollback has kept. They lack the writes and
+/// the votes that the member has had under etcd, so no server may run on them.
+pub fn is_kept_by_rollback(member: &Path) -> bool {
+    member.join(ROLLED_BACK).exists()
 }
 
 /// Returns whether an import or a rollback has begun in the member directory `member`, and has not ended.

@@ -281,7 +281,11 @@ fn membership_changes_reach(etcd: &Binary) -> Result<()> {
         let site = server.kill()?;
         assert_exit(&setup.roll_back(&site, &[])?, 0, "kontiki.1");
         let kept = site.member_dir().join("kontiki.1").display().to_string();
-        assert_exit(&setup.kontiki.run(&["utl", "verify", &kept], HANG_TIMEOUT)?, 0, "intact");
+        assert_exit(
+            &setup.kontiki.run(&["utl", "verify", &kept], HANG_TIMEOUT)?,
+            0,
+            "no server starts on them",
+        );
         let flags = [&FLAGS[..], &["--max-learners=2"]].concat();
         let server = Server::start_at(etcd, site, &flags).map_err(|(error, _)| error)?;
         assert_eq!(describe(&server)?, expected);

@@ -43,7 +43,7 @@ pub use self::entry::ApplyLimits;
 pub(super) use self::entry::{MEMBERSHIP_CHANGE, REQUEST};
 pub use self::error::ImportError;
 pub use self::preview::{DatabaseSummary, ImportPreview};
-use self::source::{EtcdMember, EtcdState};
+use self::source::{DatabaseFile, EtcdMember, EtcdState};
 pub(super) use self::wal::{CHECKSUM, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::handover::{KeptFiles, Paths};
 use super::{
@@ -301,6 +301,11 @@ fn remove_own_files(paths: &Paths, evidence: Evidence) -> Result<(), DataDirErro
         let _ = fs::remove_dir(dir);
     }
     remove_file(member, IDENTITY_IMPORT, Evidence::NoUserData)
+}
+
+/// Returns the major and the minor cluster version in etcd's database, if that can be read. etcd may be running.
+pub(super) fn stored_version(paths: &Paths) -> Option<[u64; 2]> {
+    DatabaseFile::open(paths.database(), EtcdState::Running).ok()?.cluster_version()
 }
 
 /// Takes steps 3 and 2 backwards, which leaves the directory as it was before the import. It passes through the same

@@ -78,6 +78,11 @@ impl DatabaseFile {
         ImportError::Damaged(self.path.clone(), problem)
     }
 
+    /// Returns the major and the minor cluster version, if the file is readable and has one.
+    pub(super) fn cluster_version(&self) -> Option<[u64; 2]> {
+        minor_version(&self.read_state().ok()?.cluster_version).try_into().ok()
+    }
+
     /// Returns the first of `entries` whose outcome in this `version` of etcd is unknown, and the reason.
     fn find_ambiguity(
         &self,

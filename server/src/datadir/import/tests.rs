@@ -708,6 +708,18 @@ fn rollback_restores_the_directory_exactly_until_it_is_closed() {
 }
 
 #[test]
+fn etcds_own_files_are_not_given_to_a_version_that_cannot_read_them() {
+    for (version, is_readable) in [("3.5.0", true), ("3.6.0", true), ("3.7.0", false)] {
+        let database = database(3, 2, &[("cluster", "clusterVersion", version.as_bytes())]);
+        let dir = EtcdDir::new(&database, &Segment::new().puts(1..=3, 2));
+        assert_eq!(dir.roll_back().is_ok(), is_readable, "{version}");
+        dir.import().unwrap();
+        let outcome = dir.roll_back();
+        assert_eq!(!matches!(outcome, Err(RollbackError::OtherVersion { .. })), is_readable, "{outcome:?}");
+    }
+}
+
+#[test]
 fn later_rollback_writes_the_same_raft_state_and_keeps_all_files() {
     let dir = EtcdDir::typical();
     let before = dir.read();
@@ -721,6 +733,7 @@ fn later_rollback_writes_the_same_raft_state_and_keeps_all_files() {
         for name in ["identity", "index.db", "snap.etcd/db", &format!("wal/{FIRST_SEGMENT}")] {
             assert!(member_dir(&kept).join(name).exists(), "{name}");
         }
+        assert!(matches!(inspect(&kept, None), Err(DataDirError::KeptByRollback(_))));
         let after = dir.read();
         assert_eq!((after.identity, after.applied), (before.identity, before.applied));
         assert_eq!((after.hard_state, &after.entries), (before.hard_state, &before.entries));

@@ -24,6 +24,24 @@ pub enum RollbackError {
     /// etcd's files must be written, but its version is not known.
     #[error("cannot roll back without the version of etcd; add --etcd-version 3.6 or --etcd-version 3.7")]
     VersionMissing,
+    /// etcd has files of its own, on which the requested version does not start.
+    #[error(
+        "cannot roll back to etcd {requested}: the member has the files of etcd {0}.{1}, and Kontiki has not used \
+         them. Give them to that version. Or run Kontiki on all members until it serves, and then roll back again",
+        found[0],
+        found[1]
+    )]
+    OtherVersion {
+        /// The major and the minor version of the files.
+        found: [u64; 2],
+        /// The version that was asked for.
+        requested: &'static str,
+    },
+    /// The member has been removed from its cluster.
+    #[error(
+        "cannot roll back this member, because it has been removed from its cluster; etcd does not need it"
+    )]
+    Removed,
     /// The member is in a state that etcd cannot continue.
     #[error(
         "cannot roll back this member, because {0}. Start Kontiki and try again when /readyz succeeds. \
@@ -83,6 +101,7 @@ pub enum RollbackError {
 impl From<SourceError> for RollbackError {
     fn from(error: SourceError) -> RollbackError {
         match error {
+            SourceError::Unfit(UnfitMember::Removed) => RollbackError::Removed,
             SourceError::Unfit(state) => RollbackError::Unfit(state),
             SourceError::Read(error) => RollbackError::Read(error),
         }

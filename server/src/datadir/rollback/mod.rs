@@ -41,7 +41,7 @@ use super::{
     make_dir, remove_file, rename, sync_dir,
 };
 use crate::runtime::random;
-use crate::version::EtcdVersion;
+use crate::version::{EtcdVersion, SNAPSHOT_FILE_VERSION};
 
 /// The temporary name of etcd's directory `snap`, in `member`.
 const NEW_SNAP: &str = "snap.rollback";
@@ -117,7 +117,10 @@ pub fn roll_back(
     let paths = Paths::new(settings.data_dir, settings.wal_dir);
     let identity = match inspect(settings.data_dir, settings.wal_dir)?.state {
         DirState::Fresh | DirState::Unfinished => return Err(RollbackError::NoMember(paths.data_dir)),
-        DirState::Etcd => return Ok(resume(&paths, settings)?),
+        DirState::Etcd => {
+            check_etcd_files(&paths, settings)?;
+            return Ok(resume(&paths, settings)?);
+        }
         DirState::Initialized(identity) => identity,
     };
     let wait = if settings.is_dry_run { Duration::ZERO } else { settings.wait };
@@ -126,7 +129,7 @@ pub fn roll_back(
         opened => Some(opened?),
     };
     if paths.has(&FileName::RollbackOpen.path().to_string_lossy()) {
-        check_etcd_wal(&paths)?;
+        check_etcd_files(&paths, settings)?;
         if let Some(dir) = dir.filter(|_| !settings.is_dry_run) {
             let _database_lock = paths.lock_database(wait)?;
             dir.restore_guard()?;
@@ -135,9 +138,11 @@ pub fn roll_back(
         }
         return Ok(RollbackOutcome::ImportUndone);
     }
-    let version = settings.etcd_version.ok_or(RollbackError::VersionMissing)?;
+    if settings.etcd_version.is_none() {
+        return Err(RollbackError::VersionMissing);
+    }
     let Some(dir) = dir else {
-        on_checked(&preview(&paths, &identity, settings, version, on_progress)?);
+        on_checked(&preview(&paths, &identity, settings, on_progress)?);
         return Ok(RollbackOutcome::Converted(Vec::new()));
     };
     if !settings.is_dry_run {
@@ -147,13 +152,13 @@ pub fn roll_back(
     let (mut disk, nonce) = (FileDisk::read_only(&paths.member, &paths.wal), u64::from_le_bytes(random()));
     let config = dir.identity().offline_config(nonce);
     let mut source =
-        RollbackSource::open(config, &mut disk, version.cluster(), nonce, Instant::now(), on_progress)?;
+        RollbackSource::open(config, &mut disk, SNAPSHOT_FILE_VERSION, nonce, Instant::now(), on_progress)?;
     let conversion = check(&paths, dir.identity(), settings, &source)?;
     on_checked(&Conversion { entry_count: Some(source.tail.entries.len()), ..conversion.clone() });
     if settings.is_dry_run {
         return Ok(RollbackOutcome::Converted(Vec::new()));
     }
-    write_files(&paths, conversion.identity, version, &mut source, on_progress).inspect_err(|_| {
+    write_files(&paths, conversion.identity, &mut source, on_progress).inspect_err(|_| {
         // The first error is the one to report. The next start or rollback removes whatever is left.
         let _ = dir.remove_unfinished_rollback();
     })?;
@@ -177,7 +182,6 @@ fn resume(paths: &Paths, settings: &RollbackSettings<'_>) -> Result<RollbackOutc
         (false, true) => RollbackOutcome::ImportUndone,
         (false, false) => RollbackOutcome::Unchanged,
     };
-    check_etcd_wal(paths)?;
     let outcome = find_outcome();
     if settings.is_dry_run || (outcome == RollbackOutcome::Unchanged && paths.is_owned_by_etcd()) {
         return Ok(outcome);
@@ -198,10 +202,18 @@ fn resume(paths: &Paths, settings: &RollbackSettings<'_>) -> Result<RollbackOutc
     Ok(RollbackOutcome::Converted(kept.directories()))
 }
 
-/// Checks that etcd will find a WAL. It would otherwise found a new cluster.
-fn check_etcd_wal(paths: &Paths) -> Result<(), DataDirError> {
+/// Checks that etcd will start on the files that it already has.
+fn check_etcd_files(paths: &Paths, settings: &RollbackSettings<'_>) -> Result<(), RollbackError> {
     if etcd_segments(&paths.etcd_wal)?.is_empty() {
-        return Err(DataDirError::EtcdWalMissing(paths.etcd_wal.clone()));
+        return Err(DataDirError::EtcdWalMissing(paths.etcd_wal.clone()).into());
+    }
+    let Some((version, found)) = settings.etcd_version.zip(import::stored_version(paths)) else {
+        return Ok(());
+    };
+    // etcd starts on the files of its own minor version, and on those of the one before.
+    let (major, minor) = version.downgrade_target();
+    if found != [major, minor] && found != [major, minor + 1] {
+        return Err(RollbackError::OtherVersion { found, requested: version.name() });
     }
     Ok(())
 }
@@ -211,12 +223,11 @@ fn preview(
     paths: &Paths,
     identity: &Identity,
     settings: &RollbackSettings<'_>,
-    version: EtcdVersion,
     on_progress: OnProgress<'_>,
 ) -> Result<Conversion, RollbackError> {
     let mut attempt = || {
         let (mut disk, config) = (FileDisk::read_only(&paths.member, &paths.wal), identity.offline_config(0));
-        let source = RollbackSource::preview(config, &mut disk, version.cluster(), &mut *on_progress)?;
+        let source = RollbackSource::preview(config, &mut disk, SNAPSHOT_FILE_VERSION, &mut *on_progress)?;
         check(paths, identity, settings, &source)
     };
     for _ in 1..PREVIEW_ATTEMPTS {
@@ -244,6 +255,9 @@ fn check(
     {
         return Err(RollbackError::Name(name.clone()));
     }
+    warnings.extend(source.alarms.iter().map(|kind| {
+        format!("the last checkpoint has the alarm {}, during which etcd rejects writes too; see `etcdctl alarm list`", kind.name())
+    }));
     // etcd does not fill its pages when it applies the entries.
     let grown_bytes = source.database_bytes() + 2 * source.tail.size_bytes;
     warnings.extend(check_quota(grown_bytes, settings.quota_bytes)?);
@@ -296,7 +310,6 @@ fn is_same_device(one: &Path, other: &Path) -> bool {
 fn write_files(
     paths: &Paths,
     identity: wal::Identity,
-    version: EtcdVersion,
     source: &mut RollbackSource<'_>,
     on_progress: OnProgress<'_>,
 ) -> Result<(), RollbackError> {
@@ -316,7 +329,7 @@ fn write_files(
     let (applied, conf_state) = (source.applied, source.conf_state());
     // Without a checkpoint, the log begins with its first entry, and there is no snapshot.
     if applied.index > 0 {
-        let (name, contents) = files::snap_file(applied, &conf_state, &source.members, version.cluster());
+        let (name, contents) = files::snap_file(applied, &conf_state, &source.members, SNAPSHOT_FILE_VERSION);
         create_file(&snap, &name, &contents)?;
         paths.adopt(&snap.join(name))?;
     }
