@@ -125,7 +125,9 @@ impl Search<'_> {
         }
         if self.searched < last {
             let (number, first) = (chain.number, self.searched + 1);
-            self.gaps.problems.push(format!("Chain {number} lacks the revisions {first} to {last}."));
+            self.gaps
+                .problems
+                .push(format!("No readable object of chain {number} has the revisions {first} to {last}."));
         }
         Ok(())
     }

@@ -128,7 +128,11 @@ fn describe_status(status: &tonic::Status) -> String {
 /// "connection error"; the useful part, such as a TLS alert, is further down the chain.
 fn with_causes(mut message: String, error: &dyn std::error::Error) -> String {
     for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
-        let cause = cause.to_string();
+        let mut cause = cause.to_string();
+        // rustls describes this for the authors of programs, with a link to its manual.
+        if cause.contains("without sending TLS close_notify") {
+            cause = "the server closed the connection".to_owned();
+        }
         if !message.contains(&cause) {
             message = format!("{message}: {cause}");
         }

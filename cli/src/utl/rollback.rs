@@ -124,7 +124,7 @@ fn read_flags(flags: Vec<OsString>) -> Result<Box<Config>, RollbackToolError> {
 fn describe_flags(config: &Config, version: Option<EtcdVersion>) -> String {
     let changes = config.changes_for_etcd(version);
     if changes.is_empty() {
-        return "The given flags need no change for etcd.".to_owned();
+        return "No flag that this command was given needs a change for etcd.".to_owned();
     }
     let lines = changes.iter().map(|change| format!("\n  {change}"));
     format!("Change these flags before you start etcd:{}", lines.collect::<String>())

@@ -316,7 +316,7 @@ fn history_has_deletions_and_says_what_is_missing(tools: &Tools, binary: &Binary
             fs::write(file.path(), "damaged")?;
         }
     }
-    assert_eq!(setup.history_with_status(&saved, "lacks the revisions 2 to 6", 3)?, "update 7*, delete 8*");
+    assert_eq!(setup.history_with_status(&saved, "has the revisions 2 to 6", 3)?, "update 7*, delete 8*");
     Ok(())
 }
 

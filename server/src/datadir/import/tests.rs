@@ -697,7 +697,7 @@ fn rollback_restores_the_directory_exactly_until_it_is_closed() {
     assert_eq!(dir.imported_log(), (HardState { term: 2, vote: Some(MemberId(1)), commit: 4 }, 5));
     assert!(dir.member().join(GUARD).is_file() && dir.member().join("unverified").exists());
     let in_use = dir.open();
-    assert!(matches!(dir.roll_back(), Err(RollbackError::DataDir(DataDirError::Locked(..)))));
+    assert!(matches!(dir.roll_back(), Err(RollbackError::Running(_))));
     drop(in_use);
     dir.roll_back().unwrap();
     assert!(dir.contents() == before);

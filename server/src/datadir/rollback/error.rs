@@ -21,6 +21,9 @@ pub enum RollbackError {
     /// The given data directory holds no member.
     #[error("{0} holds no member; give this command the member's flags and ETCD_* variables")]
     NoMember(PathBuf),
+    /// Another process holds the lock on the given data directory.
+    #[error("cannot roll back {0}, because it is in use; stop the member first, or add --dry-run")]
+    Running(PathBuf),
     /// etcd's files must be written, but its version is not known.
     #[error("cannot roll back without the version of etcd; add --etcd-version 3.6 or --etcd-version 3.7")]
     VersionMissing,

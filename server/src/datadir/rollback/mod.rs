@@ -126,6 +126,9 @@ pub fn roll_back(
     let wait = if settings.is_dry_run { Duration::ZERO } else { settings.wait };
     let dir = match DataDir::open(settings.data_dir, settings.wal_dir, wait) {
         Err(DataDirError::Locked(..)) if settings.is_dry_run => None,
+        Err(DataDirError::Locked(..)) => return Err(RollbackError::Running(paths.data_dir)),
+        // Another rollback has held the lock, and has moved the identity.
+        Err(_) if !paths.has(IDENTITY) => return roll_back(settings, on_checked, on_progress),
         opened => Some(opened?),
     };
     if paths.has(&FileName::RollbackOpen.path().to_string_lossy()) {
