@@ -124,7 +124,7 @@ fn check_config_binds_no_port_and_creates_no_file() -> Result<()> {
 }
 
 #[test]
-fn check_config_fails_for_names_that_peers_reject_and_warns_about_those_for_clients() -> Result<()> {
+fn check_config_warns_about_names_that_peers_or_clients_may_reject() -> Result<()> {
     let config @ ConfigSite { https, .. } = &ConfigSite::new()?;
     let files = "--cert-file=DIR/a.crt --key-file=DIR/a.key --peer-cert-file=DIR/a.crt \
                  --peer-key-file=DIR/a.key --listen-peer-urls=https://127.0.0.1:1";
@@ -132,12 +132,9 @@ fn check_config_fails_for_names_that_peers_reject_and_warns_about_those_for_clie
         let flags =
             format!("{files} --advertise-client-urls=https://{host}:1 --peer-cert-allowed-cn={allowed}");
         let (code, text) = config.run(&["check-config"], &format!("{https} {flags}"))?;
-        let (warns, fails) = (host != "localhost", allowed != "a");
+        let expected = [host != "localhost", allowed != "a"];
         let found = ["does not cover an advertised URL", "reject CN=a"].map(|part| text.contains(part));
-        assert!(
-            code == Some(fails.into()) && found == [warns, fails],
-            "check-config {flags} printed:\n{text}"
-        );
+        assert!(code == Some(0) && found == expected, "check-config {flags} printed:\n{text}");
     }
     Ok(())
 }

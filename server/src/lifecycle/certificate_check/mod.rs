@@ -1,7 +1,7 @@
 //! Finds the certificates with which a member would start, but with which its connections would fail.
 //!
 //! A start accepts such files, as etcd's does, because they can be replaced while the member runs. `dry_run` reports
-//! them. The peers are assumed to have the same CAs, revocation list and allowed names as this member. Clients may
+//! them. The peers are assumed to have the same CAs and revocation list as this member. Clients may
 //! trust other CAs and use other names, so nothing is assumed of them.
 
 #[cfg(test)]
@@ -22,7 +22,7 @@ use net::tls::trust::TrustStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::config::{Config, Discovery, TlsInfo};
+use crate::config::{ClusterState, Config, Discovery, TlsInfo};
 use crate::telemetry::logging::Logger;
 use crate::tls::{TlsError, system_cas};
 
@@ -40,9 +40,11 @@ pub struct CertificateProblem {
 /// Returns the problems of all TLS files that `config` names, at the time `now`. Anything that is only likely to be a
 /// problem is written to `log`. `is_new` says whether the member has yet to find its cluster.
 pub(super) fn check(config: &Config, is_new: bool, now: UnixTime, log: &Logger) -> Vec<CertificateProblem> {
-    let mut checker = Checker { now, log, problems: Vec::new() };
+    let mut checker = Checker { now, log, is_unused: false, problems: Vec::new() };
     checker.check_client_port(config);
+    checker.is_unused = !names_peers(config);
     checker.check_peer_port(config);
+    checker.is_unused = false;
     if is_new && let Some(Discovery::V3(discovery)) = &config.discovery {
         checker.read_cas(&discovery.tls_info);
         checker.check_chain(&discovery.tls_info.client_cert_file, Purpose::Client, &TrustStore::default());
@@ -50,9 +52,18 @@ pub(super) fn check(config: &Config, is_new: bool, now: UnixTime, log: &Logger) 
     checker.problems
 }
 
+/// Returns whether the flags show that the cluster has other members.
+fn names_peers(config: &Config) -> bool {
+    config.initial_cluster.contains(',')
+        || config.discovery.is_some()
+        || config.initial_cluster_state == ClusterState::Existing
+}
+
 struct Checker<'a> {
     now: UnixTime,
     log: &'a Logger,
+    /// Whether the files being checked are those for peers, and the flags name none.
+    is_unused: bool,
     problems: Vec<CertificateProblem>,
 }
 
@@ -70,6 +81,17 @@ impl Checker<'_> {
         // Several flags can name one file.
         if !self.problems.contains(&problem) {
             self.problems.push(problem);
+        }
+    }
+
+    /// Reports a problem that does no harm until another member connects.
+    fn report_if_used(&mut self, file: &str, reason: impl Display, remedy: &'static str) {
+        if self.is_unused {
+            let error = format!("{reason}. {remedy}");
+            self.log
+                .warn("other members would reject the certificate", &[("file", &file), ("error", &error)]);
+        } else {
+            self.report(file, reason, remedy);
         }
     }
 
@@ -110,8 +132,12 @@ impl Checker<'_> {
                 );
             }
             if let Err(error) = tls.allowed.check(leaf) {
-                let reason = format!("members with the same flags reject CN={}", error.names.common_name);
-                self.report(file, reason, "Add it to --peer-cert-allowed-cn or --peer-cert-allowed-hostname");
+                let message = format!(
+                    "members with the same flags reject CN={}; their --peer-cert-allowed-cn or \
+                     --peer-cert-allowed-hostname must allow it",
+                    error.names.common_name
+                );
+                self.log.warn(&message, &[("file", &file)]);
             }
             if let Err(error) = revoked.check(&chain.certificates) {
                 self.report(file, error, "Replace the certificate, which --peer-crl-file lists");
@@ -119,7 +145,7 @@ impl Checker<'_> {
             let urls = &config.initial_advertise_peer_urls;
             match purpose {
                 Purpose::Server => uncovered_hosts(leaf, urls).into_iter().for_each(|error| {
-                    self.report(
+                    self.report_if_used(
                         file,
                         error,
                         "Add the host of each advertised peer URL to its alternative names",
@@ -208,7 +234,8 @@ impl Checker<'_> {
                     }
                     _ => RENEW,
                 };
-                self.report(file, format_args!("{subject}: {}", describe(&error)), remedy);
+                let report = if remedy == RENEW { Self::report } else { Self::report_if_used };
+                report(self, file, format!("{subject}: {}", describe(&error)), remedy);
                 return None;
             }
         };

@@ -19,6 +19,7 @@ const REVOKED_SERIAL: u64 = 7;
 
 const FLAGS: &str = "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://host:1 \
     --listen-peer-urls=https://127.0.0.1:2 --initial-advertise-peer-urls=https://host:2 \
+    --name=a --initial-cluster=a=https://host:2,b=https://b:2 \
     --cert-file=@good --key-file=key --trusted-ca-file=@ca \
     --peer-cert-file=@good --peer-key-file=key --peer-trusted-ca-file=@ca";
 
@@ -111,10 +112,14 @@ fn files_with_which_connections_work_are_accepted() {
         "--cert-file=@chain-and-unused",
         "--cert-file=@server-only --advertise-client-urls=https://proxy:1",
         "--peer-cert-file=@server-only --peer-client-cert-file=@client-only --peer-client-key-file=key",
-        "--peer-cert-file=@server-only --peer-trusted-ca-file=",
+        "--peer-cert-file=@server-only --peer-trusted-ca-file= --initial-cluster=a=https://host:2",
         "--trusted-ca-file=@both-cas --peer-trusted-ca-file=@both-cas",
         "--client-crl-file=@crl --peer-crl-file=@crl",
         "--peer-cert-allowed-cn=other,member",
+        "--peer-cert-allowed-cn=other",
+        "--peer-cert-allowed-hostname=other",
+        "--initial-cluster=a=https://host:2 --peer-cert-file=@server-only",
+        "--initial-cluster=a=https://other:2 --initial-advertise-peer-urls=https://other:2",
         "--peer-cert-file=@foreign --listen-peer-urls=http://127.0.0.1:2",
     ] {
         assert_eq!(problems(dir.path(), flags), "", "{flags}");
@@ -129,7 +134,7 @@ fn each_file_with_which_connections_fail_is_named() {
         let found = problems(dir.path(), flags);
         assert!(found.contains(text), "{flags}: expected {text:?} in {found:?}");
     };
-    let discovery = "--discovery-token=t --discovery-endpoints=https://host:3";
+    let discovery = "--initial-cluster= --discovery-token=t --discovery-endpoints=https://host:3";
     for flag in [
         "--cert-file",
         "--peer-cert-file",
@@ -158,8 +163,7 @@ fn each_file_with_which_connections_fail_is_named() {
         ("--peer-cert-file=@revoked --peer-crl-file=@crl", "serial 07 revoked"),
         ("--client-crl-file=@empty", "until the revocation list is valid"),
         ("--peer-crl-file=@absent", "/absent: "),
-        ("--peer-cert-allowed-cn=other", "reject CN=member"),
-        ("--peer-cert-allowed-hostname=other", "reject CN=member"),
+        ("--initial-cluster=a=https://host:2 --peer-cert-file=@expired", "has expired"),
         ("--initial-advertise-peer-urls=https://other:2", "each advertised peer URL"),
     ] {
         expect(flags, text);
