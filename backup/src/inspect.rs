@@ -165,6 +165,8 @@ pub struct Verification {
     pub problems: Vec<String>,
     /// The objects that no identity decrypts. Only their checksums have been verified.
     pub undecrypted: Vec<String>,
+    /// The number of the newest chain if that has no snapshot, so that the newest state cannot be restored.
+    pub chain_without_snapshot: Option<u32>,
 }
 
 /// The objects that [`verify`] could not use.
@@ -258,6 +260,9 @@ pub async fn verify(target: &Target, progress: ReportProgress<'_>) -> Result<Ver
         report.snapshots += u64::from(intact.is_some());
         done += name.size_bytes;
     }
+    let newest = chains.iter().rfind(|chain| !chain.is_empty());
+    report.chain_without_snapshot =
+        newest.filter(|chain| chain.snapshots.is_empty()).map(|chain| chain.number);
     report.problems = failures.finish(target).await?;
     report.undecrypted = undecrypted.finish(target)?;
     if report.snapshots == 0 && report.problems.is_empty() && report.undecrypted.is_empty() {

@@ -44,6 +44,8 @@ pub struct Rebuilt {
     pub is_kubernetes: bool,
     /// Whether the point is a time at which the backup was behind, so that earlier writes may be missing.
     pub may_lack_writes: bool,
+    /// Whether the point is the newest state, and the target shows that there was a newer one than that of the file.
+    pub is_outdated: bool,
     /// Complete sentences about ways in which the result may differ from what the operator expects.
     pub warnings: Vec<String>,
     /// Further warnings about users and leases, which do not matter if only keys are taken from the file.
@@ -80,7 +82,8 @@ pub async fn rebuild(
     let (chain, snapshots) = candidates(&chains, point, chain)?;
     let (mut warnings, mut member_warnings) = (Vec::new(), Vec::new());
     let newest = chains.iter().rfind(|chain| !chain.is_empty()).map_or(chain.number, |newest| newest.number);
-    if point == RestorePoint::Latest && is_automatic && newest != chain.number {
+    let mut is_outdated = point == RestorePoint::Latest && is_automatic && newest != chain.number;
+    if is_outdated {
         warnings
             .push(format!("Chain {newest} is newer, but cannot be restored because it has no snapshot yet."));
     }
@@ -109,6 +112,11 @@ pub async fn rebuild(
             "Writes between {} and {time} may be missing, because the backup was not running or was catching up.",
             reached.complete
         )),
+        RestorePoint::Latest if reached.revision < chain.highest_revision() => {
+            is_outdated = true;
+            let (number, highest) = (chain.number, chain.highest_revision());
+            warnings.push(format!("Chain {number} has reached revision {highest}, but its end is lost."));
+        }
         _ => {}
     }
     let Reached { revision, time, was_late, .. } = reached;
@@ -148,6 +156,7 @@ pub async fn rebuild(
         highest_revision: chains.iter().map(Chain::highest_revision).max().unwrap_or(revision),
         is_kubernetes: contents.is_kubernetes,
         may_lack_writes,
+        is_outdated,
         warnings,
         member_warnings,
     })

@@ -5,7 +5,6 @@ use crate::catalog::{Chain, SegmentName, SnapshotName, removal_path};
 use crate::deletion::Evidence;
 use crate::error::Error;
 use crate::inspect::check_snapshot;
-use crate::segment::WRITER_TIMEOUT;
 use crate::target::Target;
 use crate::time::Time;
 use crate::timeline;
@@ -38,8 +37,8 @@ impl<'a> Removal<'a> {
             others.iter().position(|chain| chain.number == number).ok_or(Error::NoSuchChain(number))?;
         let chain = others.remove(index);
         // Only its end shows which cluster a chain records and how far. An interrupted removal has seen that.
-        if chain.end.is_none() && chain.removed_revision.is_none() {
-            let reason = chain.read_error.unwrap_or_else(|| "it has no intact segment".into());
+        if !chain.end.is_some_and(|end| end.is_last) && chain.removed_revision.is_none() {
+            let reason = chain.read_error.unwrap_or_else(|| "its last segment is damaged or missing".into());
             return Err(Error::UnreadableChain(number, reason));
         }
         let remaining = match chain.snapshots.is_empty() {
@@ -102,13 +101,7 @@ fn is_backup(chain: &Chain) -> bool {
 
 async fn may_have_writer(target: &Target, chain: &Chain) -> Result<bool, Error> {
     let Some(&last) = chain.segments.last() else { return Ok(false) };
-    match target.header(last).await {
-        Ok(header) => Ok(header.may_have_writer(Time::now())),
-        Err(Error::Damaged { .. }) => {
-            Ok(Time::now().since(target.modified(&last.path()).await?) < WRITER_TIMEOUT)
-        }
-        Err(error) => Err(error),
-    }
+    Ok(target.header(last).await?.may_have_writer(Time::now()))
 }
 
 /// Returns the newest intact snapshot of `chains` with its chain, or the reason why chain `removed` must stay.

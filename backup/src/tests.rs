@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::FileExt;
-use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use client::block_on;
@@ -485,14 +484,23 @@ fn chain_is_removed_only_if_another_has_an_intact_snapshot() {
 }
 
 #[test]
-fn chain_whose_last_segment_is_damaged_is_in_use_while_that_is_recent() {
+fn chain_whose_last_segment_is_damaged_is_not_removed() {
     let backup = Backup::new();
-    let path = backup.add_chain().seal(Time(0), 0).name().path();
-    let file = File::create(backup.dir.path().join(path)).unwrap();
-    file.set_modified(SystemTime::now() + Duration::from_secs(3600)).unwrap();
-    assert!(matches!(backup.removal(2), Err(Error::ChainInUse(2))));
-    file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
-    assert!(backup.removal(2).is_ok());
+    backup.add_chain();
+    backup.edit(&backup.chain.segments[5].path(), Vec::clear);
+    assert!(matches!(backup.removal(1), Err(Error::UnreadableChain(1, _))));
+}
+
+#[test]
+fn newest_state_is_outdated_if_a_lost_snapshot_shows_later_revisions() {
+    let backup = Backup::new();
+    assert!(!backup.restore(RestorePoint::Latest).unwrap().0.is_outdated);
+    backup.edit(&backup.chain.snapshots[1].path(), Vec::clear);
+    for name in &backup.chain.segments[4..] {
+        fs::remove_file(backup.dir.path().join(name.path())).unwrap();
+    }
+    assert!(backup.restore(RestorePoint::Latest).unwrap().0.is_outdated);
+    assert!(!backup.restore(RestorePoint::Revision(5)).unwrap().0.is_outdated);
 }
 
 #[test]

@@ -84,6 +84,10 @@ pub(super) fn verify(args: &InspectArgs) -> Result<ExitCode, BackupError> {
     let intact =
         format!("Intact snapshots: {}. Intact segments of changes: {}.", report.snapshots, report.segments);
     let (status, result) = match (report.problems.is_empty(), report.undecrypted.is_empty()) {
+        (true, _) if report.chain_without_snapshot.is_some() => (
+            ExitCode::from(exit::PARTIAL),
+            "No damage was found, but the newest chain has no snapshot yet, so its revisions cannot be restored.",
+        ),
         (true, true) => (ExitCode::SUCCESS, "The backup is intact."),
         (true, false) => {
             (ExitCode::from(exit::PARTIAL), "The backup is only partly verified. No damage was found.")

@@ -13,6 +13,7 @@ use jiff::tz::TimeZone;
 
 use super::into_cluster::{self, IntoClusterArgs};
 use super::{BackupError, IdentityArgs, print, show_progress};
+use crate::exit;
 use crate::new_file::{self, NewFile};
 use crate::output::note;
 use crate::utl::restore::NewMemberArgs;
@@ -88,10 +89,18 @@ pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
             rebuild(args, file, |error| Error::TemporaryFile(error).into())
         });
     }
-    restore_all_keys(args).map(|()| ExitCode::SUCCESS)
+    let Rebuilt { chain, revision, may_lack_writes, is_outdated, .. } = restore_all_keys(args)?;
+    let is_complete = !may_lack_writes && !is_outdated;
+    if !is_complete {
+        note(format_args!(
+            "error: the result is usable, but may lack writes that you have asked for, as the warning above says. \
+             With --chain {chain} --to-revision {revision}, the same restore exits with status 0"
+        ));
+    }
+    Ok(exit::complete_if(is_complete))
 }
 
-fn restore_all_keys(args: &RestoreArgs) -> Result<(), BackupError> {
+fn restore_all_keys(args: &RestoreArgs) -> Result<Rebuilt, BackupError> {
     if let Some(path) = &args.snapshot_file {
         return write_snapshot(args, path);
     }
@@ -137,10 +146,10 @@ fn restore_all_keys(args: &RestoreArgs) -> Result<(), BackupError> {
             "To restore the same state on other members, use --chain {chain} {point}{bump}."
         ))?;
     }
-    Ok(())
+    Ok(rebuilt)
 }
 
-fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<(), BackupError> {
+fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<Rebuilt, BackupError> {
     let file = NewFile::create(path, args.overwrite)?;
     new_file::remove_if_interrupted(vec![file.temporary_path()]);
     let rebuilt = rebuild(args, file.file(), |error| file.error(error).into())?;
@@ -150,7 +159,7 @@ fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<(), BackupError> {
         let bump = rebuilt.safe_bump();
         print(format_args!("For Kubernetes, restore it with --bump-revision {bump} --mark-compacted."))?;
     }
-    Ok(())
+    Ok(rebuilt)
 }
 
 /// Writes the chosen state to `file` as a snapshot, and says what was chosen. `failure` describes an error of `file`.

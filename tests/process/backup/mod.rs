@@ -519,7 +519,10 @@ impl Check {
     fn restore(&self, flags: &[&str]) -> Result<(Server, String)> {
         let site = Site::new("backup-restored")?;
         let data_dir = format!("--data-dir={}", site.data_dir().display());
-        let output = self.command("restore", &[flags, &[&data_dir]].concat())?;
+        let (succeeded, output) = self.try_command("restore", &[flags, &[&data_dir]].concat())?;
+        // How far the present is from the end of the backup depends on the speed of the machine.
+        let is_late = flags.contains(&"--to-time=0s ago") && output.contains("the result is usable");
+        ensure!(succeeded || is_late, "backup restore {flags:?} failed: {output}");
         assert!(!output.contains(SAME_ID), "a restore with a new ID has warned: {output}");
         Ok((Server::start_at(&self.server, site, &[]).map_err(|(error, _)| error)?, output))
     }

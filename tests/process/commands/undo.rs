@@ -121,7 +121,10 @@ fn only_confirmed_keys_without_leases_or_later_changes_are_restored(
     shell.kontiki(&format!("{restore} --prefix typo --delete-new-keys --yes"))?.fails_with("--prefix typo");
     shell.kontiki(&format!("{command} --exact-key klock --yes"))?.fails_with("skips 1 key");
     shell.kontiki(&format!("{command} --exact-key ke --only-missing"))?.succeeds();
-    shell.kontiki(&format!("{restore} --dry-run --yes"))?.succeeds().mentions("or now):\n  ke\n  klock\n");
+    shell
+        .kontiki(&format!("{restore} --dry-run --yes"))?
+        .is_partial_with("skips 2 keys")
+        .mentions("or now):\n  ke\n  klock\n");
     shell.kontiki(&restore)?.fails_with("--yes");
     assert_eq!(Terminal::until(shell, &restore, QUESTION)?.answer("\n")?.status, Some(1));
     assert_eq!(shell.revision()?, revision);
@@ -332,7 +335,7 @@ fn time_at_which_the_backup_was_not_running_only_brings_back_missing_keys() -> R
     let now = str::from_utf8(&now)?.trim();
     let restore = format!("backup restore {flags} --to-time {now} --into-cluster --prefix k --yes");
     setup.shell.kontiki(&restore)?.fails_with("would undo them");
-    setup.shell.kontiki(&format!("{restore} --only-missing"))?.succeeds();
+    setup.shell.kontiki(&format!("{restore} --only-missing"))?.is_partial_with("may be missing");
     assert_eq!(setup.contents("k")?, "ka 2 kb 1");
     Ok(())
 }

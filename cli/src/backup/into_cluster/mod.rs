@@ -31,7 +31,7 @@ use self::write::{StopCause, Tally};
 use super::{BackupError, print, show_progress};
 use crate::cluster::{self, CommandError};
 use crate::connection::ConnectionArgs;
-use crate::exit::PARTIAL;
+use crate::exit::{self, PARTIAL};
 use crate::kubernetes::is_terminating_container;
 use crate::kv::Pages;
 use crate::output::{counted, note, printable, size};
@@ -79,6 +79,11 @@ pub(crate) enum IntoClusterError {
     )]
     UncertainTime,
     #[error(
+        "nothing was written, because the newest state cannot be restored. To write the older one, give \
+         --chain {chain} --to-revision {revision}"
+    )]
+    Outdated { chain: u32, revision: i64 },
+    #[error(
         "{0} was already terminating at that point, so Kubernetes would delete it again with all its objects. \
          Choose a point before the deletion began; `kontiki history {0} --from URL` shows its versions"
     )]
@@ -110,7 +115,7 @@ pub(crate) enum IntoClusterError {
 }
 
 impl IntoClusterError {
-    /// Returns whether the restore has changed some keys, or may have.
+    /// Returns whether the restore has changed some keys, may have, or would without `--dry-run`.
     fn is_partial(&self) -> bool {
         match *self {
             IntoClusterError::Stopped { written, unknown, .. } => written + unknown > 0,
@@ -127,12 +132,13 @@ pub(super) fn run(
     args: &IntoClusterArgs,
     rebuild: impl FnOnce(&File) -> Result<Rebuilt, BackupError>,
 ) -> Result<ExitCode, BackupError> {
-    match restore(args, rebuild) {
+    let mut may_lack_writes = false;
+    match restore(args, |file| rebuild(file).inspect(|rebuilt| may_lack_writes = rebuilt.may_lack_writes)) {
         Err(BackupError::IntoCluster(error)) if error.is_partial() => {
             note(format_args!("error: {error}"));
             Ok(ExitCode::from(PARTIAL))
         }
-        result => result.map(|()| ExitCode::SUCCESS),
+        result => result.map(|()| exit::complete_if(!may_lack_writes)),
     }
 }
 
@@ -154,6 +160,9 @@ fn restore(
     let rebuilt = rebuild(&file)?;
     if rebuilt.cluster_id != Some(cluster_id) && !options.allow_other_cluster {
         return Err(IntoClusterError::OtherCluster { saved: rebuilt.cluster_id, live: cluster_id }.into());
+    }
+    if rebuilt.is_outdated {
+        return Err(IntoClusterError::Outdated { chain: rebuilt.chain, revision: rebuilt.revision }.into());
     }
     let saved = SavedKeys::read(&file, selection.matcher(), &mut show_progress())?;
     drop(file);
@@ -201,7 +210,11 @@ fn restore(
             return Err(IntoClusterError::Alarm.into());
         }
         let growth = size(quotas.room.rest_bytes());
-        return print(format_args!("Without --dry-run, this would change {keys} and add about {growth}."));
+        print(format_args!("Without --dry-run, this would change {keys} and add about {growth}."))?;
+        return match skipped {
+            0 => Ok(()),
+            _ => Err(IntoClusterError::Skipped { written: steps.len() as u64, skipped }.into()),
+        };
     } else if !options.yes {
         crate::confirm::confirm(&format!("Change {keys} in cluster {cluster_id:x}?"))?;
     }
