@@ -108,10 +108,10 @@ pub enum Error {
         /// The ID of the cluster.
         found: u64,
     },
-    /// The target holds a backup, but does not allow the read that would show of which cluster.
+    /// The target holds a backup, but the segments that would show of which cluster are damaged or may not be read.
     #[error(
-        "{cause}. The backup in this target is unverified, and may be that of another cluster. Allow reading, or \
-         give --new-cluster-id={found:x} to begin a new chain that is unverified too"
+        "{cause}. The backup in this target is unverified, and may be that of another cluster. Make it readable, \
+         or give --new-cluster-id={found:x} to begin a new chain"
     )]
     UnknownCluster {
         /// The error of the read.
@@ -129,8 +129,9 @@ pub enum Error {
     ChainInUse(u32),
     /// A chain is not removed, because nothing shows what it holds.
     #[error(
-        "chain {0} is not removed, because it cannot be read, so it may be a backup that you need: {1}. Make it \
-         readable. If you are sure that it is of no use, delete the folder chain-{0:06} of the target yourself"
+        "chain {0} is not removed, because its end cannot be read, so it may be a backup that you need: {1}. \
+         Make it readable. If you are sure that it is of no use, delete the folder chain-{0:06} of the target \
+         yourself"
     )]
     UnreadableChain(u32, String),
     /// A chain is not removed, because no other has a snapshot.

@@ -53,6 +53,8 @@ pub(crate) enum Break {
     Overtaken { recorded: i64 },
     #[error("the watch delivered revision {found} after revision {recorded}")]
     Skipped { recorded: i64, found: i64 },
+    #[error("its next segment already exists, and may not be read to find out whether this process wrote it")]
+    Conflict,
 }
 
 impl Break {

@@ -42,7 +42,7 @@ const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 const PART_ATTEMPTS: usize = 3;
 
 /// The number of segments that are requested at the same time.
-const CONCURRENT_READS: usize = 8;
+pub(crate) const CONCURRENT_READS: usize = 8;
 
 /// The place where a backup is stored, and the keys with which it is encrypted and decrypted.
 #[derive(Clone, Debug)]
@@ -270,12 +270,6 @@ impl Target {
             head => head.map(drop),
         };
         matches!(probe, Err(object_store::Error::NotFound { .. }))
-    }
-
-    /// Returns when the object at `path` was written, by the clock of the storage.
-    pub(crate) async fn modified(&self, path: &str) -> Result<Time, Error> {
-        let object = self.store.head(&self.locate(path)).await.map_err(self.failure("read", path))?;
-        Ok(Time(object.last_modified.timestamp_millis()))
     }
 
     /// Returns all chains without their ends.

@@ -173,6 +173,7 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
         return Err(Error::OtherCluster { url: target.url().into(), recorded, found });
     }
     let end = last.as_ref().and_then(|last| last.as_ref().ok()).map(|last| last.end.clone());
+    let is_owner_known = newest.is_empty() || newest.end.is_some();
     let (mut reason, mut is_gap) = (None, false);
     let mut broken = |cause: &Break| (reason, is_gap) = (Some(cause.to_string()), cause.is_gap());
     match (last, previous) {
@@ -182,6 +183,10 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
                 && (owner.is_some() || !matches!(cause, Break::OtherCluster { .. })) =>
         {
             broken(cause)
+        }
+        (None | Some(Err(Error::Damaged { .. })), _) if !is_owner_known && !may_take_over => {
+            let cause = target.damaged(&format!("chain-{:06}", newest.number), "it has no intact segment");
+            return Err(Error::UnknownCluster { cause: Box::new(cause), found });
         }
         (None, _) => {}
         (Some(Err(error @ Error::Damaged { .. })), _) => reason = Some(error.to_string()),
@@ -210,7 +215,9 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
                     let needs_snapshot = target.has_recipients()
                         || last.is_encrypted
                         || snapshot.is_some_and(|name| name.is_encrypted);
-                    return Ok(Start { recorder, session, snapshot, needs_snapshot });
+                    let segments =
+                        snapshot.map_or(&[][..], |name| newest.segments_after(name.revision)).to_vec();
+                    return Ok(Start { recorder, session, snapshot, segments, needs_snapshot });
                 }
                 Err(SessionError::Failed(error)) => return Err(error.into()),
                 // A chain that a compaction has overtaken is of no use to another process either.
@@ -243,7 +250,7 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
         ),
     );
     log_encryption(context, was_encrypted);
-    Ok(Start { recorder, session, snapshot: None, needs_snapshot: true })
+    Ok(Start { recorder, session, snapshot: None, segments: Vec::new(), needs_snapshot: true })
 }
 
 /// Warns if this process turns encryption on or off for an existing backup.

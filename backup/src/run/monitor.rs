@@ -75,7 +75,7 @@ impl<'a> Monitor<'a> {
         let revision = IntGauge::new("kontiki_backup_revision", "The newest revision that can be restored.");
         let unverified = IntGauge::new(
             "kontiki_backup_unverified",
-            "Whether the newest snapshot or the first segment of this process has yet to be read back.",
+            "Whether the newest snapshot or the changes after it have yet to be read back.",
         );
         let abandoned_chains = IntGauge::new(
             "kontiki_backup_abandoned_chains",

@@ -81,7 +81,7 @@ impl Stop {
 pub(super) enum Base {
     /// The chain has none.
     Missing,
-    /// The snapshot or the first segment of this process has not been read back.
+    /// The snapshot or a segment has not been read back, or was lost at the end.
     #[default]
     Unverified,
     /// Users or roles have changed since the snapshot.

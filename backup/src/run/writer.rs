@@ -5,11 +5,12 @@
 //! segments.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use net::status::BackupReport;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -24,7 +25,7 @@ use crate::error::Error;
 use crate::recorder::{Break, Observation, Recorder};
 use crate::segment::{Segment, WRITER_TIMEOUT};
 use crate::spool::{Spool, snapshot_revision, unblock};
-use crate::target::SnapshotFile;
+use crate::target::{CONCURRENT_READS, SnapshotFile};
 use crate::time::Time;
 use crate::timeline;
 
@@ -42,6 +43,9 @@ const SEGMENT_BYTES: usize = 8 << 20;
 
 /// The time between two checks that the target still has the objects which a restore needs first.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The time for which a process that stops waits for a listing. That of a very large target takes longer.
+const LAST_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest time between two applications of the retention policy.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(300);
@@ -74,6 +78,8 @@ pub(super) struct Start {
     pub session: Session,
     /// The newest snapshot from which the end of the chain can be restored.
     pub snapshot: Option<SnapshotName>,
+    /// The segments that such a restore needs.
+    pub segments: Vec<SegmentName>,
     /// Whether a snapshot must be taken even if `snapshot` is recent.
     pub needs_snapshot: bool,
 }
@@ -120,8 +126,14 @@ struct Writer<'a> {
     written: watch::Sender<i64>,
     /// The last segment that this process has written.
     segment: Cell<Option<SegmentName>>,
-    /// Whether one of the segments of this process has been read back.
-    has_read_segment: Cell<bool>,
+    /// The size of the largest segment that this process has written since it last lost one.
+    largest_bytes: Cell<usize>,
+    /// The segments to read back: those of earlier processes that a restore needs, and each new largest one.
+    unread: RefCell<VecDeque<SegmentName>>,
+    /// Whether segments have been read back, and none has failed since.
+    has_read_segments: Cell<bool>,
+    /// No restore from a snapshot before this revision can reach the end, because a segment is lost.
+    lost_revision: Cell<i64>,
     /// The newest snapshot that is not known to be damaged or gone.
     snapshot: Cell<Option<SnapshotName>>,
     needs_snapshot: Cell<bool>,
@@ -139,7 +151,7 @@ struct Writer<'a> {
 
 /// Extends the chain of `start` for as long as possible.
 pub(super) async fn write(context: &Context<'_>, start: Start) -> End {
-    let Start { recorder, session, snapshot, needs_snapshot } = start;
+    let Start { recorder, session, snapshot, segments, needs_snapshot } = start;
     let chain = recorder.borrow().chain();
     let writer = Writer {
         context,
@@ -148,7 +160,10 @@ pub(super) async fn write(context: &Context<'_>, start: Start) -> End {
         member: watch::Sender::new(None),
         written: watch::Sender::new(0),
         segment: Cell::new(None),
-        has_read_segment: Cell::new(false),
+        largest_bytes: Cell::new(0),
+        unread: RefCell::new(segments.into()),
+        has_read_segments: Cell::new(false),
+        lost_revision: Cell::new(0),
         snapshot: Cell::new(snapshot),
         needs_snapshot: Cell::new(needs_snapshot),
         goal: Cell::new(None),
@@ -177,6 +192,16 @@ pub(super) async fn write(context: &Context<'_>, start: Start) -> End {
         never = writer.report_to_members() => match never {},
         () = context.stop.deadline() => End::Stopped,
     };
+    if matches!(end, End::Stopped) && writer.has_read_segments.replace(false) {
+        tokio::select! {
+            biased;
+            () = context.stop.deadline() => {}
+            result = writer.read_back_the_end() => match result {
+                Ok(()) => writer.has_read_segments.set(true),
+                Err(error) => context.monitor.log(Level::Error, error),
+            },
+        }
+    }
     context.coverage.set(writer.coverage());
     end
 }
@@ -283,9 +308,9 @@ impl Writer<'_> {
         self.snapshot.get().is_none_or(|last| last.auth < auth)
     }
 
-    /// Returns whether the newest snapshot and a segment of this process have been read back.
+    /// Returns whether the newest snapshot and the segments have been read back.
     fn is_verified(&self) -> bool {
-        self.has_read_segment.get()
+        self.has_read_segments.get()
             && self.snapshot.get().is_some_and(|name| self.context.read_back.is_intact(&name))
     }
 
@@ -323,8 +348,8 @@ impl Writer<'_> {
             segment.is_last_of_run = end.is_some();
             let (revision, complete) = (segment.end.revision, Time(segment.end.complete_ms));
             let name = segment.name();
-            if !self.write_segment(segment).await? {
-                return Ok(End::Displaced(self.chain));
+            if let Some(end) = self.write_segment(segment).await? {
+                return Ok(end);
             }
             if std::mem::replace(&mut last_write, Time::now()).distance(Time::now()) >= WRITER_TIMEOUT {
                 // Another process may have taken over meanwhile.
@@ -361,22 +386,31 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes `segment`, however many attempts that takes. Returns false if another process has taken its name.
-    async fn write_segment(&self, segment: Segment) -> Result<bool, Error> {
+    /// Writes `segment`, however many attempts that takes. Returns an end if another process has taken its name,
+    /// or may have.
+    async fn write_segment(&self, segment: Segment) -> Result<Option<End>, Error> {
         let Context { target, monitor, .. } = self.context;
-        let path = segment.name().path();
+        let (name, path) = (segment.name(), segment.name().path());
         let bytes = target.encode_segment(segment).await;
         let mut backoff = Backoff::up_to(RETRY_INTERVAL_MAX);
         loop {
             match target.put_new(&path, bytes.clone()).await {
                 Ok(true) => break,
-                Ok(false) => return Ok(false),
+                Ok(false) => return Ok(Some(End::Displaced(self.chain))),
+                Err(error @ Error::Target { action: "read", .. }) if error.is_denied() => {
+                    return Ok(Some(End::Broken(self.chain, Break::Conflict)));
+                }
                 Err(error) => self.context.tolerate(WRITING, error)?,
             }
             backoff.pause().await;
         }
         monitor.succeeded(WRITING);
         monitor.uploaded_bytes.inc_by(bytes.len() as u64);
+        if bytes.len() > self.largest_bytes.get() {
+            self.largest_bytes.set(bytes.len());
+            self.unread.borrow_mut().push_back(name);
+            self.check_unverified.notify_one();
+        }
         if *self.written.borrow() == 0 {
             // This process is now the writer of the target, and has not begun to upload a snapshot.
             match target.remove_leftovers().await {
@@ -391,7 +425,7 @@ impl Writer<'_> {
                 monitor.log(Level::Warn, message);
             }
         }
-        Ok(true)
+        Ok(None)
     }
 
     /// Updates the metrics. The segments count as a backup only with a snapshot, and only after the read back.
@@ -405,28 +439,34 @@ impl Writer<'_> {
         }
     }
 
-    /// Reads back the first segment of this process, and a snapshot that it has found or could not read at once.
+    /// Reads back the unread segments, and a snapshot that this process has found or could not read at once.
     async fn read_back_unverified(&self) -> Infallible {
-        let Context { target, monitor, read_back, .. } = self.context;
+        let Context { monitor, read_back, .. } = self.context;
         let mut backoff = Backoff::up_to(READ_RETRY_INTERVAL_MAX);
+        // This pause is never reset, so that a target which keeps losing segments does not cause constant snapshots.
+        let mut loss_backoff = Backoff::up_to(READ_RETRY_INTERVAL_MAX);
         let failed = |error| monitor.failed(READING, format_args!("{error}. The backup is unverified"));
         self.written(1).await;
-        let (mut segment, mut has_lost_segment) = (self.segment.get(), false);
-        while let Some(name) = segment {
-            let Err(error) = target.header(name).await else { break };
-            let is_lost = error.is_lost();
-            failed(error);
-            backoff.pause().await;
-            if is_lost {
-                (segment, has_lost_segment) = (self.segment.get(), true);
-            }
-        }
-        self.has_read_segment.set(true);
-        if has_lost_segment {
-            // No restore can pass the lost segment.
-            self.replace_snapshot();
-        }
         loop {
+            let mut has_lost_segment = false;
+            while let Err(error) = self.read_back_segments().await {
+                self.has_read_segments.set(false);
+                let is_lost = error.is_lost();
+                failed(error);
+                if is_lost {
+                    loss_backoff.pause().await;
+                    has_lost_segment = true;
+                    self.lost_revision.set(*self.written.borrow());
+                    self.largest_bytes.set(0);
+                    self.unread.replace(self.segment.get().into_iter().collect());
+                } else {
+                    backoff.pause().await;
+                }
+            }
+            self.has_read_segments.set(true);
+            if has_lost_segment {
+                self.replace_snapshot();
+            }
             while let Some(name) = self.snapshot.get()
                 && let Err(error) = read_back.check(&name).await
             {
@@ -443,6 +483,35 @@ impl Writer<'_> {
             backoff.reset();
             self.check_unverified.notified().await;
         }
+    }
+
+    /// Reads the unread segments, up to the first failure.
+    async fn read_back_segments(&self) -> Result<(), Error> {
+        loop {
+            let names: Vec<_> = self.unread.borrow().iter().take(CONCURRENT_READS).copied().collect();
+            if names.is_empty() {
+                return Ok(());
+            }
+            try_join_all(names.iter().map(|&name| self.context.target.header(name))).await?;
+            self.unread.borrow_mut().drain(..names.len());
+        }
+    }
+
+    /// Reads the last segment, and checks that the snapshot and the segments after it still exist.
+    async fn read_back_the_end(&self) -> Result<(), Error> {
+        let target = self.context.target;
+        self.unread.borrow_mut().extend(self.segment.get());
+        self.read_back_segments().await?;
+        let Some(path) = self.snapshot.get().as_ref().map(SnapshotName::path) else { return Ok(()) };
+        let is_whole = |chain: &Chain| chain.number == self.chain && chain.current_snapshot().is_some();
+        let is_lost = match timeout(LAST_LISTING_TIMEOUT, target.listed_chains()).await {
+            Ok(Ok(chains)) => !chains.iter().any(is_whole),
+            _ => false,
+        };
+        if is_lost || target.is_missing(&path).await {
+            return Err(target.damaged(&path, "it or a later segment has disappeared"));
+        }
+        Ok(())
     }
 
     /// Stops counting on the current snapshot, and asks for a new one.
@@ -562,7 +631,7 @@ impl Writer<'_> {
             Err(error) => monitor.log(Level::Warn, format_args!("{saved}, but it is unverified: {error}")),
         }
         self.check_unverified.notify_one();
-        self.snapshot.set(Some(name));
+        self.snapshot.set(Some(name).filter(|name| name.revision >= self.lost_revision.get()));
         self.needs_snapshot.set(false);
         self.list_target.notify_one();
         Ok(())
