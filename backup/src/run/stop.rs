@@ -89,7 +89,7 @@ pub(super) enum Base {
     Complete,
 }
 
-/// What the target is known to hold, compared with the cluster.
+/// The known contents of the target, compared with the cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Coverage {
     /// The last revision in the target, or `None` if that has not been listed.

@@ -78,7 +78,7 @@ pub enum SourceError {
     Read(#[from] ExportError),
 }
 
-/// What etcd must do when it applies an entry.
+/// The effect that an entry must have when etcd applies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Nothing. The entry is empty, has been rejected, or concerns only Kontiki.

@@ -86,7 +86,7 @@ impl Version {
     }
 }
 
-/// What is left of a record whose checksum is wrong. Any of it may be damaged.
+/// The remains of a record whose checksum is wrong. Any part may be damaged.
 pub(super) struct DamagedRecord {
     pub seq: Seq,
     /// The key and the fields other than the value, if they can be decoded.

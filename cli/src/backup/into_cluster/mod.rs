@@ -196,7 +196,9 @@ fn restore(
     if steps.is_empty() && skipped > 0 {
         return Err(IntoClusterError::Skipped { written: 0, skipped }.into());
     } else if steps.is_empty() {
-        return print("There is nothing to change.");
+        return print(
+            "There is nothing to change. To get earlier values back, choose their time with --to-time.",
+        );
     }
     let mut quotas = client::block_on(async {
         Ok::<_, BackupError>(match options.ignore_quota {

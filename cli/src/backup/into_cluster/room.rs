@@ -13,7 +13,8 @@ use crate::output::size;
 
 /// The percentage of the quota that a database may be expected to reach. The rest is left to other clients.
 const START_PERCENT: u64 = 95;
-/// The same limit once keys have been written. It is higher, so that a small error of the estimate stops nothing.
+/// The percentage that applies once keys have been written. It is higher, so that a small error of the estimate
+/// stops nothing.
 const CONTINUE_PERCENT: u64 = 97;
 /// The time after which the size of a database includes a write. etcd commits its backend every 100 ms.
 const REPORT_DELAY: Duration = Duration::from_millis(500);

@@ -36,7 +36,7 @@ pub(crate) enum StopCause {
     Backup(#[from] ::backup::Error),
 }
 
-/// What has happened to the steps so far.
+/// The outcomes of the steps so far.
 #[derive(Debug, Default)]
 pub(super) struct Tally<'a> {
     pub(super) written: u64,

@@ -91,7 +91,7 @@ pub struct Conversion {
     pub warnings: Vec<String>,
 }
 
-/// What a rollback has done, or would have done if it was a dry run.
+/// The result of a rollback, or the result that a dry run predicts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RollbackOutcome {
     /// The directory belonged to etcd already.
