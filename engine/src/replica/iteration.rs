@@ -78,7 +78,8 @@ impl Replica {
         integrity.hash_compactions(now, retention.is_reclaim_urgent(), shared)?;
         integrity.advance(now, retention.is_checkpointing(), shared, peers, snapshot_sender, writes)?;
         let needed = self.oldest_needed_revision();
-        let has_pending_writes = self.writes.pending_count() > 0;
+        // Without a leader, a write would hold up a shutdown until the driver gives up on the last checkpoint.
+        let has_pending_writes = self.writes.pending_count() > 0 && self.shared.raft.leader().is_some();
         self.retention.advance_checkpoint(now, needed, has_pending_writes, &mut self.shared, &self.space)?;
 
         // Applying may have given Raft more to write, and may have reached the index that a read waits for.
@@ -176,9 +177,9 @@ impl Replica {
 
     /// Begins a graceful shutdown.
     ///
-    /// New writes are rejected. Once every pending write has its response, the replica writes a last
-    /// checkpoint and a last WAL block. The driver keeps running it until [`Replica::is_stopped`] returns
-    /// true.
+    /// New writes are rejected. Once every pending write has its response, or there is no leader to commit it,
+    /// the replica writes a last checkpoint and a last WAL block. The driver keeps running it until
+    /// [`Replica::is_stopped`] returns true.
     pub fn stop(&mut self) {
         self.shared.is_stopping = true;
     }

@@ -3,6 +3,7 @@
 mod imported;
 mod listed;
 mod repaired;
+mod stopping;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
