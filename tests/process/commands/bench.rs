@@ -42,7 +42,7 @@ fn bench_stays_below_the_quota_and_leaves_no_keys(tools: &Tools, binary: &Binary
     // Values of a little more than half a page waste the most space in etcd.
     for value_size in [2100, 256] {
         let line = format!("bench put --seconds 3600 --value-size {value_size}");
-        shell.kontiki(&line)?.is_partial_with("to stay below the quota");
+        shell.kontiki(&line)?.exits_partially_with("to stay below the quota");
         no_keys_are_left()?;
         shell.kontiki("status")?.succeeds();
         shell.etcdctl(&format!("compaction --physical {}", shell.revision()?))?;

@@ -188,7 +188,7 @@ impl Outcome {
 
     /// Requires the exit status of a partial result, and `text` on standard output or standard error.
     #[track_caller]
-    fn is_partial_with(self, text: &str) -> Outcome {
+    fn exits_partially_with(self, text: &str) -> Outcome {
         self.require(|outcome| outcome.status == Some(3), "exit with 3").mentions(text)
     }
 

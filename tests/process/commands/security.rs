@@ -130,14 +130,14 @@ fn password_is_not_sent_to_a_member_without_tls() -> Result<()> {
         tools.with(format!("--endpoints 127.0.0.1:{port} --insecure-skip-tls-verify --user root:pw"));
     let bundle = |name: &str| -> Result<Outcome> {
         let outcome = secure.kontiki(&format!("debug bundle -o {}", scratch.path().join(name).display()))?;
-        Ok(outcome.is_partial_with("without TLS"))
+        Ok(outcome.exits_partially_with("without TLS"))
     };
     // While authentication is disabled, the other member is asked without the password.
     secure.kontiki_until("status", Outcome::has_succeeded)?;
     bundle("disabled")?;
     enable_auth(&plain)?;
     secure.kontiki("status")?.fails_with("without TLS");
-    secure.kontiki("top")?.is_partial_with("without TLS");
+    secure.kontiki("top")?.exits_partially_with("without TLS");
     bundle("enabled")?;
     let metrics = http_get(second, "/metrics")?;
     let logins = metrics.lines().find(|line| line.starts_with(LOGINS_METRIC));

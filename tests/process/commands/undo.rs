@@ -123,7 +123,7 @@ fn only_confirmed_keys_without_leases_or_later_changes_are_restored(
     shell.kontiki(&format!("{command} --exact-key ke --only-missing"))?.succeeds();
     shell
         .kontiki(&format!("{restore} --dry-run --yes"))?
-        .is_partial_with("skips 2 keys")
+        .exits_partially_with("skips 2 keys")
         .mentions("or now):\n  ke\n  klock\n");
     shell.kontiki(&restore)?.fails_with("--yes");
     assert_eq!(Terminal::until(shell, &restore, QUESTION)?.answer("\n")?.status, Some(1));
@@ -132,10 +132,14 @@ fn only_confirmed_keys_without_leases_or_later_changes_are_restored(
     let mut waiting = Terminal::until(shell, &restore, QUESTION)?;
     setup.run(&["put kc 4", "put kd 4"])?;
     shell.etcdctl(&format!("compaction {}", revision + 2))?;
-    waiting.answer("y\n")?.is_partial_with("left out 2 keys").mentions("Left out kc").mentions("Left out kd");
+    waiting
+        .answer("y\n")?
+        .exits_partially_with("left out 2 keys")
+        .mentions("Left out kc")
+        .mentions("Left out kd");
     assert_eq!(setup.contents("''")?, "ka 2 kb 1 kc 4 kd 4 ke 3 knew 3");
 
-    shell.kontiki(&format!("{restore} --yes --delete-new-keys"))?.is_partial_with("skips 2 keys");
+    shell.kontiki(&format!("{restore} --yes --delete-new-keys"))?.exits_partially_with("skips 2 keys");
     assert_eq!(setup.contents("''")?, "ka 2 kb 1 kc 1 kd 1 ke 3");
     // Without a point, the newest state is restored.
     let restore = format!("backup restore {} --into-cluster --prefix ka", setup.backup_flags());
@@ -182,7 +186,7 @@ fn copy_to_another_cluster_survives_low_limits_an_alarm_and_a_lost_response(
     let disconnect = |client: &TcpStream| client.shutdown(Shutdown::Both);
     let proxy =
         tools.with(format!("--endpoints={}", start_proxy(server.client(), b"last-value", disconnect)?));
-    proxy.kontiki(&restore)?.is_partial_with("may or may not").mentions("\n  klast\n");
+    proxy.kontiki(&restore)?.exits_partially_with("may or may not").mentions("\n  klast\n");
     assert!(setup.contents("k")?.starts_with("k0 small"));
     shell.kontiki(&format!("{restore} --exact-key large"))?.require(
         // The transaction whose response was lost may have been the last one.
@@ -257,7 +261,7 @@ fn restore_stops_before_the_quota_and_after_a_signal(tools: &Tools, binary: &Bin
         unsent.push(holds.recv_timeout(HANG_TIMEOUT)?);
         signals.iter().try_for_each(|signal| kill_process(Pid::from_child(&child), *signal))?;
         Outcome::new(&restore, child.wait_with_output()?)
-            .is_partial_with("after 0 of 200 keys")
+            .exits_partially_with("after 0 of 200 keys")
             .mentions("\n  a0\n");
     }
     // The server rejects these transactions for their number of keys.
@@ -269,7 +273,7 @@ fn restore_stops_before_the_quota_and_after_a_signal(tools: &Tools, binary: &Bin
     let release = holds.recv_timeout(HANG_TIMEOUT)?;
     setup.put_all((0..24).map(|number| format!("other{number}")), &"v".repeat(100_000))?;
     drop((release, holds));
-    Outcome::new(&restore, child.wait_with_output()?).is_partial_with("too close to the NOSPACE alarm");
+    Outcome::new(&restore, child.wait_with_output()?).exits_partially_with("too close to the NOSPACE alarm");
     setup.run(&["put other 1"])
 }
 
@@ -335,7 +339,7 @@ fn time_at_which_the_backup_was_not_running_only_brings_back_missing_keys() -> R
     let now = str::from_utf8(&now)?.trim();
     let restore = format!("backup restore {flags} --to-time {now} --into-cluster --prefix k --yes");
     setup.shell.kontiki(&restore)?.fails_with("would undo them");
-    setup.shell.kontiki(&format!("{restore} --only-missing"))?.is_partial_with("may be missing");
+    setup.shell.kontiki(&format!("{restore} --only-missing"))?.exits_partially_with("may be missing");
     assert_eq!(setup.contents("k")?, "ka 2 kb 1");
     Ok(())
 }

@@ -4,7 +4,7 @@
 //!
 //! 1. Read and check etcd's files.
 //! 2. Create `identity.import`, and then write and sync Kontiki's files beside etcd's.
-//! 3. [Hand the directory over](super::handover) to Kontiki. Its first operation is the commit point.
+//! 3. Hand the directory over to Kontiki (see `handover`). The first operation of that is the commit point.
 //! 4. Rename `identity.import` to `identity`.
 //!
 //! After a crash before step 3, the next start deletes Kontiki's files and begins again, because etcd may

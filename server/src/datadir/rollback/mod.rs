@@ -6,7 +6,7 @@
 //! 1. Read and check Kontiki's files.
 //! 2. Write and sync etcd's database, `.snap` file and WAL under temporary names.
 //! 3. Move the files that an import has kept to `kontiki.N`, and give their names to the new ones.
-//! 4. Rename `identity` to `identity.rollback`, and [hand the directory over](super::handover) to etcd.
+//! 4. Rename `identity` to `identity.rollback`, and hand the directory over to etcd (see `handover`).
 //! 5. Move Kontiki's files to `kontiki.N`.
 //!
 //! Kontiki starts on its own files until step 4 is complete, and etcd can start from then on. After a crash, another
