@@ -669,7 +669,7 @@ impl Check {
         }
 
         let backup = running.map_or_else(|| self.start_backup(&[]), Ok)?;
-        backup.wait_for_line("its history is not the one in the chain")?;
+        backup.wait_for_line("its history may not be the one in the chain")?;
         backup.wait_for_line("/chain-000003/snapshot-")?;
         self.stop(backup)?;
         self.restore_and_compare(old, &["--chain=2"])?;
