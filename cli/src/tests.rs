@@ -99,16 +99,56 @@ fn log_is_an_alias_of_wal() {
 
 const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p kontiki-cli command_reference";
 
+/// Returns the long help of the command at `path`, without trailing spaces and without the entry for `--help`.
+fn reference_help(path: &str) -> String {
+    let help = help(&format!("{path} --help"))
+        .replace("  -h, --help\n          Print help (see a summary with '-h')\n\n", "")
+        .replace("Options:\nExample", "Example");
+    let lines = help.trim_end().lines().map(str::trim_end).filter(|line| !line.starts_with("  -h, --help"));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the part of `text` that begins with `start` and is followed by `end`.
+fn excerpt<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
+    let rest = &text[text.find(start)?..];
+    Some(&rest[..rest.find(end)?])
+}
+
+/// Returns the reference page. It lists the flags that many commands share only once, as `kontiki put` has them.
 fn command_reference() -> String {
+    let put = reference_help("put");
+    let connection = excerpt(&put, "Connection:\n", "Example").unwrap();
+    let write_out = excerpt(&put, "  -w, --write-out", "Connection:\n").unwrap();
     let mut page = format!(
         "# Commands\n\n<!-- This page is generated. To update it, run: {UPDATE_COMMAND} -->\n\n\
-         Without a command, `kontiki` starts the server; see [Server flags](flags.md).\n\n```text\n{}\n```\n",
-        exit::HELP
+         Without a command, `kontiki` starts the server; see [Server flags](flags.md). Every command accepts \
+         `--help`.\n\n```text\n{}\n```\n\n\
+         ## Connection flags\n\n```text\n{}\n```\n\n## Output format\n\n```text\n{}\n```\n",
+        exit::HELP,
+        connection.trim_start_matches("Connection:\n").trim_end(),
+        write_out.trim_end()
     );
-    for (path, _) in all_commands().into_iter().skip(1) {
-        let help = help(&format!("{path} --help"));
-        let lines: Vec<&str> = help.trim_end().lines().map(str::trim_end).collect();
-        page += &format!("\n## kontiki {path}\n\n```text\n{}\n```\n", lines.join("\n"));
+    for (path, command) in all_commands().into_iter().skip(1) {
+        page += &format!("\n## kontiki {path}\n\n");
+        if command.has_subcommands() {
+            page += &format!("{}\n", command.get_long_about().or(command.get_about()).unwrap());
+            continue;
+        }
+        let mut help = reference_help(&path);
+        let mut shared = Vec::new();
+        if let Some(own) = excerpt(&help, "Connection:\n", "Example") {
+            assert!(own.split_whitespace().eq(connection.split_whitespace()), "`kontiki {path}` has {own}");
+            help = help.replace(own, "");
+            shared.push("the [connection flags](#connection-flags)");
+        }
+        if help.contains(write_out) {
+            help = help.replace(write_out, "");
+            shared.push("[`--write-out`](#output-format)");
+        }
+        page += &format!("```text\n{help}\n```\n");
+        if !shared.is_empty() {
+            page += &format!("\nIt also takes {}.\n", shared.join(" and "));
+        }
     }
     page
 }
