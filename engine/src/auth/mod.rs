@@ -225,6 +225,18 @@ impl Auth {
         self.users.get(name.as_bytes()).is_some_and(|user| self.granted_ranges(user, access).has_ties())
     }
 
+    /// Returns whether etcd may keep the permissions of `role` in another order after a grant. That order decides
+    /// whether a later grant replaces a permission or is added to it.
+    ///
+    /// etcd sorts the permissions by their first key with Go's `sort.Sort`, which is stable only for short lists.
+    pub fn has_unspecified_order(&self, role: &[u8]) -> bool {
+        const STABLE_SORT_LEN_MAX: usize = 12;
+        self.roles.get(role).is_some_and(|Role { permissions }| {
+            permissions.len() > STABLE_SORT_LEN_MAX
+                && permissions.windows(2).any(|pair| pair[0].key == pair[1].key)
+        })
+    }
+
     /// Returns the key ranges on which the roles of `user` grant `access`.
     fn granted_ranges<'a>(&self, user: &'a User, access: Access) -> &'a GrantedRanges {
         let cache = match access {

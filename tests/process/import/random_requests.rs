@@ -50,8 +50,6 @@ pub(super) struct Requests {
     logged_in: Vec<&'static str>,
     /// The role and the range of each permission that may exist.
     permissions: Vec<(String, Permission)>,
-    /// The end that was first chosen for each first key of a permission.
-    ends: BTreeMap<Vec<u8>, Vec<u8>>,
     alarms: Vec<pb::AlarmRequest>,
 }
 
@@ -71,7 +69,6 @@ impl Requests {
             passwords: BTreeMap::new(),
             logged_in: Vec::new(),
             permissions: Vec::new(),
-            ends: BTreeMap::from([(SHARED.into(), Vec::new())]),
             alarms: Vec::new(),
         };
         for name in ROLES.into_iter().chain([SHARED]) {
@@ -106,10 +103,16 @@ impl Requests {
                 5 => (60, self.alarm().into()),
                 _ => (90, self.change_member()),
             };
-            let user = match self.random.percent(root_percent) {
+            let needs_root =
+                self.avoids_ambiguity && (matches!(call, Call::Txn(_)) || !self.alarms.is_empty());
+            let user = match self.random.percent(root_percent) || needs_root {
                 true => Some(ROOT),
                 false => Some(*self.random.pick(&USERS)).filter(|_| self.random.percent(97)),
             };
+            if needs_root {
+                // An old token would lead to a denial.
+                self.logged_in.retain(|name| *name != ROOT);
+            }
             if self.avoids_ambiguity && matches!(call, Call::Alarm(_)) {
                 self.clear_alarms()?;
             }
@@ -311,9 +314,10 @@ impl Requests {
             return pb::AuthRoleRevokePermissionRequest { role, key, range_end }.into();
         }
         let key = self.edge_key();
-        let mut end = self.keys.end(&key);
-        if self.avoids_ambiguity {
-            end = self.ends.entry(key.clone()).or_insert(end).clone();
+        let end = self.keys.end(&key);
+        let is_valid = !key.is_empty() && (matches!(end[..], [] | [0]) || end > key);
+        if self.avoids_ambiguity && !is_valid {
+            return self.change_permission();
         }
         let perm_type = *self.random.pick(&[0, 1, 2, 2]);
         let perm = Some(Permission { perm_type, key: key.into(), range_end: end.into() });

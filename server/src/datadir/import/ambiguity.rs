@@ -1,36 +1,41 @@
-//! Finds the entries that etcd 3.5 or 3.6 may have applied differently from etcd 3.7, whose rules Kontiki follows.
+//! Finds the entries that the stopped etcd may have applied differently from Kontiki, which follows etcd 3.7.
 //!
-//! The outcome of such an entry depends on state that etcd does not store. It may be an acknowledged write or a
-//! rejected one, so applying it in either way could be wrong. Nothing is applied here. The search follows the users,
-//! the roles and the alarms through the log, which do not depend on any key.
+//! The outcome of such an entry depends on something that etcd does not store, such as its patch release. It may be an
+//! acknowledged write or a rejected one, so applying it in either way could be wrong. Nothing is applied here. The
+//! search follows the users, the roles and the alarms through the log, which do not depend on any key.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::apply::alarm_error;
 use engine::auth::permission::Access;
-use engine::auth::{Auth, Principal};
+use engine::auth::{Auth, AuthRequest, Principal};
 use engine::checkpoint_meta::NORMAL;
 use engine::command::{self, Command};
-use engine::request::{Alarm, AlarmAction, AlarmKind, KeyRange, Op, RangeEnd, Txn, Write};
+use engine::request::{Alarm, AlarmAction, AlarmKind, KeyRange, Op, Put, RangeEnd, Txn, Write};
 use engine::snapshot::bbolt::read::{Database, Error};
 use engine::snapshot::bbolt::restore::{read_alarms, read_auth};
-use engine::types::MemberId;
+use engine::types::{LeaseId, MemberId};
+use engine::wire::KeyValue;
 use storage::wal::Entry;
 
-/// The first version of etcd that orders permissions with the same first key as Kontiki does.
-const SAME_ORDER_VERSION: [u64; 2] = [3, 7];
+/// The first version of etcd in which every release authorizes a transaction as Kontiki does.
+const SAME_AUTHORIZATION_VERSION: [u64; 2] = [3, 7];
 
-/// The first version of etcd that enforces every active alarm. An earlier one follows only the type that was raised
-/// or cleared last, which its database does not record.
-const ALL_ALARMS_VERSION: [u64; 2] = [3, 6];
+/// The first version of etcd in which every release validates permissions and enforces alarms as Kontiki does. An
+/// earlier one follows only the type of alarm that was raised or cleared last, which its database does not record.
+const SAME_VALIDATION_VERSION: [u64; 2] = [3, 6];
 
 /// The reason why the outcome of an entry is unknown.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Ambiguity {
-    #[error(
-        "it is a transaction of the user {0:?} with an inverted key range, which etcd may have denied or not"
-    )]
-    InvertedRange(String),
-    #[error("it is a write during an alarm, which etcd 3.5 does not always enforce")]
-    UnenforcedAlarm,
+    #[error("it is a transaction of the user {0:?}, which some releases of etcd deny and others accept")]
+    Transaction(String),
+    #[error("it is a write during an alarm, which the releases of etcd 3.5 decide in different ways")]
+    WriteDuringAlarm,
+    #[error("it grants an invalid key range, which some releases of etcd 3.5 accept")]
+    InvalidGrant,
+    #[error("it adds to the role \"{}\", whose permissions etcd keeps in an unspecified order", .0.escape_ascii())]
+    PermissionOrder(Vec<u8>),
 }
 
 /// Returns the index of the first ambiguous entry among the `entries` that follow `database`, and the reason.
@@ -40,51 +45,105 @@ pub(super) fn find(
     entries: &[Entry],
     version: &[u64],
 ) -> Result<Option<(u64, Ambiguity)>, Error> {
-    if version >= &SAME_ORDER_VERSION[..] {
-        return Ok(None);
-    }
+    let commands = || {
+        let entries = entries.iter().filter(|entry| entry.kind == NORMAL);
+        entries.filter_map(|entry| Some((entry.index, command::decode(&entry.data).ok()?)))
+    };
     let alarms = read_alarms(database, &mut Vec::new())?;
-    let may_ignore_alarms = version < &ALL_ALARMS_VERSION[..];
+    let validates_differently = version < &SAME_VALIDATION_VERSION[..];
     let mut search = Search {
         auth: read_auth(database, &mut Vec::new())?,
-        may_ignore_alarms,
-        are_alarms_uncertain: may_ignore_alarms && !alarms.is_empty(),
+        authorizes_differently: version < &SAME_AUTHORIZATION_VERSION[..],
+        validates_differently,
+        are_alarms_uncertain: validates_differently && !alarms.is_empty(),
         alarms,
+        lease_keys: BTreeMap::new(),
     };
-    let mut commands = entries.iter().filter(|entry| entry.kind == NORMAL);
-    Ok(commands.find_map(|entry| Some((entry.index, search.visit(&command::decode(&entry.data).ok()?)?))))
+    if search.authorizes_differently {
+        search.read_lease_keys(database, commands().map(|(_, command)| command))?;
+    }
+    Ok(commands().find_map(|(index, command)| Some((index, search.visit(&command)?))))
 }
 
 /// The state before the next entry.
 struct Search {
     auth: Auth,
     alarms: Vec<(MemberId, AlarmKind)>,
-    /// Whether this version of etcd can accept a write during an alarm.
-    may_ignore_alarms: bool,
-    /// Whether it may have done so during the current alarms.
+    /// Whether this version of etcd is older than [`SAME_AUTHORIZATION_VERSION`].
+    authorizes_differently: bool,
+    /// Whether it is older than [`SAME_VALIDATION_VERSION`].
+    validates_differently: bool,
+    /// Whether it may have accepted a write that the current alarms forbid.
     are_alarms_uncertain: bool,
+    /// Every key that may have been attached to a lease, for the leases that a user's transaction names.
+    lease_keys: BTreeMap<LeaseId, BTreeSet<Vec<u8>>>,
 }
 
 impl Search {
-    fn visit(&mut self, command: &Command<'_>) -> Option<Ambiguity> {
-        if alarm_error(&command.write, |kind| self.has_alarm(kind)).is_some() {
-            return self.are_alarms_uncertain.then_some(Ambiguity::UnenforcedAlarm);
-        }
-        match (&command.write, command.principal) {
-            (Write::Auth(request), principal) => {
-                if let Ok((_, Some(changed), _)) = self.auth.execute(principal, request) {
-                    self.auth = changed;
-                }
+    /// Finds the leases that the transactions of users among `commands` name, and reads their keys from `database`.
+    fn read_lease_keys<'a>(
+        &mut self,
+        database: &Database<'_>,
+        commands: impl Iterator<Item = Command<'a>>,
+    ) -> Result<(), Error> {
+        for command in commands {
+            if let (Write::Txn(txn), Principal::User(..)) = (&command.write, command.principal) {
+                let leases = puts(txn).into_iter().map(|put| put.lease).filter(|id| *id != LeaseId::NONE);
+                self.lease_keys.extend(leases.map(|id| (id, BTreeSet::new())));
             }
-            (Write::Alarm(alarm), _) if alarm.kind != AlarmKind::None => self.on_alarm(alarm),
-            (Write::Txn(txn), user @ Principal::User(name, _))
-                if self.auth.enabled && !self.auth.is_root(user) && self.has_undecided_range(user, txn) =>
-            {
-                return Some(Ambiguity::InvertedRange(name.to_owned()));
+        }
+        if self.lease_keys.is_empty() {
+            return Ok(());
+        }
+        database.for_each_row("key", |_, value| {
+            // A malformed row fails the import later.
+            if let Some(version) = KeyValue::parse(value) {
+                self.attach(LeaseId(version.lease), version.key);
+            }
+            Ok(())
+        })
+    }
+
+    fn attach(&mut self, id: LeaseId, key: &[u8]) {
+        if let Some(keys) = self.lease_keys.get_mut(&id) {
+            keys.insert(key.to_vec());
+        }
+    }
+
+    fn visit(&mut self, command: &Command<'_>) -> Option<Ambiguity> {
+        let Command { write, principal, .. } = command;
+        if alarm_error(write, |kind| self.has_alarm(kind)).is_some() {
+            return self.are_alarms_uncertain.then_some(Ambiguity::WriteDuringAlarm);
+        }
+        let is_root = *principal == Principal::Member || self.auth.is_root(*principal);
+        if self.validates_differently && !self.alarms.is_empty() && !is_root {
+            return Some(Ambiguity::WriteDuringAlarm);
+        }
+        match write {
+            Write::Auth(request) => return self.on_auth(*principal, request),
+            Write::Alarm(alarm) if alarm.kind != AlarmKind::None => self.on_alarm(alarm),
+            Write::Put(put) => self.attach(put.lease, put.key),
+            Write::Txn(txn) => {
+                if self.authorizes_differently && !self.is_certainly_permitted(*principal, txn) {
+                    let name = if let Principal::User(name, _) = principal { name } else { "" };
+                    return Some(Ambiguity::Transaction(name.to_owned()));
+                }
+                puts(txn).into_iter().for_each(|put| self.attach(put.lease, put.key));
             }
             _ => {}
         }
         None
+    }
+
+    fn on_auth(&mut self, principal: Principal<'_>, request: &AuthRequest<'_>) -> Option<Ambiguity> {
+        let changed = self.auth.execute(principal, request).ok().and_then(|(_, changed, _)| changed);
+        let is_changed = changed.map(|changed| self.auth = changed).is_some();
+        let AuthRequest::RoleGrant(role, Some(permission)) = request else { return None };
+        if self.validates_differently && !permission.is_valid() && self.auth.is_root(principal) {
+            return Some(Ambiguity::InvalidGrant);
+        }
+        (is_changed && self.auth.has_unspecified_order(role))
+            .then(|| Ambiguity::PermissionOrder(role.to_vec()))
     }
 
     fn on_alarm(&mut self, alarm: &Alarm) {
@@ -93,7 +152,7 @@ impl Search {
             self.alarms.push((alarm.member, alarm.kind));
         }
         let has_both = self.has_alarm(AlarmKind::NoSpace) && self.has_alarm(AlarmKind::Corrupt);
-        self.are_alarms_uncertain |= self.may_ignore_alarms && has_both;
+        self.are_alarms_uncertain |= self.validates_differently && has_both;
         self.are_alarms_uncertain &= !self.alarms.is_empty();
     }
 
@@ -101,23 +160,40 @@ impl Search {
         self.alarms.iter().any(|(_, active)| *active == kind)
     }
 
-    /// Returns whether the decision on a range of `txn` depends on the order of permissions with the same first key.
-    /// That order matters only for an inverted range, which has no keys but can cancel its transaction.
-    fn has_undecided_range(&self, user: Principal<'_>, txn: &Txn<'_>) -> bool {
-        let is_undecided = |access, keys: KeyRange<'_>| {
-            matches!(keys.end, RangeEnd::Before(bound) if bound < keys.key)
-                && self.auth.check(user, access, KeyRange::new(keys.key, &[])).is_ok()
-                && self.auth.has_tied_permissions(user, access)
+    /// Returns whether every release of etcd permits `txn`. A denial is never certain, because the releases make
+    /// different checks.
+    fn is_certainly_permitted(&self, user: Principal<'_>, txn: &Txn<'_>) -> bool {
+        let permits = |access, keys: KeyRange<'_>| {
+            // An inverted range has no keys, but can cancel its transaction. That depends on the order of the
+            // permissions with the same first key.
+            let is_inverted = matches!(keys.end, RangeEnd::Before(bound) if bound < keys.key);
+            self.auth.check(user, access, keys).is_ok()
+                && (!is_inverted || self.auth.is_root(user) || !self.auth.has_tied_permissions(user, access))
         };
-        txn.compare.iter().any(|compare| is_undecided(Access::Read, compare.keys))
-            || txn.success.iter().chain(&txn.failure).any(|op| match op {
-                Op::Range(range) => is_undecided(Access::Read, range.keys),
-                Op::DeleteRange(delete) => {
-                    is_undecided(Access::Write, delete.keys)
-                        || (delete.prev_kv && is_undecided(Access::Read, delete.keys))
+        let permits_write = |keys, is_returned: bool| {
+            permits(Access::Write, keys) && (!is_returned || permits(Access::Read, keys))
+        };
+        txn.compare.iter().all(|compare| permits(Access::Read, compare.keys))
+            && txn.success.iter().chain(&txn.failure).all(|op| match op {
+                Op::Range(range) => permits(Access::Read, range.keys),
+                Op::DeleteRange(delete) => permits_write(delete.keys, delete.prev_kv),
+                Op::Put(put) => {
+                    let mut attached = self.lease_keys.get(&put.lease).into_iter().flatten();
+                    permits_write(KeyRange::new(put.key, &[]), put.prev_kv)
+                        && attached.all(|key| permits(Access::Write, KeyRange::new(key, &[])))
                 }
-                Op::Txn(nested) => self.has_undecided_range(user, nested),
-                Op::Put(_) | Op::Unset => false,
+                Op::Txn(nested) => self.is_certainly_permitted(user, nested),
+                Op::Unset => true,
             })
     }
+}
+
+/// Returns the puts in all branches of `txn`.
+fn puts<'t, 'a>(txn: &'t Txn<'a>) -> Vec<&'t Put<'a>> {
+    let in_op = |op: &'t Op<'a>| match op {
+        Op::Put(put) => vec![put],
+        Op::Txn(nested) => puts(nested),
+        Op::Range(_) | Op::DeleteRange(_) | Op::Unset => Vec::new(),
+    };
+    txn.success.iter().chain(&txn.failure).flat_map(in_op).collect()
 }

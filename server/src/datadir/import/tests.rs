@@ -553,8 +553,39 @@ fn entry_whose_outcome_is_unknown_is_never_imported_silently() {
     assert_accepted(member_with_requests("3.5.0", &[&alarm(1, 1), &put]));
     let after_both =
         |version| member_with_requests(version, &[&alarm(1, 1), &alarm(1, 2), &alarm(2, 2), &put]);
-    after_both("3.5.0").assert_rejected("does not always enforce");
+    after_both("3.5.0").assert_rejected("a write during an alarm");
     assert_accepted(after_both("3.6.0"));
+
+    let denied = txn(2, &message(&[], &[(1, b"z")]));
+    member_with_requests("3.6.0", &[&denied]).assert_rejected("a transaction of the user \"ann\"");
+    assert_accepted(member_with_requests("3.7.0", &[&denied]));
+
+    let delete = message(&[], &[(5, &message(&[], &[(1, b"n")])), (100, &ann)]);
+    member_with_requests("3.5.0", &[&alarm(1, 1), &delete]).assert_rejected("a write during an alarm");
+    assert_accepted(member_with_requests("3.6.0", &[&alarm(1, 1), &delete]));
+
+    let leased = txn(2, &message(&[(3, 5)], &[(1, b"n")]));
+    assert_accepted(member_with_requests("3.6.0", &[&leased, &leased]));
+}
+
+#[test]
+fn grant_whose_outcome_is_unknown_is_never_imported_silently() {
+    let root = message(&[(3, 99)], &[(2, b"root")]);
+    let grant = |key: &[u8], end: &[u8]| {
+        let permission = message(&[], &[(2, key), (3, end)]);
+        message(&[], &[(1203, &message(&[], &[(1, b"app"), (2, &permission)])), (100, &root)])
+    };
+    member_with_requests("3.5.0", &[&grant(b"b", b"a")]).assert_rejected("grants an invalid key range");
+    member_with_requests("3.6.0", &[&grant(b"b", b"a")]).read();
+
+    let with_grants = |count: u8, last: &[u8]| {
+        let grants: Vec<_> =
+            (0..count).map(|key| grant(&[b'A' + key], b"")).chain([grant(last, b"")]).collect();
+        member_with_requests("3.7.0", &grants.iter().map(Vec::as_slice).collect::<Vec<_>>())
+    };
+    with_grants(10, b"m").read();
+    with_grants(11, b"n").read();
+    with_grants(11, b"m").assert_rejected("adds to the role \"app\"");
 }
 
 const SNAPSHOT_FILE: &str = "snap/0000000000000002-0000000000000003.snap";
