@@ -98,6 +98,10 @@ pub struct LogTail {
     pub entries: Vec<(EntryId, Action)>,
     /// The total size of those entries in Kontiki's encoding, in bytes.
     pub size_bytes: u64,
+    /// Whether an entry is a transaction of a user without the `root` role, which etcd authorizes again.
+    pub has_restricted_txn: bool,
+    /// The roles whose permissions etcd may put into another order than Kontiki when it applies the entries.
+    pub reordered_roles: BTreeSet<Vec<u8>>,
 }
 
 /// The state of a member, from which a rollback writes etcd's files.
@@ -247,6 +251,15 @@ impl<'a> RollbackSource<'a> {
                 {
                     self.non_utf8_name = Some(name.to_vec());
                 }
+                if let Write::Auth(AuthRequest::RoleGrant(role, _)) = command.write
+                    && !is_rejected
+                    && auth.has_unspecified_order(role)
+                {
+                    self.tail.reordered_roles.insert(role.to_vec());
+                }
+                self.tail.has_restricted_txn |= matches!(command.write, Write::Txn(_))
+                    && command.principal != Principal::Member
+                    && !auth.is_root(command.principal);
                 match command.write {
                     _ if is_rejected => Action::None,
                     Write::Txn(txn) => txn_action(&auth, command.id, command.principal, txn),

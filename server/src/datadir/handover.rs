@@ -254,7 +254,8 @@ impl<'a> KeptFiles<'a> {
         if !member.join(ROLLED_BACK).exists() {
             create_file(&member, ROLLED_BACK, &[])?;
         }
-        guard::install(&member)
+        guard::install(&member)?;
+        [ROLLED_BACK, GUARD].into_iter().try_for_each(|name| self.paths.adopt(&member.join(name)))
     }
 
     fn create(&self, dir: &Path) -> Result<(), DataDirError> {

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::rollback::{minor_version, roll_back};
 use kontiki_tests::harness::server::{Binary, Server, Site};
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 use kontiki_tests::harness::watch::{Watch, watch_range};
@@ -75,7 +76,7 @@ fn compare_import(etcd: &Binary, seed: u64) -> Result<()> {
 }
 
 fn compare_rollback(etcd: &Binary, seed: u64) -> Result<()> {
-    let (kontiki, version) = (&subject::kontiki()?, minor_version(etcd)?);
+    let kontiki = &subject::kontiki()?;
     let mut server = start(kontiki, Site::new("random-rollback")?, seed)?;
     let mut requests = Requests::start(server.client(), seed, false)?;
     if !seed.is_multiple_of(3) {
@@ -85,19 +86,8 @@ fn compare_rollback(etcd: &Binary, seed: u64) -> Result<()> {
         server = start(kontiki, server.terminate()?.1, seed)?;
     }
     let (site, expected) = complete_and_kill(server, requests, seed)?;
-    let command = ["utl", "rollback", "--etcd-version", &version].map(String::from);
-    let args = [command.to_vec(), site.flags(), flags(&site, seed)?].concat();
-    let exit = kontiki.run(&as_strs(&args), HANG_TIMEOUT)?;
-    println!("{exit:?}");
-    ensure!(exit.status.success(), "the rollback failed");
+    roll_back(kontiki, etcd, &[site.flags(), flags(&site, seed)?].concat())?;
     check_state(&start(etcd, site, seed)?, &expected)
-}
-
-/// Returns the version of `etcd` in the form `3.7`.
-fn minor_version(etcd: &Binary) -> Result<String> {
-    let output = etcd.run(&["--version"], HANG_TIMEOUT)?.output;
-    let version = output.iter().find_map(|line| line.strip_prefix("etcd Version: ")?.rsplit_once('.'));
-    Ok(version.context("etcd printed no version")?.0.to_owned())
 }
 
 /// Returns the flags of both servers.

@@ -7,8 +7,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
 use kontiki_tests::harness::client::expect_ok;
+use kontiki_tests::harness::disk::Disk;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::get;
+use kontiki_tests::harness::rollback::minor_version;
 use kontiki_tests::harness::server::{Binary, ProcessOutput, Server, Site, StartError};
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 use kontiki_tests::harness::workload::Session;
@@ -44,10 +46,7 @@ struct Setup<'a> {
 
 impl Setup<'_> {
     fn new(etcd: &Binary, has_wal_dir: bool) -> Result<Setup<'_>> {
-        let output = etcd.run(&["--version"], HANG_TIMEOUT)?.output;
-        let version =
-            output.iter().find_map(|line| line.strip_prefix("etcd Version: ")).context("no version")?;
-        Ok(Setup { kontiki: subject::kontiki()?, etcd, version: version.to_owned(), has_wal_dir })
+        Ok(Setup { kontiki: subject::kontiki()?, etcd, version: minor_version(etcd)?, has_wal_dir })
     }
 
     fn flags(&self, site: &Site) -> Vec<String> {
@@ -290,5 +289,36 @@ fn membership_changes_reach(etcd: &Binary) -> Result<()> {
         let server = Server::start_at(etcd, site, &flags).map_err(|(error, _)| error)?;
         assert_eq!(describe(&server)?, expected);
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root for a loop device and for another owner"]
+fn root_rolls_back_for_another_owner_once_the_wal_disk_has_room() -> Result<()> {
+    const OWNER: &str = "65534";
+    let etcd = Binary::etcd()?;
+    let setup = Setup::new(&etcd, true)?;
+    let site = Site::new("rollback")?;
+    let wal_disk = Disk::mount(&site.data_dir().with_file_name("wal"))?;
+    let server = setup.start(&setup.kontiki, site)?;
+    Session::new(state::MIX, 1).run(&mut state::connect(server.client())?, 30)?;
+    let expected = describe(&server)?;
+    let site = server.kill()?;
+
+    wal_disk.fill()?;
+    let before = list_tree(&root_of(&site))?;
+    assert_exit(&setup.roll_back(&site, &[])?, 1, "/wal, but only");
+    assert_eq!(list_tree(&root_of(&site))?, before);
+    wal_disk.free()?;
+
+    assert!(Command::new("chown").args(["-R", OWNER]).arg(root_of(&site)).status()?.success());
+    assert_exit(&setup.roll_back(&site, &[])?, 0, "etcd can now start");
+    let foreign = Command::new("find").arg(root_of(&site)).args(["!", "-uid", OWNER]).output()?;
+    assert_eq!((foreign.status.code(), String::from_utf8(foreign.stdout)?), (Some(0), String::new()));
+    let server = setup.start(&etcd, site)?;
+    assert_eq!(describe(&server)?, expected);
+    // The disk must be unmounted before the site is removed.
+    let _site = server.kill()?;
+    drop(wal_disk);
     Ok(())
 }

@@ -25,7 +25,11 @@ pub fn roll_back(subject: &Binary, etcd: &Binary, flags: &[String]) -> Result<()
 }
 
 /// Returns the version of `etcd` without its patch number, such as `3.7`.
-fn minor_version(etcd: &Binary) -> Result<String> {
+///
+/// # Errors
+///
+/// Fails if `etcd` cannot be run, or prints no version.
+pub fn minor_version(etcd: &Binary) -> Result<String> {
     let output = etcd.run(&["--version"], TIMEOUT)?.output;
     let version = output.iter().find_map(|line| line.strip_prefix("etcd Version: ")?.rsplit_once('.'));
     Ok(version.with_context(|| format!("etcd has printed no version: {output:?}"))?.0.to_owned())

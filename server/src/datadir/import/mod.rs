@@ -102,6 +102,7 @@ pub fn import(
     if paths.is_owned_by_etcd() || !is_changing_servers(member) {
         log.info("importing etcd's data directory", &[("data-dir", &data_dir)]);
         paths.check_snap_is_movable()?;
+        // An interrupted handover may have left its outer guard, although etcd's files are still in place.
         paths.give_to_etcd()?;
         convert(&paths, limits, wait, log)?;
     }
@@ -315,11 +316,16 @@ pub(super) fn undo(paths: &Paths) -> Result<(), DataDirError> {
     remove_own_files(paths, Evidence::Operator)
 }
 
+/// See [`DataDir::is_rollback_open`]. The server may be running in `member`.
+pub(super) fn is_rollback_open(member: &Path) -> bool {
+    member.join(FileName::RollbackOpen.path()).exists()
+}
+
 impl DataDir {
     /// Returns whether the member was imported from etcd and has promised nothing since, so that etcd's files
     /// are still up to date.
     pub fn is_rollback_open(&self) -> bool {
-        self.path.join(FileName::RollbackOpen.path()).exists()
+        is_rollback_open(&self.path)
     }
 
     /// Deletes the files of etcd that the import has kept.

@@ -29,7 +29,6 @@ use engine::progress::OnProgress;
 use engine::types::Revision;
 use rustix::fs::{FallocateFlags, fallocate};
 use storage::deletion::{self, Evidence};
-use storage::disk::FileName;
 use storage::disk::file::FileDisk;
 use storage::wal;
 
@@ -131,42 +130,63 @@ pub fn roll_back(
         Err(_) if !paths.has(IDENTITY) => return roll_back(settings, on_checked, on_progress),
         opened => Some(opened?),
     };
-    if paths.has(&FileName::RollbackOpen.path().to_string_lossy()) {
+    if import::is_rollback_open(&paths.member) {
         check_etcd_files(&paths, settings)?;
         if let Some(dir) = dir.filter(|_| !settings.is_dry_run) {
-            let _database_lock = paths.lock_database(wait)?;
-            dir.restore_guard()?;
-            rename(&paths.member, IDENTITY, IDENTITY_IMPORT)?;
-            import::undo(&paths)?;
+            undo_import(&paths, &dir, wait)?;
         }
         return Ok(RollbackOutcome::ImportUndone);
     }
     if settings.etcd_version.is_none() {
         return Err(RollbackError::VersionMissing);
     }
-    let Some(dir) = dir else {
-        on_checked(&preview(&paths, &identity, settings, on_progress)?);
-        return Ok(RollbackOutcome::Converted(Vec::new()));
-    };
+    match dir {
+        Some(dir) => convert(&paths, &dir, settings, on_checked, on_progress),
+        None => {
+            on_checked(&preview(&paths, &identity, settings, on_progress)?);
+            Ok(RollbackOutcome::Converted(Vec::new()))
+        }
+    }
+}
+
+/// Gives etcd its own files back.
+fn undo_import(paths: &Paths, dir: &DataDir, wait: Duration) -> Result<(), DataDirError> {
+    let _database_lock = paths.lock_database(wait)?;
+    dir.restore_guard()?;
+    rename(&paths.member, IDENTITY, IDENTITY_IMPORT)?;
+    import::undo(paths)
+}
+
+/// Performs the five steps on a stopped member, or only the first in a dry run.
+fn convert(
+    paths: &Paths,
+    dir: &DataDir,
+    settings: &RollbackSettings<'_>,
+    on_checked: &mut dyn FnMut(&Conversion),
+    on_progress: OnProgress<'_>,
+) -> Result<RollbackOutcome, RollbackError> {
     if !settings.is_dry_run {
         dir.remove_unfinished_rollback()?;
     }
-
     let (mut disk, nonce) = (FileDisk::read_only(&paths.member, &paths.wal), u64::from_le_bytes(random()));
     let config = dir.identity().offline_config(nonce);
     let mut source =
         RollbackSource::open(config, &mut disk, SNAPSHOT_FILE_VERSION, nonce, Instant::now(), on_progress)?;
-    let conversion = check(&paths, dir.identity(), settings, &source)?;
+    let conversion = check(paths, dir.identity(), settings, &source)?;
     on_checked(&Conversion { entry_count: Some(source.tail.entries.len()), ..conversion.clone() });
     if settings.is_dry_run {
         return Ok(RollbackOutcome::Converted(Vec::new()));
     }
-    write_files(&paths, conversion.identity, &mut source, on_progress).inspect_err(|_| {
+    write_files(paths, conversion.identity, &mut source, on_progress).inspect_err(|_| {
         // The first error is the one to report. The next start or rollback removes whatever is left.
         let _ = dir.remove_unfinished_rollback();
     })?;
+    Ok(RollbackOutcome::Converted(hand_over(paths, dir, settings.wait)?))
+}
 
-    let kept = KeptFiles::new(&paths)?;
+/// Performs steps 3 to 5, and returns the directories that hold Kontiki's files.
+fn hand_over(paths: &Paths, dir: &DataDir, wait: Duration) -> Result<Vec<PathBuf>, DataDirError> {
+    let kept = KeptFiles::new(paths)?;
     dir.restore_guard()?;
     kept.take_etcd_files()?;
     rename(&paths.member, NEW_SNAP, ETCD_SNAP)?;
@@ -175,7 +195,7 @@ pub fn roll_back(
     rename(&paths.member, IDENTITY, IDENTITY_ROLLBACK)?;
     paths.give_to_etcd()?;
     kept.take_own_files()?;
-    Ok(RollbackOutcome::Converted(kept.directories()))
+    Ok(kept.directories())
 }
 
 /// Completes an interrupted rollback, or undoes an interrupted import.
@@ -261,6 +281,20 @@ fn check(
     warnings.extend(source.alarms.iter().map(|kind| {
         format!("the last checkpoint has the alarm {}, during which etcd rejects writes too; see `etcdctl alarm list`", kind.name())
     }));
+    warnings.extend(source.tail.reordered_roles.iter().map(|role| {
+        format!(
+            "the members may order the permissions of the role \"{}\" differently, and then disagree after a \
+             grant; when etcd runs, delete the role and create it again",
+            role.escape_ascii()
+        )
+    }));
+    if source.tail.has_restricted_txn && settings.etcd_version == Some(EtcdVersion::V3_6) {
+        warnings.push(
+            "etcd will authorize the newest transactions again; start the newest patch release of etcd 3.6, \
+             because an old one can decide them differently"
+                .into(),
+        );
+    }
     // etcd does not fill its pages when it applies the entries.
     let grown_bytes = source.database_bytes() + 2 * source.tail.size_bytes;
     warnings.extend(check_quota(grown_bytes, settings.quota_bytes)?);
