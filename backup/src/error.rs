@@ -108,6 +108,24 @@ pub enum Error {
         /// The ID of the cluster.
         found: u64,
     },
+    /// The target belongs to a store that has the ID of the cluster that is to be backed up, but another history.
+    #[error(
+        "{url} holds the backup of another store with the same cluster ID. If the endpoints lead to a copy, give it \
+         a target of its own. If the cluster has lost its data, restore the backup. If it has been restored or \
+         imported again on purpose, start the backup with --new-cluster-id={store:x}"
+    )]
+    OtherStore {
+        /// The URL of the target.
+        url: String,
+        /// The identifier that tells the store apart from others with its cluster ID.
+        store: u64,
+    },
+    /// The store to which the target belongs has been backed up while the one that was to replace it was running.
+    #[error(
+        "another cluster is still being backed up to chain {0} of this target, so this process will not take the \
+         target over. Give each cluster a target of its own, or restart this process when the other cluster is gone"
+    )]
+    OwnerIsRunning(u32),
     /// The target holds a backup, but the segments that would show of which cluster are damaged or may not be read.
     #[error(
         "{cause}. The backup in this target is unverified, and may be that of another cluster. Make it readable, \
@@ -201,6 +219,7 @@ impl Error {
             | Error::MissingRecipient(_)
             | Error::UnsupportedFormat { .. }
             | Error::OtherCluster { .. }
+            | Error::OtherStore { .. }
             | Error::UnknownCluster { .. } => true,
             _ => false,
         }

@@ -30,6 +30,13 @@ pub(crate) struct Observation {
     pub unwatched: Unwatched,
 }
 
+impl Observation {
+    /// Returns the identifier that tells the store from a copy with the same cluster ID. etcd has only the latter.
+    pub(crate) fn store_id(&self) -> u64 {
+        if self.founding_id == 0 { self.cluster_id } else { self.founding_id }
+    }
+}
+
 /// The reason why a chain cannot be continued.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Break {

@@ -13,6 +13,7 @@ use super::monitor::Monitor;
 use super::session::POLL_INTERVAL;
 use super::stop::{Coverage, FAILURE_TIMEOUT, Stop};
 use super::{ReadTls, RunOptions};
+use crate::catalog::SegmentName;
 use crate::error::{Error, is_about_a_certificate};
 use crate::read_back::ReadBack;
 use crate::recorder::Observation;
@@ -46,6 +47,9 @@ pub(super) struct Context<'a> {
     pub coverage: Cell<Coverage>,
     /// Whether this process has ever had a snapshot and written a segment.
     pub has_started: Cell<bool>,
+    /// The last segment that the target had when the current attempts to start first found that it belongs to
+    /// another store.
+    pub foreign_end: Cell<Option<SegmentName>>,
 }
 
 impl<'a> Context<'a> {
@@ -67,6 +71,7 @@ impl<'a> Context<'a> {
             stop: Stop::default(),
             coverage: Cell::default(),
             has_started: Cell::new(false),
+            foreign_end: Cell::new(None),
         }
     }
 
@@ -80,6 +85,18 @@ impl<'a> Context<'a> {
         }
         self.monitor.failed(activity, error);
         Ok(())
+    }
+
+    /// Fails if the backup of another store, which now ends with `end`, has grown since this process first saw it.
+    ///
+    /// Both stores were running then, so neither has replaced the other. The error must not end the process: a new one
+    /// would not know this, and could take the target while the owner's backup restarts.
+    pub(super) fn check_owner_is_gone(&self, end: Option<SegmentName>) -> Result<(), Error> {
+        self.foreign_end.update(|first| first.or(end));
+        match end {
+            Some(end) if self.foreign_end.get() != Some(end) => Err(Error::OwnerIsRunning(end.chain)),
+            _ => Ok(()),
+        }
     }
 
     /// Returns a client for new connections, with the certificates that are in the files now. The previous ones stay

@@ -45,7 +45,8 @@ pub struct RunOptions {
     pub listen_metrics: Option<SocketAddr>,
     /// Whether a target without recipients may continue an encrypted backup in plain text.
     pub may_end_encryption: bool,
-    /// The ID of a cluster that may take over a target which holds the backup of another one.
+    /// The ID of a cluster that may take over a target which holds the backup of another one. If both have the same
+    /// cluster ID, it must be the identifier in [`Error::OtherStore`].
     pub new_cluster_id: Option<u64>,
     /// Ends the process. It is called on another thread if the process is blocked for too long after a signal.
     pub on_hang: fn(),
@@ -130,6 +131,7 @@ async fn write_chains(context: &Context<'_>) -> Result<(), Error> {
             () = context.stop.deadline() => return Ok(()),
         };
         context.monitor.succeeded(STARTING);
+        context.foreign_end.set(None);
         match writer::write(context, start).await {
             End::Stopped => return Ok(()),
             End::Failed(error) => return Err(error),
@@ -167,8 +169,9 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
         member.check_root_role().await?;
     }
     // A process that has lost the target must not take it back as soon as the new writer restarts.
-    let found = cluster.cluster_id;
-    let may_take_over = options.new_cluster_id == Some(found) && !matches!(previous, Some(End::Displaced(_)));
+    let named = options.new_cluster_id.filter(|_| !matches!(previous, Some(End::Displaced(_))));
+    let (found, store) = (cluster.cluster_id, cluster.store_id());
+    let may_take_over = named == Some(found) || named == Some(store);
     if let Some(recorded) = owner.filter(|&recorded| recorded != found && !may_take_over) {
         return Err(Error::OtherCluster { url: target.url().into(), recorded, found });
     }
@@ -222,10 +225,22 @@ async fn find_start(context: &Context<'_>, previous: Option<&End>) -> Result<Sta
                 Err(SessionError::Failed(error)) => return Err(error.into()),
                 // A chain that a compaction has overtaken is of no use to another process either.
                 Err(SessionError::Broken(cause @ Break::Compacted { .. })) => broken(&cause),
-                Err(SessionError::Broken(_)) if may_have_writer => {
-                    return Err(Error::OtherWriter(newest.number));
+                // Only a process that has followed the cluster through the change knows that it is not a copy.
+                Err(SessionError::Broken(Break::OtherHistory))
+                    if named != Some(store)
+                        && !matches!(previous, Some(End::Broken(chain, _)) if *chain > newest.number) =>
+                {
+                    return Err(Error::OtherStore { url: target.url().into(), store });
                 }
-                Err(SessionError::Broken(cause)) => broken(&cause),
+                Err(SessionError::Broken(cause)) => {
+                    if matches!(cause, Break::OtherCluster { .. } | Break::OtherHistory) {
+                        context.check_owner_is_gone(newest.segments.last().copied())?;
+                    }
+                    if may_have_writer {
+                        return Err(Error::OtherWriter(newest.number));
+                    }
+                    broken(&cause)
+                }
             }
         }
     }

@@ -129,7 +129,7 @@ pub(crate) struct RunArgs {
     no_encryption: bool,
 
     /// Let the cluster with this ID take over a target that holds the backup of another cluster;
-    /// "kontiki backup restore" prints the ID
+    /// "kontiki backup restore" or the error message prints the ID
     #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
     new_cluster_id: Option<u64>,
 

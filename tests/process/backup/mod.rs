@@ -374,6 +374,19 @@ impl Check {
         Ok(format!("--new-cluster-id={id:x}"))
     }
 
+    /// Returns the flag that lets the current store take over the target from one with the same cluster ID.
+    fn new_store_flag(&mut self) -> Result<String> {
+        #[derive(prost::Message)]
+        struct FoundingRequest(#[prost(bool, tag = "1000")] bool);
+        #[derive(prost::Message)]
+        struct FoundingResponse(#[prost(fixed64, tag = "1000")] u64);
+        let status = self.source.client.call("/etcdserverpb.Maintenance/Status", &FoundingRequest(true));
+        match expect_ok::<FoundingResponse>(status)?.0 {
+            0 => self.new_cluster_flag(),
+            id => Ok(format!("--new-cluster-id={id:x}")),
+        }
+    }
+
     /// Runs a subcommand of `kontiki backup`, and returns whether it succeeded and its output.
     fn try_command(&self, name: &str, flags: &[&str]) -> Result<(bool, String)> {
         let url = self.storage.url();
@@ -668,7 +681,8 @@ impl Check {
             self.source.write(20)?;
         }
 
-        let backup = running.map_or_else(|| self.start_backup(&[]), Ok)?;
+        let store = self.new_store_flag()?;
+        let backup = running.map_or_else(|| self.start_backup(&[&store]), Ok)?;
         backup.wait_for_line("its history may not be the one in the chain")?;
         backup.wait_for_line("/chain-000003/snapshot-")?;
         self.stop(backup)?;

@@ -168,7 +168,7 @@ impl Run {
                 let choices = [recipient("first"), recipient("second"), "--no-encryption".into()];
                 let encryption = self.random.pick(&choices).as_str();
                 println!("{encryption}");
-                let cluster = self.check.new_cluster_flag()?;
+                let cluster = self.check.new_store_flag()?;
                 self.check.start_backup(&["--snapshot-interval=1s", RETAIN, encryption, &cluster])?
             }
         };

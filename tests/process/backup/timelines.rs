@@ -20,7 +20,16 @@ fn member_that_comes_back_empty_does_not_displace_the_backup() -> Result<()> {
     check.source.write(30)?;
     check.source.compact(check.source.revision)?;
 
-    let backup = check.start_backup(&["--snapshot-interval=1s", "--retain=1s"])?;
+    // A copy would look the same, and would have the cluster ID in its flags if the original has it there.
+    let (before, cluster, store) = (check.chains()?, check.new_cluster_flag()?, check.new_store_flag()?);
+    for flags in [&[][..], &[cluster.as_str()]] {
+        let mut refused = check.start_backup(flags)?;
+        let status = refused.process.wait(PROGRESS_TIMEOUT)?.and_then(|status| status.code());
+        assert!(status == Some(1) && refused.count_lines(&store) == 1, "{:?}", refused.process.lines());
+    }
+    assert_eq!(check.chains()?, before, "a process for another store has written something");
+
+    let backup = check.start_backup(&["--snapshot-interval=1s", "--retain=1s", &store])?;
     backup.wait_for_line("chain 1 is the last backup of a store")?;
     let is_expiry = |line: &String| line.contains("deleted ") && line.contains("/chain-000002/snapshot-");
     backup.wait("the expiry of a newer snapshot", || backup.process.lines().iter().any(is_expiry))?;
@@ -70,6 +79,29 @@ fn other_cluster_takes_over_a_target_only_with_the_flag_that_its_restore_has_pri
     backup.wait_for_line("/chain-000002/snapshot-")?;
     assert!(backup.process.terminate()?.is_some_and(|status| status.success()));
     expect_refusal(check.cluster.clients()[0], &[], &old)
+}
+
+/// The Helm chart gives the flag to the backup of every restored cluster, also to that of a copy.
+#[test]
+#[ignore = "slow"]
+fn copy_does_not_take_over_while_the_backup_of_the_original_restarts() -> Result<()> {
+    let check = &mut Check::start(Variant::OneMember)?;
+    let original = check.start_backup(&[])?;
+    original.wait_for_revision(1)?;
+    let (restored, output) = check.restore(&["--initial-cluster-token=copy"])?;
+    let flag =
+        output.split(' ').find(|word| word.starts_with("--new-cluster-id=")).expect("a flag is printed");
+    let copy = check.start_backup_of(&[restored.client()], &[flag])?;
+    copy.wait_for_line("another backup process is writing")?;
+    check.stop(original)?;
+    copy.wait_for_line("another cluster is still being backed up")?;
+    assert_eq!(check.chains()?.len(), 1, "the copy has begun a chain");
+
+    let original = check.start_backup(&[])?;
+    original.wait_for_line("continuing chain 1")?;
+    check.source.write(5)?;
+    check.stop(original)?;
+    check.restore_and_compare(*check.source.samples.last().expect("there are samples"), &[]).map(drop)
 }
 
 #[test]
