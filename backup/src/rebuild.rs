@@ -46,6 +46,8 @@ pub struct Rebuilt {
     pub may_lack_writes: bool,
     /// Whether the point is the newest state, and the target shows that there was a newer one than that of the file.
     pub is_outdated: bool,
+    /// Whether the file may have older users and roles than the cluster had at the point.
+    pub may_have_older_users: bool,
     /// Complete sentences about ways in which the result may differ from what the operator expects.
     pub warnings: Vec<String>,
     /// Further warnings about users and leases, which do not matter if only keys are taken from the file.
@@ -131,7 +133,8 @@ pub async fn rebuild(
     let auth = unwatched.auth.max(snapshot.auth);
     let is_copied = auth == snapshot.auth || copy_auth(target, chain, auth, &mut merger, progress).await?;
     // The backup has seen a change that was made while it was away only when it had caught up.
-    if !is_copied || (was_late && chain.end.is_some_and(|end| end.auth > auth)) {
+    let may_have_older_users = !is_copied || (was_late && chain.end.is_some_and(|end| end.auth > auth));
+    if may_have_older_users {
         member_warnings.push(format!(
             "Users or roles may have changed since the snapshot of {}, and the backup does not have them for this \
              point. A deleted user or a revoked permission may be back.",
@@ -157,6 +160,7 @@ pub async fn rebuild(
         is_kubernetes: contents.is_kubernetes,
         may_lack_writes,
         is_outdated,
+        may_have_older_users,
         warnings,
         member_warnings,
     })

@@ -76,6 +76,10 @@ pub(crate) struct RestoreArgs {
     #[arg(conflicts_with_all = ["bump_revision", "mark_compacted", "snapshot_file"])]
     auto_bump_revision: Option<bool>,
 
+    /// Exit with status 0 even if the backup lacks the last change of users or roles before the point
+    #[arg(long, conflicts_with = "into_cluster")]
+    allow_older_users: bool,
+
     #[command(flatten)]
     member: NewMemberArgs,
 
@@ -89,15 +93,21 @@ pub(super) fn run(args: &RestoreArgs) -> Result<ExitCode, BackupError> {
             rebuild(args, file, |error| Error::TemporaryFile(error).into())
         });
     }
-    let Rebuilt { chain, revision, may_lack_writes, is_outdated, .. } = restore_all_keys(args)?;
-    let is_complete = !may_lack_writes && !is_outdated;
-    if !is_complete {
-        note(format_args!(
-            "error: the result is usable, but may lack writes that you have asked for, as the warning above says. \
-             With --chain {chain} --to-revision {revision}, the same restore exits with status 0"
-        ));
-    }
-    Ok(exit::complete_if(is_complete))
+    let Rebuilt { chain, revision, may_lack_writes, is_outdated, may_have_older_users, .. } =
+        restore_all_keys(args)?;
+    let point = format!("--chain {chain} --to-revision {revision}");
+    let (missing, flags) =
+        match (may_lack_writes || is_outdated, may_have_older_users && !args.allow_older_users) {
+            (false, false) => return Ok(ExitCode::SUCCESS),
+            (true, false) => ("writes that you have asked for", point),
+            (false, true) => ("a change of users or roles", "--allow-older-users".to_owned()),
+            (true, true) => ("writes and a change of users or roles", point + " --allow-older-users"),
+        };
+    note(format_args!(
+        "error: the result is usable, but may lack {missing}, as the warning above says. With {flags}, the same \
+         restore exits with status 0"
+    ));
+    Ok(ExitCode::from(exit::PARTIAL))
 }
 
 fn restore_all_keys(args: &RestoreArgs) -> Result<Rebuilt, BackupError> {

@@ -622,8 +622,9 @@ impl Check {
         }
         self.stop(backup)?;
 
-        let server =
-            self.restore_and_compare(sample, &[String::from_utf8_lossy(&date.stdout).trim(), "--chain=2"])?;
+        // On a slow machine, the backup may receive the revision too late to know that the users are the right ones.
+        let time = String::from_utf8_lossy(&date.stdout);
+        let server = self.restore_and_compare(sample, &[time.trim(), "--chain=2", "--allow-older-users"])?;
         let mut client = Client::open(server.client())?;
         let revision = expect_ok(client.range(&range("\0", "\0")))?.header.unwrap_or_default().revision;
         let users: pb::AuthUserListResponse =

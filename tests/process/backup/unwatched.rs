@@ -4,9 +4,10 @@ use anyhow::Result;
 use kontiki_tests::harness::auth::{add_admin, call_auth};
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::scratch::Scratch;
 use pb::alarm_request::AlarmAction;
 
-use super::{Check, Variant};
+use super::{Check, PROGRESS_TIMEOUT, Variant};
 
 fn alarm(client: &mut Client, action: AlarmAction) -> Result<pb::AlarmResponse> {
     let request =
@@ -55,7 +56,7 @@ fn deleted_user_does_not_come_back_silently() -> Result<()> {
         Ok(format!("--to-revision={}", check.source.revision))
     };
     let restore = |check: &Check, point: &str| -> Result<(Vec<String>, bool)> {
-        let (server, output) = check.restore(&[point])?;
+        let (server, output) = check.restore(&[point, "--allow-older-users"])?;
         Ok((users(&mut Client::open(server.client())?)?, output.contains("A deleted user")))
     };
     ["ann", "bob"].into_iter().try_for_each(|name| add_admin(&mut check.source.client, name))?;
@@ -76,5 +77,10 @@ fn deleted_user_does_not_come_back_silently() -> Result<()> {
         snapshots.last().and_then(|snapshot| snapshot["path"].as_str()).expect("there are snapshots");
     std::fs::remove_file(format!("{}/{newest}", check.storage.url()))?;
     assert_eq!(restore(check, "--chain=1")?, (vec!["bob".into()], true), "without the last snapshot");
+    let (scratch, url) = (Scratch::new("backup-file")?, check.storage.url());
+    let file = format!("--snapshot-file={}", scratch.path().join("restored.db").display());
+    let result = check.tool.run(&["backup", "restore", "--from", &url, &file], PROGRESS_TIMEOUT)?;
+    let output = result.output.join("\n");
+    assert!(result.status.code() == Some(3) && output.contains("With --allow-older-users"), "{output}");
     Ok(())
 }
