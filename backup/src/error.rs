@@ -155,6 +155,12 @@ pub enum Error {
     /// A chain is not removed, because no other has a snapshot.
     #[error("chain {0} is the only backup in this target. If you no longer need it, delete the whole target")]
     OnlyBackup(u32),
+    /// A chain is not removed, because the others are backups of a store that was never written to.
+    #[error(
+        "chain {0} is the only backup in this target that has data: chain {1} is that of an empty store. If the \
+         cluster has lost its data, restore it with --chain {0}"
+    )]
+    OnlyBackupWithData(u32, u32),
     /// A chain is not removed, because the snapshots of all others are damaged or unreadable.
     #[error(
         "chain {0} may be the only usable backup in this target: {1}. Remove it when another chain has an intact \

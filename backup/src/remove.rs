@@ -25,7 +25,7 @@ impl<'a> Removal<'a> {
     /// # Errors
     ///
     /// Fails if the chain does not exist or cannot be read, if a process may still be writing it, if no other chain has
-    /// an intact snapshot, or if the target fails.
+    /// an intact snapshot, if only an empty store would remain, or if the target fails.
     pub async fn prepare(
         target: &'a Target,
         number: u32,
@@ -43,7 +43,7 @@ impl<'a> Removal<'a> {
         }
         let remaining = match chain.snapshots.is_empty() {
             true => None,
-            false => Some(find_intact(target, &others, number, progress).await?),
+            false => Some(find_intact(target, &others, &chain, progress).await?),
         };
         if index == others.len() && may_have_writer(target, &chain).await? {
             return Err(Error::ChainInUse(number));
@@ -104,15 +104,24 @@ async fn may_have_writer(target: &Target, chain: &Chain) -> Result<bool, Error> 
     Ok(target.header(last).await?.may_have_writer(Time::now()))
 }
 
-/// Returns the newest intact snapshot of `chains` with its chain, or the reason why chain `removed` must stay.
+/// Returns whether the store of `chain` has ever been written to. An empty store is at revision 1.
+fn has_data(chain: &Chain) -> bool {
+    chain.highest_revision() > 1
+}
+
+/// Returns the newest intact snapshot of `chains` with its chain, or the reason why `removed` must stay.
 async fn find_intact(
     target: &Target,
     chains: &[Chain],
-    removed: u32,
+    removed: &Chain,
     progress: ReportProgress<'_>,
 ) -> Result<(Chain, SnapshotName), Error> {
-    let mut failure = None;
+    let (mut failure, mut empty) = (None, None);
     for chain in chains.iter().rev().filter(|chain| is_backup(chain)) {
+        if has_data(removed) && !has_data(chain) {
+            empty = empty.or(Some(chain.number));
+            continue;
+        }
         for name in chain.snapshots.iter().rev() {
             let report = |done| progress("Checking the backup that remains", done, name.size_bytes);
             let result = match name.is_encrypted && !target.has_identities() {
@@ -128,5 +137,9 @@ async fn find_intact(
             }
         }
     }
-    Err(failure.map_or(Error::OnlyBackup(removed), |cause| Error::OnlyIntactBackup(removed, Box::new(cause))))
+    Err(match (failure, empty) {
+        (Some(cause), _) => Error::OnlyIntactBackup(removed.number, Box::new(cause)),
+        (None, Some(empty)) => Error::OnlyBackupWithData(removed.number, empty),
+        (None, None) => Error::OnlyBackup(removed.number),
+    })
 }

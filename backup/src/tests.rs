@@ -484,6 +484,17 @@ fn chain_is_removed_only_if_another_has_an_intact_snapshot() {
 }
 
 #[test]
+fn backup_of_an_empty_store_does_not_justify_a_removal() {
+    let backup = Backup::new();
+    backup.append(&Recorder::begin(3, &cluster(1, 90_000), None).seal(Time(90_000), 0));
+    block_on(save_snapshot(&backup.target, 3, 1, Time(90_500), snapshot(1))).unwrap();
+    assert!(matches!(backup.removal(1), Err(Error::OnlyBackupWithData(1, 3))));
+    assert!(backup.removal(3).is_ok());
+    backup.add_chain();
+    assert!(backup.removal(1).unwrap().describe().contains("Chain 2 remains"));
+}
+
+#[test]
 fn chain_whose_last_segment_is_damaged_is_not_removed() {
     let backup = Backup::new();
     backup.add_chain();
