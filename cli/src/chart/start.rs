@@ -70,6 +70,8 @@ pub(super) async fn run(args: &StartArgs) -> Result<(), ChartError> {
     if let StartMode::Replace(id) = mode {
         let kept = args.data_dir.with_extension(format!("removed-{id:x}"));
         deletion::rename_without_replacing(&args.data_dir, &kept)
+            // The old directory must not come back after a power cut, once the new member has voted.
+            .and_then(|()| fs::File::open(kept.with_file_name("."))?.sync_all())
             .map_err(|error| ChartError::File("rename", args.data_dir.clone(), error))?;
         note(format_args!("Moved the data of the removed member {id:x} to {}.", kept.display()));
     }
