@@ -3,15 +3,20 @@
 use std::fmt;
 use std::io;
 
+use bytes::{Buf, BufMut};
 use client::{Client, Code, Connection, Endpoint};
 use futures_util::future::join_all;
 use net::gocompat::url::Url;
 use net::pb::etcdserverpb::{Member, StatusRequest, StatusResponse};
 use net::pb::member_health::{HealthRequest, HealthResponse, MemberHealth};
+use prost::encoding::{DecodeContext, WireType};
 use service::http::status::{HEALTH_PATH, HealthSummary};
 
 use crate::connection::ConnectionError;
 use crate::output::printable;
+
+/// The lowest number of a field that Kontiki adds to one of etcd's messages.
+const EXTENSION_TAG_MIN: u32 = 1000;
 
 /// The reason why a command that talks to a cluster failed.
 #[derive(Debug, thiserror::Error)]
@@ -237,11 +242,47 @@ pub(crate) fn quota_bytes(status: &StatusResponse) -> Option<u64> {
     u64::try_from(status.db_size_quota).ok().map(|bytes| if bytes == 0 { 2 << 30 } else { bytes })
 }
 
-/// Asks the member at the other end of `connection` for its own health and that of its peers. etcd reports none.
-pub(crate) async fn member_health(connection: &mut Connection) -> Result<Vec<MemberHealth>, RequestError> {
+/// Asks the member at the other end of `connection` for its status, and for its own health and that of its peers. etcd
+/// reports no health.
+pub(crate) async fn member_health(
+    connection: &mut Connection,
+) -> Result<(StatusResponse, Vec<MemberHealth>), RequestError> {
     let request = HealthRequest { wants_health: true };
-    let response: HealthResponse = call(connection, "/etcdserverpb.Maintenance/Status", request).await?;
-    Ok(response.members)
+    let StatusWithHealth(status, health) =
+        call(connection, "/etcdserverpb.Maintenance/Status", request).await?;
+    Ok((status, health.members))
+}
+
+/// A response to `Status` with the field that Kontiki adds.
+#[derive(Debug, Default)]
+struct StatusWithHealth(StatusResponse, HealthResponse);
+
+impl prost::Message for StatusWithHealth {
+    fn encode_raw(&self, buffer: &mut impl BufMut) {
+        self.0.encode_raw(buffer);
+        self.1.encode_raw(buffer);
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buffer: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), prost::DecodeError> {
+        match tag {
+            ..EXTENSION_TAG_MIN => self.0.merge_field(tag, wire_type, buffer, context),
+            _ => self.1.merge_field(tag, wire_type, buffer, context),
+        }
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.0.encoded_len() + self.1.encoded_len()
+    }
+
+    fn clear(&mut self) {
+        *self = StatusWithHealth::default();
+    }
 }
 
 /// Asks the member at `endpoint` for its own health over HTTP/1.1, which needs no user. Returns `None` for etcd, and
@@ -388,6 +429,17 @@ mod tests {
             }
         }
         assert_eq!(chosen("https://a:1", None, None, "http://b:1"), Ok("http://b:1".to_owned()));
+    }
+
+    #[test]
+    fn one_response_has_the_status_and_the_health() {
+        use prost::Message;
+        let status = StatusResponse { leader: 7, errors: vec!["error".into()], ..StatusResponse::default() };
+        let health =
+            HealthResponse { members: vec![MemberHealth { member_id: 7, ..MemberHealth::default() }] };
+        let both =
+            StatusWithHealth::decode(&[status.encode_to_vec(), health.encode_to_vec()].concat()[..]).unwrap();
+        assert_eq!((both.0, both.1), (status, health));
     }
 
     #[test]

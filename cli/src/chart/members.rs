@@ -74,8 +74,8 @@ impl Membership {
     /// Returns the ID of the member at `endpoint` if it is healthy.
     async fn ready_member(&self, endpoint: &Endpoint) -> Option<u64> {
         let mut connection = self.client.connect(endpoint).await.ok()?;
-        let id = member_status(&mut connection).await.ok()?.header?.member_id;
-        let health = member_health(&mut connection).await.ok()?;
+        let (status, health) = member_health(&mut connection).await.ok()?;
+        let id = status.header?.member_id;
         let ready = self.client.http(endpoint, "/readyz?exclude=non_learner", None, None).await.ok()?;
         plan::is_healthy(id, ready.status == 200, &health).then_some(id)
     }

@@ -247,8 +247,7 @@ impl Known {
         let ask = async {
             let connection = self.client.connect(endpoint).await;
             let mut connection = connection.map_err(|error| RequestError::new(endpoint, error))?;
-            let status = cluster::member_status(&mut connection).await?;
-            Ok::<_, RequestError>((status, cluster::member_health(&mut connection).await?))
+            cluster::member_health(&mut connection).await
         };
         match ask.await {
             Ok((status, health)) if status.header.is_some_and(|header| header.member_id == member_id) => {
