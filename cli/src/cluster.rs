@@ -144,6 +144,14 @@ impl RequestError {
         self.error.server_message().is_some_and(|message| message.starts_with("etcdserver: "))
     }
 
+    /// Returns whether nothing has accepted the connection or responded on it.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        match self.error.cause() {
+            client::Error::Connect(error) => error.kind() == io::ErrorKind::ConnectionRefused,
+            error => matches!(error, client::Error::Timeout(_)),
+        }
+    }
+
     /// Returns whether the member `id` has said that it refuses gRPC at this endpoint.
     pub(crate) fn is_refusal_by(&self, id: u64) -> bool {
         self.refusal.as_ref().is_some_and(|report| report.member_id == format!("{id:x}"))

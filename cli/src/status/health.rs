@@ -12,6 +12,9 @@ use crate::output::{counted, printable};
 /// The entry in the `errors` of a status with which a member says that it has no leader.
 const NO_LEADER: &str = "etcdserver: no leader";
 
+/// The advice for a member that accepts no clients. One that runs does so until it has joined its peers.
+const MAY_BE_RUNNING: &str = "If it is running, it is catching up or its peers reject it. Read its log before you restart or replace it.";
+
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Alarm {
@@ -182,6 +185,9 @@ impl Survey {
                     ));
                 }
                 Err(_) if impairment.is_some() => {}
+                Err(reason @ NoStatus::Failed(failure)) if failure.is_unanswered() => {
+                    problems.push(format!("Member {name} is {}: {reason}\n{MAY_BE_RUNNING}", report.role()));
+                }
                 Err(reason) => problems.push(format!("Member {name} is {}: {reason}", report.role())),
                 Ok(status) => {
                     if status.leader == 0 {
@@ -271,6 +277,16 @@ mod tests {
         let mut survey = healthy();
         survey.members[2].status = Err(NoStatus::NoUrl(NoClientUrl::NotStarted));
         assert!(survey.problems()[0].ends_with("has not started yet or cannot join; read its log"));
+    }
+
+    #[test]
+    fn an_unreachable_member_may_be_running_without_having_joined() {
+        let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused).into();
+        for error in [refused, client::Error::Timeout(std::time::Duration::ZERO)] {
+            let (mut survey, endpoint) = (healthy(), Endpoint::parse("a:1", false));
+            survey.members[2].status = Err(NoStatus::Failed(RequestError::new(&endpoint, error).into()));
+            assert!(survey.problems()[0].ends_with(MAY_BE_RUNNING), "{:?}", survey.problems());
+        }
     }
 
     #[test]
