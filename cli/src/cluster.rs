@@ -74,6 +74,8 @@ pub(crate) struct RequestError {
     pub(crate) error: client::Error,
     /// The member's own report, if it refuses gRPC because it cannot serve. See [`RequestError::explained`].
     pub(crate) refusal: Option<Box<HealthSummary>>,
+    /// The ID of the member that responds to HTTP at the endpoint, although it does not to gRPC.
+    pub(crate) http_member: Option<u64>,
 }
 
 /// Parts of error messages, and the advice for the first part that a message contains.
@@ -107,11 +109,12 @@ const USE_CERTIFIED_NAME: &str =
     "In --endpoints, use a name or an address that the server's certificate lists.";
 const USE_OTHER_MEMBER: &str =
     "Add the client URL of another member to --endpoints. `kontiki status` then shows the whole cluster.";
+const ONLY_HTTP: &str = "The member responds to HTTP there. If that is one of its --listen-client-http-urls, add a client URL to --endpoints.";
 const NO_TLS: &str = "The server does not seem to use TLS on this port. Try an http:// endpoint.";
 
 impl RequestError {
     pub(crate) fn new(endpoint: &Endpoint, error: client::Error) -> RequestError {
-        RequestError { endpoint: endpoint.clone(), error, refusal: None }
+        RequestError { endpoint: endpoint.clone(), error, refusal: None, http_member: None }
     }
 
     /// Asks the member over HTTP/1.1 whether the request failed because it refuses gRPC. The error alone does not
@@ -121,7 +124,13 @@ impl RequestError {
             return self;
         }
         let report = own_health(client, &self.endpoint).await;
-        RequestError { refusal: report.filter(|report| report.shedding.is_some()).map(Box::new), ..self }
+        let http_member = report.as_ref().and_then(|report| u64::from_str_radix(&report.member_id, 16).ok());
+        let http_member = http_member.filter(|_| !self.is_from_server());
+        RequestError {
+            refusal: report.filter(|report| report.shedding.is_some()).map(Box::new),
+            http_member,
+            ..self
+        }
     }
 
     /// Returns the endpoint and the error on one line, without advice.
@@ -184,6 +193,9 @@ impl RequestError {
         let message = error.to_string();
         if let Some((_, advice)) = ADVICE.iter().find(|(part, _)| message.contains(part)) {
             return Some(advice);
+        }
+        if self.http_member.is_some() {
+            return Some(ONLY_HTTP);
         }
         // A server that rejects a client's certificate, or its lack of TLS, closes the connection. The error
         // then depends on what the client was doing at that moment, so all such errors get the same advice.
@@ -371,7 +383,10 @@ pub(crate) fn advertised_endpoints(client: &Client, member: &Member) -> Result<V
 pub(crate) fn http_failure(error: &client::Error) -> String {
     match error {
         client::Error::Http(_) => {
-            format!("{error}; with --listen-client-http-urls, a member serves no HTTP on its client URLs")
+            format!(
+                "{error}; with --listen-client-http-urls, a member serves no HTTP on its client URLs, so add \
+                 that URL to --endpoints"
+            )
         }
         _ => error.to_string(),
     }

@@ -29,10 +29,14 @@ const VALUE: &str = "secret-value";
 const LOG_ALL: &str = "--warning-apply-duration=1ns";
 
 #[test]
-fn grpc_only_port_is_reported_with_the_flag_that_causes_it() -> Result<()> {
+fn member_with_a_separate_http_port_needs_both_endpoints() -> Result<()> {
     let (binary, [port]) = (subject::kontiki()?, free_ports()?);
     let server = Server::start(&binary, &[&format!("--listen-client-http-urls=http://127.0.0.1:{port}")])?;
-    expect_failure(&binary, server.client(), &[], "--listen-client-http-urls")
+    expect_failure(&binary, server.client(), &[], "--listen-client-http-urls")?;
+    expect_failure(&binary, ([127, 0, 0, 1], port).into(), &[], "add a client URL to --endpoints")?;
+    let (code, output) = top(&binary, server.client(), &[&format!("--endpoints=127.0.0.1:{port}")])?;
+    assert_eq!(code, Some(0), "{output}");
+    Ok(())
 }
 
 #[test]

@@ -24,6 +24,8 @@ pub(crate) struct Survey {
     pub(crate) members: Vec<MemberReport>,
     /// The given endpoints that lead to a different cluster than the first one that responded.
     pub(crate) foreign_endpoints: Vec<Endpoint>,
+    /// The given endpoints that serve only HTTP, by member ID. They are those of `--listen-client-http-urls`.
+    pub(crate) http_endpoints: BTreeMap<u64, Endpoint>,
     /// The token with which the members were asked, if the client has logged in.
     pub(crate) token: Option<AuthToken>,
     /// The snapshots that the leader is sending, by recipient ID. See [`Survey::read_status_pages`].
@@ -50,7 +52,8 @@ impl Survey {
         let token = self.token.as_ref().map(|token| token.0.as_str());
         let read = async |report: &MemberReport| {
             let has_page = report.status.is_ok() && report.kontiki_version.is_some();
-            let endpoint = report.endpoint.as_ref().filter(|_| has_page)?;
+            let endpoint = self.http_endpoints.get(&report.member.id).or(report.endpoint.as_ref());
+            let endpoint = endpoint.filter(|_| has_page)?;
             let response = client.http(endpoint, DATA_PATH, token, None).await.ok()?;
             serde_json::from_slice::<StatusReport>(&response.body).ok()
         };
@@ -132,6 +135,10 @@ pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
     let credentials = client.credentials.clone().filter(|_| token.is_some());
     let client = Client { token, credentials, ..client.clone() };
     let known = Known {
+        http_endpoints: failures
+            .iter()
+            .filter_map(|failure| Some((failure.http_member?, failure.endpoint.clone())))
+            .collect(),
         unreachable: failures
             .into_iter()
             .filter(|failure| !failure.is_from_server() || failure.refusal.is_some())
@@ -143,7 +150,8 @@ pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
     let mut members = join_all(known.contacts[0].members.iter().map(|member| known.ask(member))).await;
     members.sort_by(|a, b| a.member.name.cmp(&b.member.name));
     let foreign_endpoints = foreign.into_iter().map(|contact| contact.endpoint).collect();
-    Ok(Survey { members, foreign_endpoints, token: known.client.token, ..Survey::default() })
+    let Known { client, http_endpoints, .. } = known;
+    Ok(Survey { members, foreign_endpoints, http_endpoints, token: client.token, ..Survey::default() })
 }
 
 /// Asks all `endpoints` at once for the list of members.
@@ -198,6 +206,8 @@ struct Known {
     contacts: Vec<Contact>,
     /// The endpoints that did not respond. They are not waited for a second time.
     unreachable: Vec<Arc<RequestError>>,
+    /// Those of them that respond to HTTP, by member ID.
+    http_endpoints: BTreeMap<u64, Endpoint>,
 }
 
 impl Known {
@@ -222,10 +232,11 @@ impl Known {
             kontiki_version: None,
         };
         for endpoint in endpoints.unwrap_or_default() {
+            let http = self.http_endpoints.get(&member.id).unwrap_or(&endpoint);
             let (response, kontiki_version) =
                 match self.unreachable.iter().find(|failure| failure.endpoint == endpoint) {
                     Some(failure) => (Err(NoStatus::Failed(failure.clone())), None),
-                    None => join(self.status(member.id, &endpoint), self.kontiki_version(&endpoint)).await,
+                    None => join(self.status(member.id, &endpoint), self.kontiki_version(http)).await,
                 };
             (report.status, report.health) = match response {
                 Ok((status, health)) => (Ok(status), health),

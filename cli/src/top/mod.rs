@@ -169,8 +169,7 @@ async fn show_live(
 
 /// Asks all members at once for their reports, and adds them up.
 async fn collect(client: &Client, survey: &Survey, measure: Measure) -> ClusterUsage {
-    let token = survey.token.as_ref().map(|token| token.0.as_str());
-    let reports = join_all(survey.members.iter().map(|member| fetch(client, member, token))).await;
+    let reports = join_all(survey.members.iter().map(|member| fetch(client, survey, member))).await;
     let mut usage = UsageReport::sum(reports.iter().flatten());
     usage.sort(measure);
     let needs_login =
@@ -198,11 +197,7 @@ enum FetchError {
     Malformed,
 }
 
-async fn fetch(
-    client: &Client,
-    member: &MemberReport,
-    token: Option<&str>,
-) -> Result<UsageReport, FetchError> {
+async fn fetch(client: &Client, survey: &Survey, member: &MemberReport) -> Result<UsageReport, FetchError> {
     let endpoint = match (&member.status, &member.endpoint) {
         (Ok(_), Some(endpoint)) => endpoint,
         // A member that has rejected the survey's call is asked anyway, because it may accept this one.
@@ -213,6 +208,8 @@ async fn fetch(
         (Err(reason), _) => return Err(FetchError::Unreachable(printable(reason.to_string().as_bytes()))),
         (Ok(_), None) => unreachable!("a member that has responded has an endpoint"),
     };
+    let endpoint = survey.http_endpoints.get(&member.member.id).unwrap_or(endpoint);
+    let token = survey.token.as_ref().map(|token| token.0.as_str());
     let response = client.http(endpoint, DATA_PATH, token, None).await;
     let response = response.map_err(|error| {
         FetchError::Unreachable(printable(format!("{endpoint}: {}", http_failure(&error)).as_bytes()))
