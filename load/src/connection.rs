@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use super::http2::{Frame, Http2Connection, TrailerChecker, kind};
@@ -39,6 +40,10 @@ pub struct UnaryConnection {
     first_template: Template,
     /// The template for all later requests, which refer to the headers by index.
     later_template: Template,
+    workload: Workload,
+    /// The token in the templates.
+    token: Option<String>,
+    renewed_token: Arc<Mutex<Option<String>>>,
     next_stream: u32,
     /// The due time of each stream, in order of stream ID, or `None` once the stream has completed. Streams
     /// complete nearly in order, so the queue stays short.
@@ -62,6 +67,9 @@ impl UnaryConnection {
             http2: Http2Connection::open(target)?,
             first_template: Template::new(workload, true, target.token.as_deref()),
             later_template: Template::new(workload, false, target.token.as_deref()),
+            workload: *workload,
+            token: target.token.clone(),
+            renewed_token: Arc::clone(&target.renewed_token),
             next_stream: 1,
             due: VecDeque::new(),
             oldest_stream: 1,
@@ -75,12 +83,24 @@ impl UnaryConnection {
     /// Queues a request for `key`, to which the workload's prefix is prepended. The caller must check
     /// [`Connection::can_send`] first.
     pub fn request_key(&mut self, key: &[u8; KEY_LEN], due: Instant) {
+        if self.token.is_some() {
+            self.adopt_renewed_token();
+        }
         let template = if self.next_stream == 1 { &self.first_template } else { &self.later_template };
         template.write(&mut self.http2.socket.output, self.next_stream, key);
         self.http2.window -= template.data_len() as i64;
         self.next_stream += 2;
         self.in_flight += 1;
         self.due.push_back(Some(due));
+    }
+
+    fn adopt_renewed_token(&mut self) {
+        let renewed = self.renewed_token.lock().unwrap_or_else(PoisonError::into_inner);
+        if renewed.is_some() && *renewed != self.token {
+            self.token.clone_from(&renewed);
+            [self.first_template, self.later_template] =
+                [true, false].map(|is_first| Template::new(&self.workload, is_first, renewed.as_deref()));
+        }
     }
 
     fn on_frame(&mut self, frame: &Frame<'_>, done: &mut dyn FnMut(Instant)) {
@@ -160,6 +180,22 @@ mod tests {
 
     use super::*;
     use crate::workload::Method;
+
+    #[test]
+    fn requests_carry_the_newest_token() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let workload = Workload { method: Method::Get, prefix: "", keys: 1, value_len: 1 };
+        let target = Target { token: Some("initial".into()), ..listener.local_addr().unwrap().into() };
+        let mut connection = UnaryConnection::open(&target, &workload).unwrap();
+        for renewed in [None, Some("second"), Some("third")] {
+            *target.renewed_token.lock().unwrap() = renewed.map(str::to_owned);
+            connection.socket().output.clear();
+            connection.request(0, Instant::now());
+            assert!(
+                String::from_utf8_lossy(&connection.socket().output).contains(renewed.unwrap_or("initial"))
+            );
+        }
+    }
 
     #[test]
     fn only_successful_requests_are_measured() {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use net::tls::client::{Client, Trust};
@@ -21,6 +22,8 @@ pub struct Target {
     pub tls: Option<(Client, String)>,
     /// The authentication token that unary calls carry, if any.
     pub token: Option<String>,
+    /// A token that replaces `token` on all connections, once another thread has stored it. Clones share it.
+    pub renewed_token: Arc<Mutex<Option<String>>>,
 }
 
 impl Target {
@@ -54,7 +57,7 @@ impl Target {
 
 impl From<SocketAddr> for Target {
     fn from(address: SocketAddr) -> Target {
-        Target { address, tls: None, token: None }
+        Target { address, tls: None, token: None, renewed_token: Arc::default() }
     }
 }
 

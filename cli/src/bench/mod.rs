@@ -5,11 +5,12 @@
 //! at which a request was due, so that a stall of the server is not hidden (coordinated omission).
 //!
 //! The command must not harm the cluster. This module checks the cluster and announces the writes before it
-//! starts, and deletes the keys however the run ends. `budget` decides how much may be written, and `phases`
-//! generates the load.
+//! starts, and deletes the keys however the run ends. `budget` decides how much may be written, `phases`
+//! generates the load, and `token` keeps it authenticated.
 
 mod budget;
 mod phases;
+mod token;
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -159,11 +160,14 @@ pub(crate) fn run(args: &BenchArgs) -> Result<ExitCode, BenchError> {
         let is_interrupted = Arc::new(AtomicBool::new(false));
         let (sender, mut load) = oneshot::channel();
         std::thread::spawn({
-            let is_interrupted = Arc::clone(&is_interrupted);
+            let (is_interrupted, endpoint, target) =
+                (Arc::clone(&is_interrupted), endpoint.clone(), target.clone());
             move || drop(sender.send(generate_load(&schedule, &target, &endpoint, &is_interrupted)))
         });
+        let mut renewal = std::pin::pin!(token::keep_valid(&client, &endpoint, &target));
         let outcome = loop {
             tokio::select! {
+                never = &mut renewal => match never {},
                 outcome = &mut load => break outcome.expect("the load generator does not panic"),
                 () = signals.next() => is_interrupted.store(true, Ordering::Relaxed),
             }
@@ -307,6 +311,7 @@ fn target(client: &Client, connection: &Connection) -> Result<Target, BenchError
         address: address.map_err(|error| BenchError::Connection(endpoint.clone(), error))?,
         tls: client.tls.clone().filter(|_| endpoint.is_secure).map(|tls| (tls, endpoint.host().to_owned())),
         token: connection.token().map(str::to_owned),
+        renewed_token: Arc::default(),
     })
 }
 
