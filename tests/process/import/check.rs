@@ -108,6 +108,18 @@ fn flags_that_would_fail_or_lose_the_data_are_reported() -> Result<()> {
 }
 
 #[test]
+fn unknown_key_in_the_configuration_file_counts_as_a_warning() -> Result<()> {
+    let server = Server::start(&Binary::etcd()?, &FLAGS)?;
+    wait_until_accepted(server.site());
+    let (data, file) = (server.site().data_dir(), server.site().data_dir().with_file_name("etcd.yaml"));
+    fs::write(&file, format!("name: m0\ndata-dir: {}\nsnapshot-cuont: 5\n", data.display()))?;
+    let outcome = check(server.site(), &[&format!("--config-file={}", file.display())], &[])?;
+    outcome.assert(0, "WARNING", "key: snapshot-cuont; did-you-mean: snapshot-count");
+    outcome.assert(0, "This member can be switched to Kontiki, but read", "");
+    Ok(())
+}
+
+#[test]
 fn proxy_in_front_of_a_peer_url_causes_a_warning() -> Result<()> {
     let server = Server::start(&Binary::etcd()?, &FLAGS)?;
     wait_until_accepted(server.site());
@@ -127,7 +139,7 @@ fn proxy_in_front_of_a_peer_url_causes_a_warning() -> Result<()> {
 }
 
 #[test]
-fn voter_that_does_not_respond_fails_the_check() -> Result<()> {
+fn voter_that_does_not_respond_leaves_the_check_incomplete() -> Result<()> {
     let etcd = Binary::etcd()?;
     let server = Server::start(&etcd, &FLAGS)?;
     let args = [
@@ -138,12 +150,16 @@ fn voter_that_does_not_respond_fails_the_check() -> Result<()> {
         "--peer-urls=http://127.0.0.1:1",
     ];
     run_tool(&etcd_tool(&etcd, "etcdctl")?, &args.map(String::from), 0)?;
-    let has_failed = || {
+    let is_incomplete = || {
         check(server.site(), &[], &[]).is_ok_and(|outcome| {
-            outcome.code == Some(1) && outcome.has_line("FAILED", "cannot be reached at http://127.0.0.1:1")
+            outcome.code == Some(3) && outcome.has_line("UNKNOWN", "cannot be reached at http://127.0.0.1:1")
         })
     };
-    assert!(wait_until(HANG_TIMEOUT, has_failed).is_some(), "{:#?}", check(server.site(), &[], &[])?.lines);
+    assert!(
+        wait_until(HANG_TIMEOUT, is_incomplete).is_some(),
+        "{:#?}",
+        check(server.site(), &[], &[])?.lines
+    );
     Ok(())
 }
 

@@ -21,6 +21,13 @@ use super::values::FlagValues;
 use super::yaml::{self, Mapping, Scalar, Value};
 use crate::telemetry::logging::Level;
 
+/// The warning about a key that sets no flag.
+pub(crate) const UNKNOWN_KEY: &str = "ignoring unknown key in configuration file";
+
+/// The warning about a file that has several documents.
+pub(crate) const FURTHER_DOCUMENTS: &str =
+    "ignoring everything after the first YAML document in configuration file";
+
 /// The dotted path of each key in a nested section, and the flag that it sets.
 #[rustfmt::skip]
 const NESTED: &[(&str, &str)] = &[
@@ -98,8 +105,7 @@ fn parse(bytes: &[u8]) -> Result<FlagValues, FileError> {
         _ => return Err(FileError::NotAMapping("the file".to_owned())),
     }
     if document.has_more {
-        let msg = "ignoring everything after the first YAML document in configuration file";
-        values.deferred_logs.push(DeferredLog::new(Level::Warn, msg));
+        values.deferred_logs.push(DeferredLog::new(Level::Warn, FURTHER_DOCUMENTS));
     }
     Ok(values)
 }
@@ -120,8 +126,8 @@ fn apply(section: &Mapping, prefix: &str, values: &mut FlagValues) -> Result<(),
                 _ => return Err(FileError::NotAMapping(path)),
             }
         } else {
-            let mut warning = DeferredLog::new(Level::Warn, "ignoring unknown key in configuration file")
-                .with("key", format!("{prefix}{key}"));
+            let mut warning =
+                DeferredLog::new(Level::Warn, UNKNOWN_KEY).with("key", format!("{prefix}{key}"));
             if let Some(suggestion) = suggest(&path) {
                 warning = warning.with("did-you-mean", suggestion);
             }

@@ -28,6 +28,7 @@ mod table;
 mod values;
 mod yaml;
 
+pub(crate) use file::{FURTHER_DOCUMENTS, UNKNOWN_KEY};
 pub use gates::{GATES, Gate, Stage, enabled as gate_enabled};
 pub use help::help_text;
 pub use invocation::{Invocation, Outcome, read};

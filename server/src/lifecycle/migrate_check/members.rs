@@ -83,6 +83,14 @@ pub(super) fn check(
             Err(error) if error.is_unreachable() && (is_local || member.is_learner) => {
                 CheckResult::warning(SUBJECT, format!("{name} {error}"))
             }
+            // Two members need only one of the two directions, so the voter may work.
+            Err(error) if error.is_unreachable() => CheckResult::unchecked(
+                SUBJECT,
+                format!(
+                    "{name} {error}; if it is down, start it before the switch, and otherwise check that this \
+                     command reaches this member from there"
+                ),
+            ),
             Err(error) => CheckResult::failed(SUBJECT, format!("{name} {error}")),
         });
     }

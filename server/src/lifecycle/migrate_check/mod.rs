@@ -22,6 +22,7 @@ use super::dry_run::{DryRun, dry_run};
 use super::error::RunError;
 use super::settings::apply_limits;
 use crate::config::Config;
+use crate::config::flags::{FURTHER_DOCUMENTS, LogField, UNKNOWN_KEY};
 use crate::datadir::import::{ImportError, ImportPreview, check_snap_is_movable};
 use crate::datadir::{self, DataDirError, DirState, member_dir};
 use crate::telemetry::logging::Logger;
@@ -46,6 +47,7 @@ pub fn check_migration(config: &Config, log: &Logger, report: ReportCheck<'_>) {
     if !is_etcd {
         return;
     }
+    check_config_file(config, report);
     match dry_run(config, log) {
         Ok(found) => {
             report(check_flags(config));
@@ -106,6 +108,19 @@ fn check_certificates(found: &DryRun, report: ReportCheck<'_>) {
             ExpiryState::Valid => CheckResult::passed(SUBJECT, expiry.describe(now)),
             _ => CheckResult::warning(SUBJECT, expiry.describe(now)),
         });
+    }
+}
+
+/// Reports the parts of the configuration file that are ignored. One of them may be a misspelled TLS setting.
+fn check_config_file(config: &Config, report: ReportCheck<'_>) {
+    for message in &config.deferred_logs {
+        if [UNKNOWN_KEY, FURTHER_DOCUMENTS].contains(&message.msg.as_str()) {
+            let fields = message.fields.iter().filter_map(|(name, value)| match value {
+                LogField::Text(text) => Some(format!("; {name}: {text}")),
+                LogField::List(_) => None,
+            });
+            report(CheckResult::warning("Flags", message.msg.clone() + &fields.collect::<String>()));
+        }
     }
 }
 
