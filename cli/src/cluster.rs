@@ -109,7 +109,8 @@ const USE_CERTIFIED_NAME: &str =
     "In --endpoints, use a name or an address that the server's certificate lists.";
 const USE_OTHER_MEMBER: &str =
     "Add the client URL of another member to --endpoints. `kontiki status` then shows the whole cluster.";
-const ONLY_HTTP: &str = "The member responds to HTTP there. If that is one of its --listen-client-http-urls, add a client URL to --endpoints.";
+const ONLY_HTTP: &str = "The member responds to HTTP there. If that is one of its --listen-client-http-urls, \
+                         add a client URL to --endpoints.";
 const NO_TLS: &str = "The server does not seem to use TLS on this port. Try an http:// endpoint.";
 
 impl RequestError {

@@ -13,7 +13,8 @@ use crate::output::{counted, printable};
 const NO_LEADER: &str = "etcdserver: no leader";
 
 /// The advice for a member that accepts no clients. One that runs does so until it has joined its peers.
-const MAY_BE_RUNNING: &str = "If it is running, it is catching up or its peers reject it. Read its log before you restart or replace it.";
+const MAY_BE_RUNNING: &str = "If it is running, it is catching up or its peers reject it. \
+                              Read its log before you restart or replace it.";
 
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
