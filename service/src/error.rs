@@ -7,6 +7,12 @@ use engine::replica::StuckCause;
 use net::grpc::{Code, Status};
 use net::pb::wire::Malformed;
 
+/// The errors with which the authentication or the authorization of a call fails.
+pub(crate) const DENIALS: [ApiError; 5] = {
+    use ApiError::*;
+    [UserEmpty, UserNotFound, PermissionDenied, InvalidAuthToken, AuthOldRevision]
+};
+
 /// The error with which a call fails: the status code and message of its gRPC trailers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RpcError {
@@ -19,11 +25,7 @@ pub struct RpcError {
 impl RpcError {
     /// Returns whether the error is a failure of authentication or authorization.
     pub(crate) fn is_denial(&self) -> bool {
-        use ApiError::*;
-        matches!(
-            RpcError::parse(&self.message),
-            Some(UserEmpty | UserNotFound | PermissionDenied | InvalidAuthToken | AuthOldRevision)
-        )
+        DENIALS.iter().any(|error| error.text() == self.message)
     }
 
     pub(crate) fn new(code: Code, message: impl Into<Cow<'static, str>>) -> RpcError {

@@ -149,7 +149,7 @@ impl OpenCalls {
         self.calls.calls_of(conn).into_iter().for_each(|call_key| self.release(call_key));
     }
 
-    /// Charges the memory that the state of a call holds to its connection.
+    /// Charges the memory that the state and the audit record of a call hold to its connection.
     pub(crate) fn charge(&self, call_key: CallKey, server: &mut Transport) {
         let (bytes, is_working_memory) = match self.calls.get(call_key) {
             Some(CallState::Held(request) | CallState::Suspended(request) | CallState::Ready(request)) => {
@@ -171,7 +171,8 @@ impl OpenCalls {
             // The fixed cost of a stream covers these.
             Some(CallState::AwaitingReclaim(_) | CallState::HealthWatch(_)) | None => (0, false),
         };
-        server.charge(call_key.call, bytes, is_working_memory);
+        let audit_bytes = self.auditor.as_ref().map_or(0, |auditor| auditor.memory_bytes(call_key));
+        server.charge(call_key.call, bytes + audit_bytes, is_working_memory);
     }
 
     /// Charges the response of a partly applied write to its call. If the call has ended, for example because

@@ -243,18 +243,23 @@ impl Watchers {
     }
 
     /// Handles a request to create a watcher. Queues [`Message::Created`] or [`Message::Rejected`] on the
-    /// stream.
+    /// stream, and returns the reason for a rejection.
     ///
     /// If the start revision is already compacted, [`Message::Compacted`] follows the create response, as in
     /// etcd.
-    pub fn create<R: ReadPages>(&mut self, id: StreamId, create: &CreateRequest<'_>, view: &View<'_, R>) {
+    pub fn create<R: ReadPages>(
+        &mut self,
+        id: StreamId,
+        create: &CreateRequest<'_>,
+        view: &View<'_, R>,
+    ) -> Option<CreateError> {
         let current = view.revision;
         if self.synced + self.unsynced == 0 {
             self.skip_unwatched(view);
         }
-        if let Err(reason) = self.try_create(id, create, view) {
-            self.push(id.0, QueueItem::Rejected { reason, revision: current });
-        }
+        let reason = self.try_create(id, create, view).err()?;
+        self.push(id.0, QueueItem::Rejected { reason, revision: current });
+        Some(reason)
     }
 
     /// Queues the rejection of a create request that failed authentication or authorization. `revision` is

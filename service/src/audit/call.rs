@@ -14,7 +14,7 @@ use super::AuditLog;
 use super::record::{AuditRecord, CallOutcome, Category, ClientText, KeyUse, TEXT_BYTES_MAX};
 use super::request::Describer;
 use crate::authn::Caller;
-use crate::error::RpcError;
+use crate::error::{DENIALS, RpcError};
 use crate::route::Method;
 use crate::rpc::Reply;
 
@@ -40,6 +40,15 @@ impl AuditedCall {
             has_pending_line: false,
             more_peer_urls: Vec::new(),
         }
+    }
+
+    /// Returns the memory of the record and of the parts that grow with the request, in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let AuditRecord { keys, user, target_user, role, peer_urls, .. } = &self.record;
+        let texts = keys.iter().flat_map(|used| used.range_end.iter().chain([&used.key]));
+        let texts = texts.chain([user, target_user, role, peer_urls].into_iter().flatten());
+        let text_bytes: usize = texts.chain(&self.more_peer_urls).map(|text| text.bytes.len()).sum();
+        size_of::<AuditedCall>() + keys.capacity() * size_of::<KeyUse>() + text_bytes
     }
 
     fn describer(&mut self) -> Describer<'_> {
@@ -70,10 +79,10 @@ impl AuditedCall {
 
     /// Reports a request of this `Watch` stream for a new watcher as a call of its own.
     #[cold]
-    pub(crate) fn on_watcher(&self, keys: KeyRange<'_>, allowed: Result<(), ApiError>) {
+    pub(crate) fn on_watcher(&self, keys: KeyRange<'_>, result: Result<(), &str>) {
         let mut watcher = AuditedCall::new(&self.log, self.record.clone());
         watcher.describer().keys("watch", Access::Read, keys);
-        watcher.finish(allowed.map_err(ApiError::text));
+        watcher.finish(result);
     }
 
     /// Writes a line that says that the call is in progress, at most once.
@@ -129,9 +138,7 @@ impl AuditedCall {
             Some(UserEmpty | UserNotFound) if self.is_admin && self.record.target_user.is_some() => {
                 CallOutcome::Failed
             }
-            Some(
-                UserEmpty | UserNotFound | PermissionDenied | InvalidAuthToken | AuthOldRevision | AuthFailed,
-            ) => CallOutcome::Denied,
+            Some(error) if DENIALS.contains(&error) || error == AuthFailed => CallOutcome::Denied,
             Some(NoPasswordUser) if self.record.category == Category::Login => CallOutcome::Denied,
             Some(
                 Timeout

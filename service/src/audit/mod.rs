@@ -88,6 +88,12 @@ impl Auditor {
         self.calls.get_mut(&call_key.map_key()).map(Box::as_mut)
     }
 
+    /// Returns the memory that the record of a call holds, in bytes.
+    #[cold]
+    pub(crate) fn memory_bytes(&self, call_key: CallKey) -> usize {
+        self.calls.get(&call_key.map_key()).map_or(0, |call| call.memory_bytes())
+    }
+
     /// Removes the record of a call.
     #[cold]
     pub(crate) fn take(&mut self, call_key: CallKey) -> Option<Box<AuditedCall>> {

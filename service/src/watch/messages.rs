@@ -163,7 +163,8 @@ pub(super) fn encode_control_response(ids: HeaderIds, message: &Message, out: &m
     }
 }
 
-fn reason(rejection: CreateError) -> Cow<'static, str> {
+/// Returns the text with which a watcher is rejected.
+pub(super) fn reason(rejection: CreateError) -> Cow<'static, str> {
     match rejection {
         CreateError::EmptyRange => "mvcc: watcher range is empty".into(),
         CreateError::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream".into(),

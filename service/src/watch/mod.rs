@@ -193,13 +193,16 @@ impl Watches {
                     Ok(caller) => store.auth().check(caller.principal(), Access::Read, keys),
                     Err(error) => Err(*error),
                 };
+                let failure = match allowed {
+                    Ok(()) => self.watchers.create(stream, &create, &view).map(messages::reason),
+                    Err(error) => {
+                        self.watchers.reject(stream, error, view.revision);
+                        Some(error.text().into())
+                    }
+                };
                 if let Some(audited) = audited {
                     caller.iter().for_each(|caller| audited.set_caller(caller, store.auth()));
-                    audited.on_watcher(keys, allowed);
-                }
-                match allowed {
-                    Ok(()) => self.watchers.create(stream, &create, &view),
-                    Err(error) => self.watchers.reject(stream, error, view.revision),
+                    audited.on_watcher(keys, failure.as_deref().map_or(Ok(()), Err));
                 }
             }
             Ok(Request::Cancel(id)) => self.watchers.cancel(stream, id, view.revision),

@@ -9,7 +9,7 @@ use net::pb::etcdserverpb::{self as pb, request_op::Request};
 use net::pb::{v3electionpb as election, v3lockpb as lock};
 use prost::Message;
 use service::ClientId;
-use service::audit::{AuditLog, AuditRecord, AuditedPrefixes, CallOutcome, Category, ClientText};
+use service::audit::{AuditLog, AuditRecord, AuditedPrefixes, CallOutcome, Category, ClientText, KeyUse};
 use service::route::{ROUTES, Route, RpcKind};
 
 use super::auth::{create, enable_auth, node_with_auth, token};
@@ -293,6 +293,41 @@ fn streams_report_each_watcher_and_the_lease_that_was_denied() {
             );
         }
     });
+}
+
+#[test]
+fn permitted_watcher_that_is_not_created_has_failed() {
+    let mut node = Node::new();
+    let (client, lines) = (node.connect(WINDOW), Lines::of(&mut node));
+    let stream = node.open_stream(client, WATCH, &[]);
+    for (watch_id, range_end, start_revision, error) in [
+        (1, "", 0, None),
+        (1, "", 0, text("mvcc: duplicate watch ID provided on the WatchStream")),
+        (2, "r/0", 0, text("mvcc: watcher range is empty")),
+        (2, "", -1, text("etcdserver: mvcc: required revision has been compacted")),
+    ] {
+        let (key, range_end) = ("r/1".into(), range_end.into());
+        let create =
+            pb::WatchCreateRequest { key, range_end, watch_id, start_revision, ..Default::default() };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        node.send_message(client, stream, &pb::WatchRequest { request_union });
+        let line = lines.next(&mut node).unwrap();
+        let outcome = if error.is_some() { CallOutcome::Failed } else { CallOutcome::Ok };
+        assert_eq!((line.outcome, line.error), (outcome, error));
+    }
+}
+
+#[test]
+fn record_of_a_waiting_call_is_charged_to_its_client() {
+    const KEYS: usize = 100;
+    let [plain, audited] = [false, true].map(|is_audited| {
+        let mut node = Node::new();
+        let (client, _lines) = (node.connect(WINDOW), is_audited.then(|| Lines::of(&mut node)));
+        node.dispatcher.suspend();
+        node.send(client, TXN, &txn((0..KEYS).map(|number| put_op(&format!("w/{number}"), "")).collect()));
+        node.dispatcher.usage().accounted_bytes
+    });
+    assert!(audited >= plain + KEYS * size_of::<KeyUse>(), "{audited} bytes, and {plain} without a record");
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn open(model: &mut Model, count: usize) -> StreamId {
     let id = model.watchers.open(model.now, 0);
     let create =
         CreateRequest { keys: KeyRange::new(b"k", b""), start: 0, id: 0, options: Options::default() };
-    (0..count).for_each(|_| model.watchers.create(id, &create, &model.world.store.view()));
+    (0..count).for_each(|_| _ = model.watchers.create(id, &create, &model.world.store.view()));
     id
 }
 

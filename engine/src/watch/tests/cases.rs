@@ -435,7 +435,7 @@ fn identical_unsynced_watchers_share_one_search() {
     let (keys, options) = (KeyRange::new(b"k", b"l"), Options::default());
     let (mut watchers, id) = watching(&world, keys, 2, options);
     let mut create = |keys, options| {
-        watchers.create(id, &CreateRequest { keys, start: 2, id: 0, options }, &world.store.view())
+        watchers.create(id, &CreateRequest { keys, start: 2, id: 0, options }, &world.store.view());
     };
     (1..50).for_each(|_| create(keys, options));
     // These two differ in filter or keys, so they must run their own searches, which find nothing.
