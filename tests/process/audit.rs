@@ -173,7 +173,8 @@ fn lines_that_do_not_fit_are_counted_and_leave_no_fragment() -> Result<()> {
 /// Starts a server that logs all writes to `audit.log` in `dir`, and rotates that at `file_mib_max`.
 fn start(binary: &Binary, dir: &Scratch, file_mib_max: u64) -> Result<Server> {
     let log = format!("--kontiki-audit-log={}", dir.path().join("audit.log").display());
-    let rotation = format!(r#"--kontiki-audit-log-rotation-config-json={{"maxsize":{file_mib_max}}}"#);
+    let rotation =
+        format!(r#"--kontiki-audit-log-rotation-config-json={{"maxsize":{file_mib_max},"maxbackups":0}}"#);
     Ok(Server::start(binary, &[&log, &rotation, ALL_WRITES, "--unsafe-no-fsync"])?)
 }
 

@@ -14,13 +14,17 @@ const READS: &str = "kontiki-audit-read-prefixes";
 const WRITES: &str = "kontiki-audit-write-prefixes";
 const ROTATION: &str = "kontiki-audit-log-rotation-config-json";
 
+/// The number of older files that are kept unless the flag limits their number or their age. The clients' shares of
+/// the log depend on it.
+const BACKUPS_DEFAULT: u64 = 10;
+
 /// Returns the settings of the audit log, or `None` if it is off. `log` describes the server's own log.
 pub(super) fn options(
     values: &FlagValues,
     log: &logging::Options,
 ) -> Result<Option<AuditOptions>, ConfigError> {
     let prefixes = AuditedPrefixes { reads: prefixes(values, READS)?, writes: prefixes(values, WRITES)? };
-    let rotation = log_rotation::parse(values.text(ROTATION))
+    let rotation = log_rotation::parse(values.text(ROTATION), Some(BACKUPS_DEFAULT))
         .map_err(|error| ConfigError::AuditRotation(error.into()))?;
     let output = match values.text("kontiki-audit-log") {
         "" if prefixes == AuditedPrefixes::default() => return Ok(None),

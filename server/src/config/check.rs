@@ -49,7 +49,7 @@ pub(super) fn logging(values: &FlagValues) -> Result<logging::Options, ConfigErr
             if files > 1 || (files == 0 && names.len() <= 1) {
                 return Err(ConfigError::RotationNeedsOneFile);
             }
-            Some(super::log_rotation::parse(values.text("log-rotation-config-json"))?)
+            Some(super::log_rotation::parse(values.text("log-rotation-config-json"), None)?)
         }
     };
     let level = values.text("log-level");

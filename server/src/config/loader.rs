@@ -146,6 +146,9 @@ fn validate_and_build(
     match build(&values, log, host, &mut deferred_logs) {
         Ok(config) => {
             security_warnings::log(&values, &config, &mut deferred_logs);
+            if let Some(tracing) = &config.tracing {
+                support::log_tracing_address(&tracing.address, &mut deferred_logs);
+            }
             Ok(Config { deferred_logs, ..config })
         }
         // etcd reports this error under a message of its own.

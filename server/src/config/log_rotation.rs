@@ -9,7 +9,9 @@ use crate::telemetry::logging::Rotation;
 const SIZE_MIB_DEFAULT: u64 = 100;
 
 /// Parses the settings. Keys are matched without regard to case, and unknown keys and `null` are ignored.
-pub(super) fn parse(json: &str) -> Result<Rotation, ConfigError> {
+///
+/// `backups_default` is the number of older files that are kept if neither `maxbackups` nor an age is given.
+pub(super) fn parse(json: &str, mut backups_default: Option<u64>) -> Result<Rotation, ConfigError> {
     let settings: Value = serde_json::from_str(json).map_err(|error| {
         ConfigError::RotationSyntax(match error.is_eof() {
             true => "unexpected end of JSON input".to_owned(),
@@ -46,13 +48,16 @@ pub(super) fn parse(json: &str) -> Result<Rotation, ConfigError> {
                 rotation.file_bytes_max = limit(int()?).unwrap_or(SIZE_MIB_DEFAULT).saturating_mul(1 << 20)
             }
             "maxage" => rotation.age_days_max = limit(int()?),
-            "maxbackups" => rotation.backups_max = limit(int()?),
+            "maxbackups" => (rotation.backups_max, backups_default) = (limit(int()?), None),
             "localtime" => rotation.uses_local_time = bool()?,
             "compress" => rotation.is_compressed = bool()?,
             // As in etcd, the path comes from `--log-outputs`, and only the type of this value is checked.
             "filename" if !value.is_string() => return Err(mismatch("string")),
             _ => {}
         }
+    }
+    if rotation.age_days_max.is_none() {
+        rotation.backups_max = rotation.backups_max.or(backups_default);
     }
     Ok(rotation)
 }
@@ -84,12 +89,13 @@ mod tests {
             uses_local_time: true,
             is_compressed: true,
         };
-        assert_eq!(parse(json).unwrap(), expected);
+        assert_eq!(parse(json, None).unwrap(), expected);
     }
 
     #[test]
     fn zero_selects_the_default_size_and_no_limits() {
-        let rotation = parse(r#"{"maxsize": 0, "maxage": 0, "maxbackups": -1, "compress": null}"#).unwrap();
+        let rotation =
+            parse(r#"{"maxsize": 0, "maxage": 0, "maxbackups": -1, "compress": null}"#, None).unwrap();
         assert_eq!(
             (rotation.file_bytes_max, rotation.age_days_max, rotation.backups_max),
             (100 << 20, None, None)
@@ -99,7 +105,7 @@ mod tests {
     /// The messages are those of etcd 3.7.2.
     #[test]
     fn invalid_settings_have_etcds_messages() {
-        let message = |json| parse(json).unwrap_err().to_string();
+        let message = |json| parse(json, None).unwrap_err().to_string();
         let field = "into Go struct field logRotationConfig.Logger";
         for (json, expected) in [
             (r#"{"maxsize":"1"}"#, format!("string {field}.maxsize of type int")),
@@ -123,6 +129,6 @@ mod tests {
 
     #[test]
     fn negative_size_selects_the_default() {
-        assert_eq!(parse(r#"{"maxsize":-1}"#).unwrap().file_bytes_max, 100 << 20);
+        assert_eq!(parse(r#"{"maxsize":-1}"#, None).unwrap().file_bytes_max, 100 << 20);
     }
 }

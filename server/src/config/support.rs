@@ -4,6 +4,7 @@
 //! accepted with a log message.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 
 use super::error::ConfigError;
 use super::flags::{DeferredLog, Flag, FlagValues, Support, all_flags, gate_enabled};
@@ -163,6 +164,19 @@ pub(super) fn log_ineffective(values: &FlagValues, deferred_logs: &mut Vec<Defer
     for (gate, on) in gates(values).into_iter().filter(|(gate, _)| !IMPLEMENTED_GATES.contains(gate)) {
         let msg = format!("feature gate {gate}={on} has no effect in Kontiki");
         deferred_logs.push(DeferredLog::new(Level::Info, msg));
+    }
+}
+
+/// Adds a warning if `address`, which is that of the tracing collector, cannot be dialled. As in etcd, that does not
+/// prevent a start.
+pub(super) fn log_tracing_address(address: &str, deferred_logs: &mut Vec<DeferredLog>) {
+    let endpoint = client::Endpoint::parse(address, false);
+    let has_port =
+        endpoint.address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<NonZeroU16>().is_ok());
+    if endpoint.address.is_empty() || !(endpoint.is_unix || has_port) {
+        let msg =
+            "--distributed-tracing-address does not have the form host:port, so all spans will be dropped";
+        deferred_logs.push(DeferredLog::new(Level::Warn, msg).with("address", address));
     }
 }
 

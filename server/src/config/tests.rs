@@ -61,6 +61,30 @@ fn audit_flags_that_would_lose_lines_are_rejected() {
     }
 }
 
+#[test]
+fn audit_log_keeps_ten_older_files_unless_their_number_or_age_is_set() {
+    for (json, expected) in [
+        (r#"{"maxsize":1}"#, Some(10)),
+        (r#"{"maxage":0}"#, Some(10)),
+        (r#"{"maxbackups":3}"#, Some(3)),
+        (r#"{"maxbackups":0}"#, None),
+        (r#"{"maxage":365}"#, None),
+    ] {
+        let line = format!("--kontiki-audit-log=a --kontiki-audit-log-rotation-config-json={json}");
+        let Output::RotatedFile(_, rotation) = config(&line).audit.unwrap().output else { panic!("{json}") };
+        assert_eq!(rotation.backups_max, expected, "{json}");
+    }
+}
+
+#[test]
+fn tracing_address_that_cannot_be_dialled_has_a_warning() {
+    let addresses = ["a:1", "http://[::1]:1", "unix:///a", "", "a", "a:b", "a:0", "unix://"];
+    for (number, address) in addresses.into_iter().enumerate() {
+        let line = format!("--enable-distributed-tracing --distributed-tracing-address={address}");
+        assert_eq!(flags_with_warnings(&line).len(), usize::from(number >= 3), "{address}");
+    }
+}
+
 /// etcd 3.6.16 logs each of these errors as `failed to verify flags` and exits with status 1.
 #[test]
 fn validation_errors_match_etcd() {

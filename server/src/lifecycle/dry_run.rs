@@ -6,7 +6,8 @@ use std::path::Path;
 
 use net::gocompat::url::Scheme;
 use net::tls::expiry::CertificateExpiry;
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, FsWord, PROC_SUPER_MAGIC, access, statfs};
+use rustix::io::Errno;
 use rustls::pki_types::UnixTime;
 
 use super::certificate_check::{self, CertificateProblem};
@@ -98,10 +99,44 @@ fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {
 fn check_writable(path: &Path, created_max: usize) -> Result<(), RunError> {
     let check = || {
         let path = std::path::absolute(path)?;
-        let mut results =
-            path.ancestors().take(created_max.saturating_add(1)).map(|dir| access(dir, Access::WRITE_OK));
-        let found = results.find(|result| *result != Err(rustix::io::Errno::NOENT));
-        found.unwrap_or(Err(rustix::io::Errno::NOENT)).map_err(io::Error::from)
+        for existing in path.ancestors().take(created_max.saturating_add(1)) {
+            match access(existing, Access::WRITE_OK) {
+                Err(Errno::NOENT) => {}
+                Ok(()) if existing != path && is_kernel_file_system(existing) => {
+                    return Err(io::Error::other("its file system cannot hold new files"));
+                }
+                result => return Ok(result?),
+            }
+        }
+        Err(Errno::NOENT.into())
     };
     check().map_err(|error| RunError::NotWritable(path.to_owned(), error))
+}
+
+/// Returns whether `dir` is in `/proc` or `/sys`, where `access` reports that root may write.
+fn is_kernel_file_system(dir: &Path) -> bool {
+    const SYSFS_MAGIC: FsWord = 0x6265_6572;
+    statfs(dir).is_ok_and(|stat| [PROC_SUPER_MAGIC, SYSFS_MAGIC].contains(&stat.f_type))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_is_writable_only_if_it_can_be_created() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("file"), "").unwrap();
+        for (path, created_max, is_writable) in [
+            ("file", 0, true),
+            ("a/b", 2, true),
+            ("a/b", 1, false),
+            ("file/a", 2, false),
+            ("/proc/audit.log", 1, false),
+            ("/proc/a/audit.log", usize::MAX, false),
+            ("/sys/audit.log", 1, false),
+        ] {
+            assert_eq!(check_writable(&dir.path().join(path), created_max).is_ok(), is_writable, "{path}");
+        }
+    }
 }

@@ -6,6 +6,7 @@
 
 use super::error::UsageError;
 use super::kind::ValueKind;
+use super::secrets::redact_args;
 use super::table;
 use super::values::FlagValues;
 
@@ -32,7 +33,7 @@ pub(super) fn parse(args: &[String], values: &mut FlagValues) -> Result<Parsed, 
             None => name,
         };
         if name.starts_with(['-', '=']) {
-            return Err(UsageError::BadSyntax(arg.clone()));
+            return Err(UsageError::BadSyntax(redact_args([arg.clone()]).concat()));
         }
         let (name, value) = name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value)));
         let Some(flag) = table::find(name) else {
@@ -106,6 +107,7 @@ mod tests {
             ("--name", "flag needs an argument: -name"),
             ("--=x", "bad flag syntax: --=x"),
             ("---x", "bad flag syntax: ---x"),
+            ("---discovery-password=x", "bad flag syntax: ---discovery-password=[redacted]"),
             ("--enable-v2", "flag provided but not defined: -enable-v2"),
             ("--proxy on", "flag provided but not defined: -proxy"),
             (
@@ -117,7 +119,7 @@ mod tests {
             ),
             (
                 "--initial-cluster-state=foo",
-                r#"invalid value "foo" for flag -initial-cluster-state: invalid value"#,
+                r#"invalid value "foo" for flag -initial-cluster-state: invalid value; use one of new, existing"#,
             ),
             (
                 "--feature-gates=Foo=true",

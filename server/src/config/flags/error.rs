@@ -16,8 +16,9 @@ pub(super) enum ValueError {
     Uint32 { text: String, error: NumberError },
     #[error("{0}")]
     Url(String),
-    #[error("invalid value")]
-    NotOneOf,
+    /// etcd's message ends before the list.
+    #[error("invalid value; use one of {}", .0.join(", "))]
+    NotOneOf(&'static [&'static str]),
     #[error("invalid value {0:?}")]
     UnknownWord(String),
     #[error("missing bool value for {0}")]

@@ -75,7 +75,7 @@ impl ValueKind {
                 Url::parse_list(text).map(drop).map_err(|error| ValueError::Url(error.to_string()))
             }
             ValueKind::OneOf(words) if words.contains(&text) => Ok(()),
-            ValueKind::OneOf(_) => Err(ValueError::NotOneOf),
+            ValueKind::OneOf(words) => Err(ValueError::NotOneOf(words)),
             ValueKind::AnyOf(words) => match text.split(',').find(|word| !words.contains(word)) {
                 Some(word) => Err(ValueError::UnknownWord(word.to_owned())),
                 None => Ok(()),
@@ -123,7 +123,7 @@ mod tests {
             (ValueKind::Origins, "", Some("URL scheme must be http, https, unix, or unixs: ")),
             (ValueKind::Origins, "foo", Some("URL scheme must be http, https, unix, or unixs: foo")),
             (ValueKind::OneOf(&["new", "existing"]), "new", None),
-            (ValueKind::OneOf(&["new", "existing"]), "foo", Some("invalid value")),
+            (ValueKind::OneOf(&["new", "existing"]), "foo", Some("invalid value; use one of new, existing")),
             (ValueKind::AnyOf(&["gone"]), "gone,not-yet", Some("invalid value \"not-yet\"")),
             (ValueKind::Gates, "Foo=true", Some("unrecognized feature gate: Foo")),
             (ValueKind::Ignored, "anything", None),

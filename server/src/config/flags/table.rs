@@ -448,7 +448,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
             "Comma-separated key prefixes under which the audit log also records reads and new watchers. * \
              means all keys."),
         define("kontiki-audit-log-rotation-config-json", Text, r#"{"maxsize": 100, "maxbackups": 10}"#, Supported,
-            "Rotation of the audit log's file, in the format of --log-rotation-config-json."),
+            "Rotation of the audit log's file, in the format of --log-rotation-config-json. Ten older files are kept \
+             unless it sets maxbackups or maxage."),
         define("kontiki-client-cert-allowed-cn", List, "", Supported,
             "Comma-separated common names. A client certificate must have one of them. In a configuration \
              file, use the key allowed-cn under client-transport-security."),
