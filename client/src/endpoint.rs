@@ -18,7 +18,8 @@ impl Endpoint {
     /// or `unixs`.
     ///
     /// As in etcd's client, the scheme decides whether TLS is used. Without a scheme, `secure_by_default`
-    /// decides. The address is not validated until a connection is opened.
+    /// decides. A user name and password before the host are dropped, so that no error message shows them. The
+    /// address is not validated until a connection is opened.
     pub fn parse(text: &str, secure_by_default: bool) -> Endpoint {
         let (address, is_secure, is_unix) = match text.split_once("://") {
             Some(("http", address)) => (address.trim_end_matches('/'), false, false),
@@ -27,6 +28,7 @@ impl Endpoint {
             Some(("unixs", address)) => (address, true, true),
             _ => (text, secure_by_default, false),
         };
+        let address = address.rsplit_once('@').filter(|_| !is_unix).map_or(address, |(_, address)| address);
         Endpoint { address: address.to_owned(), is_secure, is_unix }
     }
 
@@ -75,6 +77,13 @@ mod tests {
         ] {
             let expected = Endpoint { address: "a:1".into(), is_secure, is_unix: false };
             assert_eq!(Endpoint::parse(text, secure_by_default), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn credentials_are_not_part_of_an_address() {
+        for (text, address) in [("http://u:p@a:1", "a:1"), ("u:p@q@a:1", "a:1"), ("unix://@a", "@a")] {
+            assert_eq!(Endpoint::parse(text, false).address, address);
         }
     }
 
