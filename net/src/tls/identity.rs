@@ -107,7 +107,8 @@ fn parse_certificates(certificates: &[u8]) -> Result<Vec<CertificateDer<'static>
     CertificateDer::pem_slice_iter(certificates).collect()
 }
 
-const UNSUPPORTED_KEY: &str = "tls: unsupported private key type; use RSA (2048 to 4096 bits), ECDSA (P-256, P-384 or P-521) or Ed25519";
+const UNSUPPORTED_KEY: &str = "tls: unsupported private key type; use RSA (2048, 3072 or 4096 bits), \
+    ECDSA (P-256, P-384 or P-521) or Ed25519";
 
 #[cfg(test)]
 mod tests {
