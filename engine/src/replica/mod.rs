@@ -340,6 +340,7 @@ impl Replica {
         ReplicaStats {
             pending_proposals: self.writes.pending_count(),
             failed_proposals: self.writes.failed_count(),
+            throttled_batches: self.writes.throttled_count(),
             slow_reads,
             failed_reads,
             late_heartbeats: self.peers.late_heartbeat_count(),

@@ -10,6 +10,8 @@ pub struct ReplicaStats {
     pub pending_proposals: usize,
     /// The number of admitted writes that timed out or were rejected before they were applied.
     pub failed_proposals: u64,
+    /// The number of batches of writes that were delayed because reclaim or the checkpoints were behind.
+    pub throttled_batches: u64,
     /// The number of linearizable reads that waited more than 500 ms for their read index.
     pub slow_reads: u64,
     /// The number of linearizable reads that timed out waiting for their read index.

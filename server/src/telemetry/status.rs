@@ -44,6 +44,8 @@ pub(crate) struct ReplicaStatus {
     pub proposals_pending: usize,
     /// Accepted writes that were rejected later or timed out.
     pub proposals_failed: u64,
+    /// Batches of writes that were delayed because reclaim or the checkpoints were behind.
+    pub batches_throttled: u64,
     /// Heartbeats that this member sent late as leader, counted once per follower.
     pub heartbeats_late: u64,
     /// Linearizable reads that waited unusually long for their read index.
@@ -83,6 +85,7 @@ impl ReplicaStatus {
         self.catch_up.read_bytes += earlier.catch_up.read_bytes;
         self.catch_up.failed_reads += earlier.catch_up.failed_reads;
         self.proposals_failed += earlier.proposals_failed;
+        self.batches_throttled += earlier.batches_throttled;
         self.heartbeats_late += earlier.heartbeats_late;
         self.read_indexes_slow += earlier.read_indexes_slow;
         self.read_indexes_failed += earlier.read_indexes_failed;
@@ -121,6 +124,7 @@ impl ReplicaStatus {
             applied_index: raft.applied_index().0,
             proposals_pending: stats.pending_proposals,
             proposals_failed: stats.failed_proposals,
+            batches_throttled: stats.throttled_batches,
             heartbeats_late: stats.late_heartbeats,
             read_indexes_slow: stats.slow_reads,
             read_indexes_failed: stats.failed_reads,

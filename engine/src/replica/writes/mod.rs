@@ -145,6 +145,11 @@ impl Writes {
         self.failed_count
     }
 
+    /// Returns the number of batches that have waited for reclaim or for a checkpoint.
+    pub(super) fn throttled_count(&self) -> u64 {
+        self.throttle.delayed_count()
+    }
+
     /// Returns whether this member admitted request `id` and has not responded to it yet.
     pub(super) fn is_pending(&self, id: RequestId) -> bool {
         self.proposals.caller(id).is_some()

@@ -18,6 +18,8 @@ pub(super) struct WriteThrottle {
     delayed_until: Option<Instant>,
     /// Whether the next batch must not be delayed.
     is_exempt: bool,
+    /// The number of batches that have been delayed.
+    delayed_count: u64,
 }
 
 impl WriteThrottle {
@@ -32,8 +34,14 @@ impl WriteThrottle {
     pub(super) fn admits(&mut self, now: Instant, should_wait: bool) -> bool {
         let should_wait = !std::mem::take(&mut self.is_exempt) && should_wait;
         let until = should_wait.then(|| self.delayed_until.unwrap_or(now + DELAY_MAX));
+        self.delayed_count += u64::from(should_wait && self.delayed_until.is_none());
         self.delayed_until = until.filter(|until| now < *until);
         self.delayed_until.is_none()
+    }
+
+    /// Returns the number of batches that have been delayed.
+    pub(super) fn delayed_count(&self) -> u64 {
+        self.delayed_count
     }
 
     /// Returns when [`WriteThrottle::admits`] must be called again.
@@ -54,6 +62,7 @@ mod tests {
         let admitted = inputs.map(|(millis, should_wait)| throttle.admits(clock.at(millis), should_wait));
         assert_eq!(admitted, [false, false, true, false, true, false]);
         assert_eq!(throttle.next_wakeup(), Wakeup::At(clock.at(43)));
+        assert_eq!(throttle.delayed_count(), 3);
         throttle.exempt_batch();
         assert_eq!([24, 25].map(|millis| throttle.admits(clock.at(millis), true)), [true, false]);
     }

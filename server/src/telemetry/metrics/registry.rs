@@ -190,6 +190,8 @@ metrics! {
             "Number of writes that this member has accepted and not yet responded to.";
         proposals_failed: IntCounter, "etcd_server_proposals_failed_total",
             "Number of accepted writes that were later rejected or timed out.";
+        batches_throttled: IntCounter, "kontiki_write_batches_throttled_total",
+            "Number of batches of writes that waited up to 20 ms because reclaim or the checkpoints were behind.";
         slow_read_indexes: IntCounter, "etcd_server_slow_read_indexes_total",
             "Number of linearizable reads that waited more than 500 ms for their read index.";
         read_indexes_failed: IntCounter, "etcd_server_read_indexes_failed_total",
@@ -548,6 +550,7 @@ impl Metrics {
         set_total(&self.catch_up_read_failures, status.catch_up.failed_reads);
         set_total(&self.terms_rejected, status.terms_rejected);
         set_total(&self.proposals_failed, status.proposals_failed);
+        set_total(&self.batches_throttled, status.batches_throttled);
         set_total(&self.slow_read_indexes, status.read_indexes_slow);
         set_total(&self.read_indexes_failed, status.read_indexes_failed);
         set_total(&self.leases_granted, status.leases_granted);
