@@ -60,4 +60,7 @@ pub struct Config {
 impl Config {
     /// The usual value of [`Config::input_units`]. It amounts to about 1.6 ms, or 700 small requests.
     pub const INPUT_UNITS: u32 = 16 << 10;
+
+    /// The number of shares of [`Config::input_units`] that all clients together may use in one iteration.
+    pub(crate) const SHARES_PER_ITERATION: u32 = 4;
 }

@@ -8,11 +8,9 @@
 
 use storage::seeded;
 
+use crate::config::Config;
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
-
-/// The number of shares that all clients together may use in one iteration.
-const SHARES_PER_ITERATION: u64 = 4;
 
 /// While no call waits, a step counts towards the debt of its client only if it takes more than a share divided by
 /// this number. Ordinary calls then need no lookup of their client.
@@ -34,7 +32,7 @@ impl ReadyCalls {
     /// Creates an empty queue in which a client may use `share_units` in each iteration.
     pub(crate) fn new(share_units: u32) -> ReadyCalls {
         let share_units = u64::from(share_units);
-        let used_units_max = SHARES_PER_ITERATION * share_units;
+        let used_units_max = u64::from(Config::SHARES_PER_ITERATION) * share_units;
         ReadyCalls { share_units, used_units: 0, used_units_max, waiting: FairQueue::default() }
     }
 
@@ -52,7 +50,7 @@ impl ReadyCalls {
     /// Gives every client a new share.
     #[inline]
     pub(crate) fn begin_iteration(&mut self) {
-        self.used_units_max = self.used_units + SHARES_PER_ITERATION * self.share_units;
+        self.used_units_max = self.used_units + u64::from(Config::SHARES_PER_ITERATION) * self.share_units;
         self.waiting.repay(self.share_units);
     }
 

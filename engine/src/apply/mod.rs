@@ -430,8 +430,7 @@ fn apply_auth<W: WritePages>(
 fn apply_alarm<W: WritePages>(store: &mut Store<W>, alarm: Alarm) -> Result<ApplyResult, CacheMiss> {
     let Alarm { action, member, kind } = alarm;
     let alarms = match (action, kind) {
-        (AlarmAction::Get, AlarmKind::None) => store.alarms().collect(),
-        (AlarmAction::Get, kind) => store.alarms().filter(|(_, raised)| *raised == kind).collect(),
+        (AlarmAction::Get, kind) => store.list_alarms(kind),
         (_, AlarmKind::None) => Vec::new(),
         (AlarmAction::Activate, kind) => {
             store.set_alarm(member, kind, true)?;

@@ -298,6 +298,11 @@ impl<W: WritePages> Store<W> {
         self.alarms.iter().copied()
     }
 
+    /// Returns the active alarms of `kind`. [`AlarmKind::None`] selects all kinds.
+    pub fn list_alarms(&self, kind: AlarmKind) -> Vec<(MemberId, AlarmKind)> {
+        self.alarms().filter(|(_, raised)| kind == AlarmKind::None || *raised == kind).collect()
+    }
+
     /// Returns whether any member has an active alarm of this kind.
     pub fn has_alarm(&self, kind: AlarmKind) -> bool {
         self.alarms.iter().any(|(_, raised)| *raised == kind)

@@ -16,12 +16,10 @@
 use storage::seeded;
 
 use super::clients::{Client, Clients};
+use crate::config::Config;
 use crate::connections::connection::{Connection, Table};
 use crate::fair_queue::FairQueue;
 use crate::ids::ConnId;
-
-/// The number of shares that all clients together may use in one round.
-const SHARES_PER_ROUND: i64 = 4;
 
 /// The number of clients that get a turn in one round at most. With more, they take turns across rounds.
 const CLIENTS_PER_ROUND_MAX: i64 = 64;
@@ -70,7 +68,9 @@ impl InputTurns {
     ) -> Option<i64> {
         let share = &mut connection.share;
         let Some(client) = share.client.map(|client| &mut clients[client]) else { return Some(i64::MAX) };
-        let left = self.units_left(client).min(SHARES_PER_ROUND * self.share_units - self.used_units);
+        let left = self
+            .units_left(client)
+            .min(i64::from(Config::SHARES_PER_ITERATION) * self.share_units - self.used_units);
         seeded!(UnlimitedInput, return Some(i64::MAX));
         if share.turn_units > 0 {
             return Some(share.turn_units);
@@ -137,7 +137,8 @@ impl InputTurns {
         if self.paused.is_empty() {
             return;
         }
-        let (round_units, waiting) = (SHARES_PER_ROUND * self.share_units, self.paused.client_count());
+        let (round_units, waiting) =
+            (i64::from(Config::SHARES_PER_ITERATION) * self.share_units, self.paused.client_count());
         // The part of one further client is left for the input that arrives during the round.
         let part = (round_units / (waiting as i64 + 1).min(CLIENTS_PER_ROUND_MAX)).max(1);
         for _ in 0..waiting {

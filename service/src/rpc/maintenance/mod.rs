@@ -51,8 +51,7 @@ pub(super) fn alarm(
         return Ok(Action::Await(Condition::ReadIndex));
     }
     let store = replica.store();
-    let alarms =
-        store.alarms().filter(|(_, kind)| alarm.kind == AlarmKind::None || *kind == alarm.kind).collect();
+    let alarms = store.list_alarms(alarm.kind);
     Ok(Action::Reply(Reply::Response(Response::Alarm { revision: store.published_revision(), alarms })))
 }
 
