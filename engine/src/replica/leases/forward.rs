@@ -36,6 +36,8 @@ pub(super) struct LeaseForwarder {
     /// The local requests that wait for the leader's response, by request ID.
     forwarded: BTreeMap<u64, ForwardedRequest>,
     next_request_id: u64,
+    /// Whether a request has been added since the last call of [`LeaseForwarder::send_requests`].
+    has_new_request: bool,
     /// The peer requests that cannot be served yet, by the internal call that waits on their behalf.
     waiting: BTreeMap<Caller, PeerRequest>,
     /// The sender and request ID of each entry in `waiting`, to detect repeated requests.
@@ -86,6 +88,7 @@ impl LeaseForwarder {
             retry_interval: config.retry_interval(),
             forwarded: BTreeMap::new(),
             next_request_id: first_request_id,
+            has_new_request: false,
             waiting: BTreeMap::new(),
             waiting_ids: BTreeSet::new(),
             checks: BTreeMap::new(),
@@ -143,6 +146,7 @@ impl LeaseForwarder {
             ForwardedRequest { call, lease, renew, deadline: now + self.request_timeout, sent_at: None };
         self.forwarded.insert(self.next_request_id, request);
         self.next_request_id += 1;
+        self.has_new_request = true;
     }
 
     /// Sends the forwarded requests that are new or due for a retry, and fails those that have timed out.
@@ -153,6 +157,7 @@ impl LeaseForwarder {
         outbox: &mut Outbox,
         events: &mut EventQueue,
     ) {
+        self.has_new_request = false;
         if self.forwarded.is_empty() {
             return;
         }
@@ -288,8 +293,10 @@ impl LeaseForwarder {
         }
     }
 
+    /// Returns whether a call waits to be resumed or a request to be sent. The next renewal of a stream is forwarded
+    /// after the replica's steps of an iteration, so it needs another iteration.
     pub(super) fn has_work(&self) -> bool {
-        !self.ready.is_empty()
+        !self.ready.is_empty() || self.has_new_request
     }
 
     /// Returns the internal calls that have been woken. Each must be passed to [`LeaseForwarder::resume`].

@@ -105,3 +105,15 @@ fn only_the_leader_responds_to_a_forwarded_renewal() {
         assert_eq!(take_messages(&mut shared.outbox), expected);
     }
 }
+
+#[test]
+fn forwarded_request_does_not_wait_for_the_next_input() {
+    let now = Clock::new().at(0);
+    let mut member = Member::new(follower(), now);
+    member.handle().wait(now, LEASE, RenewalBlocker::ForwardToLeader, CallId(1));
+    assert!(member.leases.has_work(&member.shared));
+    member.leases.advance_requests(now, &mut member.shared);
+    assert!(!member.leases.has_work(&member.shared), "a request that waits for a leader is no work");
+    member.handle().query_leader(now, LEASE, CallId(2));
+    assert!(member.leases.has_work(&member.shared));
+}
