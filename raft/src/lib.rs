@@ -145,7 +145,7 @@ pub use crate::failover::Evidence;
 pub use crate::message::{AppendOutcome, Message, Payload};
 pub use crate::outbox::Append;
 pub use crate::progress::ProgressState;
-pub use crate::propose::{ProposeError, Proposed};
+pub use crate::propose::{ForwardId, ProposeError, Proposed};
 pub use crate::raft::{Raft, Role};
 pub use crate::read_index::{ReadError, ReadState};
 pub use crate::recovery::RecoveryTarget;

@@ -32,6 +32,15 @@ pub struct Proposed {
     pub last: LogIndex,
 }
 
+/// Identifies a message with forwarded proposals, so that [`Raft::forward_again`] can repeat it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForwardId {
+    /// The member to which the message was sent.
+    pub leader: MemberId,
+    term: Term,
+    number: u64,
+}
+
 /// The reason why a proposal was rejected. Nothing was appended to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
@@ -161,6 +170,20 @@ impl Raft {
                 Ok(())
             }
             leader => Err(ProposeError::NotLeader { leader }),
+        }
+    }
+
+    /// Returns the identity of the message that the latest successful call of [`forward`](Self::forward) has sent.
+    /// It is valid only directly after that call.
+    pub fn last_forward(&self) -> Option<ForwardId> {
+        Some(ForwardId { leader: self.leader?, term: self.term, number: self.forwards.last_sent })
+    }
+
+    /// Sends the message `id` again with the commands in `data`, which must be among its original ones. The leader
+    /// accepts at most one of the copies, and none after a later message. Nothing is sent if the term has ended.
+    pub fn forward_again(&mut self, id: ForwardId, data: Vec<Bytes>) {
+        if id.term == self.term {
+            self.send(id.leader, Payload::Propose { number: id.number, kind: EntryKind::Normal, data });
         }
     }
 

@@ -253,6 +253,17 @@ impl Replica {
         outbox.poll(raft)
     }
 
+    /// Reports that messages to `member` that are not urgent may have been lost. A leader then probes that member's log
+    /// and its snapshot transfer, and a follower repeats the writes that it has forwarded to it.
+    ///
+    /// The driver must call this before it sends further messages. Otherwise a later write can overtake the lost ones,
+    /// which then time out.
+    pub fn on_unreachable(&mut self, member: MemberId) {
+        self.shared.raft.report_unreachable(member);
+        self.writes.on_unreachable(member);
+        self.snapshot_sender.on_unreachable(member);
+    }
+
     /// Returns whether the driver should stop reading entries and proposals from peers, because too much
     /// unwritten history or too many unapplied entries are held in memory.
     ///

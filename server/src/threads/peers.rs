@@ -75,7 +75,8 @@ impl PeerSink for ThreadContext<Replica> {
     }
 
     fn on_unreachable(&self, member: MemberId) {
-        self.state.borrow_mut().store.peers_mut().on_unreachable(member);
+        self.state.borrow_mut().store.on_unreachable(member);
+        self.wake();
     }
 
     fn on_local_member_removed(&self) {
@@ -166,7 +167,7 @@ impl PeerSender {
 
     fn queue(&self, message: &Message, replica: &mut Replica) {
         if !self.transport.send(message) && !message.is_urgent() {
-            replica.peers_mut().on_unreachable(message.to());
+            replica.on_unreachable(message.to());
         }
     }
 }

@@ -27,6 +27,7 @@ mod gateway;
 mod http_backend;
 mod lease;
 mod local;
+mod lost_writes;
 mod maintenance_cost;
 mod member_calls;
 mod members;

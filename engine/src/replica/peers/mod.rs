@@ -253,11 +253,6 @@ impl PeersHandle<'_> {
         self.shared.raft.report_leader_loss(member, Evidence::Stopped);
     }
 
-    /// Reports that messages to `member` are being lost. A leader then probes that member's log again.
-    pub fn on_unreachable(&mut self, member: MemberId) {
-        self.shared.raft.report_unreachable(member);
-    }
-
     /// Reports the highest cluster version that `peer` supports. It holds until
     /// [`PeersHandle::on_disconnected`].
     pub fn on_peer_version(&mut self, peer: MemberId, supported: ClusterVersion) {

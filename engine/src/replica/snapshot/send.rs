@@ -334,6 +334,13 @@ impl SnapshotSender {
         self.transfers.get_mut(&to).filter(|transfer| transfer.id == transfer_id)
     }
 
+    /// Records that messages to `peer` may have been lost.
+    pub(crate) fn on_unreachable(&mut self, peer: MemberId) {
+        if let Some(transfer) = self.transfers.get_mut(&peer) {
+            transfer.window.on_unreachable();
+        }
+    }
+
     /// Handles a follower's report that it has every chunk, and is making them durable.
     pub(crate) fn on_syncing(&mut self, now: Instant, from: MemberId, transfer_id: u64) {
         if let Some(transfer) = self.transfer_mut(from, transfer_id) {

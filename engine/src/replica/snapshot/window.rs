@@ -200,6 +200,11 @@ impl SendWindow {
         is_lost
     }
 
+    /// Ends the back-off of the probes, because a failed connection explains the silence and a slow link need not.
+    pub(super) fn on_unreachable(&mut self) {
+        self.probes = 0;
+    }
+
     /// Returns whether a probe must be sent now.
     pub(super) fn poll_probe(&mut self, now: Instant) -> bool {
         // A silence that is not much longer than a round trip is normal.
@@ -327,5 +332,15 @@ mod tests {
         let probes: Vec<u64> = (0..12_000).filter(|ms| window.poll_probe(clock.at(*ms))).collect();
         assert_eq!(probes, [500, 1_500, 3_500, 7_500, 11_500]);
         assert!(!window.has_timed_out(clock.at(29_999)) && window.has_timed_out(clock.at(30_000)));
+    }
+
+    #[test]
+    fn failed_connection_ends_the_back_off() {
+        let clock = Clock::new();
+        let mut window = window(clock.at(0));
+        window.on_sent(clock.at(0), Seq(1), 100);
+        assert_eq!((0..=7_500).filter(|ms| window.poll_probe(clock.at(*ms))).count(), 4);
+        window.on_unreachable();
+        assert_eq!((7_500..).find(|ms| window.poll_probe(clock.at(*ms))), Some(8_000));
     }
 }

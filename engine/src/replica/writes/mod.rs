@@ -18,6 +18,9 @@
 //! were sent in an earlier term, so an older proposal that has not been applied by then never will be. The
 //! replica proposes it again, and the client notices only a delay. (etcd lets such a request time out.)
 //!
+//! A follower need not wait for that if only its connection to the leader has failed. It repeats its messages under
+//! their original numbers, and the leader accepts each number at most once.
+//!
 //! If the deadline passes first, the client gets an error saying that the outcome is unknown. A write that
 //! times out before it was proposed gets a different error, because it is certain to have no effect.
 
@@ -29,7 +32,7 @@ mod tracer;
 
 use std::time::Instant;
 
-use raft::{Entry, EntryKind, LogPosition, ProposeError, Raft};
+use raft::{Entry, EntryKind, LogPosition, MemberId, ProposeError, Raft};
 use storage::sched::Wakeup;
 use storage::seeded;
 
@@ -216,6 +219,9 @@ impl Writes {
         if !is_admitted || !shared.raft.accepts_proposals() || shared.is_history_behind() {
             return flushed;
         }
+        if self.proposals.is_forward_due() {
+            self.proposals.forward_again(&mut shared.raft);
+        }
         if self.proposals.has_lost() {
             let lost = self.proposals.take_lost();
             self.propose(lost, &mut shared.raft, &mut flushed.rejected);
@@ -264,9 +270,15 @@ impl Writes {
         }
         let (last, _) = *requests.last()?;
         if has_peers {
-            self.proposals.on_proposed(raft.term(), requests);
+            let forward = if raft.is_leader() { None } else { raft.last_forward() };
+            self.proposals.on_proposed(raft.term(), forward, requests);
         }
         Some((first, last))
+    }
+
+    /// Records that messages to `peer` may have been lost.
+    pub(super) fn on_unreachable(&mut self, peer: MemberId) {
+        self.proposals.on_unreachable(peer);
     }
 
     /// Records that another part has proposed an entry.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use raft::Term;
+use raft::{ForwardId, MemberId, Raft, Term};
 
 use super::pending::PendingRequests;
 use crate::command::RequestId;
@@ -35,11 +35,15 @@ pub(super) struct Proposals {
     in_flight: VecDeque<ProposedBatch>,
     /// Requests that are known to be lost and must be proposed again, in ascending order of ID.
     lost: Vec<EncodedRequest>,
+    /// Whether the connection to the leader may have lost some of the batches that are in flight.
+    is_forward_due: bool,
 }
 
 #[derive(Debug)]
 struct ProposedBatch {
     term: Term,
+    /// The message in which the batch went to the leader, unless this member was the leader.
+    forward: Option<ForwardId>,
     requests: Vec<EncodedRequest>,
 }
 
@@ -54,6 +58,7 @@ impl Proposals {
             pending: PendingRequests::new(first_id),
             in_flight: VecDeque::new(),
             lost: Vec::new(),
+            is_forward_due: false,
         }
     }
 
@@ -102,9 +107,38 @@ impl Proposals {
         self.pending.push(caller, deadline)
     }
 
-    /// Keeps the `requests` that were proposed in `term`, in case they are lost with the leader.
-    pub(super) fn on_proposed(&mut self, term: Term, requests: Vec<EncodedRequest>) {
-        self.in_flight.push_back(ProposedBatch { term, requests });
+    /// Keeps the `requests` that were proposed in `term`, in case they are lost with the leader or on the way to it.
+    pub(super) fn on_proposed(
+        &mut self,
+        term: Term,
+        forward: Option<ForwardId>,
+        requests: Vec<EncodedRequest>,
+    ) {
+        self.in_flight.push_back(ProposedBatch { term, forward, requests });
+    }
+
+    /// Records that messages to `peer` may have been lost.
+    pub(super) fn on_unreachable(&mut self, peer: MemberId) {
+        let newest = self.in_flight.back().and_then(|batch| batch.forward);
+        self.is_forward_due |= newest.is_some_and(|forward| forward.leader == peer);
+    }
+
+    /// Returns whether [`Proposals::forward_again`] must be called before another batch is forwarded.
+    pub(super) fn is_forward_due(&self) -> bool {
+        self.is_forward_due
+    }
+
+    /// Repeats the pending requests of the forwarded batches, in their original order.
+    #[cold]
+    pub(super) fn forward_again(&mut self, raft: &mut Raft) {
+        self.is_forward_due = false;
+        for batch in &self.in_flight {
+            let pending = batch.requests.iter().filter(|(id, _)| self.pending.contains(*id));
+            let data: Vec<Bytes> = pending.map(|(_, data)| data.clone()).collect();
+            if let Some(forward) = batch.forward.filter(|_| !data.is_empty()) {
+                raft.forward_again(forward, data);
+            }
+        }
     }
 
     /// Adds the request that `encode` writes to the batch, unless its encoding is longer than `len_max`
@@ -271,7 +305,7 @@ mod tests {
         admit(&mut proposals, Caller::Internal(InternalCall::LeaseRevoke), deadline, b"b").unwrap();
         assert!(!proposals.may_take_effect(RequestId(10)));
         let requests = proposals.take_batch();
-        proposals.on_proposed(Term(2), requests);
+        proposals.on_proposed(Term(2), None, requests);
 
         assert!(proposals.detect_lost(2).is_empty());
         assert!(proposals.may_take_effect(RequestId(10)));

@@ -139,7 +139,7 @@ impl Lanes {
             world
                 .trace
                 .record(format_args!("{} the bulk lane from {from} to {to} is reset\n", now.as_micros()));
-            world.with_replica(from, |replica, _| replica.peers_mut().on_unreachable(id(to)));
+            world.with_replica(from, |replica, _| replica.on_unreachable(id(to)));
             return Ok(Duration::ZERO);
         }
         if !is_urgent && world.replica_of(to).is_some_and(|replica| replica.needs_backpressure()) {

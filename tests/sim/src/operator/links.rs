@@ -86,13 +86,7 @@ impl Site {
         let Some(to) = (0..self.hosts.len()).find(|to| id_of(*to) == message.to().0) else { return };
         if !matches!(self.links[from][to].stage, Stage::Open { .. }) {
             if !message.is_urgent() {
-                self.hosts[from]
-                    .process
-                    .as_mut()
-                    .expect("it runs")
-                    .replica
-                    .peers_mut()
-                    .on_unreachable(message.to());
+                self.hosts[from].process.as_mut().expect("it runs").replica.on_unreachable(message.to());
             }
         } else if self.lost_one_in == 0 || !self.rng.one_in(self.lost_one_in) {
             self.links[from][to].messages.push_back(message);

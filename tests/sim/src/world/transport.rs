@@ -61,7 +61,7 @@ impl World {
         }
         self.with_replica(node, |replica, _| {
             replica.peers_mut().on_disconnected(peer);
-            replica.peers_mut().on_unreachable(peer);
+            replica.on_unreachable(peer);
             if is_refused {
                 replica.peers_mut().on_stopped(peer);
             }

@@ -1,0 +1,54 @@
+//! Tests what happens to a follower's writes if they do not reach the leader.
+
+use std::time::Duration;
+
+use engine::types::MemberId;
+use net::pb::etcdserverpb as pb;
+
+use super::cluster::TestCluster;
+use super::node::ON_FRONTEND;
+use super::{PUT, RANGE, put, range};
+
+const LEADER: MemberId = MemberId(1);
+
+/// Runs `test` with a cluster and a client of its second member, without and with frontend threads.
+fn through_follower(test: impl Fn(TestCluster, usize)) {
+    for on_frontend in [false, true] {
+        ON_FRONTEND.set(on_frontend);
+        let mut cluster = TestCluster::led_by_first(3);
+        let client = cluster.connect(1);
+        test(cluster, client);
+    }
+}
+
+/// Sends a put, and delivers all messages except those to `unreachable`.
+fn send(cluster: &mut TestCluster, client: usize, key: &str, unreachable: Option<MemberId>) -> u32 {
+    cluster.unreachable_member = unreachable;
+    let stream = cluster.nodes[1].send(client, PUT, &put(key, ""));
+    cluster.run_until_idle();
+    stream
+}
+
+/// Returns the version of each key.
+fn versions(cluster: &mut TestCluster, client: usize) -> Vec<(String, i64)> {
+    let found: pb::RangeResponse = cluster.call(1, client, RANGE, &range("a", "z")).unwrap();
+    found.kvs.iter().map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv.version)).collect()
+}
+
+#[test]
+fn writes_that_a_failed_connection_may_have_lost_are_applied_exactly_once() {
+    through_follower(|mut cluster, client| {
+        // The first write arrives, but the follower does not learn that.
+        let mut streams = vec![send(&mut cluster, client, "a", Some(MemberId(2)))];
+        streams.extend(["b", "c"].map(|key| send(&mut cluster, client, key, Some(LEADER))));
+        cluster.nodes[1].replica.on_unreachable(LEADER);
+        streams.push(send(&mut cluster, client, "d", Some(LEADER)));
+        cluster.nodes[1].replica.on_unreachable(LEADER);
+        streams.push(send(&mut cluster, client, "e", None));
+        cluster.run_for(Duration::from_secs(1));
+        for stream in streams {
+            cluster.nodes[1].take_response::<pb::PutResponse>(client, stream).unwrap();
+        }
+        assert_eq!(versions(&mut cluster, client), ["a", "b", "c", "d", "e"].map(|key| (key.to_owned(), 1)));
+    });
+}
