@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
 use engine::replica::view::ReadStore;
-use engine::replica::{Replica, StuckCause};
+use engine::replica::{CallId, Replica, StuckCause};
 use net::grpc::stats::CallTimings;
 use net::grpc::{Code, Status};
 
@@ -132,6 +132,17 @@ impl OpenCalls {
     pub(crate) fn cut_short(&mut self, call_key: CallKey, status: &Status) {
         self.with_call(call_key, |_, server| refuse_partly_sent_read(call_key, server));
         self.end(call_key, status);
+    }
+
+    /// Returns whether a call is open. Its connection must not be in use.
+    #[inline]
+    pub(crate) fn is_live(&mut self, call_key: CallKey) -> bool {
+        self.connections.server(call_key.conn).is_some_and(|server| server.is_live(call_key.call))
+    }
+
+    /// Returns whether the wait `id` has outlived its call. No connection may be in use.
+    pub(crate) fn has_ended(&mut self, id: CallId) -> bool {
+        self.calls.find_wait(id).map(Wait::call_key).is_some_and(|call_key| !self.is_live(call_key))
     }
 
     /// Ends the calls whose state satisfies `select` with `error`.

@@ -61,6 +61,7 @@ impl Dispatcher {
         if replica.store().awaits_reclaim() {
             replica.retention_mut().set_oldest_pin(self.oldest_pin(now));
         }
+        replica.writes_mut().cancel_abandoned(|call| self.open.has_ended(call));
         replica.advance(now)
     }
 

@@ -52,3 +52,39 @@ fn writes_that_a_failed_connection_may_have_lost_are_applied_exactly_once() {
         assert_eq!(versions(&mut cluster, client), ["a", "b", "c", "d", "e"].map(|key| (key.to_owned(), 1)));
     });
 }
+
+#[test]
+fn write_whose_call_has_ended_is_not_sent_again() {
+    for leader_stays in [true, false] {
+        through_follower(|mut cluster, client| {
+            cluster.unreachable_member = Some(LEADER);
+            let [kept, ended] = ["a", "b"].map(|key| cluster.nodes[1].send(client, PUT, &put(key, "")));
+            cluster.run_until_idle();
+            cluster.nodes[1].cancel(client, ended);
+            cluster.run_until_idle();
+            if leader_stays {
+                cluster.unreachable_member = None;
+                cluster.nodes[1].replica.on_unreachable(LEADER);
+            }
+            cluster.run_for(Duration::from_secs(5));
+            cluster.nodes[1].take_response::<pb::PutResponse>(client, kept).unwrap();
+            assert_eq!(versions(&mut cluster, client), [("a".to_owned(), 1)], "leader stays: {leader_stays}");
+            assert_eq!(cluster.nodes[1].replica_thread().0.usage().waiting_calls, 0);
+        });
+    }
+}
+
+#[test]
+fn write_whose_call_ends_while_there_is_no_leader_is_never_proposed() {
+    through_follower(|mut cluster, client| {
+        cluster.unreachable_member = Some(MemberId(2));
+        cluster.run_for(Duration::from_secs(3));
+        assert_eq!(cluster.nodes[1].replica.raft().leader(), None);
+        let [_, ended] = ["a", "b"].map(|key| send(&mut cluster, client, key, Some(MemberId(2))));
+        cluster.nodes[1].cancel(client, ended);
+        cluster.run_until_idle();
+        cluster.unreachable_member = None;
+        cluster.run_for(Duration::from_secs(1));
+        assert_eq!(versions(&mut cluster, client), [("a".to_owned(), 1)]);
+    });
+}

@@ -376,3 +376,18 @@ fn waiting_contender_fails_at_once_and_removes_its_key_when_the_member_has_recov
         assert_eq!(found.unwrap().count, 1);
     });
 }
+
+#[test]
+fn write_that_has_failed_with_an_unknown_outcome_is_not_sent_again() {
+    on_both_threads(|mut scene| {
+        let client = scene.client;
+        let write = scene.hang_with(|node| node.send(client, PUT, &put("a", "1")));
+        while scene.follower().replica.poll_message().is_some() {}
+        scene.wait_alone();
+        assert_eq!(scene.follower().take_response::<()>(client, write), Err((14, TIMED_OUT.to_owned())));
+        let revision = scene.cluster.nodes[0].replica.view().revision;
+        scene.follower().replica.on_unreachable(engine::types::MemberId(1));
+        scene.recover();
+        assert_eq!(scene.cluster.nodes[0].replica.view().revision, revision);
+    });
+}

@@ -21,6 +21,9 @@
 //! A follower need not wait for that if only its connection to the leader has failed. It repeats its messages under
 //! their original numbers, and the leader accepts each number at most once.
 //!
+//! A write whose call has ended in the meantime is cancelled instead, so that it does not take effect long after its
+//! client has given up.
+//!
 //! If the deadline passes first, the client gets an error saying that the outcome is unknown. A write that
 //! times out before it was proposed gets a different error, because it is certain to have no effect.
 
@@ -75,6 +78,8 @@ pub struct Writes {
     failed_count: u64,
     /// Whether anything has been proposed since the WAL last had nothing to write.
     has_recently_proposed: bool,
+    /// Whether the last flush has found no leader that accepts proposals.
+    has_awaited_leader: bool,
 }
 
 /// The result of [`Writes::flush`].
@@ -109,6 +114,7 @@ impl Writes {
             applied_count: 0,
             failed_count: 0,
             has_recently_proposed: false,
+            has_awaited_leader: false,
         }
     }
 
@@ -216,7 +222,8 @@ impl Writes {
     pub(super) fn flush(&mut self, now: Instant, is_outrun: bool, shared: &mut SharedState) -> Flushed {
         let mut flushed = Flushed::default();
         let is_admitted = self.throttle.admits(now, is_outrun && self.proposals.has_batch());
-        if !is_admitted || !shared.raft.accepts_proposals() || shared.is_history_behind() {
+        self.has_awaited_leader = !shared.raft.accepts_proposals();
+        if !is_admitted || self.has_awaited_leader || shared.is_history_behind() {
             return flushed;
         }
         if self.proposals.is_forward_due() {
@@ -457,6 +464,23 @@ impl WritesHandle<'_> {
         message_len: usize,
     ) -> Result<(), ApiError> {
         self.writes.admit(now, call.into(), principal, write, message_len, self.shared)
+    }
+
+    /// Cancels the writes whose call `has_ended`, if the next iteration would send writes that a fault has delayed. The
+    /// driver calls this before every iteration. A cancelled write fails with [`ApiError::Timeout`].
+    #[inline]
+    pub fn cancel_abandoned(&mut self, mut has_ended: impl FnMut(CallId) -> bool) {
+        let Writes { proposals, has_awaited_leader, .. } = &mut *self.writes;
+        let is_delayed = *has_awaited_leader || proposals.has_lost() || proposals.is_forward_due();
+        if !is_delayed || !self.shared.raft.accepts_proposals() {
+            return;
+        }
+        for id in proposals.take_abandoned(|caller| matches!(caller, Caller::Client(call) if has_ended(call)))
+        {
+            let (call, timings) = self.writes.complete(id).expect("an abandoned request is pending");
+            self.writes.on_failed(ApiError::Timeout);
+            self.shared.events.push_back(Event::Applied { call, result: Err(ApiError::Timeout), timings });
+        }
     }
 
     /// Returns the call whose write is partly applied, and the memory that its response holds so far, in bytes.

@@ -244,6 +244,20 @@ impl Proposals {
         ids.len()
     }
 
+    /// Makes sure that the requests whose caller `is_abandoned` are not sent, or not sent again, and returns their IDs.
+    /// They remain pending.
+    pub(super) fn take_abandoned(&mut self, mut is_abandoned: impl FnMut(Caller) -> bool) -> Vec<RequestId> {
+        let mut ids = Vec::new();
+        let in_flight = self.in_flight.iter_mut().map(|batch| &mut batch.requests);
+        for requests in in_flight.chain([&mut self.lost, &mut self.batch]) {
+            let taken =
+                requests.extract_if(.., |(id, _)| self.pending.caller(*id).is_some_and(&mut is_abandoned));
+            ids.extend(taken.map(|(id, _)| id));
+        }
+        self.batch_bytes = self.batch.iter().map(|(_, data)| data.len()).sum();
+        ids
+    }
+
     /// Returns whether a pending request has been proposed and may therefore still take effect.
     pub(super) fn may_take_effect(&self, id: RequestId) -> bool {
         let is_lost = self.lost.binary_search_by_key(&id, |(id, _)| *id).is_ok();
