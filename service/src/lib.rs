@@ -65,6 +65,7 @@ mod streams;
 #[cfg(test)]
 mod testing;
 mod turn;
+mod unreported;
 pub mod version;
 mod watch;
 mod write_queue;

@@ -27,6 +27,7 @@ use crate::mvcc::index::layout::KEY_INLINE_MAX;
 use crate::mvcc::range::Progress;
 use crate::request_type::RequestType;
 use crate::response::Response;
+use crate::types::Revision;
 
 /// Maximum number of entries that WAL replay applies between two publications. Their results stay in memory
 /// until then. The number exceeds the default distance between checkpoints, because every batch copies the
@@ -79,6 +80,10 @@ pub(super) struct ApplyQueue {
     current_started_at: Option<Instant>,
     /// The units of work that `current` has taken.
     current_units: u64,
+    /// The revision of the store before `current` began.
+    revision_before: Revision,
+    /// The revisions that the latest batch has written for requests of this member that no caller awaits any more.
+    late_revisions: Vec<Revision>,
     /// The commands that the latest batch has completed. One slice bounds their number.
     completed: Vec<AppliedCommand>,
     /// Whether applying waits for a load after a cache miss.
@@ -130,6 +135,8 @@ impl ApplyQueue {
             current: None,
             current_started_at: None,
             current_units: 0,
+            revision_before: Revision(0),
+            late_revisions: Vec::new(),
             completed: Vec::new(),
             blocked: false,
             last_miss: None,
@@ -250,6 +257,7 @@ impl ApplyQueue {
     /// Begins the batch of an iteration.
     pub(super) fn begin_batch(&mut self) {
         self.completed.clear();
+        self.late_revisions.clear();
     }
 
     /// Ends the batch of the iteration at `now`.
@@ -264,14 +272,21 @@ impl ApplyQueue {
         self.completed.drain(..)
     }
 
+    #[inline]
+    pub(super) fn poll_late_revision(&mut self) -> Option<Revision> {
+        self.late_revisions.pop()
+    }
+
     /// Starts or continues applying the first entry. `is_awaited` tells whether a caller on this member waits for
-    /// a request, and `apply_change` applies the membership change in the entry with the given index.
+    /// a request, and `is_own` whether one ever did. `apply_change` applies the membership change in the entry with
+    /// the given index.
     pub(super) fn apply_first(
         &mut self,
         budget: &mut Budget,
         store: &mut WritableStore,
         config: &Config,
         is_awaited: impl FnOnce(RequestId) -> bool,
+        is_own: impl FnOnce(RequestId) -> bool,
         apply_change: impl FnOnce(
             u64,
             &ConfChange,
@@ -299,6 +314,7 @@ impl ApplyQueue {
             EntryKind::Normal => {
                 if self.current.is_none() {
                     let data = std::mem::take(&mut entry.data);
+                    self.revision_before = store.applied_revision();
                     self.current = Some(ApplyTask::new(data).map_err(|_| undecodable(id.index))?);
                 }
                 let current = self.current.as_mut().expect("the command was just decoded");
@@ -317,6 +333,12 @@ impl ApplyQueue {
                             seeded!(RespondBeforePublish, token.truncate(token.len() - suffix.len()));
                         }
                         self.has_unchecked_growth |= current.has_added_data() && !is_awaited;
+                        if !is_awaited
+                            && is_own(current.id())
+                            && store.applied_revision() > self.revision_before
+                        {
+                            self.late_revisions.push(store.applied_revision());
+                        }
                         self.results.push((current.id(), result));
                         let request_type = current.request_type().expect("the command has been decoded");
                         (self.current, self.current_units) = (None, 0);

@@ -395,6 +395,7 @@ impl Replica {
                 store,
                 config,
                 |id| writes.is_pending(id),
+                |id| writes.has_admitted(id),
                 |index, change, proposal, store| membership.apply(index, change, proposal, store, raft),
             )?;
             match progress {

@@ -90,6 +90,10 @@ impl concurrency::Host for CallHost<'_> {
         self.context.wake();
     }
 
+    fn is_unreported(&self, revision: i64) -> bool {
+        self.context.state.borrow().dispatcher.is_unreported(revision)
+    }
+
     fn winners(&self) -> &Winners {
         self.winners
     }

@@ -78,6 +78,9 @@ impl Dispatcher {
             _ => None,
         };
         self.writes.on_applying(now, partial, client);
+        while let Some(revision) = replica.writes_mut().poll_late_revision() {
+            self.unreported.insert(revision);
+        }
         self.serve_reads(now, replica)?;
         while let Some(event) = replica.poll_event() {
             replica.scheduler().discard_sample();

@@ -47,6 +47,7 @@ use crate::rpc::StreamAction;
 use crate::rpc::concurrency::cancel::CancelToken;
 use crate::shedding::Shedding;
 use crate::stats::{Counters, Stats, Usage};
+use crate::unreported::UnreportedRevisions;
 use crate::write_queue::WriteQueue;
 
 /// A Lock or Election call that the event loop must run with [`serve`](crate::rpc::concurrency::serve).
@@ -87,6 +88,7 @@ pub struct Dispatcher {
     passwords: PasswordQueue,
     ready: ReadyCalls,
     writes: WriteQueue,
+    unreported: UnreportedRevisions,
     shedding: Shedding,
     counters: Counters,
     /// The units of work that decoding has taken since they were last charged.
@@ -116,6 +118,7 @@ impl Dispatcher {
             passwords: PasswordQueue::default(),
             ready: ReadyCalls::new(config.input_units),
             writes: WriteQueue::new(config.input_units),
+            unreported: UnreportedRevisions::default(),
             shedding: Shedding::default(),
             counters: Counters::default(),
             decode_units: 0,
@@ -360,6 +363,11 @@ impl Dispatcher {
         self.open
             .with_call(call_key, |open, server| open.apply(call_key, StreamAction::Message(message), server));
         self.open.balance_memory();
+    }
+
+    /// Answers [`Host::is_unreported`](crate::rpc::concurrency::Host::is_unreported).
+    pub fn is_unreported(&self, revision: i64) -> bool {
+        self.unreported.contains(Revision(revision))
     }
 
     /// Ends a Lock or Election call with the status that corresponds to `outcome`.

@@ -639,6 +639,11 @@ impl Dispatcher {
             }
             (_, Ok(Some(response))) => {
                 self.counters.operations.count(&response);
+                if let Response::Txn(txn) = &response
+                    && !self.open.is_live(call_key)
+                {
+                    self.unreported.on_dropped(txn);
+                }
                 Reply::Response(response)
             }
         };

@@ -37,8 +37,9 @@ struct Contest {
     node: RefCell<Node>,
     /// The name of the lock or election of the next call.
     name: RefCell<String>,
-    /// The number of further calls that fail as if the member were overloaded.
+    /// The number of further calls that fail with `rejection`.
     rejections: Cell<u32>,
+    rejection: RefCell<Status>,
     /// The last error that a contender has reported before it had withdrawn its key.
     early_failure: RefCell<Option<Status>>,
     winners: Winners,
@@ -47,7 +48,7 @@ struct Contest {
 impl concurrency::Host for Contest {
     fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
         if self.rejections.replace(self.rejections.get().saturating_sub(1)) > 0 {
-            return Err(Status::new(Code::ResourceExhausted, "etcdserver: too many requests"));
+            return Err(self.rejection.borrow().clone());
         }
         self.open(path, LocalCaller::Delegated(Default::default()))
     }
@@ -58,6 +59,10 @@ impl concurrency::Host for Contest {
 
     fn fail(&self, status: Status) {
         self.early_failure.replace(Some(status));
+    }
+
+    fn is_unreported(&self, revision: i64) -> bool {
+        self.node.borrow_mut().replica_thread().0.is_unreported(revision)
     }
 
     fn winners(&self) -> &Winners {
@@ -81,6 +86,7 @@ impl Contest {
             node: RefCell::new(node),
             name: RefCell::new("name".into()),
             rejections: Cell::new(0),
+            rejection: RefCell::new(Status::new(Code::ResourceExhausted, "etcdserver: too many requests")),
             early_failure: RefCell::default(),
             winners: Winners::default(),
         };
@@ -360,4 +366,49 @@ fn repeated_waiter_that_is_cancelled_leaves_its_key_only_if_the_first_call_has_w
             assert_eq!(contest.contenders(), if first_wins { vec![2] } else { vec![] });
         });
     }
+}
+
+#[test]
+fn only_contender_whose_write_takes_effect_after_its_timeout_removes_its_key() {
+    for_all_contests(|method| {
+        let (contest, guard) = (Contest::new(), CancelGuard::default());
+        contest.block_wal(true);
+        let mut contender = pin!(contest.contend(method, 1, &guard));
+        assert_eq!(contest.run(contender.as_mut(), 1), None);
+        contest.time_out();
+        contest.block_wal(false);
+        assert_eq!(contest.contenders(), [1]);
+        assert!(contest.run(contender, Contest::STEPS).unwrap().is_err());
+        assert_eq!(contest.contenders(), [0; 0]);
+    });
+}
+
+#[test]
+fn repeated_call_of_the_winner_that_times_out_keeps_the_key() {
+    for_all_contests(|method| {
+        let (contest, guard) = (Contest::new(), CancelGuard::default());
+        contest.win(method, 1);
+        contest.block_wal(true);
+        let mut again = pin!(contest.contend(method, 1, &guard));
+        assert_eq!(contest.run(again.as_mut(), 1), None);
+        contest.time_out();
+        contest.block_wal(false);
+        assert!(contest.run(again, Contest::STEPS).unwrap().is_err());
+        assert_eq!(contest.contenders(), [1]);
+    });
+}
+
+#[test]
+fn withdrawal_outlasts_a_long_outage() {
+    for_all_contests(|method| {
+        let (contest, guard) = (Contest::new(), CancelGuard::default());
+        contest.win(method, 1);
+        let mut contender = pin!(contest.contend(method, 2, &guard));
+        assert_eq!(contest.run(contender.as_mut(), Contest::STEPS), None);
+        drop(guard);
+        contest.rejection.replace(Status::new(Code::Unavailable, "etcdserver: request timed out"));
+        contest.rejections.set(1000);
+        assert!(contest.run(contender, Contest::STEPS).unwrap().is_err());
+        assert_eq!(contest.contenders(), [1]);
+    });
 }

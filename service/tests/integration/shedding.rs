@@ -322,32 +322,37 @@ fn member_without_a_quorum_keeps_its_clients() {
     });
 }
 
-#[test]
-fn waiting_contender_fails_at_once_and_removes_its_key_when_the_member_has_recovered() {
-    struct Host<'a>(&'a RefCell<Scene>, RefCell<Option<Status>>, Winners);
+/// Makes the steps of a `Lock` call on the follower, and keeps the error that the call reports early.
+struct Host<'a>(&'a RefCell<Scene>, RefCell<Option<Status>>, Winners);
 
-    impl concurrency::Host for Host<'_> {
-        fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
-            let scene = &mut *self.0.borrow_mut();
-            let (now, caller) = (scene.follower().now, LocalCaller::Delegated(Delegation::default()));
-            scene.follower().replica_thread().0.connections_mut().call_local(now, path, caller)
-        }
-
-        fn call_as_member(&self, _: &str) -> Result<LocalCall, Status> {
-            unreachable!("authentication is disabled")
-        }
-
-        fn fail(&self, status: Status) {
-            self.1.replace(Some(status));
-        }
-
-        fn winners(&self) -> &Winners {
-            &self.2
-        }
-
-        async fn sleep(&self, _: Duration) {}
+impl concurrency::Host for Host<'_> {
+    fn call_local(&self, path: &str) -> Result<LocalCall, Status> {
+        let scene = &mut *self.0.borrow_mut();
+        let (now, caller) = (scene.follower().now, LocalCaller::Delegated(Delegation::default()));
+        scene.follower().replica_thread().0.connections_mut().call_local(now, path, caller)
     }
 
+    fn call_as_member(&self, _: &str) -> Result<LocalCall, Status> {
+        unreachable!("authentication is disabled")
+    }
+
+    fn fail(&self, status: Status) {
+        self.1.replace(Some(status));
+    }
+
+    fn is_unreported(&self, revision: i64) -> bool {
+        self.0.borrow_mut().follower().replica_thread().0.is_unreported(revision)
+    }
+
+    fn winners(&self) -> &Winners {
+        &self.2
+    }
+
+    async fn sleep(&self, _: Duration) {}
+}
+
+#[test]
+fn waiting_contender_fails_at_once_and_removes_its_key_when_the_member_has_recovered() {
     on_both_threads(|mut scene| {
         scene.write("lock/holder", "");
         let (scene, guard) = (RefCell::new(scene), CancelGuard::default());
@@ -389,5 +394,47 @@ fn write_that_has_failed_with_an_unknown_outcome_is_not_sent_again() {
         scene.follower().replica.on_unreachable(engine::types::MemberId(1));
         scene.recover();
         assert_eq!(scene.cluster.nodes[0].replica.view().revision, revision);
+    });
+}
+
+#[test]
+fn only_contender_that_is_shed_while_it_creates_its_key_removes_that_key() {
+    on_both_threads(|mut scene| {
+        let grant = pb::LeaseGrantRequest { id: 1, ttl: 600 };
+        scene.cluster.call::<()>(0, scene.writer, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
+        scene.follower().block_wal(true);
+        scene.write("pending", "");
+        scene.cluster.run_for(Duration::from_secs(1));
+        let (scene, guard) = (RefCell::new(scene), CancelGuard::default());
+        let request = LockRequest { name: "lock".into(), lease: 1 }.encode_to_vec();
+        let (host, cancel) = (Host(&scene, RefCell::default(), Winners::default()), guard.token());
+        let mut lock = pin!(concurrency::serve(Method::Lock, &request, &host, &cancel, |_| panic!("locked")));
+        let mut poll = || lock.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert!(poll().is_pending());
+        // The write stays on its way to the leader until its call has been shed.
+        let mut delayed = Vec::new();
+        {
+            let scene = &mut *scene.borrow_mut();
+            scene.follower().run_until_idle();
+            delayed.extend(std::iter::from_fn(|| scene.follower().replica.poll_message()));
+            scene.cluster.run_for(Duration::from_secs(3));
+        }
+        assert!(poll().is_pending() && host.1.take().is_some());
+        let count_keys = || {
+            let scene = &mut *scene.borrow_mut();
+            let keys = super::range("lock/", "lock0");
+            scene.cluster.call::<pb::RangeResponse>(0, scene.writer, RANGE, &keys).unwrap().count
+        };
+        for message in delayed {
+            let leader = &mut scene.borrow_mut().cluster.nodes[0];
+            let _ = leader.replica.step(leader.now, message);
+        }
+        scene.borrow_mut().recover();
+        assert_eq!(count_keys(), 1);
+        let has_ended = (0..10).any(|_| {
+            scene.borrow_mut().cluster.run_until_idle();
+            poll().is_ready()
+        });
+        assert_eq!((has_ended, count_keys()), (true, 0));
     });
 }

@@ -393,6 +393,10 @@ impl concurrency::Host for Steps {
         self.dispatcher.borrow_mut().end_concurrency_call(&self.call, Err(status));
     }
 
+    fn is_unreported(&self, revision: i64) -> bool {
+        self.dispatcher.borrow().is_unreported(revision)
+    }
+
     fn winners(&self) -> &concurrency::Winners {
         &self.winners
     }

@@ -151,6 +151,10 @@ impl concurrency::Host for Steps {
         self.host.dispatcher().end_concurrency_call(&self.call, Err(status));
     }
 
+    fn is_unreported(&self, revision: i64) -> bool {
+        self.host.dispatcher().is_unreported(revision)
+    }
+
     fn winners(&self) -> &concurrency::Winners {
         &self.host.winners
     }

@@ -49,6 +49,7 @@ use crate::command::{self, RequestId};
 use crate::error::ApiError;
 use crate::membership::version::EntryType;
 use crate::request::Write;
+use crate::types::Revision;
 use proposals::{EncodedRequest, Proposals};
 use throttle::WriteThrottle;
 use timings::{BatchTimings, WriteTimings};
@@ -162,6 +163,11 @@ impl Writes {
     /// Returns whether this member admitted request `id` and has not responded to it yet.
     pub(super) fn is_pending(&self, id: RequestId) -> bool {
         self.proposals.caller(id).is_some()
+    }
+
+    /// Returns whether this replica has admitted request `id`, even if it has responded to it.
+    pub(super) fn has_admitted(&self, id: RequestId) -> bool {
+        self.proposals.has_admitted(id)
     }
 
     /// Returns the oldest request that has no response yet.
@@ -481,6 +487,13 @@ impl WritesHandle<'_> {
             self.writes.on_failed(ApiError::Timeout);
             self.shared.events.push_back(Event::Applied { call, result: Err(ApiError::Timeout), timings });
         }
+    }
+
+    /// Returns the next revision that the latest iteration has written for a request of this member that had already
+    /// failed with an unknown outcome.
+    #[inline]
+    pub fn poll_late_revision(&mut self) -> Option<Revision> {
+        self.shared.applies.poll_late_revision()
     }
 
     /// Returns the call whose write is partly applied, and the memory that its response holds so far, in bytes.

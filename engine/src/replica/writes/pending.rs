@@ -12,6 +12,8 @@ use crate::replica::Caller;
 /// The caller and the deadline of every request that has no response yet.
 #[derive(Debug)]
 pub(super) struct PendingRequests {
+    /// The ID of the first request of this process run.
+    initial_id: u64,
     /// The ID of the first element of `requests`.
     first_id: u64,
     /// All requests from the oldest pending one on. A completed request is `None`.
@@ -22,7 +24,7 @@ pub(super) struct PendingRequests {
 impl PendingRequests {
     /// Creates an empty table whose IDs count up from `first_id`.
     pub(super) fn new(first_id: u64) -> PendingRequests {
-        PendingRequests { first_id, requests: VecDeque::new(), count: 0 }
+        PendingRequests { initial_id: first_id, first_id, requests: VecDeque::new(), count: 0 }
     }
 
     /// Returns the number of pending requests.
@@ -47,6 +49,11 @@ impl PendingRequests {
     /// Returns the caller of request `id`, or `None` if the request is complete or belongs to another member.
     pub(super) fn caller(&self, id: RequestId) -> Option<Caller> {
         self.requests.get(self.position(id)?)?.map(|(caller, _)| caller)
+    }
+
+    /// Returns whether request `id` was added to this table, even if it is complete.
+    pub(super) fn has_issued(&self, id: RequestId) -> bool {
+        (self.initial_id..self.next_id().0).contains(&id.0)
     }
 
     /// Returns whether request `id` is pending.

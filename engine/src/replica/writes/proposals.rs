@@ -87,6 +87,11 @@ impl Proposals {
         self.pending.caller(id)
     }
 
+    /// Returns whether request `id` was admitted here, even if it is complete.
+    pub(super) fn has_admitted(&self, id: RequestId) -> bool {
+        self.pending.has_issued(id)
+    }
+
     /// Returns the deadline and the ID of the oldest pending request.
     pub(super) fn oldest(&self) -> Option<(Instant, RequestId)> {
         self.pending.oldest()

@@ -8,8 +8,10 @@
 //! - A call that writes the key while no client can hold the lock with it *owns* it, until the next write of it. The
 //!   owner may delete it. That is the call that has created the key, or one that has found it behind an older key.
 //! - Before any other call wins, it writes the key again, unless this member knows that a call has won with it.
-//! - Any other call deletes the key only while an older one exists, so that no client can hold the lock with it. That
-//!   includes a call that does not know whether its write has taken effect.
+//! - Any other call deletes the key only while an older one exists, so that no client can hold the lock with it.
+//!
+//! A call whose write has timed out reads the key afterwards. It owns a key that this member has created without
+//! reporting that to any call.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -37,15 +39,23 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 /// The longest such delay.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum number of attempts to withdraw a key. Together they last at least two minutes.
+/// Maximum number of attempts to withdraw a key, apart from those that wait out an outage. Together they last at least
+/// two minutes.
 const ATTEMPTS_MAX: u32 = 128;
+
+/// Maximum memory of the withdrawals on one member that wait out an outage, however long it is, in bytes. That is
+/// enough for about 4,000. The attempts of further ones count towards [`ATTEMPTS_MAX`].
+const WAITING_BYTES_MAX: usize = 16 << 20;
 
 /// The keys with which calls on this member have most recently acquired a lock or become the leader.
 ///
-/// No call will withdraw such a key. A holder that repeats its call therefore changes nothing, as in etcd.
+/// No call will withdraw such a key. A holder that repeats its call therefore changes nothing, as in etcd. The
+/// value also counts the memory of the failed calls that have yet to withdraw their keys.
 #[derive(Debug, Default)]
 pub struct Winners {
     create_revisions: RefCell<VecDeque<i64>>,
+    /// The memory of the withdrawals that wait out an outage, in bytes.
+    waiting_bytes: Cell<usize>,
 }
 
 impl Winners {
@@ -208,9 +218,14 @@ impl<'a, H: Host> Contender<'a, H> {
         if error.is_unavailable() {
             host.fail(error.contender_status());
         }
-        let mut delay = RETRY_DELAY_MIN;
-        for _ in 0..ATTEMPTS_MAX {
-            let Err(failure) = self.try_withdraw(&session).await else { return };
+        let (waiting_bytes, own_bytes) = (&host.winners().waiting_bytes, session.charged_bytes());
+        let may_wait = waiting_bytes.get() + own_bytes <= WAITING_BYTES_MAX;
+        let reserved_bytes = if may_wait { own_bytes } else { 0 };
+        waiting_bytes.update(|bytes| bytes + reserved_bytes);
+        let (mut delay, mut attempts) = (RETRY_DELAY_MIN, 0);
+        while attempts < ATTEMPTS_MAX {
+            let Err(failure) = self.try_withdraw(&session).await else { break };
+            attempts += u32::from(!(may_wait && failure.is_unavailable()));
             if failure.is_denial() && matches!(self.claim.get(), Claim::Owned(_)) {
                 // The user was allowed to write the key, and has lost that permission since.
                 session.is_member = true;
@@ -219,38 +234,44 @@ impl<'a, H: Host> Contender<'a, H> {
                 host.sleep(delay).await;
                 delay = RETRY_DELAY_MAX.min(2 * delay);
             } else {
-                return;
+                break;
             }
         }
+        waiting_bytes.update(|bytes| bytes - reserved_bytes);
     }
 
     async fn try_withdraw(&self, session: &Session<'_, H>) -> Result<(), ConcurrencyError> {
         let key = &self.key[..];
         let remove = || vec![Request::RequestDeleteRange(delete(key))];
         let request = match self.claim.get() {
-            Claim::Owned(revision) => {
-                let is_unchanged = Compare {
-                    target: compare::CompareTarget::Mod as i32,
-                    key: key.to_vec().into(),
-                    target_union: Some(compare::TargetUnion::ModRevision(revision)),
-                    ..Default::default()
-                };
-                txn_if(is_unchanged, remove(), Vec::new())
-            }
+            Claim::Owned(revision) => self.if_unchanged(revision, remove()),
             Claim::Found => self.unless_oldest(self.create_revision.get(), remove()),
             Claim::Unseen => {
                 // The deletion has no effect, but it puts this read into the log, behind the uncertain write.
                 let find = if_create_revision(key, 0, remove(), vec![key_only(get(key))]);
                 let response = session.txn_once(&find).await?;
-                match first_key_at(&response, 0) {
-                    Some(found) if found.mod_revision == found.create_revision => {
-                        self.unless_oldest(found.create_revision, remove())
-                    }
-                    _ => return Ok(()),
+                let found = first_key_at(&response, 0).filter(|key| key.mod_revision == key.create_revision);
+                let Some(revision) = found.map(|key| key.create_revision) else { return Ok(()) };
+                if session.host.is_unreported(revision) {
+                    self.claim.set(Claim::Owned(revision));
+                    self.if_unchanged(revision, remove())
+                } else {
+                    self.unless_oldest(revision, remove())
                 }
             }
         };
         session.txn_once(&request).await.map(drop)
+    }
+
+    /// Builds a transaction that runs `then` if the key was last written at `revision`.
+    fn if_unchanged(&self, revision: i64, then: Vec<Request>) -> TxnRequest {
+        let is_unchanged = Compare {
+            target: compare::CompareTarget::Mod as i32,
+            key: self.key.clone().into(),
+            target_union: Some(compare::TargetUnion::ModRevision(revision)),
+            ..Default::default()
+        };
+        txn_if(is_unchanged, then, Vec::new())
     }
 
     /// Builds a transaction that runs `then` if the key was created at `revision` and an older contender exists.

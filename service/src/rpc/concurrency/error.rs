@@ -84,6 +84,12 @@ impl ConcurrencyError {
         })
     }
 
+    /// Returns whether a write that the replica had admitted may take effect despite this error. One that has found no
+    /// leader before its deadline does not.
+    pub(super) fn may_have_effect(&self) -> bool {
+        self.is_temporary() && self.step_status().is_some_and(|status| status.code != Code::DeadlineExceeded)
+    }
+
     /// Returns whether a step has failed authentication or authorization.
     pub(super) fn is_denial(&self) -> bool {
         self.step_status()

@@ -55,6 +55,9 @@ pub trait Host {
     /// Returns the value that all Lock and Election calls of this member share.
     fn winners(&self) -> &Winners;
 
+    /// Returns whether a write through this member is known to have made `revision` after its call had ended.
+    fn is_unreported(&self, revision: i64) -> bool;
+
     /// Waits until `duration` has passed.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()>;
 }

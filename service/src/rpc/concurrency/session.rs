@@ -67,6 +67,11 @@ impl<'a, H: Host> Session<'a, H> {
         Session { charged_bytes, ..Session::new(self.host, self.request_bytes) }
     }
 
+    /// Returns the memory that each step is charged for the task, in bytes.
+    pub(super) fn charged_bytes(&self) -> usize {
+        self.charged_bytes
+    }
+
     /// Returns whether a write has failed that may take effect nevertheless.
     pub(super) fn has_uncertain_write(&self) -> bool {
         self.has_uncertain_write.get()
@@ -105,7 +110,7 @@ impl<'a, H: Host> Session<'a, H> {
         let mut call = self.begin(path, request)?;
         let response = poll_fn(|context| call.poll_unary(context)).await;
         let response = response.map_err(ConcurrencyError::Call);
-        if call.was_proposed() && response.as_ref().is_err_and(ConcurrencyError::is_temporary) {
+        if call.was_proposed() && response.as_ref().is_err_and(ConcurrencyError::may_have_effect) {
             self.has_uncertain_write.set(true);
         }
         Ok(A::decode(&response?[..])?)

@@ -75,6 +75,10 @@ impl concurrency::Host for Steps<'_> {
         self.0.replica_dispatcher().end_concurrency_call(self.1, Err(status));
     }
 
+    fn is_unreported(&self, revision: i64) -> bool {
+        self.0.replica_dispatcher().is_unreported(revision)
+    }
+
     fn winners(&self) -> &Winners {
         &self.2
     }
