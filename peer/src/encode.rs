@@ -192,6 +192,7 @@ fn health_report(report: HealthReport) -> fb::HealthReportArgs {
         Condition::Stuck(StuckCause::NotReceiving) => fb::Condition::NotReceiving,
         Condition::Stuck(StuckCause::NotForwarding) => fb::Condition::NotForwarding,
         Condition::Stuck(StuckCause::NotCommitting) => fb::Condition::NotCommitting,
+        Condition::Stuck(StuckCause::Installing) => fb::Condition::Repairing,
     };
     let majority = match report.majority {
         Majority::Absent => fb::Majority::Absent,

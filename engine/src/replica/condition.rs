@@ -25,10 +25,13 @@ pub enum StuckCause {
     NotForwarding,
     /// This leader's entries do not reach the disks of a majority, or the writes of a majority do not reach it.
     NotCommitting,
+    /// The installation of a snapshot advances, but keeps the clients waiting for long. The member sheds them for this
+    /// reason. It is never a member's [`Condition`].
+    Installing,
 }
 
 impl StuckCause {
-    /// Every cause, in order of precedence.
+    /// Every cause that a [`Condition`] can have, in order of precedence.
     pub const ALL: [StuckCause; 6] = [
         StuckCause::DiskFull,
         StuckCause::DiskWrites,
@@ -47,6 +50,7 @@ impl StuckCause {
             StuckCause::NotReceiving => "not_receiving",
             StuckCause::NotForwarding => "not_forwarding",
             StuckCause::NotCommitting => "not_committing",
+            StuckCause::Installing => "installing",
         }
     }
 
@@ -60,6 +64,7 @@ impl StuckCause {
             StuckCause::NotReceiving | StuckCause::NotForwarding => {
                 "Check the network between the member and the leader, including its MTU"
             }
+            StuckCause::Installing => "Wait until the member has installed the snapshot",
             StuckCause::NotCommitting => {
                 "Check the disks of the followers, and the leader's network, including its MTU"
             }
@@ -82,6 +87,7 @@ impl fmt::Display for StuckCause {
             StuckCause::NotReceiving => "committed entries do not arrive from the leader",
             StuckCause::NotForwarding => "requests do not reach the leader",
             StuckCause::NotCommitting => "the leader cannot commit writes",
+            StuckCause::Installing => "a snapshot from the leader is being installed",
         })
     }
 }

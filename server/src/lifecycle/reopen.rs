@@ -11,7 +11,7 @@
 //! Step 5 waits until the new replica has applied as much as the old one. That takes time only if the
 //! snapshot was found to be corrupt and was discarded.
 //!
-//! If step 2 or 3 stands still, the member is stuck, and sheds its clients.
+//! If step 2 or 3 stands still, the member is stuck, and sheds its clients. It also sheds them if the steps take long.
 //!
 //! Both stores exist during step 3. If the address space is limited, each reserves more than half of it, so
 //! the process restarts after step 2 instead.

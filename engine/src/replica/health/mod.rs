@@ -40,6 +40,9 @@ use resignation::{Resignation, Successors};
 /// keep making progress for that long and it makes none, it is not merely as slow as they are.
 const SLOW_MAJORITY_TIMEOUTS: u32 = 4;
 
+/// The number of stuck timeouts for which clients wait for an installation that advances, if they have an alternative.
+const INSTALL_TIMEOUTS: u32 = 2;
+
 /// The part of a replica that knows which members are stuck.
 #[derive(Debug)]
 pub struct Health {
@@ -59,6 +62,8 @@ pub struct Health {
     probed_at: Option<Instant>,
     /// The time for which this member has been stuck while a majority has made progress.
     outpaced_for: Duration,
+    /// The time for which the replica has been closed to install a snapshot.
+    closed_for: Duration,
     /// Whether a peer had reported a majority without this member at the last tick.
     is_replaceable: bool,
     shedding: Option<Shedding>,
@@ -96,6 +101,7 @@ impl Health {
             receive_count: 0,
             probed_at: None,
             outpaced_for: Duration::ZERO,
+            closed_for: Duration::ZERO,
             is_replaceable: false,
             shedding: None,
         }
@@ -245,6 +251,9 @@ impl Health {
         self.progress.tick(&Stages { is_disk_full, wal_operations: Some(step_count), ..Stages::default() });
         let cause = self.condition().stuck();
         self.notices.observe(now, shared.config.member, cause);
+        self.closed_for += shared.config.heartbeat;
+        let is_long = self.closed_for > INSTALL_TIMEOUTS * shared.config.stuck_timeout();
+        let cause = cause.or(is_long.then_some(StuckCause::Installing));
         if cause.is_some() {
             self.update_shedding(cause, true, shared);
         }

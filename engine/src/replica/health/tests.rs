@@ -139,8 +139,8 @@ fn closed_member_sheds_if_its_installation_stands_still_and_goes_on_when_it_is_r
             old.health.tick_closed(old.clock.at(old.millis), install, &old.shared);
             old.health.shedding()
         };
-        assert_eq!((0..200).find_map(|tick| tick_closed(tick / 20, false)), None);
-        assert_eq!(tick_closed(9, is_disk_full), cause);
+        assert_eq!((0..40).find_map(|tick| tick_closed(tick / 20, false)), None);
+        assert_eq!(tick_closed(1, is_disk_full), cause);
 
         let mut new = Member::new(follower());
         new.health.inherit(new.clock.at(0), &mut old.health);
@@ -297,4 +297,18 @@ fn follower_is_receiving_while_its_wal_works_on_entries() {
     health.tick_wal(&shared);
     health.tick_wal(&shared);
     assert_eq!(health.receive_count, 1);
+}
+
+#[test]
+fn long_installation_keeps_the_clients_only_if_no_majority_can_serve_them() {
+    for (report, expected) in [(PROMPT, Some((40, StuckCause::Installing))), (ALONE, None)] {
+        let mut member = Member::new(follower());
+        member.run(1, &Stages::default(), &[report]);
+        let shed = (0..200).find_map(|step_count| {
+            let install = InstallProgress { step_count, is_disk_full: false };
+            member.health.tick_closed(member.clock.at(100 * step_count), install, &member.shared);
+            member.health.shedding().map(|cause| (step_count, cause))
+        });
+        assert_eq!((shed, member.health.condition().stuck()), (expected, None));
+    }
 }
