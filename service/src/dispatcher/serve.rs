@@ -26,7 +26,7 @@ use net::h2::ConnectionError;
 use net::pb::wire::Malformed;
 use storage::sched::BYTES_PER_UNIT;
 
-use super::step::{Outcome, Step};
+use super::step::{Outcome, Step, is_checked_reconfiguration};
 use super::{ConcurrencyCall, Dispatcher};
 use crate::authn::passwords::PasswordResult;
 use crate::authn::{AuthnResult, Caller, Credentials};
@@ -686,7 +686,11 @@ impl Dispatcher {
             let client = connection.client(call_key.call);
             match outcome {
                 Ok(reply) => request.stage = reply.map_or(request.stage, Stage::LeaseTimes),
-                Err(error) => {
+                Err(mut error) => {
+                    // The change has not been proposed, so the client must not be told that its outcome is unknown.
+                    if error == ApiError::Timeout && is_checked_reconfiguration(request.method, store) {
+                        error = ApiError::UnhealthyCluster;
+                    }
                     dispatcher.conclude(call_key, error.into(), &mut connection.server, store);
                     return Ok(());
                 }

@@ -6,6 +6,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use engine::error::ApiError;
 use engine::replica::ReadStart;
 use engine::replica::view::ReadStore;
 use net::grpc::stats::Resource;
@@ -85,6 +86,12 @@ impl<E: Into<RpcError>> From<E> for Outcome {
     }
 }
 
+/// Returns whether `--strict-reconfig-check` rejects a call of `method` in a cluster that has no quorum.
+pub(super) fn is_checked_reconfiguration(method: Method, store: &mut impl ReadStore) -> bool {
+    matches!(method, Method::MemberAdd | Method::MemberRemove)
+        && store.as_replica().is_some_and(|replica| replica.config().strict_reconfig)
+}
+
 impl Dispatcher {
     /// Holds a call until it has the read index that `freshness` allows it to wait for. The call is then authenticated
     /// again, and repeats its step. Returns `None` if the member's state may be used at once.
@@ -102,6 +109,11 @@ impl Dispatcher {
                 return Some(Outcome::Refused);
             }
             _ => {}
+        }
+        if is_checked_reconfiguration(step.method, store)
+            && store.as_replica().is_some_and(|replica| replica.peers().lacks_quorum())
+        {
+            return Some(ApiError::UnhealthyCluster.into());
         }
         let is_waiting = self.open.calls.wait_if(call_key, |id| {
             let start = match store.as_replica().filter(|_| freshness == Freshness::IfPossible) {

@@ -280,3 +280,26 @@ fn member_raises_nospace_when_writes_through_another_member_exceed_its_quota() {
     cluster.call::<pb::TxnResponse>(0, client, TXN, &txn).unwrap();
     assert_eq!(alarms(&cluster), [(MemberId(9), AlarmKind::NoSpace)]);
 }
+
+#[test]
+fn adding_or_removing_a_member_without_a_quorum_reports_an_unhealthy_cluster() {
+    let mut cluster = TestCluster::led_by_first(3);
+    let client = cluster.connect(0);
+    let node = &mut cluster.nodes[0];
+    let send_both = |node: &mut Node| {
+        let removal = pb::MemberRemoveRequest { id: 3 };
+        [node.send(client, ADD, &add(&["http://127.0.0.1:81"], false)), node.send(client, REMOVE, &removal)]
+    };
+    // The first two calls arrive before the member has noticed the loss, and the others need no time to fail.
+    let early = send_both(node);
+    node.run_until_idle();
+    node.advance_time(Duration::from_secs(8));
+    let late = send_both(node);
+    node.run_until_idle();
+    for stream in [early, late].concat() {
+        assert_eq!(
+            node.take_response::<()>(client, stream),
+            Err(failure(14, "etcdserver: unhealthy cluster"))
+        );
+    }
+}

@@ -199,6 +199,16 @@ impl PeersView<'_> {
         (voters.len() / 2 + 1).saturating_sub(voters.iter().filter(|voter| is_present(**voter)).count())
     }
 
+    /// Returns whether this member has lost its connections with so many voters that no write or linearizable read can
+    /// complete. A follower needs only its leader.
+    pub fn lacks_quorum(self) -> bool {
+        let (raft, liveness) = (&self.shared.raft, &self.peers.liveness);
+        let Some(leader) = raft.leader() else { return self.voters_missing_for_quorum() > 0 };
+        let voters = &raft.conf_state().voters;
+        let remaining = voters.iter().filter(|voter| !liveness.has_closed(**voter)).count();
+        remaining <= voters.len() / 2 && (raft.is_leader() || liveness.has_closed(leader))
+    }
+
     /// Returns the followers that have been silent for an election timeout, or that are repairing their data. The
     /// list is empty unless this member is the leader, because followers do not send messages to each other.
     pub fn inactive_followers(self, now: Instant) -> Vec<MemberId> {

@@ -68,3 +68,16 @@ fn member_registers_only_when_there_is_a_leader() {
         assert_eq!(Peers::new(&config, &[]).poll_register(now, &shared).is_some(), is_due);
     }
 }
+
+#[test]
+fn leader_lacks_a_quorum_as_soon_as_its_followers_have_disconnected() {
+    let now = Clock::new().at(0);
+    let mut handle =
+        PeersHandle { peers: &mut peers(now, &[]), shared: &mut shared_state(config(), leader(), now) };
+    let lacks_quorum = [2, 3].map(MemberId).map(|peer| {
+        handle.on_connected(now, peer);
+        handle.on_disconnected(peer);
+        handle.view().lacks_quorum()
+    });
+    assert_eq!(lacks_quorum, [false, true]);
+}

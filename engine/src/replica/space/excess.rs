@@ -102,6 +102,11 @@ impl ExcessCheck {
         if is_final {
             self.end(ApiError::NoSpace, shared);
         }
+        if is_futile && shared.raft.leader().is_none() && !shared.can_apply() {
+            // No read index comes. The member answers from its own size, as in etcd, but raises no alarm on it.
+            let is_overdue = |since: Instant| now >= since + shared.config.stuck_timeout();
+            self.waiters.expire(now, is_overdue, ApiError::NoSpace, &mut shared.events);
+        }
         let timeout = shared.config.request_timeout;
         let error = if is_futile { ApiError::DeadlineExceeded } else { ApiError::AwaitingReclaim };
         self.waiters.expire(now, |since| progress.is_stalled(now, since, timeout), error, &mut shared.events);

@@ -207,3 +207,14 @@ fn alarm_is_disarmed_only_when_the_database_has_shrunk_and_most_disks_have_room(
         member.assert_proposes(&expected);
     }
 }
+
+#[test]
+fn full_member_that_stays_without_a_leader_rejects_the_write_without_an_alarm() {
+    let clock = Clock::new();
+    let mut member = member_with_waiting_write(clock.at(0));
+    member.reclaim();
+    member.shared.raft.step_down();
+    assert_eq!(member.advance(clock.at(1999), false), []);
+    assert_eq!(member.advance(clock.at(2000), false), [Err(ApiError::NoSpace)]);
+    assert_eq!(member.writes.pending_count(), 0);
+}
