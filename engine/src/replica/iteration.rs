@@ -184,6 +184,14 @@ impl Replica {
         self.shared.is_stopping = true;
     }
 
+    /// Fails the calls that wait for a quorum with [`ApiError::Stopped`], if this member has none and has applied all
+    /// that it can. The driver calls this regularly during a shutdown, which such calls would only delay.
+    pub fn stop_waiting_for_quorum(&mut self) {
+        if self.peers().lacks_quorum() && self.shared.applies.progress().is_none() {
+            self.fail_waiting_calls();
+        }
+    }
+
     /// Returns whether a graceful shutdown is complete: all state is durable and no I/O is in flight.
     pub fn is_stopped(&self) -> bool {
         let SharedState { log, store, markers, .. } = &self.shared;
@@ -330,12 +338,16 @@ impl Replica {
             while let Some((id, response)) = self.membership.own_removal(&self.shared) {
                 self.complete(id, Ok(response));
             }
-            while let Some(id) = self.writes.oldest() {
-                self.fail(id, ApiError::Stopped);
-            }
-            self.shared.reads.fail_all(ApiError::Stopped, &mut self.shared.events);
-            self.leases.fail_all(ApiError::Stopped, &mut self.shared.events);
+            self.fail_waiting_calls();
         }
+    }
+
+    fn fail_waiting_calls(&mut self) {
+        while let Some(id) = self.writes.oldest() {
+            self.fail(id, ApiError::Stopped);
+        }
+        self.shared.reads.fail_all(ApiError::Stopped, &mut self.shared.events);
+        self.leases.fail_all(ApiError::Stopped, &mut self.shared.events);
     }
 
     /// Continues the Raft snapshots that this member is sending or receiving.

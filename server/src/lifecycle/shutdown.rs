@@ -20,10 +20,8 @@ use crate::threads::ReplicaThread;
 /// Time that calls in progress have to finish.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time limit for all attempts to make another member the leader. It is enough for each voter of five.
-const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Time limit for the whole shutdown, including the final checkpoint.
+/// Time limit for the calls in progress and the final checkpoint together. The limits of a leader transfer follow the
+/// election timeout instead.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// How long a removed member keeps responding to its peers before it shuts down. etcd waits just as long.
@@ -125,8 +123,9 @@ pub(super) async fn shut_down(
         thread.context().state.borrow_mut().dispatcher.audit_open_calls();
         abandon_installation(log, signal);
     }
+    let time_left = SHUTDOWN_TIMEOUT.saturating_sub(started_at.elapsed());
     transfer_leadership(thread).await;
-    stop_replica(thread, started_at + SHUTDOWN_TIMEOUT).await;
+    stop_replica(thread, Instant::now() + time_left).await;
     thread.context().state.borrow_mut().dispatcher.audit_open_calls();
     log.announce("closed etcd server", &[("name", &config.name)]);
 }
@@ -146,12 +145,20 @@ async fn drain_calls(thread: &ReplicaThread, started_at: Instant) {
     thread.frontends.request_drain();
     context.state.borrow_mut().dispatcher.shutdown(started_at);
     context.wake();
-    while started_at.elapsed() < DRAIN_TIMEOUT && !thread.frontends.are_drained() {
-        context.runtime.sleep(POLL_INTERVAL).await;
+    let is_drained = || thread.frontends.are_drained() && thread.handler.connections().is_drained();
+    while started_at.elapsed() < DRAIN_TIMEOUT && !is_drained() {
+        wait_for_replica(thread).await;
     }
-    while started_at.elapsed() < DRAIN_TIMEOUT && !thread.handler.connections().is_drained() {
-        context.runtime.sleep(POLL_INTERVAL).await;
+}
+
+/// Lets the replica run for a moment. Calls that lack a quorum fail instead of delaying the shutdown.
+async fn wait_for_replica(thread: &ReplicaThread) {
+    let context = thread.context();
+    if !context.is_store_closed.get() {
+        context.state.borrow_mut().store.stop_waiting_for_quorum();
     }
+    context.wake();
+    context.runtime.sleep(POLL_INTERVAL).await;
 }
 
 /// Transfers leadership to another voter if this member is the leader, so that the cluster does not have to
@@ -164,7 +171,9 @@ async fn transfer_leadership(thread: &ReplicaThread) {
     let log_failure = |error: &str| {
         context.log.warn("leadership transfer failed", &[("local-member-id", &local), ("error", &error)]);
     };
-    let mut last_transferee = None;
+    // The replica gives each voter half an election timeout. This limit is for the election that one of them starts.
+    let election_time_max = context.state.borrow().store.config().stuck_timeout();
+    let (mut last_transferee, mut attempted_at) = (None, started_at);
     let new_leader = loop {
         let (transferee, leader) = {
             let replica = &mut context.state.borrow_mut().store;
@@ -175,7 +184,7 @@ async fn transfer_leadership(thread: &ReplicaThread) {
             (None, Some(leader)) if leader != local_id => break leader,
             (None, Some(_)) => return log_failure("no other voter was able to become leader"),
             (Some(next), _) if transferee != last_transferee => {
-                last_transferee = transferee;
+                (last_transferee, attempted_at) = (transferee, Instant::now());
                 context.wake();
                 context.log.info(
                     "leadership transfer starting",
@@ -188,7 +197,7 @@ async fn transfer_leadership(thread: &ReplicaThread) {
             }
             _ => {}
         }
-        if started_at.elapsed() > LEADER_TRANSFER_TIMEOUT {
+        if attempted_at.elapsed() > election_time_max {
             return log_failure("timed out waiting for another member to become leader");
         }
         context.runtime.sleep(POLL_INTERVAL).await;
@@ -215,8 +224,7 @@ async fn stop_replica(thread: &ReplicaThread, deadline: Instant) {
     context.state.borrow_mut().store.stop();
     thread.disk_io.update_checkpoint_urgency();
     while Instant::now() < deadline && !is_stopped() {
-        context.wake();
-        context.runtime.sleep(POLL_INTERVAL).await;
+        wait_for_replica(thread).await;
     }
     if !is_stopped() {
         context.log.warn("timed out writing the final checkpoint; the next start will replay the WAL", &[]);

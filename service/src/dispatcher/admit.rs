@@ -26,7 +26,8 @@ impl Dispatcher {
     ) -> Result<(), ApiError> {
         let (status, method) = (store.status(), route::method_of(id));
         status.rejection().map_or(Ok(()), Err)?;
-        if self.is_stopping && method == Method::Watch {
+        if self.is_stopping && (self.is_suspended || matches!(method, Method::Watch | Method::LeaseKeepAlive))
+        {
             return Err(ApiError::Stopped);
         }
         // A client that requires a leader would rather fail than read from a member that has fallen behind.

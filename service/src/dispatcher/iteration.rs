@@ -35,7 +35,6 @@ use crate::calls::{CallState, ReplyKind, Wait};
 use crate::connections::Transport;
 use crate::ids::ConnId;
 use crate::reads::Reads;
-use crate::route::Method;
 use crate::write_queue::WriteQueue;
 
 /// The units of work that the writes which have waited for their turn may take in one iteration.
@@ -309,14 +308,13 @@ impl Dispatcher {
         Ok(true)
     }
 
-    /// Starts a graceful shutdown of all client connections, and ends all `Watch` and `Health/Watch` streams,
-    /// which would otherwise stay open for ever. New streams of these methods are refused.
+    /// Starts a graceful shutdown of all client connections, and ends the calls that would not finish: the `Watch`,
+    /// `LeaseKeepAlive` and `Health/Watch` streams, and the calls that wait for a new store. New ones are refused.
     pub fn shutdown(&mut self, now: Instant) {
         self.is_stopping = true;
-        self.open.end_where(ApiError::Stopped, |state| match state {
-            CallState::Watch(_) | CallState::HealthWatch(_) => true,
-            CallState::AwaitingAuth(stream) => stream.method == Method::Watch,
-            _ => false,
+        self.open.end_where(ApiError::Stopped, |state| {
+            use CallState::{AwaitingAuth, HealthWatch, KeepAlive, Suspended, Watch};
+            matches!(state, Watch(_) | KeepAlive(_) | HealthWatch(_) | AwaitingAuth(_) | Suspended(_))
         });
         let conns: Vec<ConnId> = self.open.connections.iter().map(|(conn, _)| conn).collect();
         conns.into_iter().for_each(|conn| self.open.connections.shutdown(now, conn));

@@ -35,6 +35,7 @@ mod memory;
 mod node;
 mod quota;
 mod shedding;
+mod shutdown;
 mod suspend;
 mod urgent_reclaim;
 mod usage;
