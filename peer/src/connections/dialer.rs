@@ -130,7 +130,8 @@ impl Dialer {
         }
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant, shared: &mut Shared) {
+    /// Starts or abandons an attempt if that is due. `is_connected` is whether the peer has an urgent connection.
+    pub(super) fn handle_timeout(&mut self, now: Instant, is_connected: bool, shared: &mut Shared) {
         while self.next_timeout().is_some_and(|due| due <= now) {
             match self.state {
                 State::Waiting { .. } => self.start_attempt(now, shared),
@@ -143,7 +144,7 @@ impl Dialer {
                     self.on_ended(now);
                 }
                 State::Handshaking { socket, .. } => {
-                    self.raise_handshake_limit();
+                    self.raise_handshake_limit(is_connected);
                     shared.actions.push_back(Action::Close(socket, CloseReason::HandshakeTimeout));
                     self.on_ended(now);
                 }
@@ -152,9 +153,25 @@ impl Dialer {
         }
     }
 
-    fn raise_handshake_limit(&mut self) {
+    /// Gives the next handshake more time, in case the link is slow. A proxy may have swallowed the connection instead,
+    /// so the bulk lane keeps its attempts short until the peer has answered. It then finds a repaired link soon.
+    fn raise_handshake_limit(&mut self, is_connected: bool) {
         seeded!(FixedHandshakeLimit, return);
-        self.handshake_limit.on_timeout();
+        if self.lane == Lane::Urgent || is_connected {
+            self.handshake_limit.on_timeout();
+        } else {
+            self.handshake_limit.forget_timeouts();
+        }
+    }
+
+    /// Returns the limit for the next handshake.
+    pub(super) fn handshake_limit(&self) -> AdaptiveLimit {
+        self.handshake_limit
+    }
+
+    /// Applies the `limit` that a handshake of either lane has just measured, also to an attempt in progress.
+    pub(super) fn set_handshake_limit(&mut self, limit: AdaptiveLimit) {
+        self.handshake_limit = limit;
     }
 
     fn start_attempt(&mut self, now: Instant, shared: &mut Shared) {

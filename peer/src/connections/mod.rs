@@ -142,7 +142,10 @@ impl Connections {
     /// Panics if [`Connections::on_dialled`] was not called for `socket`, or if this method already was.
     pub fn on_established(&mut self, now: Instant, socket: SocketId, liveness: Liveness) {
         let Some(dialer) = self.dialer_of(socket) else { return };
-        let (peer, lane) = (dialer.on_established(now), dialer.lane);
+        let (peer, lane, limit) = (dialer.on_established(now), dialer.lane, dialer.handshake_limit());
+        for dialer in self.peers.get_mut(&peer).into_iter().flat_map(|peer| &mut peer.dialers) {
+            dialer.set_handshake_limit(limit);
+        }
         self.on_handshake(now, peer, liveness);
         self.established.insert(socket, Established::new(now, peer, lane, false, liveness));
         self.update_lanes(now);
@@ -251,8 +254,10 @@ impl Connections {
                 self.shared.actions.push_back(Action::SendKeepalive(*id));
             }
         }
-        for dialer in self.peers.values_mut().flat_map(|peer| &mut peer.dialers) {
-            dialer.handle_timeout(now, &mut self.shared);
+        for (member, peer) in &mut self.peers {
+            for dialer in &mut peer.dialers {
+                dialer.handle_timeout(now, self.connected.contains(member), &mut self.shared);
+            }
         }
         self.update_lanes(now);
     }

@@ -242,19 +242,43 @@ fn removing_a_peer_closes_its_connections_in_both_directions() {
     assert_eq!(script.events(), [Event::Disconnected(PEER)]);
 }
 
+/// Opens every socket that is dialled for `seconds`, and answers none. Returns each dial with its second.
+fn swallow_dials(script: &mut Script, seconds: u64) -> Vec<(u64, Dial)> {
+    let mut swallowed = Vec::new();
+    for second in 0..seconds {
+        for dial in dials(script.run(if second == 0 { Duration::ZERO } else { SECOND })) {
+            script.connections.on_dialled(script.now, dial.socket);
+            swallowed.push((second, dial));
+        }
+    }
+    swallowed
+}
+
+fn seconds_of(dials: &[(u64, Dial)], lane: Lane) -> Vec<u64> {
+    dials.iter().filter(|(_, dial)| dial.lane == lane).map(|(second, _)| *second).collect()
+}
+
 #[test]
 fn handshake_limit_grows_until_the_peer_turns_out_to_have_been_down() {
     let mut script = Script::new(&[None]);
-    let mut actions = script.run(Duration::ZERO);
-    for (seconds, has_started) in [(2, false), (4, false), (8, false), (10, false), (10, false), (2, true)] {
-        dials(actions).iter().for_each(|dial| script.connections.on_dialled(script.now, dial.socket));
-        if has_started {
-            script.accept(Lane::Urgent, FIRST_PROCESS);
-        }
-        assert_eq!(script.closed(seconds * SECOND - SECOND / 10, CloseReason::HandshakeTimeout), []);
-        actions = script.run(SECOND / 10);
-        assert_eq!(dials(actions.clone()).len(), 2, "the limit is {seconds} s");
-    }
+    assert_eq!(seconds_of(&swallow_dials(&mut script, 35), Lane::Urgent), [0, 2, 6, 14, 24, 34]);
+    script.accept(Lane::Urgent, FIRST_PROCESS);
+    assert_eq!(seconds_of(&swallow_dials(&mut script, 3), Lane::Urgent), [2]);
+}
+
+#[test]
+fn short_attempts_of_the_bulk_lane_end_the_long_wait_for_a_swallowed_handshake() {
+    let (mut script, outbound, inbound) = Script::connected(FIRST_PROCESS);
+    script.run(SECOND);
+    [outbound, inbound]
+        .concat()
+        .into_iter()
+        .for_each(|socket| script.connections.on_closed(script.now, socket));
+    let swallowed = swallow_dials(&mut script, 17);
+    assert_eq!(seconds_of(&swallowed, Lane::Urgent), [0, 2, 6, 14]);
+    assert_eq!(seconds_of(&swallowed, Lane::Bulk), [0, 2, 4, 6, 8, 10, 12, 14, 16]);
+    script.connections.on_established(script.now, swallowed.last().unwrap().1.socket, FIRST_PROCESS);
+    assert_eq!(seconds_of(&swallow_dials(&mut script, 1), Lane::Urgent), [0]);
 }
 
 #[test]
