@@ -337,7 +337,13 @@ impl Replica {
                 MembershipBody::Removed => shared.is_removed = true,
             },
             Message::Health { body, .. } => match body {
-                HealthBody::Report(report) => self.health.on_report(now, from, report, shared),
+                HealthBody::Report(report) => {
+                    // A stuck member also says that it is receiving when it merely holds back its input.
+                    if report.is_receiving && report.condition.stuck().is_none() {
+                        self.snapshot_sender.on_peer_receiving(now, from);
+                    }
+                    self.health.on_report(now, from, report, shared);
+                }
                 HealthBody::Probe => self.health.on_probe(from),
                 HealthBody::Resigned => self.health.on_resigned(from, shared),
                 HealthBody::DiskHasRoom => self.space.on_peer_has_room(now, from),

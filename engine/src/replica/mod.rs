@@ -236,7 +236,7 @@ impl Replica {
     /// Returns the handle through which the transport reports the progress of large messages.
     #[inline]
     pub fn health_mut(&mut self) -> HealthHandle<'_> {
-        HealthHandle { health: &mut self.health, shared: &self.shared }
+        HealthHandle { health: &mut self.health, shared: &mut self.shared }
     }
 
     /// Returns the hashes of the compactions, and whether the store is verified.

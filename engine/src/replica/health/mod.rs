@@ -437,7 +437,7 @@ impl Health {
 /// The driver's access to [`Health`], from [`Replica::health_mut`](super::Replica::health_mut).
 pub struct HealthHandle<'a> {
     pub(super) health: &'a mut Health,
-    pub(super) shared: &'a SharedState,
+    pub(super) shared: &'a mut SharedState,
 }
 
 impl HealthHandle<'_> {
@@ -450,6 +450,7 @@ impl HealthHandle<'_> {
         seeded!(IgnorePartialMessages, return);
         if received_bytes >= LARGE_MESSAGE_BYTES {
             self.health.on_receiving(peer, self.shared);
+            self.shared.snapshot_receiver.on_partial_message(self.shared.next_tick, peer);
         }
     }
 }

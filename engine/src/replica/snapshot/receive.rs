@@ -127,6 +127,11 @@ impl SnapshotReceiver {
         self.receiving.map(|meter| meter.progress(now))
     }
 
+    /// Records that a part of a large message from `peer` has arrived.
+    pub(crate) fn on_partial_message(&mut self, now: Instant, peer: MemberId) {
+        self.receiving.iter_mut().for_each(|meter| meter.on_partial_message(now, peer));
+    }
+
     /// Returns the next transfer that has ended.
     pub(crate) fn poll_ended(&mut self) -> Option<EndedTransfer> {
         self.ended.pop()

@@ -334,6 +334,11 @@ impl SnapshotSender {
         self.transfers.get_mut(&to).filter(|transfer| transfer.id == transfer_id)
     }
 
+    /// Handles the report of `peer` that large messages from this member are arriving.
+    pub(crate) fn on_peer_receiving(&mut self, now: Instant, peer: MemberId) {
+        self.transfers.values_mut().for_each(|transfer| transfer.meter.on_partial_message(now, peer));
+    }
+
     /// Records that messages to `peer` may have been lost.
     pub(crate) fn on_unreachable(&mut self, peer: MemberId) {
         if let Some(transfer) = self.transfers.get_mut(&peer) {

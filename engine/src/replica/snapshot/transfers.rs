@@ -36,7 +36,7 @@ pub struct TransferProgress {
     /// The estimated size of the snapshot, which is at least `bytes`. The recipient's estimate is the higher
     /// one, because it includes the index, which is not sent.
     pub size_bytes: u64,
-    /// Whether `bytes` has not grown for several election timeouts.
+    /// Whether not even a part of a chunk has arrived for several election timeouts.
     pub is_stalled: bool,
 }
 
@@ -93,6 +93,13 @@ impl TransferMeter {
         (self.progressed_at, self.bytes) = (now, self.bytes + bytes as u64);
     }
 
+    /// Records that a part of a large message between this member and `peer` has arrived, which may be a chunk.
+    pub(crate) fn on_partial_message(&mut self, now: Instant, peer: MemberId) {
+        if peer == self.peer {
+            self.progressed_at = now;
+        }
+    }
+
     pub(crate) fn progress(&self, now: Instant) -> TransferProgress {
         let TransferMeter { direction, peer, started_at, bytes, .. } = *self;
         let (size_bytes, is_stalled) =
@@ -120,5 +127,20 @@ impl EndedTransfers {
 
     pub(crate) fn pop(&mut self) -> Option<EndedTransfer> {
         self.0.pop_front()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::tests::fixtures::{Clock, config};
+
+    #[test]
+    fn transfer_has_not_stalled_while_parts_of_a_chunk_arrive() {
+        let (clock, peer, times) = (Clock::new(), MemberId(2), TransferTimes::new(&config()));
+        let mut meter = TransferMeter::new(clock.at(0), (Direction::Receive, peer), 100, times);
+        meter.on_partial_message(clock.at(4000), peer);
+        meter.on_partial_message(clock.at(8000), MemberId(3));
+        assert_eq!([8999, 9000].map(|millis| meter.progress(clock.at(millis)).is_stalled), [false, true]);
     }
 }
