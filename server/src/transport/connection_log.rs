@@ -1,8 +1,9 @@
 //! Logs when the connection with a peer is lost and restored, and when only the peer can open it.
 //!
-//! Only the urgent lane logs, on behalf of both lanes.
+//! The urgent lane logs on behalf of both lanes. The bulk lane logs only if it keeps failing alone.
 
 use std::io;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use engine::types::MemberId;
@@ -19,6 +20,10 @@ const LOGGED_ERRORS_MAX: usize = 8;
 /// The loss of a connection that has lasted this long is logged even if the same error was logged recently.
 const NEW_OUTAGE_AFTER: Duration = Duration::from_secs(2);
 
+/// The bulk lane fails alone if two of its failures are this far apart, and the peer has been connected in between.
+/// A peer that stops closes its connections closer together.
+const REPEATED_BULK_FAILURE: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(60);
+
 /// The messages that have been logged about the connections with one peer.
 pub(super) struct ConnectionLog {
     peer: MemberId,
@@ -32,6 +37,10 @@ pub(super) struct ConnectionLog {
     logged_as_one_way: bool,
     /// The time since which the peer has been connected, if it is.
     connected_at: Option<Instant>,
+    /// Whether the bulk lane has lost messages since its last error. A failed dial loses none beside a working socket.
+    has_bulk_loss: bool,
+    /// The time of the first recent failure of the bulk lane.
+    bulk_failed_at: Option<Instant>,
 }
 
 impl ConnectionLog {
@@ -43,6 +52,8 @@ impl ConnectionLog {
             logged_as_connected: false,
             logged_as_one_way: false,
             connected_at: None,
+            has_bulk_loss: false,
+            bulk_failed_at: None,
         }
     }
 
@@ -95,6 +106,33 @@ impl ConnectionLog {
         log.warn(message, &[("remote-peer-id", &peer), ("remote-peer-urls", &self.urls), ("error", &text)]);
     }
 
+    /// Records that the bulk lane has lost its carrier, or has failed to get one.
+    pub(super) fn on_bulk_loss(&mut self) {
+        self.has_bulk_loss = true;
+    }
+
+    /// Records that an attempt or a connection of the bulk lane has ended with `error`.
+    pub(super) fn on_bulk_error(&mut self, log: &Logger, error: &io::Error) {
+        if self.should_log_bulk_error(Instant::now()) {
+            let (peer, text) = (format!("{:x}", self.peer), error.to_string());
+            log.warn(
+                "the connection that carries entries to remote peer keeps failing, although heartbeats pass; check the \
+                 MTU, and the limits of proxies and firewalls",
+                &[("remote-peer-id", &peer), ("remote-peer-urls", &self.urls), ("error", &text)],
+            );
+        }
+    }
+
+    fn should_log_bulk_error(&mut self, now: Instant) -> bool {
+        let (true, Some(connected_at)) = (std::mem::take(&mut self.has_bulk_loss), self.connected_at) else {
+            return false;
+        };
+        self.bulk_failed_at.take_if(|at| *at < connected_at || now >= *at + REPEATED_BULK_FAILURE.end);
+        let failed_at = *self.bulk_failed_at.get_or_insert(now);
+        now >= failed_at + REPEATED_BULK_FAILURE.start
+            && self.errors.check(now, "bulk lane".to_owned()).is_some()
+    }
+
     fn should_log_error(&mut self, now: Instant, error: &str) -> bool {
         let is_new_outage = self.connected_at.take().is_some_and(|at| now >= at + NEW_OUTAGE_AFTER);
         self.errors.check(now, error.to_owned()).is_some() || is_new_outage
@@ -145,5 +183,20 @@ mod tests {
             status_log.should_log_error(at(lost), "connection reset")
         });
         assert_eq!(is_logged, [true, false, true, false]);
+    }
+
+    #[test]
+    fn bulk_lane_is_logged_only_if_it_keeps_losing_messages_while_the_peer_is_connected() {
+        let start = Instant::now();
+        for (connected_at, has_loss, expected) in
+            [(Some(start), true, vec![2, 62]), (Some(start), false, vec![]), (None, true, vec![])]
+        {
+            let mut status_log = ConnectionLog { connected_at, ..ConnectionLog::new(MemberId(1)) };
+            let is_logged = |second: &u64| {
+                status_log.has_bulk_loss = has_loss;
+                status_log.should_log_bulk_error(start + Duration::from_secs(*second))
+            };
+            assert_eq!((0..100).filter(is_logged).collect::<Vec<_>>(), expected);
+        }
     }
 }

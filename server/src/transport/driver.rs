@@ -124,6 +124,7 @@ impl<P: PeerSink> Driver<P> {
                 Event::MessagesLost(to, lane) => {
                     self.with_lanes(to, |lanes| lanes.get_mut(lane).discard_waiting());
                     if lane == Lane::Bulk {
+                        self.with_lanes(to, |lanes| lanes.log.on_bulk_loss());
                         metrics.on_send_failure(to);
                         sink.on_unreachable(to);
                     }
@@ -144,6 +145,8 @@ impl<P: PeerSink> Driver<P> {
             let reachability = self.connections.borrow().reachability(Instant::now(), peer);
             let SocketContext { log, local, .. } = &self.shared;
             self.with_lanes(peer, |lanes| lanes.log.on_error(log, local, error, reachability));
+        } else {
+            self.with_lanes(peer, |lanes| lanes.log.on_bulk_error(&self.shared.log, error));
         }
     }
 
