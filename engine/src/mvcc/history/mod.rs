@@ -61,6 +61,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use storage::deletion::{self, Evidence};
+use storage::disk::lenient::LenientDisk;
 use storage::disk::{
     self, BLOCK_SIZE, Caching, Disk, DiskError, Durability, FileName, Op, Outcome, Output, Owner, Token,
 };
@@ -281,6 +282,52 @@ impl History {
             if active_segment != Some(segment) && !self.segments.contains(segment) {
                 disk.run(deletion::remove(file, Evidence::RaftLog)).map_err(HistoryError::Disk)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Takes the place of [`History::remove_unreferenced_segments`] if the WAL has lost entries, because the records
+    /// after the checkpoint may then be the last copy of their writes. They stay in files that this history does not
+    /// use, where an export finds them, until the member starts with an intact WAL.
+    ///
+    /// `is_loss_new` says that no earlier start has done this already.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a disk operation fails. A full disk only prevents the copy of the active segment.
+    pub fn keep_unreferenced_records(
+        &mut self,
+        disk: &mut dyn Disk,
+        is_loss_new: bool,
+    ) -> Result<(), DiskError> {
+        let (active, end) = (FileName::History(self.segment), self.offset + self.submitted as u64);
+        let mut active_len = None;
+        for (file, len) in disk.list()? {
+            let FileName::History(segment) = file else { continue };
+            if segment / REPLACEMENT_SEGMENT_GAP == self.segment / REPLACEMENT_SEGMENT_GAP {
+                self.reserve_segments(segment);
+                active_len = active_len.or((file == active).then_some(len));
+            } else if !self.segments.contains(segment) {
+                disk.run(deletion::remove(file, Evidence::RaftLog))?;
+            }
+        }
+        let Some(len) = active_len.filter(|len| end == 0 || (is_loss_new && *len > end)) else {
+            return Ok(());
+        };
+        let file = FileName::History(self.next_segment);
+        self.next_segment += 1;
+        if end == 0 {
+            return disk.run(Op::Rename { from: active, to: file }).map(drop);
+        }
+        // New records overwrite the rest of the active segment.
+        let data = disk::read(&mut LenientDisk::new(disk), active, end, (len - end) as usize)?;
+        let write = Op::Write { file, offset: 0, data, durability: Durability::Cached };
+        match [Op::Create { file, len: 0 }, write, Op::Sync { file }]
+            .into_iter()
+            .try_for_each(|op| disk.run(op).map(drop))
+        {
+            Err(error) if error.is_full() => _ = disk.run(deletion::remove(file, Evidence::UnfinishedCopy)),
+            copied => copied?,
         }
         Ok(())
     }

@@ -299,7 +299,15 @@ pub(super) fn open_with_policy(
     }
     // The index, the history and the WAL are now known to belong together. No history or WAL file may be
     // deleted or created before this point.
-    store.history().remove_unreferenced_segments(disk).map_err(Error::History)?;
+    match recovered.status {
+        RecoveryStatus::Intact => {
+            store.history().remove_unreferenced_segments(disk).map_err(Error::History)?
+        }
+        RecoveryStatus::Recovering { .. } => {
+            let kept = store.history_mut().keep_unreferenced_records(disk, recovered.loss.is_new());
+            kept.map_err(|error| Error::History(history::HistoryError::Disk(error)))?;
+        }
+    }
     remove_short_reserve(disk, config.reserve_bytes)?;
     let state = RestoredState { recovered, applied, raft, conf_index, store, loader, leases };
     Ok(OpenedReplica { warnings, discarded, ..start(config, disk, state, nonce, now)? })
