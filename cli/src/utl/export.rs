@@ -17,9 +17,10 @@ use server::datadir::{DataDirError, is_refounded};
 use storage::deletion::{self, Evidence};
 use storage::disk::DiskError;
 use storage::disk::file::FileDisk;
-use storage::wal::with_data_dir;
+use storage::wal::{Identity, inspect, with_data_dir};
 
 use super::member::{DirArgs, StoppedMember, progress_printer};
+use super::wal::BACKUP_DIRECTORY;
 use super::{Outcome, ToolReport};
 use crate::new_file::{NewFile, NewFileError, directory_of, remove_if_interrupted};
 use crate::output::note;
@@ -68,8 +69,8 @@ pub(crate) enum ExportToolError {
     )]
     WrongStore(&'static str),
     #[error(
-        "{0}\nNothing was exported. Export another member, or add --accept-data-loss to export the entries \
-         before the damage."
+        "{0}\nNothing was exported. Export another member, or add --accept-data-loss to export everything \
+         that can be read."
     )]
     WalLoss(String),
     #[error(
@@ -107,7 +108,16 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
     remove_if_interrupted(vec![snapshot.temporary_path(), list.temporary_path(), scratch_dir.path().into()]);
 
     let storage_version = server::version::SNAPSHOT_FILE_VERSION.into();
-    let options = ExportOptions { storage_version, accept_data_loss: args.accept_data_loss, nonce };
+    let mut set_aside = Vec::new();
+    if args.accept_data_loss {
+        // The copy usually does not exist, and the export can do without one that is unreadable.
+        let (copy, identity) =
+            (dir.path().join(BACKUP_DIRECTORY), Identity { cluster: config.cluster, member: config.member });
+        let entries = inspect::readable_entries(&mut FileDisk::read_only(&copy, copy.join("log")), identity);
+        set_aside = entries.unwrap_or_default();
+    }
+    let options =
+        ExportOptions { storage_version, accept_data_loss: args.accept_data_loss, nonce, set_aside };
     let (scratch, now) = (&mut FileDisk::open(scratch_dir.path())?, Instant::now());
     let out = &mut snapshot.file();
     let exported = export(config, &mut disk, scratch, &options, now, out, &mut progress_printer());
@@ -148,8 +158,8 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
         last_entry.term,
     );
     if exported.accepted_loss.is_some() {
-        report += "The WAL is damaged after that entry. Later writes are MISSING from the snapshot, even \
-                   if they were acknowledged.\n";
+        report += "The WAL is damaged. Any writes after that revision are MISSING from the snapshot, even if they \
+                   were acknowledged.\n";
     }
     match loss {
         Some(loss) => report += &describe_loss(loss, &list_path),
@@ -191,8 +201,7 @@ fn write_list(loss: &LossReport, file: &File) -> io::Result<()> {
 
 /// Returns the text to print about `loss`, whose complete list is in the file `path`.
 fn describe_loss(loss: &LossReport, path: &Path) -> String {
-    let mut lines =
-        vec!["The index or the history is damaged, so the snapshot was salvaged from what is left.".into()];
+    let mut lines = vec!["The files are damaged, so the snapshot was salvaged from what is left.".into()];
     let has_all_keys =
         loss.lost_keys.is_empty() && loss.unconfirmed_keys.is_empty() && loss.unnamed_keys == 0;
     if has_all_keys && !loss.is_checkpoint_lost && !loss.is_replay_uncertain {

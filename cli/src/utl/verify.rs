@@ -33,18 +33,20 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     let StoppedMember { dir, mut disk, config, nonce, lost_identity } = StoppedMember::open(dirs)?;
     let (member, cluster) = (config.member, config.cluster);
     let report = verify(config, &mut disk, nonce, Instant::now(), &mut progress_printer())?;
-    let checkpoint =
-        report.revision.map_or("no checkpoint".into(), |at| format!("checkpoint at revision {at}"));
-    let mut lines = vec![
-        format!("Member {member:x} of cluster {cluster:x}, {checkpoint}."),
-        format!(
-            "Checked {} WAL entries, {} index pages, {} history records and {} keys.",
-            report.wal_entries, report.index_pages, report.history_records, report.keys
-        ),
-    ];
+    let checkpoint = match report.revision {
+        Some(revision) => format!("checkpoint at revision {revision}"),
+        None if report.severity() > Some(Severity::WalLoss) => "no readable checkpoint".into(),
+        None => "no checkpoint".into(),
+    };
+    let mut lines =
+        vec![format!("Member {member:x} of cluster {cluster:x}, {checkpoint}."), describe_extent(&report)];
     for problem in &report.problems {
         let path = problem.file.map_or(dir.path().to_owned(), |file| disk.path(file));
-        let label = if problem.severity == Severity::Tolerated { "WARNING" } else { "DAMAGED" };
+        let label = match problem.severity {
+            Severity::Tolerated => "WARNING",
+            Severity::WalLoss | Severity::StoreDamage => "DAMAGED",
+            Severity::OtherVersion => "UNSUPPORTED",
+        };
         lines.push(format!("{label} {}: {}", path.display(), problem.description));
     }
     if report.omitted_problems > 0 {
@@ -74,6 +76,28 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     Ok(ToolReport { text: lines.join("\n") + "\n", outcome })
 }
 
+/// Says how much was checked. A count of zero must not suggest that the member has no data.
+fn describe_extent(report: &VerifyReport) -> String {
+    let VerifyReport { wal_entries, index_pages, history_records, .. } = report;
+    match (report.keys, report.revision) {
+        (Some(keys), _) => format!(
+            "Checked {wal_entries} WAL entries, {index_pages} index pages, {history_records} history records and \
+             {keys} keys."
+        ),
+        (None, Some(_)) => format!(
+            "Checked {wal_entries} WAL entries, {index_pages} index pages and {history_records} history records. \
+             The keys cannot be counted."
+        ),
+        (None, None) if report.severity() == Some(Severity::OtherVersion) => {
+            "Checked only the formats.".into()
+        }
+        (None, None) => format!(
+            "Checked {wal_entries} WAL entries. Without a checkpoint, the history is not checked and the keys are \
+             not counted."
+        ),
+    }
+}
+
 /// Returns the verdict and the next command to run.
 fn next_step(report: &VerifyReport, member: MemberId, dirs: &DirArgs) -> String {
     let data_dir = dirs.data_dir.display();
@@ -82,16 +106,21 @@ fn next_step(report: &VerifyReport, member: MemberId, dirs: &DirArgs) -> String 
     let restore = "  kontiki utl snapshot restore rescued.db --data-dir NEW_DIR ...";
     match (report.severity(), report.voters) {
         (None, _) => format!("The data directory is intact. Start the member {start}"),
+        (Some(Severity::OtherVersion), _) => {
+            "Another version of Kontiki has written these files. Keep them, and check and start the member with that \
+             version."
+                .into()
+        }
         (Some(Severity::Tolerated), _) => format!(
             "The server works around these problems. Check the disk, unless a power failure explains \
              them.\nStart the member {start}"
         ),
         (Some(Severity::WalLoss), Some(Voters::Multiple)) => format!(
-            "The WAL is damaged. If no other member is intact, save what precedes the damage:\n{export}\n\
+            "The WAL is damaged. If no other member is intact, save everything that can be read:\n{export}\n\
              Otherwise the member repairs itself from its cluster. Start it {start}"
         ),
         (Some(Severity::WalLoss), _) => format!(
-            "The WAL is damaged. Restore a backup, or save what precedes the damage and restore that:\n\
+            "The WAL is damaged. Restore a backup, or save everything that can be read and restore that:\n\
              {export}"
         ),
         (Some(Severity::StoreDamage), Some(Voters::Single)) => {
@@ -116,7 +145,26 @@ fn next_step(report: &VerifyReport, member: MemberId, dirs: &DirArgs) -> String 
 
 #[cfg(test)]
 mod tests {
+    use engine::offline::verify::Problem;
+    use engine::types::Revision;
+
     use super::*;
+
+    #[test]
+    fn keys_that_were_not_counted_are_not_reported_as_none() {
+        for revision in [None, Some(Revision(5))] {
+            let text = describe_extent(&VerifyReport { revision, ..VerifyReport::default() });
+            assert!(!text.contains("0 keys") && text.contains("counted"), "{text}");
+        }
+    }
+
+    #[test]
+    fn files_of_another_version_are_not_to_be_replaced() {
+        let problem = Problem { file: None, severity: Severity::OtherVersion, description: String::new() };
+        let report = VerifyReport { problems: vec![problem], ..VerifyReport::default() };
+        let text = next_step(&report, MemberId(1), &DirArgs { data_dir: "data".into(), wal_dir: None });
+        assert!(text.contains("that version") && !text.contains("damaged"), "{text}");
+    }
 
     #[test]
     fn snapshot_file_is_referred_to_the_status_command() {

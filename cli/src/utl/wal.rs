@@ -25,6 +25,9 @@ Examples:
   kontiki utl wal check /var/lib/kontiki/data
   kontiki utl wal cut --accept-data-loss /var/lib/kontiki/data";
 
+/// The directory in `member` to which a cut copies the WAL.
+pub(super) const BACKUP_DIRECTORY: &str = "log.bak";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Report what the WAL contains, whether it is corrupt, and which entries would be lost.
@@ -144,7 +147,7 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> 
     if is_empty && voters == Voters::Single {
         return Err(WalToolError::NothingLeft(dirs));
     }
-    let backup = dir.path().join("log.bak");
+    let backup = dir.path().join(BACKUP_DIRECTORY);
     fs::create_dir(&backup).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => WalToolError::BackupExists(backup.clone()),
         _ => WalToolError::CreateBackup(DiskError::new(format!("create {}", backup.display()), &error)),
@@ -163,7 +166,13 @@ fn cut(path: &Path, wal_dir: Option<&Path>) -> Result<ToolReport, WalToolError> 
         true => ("The WAL has lost no acknowledged entry.", Outcome::Done),
         false => ("Truncated the WAL after its last intact block.", Outcome::Partial),
     };
-    let text = format!("{report}\n{done} A copy of the original is in {}.\n", backup.display());
+    let mut text = format!("{report}\n{done} A copy of the original is in {}.\n", backup.display());
+    if outcome == Outcome::Partial {
+        text += &format!(
+            "The history may still hold the lost writes, until the member starts. To save them, first run:\n  \
+             kontiki utl snapshot export --accept-data-loss {dirs} rescued.db\n"
+        );
+    }
     Ok(ToolReport { text, outcome })
 }
 
@@ -215,7 +224,10 @@ mod tests {
             let before = names(parent.path());
             assert_eq!(check(&path, Some(&wal_dir)).unwrap().outcome, Outcome::Damaged);
             match cut(&path, Some(&wal_dir)) {
-                Ok(report) => assert!(has_peer && report.outcome == Outcome::Partial, "{report:?}"),
+                Ok(report) => assert!(
+                    has_peer && report.outcome == Outcome::Partial && report.text.contains("snapshot export"),
+                    "{report:?}"
+                ),
                 Err(WalToolError::NothingLeft(_)) if !has_peer => assert_eq!(names(parent.path()), before),
                 Err(error) => panic!("{error}"),
             }

@@ -5,7 +5,8 @@
 //! result of applying is held in memory.
 //!
 //! If the checkpoint is damaged and the operator accepts a loss, the export tries to start from another state
-//! from which the WAL continues. As a last resort, it exports a [salvaged](crate::salvage) store.
+//! from which the WAL continues. As a last resort, it exports a [salvaged](crate::salvage) store. If the WAL
+//! is damaged, the history may replace the lost entries.
 //!
 //! Changes of the membership are not applied, because a restore replaces the members in any case.
 
@@ -19,17 +20,17 @@ use storage::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
 use storage::pager;
 use storage::seeded;
 use storage::wal::recover::{RecoverError, Voters};
-use storage::wal::{self, EntryId, inspect};
+use storage::wal::{self, Entry, EntryId, inspect};
 
+use super::replay::{self, Replayed};
 use super::salvaged;
 use super::store::OfflineStore;
-use crate::auth::Auth;
 use crate::checkpoint_meta::CheckpointMeta;
 use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{Config, Fatal};
-use crate::salvage::{self, LossReport, Salvage};
+use crate::salvage::{self, LaterWrites, LogRemains, LossReport, Salvage};
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::leases;
@@ -48,6 +49,8 @@ pub struct ExportOptions {
     pub accept_data_loss: bool,
     /// A random number, as for [`open::open`].
     pub nonce: u64,
+    /// The entries in the copy that a cut has made of the WAL. A salvage may find lost values in them.
+    pub set_aside: Vec<Entry>,
 }
 
 /// A description of the exported file.
@@ -57,7 +60,8 @@ pub struct Exported {
     pub revision: Revision,
     /// The size of the file, in bytes.
     pub bytes: u64,
-    /// The last Raft entry whose effect the file includes.
+    /// The last Raft entry that was applied. The file goes further if it has
+    /// [revisions from the history](LossReport::revisions_from_history).
     pub last_entry: EntryId,
     /// The number of WAL entries that were applied on top of the checkpoint.
     pub applied_entries: u64,
@@ -65,7 +69,8 @@ pub struct Exported {
     pub uncommitted_entries: u64,
     /// A description of the damage to the WAL, if entries after `last_entry` may be lost.
     pub accepted_loss: Option<String>,
-    /// The data that the file lacks up to `last_entry`, if the index or the history had to be salvaged.
+    /// The data that the file lacks, if the index or the history had to be salvaged, or if anything is known about
+    /// the writes that follow the damage to the WAL.
     pub salvaged: Option<LossReport>,
     /// Messages about problems that startup tolerates.
     pub warnings: Vec<String>,
@@ -102,7 +107,16 @@ impl From<open::Error> for ExportError {
             open::Error::Wal(error) => error.is_damage(),
             error => error.is_damage() || matches!(error, open::Error::Raft(_) | open::Error::LogLost),
         };
-        if is_damage { ExportError::Damaged(error.to_string()) } else { ExportError::Open(error) }
+        // The messages of these two errors advise an export.
+        let description = match error {
+            open::Error::LogLost => "the WAL has lost all its entries, and index.db has no checkpoint".into(),
+            open::Error::Wal(RecoverError::IndexBehind { applied }) => format!(
+                "index.db is missing, empty or an older copy: it contains the entries up to {applied}, and the \
+                 WAL no longer holds those that follow"
+            ),
+            _ => error.to_string(),
+        };
+        if is_damage { ExportError::Damaged(description) } else { ExportError::Open(error) }
     }
 }
 
@@ -206,31 +220,42 @@ struct Exporter<'a> {
     on_progress: OnProgress<'a>,
 }
 
-/// The WAL entries that have been applied to a store.
-struct Applied {
-    last: EntryId,
-    count: u64,
-    /// The highest index that the member knew to be committed.
-    commit: u64,
-}
-
 impl Exporter<'_> {
     fn identity(&self) -> wal::Identity {
         wal::Identity { cluster: self.config.cluster, member: self.config.member }
     }
 
     fn export_from(&mut self, start: Start, disk: &mut dyn Disk) -> Result<Exported, ExportError> {
+        match self.try_export_from(start, disk, None) {
+            Err(ExportError::WalLoss(_)) if self.options.accept_data_loss && start == Start::Checkpoint => {
+                let (checkpoint, mut later) =
+                    (salvage::newest_checkpoint(disk)?.unzip().1, LaterWrites::default());
+                later.read_history(disk, checkpoint)?;
+                later.read_entries(disk, self.identity(), checkpoint.map_or(0, |at| at.applied.index))?;
+                self.try_export_from(start, disk, Some(later))
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Exports the state `start` and the WAL. If that has lost entries, this fails unless `later` is given.
+    fn try_export_from(
+        &mut self,
+        start: Start,
+        disk: &mut dyn Disk,
+        later: Option<LaterWrites>,
+    ) -> Result<Exported, ExportError> {
         let newest = salvage::newest_checkpoint(disk)?.map_or(0, |(_, checkpoint)| checkpoint.applied.index);
         let mut disk = OverlayDisk::new(disk)?;
         if !start.select(&mut disk)? {
             return Err(ExportError::Damaged(format!("there is no {start:?}")));
         }
         (self.on_progress)(StageProgress { stage: "reading the WAL", done: 0, total: 0 });
+        let is_cut = inspect::is_cut(&mut disk);
         let (opened, accepted_loss) =
             open_member(self.config.clone(), &mut disk, self.options.nonce, self.now)?;
-        if let Some(loss) =
-            accepted_loss.clone().filter(|_| !self.options.accept_data_loss || start != Start::Checkpoint)
-        {
+        let accepted_loss = accepted_loss.or_else(|| is_cut.then(|| WAL_LOSS.to_owned()));
+        if let Some(loss) = accepted_loss.clone().filter(|_| later.is_none()) {
             return Err(ExportError::WalLoss(loss));
         }
         let (checkpoint, conf_state) =
@@ -238,20 +263,26 @@ impl Exporter<'_> {
         let mut warnings = opened.warnings.clone();
         warnings.extend(quarantine_warning(&mut disk));
         let log = wal::recover(&mut disk, self.identity(), checkpoint, Voters::Multiple)?;
-        let applied =
-            Applied { last: log.last(), count: log.entries.len() as u64, commit: log.hard_state.commit };
-        if applied.last.index < newest {
+        if log.last().index < newest {
             return Err(ExportError::Damaged(
                 "the newest checkpoint is unusable, and the WAL ends before it".into(),
             ));
         }
-        if start == Start::EmptyStore && applied.last.index == 0 {
+        if start == Start::EmptyStore && log.last().index == 0 {
             return Err(ExportError::Damaged("the WAL has no entries that could replace the store".into()));
         }
         let mut member = OfflineStore::new(opened.into_store(), disk);
-        member.apply_all(log.entries, self.on_progress)?;
-        let auth = member.store.auth().clone();
-        Ok(Exported { accepted_loss, warnings, ..self.write(member, &applied, conf_state, auth)? })
+        let log = LogRemains { is_complete: accepted_loss.is_none(), ..log.into() };
+        let (commit, later, mut loss) = (log.commit, later.unwrap_or_default(), LossReport::default());
+        let mut replayed = replay::replay(&mut member, log, later, None, &mut loss, self.on_progress)?;
+        loss.unconfirmed_keys.extend(replayed.kept_keys.drain(..));
+        let salvaged = Some(loss).filter(|loss| *loss != LossReport::default());
+        Ok(Exported {
+            accepted_loss,
+            salvaged,
+            warnings,
+            ..self.write(member, replayed, commit, conf_state)?
+        })
     }
 
     fn export_salvaged(
@@ -260,10 +291,11 @@ impl Exporter<'_> {
         scratch: &mut dyn Disk,
         damage: String,
     ) -> Result<Exported, ExportError> {
-        let mut salvage = Salvage::read(disk, self.identity(), self.on_progress)?;
+        let mut salvage = Salvage::read(disk, self.identity(), &self.options.set_aside, self.on_progress)?;
         if salvage.is_empty() {
             return Err(ExportError::Damaged(damage));
         }
+        let later = salvage.read_later_writes(disk, self.identity())?;
         salvage
             .write(disk, Some(scratch), self.config.index_limits, self.config.history, 1, self.on_progress)
             .map_err(ExportError::Salvage)?;
@@ -271,22 +303,22 @@ impl Exporter<'_> {
         let store = open::open_checkpoint(&self.config, &mut scratch).map_err(ExportError::Open)?;
         let mut member = OfflineStore::new(store, scratch);
         let log = &salvage.log;
-        let applied = Applied { last: log.last(), count: log.entries.len() as u64, commit: log.commit };
-        let accepted_loss = (!log.is_complete).then(|| WAL_LOSS.to_owned());
-        let auth =
-            salvaged::replay(&mut member, &mut salvage, self.on_progress).map_err(ExportError::Read)?;
-        let exported = self.write(member, &applied, salvage.members.conf_state, auth)?;
+        let (commit, accepted_loss) = (log.commit, (!log.is_complete).then(|| WAL_LOSS.to_owned()));
+        let replayed = salvaged::replay(&mut member, &mut salvage, later, self.on_progress)
+            .map_err(ExportError::Read)?;
+        let exported = self.write(member, replayed, commit, salvage.members.conf_state)?;
         let warnings = [damage].into_iter().chain(quarantine_warning(disk)).collect();
         Ok(Exported { accepted_loss, salvaged: Some(salvage.loss), warnings, ..exported })
     }
 
-    /// Writes the published version of the store.
+    /// Writes the published version of the store. `commit` is the highest index that the member knew to be
+    /// committed.
     fn write(
         &mut self,
         mut member: OfflineStore<'_>,
-        applied: &Applied,
+        applied: Replayed,
+        commit: u64,
         conf_state: ConfState,
-        auth: Auth,
     ) -> Result<Exported, ExportError> {
         let state = member.store.published_state();
         let metadata = SnapshotMetadata {
@@ -297,7 +329,7 @@ impl Exporter<'_> {
             alarms: member.store.alarms().collect(),
             members: member.store.members().members().cloned().collect(),
             removed: Vec::new(),
-            auth,
+            auth: applied.auth,
             storage_version: self.options.storage_version.clone(),
         };
         Ok(Exported {
@@ -305,7 +337,7 @@ impl Exporter<'_> {
             bytes: member.write_image(Image::new(metadata, state.revision), self.out, self.on_progress)?,
             last_entry: applied.last,
             applied_entries: applied.count,
-            uncommitted_entries: applied.last.index.saturating_sub(applied.commit).min(applied.count),
+            uncommitted_entries: applied.last.index.saturating_sub(commit).min(applied.count),
             accepted_loss: None,
             salvaged: None,
             warnings: Vec::new(),

@@ -8,11 +8,14 @@
 //! code on an [`OverlayDisk`](storage::disk::overlay::OverlayDisk), and therefore see the state that the server
 //! would start with. `docs/internals/offline-tools.md` describes the design.
 
+mod changes;
 pub mod export;
 mod pages;
+mod replay;
 pub mod rollback;
 mod salvaged;
 mod store;
+mod unchecked;
 pub mod verify;
 mod versions;
 

@@ -2,38 +2,38 @@
 
 use std::collections::BTreeMap;
 
+use super::replay::{self, Replayed};
 use super::store::OfflineStore;
-use crate::auth::{Auth, ROOT};
-use crate::mvcc::CacheMiss;
-use crate::mvcc::index::entry::KeyEntry;
 use crate::progress::OnProgress;
 use crate::replica::{Fatal, WritableStore};
-use crate::salvage::{PLACEHOLDER, Salvage};
+use crate::salvage::{LaterWrites, PLACEHOLDER, Salvage};
 
-/// Applies the entries of `salvage` to `member`, which holds its store, and removes the placeholders. Keys
-/// that the entries have written again are removed from the loss report. Returns the users and roles to
-/// export.
+/// Applies the entries of `salvage` and `later` to `member`, which holds its store, and removes the placeholders.
+/// Keys that the entries have written again are removed from the loss report.
 pub(super) fn replay(
     member: &mut OfflineStore<'_>,
     salvage: &mut Salvage,
+    later: LaterWrites,
     on_progress: OnProgress<'_>,
-) -> Result<Auth, Fatal> {
+) -> Result<Replayed, Fatal> {
     let (reused, before) = (salvage.keys_with_reused_values(), salvage.revision());
-    member.apply_all(std::mem::take(&mut salvage.log.entries), on_progress)?;
-    let loss = &mut salvage.loss;
+    let (log, loss) = (std::mem::take(&mut salvage.log), &mut salvage.loss);
+    let replayed = replay::replay(member, log, later, salvage.auth.take(), loss, on_progress)?;
     for key in std::mem::take(&mut loss.unconfirmed_keys) {
-        let entry = member.retry(|store| live_entry(store, &key))?;
+        let entry = member.live_entry(&key)?;
         if entry.is_some_and(|entry| entry.modified <= before || reused.contains(&key)) {
             loss.unconfirmed_keys.insert(key);
         }
     }
     let mut still_lost = BTreeMap::new();
     for key in salvage.placeholders.keys() {
-        match member.retry(|store| placeholder_entry(store, key))? {
-            Some(entry) => drop(still_lost.insert(key, entry)),
-            None => drop(loss.lost_keys.remove(key)),
+        match member.live_entry(key)? {
+            Some(entry) if member.value(&entry)? == PLACEHOLDER => drop(still_lost.insert(key, entry)),
+            _ => drop(loss.lost_keys.remove(key)),
         }
     }
+    let kept = replayed.kept_keys.iter().filter(|key| !still_lost.contains_key(key));
+    loss.unconfirmed_keys.extend(kept.cloned());
     for (key, entry) in still_lost {
         member.retry(|store| store.delete(key, &entry))?;
     }
@@ -50,22 +50,5 @@ pub(super) fn replay(
         loss.compacted = Some(compacted);
     }
     member.retry(WritableStore::publish)?;
-    let mut auth = member.store.auth().clone();
-    if salvage.suspends_auth {
-        // Without the root user, the restored cluster could not be administered.
-        auth.enabled = auth.users.get(ROOT).is_some_and(|root| root.has_role(ROOT));
-        loss.may_have_disabled_auth = !auth.enabled;
-    }
-    Ok(auth)
-}
-
-fn live_entry(store: &WritableStore, key: &[u8]) -> Result<Option<KeyEntry>, CacheMiss> {
-    Ok(store.view().index.get(key)?.filter(KeyEntry::is_live))
-}
-
-/// Returns the entry of `key` if its current value is the placeholder.
-fn placeholder_entry(store: &WritableStore, key: &[u8]) -> Result<Option<KeyEntry>, CacheMiss> {
-    let Some(entry) = live_entry(store, key)? else { return Ok(None) };
-    let record = store.history().records().record(entry.seq)?;
-    Ok(record.filter(|record| record.fields().value == PLACEHOLDER).map(|_| entry))
+    Ok(replayed)
 }

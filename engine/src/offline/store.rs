@@ -12,14 +12,18 @@ use storage::wal::Entry;
 use super::export::ExportError;
 use super::pages::PageCache;
 use crate::apply::ApplyTask;
+use crate::auth::Principal;
 use crate::checkpoint_meta;
+use crate::command::{self, Command};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::index::IndexView;
+use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::range::Progress;
 use crate::mvcc::view::View;
 use crate::progress::{OnProgress, StageProgress};
 use crate::replica::{Fatal, WritableStore};
 use crate::snapshot::bbolt::image::Image;
+use crate::types::LeaseId;
 
 /// The number of bytes that are collected for one write to the output.
 const WRITE_BYTES: usize = 1 << 20;
@@ -46,28 +50,59 @@ impl<'a> OfflineStore<'a> {
         OfflineStore { store, disk, loader: pager::Loader::new() }
     }
 
-    /// Applies `entries`, except for changes of the membership, and publishes the result.
-    pub(super) fn apply_all(
-        &mut self,
-        entries: Vec<Entry>,
-        on_progress: OnProgress<'_>,
-    ) -> Result<(), Fatal> {
-        let total = entries.len() as u64;
-        for (done, entry) in (0..).zip(entries) {
-            on_progress(StageProgress { stage: "applying the WAL", done, total });
-            self.apply(entry)?;
-        }
-        self.retry(WritableStore::publish).map(drop)
-    }
-
-    fn apply(&mut self, entry: Entry) -> Result<(), Fatal> {
+    /// Applies `entry`, unless it changes the membership.
+    pub(super) fn apply(&mut self, entry: Entry) -> Result<(), Fatal> {
         if entry.kind != checkpoint_meta::NORMAL || entry.data.is_empty() {
             return Ok(());
         }
         let mut task = ApplyTask::new(entry.data).map_err(|_| Fatal::UndecodableEntry(entry.index))?;
         task.limit_response(0);
-        while let Progress::More = self.retry(|store| task.advance(store, &mut { Budget::SLICE }))? {}
+        _ = self.run(|store| task.advance(store, &mut { Budget::SLICE }))?;
         self.run_history_io()
+    }
+
+    /// Applies `command`, which is in `entry`, without checking any permission.
+    pub(super) fn apply_permitted(&mut self, entry: &Entry, command: &Command<'_>) -> Result<(), Fatal> {
+        let mut data = Vec::new();
+        command::encode(&mut data, command.id, Principal::Member, &command.write);
+        self.apply(Entry { data: data.into(), ..*entry })
+    }
+
+    /// Ends a transaction that was written directly to the store.
+    pub(super) fn end_transaction(&mut self) -> Result<(), Fatal> {
+        self.store.end_transaction();
+        self.run_history_io()
+    }
+
+    /// Returns the entry of `key`, if the key exists.
+    pub(super) fn live_entry(&mut self, key: &[u8]) -> Result<Option<KeyEntry>, Fatal> {
+        self.retry(|store| Ok(store.building().index.get(key)?.filter(KeyEntry::is_live)))
+    }
+
+    /// Returns the value of a version that has been current since the store was opened.
+    pub(super) fn value(&mut self, entry: &KeyEntry) -> Result<Vec<u8>, Fatal> {
+        self.retry(|store| {
+            let record = store.history().records().record(entry.seq)?;
+            let missing = || CacheMiss::Corrupt(format!("the history lacks record {}", entry.seq));
+            Ok(record.ok_or_else(missing)?.fields().value.to_vec())
+        })
+    }
+
+    /// Returns whether a key can be attached to `id`, which may be [`LeaseId::NONE`].
+    pub(super) fn has_lease(&mut self, id: LeaseId) -> Result<bool, Fatal> {
+        Ok(id == LeaseId::NONE || self.retry(|store| store.building().lease(id))?.is_some())
+    }
+
+    /// Calls `step` until it is done.
+    pub(super) fn run<T>(
+        &mut self,
+        mut step: impl FnMut(&mut WritableStore) -> Result<Progress<T>, CacheMiss>,
+    ) -> Result<T, Fatal> {
+        loop {
+            if let Progress::Done(value) = self.retry(&mut step)? {
+                return Ok(value);
+            }
+        }
     }
 
     /// Calls `step` until it has no cache miss.

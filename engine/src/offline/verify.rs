@@ -17,9 +17,9 @@ use raft::ConfChange;
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{self, Disk, DiskError, FileName};
 use storage::pager::page::PageNo;
-use storage::pager::{self, StoredCheckpoint};
+use storage::pager::{self, PagerError, StoredCheckpoint};
 use storage::wal::inspect::{self, CheckResult};
-use storage::wal::recover::Voters;
+use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{self, Entry};
 
 use super::pages::PageCache;
@@ -54,6 +54,8 @@ pub enum Severity {
     WalLoss,
     /// The index or the history is damaged, or the files do not belong together.
     StoreDamage,
+    /// Another version of Kontiki has written the files, so this one cannot tell whether they are intact.
+    OtherVersion,
 }
 
 /// One problem in a data directory.
@@ -82,8 +84,8 @@ pub struct VerifyReport {
     pub index_pages: u64,
     /// The number of history records that were read.
     pub history_records: u64,
-    /// The number of keys that exist at the checkpoint.
-    pub keys: u64,
+    /// The number of keys that exist at the checkpoint, or `None` if they could not be counted.
+    pub keys: Option<u64>,
     /// Whether other voters hold copies of the data, or `None` if the membership is unreadable.
     pub voters: Option<Voters>,
 }
@@ -129,6 +131,10 @@ pub fn verify(
         report: VerifyReport::default(),
         on_progress,
     };
+    if let Some(error) = open::check_formats(&mut verifier.disk).err().filter(is_other_version) {
+        verifier.report.add(None, Severity::OtherVersion, error);
+        return Ok(verifier.report);
+    }
     verifier.check_incoming(&config);
     let checkpoint = verifier.read_checkpoint();
     // If the checkpoint is unreadable, nothing shows which entries the WAL must hold.
@@ -140,6 +146,17 @@ pub fn verify(
     }
     verifier.check_startup(config, nonce, now);
     Ok(verifier.report)
+}
+
+/// Returns whether `error`, from a check of the formats, is about a format and not a failure of the disk.
+fn is_other_version(error: &open::Error) -> bool {
+    matches!(
+        error,
+        open::Error::Index(PagerError::Format { .. })
+            | open::Error::History(HistoryError::Format(_))
+            | open::Error::Wal(RecoverError::Format { .. })
+            | open::Error::Mismatch(_)
+    )
 }
 
 struct Verifier<'a, 'p> {
@@ -369,12 +386,12 @@ impl Verifier<'_, '_> {
         // The sum of the checksums of each lease's keys, which does not depend on their order.
         let mut attached = BTreeMap::<LeaseId, u64>::new();
         let key_checksum = |key: &[u8]| u64::from(crc32c::crc32c(key)) + 1;
-        let mut done = 0;
+        let (mut done, mut live) = (0, 0);
         self.for_each_row(root, Table::Keys, |verifier, key, value| {
             verifier.progress("comparing the index with the history", done, root.entries);
             done += 1;
             let checked = KeyEntry::decode(value).ok_or(Contradiction::Malformed).and_then(|entry| {
-                verifier.report.keys += u64::from(entry.is_live());
+                live += u64::from(entry.is_live());
                 if entry.lease != LeaseId::NONE {
                     let sum = attached.entry(entry.lease).or_default();
                     *sum = sum.wrapping_add(key_checksum(key));
@@ -386,6 +403,7 @@ impl Verifier<'_, '_> {
                 verifier.report.add_damage(FileName::Index, description);
             }
         })?;
+        self.report.keys = Some(live);
         if let Some(seq) = versions.first_unreachable() {
             self.report.add_damage(FileName::Index, format!("no entry leads to record {seq} of the history"));
         }
@@ -416,11 +434,19 @@ impl Verifier<'_, '_> {
             .or_else(|| open::find_voters_without_index(&config, &mut self.disk));
         let identity = wal::Identity { cluster: config.cluster, member: config.member };
         let is_explained = self.report.severity() > Some(Severity::Tolerated);
+        let lacks_index = open::has_history_without_index(&mut self.disk) == Ok(true);
         let replica = match open::open(config, &mut self.disk, None, nonce, now) {
             Ok(opened) => opened.replica,
+            Err(error @ open::Error::TooOld(_)) => {
+                return self.report.add(None, Severity::OtherVersion, error);
+            }
             Err(_) if is_explained => return,
             Err(error) => return self.report.add(None, Severity::StoreDamage, error),
         };
+        if lacks_index {
+            let description = "the file is missing, empty or zeroed, and the server rebuilds it from the WAL";
+            self.report.add(Some(FileName::Index), Severity::Tolerated, description);
+        }
         if replica.raft().is_recovering() && !is_explained {
             self.report.add(
                 None,
@@ -431,7 +457,7 @@ impl Verifier<'_, '_> {
         match wal::recover(&mut self.disk, identity, replica.published(), Voters::Multiple) {
             Ok(log) => log.entries.iter().filter(|entry| !is_decodable(entry)).for_each(|entry| {
                 let description = format!("WAL entry {} cannot be decoded by this version", entry.index);
-                self.report.add(None, Severity::StoreDamage, description);
+                self.report.add(None, Severity::OtherVersion, description);
             }),
             Err(error) => self.report.add(None, Severity::WalLoss, error),
         }

@@ -31,7 +31,7 @@ const DAMAGED_RECORDS_MAX: usize = 1 << 16;
 
 /// The summary of an intact record. Its value stays on the disk.
 #[derive(Clone, Debug)]
-pub(super) struct Version {
+pub(crate) struct Version {
     pub key: Rc<[u8]>,
     pub seq: Seq,
     /// The key's previous record, or sequence number 0 if it has none.
@@ -184,6 +184,29 @@ impl HistoryRemains {
             }
         }
         history.sort(checkpoint);
+        Ok(history)
+    }
+
+    /// Reads the records that follow `checkpoint`, or all records if it is `None`.
+    pub(super) fn read_after(
+        disk: &mut dyn Disk,
+        checkpoint: Option<CheckpointMeta>,
+    ) -> Result<HistoryRemains, DiskError> {
+        let files: BTreeMap<FileName, u64> = disk.list()?.into_iter().collect();
+        let last_seq = Seq(checkpoint.map_or(0, |checkpoint| checkpoint.mark.last_seq));
+        let mut history = HistoryRemains::default();
+        for Extent { segment, .. } in whole_files(&files, checkpoint) {
+            let (file, mut found) = (FileName::History(segment), HistoryRemains::default());
+            if files[&file] > 0 {
+                found.scan(
+                    &disk::read(&mut LenientDisk::new(disk), file, 0, files[&file] as usize)?,
+                    segment,
+                    0,
+                );
+            }
+            history.versions.extend(found.versions.into_iter().filter(|version| version.seq > last_seq));
+        }
+        history.sort(None);
         Ok(history)
     }
 

@@ -9,6 +9,7 @@ use storage::pager::layout::{self, FIRST_PAGE, Meta, SLOT_COUNT_MAX};
 use storage::pager::page::{PAGE_SIZE, Page, PageNo};
 use storage::pager::{self, PagerError};
 
+use crate::auth::record::{self, AuthRow};
 use crate::checkpoint_meta::CheckpointMeta;
 use crate::mvcc::index::lenient::{Gap, ReadableRows};
 use crate::mvcc::index::table::Table;
@@ -93,6 +94,11 @@ impl IndexRemains {
     pub(super) fn rows(&self, table: Table) -> impl Iterator<Item = (&[u8], &[u8])> {
         let rows = self.rows.range(vec![table.byte()]..vec![table.byte() + 1]);
         rows.map(|(key, value)| (&key[1..], &value[..]))
+    }
+
+    /// Returns the readable rows of the auth table.
+    pub(super) fn auth_rows(&self) -> Vec<AuthRow> {
+        self.rows(Table::Auth).filter_map(|(key, value)| record::parse_row(key, value)).collect()
     }
 
     /// Returns the value of a row, if it exists and is readable.

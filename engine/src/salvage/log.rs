@@ -5,18 +5,21 @@ use std::ops::Bound;
 
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, DiskError};
-use storage::wal::recover::{RecoverError, Voters};
-use storage::wal::{self, Entry, EntryId, Identity};
+use storage::wal::recover::{RecoverError, Recovered, Voters};
+use storage::wal::{self, Entry, EntryId, Identity, inspect};
 
 use super::history::{Version, content_checksum};
 use crate::auth::{Auth, AuthRequest, Principal};
 use crate::checkpoint_meta;
 use crate::command::{self, Command};
-use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, RangeEnd, Txn, Write};
+use crate::request::{AlarmAction, Compare, KeyRange, Op, Put, Txn, Write};
 use crate::types::{LeaseId, Revision};
 
 /// The number of entries that are compared with the history to confirm one position in the WAL.
 const ALIGNMENT_ENTRIES_MAX: usize = 1024;
+
+/// The number of matching transactions above which a position is confirmed, however many requests have failed.
+const ALIGNMENT_MATCHES_ENOUGH: usize = 16;
 
 /// The consecutive entries that can be read from the WAL.
 #[derive(Default)]
@@ -28,6 +31,30 @@ pub(crate) struct LogRemains {
     pub commit: u64,
     /// Whether no acknowledged entry after `entries` is lost.
     pub is_complete: bool,
+}
+
+impl From<Recovered> for LogRemains {
+    fn from(log: Recovered) -> LogRemains {
+        LogRemains {
+            boundary: log.boundary,
+            commit: log.hard_state.commit,
+            is_complete: log.loss.wal.is_none() && !log.fresh,
+            entries: log.entries,
+        }
+    }
+}
+
+/// Works like [`inspect::readable_entries`], but returns no entries if the WAL is unusable as a whole.
+pub(super) fn readable_entries(disk: &mut dyn Disk, identity: Identity) -> Result<Vec<Entry>, DiskError> {
+    match inspect::readable_entries(disk, identity) {
+        Err(RecoverError::Disk(error)) => Err(error),
+        entries => Ok(entries.unwrap_or_default()),
+    }
+}
+
+/// Returns the request in `entry`, if it holds one that can be decoded.
+pub(crate) fn command_of(entry: &Entry) -> Option<Command<'_>> {
+    command::decode(&entry.data).ok().filter(|_| entry.kind == checkpoint_meta::NORMAL)
 }
 
 impl LogRemains {
@@ -42,12 +69,7 @@ impl LogRemains {
         let boundary = applied.map_or_else(|| wal::oldest_boundary(disk, identity), Ok);
         match boundary.and_then(|boundary| wal::recover(disk, identity, boundary, Voters::Multiple)) {
             Ok(log) if log.loss.is_index_behind => Ok(None),
-            Ok(log) => Ok(Some(LogRemains {
-                boundary: log.boundary,
-                commit: log.hard_state.commit,
-                is_complete: log.loss.wal.is_none() && !log.fresh,
-                entries: log.entries,
-            })),
+            Ok(log) => Ok(Some(log.into())),
             Err(RecoverError::Gap { .. } | RecoverError::IndexBehind { .. }) => Ok(None),
             Err(RecoverError::Disk(error)) => Err(error),
             Err(_) => Ok(Some(LogRemains { boundary: applied.unwrap_or_default(), ..LogRemains::default() })),
@@ -75,7 +97,7 @@ impl LogRemains {
     /// end of the history. Returns whether exactly one position fits. If none does, all entries are kept.
     ///
     /// Only a checkpoint relates revisions to entries. Without one, the two are compared by content.
-    pub(super) fn align(&mut self, versions: &[Version]) -> bool {
+    pub(crate) fn align(&mut self, versions: &[Version]) -> bool {
         let effects: Vec<Effects<'_>> = self.effects().collect();
         let fit = |end: usize| Some((matching_transactions(&effects[..end], versions)?, end));
         let fits: Vec<(usize, usize)> = (1..=effects.len()).filter_map(fit).collect();
@@ -104,8 +126,8 @@ impl LogRemains {
 }
 
 /// Returns the number of entries whose puts are found at the end of `versions`, if the last entry wrote the
-/// last transaction and the history confirms most of the entries before it. Deletes alone confirm nothing,
-/// because any lease revocation may explain them.
+/// last transaction and the history confirms many or most of the entries before it. Deletes alone confirm
+/// nothing, because any lease revocation may explain them.
 fn matching_transactions(entries: &[Effects<'_>], versions: &[Version]) -> Option<usize> {
     let mut transactions = versions.chunk_by(|a, b| a.main == b.main).rev().peekable();
     let (mut matched, mut failed) = (0, 0);
@@ -122,12 +144,12 @@ fn matching_transactions(entries: &[Effects<'_>], versions: &[Version]) -> Optio
             failed += usize::from(!entry.puts.is_empty());
         }
     }
-    (matched > failed).then_some(matched)
+    (matched > failed.min(ALIGNMENT_MATCHES_ENOUGH)).then_some(matched)
 }
 
 /// The keys and leases that an entry may read and write, in any branch of its transaction.
 #[derive(Default)]
-pub(super) struct Effects<'a> {
+pub(crate) struct Effects<'a> {
     /// The puts, each with its [`content_checksum`].
     pub puts: Vec<(Put<'a>, u32)>,
     pub deletes: Vec<KeyRange<'a>>,
@@ -135,29 +157,22 @@ pub(super) struct Effects<'a> {
     pub granted: Option<LeaseId>,
     pub revoked: Option<LeaseId>,
     compaction: Option<(Revision, Principal<'a>)>,
-    /// The authenticated user who sent the request.
-    user: Option<&'a str>,
-    /// Whether the entry is a request about users, roles or authentication, other than a login.
-    is_auth_request: bool,
-    is_alarm_change: bool,
-    /// Whether the entry is a put that does not depend on any key or lease.
+    /// Whether the entry is a put that does not depend on any key, lease or permission.
     is_unconditional_put: bool,
     /// Whether the entry reads at an explicit revision, raises an alarm or may withdraw the right to compact.
     affects_compaction: bool,
 }
 
 impl<'a> Effects<'a> {
-    pub(super) fn of(entry: &'a Entry) -> Effects<'a> {
+    pub(crate) fn of(entry: &'a Entry) -> Effects<'a> {
         let mut effects = Effects::default();
-        let command = command::decode(&entry.data).ok().filter(|_| entry.kind == checkpoint_meta::NORMAL);
-        let Some(Command { principal, write, .. }) = command else { return effects };
-        if let Principal::User(name, _) = principal {
-            effects.user = Some(name);
-        }
+        let Some(Command { principal, write, .. }) = command_of(entry) else { return effects };
         match write {
             Write::Put(put) => {
-                effects.is_unconditional_put =
-                    put.lease == LeaseId::NONE && !put.ignore_value && !put.ignore_lease;
+                effects.is_unconditional_put = put.lease == LeaseId::NONE
+                    && !put.ignore_value
+                    && !put.ignore_lease
+                    && !matches!(principal, Principal::User(..));
                 effects.add_op(&Op::Put(put));
             }
             Write::DeleteRange(delete) => effects.deletes.push(delete.keys),
@@ -165,12 +180,9 @@ impl<'a> Effects<'a> {
             Write::Compact(compact) => effects.compaction = Some((Revision(compact.revision), principal)),
             Write::LeaseGrant(grant) => effects.granted = Some(grant.id),
             Write::LeaseRevoke(id) => effects.revoked = Some(id),
-            Write::Alarm(alarm) => {
-                effects.is_alarm_change = alarm.action != AlarmAction::Get;
-                effects.affects_compaction = alarm.action == AlarmAction::Activate;
-            }
+            Write::Alarm(alarm) => effects.affects_compaction = alarm.action == AlarmAction::Activate,
             Write::LeaseCheckpoint(_) | Write::Auth(AuthRequest::Authenticate(..)) => {}
-            Write::Auth(_) => (effects.is_auth_request, effects.affects_compaction) = (true, true),
+            Write::Auth(_) => effects.affects_compaction = true,
         }
         effects
     }
@@ -198,32 +210,12 @@ impl<'a> Effects<'a> {
         self.revoked.is_some() || self.deletes.iter().any(|keys| keys.contains(key))
     }
 
-    pub(super) fn may_have_written(&self, version: &Version) -> bool {
+    pub(crate) fn may_have_written(&self, version: &Version) -> bool {
         if version.is_tombstone {
             return self.may_delete(&version.key);
         }
         let is_same = |(put, checksum): &(Put<'_>, u32)| put.ignore_value || *checksum == version.checksum;
         self.puts.iter().any(|put| *put.0.key == *version.key && is_same(put))
-    }
-
-    /// Describes each operation for which a user needed a permission, such as `by "ann": put "key"`.
-    pub(super) fn describe_user_operations(&self) -> Vec<String> {
-        let Some(user) = self.user else { return Vec::new() };
-        let quote = |name: &[u8]| format!("\"{}\"", name.escape_ascii());
-        let puts = self.puts.iter().map(|(put, _)| format!("put {}", quote(put.key)));
-        let deletes = self.deletes.iter().map(|keys| match keys.end {
-            RangeEnd::Single => format!("delete {}", quote(keys.key)),
-            RangeEnd::Unbounded => format!("delete from {}", quote(keys.key)),
-            RangeEnd::Before(end) => format!("delete from {} up to {}", quote(keys.key), quote(end)),
-        });
-        let others = [
-            self.revoked.map(|LeaseId(id)| format!("revoke lease {id:016x}")),
-            self.compaction.map(|(revision, _)| format!("compact at revision {revision}")),
-            self.is_auth_request.then(|| "read or change users, roles or authentication".into()),
-            self.is_alarm_change.then(|| "change an alarm".into()),
-        ];
-        let operations = puts.chain(deletes).chain(others.into_iter().flatten());
-        operations.map(|operation| format!("by {}: {operation}", quote(user.as_bytes()))).collect()
     }
 
     /// Iterates over the ranges whose keys decide whether the entry creates a revision, and what it writes.

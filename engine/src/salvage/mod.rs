@@ -9,10 +9,13 @@
 //! [repairs](crate::replica::open::open_or_repair) itself in this way only if nothing is lost.
 //! `docs/internals/salvage.md` describes the design.
 
+mod describe;
 mod history;
 mod index;
+mod later;
 mod log;
 mod outcomes;
+mod permissions;
 mod rebuild;
 mod report;
 mod select;
@@ -25,10 +28,10 @@ use bytes::Bytes;
 use raft::ConfState;
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, DiskError};
-use storage::wal::{EntryId, Identity};
+use storage::wal::{Entry, EntryId, Identity, inspect};
 
 use crate::auth::{self, Auth};
-use crate::checkpoint_meta::IndexedConfState;
+use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
 use crate::lease::record::{self as lease, Lease};
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
@@ -36,10 +39,15 @@ use crate::mvcc::store::{self, StoreState};
 use crate::progress::OnProgress;
 use crate::request::{CompareTarget, KeyRange};
 use crate::types::{LeaseId, Revision};
-use history::{HistoryRemains, Version};
+pub(crate) use describe::describe_request;
+use history::HistoryRemains;
+pub(crate) use history::Version;
 use index::IndexRemains;
 pub(crate) use index::{hide_newest_checkpoint, newest_checkpoint};
-use log::{LogRemains, keys_in};
+pub(crate) use later::LaterWrites;
+use log::keys_in;
+pub(crate) use log::{Effects, LogRemains, command_of};
+pub(crate) use permissions::AuthRemains;
 pub use report::LossReport;
 use select::CurrentKeys;
 
@@ -47,8 +55,8 @@ use select::CurrentKeys;
 const METADATA_TABLES: [Table; 6] =
     [Table::Auth, Table::Alarm, Table::Bump, Table::Lease, Table::Member, Table::Misc];
 
-/// The TTL in seconds of a lease whose row is lost. It gives the owner time to notice the restore.
-const RECREATED_LEASE_TTL: i64 = 3600;
+/// The row of a lease whose own row is lost. Its TTL gives the owner time to notice the restore.
+pub(crate) const RECREATED_LEASE: Lease = Lease { ttl: 3600, remaining: 0 };
 
 /// The value that stands in for a lost one while the WAL is applied. It never reaches a snapshot.
 pub(crate) const PLACEHOLDER: &[u8] = b"\0the value of this key was lost before a salvage\0";
@@ -62,6 +70,10 @@ pub(crate) struct Salvage {
     /// The lost keys that WAL entries depend on. They exist in the new store, with the value [`PLACEHOLDER`],
     /// so that these entries have the same results and revisions as they first had.
     pub placeholders: BTreeMap<Vec<u8>, KeyEntry>,
+    /// The keys whose newest record is lost.
+    lost: BTreeMap<Vec<u8>, KeyEntry>,
+    /// The checkpoint up to which the history was read, if the WAL continues from one.
+    checkpoint: Option<CheckpointMeta>,
     /// The rows of the metadata tables.
     rows: Vec<(Table, Vec<u8>, Vec<u8>)>,
     state: StoreState,
@@ -71,18 +83,20 @@ pub(crate) struct Salvage {
     pub members: IndexedConfState,
     /// The WAL entries that follow the new store.
     pub log: LogRemains,
-    /// Whether authentication is disabled in the new store only because lost users and roles would make
-    /// entries fail. It must be enabled again once they have been applied.
-    pub suspends_auth: bool,
+    /// What is known about the users and roles, if they are damaged. The new store then has authentication
+    /// disabled, which must be decided again once the entries have been applied.
+    pub auth: Option<AuthRemains>,
     /// The data that the new store lacks, before the entries are applied.
     pub loss: LossReport,
 }
 
 impl Salvage {
     /// Reads the data directory on `disk`. Damage is not an error, but any other failure of the disk is.
+    /// `set_aside` are entries from an earlier copy of the WAL.
     pub(crate) fn read(
         disk: &mut dyn Disk,
         identity: Identity,
+        set_aside: &[Entry],
         on_progress: OnProgress<'_>,
     ) -> Result<Salvage, DiskError> {
         let index = IndexRemains::read(disk)?;
@@ -96,7 +110,7 @@ impl Salvage {
             None => LogRemains::read(disk, identity, None)?.unwrap_or_default(),
         };
         let mut history = HistoryRemains::read(disk, &index, checkpoint, on_progress)?;
-        rebuild::rebuild_records(disk, identity, &index, checkpoint, &mut history)?;
+        rebuild::rebuild_records(disk, identity, set_aside, &index, checkpoint, &mut history)?;
         let mut before = index.checkpoint.map_or(StoreState::INITIAL, |checkpoint| checkpoint.state);
         before.revision =
             before.revision.max(history.versions.last().map_or(Revision::INITIAL, |last| last.main));
@@ -113,12 +127,14 @@ impl Salvage {
             rebuilt: std::mem::take(&mut history.rebuilt).into(),
             versions: select::needed_versions(history, &keys, state.compacted),
             placeholders: BTreeMap::new(),
+            lost: BTreeMap::new(),
+            checkpoint,
             rows: Vec::new(),
             state,
             required_compaction,
             members: members.unwrap_or_else(|| only_member(identity)),
             log,
-            suspends_auth: false,
+            auth: None,
             loss: LossReport {
                 lost_keys: keys.lost.iter().map(|(key, entry)| (key.clone(), entry.modified)).collect(),
                 unconfirmed_keys: keys.unconfirmed,
@@ -132,8 +148,12 @@ impl Salvage {
             },
         };
         salvage.copy_metadata(&index);
+        if salvage.loss.damaged_tables.contains(&Table::Auth) {
+            salvage.replace_auth(disk, identity, &index, is_aligned)?;
+        }
         salvage.recreate_leases(&index, keys.leases);
-        salvage.prepare_replay(&keys.lost);
+        salvage.lost = keys.lost;
+        salvage.prepare_replay(&[]);
         Ok(salvage)
     }
 
@@ -149,7 +169,7 @@ impl Salvage {
             salvage.is_lossless() && salvage.log.entries_through(newest.applied).is_some()
         };
         while newest_checkpoint(disk)?.is_some() {
-            let salvage = Salvage::read(disk, identity, &mut |_| {})?;
+            let salvage = Salvage::read(disk, identity, &[], &mut |_| {})?;
             if is_usable(&salvage) {
                 return Ok(Some(salvage));
             }
@@ -165,12 +185,14 @@ impl Salvage {
             versions: Vec::new(),
             rebuilt: Bytes::new(),
             placeholders: BTreeMap::new(),
+            lost: BTreeMap::new(),
+            checkpoint: None,
             rows: Vec::new(),
             state: StoreState::INITIAL,
             required_compaction: StoreState::INITIAL.compacted,
             members: only_member(identity),
             log,
-            suspends_auth: false,
+            auth: None,
             loss: LossReport::default(),
         }
     }
@@ -204,16 +226,58 @@ impl Salvage {
             let rows = index.rows(table).filter(|_| !is_replaced);
             self.rows.extend(rows.map(|(key, value)| (table, key.to_vec(), value.to_vec())));
         }
-        if is_auth_damaged {
-            let rows: Vec<_> = index
-                .rows(Table::Auth)
-                .filter_map(|(key, value)| auth::record::parse_row(key, value))
-                .collect();
-            let was_disabled = rows.iter().any(|row| matches!(row, auth::record::AuthRow::State(false, _)));
-            let auth = Auth { enabled: false, ..Auth::from_rows(rows) };
-            self.suspends_auth = !was_disabled;
-            self.rows.extend(auth.rows().into_iter().map(|(key, value)| (Table::Auth, key, value)));
+    }
+
+    /// Adds the rows that stand in for a damaged auth table. `is_aligned` says that the entry at which the new store
+    /// ends is known.
+    fn replace_auth(
+        &mut self,
+        disk: &mut dyn Disk,
+        identity: Identity,
+        index: &IndexRemains,
+        is_aligned: bool,
+    ) -> Result<(), DiskError> {
+        let auth = match permissions::recover_auth(disk, identity, self.log.boundary)?.filter(|_| is_aligned)
+        {
+            Some(auth) => {
+                self.loss.damaged_tables.retain(|table| *table != Table::Auth);
+                auth
+            }
+            None => {
+                let retained = LogRemains::read(disk, identity, None)?.unwrap_or_default();
+                let before = retained.entries_through(self.log.boundary).unwrap_or_default();
+                let may_be_outdated = self.loss.is_checkpoint_lost;
+                self.auth =
+                    Some(AuthRemains::new(index.auth_rows(), may_be_outdated, before, &self.log.entries));
+                Auth { enabled: false, ..Auth::from_rows(index.auth_rows()) }
+            }
+        };
+        self.rows.extend(auth.rows().into_iter().map(|(key, value)| (Table::Auth, key, value)));
+        Ok(())
+    }
+
+    /// Reads what else shows the writes after the new store, and adds the placeholders that these need. Call this
+    /// before the store is written.
+    pub(crate) fn read_later_writes(
+        &mut self,
+        disk: &mut dyn Disk,
+        identity: Identity,
+    ) -> Result<LaterWrites, DiskError> {
+        let mut later = LaterWrites::default();
+        // Without a checkpoint, the new store has the whole history. With unknown keys, an entry can differ from its
+        // transaction although it has written it.
+        if self.checkpoint.is_some() && !self.loss.is_replay_uncertain && self.loss.unnamed_keys == 0 {
+            later.read_history(disk, self.checkpoint)?;
         }
+        self.log.is_complete &= !inspect::is_cut(disk);
+        if !self.log.is_complete {
+            later.read_entries(disk, identity, self.log.last().index)?;
+            self.prepare_replay(&later.entries);
+            let changed = later.transactions.values().flatten();
+            let lost = changed.filter_map(|(change, _)| self.lost.get_key_value(&*change.key));
+            self.placeholders.extend(lost.map(|(key, entry)| (key.clone(), *entry)));
+        }
+        Ok(later)
     }
 
     /// Adds the leases that keys or WAL entries use, but whose rows are lost.
@@ -228,16 +292,18 @@ impl Salvage {
             used.extend(named.filter(|id| !granted.contains(id)).filter(may_have_existed));
         }
         used.retain(|id| index.row(Table::Lease, &lease::row(*id)).is_none());
-        let row = Lease { ttl: RECREATED_LEASE_TTL, remaining: 0 }.encode();
+        let row = RECREATED_LEASE.encode();
         self.rows.extend(used.iter().map(|id| (Table::Lease, lease::row(*id).to_vec(), row.to_vec())));
         self.loss.recreated_leases = used;
     }
 
-    /// Chooses the placeholders, and finds out whether an entry depends on something that is not known.
-    fn prepare_replay(&mut self, lost: &BTreeMap<Vec<u8>, KeyEntry>) {
-        let (loss, names) = (&mut self.loss, lost.keys().cloned().collect());
+    /// Chooses the placeholders, and finds out whether an entry of the log or of `more` depends on something that
+    /// is not known.
+    fn prepare_replay(&mut self, more: &[Entry]) {
+        let (loss, lost) = (&mut self.loss, &self.lost);
+        let names = lost.keys().cloned().collect();
         let mut revoked = BTreeSet::new();
-        for entry in self.log.effects() {
+        for entry in self.log.effects().chain(more.iter().map(Effects::of)) {
             revoked.extend(entry.revoked);
             let written = entry.puts.iter().map(|(put, _)| KeyRange::new(put.key, b""));
             for key in entry.conditions().chain(written).flat_map(|range| keys_in(&names, range)) {
@@ -251,12 +317,7 @@ impl Salvage {
                 |range| loss.unnamed_keys > 0 || keys_in(&loss.unconfirmed_keys, range).next().is_some();
             let depends_on_unknown = entry.conditions().any(is_unknown);
             loss.is_replay_uncertain |= compares_lost_value || depends_on_unknown;
-            // Permissions are checked when an entry is applied, so the WAL also holds the denied requests.
-            if loss.damaged_tables.contains(&Table::Auth) {
-                loss.unchecked_requests.extend(entry.describe_user_operations());
-            }
         }
-        loss.is_replay_uncertain |= !loss.unchecked_requests.is_empty();
         let attached = lost.iter().filter(|(_, entry)| revoked.contains(&entry.lease));
         self.placeholders.extend(attached.map(|(key, entry)| (key.clone(), *entry)));
     }

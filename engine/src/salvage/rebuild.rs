@@ -15,7 +15,7 @@ use storage::wal::{Entry, EntryId, Identity};
 
 use super::history::{DamagedRecord, HistoryRemains, content_checksum};
 use super::index::{self, IndexRemains};
-use super::log::{Effects, LogRemains};
+use super::log::{Effects, LogRemains, readable_entries};
 use super::outcomes::{KeyChange, KeyWrite, KeyWrites, Outcome};
 use super::timeline::{KnownVersion, RevisionSet, Timeline};
 use crate::checkpoint_meta::CheckpointMeta;
@@ -31,10 +31,12 @@ const PASSES_MAX: usize = 4;
 /// The lowest and the highest revision that the store can have had at some point of the log.
 type Bounds = (Revision, Revision);
 
-/// Adds the records that can be rebuilt to `history`, which was read up to `checkpoint`.
+/// Adds the records that can be rebuilt to `history`, which was read up to `checkpoint`. `set_aside` are further
+/// entries that may hold their values.
 pub(super) fn rebuild_records(
     disk: &mut dyn Disk,
     identity: Identity,
+    set_aside: &[Entry],
     index: &IndexRemains,
     checkpoint: Option<CheckpointMeta>,
     history: &mut HistoryRemains,
@@ -45,10 +47,10 @@ pub(super) fn rebuild_records(
     if history.damaged_records.is_empty() && is_damaged(history).is_none() {
         return Ok(());
     }
-    let Some(log) = LogRemains::read(disk, identity, None)? else { return Ok(()) };
-    let records = by_checksum(&log, index, history);
+    let records = by_checksum(readable_entries(disk, identity)?.iter().chain(set_aside), index, history);
     history.add_rebuilt(records, checkpoint);
     let Some(checkpoint) = is_damaged(history) else { return Ok(()) };
+    let Some(log) = LogRemains::read(disk, identity, None)? else { return Ok(()) };
     let Some(entries) = log.entries_through(checkpoint.applied) else { return Ok(()) };
     let checkpoints = index::checkpoints(disk)?.into_iter().map(|(_, at)| (at.applied, at.state.revision));
     let known_revisions: Vec<_> = (checkpoints.chain([(EntryId::default(), Revision::INITIAL)]))
@@ -60,10 +62,14 @@ pub(super) fn rebuild_records(
     Ok(())
 }
 
-/// Returns the damaged records whose checksum is correct with the value of some put in `log`.
-fn by_checksum(log: &LogRemains, index: &IndexRemains, history: &HistoryRemains) -> Vec<Vec<u8>> {
+/// Returns the damaged records whose checksum is correct with the value of some put in `entries`.
+fn by_checksum<'a>(
+    entries: impl Iterator<Item = &'a Entry>,
+    index: &IndexRemains,
+    history: &HistoryRemains,
+) -> Vec<Vec<u8>> {
     let mut values = BTreeMap::<&[u8], Vec<&[u8]>>::new();
-    for (put, _) in log.effects().flat_map(|entry| entry.puts) {
+    for (put, _) in entries.flat_map(|entry| Effects::of(entry).puts) {
         values.entry(put.key).or_default().push(put.value);
     }
     let rows = index.rows(Table::Keys).filter_map(|(key, row)| Some((key, KeyEntry::decode(row)?)));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::RECREATED_LEASE_TTL;
+use super::RECREATED_LEASE;
 use crate::mvcc::index::table::Table;
 use crate::types::{LeaseId, Revision};
 
@@ -27,9 +27,13 @@ pub struct LossReport {
     pub damaged_tables: Vec<Table>,
     /// The leases whose rows are lost, and that were created again with a default TTL.
     pub recreated_leases: BTreeSet<LeaseId>,
-    /// Descriptions of the users' requests that were replayed although the auth table is damaged. The cluster
-    /// may have denied any of them.
-    pub unchecked_requests: BTreeSet<String>,
+    /// Descriptions of the requests that the cluster may have denied or permitted, in the order of the WAL. Each says
+    /// whether the request was applied, and at which revision.
+    pub unchecked_requests: Vec<String>,
+    /// Descriptions of the requests that follow a lost WAL entry and were not applied, in the order of the WAL.
+    pub missing_requests: Vec<String>,
+    /// The revisions that were copied from the history, because the WAL has lost entries.
+    pub revisions_from_history: Option<RangeInclusive<Revision>>,
     /// Whether the index had no usable checkpoint, so that nothing says which keys should exist.
     pub is_checkpoint_lost: bool,
     /// Whether the WAL entries may have had other results than they first had, or writes before them are
@@ -58,17 +62,32 @@ impl LossReport {
              current value was in a lost revision may be missing without being listed."
                 .into(),
         );
+        if let Some(range) = &self.revisions_from_history {
+            let (first, last) = (range.start(), range.end());
+            add(
+                true,
+                format!("The WAL has lost entries, so revisions {first} to {last} are from the history."),
+            );
+        }
         add(
-            self.is_replay_uncertain,
-            "The WAL could not be replayed exactly. Recent writes may be missing or may have other results, \
-             so ANY key may be outdated without being listed, and the revision may be too low. \
-             Restore with --bump-revision and --mark-compacted."
+            !self.missing_requests.is_empty(),
+            "Requests that follow a lost WAL entry were not applied, because they may depend on it. The report \
+             lists each as a missing request."
                 .into(),
         );
         add(
             !self.unchecked_requests.is_empty(),
-            "Recent requests were applied without a permission check, even if the cluster had DENIED them. \
-             The report lists each as an unchecked request. Undo those that their user was not allowed to make."
+            "The permissions are lost, so it is unknown whether the cluster had DENIED some recent requests. The \
+             report lists each as an unchecked request. Their puts were applied, and the previous values are in \
+             the snapshot's history. The keys that they delete were kept, and are listed as unconfirmed. Correct \
+             these keys FIRST, on a member that is restored without --mark-compacted, which discards that history."
+                .into(),
+        );
+        add(
+            self.is_replay_uncertain,
+            "The WAL could not be replayed exactly. Recent writes may be missing or may have other results, \
+             so ANY key may be outdated without being listed, and the revision may be too low. \
+             Restore the cluster for its clients with --bump-revision and --mark-compacted."
                 .into(),
         );
         if let Some(revision) = self.compacted {
@@ -102,11 +121,8 @@ impl LossReport {
              restored cluster until you have checked the users and run `etcdctl auth enable`."
                 .into(),
         );
-        let leases = self.recreated_leases.len();
-        add(
-            leases > 0,
-            format!("Leases that were created again with a TTL of {RECREATED_LEASE_TTL} seconds: {leases}."),
-        );
+        let (leases, ttl) = (self.recreated_leases.len(), RECREATED_LEASE.ttl);
+        add(leases > 0, format!("Leases that were created again with a TTL of {ttl} seconds: {leases}."));
         lines
     }
 
@@ -123,6 +139,7 @@ impl LossReport {
             self.unconfirmed_keys.iter().map(|key| format!("unconfirmed key \"{}\"", key.escape_ascii()));
         let leases = self.recreated_leases.iter().map(|LeaseId(id)| format!("recreated lease {id:016x}"));
         let requests = self.unchecked_requests.iter().map(|request| format!("unchecked request {request}"));
-        lost.chain(revisions).chain(unconfirmed).chain(leases).chain(requests)
+        let missing = self.missing_requests.iter().map(|request| format!("missing request {request}"));
+        lost.chain(revisions).chain(requests).chain(missing).chain(unconfirmed).chain(leases)
     }
 }

@@ -3,7 +3,7 @@
 //! `kontiki utl wal check` prints the [`Report`] from [`check`], and `kontiki utl wal cut` calls [`cut`].
 //! Both apply the same rules as recovery, so they agree with the server about what counts as corruption.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::chain::follow;
@@ -14,7 +14,7 @@ use super::loss::WalLoss;
 use super::manifest::LostSegment;
 use super::recover::{LossPolicy, RecoverError, Recovered, Voters, recover_with_policy};
 use super::scan::{CorruptBlock, FullScan, ValidBlock, full_scan, scan_heads};
-use super::{EntryId, Identity, open};
+use super::{Entry, EntryId, Identity, open};
 use crate::disk::lenient::LenientDisk;
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
 
@@ -109,6 +109,13 @@ pub fn identity(disk: &mut dyn Disk) -> Option<Identity> {
     scan_heads(&mut LenientDisk::new(disk), None).ok()?.0.identity
 }
 
+/// Returns whether [`cut`] has discarded acknowledged entries, and the member has not continued without them or
+/// fetched them again.
+pub fn is_cut(disk: &mut dyn Disk) -> bool {
+    let manifest = scan_heads(&mut LenientDisk::new(disk), None).ok().and_then(|(scan, _)| scan.manifest);
+    manifest.is_some_and(|manifest| manifest.loss_accepted)
+}
+
 /// Reads the entire WAL and reports on its condition, without modifying it.
 ///
 /// `applied` is the index of the last entry in the checkpoint. Corruption at or below it is only a warning.
@@ -157,6 +164,35 @@ pub fn check(disk: &mut dyn Disk, applied: u64) -> Result<Report, RecoverError> 
         warnings: chain.warnings,
         result,
     })
+}
+
+/// Returns the entries in all valid blocks, including the blocks that follow a gap or that a cut has superseded.
+///
+/// The entries are in ascending order, but their indexes may have gaps. An entry is left out if a later block shows
+/// that a newer leader has replaced it.
+///
+/// # Errors
+///
+/// Returns an error if a read fails, or if a segment is too large, has an unsupported format, or belongs to another
+/// member.
+pub fn readable_entries(disk: &mut dyn Disk, identity: Identity) -> Result<Vec<Entry>, RecoverError> {
+    let disk = &mut LenientDisk::new(disk);
+    let scan = full_scan(disk, Some(identity))?;
+    let mut blocks: Vec<&ValidBlock> = scan.live.iter().chain(&scan.superseded).collect();
+    blocks.sort_by_key(|block| (block.header.incarnation, block.header.number));
+    let mut entries = BTreeMap::<u64, Entry>::new();
+    for block in blocks {
+        for frame in frame::decode(&block.read_body(disk)?.unwrap_or_default()).unwrap_or_default() {
+            let Frame::Entry(entry) = frame else { continue };
+            while let Some((&index, _)) =
+                entries.range(entry.index..).next().filter(|(_, old)| old.term < entry.term)
+            {
+                entries.remove(&index);
+            }
+            entries.insert(entry.index, entry);
+        }
+    }
+    Ok(entries.into_values().collect())
 }
 
 fn segment_report(

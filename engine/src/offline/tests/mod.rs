@@ -3,6 +3,7 @@
 
 mod formats;
 mod lost_log;
+mod replay;
 mod salvage;
 
 use std::collections::BTreeSet;
@@ -157,7 +158,12 @@ fn run_verify(disk: &mut MemDisk) -> VerifyReport {
 }
 
 fn run_export(disk: &mut MemDisk, accept_data_loss: bool) -> Result<(Exported, Vec<u8>), ExportError> {
-    let options = ExportOptions { storage_version: "3.6.0".into(), accept_data_loss, nonce: 3 << 40 };
+    let options = ExportOptions {
+        storage_version: "3.6.0".into(),
+        accept_data_loss,
+        nonce: 3 << 40,
+        set_aside: Vec::new(),
+    };
     let (config, mut file) = (Config { has_served: true, ..config() }, Vec::new());
     Ok((export(config, disk, &mut MemDisk::new(), &options, start_time(), &mut file, &mut |_| {})?, file))
 }
@@ -193,7 +199,10 @@ fn intact_member_is_verified_and_exported_without_changes() {
     let before = contents(&mut disk);
     let report = run_verify(&mut disk);
     assert_eq!(report.problems, []);
-    assert!(report.keys > 0 && report.history_records > report.keys && report.index_pages > 1, "{report:?}");
+    assert!(
+        report.keys > Some(0) && Some(report.history_records) > report.keys && report.index_pages > 1,
+        "{report:?}"
+    );
     let (exported, file) = run_export(&mut disk, false).unwrap();
     assert!(exported.applied_entries > 15 && exported.uncommitted_entries > 0, "{exported:?}");
     assert_eq!((exported.bytes, exported.accepted_loss), (file.len() as u64, None));
@@ -283,6 +292,14 @@ fn damage_in_several_files_is_listed_by_file() {
     let report = run_verify(&mut disk);
     let found: Vec<_> = report.problems.iter().map(|problem| (problem.file, problem.severity)).collect();
     assert_eq!(found, [(Some(wal), Severity::WalLoss), (Some(history), Severity::StoreDamage)], "{report:?}");
+}
+
+#[test]
+fn missing_index_is_reported_although_the_wal_replaces_it() {
+    let (mut disk, _) = killed_member();
+    disk.run(Op::Remove { file: FileName::Index }).unwrap();
+    let report = run_verify(&mut disk);
+    assert_eq!((report.severity(), report.keys), (Some(Severity::Tolerated), None), "{report:?}");
 }
 
 #[test]

@@ -18,16 +18,16 @@ type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The contents of a snapshot file that passes the checks of a restore.
 #[derive(Debug, PartialEq)]
-struct Snapshot {
-    versions: Rows,
+pub(super) struct Snapshot {
+    pub versions: Rows,
     /// The encoded `KeyValue` of each key that exists.
-    current: Rows,
-    leases: Rows,
-    auth: [Rows; 3],
+    pub current: Rows,
+    pub leases: Rows,
+    pub auth: [Rows; 3],
 }
 
 impl Snapshot {
-    fn parse(file: &[u8]) -> Snapshot {
+    pub(super) fn parse(file: &[u8]) -> Snapshot {
         let read = |buffer: &mut [u8], at: u64| -> io::Result<()> {
             buffer.copy_from_slice(&file[at as usize..][..buffer.len()]);
             Ok(())
@@ -69,17 +69,17 @@ impl Snapshot {
 }
 
 /// Returns a name that is long enough for the keys to fill several pages. Key 5 also needs overflow pages.
-fn key(n: usize) -> Vec<u8> {
+pub(super) fn key(n: usize) -> Vec<u8> {
     format!("{n:03}-").repeat(if n == 5 { 400 } else { 50 }).into_bytes()
 }
 
 impl Member {
-    fn put(&mut self, key: &[u8], n: u8) {
+    pub(super) fn put(&mut self, key: &[u8], n: u8) {
         self.write(&Write::Put(Put { key, value: &[n; 500], ..Put::default() }));
     }
 
     /// Proposes `write` on behalf of `user`, and waits until it has failed.
-    fn write_denied(&mut self, user: &str, write: &Write<'_>) {
+    pub(super) fn write_denied(&mut self, user: &str, write: &Write<'_>) {
         let principal = Principal::User(user, self.replica.auth().revision);
         self.replica.writes_mut().propose_as(self.now, CallId(1), principal, write, 1).unwrap();
         self.run_until(|replica| {
@@ -88,11 +88,11 @@ impl Member {
         });
     }
 
-    fn revision(&self) -> Revision {
+    pub(super) fn revision(&self) -> Revision {
         self.replica.view().revision
     }
 
-    fn compact(&mut self) {
+    pub(super) fn compact(&mut self) {
         self.write(&Write::Compact(Compact { revision: self.revision().0, physical: false }));
     }
 
@@ -121,13 +121,13 @@ impl Member {
     }
 
     /// Stops and starts the member twice, so that both checkpoints include all writes so far.
-    fn checkpoint_twice(self, nonce: u64) -> Member {
+    pub(super) fn checkpoint_twice(self, nonce: u64) -> Member {
         Member::start(Member::start(self.stop(), nonce).stop(), nonce + 1)
     }
 }
 
 /// Starts a member whose WAL cannot rebuild the store, because the store was restored from a snapshot.
-fn restored_member() -> Member {
+pub(super) fn restored_member() -> Member {
     let mut origin = Member::start(MemDisk::new(), 1);
     origin.write(&Write::LeaseGrant(LeaseGrant { id: LeaseId(7), ttl: 600 }));
     origin.put(b"first", 200);
@@ -158,7 +158,7 @@ fn busy_member(is_compacted: bool) -> MemDisk {
     member.disk
 }
 
-fn salvage(disk: &mut MemDisk) -> (LossReport, Snapshot) {
+pub(super) fn salvage(disk: &mut MemDisk) -> (LossReport, Snapshot) {
     let (exported, file) = run_export(disk, true).unwrap();
     assert_eq!(exported.accepted_loss, None);
     (exported.salvaged.unwrap_or_default(), Snapshot::parse(&file))
@@ -199,15 +199,14 @@ fn check_loss(intact: &Snapshot, found: &Snapshot, loss: &LossReport, damage: &s
             assert!(found.other_versions(loss) == intact.other_versions(loss), "{damage}: history");
         }
     }
-    let may_have_lost_lease = loss.damaged_tables.contains(&Table::Lease)
-        || loss.unchecked_requests.iter().any(|request| request.contains("revoke lease"));
+    let may_have_lost_lease = loss.damaged_tables.contains(&Table::Lease);
     assert!(found.leases == intact.leases || may_have_lost_lease, "{damage}: leases");
     assert!(found.auth == intact.auth || loss.damaged_tables.contains(&Table::Auth), "{damage}: auth");
     let is_enabled = found.auth[0].get(&b"authEnabled"[..]) == Some(&vec![1]);
     assert!(is_enabled || loss.may_have_disabled_auth, "{damage}: authentication was disabled silently");
 }
 
-fn zero_block(disk: &mut MemDisk, file: FileName, block: usize) {
+pub(super) fn zero_block(disk: &mut MemDisk, file: FileName, block: usize) {
     let mut content = disk.content(file).unwrap().to_vec();
     content[block * BLOCK_SIZE..][..BLOCK_SIZE].fill(0);
     disk.put(file, content);
@@ -282,7 +281,7 @@ fn repair(mut disk: MemDisk, verifies: bool) -> Option<Member> {
     Some(Member::start(disk, 10))
 }
 
-fn flip_history(disk: &mut MemDisk, n: u8) {
+pub(super) fn flip_history(disk: &mut MemDisk, n: u8) {
     flip_value(disk, n, |file| matches!(file, FileName::History(_)));
 }
 
@@ -416,11 +415,11 @@ fn denied_requests_stay_without_effect_or_are_listed() {
         member.write_denied("ann", &write);
     }
     let expected = [
-        r#"unchecked request by "ann": delete from "00" up to "01""#,
-        r#"unchecked request by "ann": put "first""#,
-        r#"unchecked request by "ann": put "new""#,
-        r#"unchecked request by "ann": read or change users, roles or authentication"#,
-        r#"unchecked request by "ann": revoke lease 0000000000000007"#,
+        r#"by "ann": put "first""#,
+        r#"by "ann": put "new""#,
+        r#"by "ann": delete from "00" up to "01""#,
+        r#"by "ann": revoke lease 0000000000000007"#,
+        r#"by "ann": grant role "root" to user "ann""#,
     ];
     let mut disk = member.disk;
     let (_, intact) = salvage(&mut disk);
@@ -428,7 +427,9 @@ fn denied_requests_stay_without_effect_or_are_listed() {
     for (damage, mut copy) in all_damaged_copies(&disk, FileName::Index) {
         let (loss, found) = salvage(&mut copy);
         check_loss(&intact, &found, &loss, &damage);
-        let listed: Vec<String> = loss.details().filter(|line| line.starts_with("unchecked")).collect();
+        assert!(intact.current.keys().all(|key| found.current.contains_key(key)), "{damage}");
+        let listed: Vec<_> =
+            loss.unchecked_requests.iter().map(|line| line.split_once(", ").unwrap().1).collect();
         if loss.damaged_tables.contains(&Table::Auth) {
             assert_eq!(listed, expected, "{damage}");
             with_lost_permissions += 1;
@@ -496,7 +497,12 @@ fn unreadable_wal_block_is_exported_like_a_corrupt_one() {
             );
         }
         let (exported, snapshot) = run_export(&mut disk, true).unwrap();
-        assert_eq!((exported.revision, exported.salvaged.is_some()), (Revision(7), is_history_damaged));
+        let loss = exported.salvaged.unwrap();
+        assert_eq!((exported.revision, !loss.lost_keys.is_empty()), (Revision(7), is_history_damaged));
+        assert!(
+            matches!(&loss.missing_requests[..], [request] if request.ends_with(r#"put "f""#)),
+            "{loss:?}"
+        );
         assert!(
             exported.accepted_loss.is_some() && Snapshot::parse(&snapshot).current.contains_key(&b"d"[..])
         );
@@ -505,8 +511,11 @@ fn unreadable_wal_block_is_exported_like_a_corrupt_one() {
 
 impl Member {
     /// Proposes `write` on behalf of `user`, and waits for its result, whatever that is.
-    fn write_as(&mut self, user: &str, write: &Write<'_>) {
-        let principal = Principal::User(user, self.replica.auth().revision);
+    pub(super) fn write_as(&mut self, user: &str, write: &Write<'_>) {
+        self.write_by(Principal::User(user, self.replica.auth().revision), write);
+    }
+
+    pub(super) fn write_by(&mut self, principal: Principal<'_>, write: &Write<'_>) {
         self.replica.writes_mut().propose_as(self.now, CallId(1), principal, write, 1).unwrap();
         self.run_until(|replica| {
             std::iter::from_fn(|| replica.poll_event())
@@ -515,7 +524,7 @@ impl Member {
     }
 
     /// Writes every kind of request, each surrounded by requests of the same size that have no effect.
-    fn write_among_lookalikes(&mut self, round: u8) {
+    pub(super) fn write_among_lookalikes(&mut self, round: u8) {
         let names = ["a", "b", "c", "d"].map(|name| format!("k{}{name}", round % 2).into_bytes());
         let [a, b, c, d] = names.each_ref().map(Vec::as_slice);
         let values = [0, 1, 2, 3, 4].map(|n| [round * 8 + n; 500]);
@@ -569,12 +578,12 @@ fn txn<'a>(key: &'a [u8], target: CompareTarget<'a>, success: Vec<TxnOp<'a>>, fa
 }
 
 /// Returns a transaction that makes `put` if its key does not exist.
-fn create(put: Put<'_>) -> Txn<'_> {
+pub(super) fn create(put: Put<'_>) -> Txn<'_> {
     Txn { failure: Vec::new(), ..txn(put.key, CompareTarget::Version(0), vec![TxnOp::Put(put)], put) }
 }
 
 /// Returns a restored member with authentication, on which `bob` may use the keys from `k` on and `ann` none.
-fn member_with_users() -> Member {
+pub(super) fn member_with_users() -> Member {
     let mut member = restored_member();
     let permission = Permission { access: Access::ReadWrite, key: b"k".to_vec(), range_end: vec![0] };
     for request in [

@@ -1,0 +1,103 @@
+//! Works out which keys a request would change, without applying it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use storage::sched::Budget;
+
+use super::store::OfflineStore;
+use crate::apply::txn::{self, CompareTask};
+use crate::mvcc::index::entry::KeyEntry;
+use crate::mvcc::index::table::Table;
+use crate::mvcc::range::Progress;
+use crate::replica::Fatal;
+use crate::request::{KeyRange, Op, Put, Write};
+use crate::salvage::Version;
+use crate::types::LeaseId;
+
+/// The changes that a request makes if it is permitted and passes its checks.
+#[derive(Default)]
+pub(super) struct KeyChanges<'a> {
+    pub puts: BTreeMap<&'a [u8], Put<'a>>,
+    /// The keys that the request deletes, with their entries before it.
+    pub deleted: BTreeMap<Vec<u8>, KeyEntry>,
+}
+
+impl<'a> KeyChanges<'a> {
+    /// Returns the changes of `write` if it were applied to `member` next.
+    pub(super) fn of(write: &Write<'a>, member: &mut OfflineStore<'_>) -> Result<KeyChanges<'a>, Fatal> {
+        let mut changes = KeyChanges::default();
+        let ops = match write {
+            Write::Put(put) => vec![Op::Put(*put)],
+            Write::DeleteRange(delete) => vec![Op::DeleteRange(*delete)],
+            Write::Txn(txn) => {
+                let mut compares = CompareTask::default();
+                let choice = member.run(|store| {
+                    let view = store.building();
+                    compares.advance(&view, view.now()?, txn, &mut { Budget::SLICE })
+                })?;
+                txn::chosen_ops(txn, &choice)
+            }
+            Write::LeaseRevoke(id) => {
+                changes.delete_attached(*id, member)?;
+                Vec::new()
+            }
+            _ => Vec::new(),
+        };
+        for op in ops {
+            match op {
+                Op::Put(put) => _ = changes.puts.insert(put.key, put),
+                Op::DeleteRange(delete) => changes.delete_range(delete.keys, member)?,
+                Op::Range(_) | Op::Txn(_) | Op::Unset => {}
+            }
+        }
+        Ok(changes)
+    }
+
+    fn delete_attached(&mut self, id: LeaseId, member: &mut OfflineStore<'_>) -> Result<(), Fatal> {
+        let mut keys: Vec<Vec<u8>> = Vec::new();
+        member.retry(|store| {
+            store.building().lease_keys(id, keys.last().cloned().as_deref(), |key| {
+                keys.push(key.to_vec());
+                true
+            })
+        })?;
+        for key in keys {
+            self.deleted.extend(member.live_entry(&key)?.map(|entry| (key, entry)));
+        }
+        Ok(())
+    }
+
+    fn delete_range(&mut self, keys: KeyRange<'_>, member: &mut OfflineStore<'_>) -> Result<(), Fatal> {
+        let mut last = keys.key.to_vec();
+        if keys.contains(&last) {
+            self.deleted.extend(member.live_entry(&last)?.map(|entry| (last.clone(), entry)));
+        }
+        member.run(|store| {
+            let view = store.building();
+            let mut rows = view.index.rows_after(Table::Keys, &[], &last);
+            let row = rows.next()?.filter(|(key, _)| keys.contains(key));
+            let Some((key, value)) = row else { return Ok(Progress::Done(())) };
+            last = key.to_vec();
+            let entry = KeyEntry::decode(&value).filter(KeyEntry::is_live);
+            self.deleted.extend(entry.map(|entry| (last.clone(), entry)));
+            Ok(Progress::More)
+        })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.puts.is_empty() && self.deleted.is_empty()
+    }
+
+    /// Returns whether these are exactly the changes of `transaction`.
+    pub(super) fn are(&self, transaction: &[(Version, Bytes)]) -> bool {
+        let is_made = |(version, value): &(Version, Bytes)| match version.is_tombstone {
+            true => self.deleted.contains_key(&*version.key),
+            false => self.puts.get(&*version.key).is_some_and(|put| {
+                (put.ignore_value || *put.value == **value)
+                    && (put.ignore_lease || put.lease == version.lease)
+            }),
+        };
+        transaction.len() == self.puts.len() + self.deleted.len() && transaction.iter().all(is_made)
+    }
+}

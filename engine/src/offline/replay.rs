@@ -1,0 +1,289 @@
+//! Applies the WAL of a damaged member, so that each entry has the result that it first had.
+//!
+//! Applying is deterministic, but only if the users, alarms and leases are intact and no entry is lost. Otherwise
+//! the history after the checkpoint decides, as far as it reaches: a request that it does not show had no effect,
+//! and a transaction whose entry is lost is copied from it. `docs/internals/salvage.md` describes the design.
+
+use std::collections::BTreeSet;
+
+use storage::sched::Budget;
+use storage::wal::{Entry, EntryId};
+
+use super::changes::KeyChanges;
+use super::store::OfflineStore;
+use super::unchecked::UncheckedRequests;
+use crate::apply::authorize::AuthorizeTask;
+use crate::auth::{Auth, Principal, ROOT};
+use crate::command::Command;
+use crate::mvcc::index::table::Table;
+use crate::progress::{OnProgress, StageProgress};
+use crate::replica::{Fatal, WritableStore};
+use crate::request::{Put, Write};
+use crate::salvage::{self, AuthRemains, Effects, LaterWrites, LogRemains, LossReport, Version};
+use crate::types::{LeaseId, Revision};
+
+/// The tables that decide whether a request is admitted, and that only the WAL can bring up to date.
+const ADMISSION_TABLES: [Table; 3] = [Table::Auth, Table::Alarm, Table::Lease];
+
+/// The result of [`replay`].
+pub(super) struct Replayed {
+    /// The last entry that was applied.
+    pub last: EntryId,
+    /// The number of entries that were applied.
+    pub count: u64,
+    /// The users and roles to export.
+    pub auth: Auth,
+    /// The keys that exist although an unchecked request may have deleted them.
+    pub kept_keys: Vec<Vec<u8>>,
+}
+
+/// Applies `log` and what it can of `later` to `member`, publishes the result, and adds to `loss`. `auth` is `None`
+/// if the users and roles of the store are intact.
+pub(super) fn replay(
+    member: &mut OfflineStore<'_>,
+    log: LogRemains,
+    mut later: LaterWrites,
+    auth: Option<AuthRemains>,
+    loss: &mut LossReport,
+    on_progress: OnProgress<'_>,
+) -> Result<Replayed, Fatal> {
+    let last = log.last();
+    let LogRemains { mut entries, boundary, is_complete, .. } = log;
+    let mut rest = std::mem::take(&mut later.entries);
+    rest.retain(|entry| entry.index > last.index && entry.term >= last.term);
+    // The same leader has appended both entries, so the lost blocks have not changed the log.
+    let continues = rest.first().is_some_and(|first| first.term == last.term);
+    let consecutive = (1..).zip(&rest).take_while(|(n, entry)| continues && entry.index - last.index == *n);
+    entries.extend(rest.drain(..consecutive.count()));
+    let unchecked = UncheckedRequests::new(entries.iter().chain(&rest));
+    let mut replay = Replay { member, later, auth, unchecked, loss, last: boundary, count: 0, writer: None };
+    replay.apply_all(&entries, on_progress)?;
+    if !is_complete {
+        replay.continue_after_loss(&rest, on_progress)?;
+    }
+    let Replay { auth: remains, unchecked, last, count, .. } = replay;
+    let kept_keys = unchecked.keep_deleted_keys(member)?;
+    member.retry(WritableStore::publish)?;
+    loss.is_replay_uncertain |= !loss.unchecked_requests.is_empty();
+    let mut auth = member.store.auth().clone();
+    if let Some(remains) = remains {
+        // Without the root user, the restored cluster could not be administered.
+        let has_root = auth.users.get(ROOT).is_some_and(|root| root.has_role(ROOT));
+        auth.enabled = has_root && !remains.is_disabled();
+        loss.may_have_disabled_auth = !has_root && !remains.is_disabled();
+    }
+    Ok(Replayed { last, count, auth, kept_keys })
+}
+
+struct Replay<'a, 'd> {
+    member: &'a mut OfflineStore<'d>,
+    later: LaterWrites,
+    auth: Option<AuthRemains>,
+    unchecked: UncheckedRequests,
+    loss: &'a mut LossReport,
+    last: EntryId,
+    count: u64,
+    /// The latest result of [`Replay::has_later_writer`]: a revision, and the entry that may have written it.
+    writer: Option<(Revision, Option<u64>)>,
+}
+
+impl Replay<'_, '_> {
+    fn apply_all(&mut self, entries: &[Entry], on_progress: OnProgress<'_>) -> Result<(), Fatal> {
+        for (done, entry) in entries.iter().enumerate() {
+            on_progress(StageProgress {
+                stage: "applying the WAL",
+                done: done as u64,
+                total: entries.len() as u64,
+            });
+            match salvage::command_of(entry) {
+                Some(command) => self.apply(entry, &command, &entries[done + 1..])?,
+                None => self.member.apply(entry.clone())?,
+            }
+            (self.last, self.count) = (entry.id(), self.count + 1);
+        }
+        Ok(())
+    }
+
+    /// Applies `command`, which is in `entry`, unless it had no effect. `following` are the entries after it.
+    fn apply(&mut self, entry: &Entry, command: &Command<'_>, following: &[Entry]) -> Result<(), Fatal> {
+        let (next, is_permitted) = (self.member.store.next_revision(), self.is_permitted(command)?);
+        let changes = match is_permitted.is_none() || self.later.transactions.contains_key(&next) {
+            true => KeyChanges::of(&command.write, self.member)?,
+            false => KeyChanges::default(),
+        };
+        let recorded = self.later.transactions.get(&next).filter(|_| !changes.is_empty());
+        let is_recorded = recorded.map(|transaction| changes.are(transaction));
+        let may_have_failed = ADMISSION_TABLES.iter().any(|table| self.loss.damaged_tables.contains(table));
+        let has_failed = is_permitted == Some(false)
+            || (is_recorded == Some(false) && may_have_failed && self.has_later_writer(next, following));
+        match (&command.write, is_permitted.or(is_recorded.filter(|is_recorded| *is_recorded))) {
+            _ if has_failed => {}
+            (Write::Compact(_), Some(_)) if self.unchecked.needs_history() => {}
+            _ if self.auth.is_none() => self.member.apply(entry.clone())?,
+            (_, Some(_)) => self.member.apply_permitted(entry, command)?,
+            (_, None) => self.unchecked.handle((entry, command), changes, self.member, self.loss)?,
+        }
+        if self.member.store.next_revision() > next && is_recorded != Some(true) {
+            // The history ends here, or it was written before the WAL was once cut.
+            self.later.transactions.clear();
+        }
+        if let Some(auth) = &mut self.auth {
+            auth.advance(command, is_permitted, self.member.store.auth());
+        }
+        Ok(())
+    }
+
+    /// Returns whether the cluster has permitted `command`, if that is known. Intact users and roles give `true`,
+    /// because applying checks them.
+    fn is_permitted(&mut self, command: &Command<'_>) -> Result<Option<bool>, Fatal> {
+        let Some(auth) = &self.auth else { return Ok(Some(true)) };
+        let (mut task, Command { principal, write, .. }) = (AuthorizeTask::default(), command);
+        let decision = match write {
+            Write::Auth(_) => auth.rows().check_admin(*principal),
+            _ => self.member.run(|store| {
+                task.advance(auth.rows(), &store.building(), *principal, write, &mut { Budget::SLICE })
+            })?,
+        };
+        Ok(auth.decide(command, decision.is_ok()))
+    }
+
+    /// Returns whether one of `following` may have written the transaction of `revision` in the history.
+    fn has_later_writer(&mut self, revision: Revision, following: &[Entry]) -> bool {
+        let Some(first) = following.first() else { return false };
+        let is_valid = |(at, index): &(Revision, Option<u64>)| {
+            *at == revision && index.is_none_or(|index| index >= first.index)
+        };
+        let (_, writer) = *self.writer.insert(self.writer.filter(is_valid).unwrap_or_else(|| {
+            let is_writer = |entry: &&Entry| {
+                let effects = Effects::of(entry);
+                self.later.transactions[&revision]
+                    .iter()
+                    .all(|(version, _)| effects.may_have_written(version))
+            };
+            (revision, following.iter().find(is_writer).map(|entry| entry.index))
+        }));
+        writer.is_some()
+    }
+
+    /// Copies the transactions of lost entries from the history. If it reaches into `rest`, which are the entries
+    /// after the loss, the WAL continues from there. The other entries are only listed, because they may depend on
+    /// writes that are lost.
+    fn continue_after_loss(&mut self, mut rest: &[Entry], on_progress: OnProgress<'_>) -> Result<(), Fatal> {
+        let copied = self.copy_history()?;
+        if let Some((first, last)) = copied.first().zip(copied.last()) {
+            self.loss.revisions_from_history = Some(first.main..=last.main);
+            self.loss.is_replay_uncertain = true;
+            let (covered, following) = split_at_history_end(rest, &copied);
+            rest = &rest[covered.len() + following.len()..];
+            if self.auth.is_none()
+                && !is_auth_unchanged(self.member.store.auth(), covered.iter().chain(following))
+            {
+                self.auth = Some(AuthRemains::new(Vec::new(), true, covered, following));
+            }
+            let damaged =
+                ADMISSION_TABLES.into_iter().filter(|table| !self.loss.damaged_tables.contains(table));
+            self.loss.damaged_tables.extend(damaged.collect::<Vec<_>>());
+            self.apply_other_than_keys(covered)?;
+            self.recreate_leases(&copied, following)?;
+            self.apply_all(following, on_progress)?;
+        }
+        for entry in rest {
+            let lines = salvage::describe_request(entry).into_iter();
+            self.loss.missing_requests.extend(lines.map(|line| format!("in entry {}, {line}", entry.index)));
+        }
+        Ok(())
+    }
+
+    /// Writes the transactions of the history that continue the store, and returns their changes.
+    fn copy_history(&mut self) -> Result<Vec<Version>, Fatal> {
+        let mut copied = Vec::new();
+        while let Some(transaction) = self.later.transactions.remove(&self.member.store.next_revision()) {
+            let mut previous = Vec::new();
+            for (change, _) in &transaction {
+                let live = self.member.live_entry(&change.key)?;
+                let continues_key = match change.is_tombstone {
+                    true => live.is_some(),
+                    false => change.version == live.map_or(1, |live| live.version + 1),
+                };
+                if !continues_key {
+                    return Ok(copied);
+                }
+                previous.push(live);
+            }
+            for ((change, value), live) in transaction.into_iter().zip(previous) {
+                let put = Put { key: &change.key, value: &value, lease: change.lease, ..Put::default() };
+                self.member.retry(|store| match live.filter(|_| change.is_tombstone) {
+                    Some(live) => store.delete(put.key, &live),
+                    None => store.put(&put).map(drop),
+                })?;
+                copied.push(change);
+            }
+            self.member.end_transaction()?;
+        }
+        Ok(copied)
+    }
+
+    /// Applies the changes of leases, users and alarms among `entries`, whose changes of keys the store has.
+    fn apply_other_than_keys(&mut self, entries: &[Entry]) -> Result<(), Fatal> {
+        for entry in entries {
+            if let Some(command) = salvage::command_of(entry) {
+                let is_applied = match command.write {
+                    Write::Put(_) | Write::DeleteRange(_) | Write::Txn(_) | Write::Compact(_) => false,
+                    Write::LeaseRevoke(_) => KeyChanges::of(&command.write, self.member)?.is_empty(),
+                    _ => true,
+                };
+                if is_applied {
+                    self.apply(entry, &command, &[])?;
+                }
+            }
+            (self.last, self.count) = (entry.id(), self.count + 1);
+        }
+        Ok(())
+    }
+
+    /// Creates the leases that a lost entry may have granted, and that `copied` changes or `following` entries use.
+    fn recreate_leases(&mut self, copied: &[Version], following: &[Entry]) -> Result<(), Fatal> {
+        let (mut used, mut granted) = (BTreeSet::<LeaseId>::new(), BTreeSet::new());
+        for change in copied.iter().filter(|change| change.lease != LeaseId::NONE) {
+            used.extend(self.member.live_entry(&change.key)?.map(|live| live.lease));
+        }
+        for effects in following.iter().map(Effects::of) {
+            granted.extend(effects.granted);
+            used.extend(effects.puts.iter().map(|(put, _)| put.lease).filter(|id| !granted.contains(id)));
+        }
+        for id in used {
+            if !self.member.has_lease(id)? {
+                self.member.retry(|store| store.put_lease(id, salvage::RECREATED_LEASE))?;
+                self.loss.recreated_leases.insert(id);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the entries whose results are in the history that ends with `copied`, and the consecutive ones that follow
+/// them. Both are empty unless exactly one of `entries` can have written the last transaction.
+fn split_at_history_end<'a>(entries: &'a [Entry], copied: &[Version]) -> (&'a [Entry], &'a [Entry]) {
+    let mut end = 0;
+    for run in entries.chunk_by(|a, b| a.index + 1 == b.index) {
+        end += run.len();
+        let mut log = LogRemains { entries: run.to_vec(), ..LogRemains::default() };
+        if log.align(copied) {
+            return entries[..end].split_at(end - log.entries.len());
+        }
+    }
+    (&[], &[])
+}
+
+/// Returns whether the principals of `entries` agree with `auth`, up to the first request that may change it.
+fn is_auth_unchanged<'a>(auth: &Auth, entries: impl Iterator<Item = &'a Entry>) -> bool {
+    for Command { principal, write, .. } in entries.filter_map(salvage::command_of) {
+        match principal {
+            Principal::Anonymous if auth.enabled && !matches!(write, Write::Auth(_)) => return false,
+            Principal::User(_, revision) if !auth.enabled || revision > auth.revision => return false,
+            _ if matches!(write, Write::Auth(request) if request.is_change()) => break,
+            _ => {}
+        }
+    }
+    true
+}
