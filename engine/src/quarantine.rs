@@ -138,6 +138,21 @@ pub(crate) fn cancel(disk: &mut dyn Disk) -> Result<(), DiskError> {
     remove_if_present(disk, MARKER, Evidence::NoUserData)
 }
 
+/// Ends a quarantine that a read of the history has caused, if no start has acted on it yet.
+///
+/// A running member reads records without the header of their chunk, so it takes a chunk of another format for a
+/// corrupt one. The version that wrote the chunk must not find it quarantined.
+pub(crate) fn cancel_after_history_read(disk: &mut dyn Disk) -> Result<(), DiskError> {
+    let len = file_len(disk, MARKER)?.unwrap_or(0);
+    let bytes = disk::read(disk, MARKER, 0, len.min(MARKER_BYTES_MAX) as usize).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let is_named = |file: FileName| matches!(file, FileName::History(_)) && text.contains(&file.to_string());
+    if text.lines().count() == 1 && disk.list()?.into_iter().any(|(file, _)| is_named(file)) {
+        cancel(disk)?;
+    }
+    Ok(())
+}
+
 /// Replaces the quarantined index with the one that was built through a [`StagedIndex`], and ends the
 /// quarantine. After a crash, the marker still exists and the caller builds the index again.
 pub(crate) fn finish(disk: &mut dyn Disk) -> Result<(), DiskError> {

@@ -87,6 +87,8 @@ fn assert_refused(disk: &mut MemDisk, case: &str) {
         let error = run_export(disk, accept_data_loss).expect_err(case);
         assert!(matches!(error, ExportError::Open(_)), "{case}: {error}");
     }
+    let severities: Vec<_> = run_verify(disk).problems.iter().map(|problem| problem.severity).collect();
+    assert_eq!(severities, [Severity::OtherVersion], "{case}");
     assert!(contents(disk) == before, "{case}: a file has changed");
 }
 
@@ -121,6 +123,17 @@ fn damage_elsewhere_does_not_replace_a_file_of_another_format() {
         }
         assert_refused(&mut disk, &format!("{part:?} with a missing file"));
     }
+}
+
+#[test]
+fn chunk_of_another_format_that_a_read_finds_leaves_no_quarantine() {
+    let mut disk = stopped_member();
+    set_format(&mut disk, Part::FinishedChunks, 99);
+    let before = contents(&mut disk);
+    let (file, _) = before.iter().find(|(file, _)| matches!(file, FileName::History(_))).unwrap();
+    quarantine::begin(&mut disk, &format!("{file} is corrupt")).unwrap();
+    let error = open::open_or_repair(config(), &mut disk, None, 3 << 40, start_time()).err().unwrap();
+    assert!(!error.is_damage() && contents(&mut disk) == before, "{error}");
 }
 
 #[test]

@@ -55,8 +55,11 @@ pub fn open_or_repair(
         let mut warning = None;
         let mut was_repaired = false;
         if quarantine::is_active(disk).map_err(Error::Quarantine)? {
-            if found.is_none() {
-                check_formats(disk)?;
+            if let Some(Err(error)) = found.is_none().then(|| check_formats(disk)) {
+                if matches!(error, Error::History(history::HistoryError::Format(_))) {
+                    quarantine::cancel_after_history_read(disk).map_err(Error::Quarantine)?;
+                }
+                return Err(error);
             }
             quarantine::keep_only_index(disk).map_err(Error::Quarantine)?;
             let had_replacement = quarantine::has_replacement(disk).map_err(Error::Quarantine)?;
