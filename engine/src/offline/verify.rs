@@ -180,7 +180,7 @@ impl Verifier<'_, '_> {
             self.report.add(Some(FileName::Incoming), Severity::Tolerated, error);
         }
         if quarantine::is_active(&mut self.disk) == Ok(true) {
-            let description = "the server has quarantined the index and the history, and waits for a repair";
+            let description = "the server has quarantined the index and the history, and does not serve them";
             self.report.add(Some(FileName::Quarantine), Severity::Tolerated, description);
         }
     }

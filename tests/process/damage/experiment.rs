@@ -268,6 +268,7 @@ impl<'a> Experiment<'a> {
         self.members.launch(self.damaged, &[])?;
         let outcome = self.observe(hash);
         assert_eq!(outcome, Outcome::Refuses, "a second start has another outcome");
+        assert!(!self.has_logged(DAMAGE_FOUND), "the member ran until it found the damage again");
         self.check_exit(location)?;
         self.write_to_intact()
     }

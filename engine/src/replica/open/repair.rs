@@ -3,7 +3,7 @@
 //! The damaged files are [quarantined](crate::quarantine). If there are other voters, the replica is built
 //! from the WAL alone, with an empty store that is never written to the disk. The only voter
 //! [salvages](crate::salvage) its own files, and does so only if that loses nothing. Otherwise it turns to its
-//! learners, if it has any.
+//! learners, if it has any. Each start tries these again, so the member serves as soon as its files are whole.
 
 use std::fs::File;
 use std::time::Instant;
@@ -86,7 +86,10 @@ pub fn open_or_repair(
                     check_repair_count(&config, disk, &marker)?;
                     return open_quarantined(config, disk, marker, recovered, discarded, nonce, now);
                 } else {
-                    quarantine::cancel(disk).map_err(Error::Quarantine)?;
+                    // The next start would not notice damage that only a read or the scrub has found.
+                    if found.is_some() || marker.was_found_at_startup {
+                        quarantine::cancel(disk).map_err(Error::Quarantine)?;
+                    }
                     return Err(found.unwrap_or(Error::Corrupt(marker.reason)));
                 }
             }

@@ -190,3 +190,22 @@ fn restarts_without_a_quorum_do_not_fill_the_disk() {
     let bytes: u64 = disk.list().unwrap().iter().filter(|(file, _)| is_wal(file)).map(|(_, len)| len).sum();
     assert!(bytes < 16 << 20, "{bytes} bytes");
 }
+
+#[test]
+fn only_voter_that_has_found_damage_while_running_starts_only_when_it_is_gone() {
+    let (mut config, mut disk, now) = (Config::new(0xc1, MemberId(1), 7), MemDisk::new(), Clock::new().at(0));
+    for start in 1..6 {
+        force_new_cluster(config.clone(), &mut disk, start << 40, now).unwrap();
+    }
+    config.has_served = true;
+    let index = disk.content(FileName::Index).unwrap().to_vec();
+    disk.put(FileName::Index, vec![0; index.len()]);
+    quarantine::begin(&mut disk, "a read failed").unwrap();
+    for start in 6..8 {
+        let error = open_or_repair(config.clone(), &mut disk, None, start << 40, now).err();
+        assert_eq!(error, Some(Error::Corrupt("a read failed".into())));
+    }
+    disk.put(FileName::Index, index);
+    assert!(open_or_repair(config, &mut disk, None, 8 << 40, now).unwrap().was_repaired);
+    assert_eq!(quarantine::is_active(&mut disk), Ok(false));
+}
