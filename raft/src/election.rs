@@ -197,8 +197,8 @@ impl Raft {
     }
 
     fn has_unapplied_conf_change(&self) -> bool {
-        let mut unapplied = self.log.range(self.log.applied().next(), self.log.commit());
-        unapplied.any(|entry| entry.kind == EntryKind::ConfChange && !self.is_in_effect_without_state(entry))
+        let mut unapplied = self.log.unapplied_conf_changes();
+        unapplied.any(|entry| entry.index <= self.log.commit() && !self.is_in_effect_without_state(entry))
     }
 
     /// Records `from` as the leader of the current term after receiving a message that only a leader sends.

@@ -78,13 +78,16 @@ impl EntryReads {
 impl Raft {
     /// Drops the oldest entries that are both applied and durable from memory, until the log holds about
     /// [`Config::memory_bytes`](crate::Config::memory_bytes). A caller that uses this method must serve
-    /// [`poll_entry_read`](Self::poll_entry_read).
+    /// [`poll_entry_read`](Self::poll_entry_read). A member that has [lost its state](Self::lose_state) never applies
+    /// an entry, so it drops all that are committed and durable.
     ///
     /// The caller's WAL must contain every durable entry after the index `deleted`. Evicted entries up to that
     /// index are compacted.
     pub fn evict(&mut self, deleted: LogIndex) {
         let bytes = self.config.memory_bytes;
-        if self.log.memory_bytes() > bytes.saturating_add(bytes / EVICTION_BATCH_DIVISOR) {
+        if self.has_lost_state() {
+            self.log.evict_committed(self.log.commit(), bytes);
+        } else if self.log.memory_bytes() > bytes.saturating_add(bytes / EVICTION_BATCH_DIVISOR) {
             let is_served = |peer: &&Progress| self.is_leader() && peer.state == ProgressState::Replicate;
             let sent = self.peers.values().filter(is_served).map(|peer| peer.next.prev()).min();
             self.log.evict(sent.unwrap_or(self.log.applied()), bytes);
@@ -119,6 +122,7 @@ impl Raft {
     ///
     /// Returns `false` if the log still needs the first entry, but `entries` is empty or differs from the log
     /// in an index or a term. The log is then compacted up to that entry, so the follower gets a snapshot.
+    /// A leader that has lost its state has none to send, and steps down instead.
     pub fn entries_read(&mut self, read: EntryRead, entries: Vec<Entry>) -> bool {
         let is_compacted = read.first < self.log.first_index();
         let is_in_log = |(entry, index): (&Entry, u64)| {
@@ -128,8 +132,10 @@ impl Raft {
         self.entry_reads.pending.remove(&read.follower);
         if is_valid {
             self.entry_reads.unsent.insert(read.follower, entries);
-        } else {
+        } else if !self.has_lost_state() {
             self.log.compact(read.first);
+        } else if self.is_leader() {
+            self.become_follower(self.term, None);
         }
         while self.is_leader() && self.send_append(read.follower, false) {}
         is_valid || is_compacted

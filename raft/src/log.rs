@@ -10,7 +10,8 @@
 //! - `boundary` is the index and term of the entry just before the first one. That is enough for the
 //!   consistency check on `Append` messages (thesis §5.1).
 //! - `evicted` is the entry just before the first one in memory. The log knows only the terms of the entries
-//!   up to it. Their data is in the WAL, from which the `evicted` module has it read.
+//!   up to it. Their data is in the WAL, from which the `evicted` module has it read. Only a member that has lost
+//!   its state machine evicts entries after `applied`.
 //! - `stable` is the last index up to which the current contents of the log are durable on this member. It is
 //!   independent of `commit`, because the other members can commit an entry that this member is still writing
 //!   (thesis §10.2.1).
@@ -37,6 +38,8 @@ pub(crate) struct RaftLog {
     evicted: (LogIndex, Term),
     /// The evicted entries whose term differs from that of the entry before them, in log order.
     evicted_terms: VecDeque<(LogIndex, Term)>,
+    /// The membership changes that were evicted without being applied, in log order.
+    evicted_changes: Vec<Entry>,
     /// The entries after `evicted`.
     entries: VecDeque<Entry>,
     /// The total size of `entries`, in bytes.
@@ -72,6 +75,7 @@ impl RaftLog {
             boundary,
             evicted: boundary,
             evicted_terms: VecDeque::new(),
+            evicted_changes: Vec::new(),
             memory_bytes: entries.iter().map(entry_bytes).sum(),
             entries: entries.into(),
             writes: VecDeque::new(),
@@ -267,6 +271,12 @@ impl RaftLog {
         self.conf_change_bound > self.applied
     }
 
+    /// Returns the membership changes after the last applied entry, whether or not they are committed.
+    pub(crate) fn unapplied_conf_changes(&self) -> impl Iterator<Item = &Entry> {
+        let in_memory = self.range(self.applied.next(), self.conf_change_bound);
+        self.evicted_changes.iter().chain(in_memory.filter(|entry| entry.kind == EntryKind::ConfChange))
+    }
+
     /// Returns whether a snapshot has replaced the log but the caller has not reported it as applied yet.
     pub(crate) fn is_installing(&self) -> bool {
         self.applied < self.boundary.0
@@ -299,7 +309,13 @@ impl RaftLog {
     /// Drops entries from memory while it holds more than `bytes_max` bytes. Entries stay if they are after
     /// `upto`, unapplied or not durable.
     pub(crate) fn evict(&mut self, upto: LogIndex, bytes_max: u64) {
-        let upto = upto.min(self.applied).min(self.stable);
+        self.evict_committed(upto.min(self.applied), bytes_max);
+    }
+
+    /// Works like [`RaftLog::evict`], but also drops committed entries that are unapplied. They can then no longer be
+    /// applied.
+    pub(crate) fn evict_committed(&mut self, upto: LogIndex, bytes_max: u64) {
+        let upto = upto.min(self.commit).min(self.stable);
         while self.memory_bytes > bytes_max
             && let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= upto)
         {
@@ -308,6 +324,10 @@ impl RaftLog {
             }
             self.evicted = (entry.index, entry.term);
             self.memory_bytes -= entry_bytes(&entry);
+            if entry.kind == EntryKind::ConfChange && entry.index > self.applied {
+                // The data shares the buffer of a whole message or block.
+                self.evicted_changes.push(Entry { data: Bytes::copy_from_slice(&entry.data), ..entry });
+            }
         }
         // A restart or a burst may have needed room for far more entries.
         let capacity = CAPACITY_RETAINED.max(2 * self.entries.len());
@@ -347,6 +367,7 @@ impl RaftLog {
         self.entries.clear();
         self.conf_change_bound = LogIndex(0);
         self.evicted_terms.clear();
+        self.evicted_changes.clear();
         (self.boundary, self.evicted, self.memory_bytes) = (boundary, boundary, 0);
         self.commit = boundary.0;
         self.applying = boundary.0;
@@ -576,6 +597,22 @@ mod tests {
         log.persisted(LogPosition(1));
         log.evict(LogIndex(7), 0);
         assert_eq!((log.last_index(), log.last_term(), log.memory_bytes()), (LogIndex(7), Term(3), 0));
+    }
+
+    #[test]
+    fn eviction_of_unapplied_entries_stops_at_the_commit_index_and_remembers_membership_changes() {
+        let mut log = log(0, &[1]);
+        for kind in [EntryKind::ConfChange, EntryKind::Normal, EntryKind::ConfChange] {
+            log.push(Term(2), kind, Bytes::new());
+        }
+        log.written_at(LogPosition(1));
+        log.persisted(LogPosition(1));
+        log.commit_to(LogIndex(3));
+        log.evict_committed(LogIndex(4), 0);
+        assert_eq!((log.evicted(), log.term(LogIndex(1))), (LogIndex(3), Some(Term(1))));
+        assert!(log.unapplied_conf_changes().map(|entry| entry.index.0).eq([2, 4]));
+        log.restore((LogIndex(10), Term(4)), LogPosition(2));
+        assert_eq!(log.unapplied_conf_changes().count(), 0);
     }
 
     #[test]

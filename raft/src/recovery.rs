@@ -222,12 +222,10 @@ impl Raft {
     /// Returns whether the configuration includes this member and every membership change in its log.
     fn knows_membership(&self) -> bool {
         let changes_members = |entry: &Entry| {
-            entry.kind == EntryKind::ConfChange
-                && ConfChange::decode(&entry.data).is_ok_and(|change| change.op != ConfChangeOp::Update)
+            ConfChange::decode(&entry.data).is_ok_and(|change| change.op != ConfChangeOp::Update)
         };
-        let mut unapplied = self.log.range(self.log.applied().next(), self.log.last_index());
         self.conf.members().any(|member| member == self.config.id)
             && !self.log.is_installing()
-            && !unapplied.any(changes_members)
+            && !self.log.unapplied_conf_changes().any(changes_members)
     }
 }

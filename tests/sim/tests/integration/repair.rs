@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use engine::membership::MemberChange;
+use engine::replica::message::Message;
 use engine::replica::{Notice, open};
 use sim::cluster;
 use sim::coverage::CoveragePoint;
@@ -326,4 +327,20 @@ fn single_member_reports_damage_and_quarantines_nothing() {
     destroy_index(&mut world, 0);
     assert!(matches!(world.open(), Err(RunError::Open(error)) if error.is_damage()));
     assert!(world.disk().content(FileName::Quarantine).is_none());
+}
+
+#[test]
+fn quarantined_member_holds_no_committed_entries_in_memory() {
+    let mut world = checkpointing_cluster(1, 3, 0);
+    let requests = world.hold(|message| matches!(message, Message::SnapshotRequest { .. }));
+    destroy_history(&mut world, 2);
+    world.start().unwrap();
+    leave_behind(&mut world, &[], 50);
+    let replica = world.replica_of(2).unwrap();
+    assert!(replica.mode().is_quarantined());
+    assert_eq!(replica.raft().commit_index(), world.leader_replica().raft().commit_index());
+    assert_eq!(replica.stats().catch_up.memory_bytes, 0);
+    world.release(requests);
+    world.inspect_all().unwrap();
+    assert_eq!(repairs(&world), 1);
 }
