@@ -111,6 +111,8 @@ pub enum Notice {
     },
     /// WAL segments that a follower needs have been freed, so the follower will need a new snapshot.
     WalBudgetExceeded {
+        /// The member ID of the follower that is furthest behind.
+        follower: MemberId,
         /// The size of the WAL that could be kept for followers, in bytes.
         bytes_max: u64,
         /// Whether the free disk space set that limit, and not the configuration.

@@ -90,7 +90,7 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
                 ("local-first-index", first_index),
             ],
         ),
-        Notice::WalBudgetExceeded { bytes_max, is_disk_short } => {
+        Notice::WalBudgetExceeded { follower, bytes_max, is_disk_short } => {
             let message = if *is_disk_short {
                 "the disk has no space for the WAL that a lagging follower needs, so the follower will need a new \
                  snapshot. Free disk space, or reduce the rate of writes"
@@ -98,7 +98,7 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
                 "a lagging follower needs more WAL than may be kept, so it will need a new snapshot. If this \
                  repeats, raise --kontiki-catch-up-wal-bytes, or reduce the rate of writes"
             };
-            log.warn(message, &[("limit-bytes", bytes_max)]);
+            log.warn(message, &[("remote-peer-id", &hex(follower)), ("limit-bytes", bytes_max)]);
         }
     }
 }

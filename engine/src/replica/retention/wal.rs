@@ -69,14 +69,14 @@ impl WalRetention {
         self.free_bytes = free_bytes;
     }
 
-    /// Returns the lowest index after which a follower needs the log and is expected to fetch it, if that
-    /// index is before the checkpoint.
+    /// Returns the lowest index after which a follower needs the log and is expected to fetch it, together with
+    /// that follower, if the index is before the checkpoint.
     pub(super) fn needed_by_followers(
         &mut self,
         now: Instant,
         raft: &Raft,
         liveness: &PeerLiveness,
-    ) -> Option<LogIndex> {
+    ) -> Option<(LogIndex, MemberId)> {
         let earlier = std::mem::take(&mut self.lagging);
         let mut needed_by = |peer: MemberId| {
             let needed = raft.needed_after(peer).filter(|needed| *needed < self.checkpoint)?;
@@ -87,7 +87,7 @@ impl WalRetention {
             self.lagging.insert(peer, LaggingFollower { matched, progressed_at });
             let is_catching_up = progressed_at.is_some_and(|at| now < at + self.progress_timeout);
             let is_expected = is_catching_up || liveness.is_responsive(now, peer);
-            (is_expected && self.bytes_max > 0).then_some(needed)
+            (is_expected && self.bytes_max > 0).then_some((needed, peer))
         };
         raft.conf_state().members().filter_map(&mut needed_by).min()
     }
@@ -96,20 +96,21 @@ impl WalRetention {
     /// the `needed` indexes allow. If `is_space_scarce` is true, no segment is kept for a follower.
     pub(super) fn apply(
         &mut self,
-        needed: [Option<LogIndex>; 2],
+        needed: [Option<(LogIndex, MemberId)>; 2],
         is_space_scarce: bool,
         raft: &mut Raft,
         wal: &mut wal::Writer,
     ) {
         // Once the first entry that a snapshot's recipient needs is gone, the later ones are of no use to it.
-        let needed = needed.into_iter().flatten().filter(|index| index.next() >= raft.first_index()).min();
-        raft.compact_retaining(self.checkpoint, needed.unwrap_or(self.checkpoint));
+        let needed =
+            needed.into_iter().flatten().filter(|(index, _)| index.next() >= raft.first_index()).min();
+        raft.compact_retaining(self.checkpoint, needed.map_or(self.checkpoint, |(index, _)| index));
         let bytes_max = if is_space_scarce { 0 } else { self.budget(wal.kept_bytes()) };
         wal.keep_after(raft.first_index().prev().0, bytes_max);
         raft.evict(LogIndex(wal.freed_index()));
-        if needed.is_some_and(|index| index.next() < raft.first_index()) {
+        if let Some((_, follower)) = needed.filter(|(index, _)| index.next() < raft.first_index()) {
             let is_disk_short = is_space_scarce || bytes_max < self.bytes_max;
-            self.notice = Some(Notice::WalBudgetExceeded { bytes_max, is_disk_short });
+            self.notice = Some(Notice::WalBudgetExceeded { follower, bytes_max, is_disk_short });
         }
     }
 

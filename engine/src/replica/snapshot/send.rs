@@ -123,18 +123,19 @@ impl SnapshotSender {
     }
 
     /// Returns the index after which the Raft log must be kept for the followers that are receiving or
-    /// installing a snapshot. `matched` gives a follower's match index.
+    /// installing a snapshot, and the follower that needs it. `matched` gives a follower's match index.
     pub(crate) fn retain_log_after(
         &mut self,
         now: Instant,
         matched: impl Fn(MemberId) -> Option<LogIndex>,
-    ) -> Option<LogIndex> {
+    ) -> Option<(LogIndex, MemberId)> {
         self.delivered.retain(|snapshot| {
             now < snapshot.at + INSTALL_TIMEOUT
                 && matched(snapshot.to).is_some_and(|matched| matched < snapshot.index)
         });
-        let in_progress = self.transfers.values().map(|transfer| LogIndex(transfer.header.applied.index));
-        in_progress.chain(self.delivered.iter().map(|snapshot| snapshot.index)).min()
+        let in_progress =
+            self.transfers.iter().map(|(to, transfer)| (LogIndex(transfer.header.applied.index), *to));
+        in_progress.chain(self.delivered.iter().map(|snapshot| (snapshot.index, snapshot.to))).min()
     }
 
     /// Returns the progress of each transfer.
@@ -593,7 +594,7 @@ mod tests {
         );
         sender.on_ack(now, FOLLOWER, 7, Seq(9), &mut leader());
         assert_eq!(sender.oldest_revision(), None);
-        assert_eq!(sender.retain_log_after(now, |_| Some(LogIndex(0))), Some(LogIndex(1)));
+        assert_eq!(sender.retain_log_after(now, |_| Some(LogIndex(0))), Some((LogIndex(1), MemberId(2))));
         assert_eq!(sender.retain_log_after(now, |_| Some(LogIndex(1))), None);
     }
 

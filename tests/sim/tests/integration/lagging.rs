@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use engine::replica::Notice;
 use engine::replica::message::{Message, SnapshotBody};
 use raft::Payload;
 use sim::cluster;
@@ -54,6 +55,8 @@ fn write_during_a_transfer(budget_bytes: u64) -> (u64, u64) {
     world.run_until(|world| world.has_held(chunks)).unwrap();
     write(&mut world, leader, 5..150);
     let kept = kept_bytes(&world, leader);
+    let names_follower = |notice: &Notice| matches!(notice, Notice::WalBudgetExceeded { follower: named, .. } if *named == id(follower));
+    assert_eq!(world.take_notices(leader).iter().any(names_follower), budget_bytes < u64::MAX);
     world.release(chunks);
     world.inspect_all().unwrap();
     world.wait(Duration::from_secs(1)).unwrap();
