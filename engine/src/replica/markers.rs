@@ -75,11 +75,20 @@ struct Marker {
     failures: u32,
     /// Whether the last operation has failed, and the time for a retry has not come yet.
     is_paused: bool,
+    /// Whether the last failure was a full disk.
+    has_found_disk_full: bool,
 }
 
 impl Marker {
     fn new(file: FileName, is_durable: bool) -> Marker {
-        Marker { file, is_wanted: true, is_durable, failures: 0, is_paused: false }
+        Marker {
+            file,
+            is_wanted: true,
+            is_durable,
+            failures: 0,
+            is_paused: false,
+            has_found_disk_full: false,
+        }
     }
 
     fn is_founding(&self) -> bool {
@@ -159,6 +168,13 @@ impl Markers {
     /// has recorded that. The next start brings the other markers up to date.
     pub(super) fn may_stop(&self) -> bool {
         self.in_flight.is_none() && !self.find(FileName::Refounded).is_some_and(Marker::is_missing)
+    }
+
+    /// Returns whether a full disk keeps a marker from being created. A single failure does not count.
+    pub(super) fn needs_space(&self) -> bool {
+        self.markers
+            .iter()
+            .any(|marker| marker.is_missing() && marker.has_found_disk_full && marker.failures > 1)
     }
 
     /// Records that the member has founded a second cluster by accident. It learns that only when a member of
@@ -276,6 +292,7 @@ impl Markers {
     fn on_failed(&mut self, file: FileName, error: &DiskError) {
         let Some(marker) = self.find_mut(file) else { return };
         marker.is_paused = true;
+        marker.has_found_disk_full = error.is_full();
         marker.failures = marker.failures.saturating_add(1);
         if marker.failures == FAILURES_UNTIL_NOTICE {
             self.notices.push_back(Notice::MarkerFailed { reason: error.to_string() });

@@ -119,6 +119,7 @@ impl Space {
         let is_blocked =
             shared.log.wal().needs_space() || shared.store.history().is_full() || is_checkpoint_blocked;
         if self.monitor.poll(now, is_blocked, &shared.raft, peers.liveness()) {
+            self.quota.on_disks_full();
             self.raise_alarm(now, shared, writes);
         }
         let should_retry = is_blocked && self.reserve.release(now);
@@ -126,7 +127,10 @@ impl Space {
             shared.log.wal_mut().retry_space();
             shared.store.history_mut().retry_writes();
         }
-        if !shared.store.has_alarm(AlarmKind::NoSpace) {
+        if shared.markers.needs_space() {
+            // The member can work without the marker, so its disk does not count as full. The markers retry by themselves.
+            self.reserve.release(now);
+        } else if !shared.store.has_alarm(AlarmKind::NoSpace) {
             if !self.is_disk_full() && !shared.is_stopping {
                 self.reserve.restore(now);
             }
@@ -156,8 +160,9 @@ impl Space {
         if self.is_disk_full() || shared.is_stopping {
             return;
         }
-        if self.is_scarce() {
-            // The reserve is missing after a full disk, a restore or an import. New data must not take its place.
+        if self.reserve.is_missing() {
+            // That is so after a full disk, a restore or an import, and on a member that has joined during the alarm.
+            // New data must not take the place of the reserve.
             self.reserve.restore(now);
         } else if self.monitor.report_room(now, &shared.raft, &mut shared.outbox) && has_shrunk {
             for (member, kind) in shared.store.alarms().filter(|(_, kind)| *kind == AlarmKind::NoSpace) {

@@ -17,6 +17,8 @@ pub(super) struct StorageQuota {
     exceeded_at_bytes: Option<u64>,
     /// The largest size that the database has had while the current alarms were active.
     alarm_peak_bytes: u64,
+    /// Whether this member has found that full disks call for an alarm, since the alarms were last disarmed.
+    have_disks_filled: bool,
     /// When to disarm the alarms. It is `None` unless the database has room again.
     disarm_at: Option<Instant>,
 }
@@ -24,7 +26,13 @@ pub(super) struct StorageQuota {
 impl StorageQuota {
     /// Creates a quota of `limit_bytes`. `None` means no limit.
     pub(super) fn new(limit_bytes: Option<u64>) -> StorageQuota {
-        StorageQuota { limit_bytes, exceeded_at_bytes: None, alarm_peak_bytes: 0, disarm_at: None }
+        StorageQuota {
+            limit_bytes,
+            exceeded_at_bytes: None,
+            alarm_peak_bytes: 0,
+            have_disks_filled: false,
+            disarm_at: None,
+        }
     }
 
     /// Returns the largest cost in bytes of a write that may be added to a database of `size` bytes.
@@ -55,20 +63,26 @@ impl StorageQuota {
     /// Returns whether to disarm the NOSPACE alarms now, with a database of `size` bytes. Call it regularly
     /// while one is active.
     ///
-    /// An alarm does not record its cause. The evidence is therefore that the database has shrunk, and that it had
-    /// reached half of the quota. A restored database can be that much smaller than the one that raised the alarm.
+    /// An alarm does not record its cause. The evidence is therefore that the database has shrunk, and that disks have
+    /// filled or it had reached half of the quota. A restored database can be that much smaller than the one that raised
+    /// the alarm.
     pub(super) fn poll_disarm(&mut self, now: Instant, size: u64) -> bool {
         self.on_alarm_active(size);
         let peak = self.alarm_peak_bytes;
-        let has_room =
-            |limit: u64| peak >= limit / 2 && size < limit.min(peak).saturating_mul(ROOM_PERCENT) / 100;
-        if !self.limit_bytes.is_some_and(has_room) {
+        let was_full = self.have_disks_filled || self.limit_bytes.is_some_and(|limit| peak >= limit / 2);
+        let full_bytes = self.limit_bytes.map_or(peak, |limit| limit.min(peak));
+        if !was_full || size >= full_bytes.saturating_mul(ROOM_PERCENT) / 100 {
             self.disarm_at = None;
             return false;
         }
         let is_due = self.disarm_at.take_if(|at| now >= *at).is_some();
         self.disarm_at.get_or_insert(now + DISARM_DELAY);
         is_due
+    }
+
+    /// Records that full disks call for an alarm, whatever the size of the database.
+    pub(super) fn on_disks_full(&mut self) {
+        self.have_disks_filled = true;
     }
 
     /// Records that the database has `size` bytes while a NOSPACE alarm is active.

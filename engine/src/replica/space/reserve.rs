@@ -68,6 +68,11 @@ impl DiskReserve {
         self.is_space_scarce
     }
 
+    /// Returns whether the file should exist but does not.
+    pub(super) fn is_missing(&self) -> bool {
+        self.size_bytes > 0 && self.state != FileState::Present
+    }
+
     /// Returns whether the file is absent because the disk had no room for it, as opposed to not having been tried.
     pub(super) fn lacks_room(&self) -> bool {
         matches!(self.state, FileState::Absent(Some(_)))

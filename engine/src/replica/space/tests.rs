@@ -5,9 +5,10 @@ use storage::disk::Output;
 use super::*;
 use crate::mvcc::reclaim::ReclaimBudget;
 use crate::replica::StuckCause;
+use crate::replica::markers::MarkedState;
 use crate::replica::tests::fixtures::{
-    Clock, alarm, assert_proposes, config, leader, peers, put, shared_state, take_messages, take_outcomes,
-    write_revisions,
+    Clock, alarm, assert_proposes, config, disk_full, leader, peers, put, shared_state, take_messages,
+    take_outcomes, write_revisions,
 };
 use crate::request::AlarmAction::{Activate, Deactivate};
 use crate::request::Compact;
@@ -146,7 +147,7 @@ fn reclaim_that_is_restricted_by_a_missing_reserve_is_final_only_if_the_disk_has
     assert_eq!(member.advance_past_read_index(now), []);
     assert!(!member.tick(now, false));
     assert!(matches!(member.space.poll_disk(), Some((_, Op::Create { .. }))));
-    member.space.on_disk(now, crate::replica::tests::fixtures::disk_full()).unwrap();
+    member.space.on_disk(now, disk_full()).unwrap();
     assert_eq!(member.advance_past_read_index(now), [Err(ApiError::NoSpace)]);
 }
 
@@ -217,4 +218,67 @@ fn full_member_that_stays_without_a_leader_rejects_the_write_without_an_alarm() 
     assert_eq!(member.advance(clock.at(1999), false), []);
     assert_eq!(member.advance(clock.at(2000), false), [Err(ApiError::NoSpace)]);
     assert_eq!(member.writes.pending_count(), 0);
+}
+
+/// Returns a member with the flag that disarms alarms, while the alarm of member 3 is active.
+fn member_under_alarm(quota_bytes: Option<u64>, now: Instant) -> Member {
+    let mut member = Member::new(Config { quota_bytes, auto_clear_no_space: true, ..config() }, now);
+    member.shared.store.set_alarm(MemberId(3), AlarmKind::NoSpace, true).unwrap();
+    member
+}
+
+#[test]
+fn member_that_has_joined_during_the_alarm_reports_room_only_when_it_has_its_reserve() {
+    let clock = Clock::new();
+    let mut member = member_under_alarm(Some(1 << 20), clock.at(0));
+    member.space.reserve = DiskReserve::new(4096, false, false);
+    for (now, outcome) in [(clock.at(0), disk_full()), (clock.at(10_000), Ok(Output::Done))] {
+        assert!(!member.tick(now, false));
+        assert_eq!(take_messages(&mut member.shared.outbox).len(), 0);
+        assert!(matches!(member.space.poll_disk(), Some((_, Op::Create { .. }))));
+        member.space.on_disk(now, outcome).unwrap();
+    }
+    assert!(!member.tick(clock.at(10_100), false));
+    assert_eq!(take_messages(&mut member.shared.outbox).len(), 2, "each peer gets a report");
+}
+
+#[test]
+fn alarm_of_full_disks_is_disarmed_when_a_database_far_below_its_quota_has_shrunk() {
+    let clock = Clock::new();
+    for (quota_bytes, have_disks_filled) in [(Some(1 << 30), true), (None, true), (Some(1 << 30), false)] {
+        let mut member = member_under_alarm(quota_bytes, clock.at(0));
+        member.space.quota.on_alarm_active(1 << 20);
+        if have_disks_filled {
+            let mut peers = peers(clock.at(0), &[2, 3]);
+            peers.set_stuck((2..4).map(|peer| (MemberId(peer), StuckCause::DiskFull)));
+            assert!(!member.space.tick(clock.at(0), false, &mut member.shared, &peers, &mut member.writes));
+            member.assert_proposes(&[alarm(Activate, 1, AlarmKind::NoSpace)]);
+        }
+        for now in [0, 3000].map(|millis| clock.at(millis)) {
+            member.space.on_peer_has_room(now, MemberId(2));
+            assert!(!member.tick(now, false));
+        }
+        member
+            .assert_proposes(have_disks_filled.then(|| alarm(Deactivate, 3, AlarmKind::NoSpace)).as_slice());
+    }
+}
+
+#[test]
+fn reserve_is_released_for_as_long_as_a_marker_finds_the_disk_full() {
+    let clock = Clock::new();
+    let mut member = Member::new(config(), clock.at(0));
+    member.shared.markers.mark_refounded();
+    let mut attempt = |millis, outcome| {
+        member.shared.markers.update(clock.at(millis), MarkedState::default());
+        assert!(member.shared.markers.poll_disk(false).is_some());
+        member.shared.markers.on_disk(outcome).unwrap();
+        assert!(!member.tick(clock.at(millis), false) && !member.space.is_disk_full());
+        let (_, op) = member.space.poll_disk()?;
+        member.space.on_disk(clock.at(millis), Ok(Output::Done)).unwrap();
+        Some(op)
+    };
+    assert_eq!(attempt(0, disk_full()), None);
+    assert!(matches!(attempt(1000, disk_full()), Some(Op::Remove { .. })));
+    assert_eq!(attempt(20_000, disk_full()), None);
+    assert!(matches!(attempt(21_000, Ok(Output::Done)), Some(Op::Create { .. })));
 }
