@@ -385,6 +385,11 @@ impl Raft {
         self.log.term(index)
     }
 
+    /// Returns the membership changes after the last applied entry, whether or not they are committed.
+    pub fn unapplied_conf_changes(&self) -> impl Iterator<Item = &Entry> {
+        self.log.unapplied_conf_changes()
+    }
+
     /// Returns whether the entry at `index` was appended by a leader, and not by a bootstrap or a restore.
     /// The result is false if [`term_at`](Self::term_at) does not know the entry.
     pub fn is_from_leader(&self, index: LogIndex) -> bool {

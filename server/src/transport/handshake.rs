@@ -162,8 +162,8 @@ pub(super) fn handshake_error(refusal: Refusal) -> HandshakeError {
              snapshot on them"
         }
         Refusal::EarlierCluster => {
-            "the peer was a member of this cluster, but now belongs to another founding of the cluster with other \
-             IDs: a majority was started with empty or earlier data directories. Compare the sides with \
+            "the peer was a member of this cluster, but now belongs to another founding of the cluster: \
+             a majority was started with empty or earlier data directories. Compare the sides with \
              `etcdctl endpoint status`, or with `kontiki utl verify` once they are stopped, then stop the members \
              whose data you do not need and move their data directories away"
         }

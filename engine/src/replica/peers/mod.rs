@@ -21,7 +21,7 @@ pub(super) mod recovery;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use raft::{ConfChange, Evidence, MemberId, Raft};
+use raft::{ConfChange, Evidence, LogIndex, MemberId, Raft};
 use storage::disk::FileName;
 use storage::wal;
 
@@ -52,6 +52,8 @@ pub(super) struct Peers {
     /// The members whose registration was in the WAL at startup. Even an uncommitted one shows that the
     /// member has run.
     registered_in_wal: BTreeSet<MemberId>,
+    /// The applied index at which this process first had the final identifier of its founding.
+    founded_at: Option<LogIndex>,
     /// The first reason to stop that a handshake has revealed.
     stop_reason: Option<StopReason>,
 }
@@ -66,6 +68,7 @@ impl Peers {
             attributes: AttributeProposer::new(config),
             local_member: LocalMember::new(config),
             registered_in_wal: entries.iter().filter_map(registered_member).collect(),
+            founded_at: None,
             stop_reason: None,
         }
     }
@@ -138,9 +141,15 @@ impl Peers {
     /// Returns the change that registers this member's name and client URLs, if an attempt is due.
     pub(super) fn poll_register(&mut self, now: Instant, shared: &SharedState) -> Option<MemberChange> {
         let raft = &shared.raft;
-        // A handshake tells a registered member with an unused log that it has lost its data. A member that
-        // takes part in handshakes therefore registers only when its log is durably in use.
-        let may_register = raft.is_from_leader(raft.durable_index()) || shared.config.founding.is_none();
+        if self.founded_at.is_none()
+            && shared.store.members().attributes().founding_id().is_some_and(|id| !id.is_provisional())
+        {
+            self.founded_at = Some(LogIndex(shared.applies.applied().index));
+        }
+        // A handshake tells a registered member whose log lacks the founding that it has lost its data. A member that
+        // takes part in handshakes therefore registers only when that entry is durable.
+        let may_register = self.founded_at.is_some_and(|index| index <= raft.durable_index())
+            || shared.config.founding.is_none();
         if !may_register || raft.leader().is_none() {
             return None;
         }

@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use engine::replica::Replica;
 use engine::replica::handshake::{Listing, PeerState, Refusal};
 use engine::replica::message::Message;
 use engine::types::MemberId;
@@ -100,18 +99,6 @@ impl Site {
             return Ok(());
         };
         if link.is_cut || link.is_busy() && self.rng.one_in(4) {
-            return Ok(());
-        }
-        // Between its first election and the entry that settles its founding, a cluster that was restored a
-        // second time cannot be told from a part of the first one that lags behind.
-        let is_ambiguous = |old: &Replica, new: &Replica| {
-            self.restored_again
-                .is_some_and(|id| old.peers().founding().is_some_and(|founding| founding.id == id))
-                && new.peers().founding().is_some_and(|founding| founding.id.is_provisional())
-                && new.raft().is_from_leader(new.raft().last_index())
-                && !new.raft().is_recovering()
-        };
-        if is_ambiguous(dialer, listener) || is_ambiguous(listener, dialer) {
             return Ok(());
         }
         match link.stage {

@@ -180,7 +180,6 @@ fn restore_again(site: &mut Site, _: Healthy) -> Result<Expectation, String> {
     site.require_convergence(Some(first.founding))?;
     let healthy = site.serve()?;
     let (victims, others) = site.pick_victims();
-    site.restored_again = site.is_majority(victims.len()).then_some(healthy.founding);
     if site.rng.one_in(2) {
         others.iter().for_each(|host| site.stop(*host));
     }

@@ -100,7 +100,6 @@ impl Site {
             order.retain(|host| self.hosts[*host].process.is_none());
             self.run_with_faults(steps, order)?;
             episodes.push(Episode { mistake, has_healed: self.recover(&expectation)? });
-            self.restored_again = None;
             for Host { directory, .. } in &mut self.hosts {
                 (directory.aside, directory.is_aside_outdated) = (None, false);
             }

@@ -49,8 +49,6 @@ pub struct Site {
     /// One in this many messages is lost. 0 disables the loss.
     pub(super) lost_one_in: u64,
     pub(super) foundings: KnownFoundings,
-    /// The founding whose snapshot the operator has restored a second time in this episode.
-    pub(super) restored_again: Option<FoundingId>,
     /// The cluster ID that a restore or an import gives. In some runs, it differs from that of the flags, as it does
     /// with another token.
     pub(super) restored_cluster: u64,
@@ -94,7 +92,6 @@ impl Site {
             members: (0..count).collect(),
             lost_one_in: 0,
             foundings: KnownFoundings::default(),
-            restored_again: None,
             restored_cluster: config.cluster + u64::from(matches!(seed % 8, 3 | 4)),
             now: origin,
             origin,

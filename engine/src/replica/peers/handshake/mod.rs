@@ -7,14 +7,16 @@
 //! Members that disagree about their IDs never exchange messages, but one of them may learn from the other's
 //! [`Listing`] that it has lost its data.
 
+use raft::{ConfChange, Entry};
 use storage::seeded;
 
 use super::{PeersHandle, PeersView};
-use crate::membership::ClusterMembers;
 use crate::membership::attributes::{Founding, FoundingId, Origin};
+use crate::membership::change::MemberProposal;
 use crate::membership::version::{ClusterVersion, TooOld, VersionSupport};
+use crate::membership::{ClusterMembers, MemberChange};
 use crate::mvcc::store::StoreState;
-use crate::replica::shared::SharedState;
+use crate::replica::shared::{Mode, SharedState};
 use crate::types::MemberId;
 
 /// The state that a member sends to a peer in a handshake.
@@ -62,7 +64,7 @@ pub enum Refusal {
     OtherFounding(FoundingId),
     /// The peer's log starts from a restored or imported store, and this member's log from an empty one.
     RestoredPeer,
-    /// The peer lists this member in another cluster, but this member has since founded one with other empty
+    /// The peer lists this member in an earlier cluster, but this member has since founded one with other empty
     /// members.
     EarlierCluster,
     /// The peer is not a member, and either it knows no founding or this member is the only voter.
@@ -206,7 +208,9 @@ impl<'a> PeersView<'a> {
     /// message may be sent to it. The driver repeats the check on open connections when the membership has
     /// changed, because this member may have learnt its founding since the handshake.
     pub fn is_of_other_founding(self, state: &PeerState) -> bool {
-        self.peer_check().is_unrelated(state) || self.conflicts_with_restored(state)
+        self.peer_check().is_unrelated(state)
+            || self.conflicts_with_restored(state)
+            || self.is_in_later_founding(state)
     }
 
     /// Returns whether this member has founded a cluster alone and holds no data, so that any member of an
@@ -302,6 +306,29 @@ impl<'a> PeersView<'a> {
         self.is_empty_beside_restored(state) && self.shared.raft.is_from_leader(self.shared.raft.last_index())
     }
 
+    /// Returns whether this member takes part in a founding whose identifier it has yet to apply, and the peer that sent
+    /// `state` is left from an earlier one.
+    ///
+    /// The entry that has recorded the peer's identifier is committed. If the two had a common log, this member would
+    /// hold that entry before it could register or be elected. The exception is a member that has lost data.
+    fn is_in_later_founding(self, state: &PeerState) -> bool {
+        let SharedState { raft, store, config, .. } = self.shared;
+        let Some(theirs) = state.founding.filter(|theirs| !theirs.is_provisional()) else { return false };
+        let is_founding = self.founding().is_none_or(|ours| ours.id == theirs.to_provisional())
+            && raft.is_from_leader(raft.last_index())
+            && !raft.is_recovering()
+            && self.shared.mode() == Mode::Serving;
+        // An imported member has registered under etcd, before any founding.
+        let has_registered_there = || {
+            state.receiver_has_run
+                && store.members().get(config.member).is_some()
+                && !self.has_run(config.member)
+        };
+        is_founding
+            && (raft.is_leader() || has_registered_there())
+            && !raft.unapplied_conf_changes().any(|entry| recorded_founding(entry) == Some(theirs))
+    }
+
     /// Keeps a member that is the only voter apart from a peer of its own founding that it does not list.
     ///
     /// The only voter has every committed entry, so such a peer joined in a part of the log that this member
@@ -344,6 +371,14 @@ impl<'a> PeersView<'a> {
     }
 }
 
+/// Returns the identifier that the configuration change in `entry` records, if any.
+fn recorded_founding(entry: &Entry) -> Option<FoundingId> {
+    match MemberProposal::decode(&ConfChange::decode(&entry.data).ok()?)?.change {
+        MemberChange::SetCluster { attributes, .. } => attributes.founding_id(),
+        _ => None,
+    }
+}
+
 /// The checks of a handshake that can stop this member.
 impl PeersHandle<'_> {
     /// Checks the handshake in which the member `peer` sent `state`. The driver repeats the check on open
@@ -357,6 +392,11 @@ impl PeersHandle<'_> {
         let view = self.view();
         if view.conflicts_with_restored(state) {
             return Err(Refusal::RestoredPeer);
+        }
+        if view.is_in_later_founding(state) {
+            return Err(view
+                .founding()
+                .map_or(Refusal::EarlierCluster, |ours| Refusal::OtherFounding(ours.id)));
         }
         let outcome = view.peer_check().check(peer, state).and_then(|()| view.check_sole_voter(peer, state));
         if let Err(Refusal::MustStop(reason)) = outcome {

@@ -291,6 +291,26 @@ impl TestCluster {
 }
 
 #[test]
+fn member_of_an_earlier_founding_is_refused_at_every_step_of_a_new_one() {
+    let earlier = peer_of(8);
+    let mut cluster = TestCluster::launch([OLD; 3]);
+    cluster.kill(MemberId(3));
+    let mut unfounded_checks = 0;
+    while !cluster.running.values().all(|replica| replica.peers().is_registered()) {
+        let before = cluster.now;
+        cluster.run_until(|cluster| cluster.now > before);
+        for replica in cluster.running.values_mut() {
+            if replica.raft().is_from_leader(replica.raft().last_index()) {
+                unfounded_checks += usize::from(replica.peers().founding().is_none());
+                assert!(replica.peers().is_of_other_founding(&earlier));
+                assert!(replica.peers_mut().check(MemberId(3), &earlier).is_err());
+            }
+        }
+    }
+    assert!(unfounded_checks > 0);
+}
+
+#[test]
 fn new_entry_type_waits_until_every_voter_and_learner_is_upgraded() {
     let mut cluster = TestCluster::new([NEW, NEW, OLD]);
     cluster.change_member(MemberChange::Add(Member { is_learner: true, ..member(MemberId(4)) })).unwrap();
