@@ -44,6 +44,7 @@ pub(super) fn fast_scan(
 ) -> Result<FullScan, RecoverError> {
     let (mut scan, heads) = scan_heads(disk, Some(identity))?;
     let matcher = BlockMatcher::from_heads(&scan, &heads).expect("the scan was given an identity");
+    scan.segment_starts = heads.iter().flatten().map(|head| (head.segment, head.header.last_index)).collect();
     let context = ScanContext { segments: scan.segments.clone(), heads, matcher, applied, on_unapplied };
     if let Some(blocks) = context.walk(disk, SKIPPED_BYTES_MIN)? {
         context.add_walked_blocks(disk, blocks, &mut scan)?;

@@ -52,6 +52,7 @@ pub mod inspect;
 pub mod layout;
 mod loss;
 mod manifest;
+mod older;
 pub mod open;
 mod reader;
 pub mod recover;

@@ -21,12 +21,13 @@ use bytes::Bytes;
 
 use super::chain::{Chain, follow};
 pub use super::error::{RecoverError, ReplayError};
-use super::extent::{BlockRun, DurableBlock};
+use super::extent::DurableBlock;
 use super::fast_scan::fast_scan;
 use super::frame;
-use super::layout::{Header, flags};
+use super::layout::flags;
 use super::loss::{Loss, WalLoss};
 use super::manifest::Manifest;
+use super::older::OlderBlocks;
 use super::replay::{Replay, Replayed};
 use super::scan::{Body, FullScan, ValidBlock, read_heads, scan_heads};
 use super::segment::{Segment, Spare};
@@ -99,6 +100,8 @@ pub struct Recovered {
     pub(super) header_crc: u32,
     /// The accepted blocks whose frames were replayed, in order. They contain all of `entries`.
     pub(super) blocks: Vec<DurableBlock>,
+    /// The blocks for [`Recovered::read_older_entries`].
+    pub(super) older: OlderBlocks,
     /// The segments to retain, oldest first: those with accepted blocks, and any that precede them.
     pub segments: Vec<Segment>,
     /// Later segments that hold no accepted block, because they were prepared but never written or were cut
@@ -128,6 +131,23 @@ impl Recovered {
     /// Returns whether the member is recovering with [`UNKNOWN_TARGET`].
     pub fn has_unknown_loss(&self) -> bool {
         self.status == RecoveryStatus::Recovering { recovery_target: UNKNOWN_TARGET }
+    }
+
+    /// Returns up to `count` consecutive entries that end with `boundary`, and lets the opened WAL read them again.
+    ///
+    /// The result is shorter if that would take more than 16 MiB of reads, or the segments that recovery has skipped. It
+    /// is empty after a loss.
+    pub fn read_older_entries(&mut self, disk: &mut dyn Disk, count: u64) -> Vec<Entry> {
+        if self.status != RecoveryStatus::Intact || self.loss.wal.is_some() {
+            return Vec::new();
+        }
+        let (mut entries, mut blocks) = self.older.read(disk, self.boundary, count);
+        entries.drain(..(entries.len() as u64).saturating_sub(count) as usize);
+        // The sort is stable, so a block that has been replayed keeps the description from its replay.
+        self.blocks.append(&mut blocks);
+        self.blocks.sort_by_key(|(run, _)| run.number);
+        self.blocks.dedup_by_key(|(run, _)| run.number);
+        entries
     }
 
     /// Returns the number of the next segment. The number of a lost segment is not used again, because the
@@ -339,6 +359,7 @@ pub(super) fn recover_with_policy(
         cut: newest.map_or(1, |block| block.header.number + 1),
         header_crc: newest.map_or(0, |block| block.header_crc),
         blocks,
+        older: OlderBlocks::new(&accepted, applied.index),
         segments,
         unused,
         loss: Loss { wal: wal_loss, is_index_behind },
@@ -446,9 +467,7 @@ fn replay_block(
     for frame in frames {
         replay.apply_frame(frame).map_err(malformed)?;
     }
-    let Header { length, number, nonce, .. } = block.header;
-    let run = BlockRun { segment: block.segment, offset: block.read_at, len: length.into(), number, nonce };
-    Ok((run, replay.take_lowest_added()))
+    Ok((block.run(), replay.take_lowest_added()))
 }
 
 /// Splits the segments into retained and unused ones. Each retained segment gets the highest entry index in
@@ -461,8 +480,12 @@ fn classify_segments(scan: &FullScan, accepted: &[ValidBlock], applied: u64) -> 
         let highest = accepted.iter().filter(|f| f.segment == number).map(|f| f.header.last_index).max();
         match highest {
             // The segment precedes the chain because it was skipped or corrupt. The checkpoint contains its
-            // entries.
-            None if number < first_kept => kept.push(Segment { number, len, max_index: applied }),
+            // entries, and those that were not replaced end where the next segment begins.
+            None if number < first_kept => {
+                let next = scan.segment_starts.iter().find(|(next, _)| *next > number);
+                let max_index = next.map_or(applied, |&(_, last_index)| last_index.min(applied));
+                kept.push(Segment { number, len, max_index });
+            }
             None => unused.push(Segment { number, len, max_index: 0 }),
             Some(highest) => {
                 max_index = highest.max(max_index);

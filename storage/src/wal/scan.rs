@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::extent::BlockRun;
 use super::frame::{self, Frame, SegmentStart};
 use super::layout::{FORMAT, HEAD_BLOCK_BYTES, HEADER_BYTES, Header, HeaderError, SEGMENT_BYTES_MAX};
 use super::manifest::{LostSegment, Manifest};
@@ -62,6 +63,12 @@ impl ValidBlock {
         FileName::Wal(self.segment)
     }
 
+    /// Returns the place from which the block can be read again.
+    pub(super) fn run(&self) -> BlockRun {
+        let Header { length, number, nonce, .. } = self.header;
+        BlockRun { segment: self.segment, offset: self.read_at, len: length.into(), number, nonce }
+    }
+
     /// Returns the body, reading it from the disk if necessary, or `None` if its checksum is wrong.
     pub(super) fn read_body(&self, disk: &mut dyn Disk) -> Result<Option<Bytes>, RecoverError> {
         if let Body::Loaded(body) = &self.body {
@@ -107,6 +114,9 @@ pub(super) struct FullScan {
     /// The number of the first segment that was scanned. The checkpoint contains the entries of all earlier
     /// segments.
     pub first_segment: u64,
+    /// The number of each segment that has a valid head block, and the last index of the Raft log as of that block, in
+    /// ascending order. Only a scan that skips segments fills this in.
+    pub segment_starts: Vec<(u64, u64)>,
     pub spares: Vec<Spare>,
     /// The manifest, unless it is missing, invalid or another member's.
     pub manifest: Option<Manifest>,

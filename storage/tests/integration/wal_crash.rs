@@ -66,7 +66,8 @@ fn entries_after_the_checkpoint_can_be_read_back_after_truncations_and_crashes()
             }
             let (entries, mut disk) = (&world.state().entries, world.disk.clone());
             let last = entries.len() as u64;
-            for first in world.applied.index + 1..=last {
+            let older_count = if run % 2 == 0 { 0 } else { world.older_count };
+            for first in world.applied.index + 1 - older_count..=last {
                 let read = world.writer.read_entries(first..=last).expect("the entry is in the WAL");
                 let Ok(Output::Data(data)) = disk.run(read.op()) else { panic!("cannot {}", read.op()) };
                 let found = read.decode(&data).unwrap();

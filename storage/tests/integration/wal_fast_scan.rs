@@ -217,6 +217,15 @@ fn recovery_finds_the_same_log_for_every_applied_entry() {
     }
 }
 
+#[test]
+fn older_entries_are_read_on_request_and_skipped_segments_know_where_they_end() {
+    let mut disk = closed_wal();
+    let whole = recover(&mut disk, IDENTITY, applied(0), Voters::Single).unwrap();
+    let mut recovered = recover(&mut disk, IDENTITY, applied(LAST), Voters::Single).unwrap();
+    assert_eq!(recovered.segments, whole.segments);
+    assert_eq!(recovered.read_older_entries(&mut disk, 2), [LAST - 1, LAST].map(entry));
+}
+
 /// A recycled segment still has its old head block. If all newer head blocks are lost, recovery must not take
 /// that one for the newest, because the entries after the lost ones were acknowledged.
 #[test]

@@ -54,6 +54,8 @@ pub(crate) struct World {
     pub position: u64,
     /// The last entry in the simulated checkpoint.
     pub applied: EntryId,
+    /// The number of entries up to `applied` that the last restart has read back.
+    pub older_count: u64,
     pub now: Instant,
 }
 
@@ -71,6 +73,7 @@ impl World {
             steps: vec![(0, State::default())],
             position: 0,
             applied: EntryId::default(),
+            older_count: 0,
             #[allow(clippy::disallowed_methods, reason = "an origin for the simulated clock")]
             now: Instant::now(),
         }
@@ -249,8 +252,11 @@ impl World {
     /// Recovers and reopens the WAL on the current disk, verifying the recovered state against the model.
     pub(crate) fn restart(&mut self) {
         let mut disk = self.disk.clone();
-        let recovered = self.recover_on(&mut disk).unwrap_or_else(|error| panic!("{error}"));
+        let mut recovered = self.recover_on(&mut disk).unwrap_or_else(|error| panic!("{error}"));
         let at = self.check(&recovered);
+        let older = recovered.read_older_entries(&mut disk, 20);
+        assert!(self.steps[at].1.entries[..self.applied.index as usize].ends_with(&older), "{older:?}");
+        self.older_count = older.len() as u64;
         let nonce = self.rng.next_u64();
         self.writer = open(&mut disk, &recovered, config(self.mode), nonce).unwrap();
         self.disk = disk;

@@ -16,6 +16,9 @@ use super::table::Part;
 /// The number of writes in each run of the members after the compaction. Their values fill a history chunk.
 const WRITES_PER_RUN: usize = 100;
 
+/// The flags that keep the WAL of a cluster as short as that of a single member.
+const FLAGS: &[&str] = &["--snapshot-catchup-entries=5"];
+
 /// The directories of a cluster that was stopped gracefully, and the writes that they hold.
 pub(super) struct Template {
     pub data: Data,
@@ -54,16 +57,16 @@ impl Template {
             (0..count).try_for_each(|member| data.wait_reclaimed(members.client(member)))?;
             members.stop_all()
         };
-        members.start_all(&[])?;
+        members.start_all(FLAGS)?;
         data.write_initial(address)?;
         stop(&mut members, &data)?;
         let older_images = capture(&members)?;
 
-        members.start_all(&[])?;
+        members.start_all(FLAGS)?;
         data.delete_and_compact(address)?;
         stop(&mut members, &data)?;
         for _ in 0..2 {
-            members.start_all(&[])?;
+            members.start_all(FLAGS)?;
             data.write_versions(address, Phase::Checkpointed, WRITES_PER_RUN)?;
             stop(&mut members, &data)?;
         }

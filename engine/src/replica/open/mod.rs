@@ -290,7 +290,11 @@ pub(super) fn open_with_policy(
     }
     // The WAL alone must be enough to tell the configuration, in case the index is damaged later.
     recovered.conf_state = newest.as_ref().map(IndexedConfState::encode);
-    let (raft, conf_index) = open_raft(&config, disk, &recovered, applied, newest)?;
+    // A peer may lack the last entries of the checkpoint. One more entry serves as the start of the log.
+    let has_peers = newest.as_ref().is_some_and(|newest| newest.conf_state.members().count() > 1);
+    let older_count = if has_peers { config.raft.kept_entries_max.saturating_add(1) } else { 0 };
+    let older = recovered.read_older_entries(disk, older_count);
+    let (raft, conf_index) = open_raft(&config, disk, (&older, &recovered), applied, newest)?;
     // The only voter writes history only for entries of its own log. If that is gone, the history is the last
     // copy.
     let starts_empty = recovered.last().index == 0 && raft.conf_state().voters == [config.member];
@@ -355,7 +359,7 @@ fn check_wal_replaces_store(config: &Config, disk: &mut dyn Disk) -> Result<(), 
 /// The parts of a replica that have been restored from the data directory.
 struct RestoredState {
     recovered: Recovered,
-    /// The last entry that counts as applied. Only the log of a quarantined member begins before it.
+    /// The last entry that counts as applied. The Raft log may begin before it.
     applied: EntryId,
     raft: Raft,
     /// The index of the newest change that Raft's configuration includes.
@@ -573,10 +577,12 @@ fn newest_conf(
 }
 
 /// Restores or bootstraps Raft. Also returns the index of the newest change that its configuration includes.
+///
+/// `older` are consecutive entries that end with the boundary of `recovered`. The log starts after the first of them.
 fn open_raft(
     config: &Config,
     disk: &mut dyn Disk,
-    recovered: &Recovered,
+    (older, recovered): (&[wal::Entry], &Recovered),
     applied: EntryId,
     newest: Option<IndexedConfState>,
 ) -> Result<(Raft, u64), Error> {
@@ -615,6 +621,7 @@ fn open_raft(
             Some(RecoveryTarget { index: LogIndex(acknowledged.index), term: Term(acknowledged.term) })
         }
     };
+    let boundary = older.first().map_or(recovered.boundary, wal::Entry::id);
     let restored = Restored {
         hard_state: HardState {
             term: Term(recovered.hard_state.term),
@@ -623,9 +630,9 @@ fn open_raft(
         },
         conf_state,
         applied: LogIndex(applied.index),
-        boundary_index: LogIndex(recovered.boundary.index),
-        boundary_term: Term(recovered.boundary.term),
-        entries: recovered.entries.iter().map(raft_entry).collect::<Result<_, _>>()?,
+        boundary_index: LogIndex(boundary.index),
+        boundary_term: Term(boundary.term),
+        entries: older.iter().skip(1).chain(&recovered.entries).map(raft_entry).collect::<Result<_, _>>()?,
         recovering,
     };
     // An imported member must not raise its term or vote for itself while it waits for a quorum.

@@ -262,7 +262,7 @@ fn open_quarantined(
     let longer = is_intact(&recovered).then(|| with_older_entries(&config, disk, &recovered)).flatten();
     let recovered = longer.unwrap_or(recovered);
     let newest = newest_conf(&recovered, None)?;
-    let (mut raft, conf_index) = open_raft(&config, disk, &recovered, applied, newest)?;
+    let (mut raft, conf_index) = open_raft(&config, disk, (&[], &recovered), applied, newest)?;
     raft.lose_state(LogIndex(conf_index));
     let mut memory = MemDisk::new();
     let writer = pager::open(&mut memory, None, config.index_limits).map_err(Error::Index)?.writer;

@@ -1,7 +1,8 @@
 //! Decides how far the Raft log is compacted, and how much of the WAL is kept for lagging followers.
 //!
 //! Every member keeps the last [`raft::Config::kept_entries_max`] entries before its checkpoint, because it
-//! may become the leader. The leader also keeps everything that is needed by
+//! may become the leader. Their segments stay even if a restart has not read them back into the Raft log, because a
+//! repair may need them. The leader also keeps everything that is needed by
 //!
 //! - a snapshot that is being sent or installed,
 //! - a follower that is reachable, or
@@ -38,6 +39,7 @@ struct LaggingFollower {
 #[derive(Debug)]
 pub(super) struct WalRetention {
     bytes_max: u64,
+    kept_entries_max: u64,
     progress_timeout: Duration,
     /// The last entry that the newest durable checkpoint includes.
     checkpoint: LogIndex,
@@ -52,6 +54,7 @@ impl WalRetention {
     pub(super) fn new(config: &Config, checkpoint: LogIndex) -> WalRetention {
         WalRetention {
             bytes_max: config.catch_up_wal_bytes,
+            kept_entries_max: config.raft.kept_entries_max,
             progress_timeout: PROGRESS_TIMEOUTS * config.election_timeout(),
             checkpoint,
             free_bytes: None,
@@ -106,7 +109,9 @@ impl WalRetention {
             needed.into_iter().flatten().filter(|(index, _)| index.next() >= raft.first_index()).min();
         raft.compact_retaining(self.checkpoint, needed.map_or(self.checkpoint, |(index, _)| index));
         let bytes_max = if is_space_scarce { 0 } else { self.budget(wal.kept_bytes()) };
-        wal.keep_after(raft.first_index().prev().0, bytes_max);
+        let kept_entries = if raft.conf_state().members().count() > 1 { self.kept_entries_max } else { 0 };
+        let kept_after = raft.first_index().prev().0.min(self.checkpoint.0.saturating_sub(kept_entries));
+        wal.keep_after(kept_after, bytes_max);
         raft.evict(LogIndex(wal.freed_index()));
         if let Some((_, follower)) = needed.filter(|(index, _)| index.next() < raft.first_index()) {
             let is_disk_short = is_space_scarce || bytes_max < self.bytes_max;

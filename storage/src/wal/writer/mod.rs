@@ -433,7 +433,7 @@ impl Writer {
     /// Returns a read that fetches the first entries of `indexes`, about 2 MiB at most. The entries must be
     /// durable, and no push may ever replace them.
     ///
-    /// Returns `None` if the first entry is freed, or was in the checkpoint from which the WAL was recovered.
+    /// Returns `None` if the first entry is freed, or is older than those that recovery has returned.
     /// The read may fail if [`Writer::freed_index`] reaches the first entry before it has completed.
     pub fn read_entries(&self, indexes: RangeInclusive<u64>) -> Option<ExtentRead> {
         (*indexes.start() > self.freed_index()).then(|| self.extents.find(indexes))?

@@ -803,13 +803,16 @@ impl World {
     ///
     /// Panics if no process is running on the node.
     pub fn shut_down(&mut self) -> Result<(), RunError> {
+        let node = self.selected;
         self.run_until_idle()?;
+        self.select_node(node);
         self.process().replica.stop();
         self.run_once()?;
         while !self.replica().is_stopped() {
             if !self.step()? {
                 return Err(RunError::Violation("the graceful shutdown did not complete".into()));
             }
+            self.select_node(node);
         }
         // A read may still be in flight for a caller that no longer needs it.
         let Node { disk, .. } = &mut self.nodes[self.selected];

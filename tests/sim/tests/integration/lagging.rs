@@ -105,3 +105,26 @@ fn responsive_follower_catches_up_from_the_wal_unless_reads_fail_or_the_disk_is_
         assert_eq!(has_installed, is_damaged || is_short, "damaged: {is_damaged}, short: {is_short}");
     }
 }
+
+#[test]
+fn member_that_stopped_first_needs_no_snapshot_after_a_restart_of_the_cluster() {
+    for (seed, behind) in [(1, 1), (2, 40)] {
+        let mut world = cluster::without_faults(seed);
+        let settings = world.settings_mut();
+        settings.checkpoint_every_entry();
+        settings.serve_followers_from_the_wal();
+        settings.use_fast_disks();
+        let [leader, first, second] = Script { world: &mut world }.start().unwrap();
+        for node in [first, second, leader] {
+            world.select_node(node);
+            world.shut_down().unwrap();
+            if node == first {
+                write(&mut world, leader, 0..behind);
+            }
+        }
+        world.heal_all().unwrap();
+        world.inspect_all().unwrap();
+        assert_eq!(world.checker.stats.snapshots_installed, 0, "{behind} entries behind");
+        assert_eq!(world.leader_replica().stats().catch_up.failed_reads, 0);
+    }
+}

@@ -197,6 +197,25 @@ fn intact_member_behind_the_damaged_checkpoints_repairs_the_others() {
 }
 
 #[test]
+fn members_that_were_restarted_before_the_damage_keep_the_entries_that_an_intact_member_lacks() {
+    let mut world = checkpointing_cluster(1, 3, 0);
+    leave_behind(&mut world, &[2], 80);
+    for round in 0..3 {
+        for node in 0..2 {
+            world.select_node(node);
+            world.shut_down().unwrap();
+            world.start().unwrap();
+        }
+        world.wait(Duration::from_secs(5)).unwrap();
+        write(&mut world, 200 + 10 * round..205 + 10 * round);
+    }
+    (0..2).for_each(|node| destroy_history(&mut world, node));
+    world.heal_all().unwrap();
+    world.inspect_all().unwrap();
+    assert_eq!(repairs(&world), 2);
+}
+
+#[test]
 fn intact_member_that_has_missed_a_membership_change_repairs_the_others() {
     let mut world = checkpointing_cluster(1, 3, 1);
     leave_behind(&mut world, &[3], 2);
