@@ -91,12 +91,31 @@ impl Location {
     }
 }
 
+fn segment_number(path: &Path) -> Option<u64> {
+    u64::from_str_radix(path.file_stem()?.to_str()?, 16).ok()
+}
+
+/// Returns the numbers of the WAL segments in `image`.
+pub(super) fn wal_segments(image: &Image) -> impl Iterator<Item = u64> {
+    let paths = image.files().map(|(path, _)| path);
+    paths.filter(|path| FileKind::of(path) == Some(FileKind::WalSegment)).filter_map(segment_number)
+}
+
 /// Returns whether the manifest lists the WAL segment at `path`. Until it does, the segment is not used.
 fn is_listed(image: &Image, path: &Path) -> bool {
-    let number = path.file_stem().and_then(|stem| u64::from_str_radix(stem.to_str()?, 16).ok());
+    let number = segment_number(path);
     let list = image.file(MANIFEST.as_ref()).and_then(|file| file.block(0)?.get(MANIFEST_SEGMENTS_AT..));
     let (Some(number), Some(list)) = (number, list) else { return false };
     list.chunks(MANIFEST_SEGMENT_BYTES).any(|entry| entry.starts_with(&number.to_le_bytes()))
+}
+
+/// Deletes the oldest WAL segments of the stopped member in `dir`, as far as its manifest no longer lists them. A
+/// shutdown does not wait until they have been recycled, and they would still serve an older index.
+pub(super) fn remove_free_segments(dir: &Path) -> io::Result<()> {
+    let image = Image::capture(dir)?;
+    let segments =
+        image.files().map(|(path, _)| path).filter(|path| FileKind::of(path) == Some(FileKind::WalSegment));
+    segments.take_while(|path| !is_listed(&image, path)).try_for_each(|path| fs::remove_file(dir.join(path)))
 }
 
 /// Returns the place of `part` in `image`, or `None` if there is no such part.

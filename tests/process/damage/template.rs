@@ -8,7 +8,7 @@ use kontiki_tests::harness::server::Binary;
 
 use super::ATTEMPTS_MAX;
 use super::data::{Data, Phase};
-use super::files::{check_kinds, locate};
+use super::files::{check_kinds, locate, remove_free_segments, wal_segments};
 use super::image::Image;
 use super::members::Members;
 use super::table::Part;
@@ -32,7 +32,7 @@ impl Template {
     /// Builds the template for a cluster of `count` members.
     ///
     /// After an untimely election, a member may catch up by a snapshot and then lack some kinds of files. The
-    /// template is built again in that case.
+    /// template is built again in that case, and also if a leader has kept old WAL segments for a follower.
     pub(super) fn build(binary: &Binary, count: usize) -> Result<Template> {
         const PARTS: [Part; 3] = [Part::WalObsolete, Part::HistoryOld, Part::IndexTree];
         for _ in 0..ATTEMPTS_MAX {
@@ -40,10 +40,22 @@ impl Template {
             let is_missing = |part: &Part| template.images.iter().any(|image| locate(image, *part).is_none());
             match PARTS.into_iter().find(is_missing) {
                 Some(part) => println!("building the template again, because a member has no {part:?}"),
+                None if template.has_wal_for_older_index() => {
+                    println!("building the template again, because a WAL reaches back to the older index");
+                }
                 None => return Ok(template),
             }
         }
         bail!("all {ATTEMPTS_MAX} templates were incomplete")
+    }
+
+    /// Returns whether a member still has the first WAL segment that it created after its older copy was made. The
+    /// index of that copy would then be no damage.
+    fn has_wal_for_older_index(&self) -> bool {
+        self.images
+            .iter()
+            .zip(&self.older_images)
+            .any(|(image, older)| wal_segments(image).min() <= wal_segments(older).max().map(|last| last + 1))
     }
 
     /// Runs a new cluster four times. Each run ends with a checkpoint.
@@ -70,6 +82,7 @@ impl Template {
             data.write_versions(address, Phase::Checkpointed, WRITES_PER_RUN)?;
             stop(&mut members, &data)?;
         }
+        (0..count).try_for_each(|member| remove_free_segments(&members.member_dir(member)))?;
         let images = capture(&members)?;
         images.iter().chain(&older_images).try_for_each(check_kinds)?;
         Ok(Template { data, images, older_images })
