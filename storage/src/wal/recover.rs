@@ -135,8 +135,8 @@ impl Recovered {
 
     /// Returns up to `count` consecutive entries that end with `boundary`, and lets the opened WAL read them again.
     ///
-    /// The result is shorter if that would take more than 16 MiB of reads, or the segments that recovery has skipped. It
-    /// is empty after a loss.
+    /// The result is shorter if that would take more than 16 MiB of reads, or the segments that recovery has skipped.
+    /// It is empty after a loss.
     pub fn read_older_entries(&mut self, disk: &mut dyn Disk, count: u64) -> Vec<Entry> {
         if self.status != RecoveryStatus::Intact || self.loss.wal.is_some() {
             return Vec::new();

@@ -128,7 +128,7 @@ impl Space {
             shared.store.history_mut().retry_writes();
         }
         if shared.markers.needs_space() {
-            // The member can work without the marker, so its disk does not count as full. The markers retry by themselves.
+            // The member can work without the marker, so its disk does not count as full.
             self.reserve.release(now);
         } else if !shared.store.has_alarm(AlarmKind::NoSpace) {
             if !self.is_disk_full() && !shared.is_stopping {

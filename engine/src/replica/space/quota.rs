@@ -64,8 +64,8 @@ impl StorageQuota {
     /// while one is active.
     ///
     /// An alarm does not record its cause. The evidence is therefore that the database has shrunk, and that disks have
-    /// filled or it had reached half of the quota. A restored database can be that much smaller than the one that raised
-    /// the alarm.
+    /// filled or it had reached half of the quota. A restored database can be that much smaller than the one that
+    /// raised the alarm.
     pub(super) fn poll_disarm(&mut self, now: Instant, size: u64) -> bool {
         self.on_alarm_active(size);
         let peak = self.alarm_peak_bytes;

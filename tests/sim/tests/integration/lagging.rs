@@ -55,7 +55,10 @@ fn write_during_a_transfer(budget_bytes: u64) -> (u64, u64) {
     world.run_until(|world| world.has_held(chunks)).unwrap();
     write(&mut world, leader, 5..150);
     let kept = kept_bytes(&world, leader);
-    let names_follower = |notice: &Notice| matches!(notice, Notice::WalBudgetExceeded { follower: named, .. } if *named == id(follower));
+    let names_follower = |notice: &Notice| match notice {
+        Notice::WalBudgetExceeded { follower: named, .. } => *named == id(follower),
+        _ => false,
+    };
     assert_eq!(world.take_notices(leader).iter().any(names_follower), budget_bytes < u64::MAX);
     world.release(chunks);
     world.inspect_all().unwrap();

@@ -306,8 +306,8 @@ impl<'a> PeersView<'a> {
         self.is_empty_beside_restored(state) && self.shared.raft.is_from_leader(self.shared.raft.last_index())
     }
 
-    /// Returns whether this member takes part in a founding whose identifier it has yet to apply, and the peer that sent
-    /// `state` is left from an earlier one.
+    /// Returns whether this member takes part in a founding whose identifier it has yet to apply, and the peer that
+    /// sent `state` is left from an earlier one.
     ///
     /// The entry that has recorded the peer's identifier is committed. If the two had a common log, this member would
     /// hold that entry before it could register or be elected. The exception is a member that has lost data.
