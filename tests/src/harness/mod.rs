@@ -6,6 +6,7 @@
 //! - Networks: [`network`] assigns addresses to members and can partition them. [`relay`] is a TCP proxy that
 //!   delays or records traffic.
 //! - Faults: [`disk`] mounts a file system that can be filled or frozen, and [`hang`] blocks system calls.
+//!   [`outage`] has the faults that stay in place while clients must be served.
 //! - Clients: [`wire`] is a minimal HTTP/2 and gRPC client that can also send malformed input. [`client`] and
 //!   [`watch`] add typed calls on top of it, using the messages in [`proto`]. [`requests`] has short
 //!   constructors for KV requests, and [`auth`] creates users and logs in.
@@ -29,6 +30,7 @@ pub mod latency;
 pub mod memory;
 pub mod model;
 pub mod network;
+pub mod outage;
 pub mod proto;
 pub mod random;
 pub mod range_reader;

@@ -21,6 +21,13 @@ impl Random {
         self.0.next_u64()
     }
 
+    /// Returns `len` random bytes, which do not compress.
+    pub fn bytes(&mut self, len: usize) -> Vec<u8> {
+        let mut bytes = vec![0; len];
+        self.0.fill_bytes(&mut bytes);
+        bytes
+    }
+
     /// Returns a number in `0..bound`.
     ///
     /// The number is the high half of a 128-bit product. For bounds below 2^32, its bias is less than 2^-32.

@@ -1,13 +1,11 @@
 //! Measures what etcd's Go client sees when one of three members has a fault, for Kontiki and for etcd.
 //!
-//! This module schedules the tries and writes the report. `single_try` runs one of them, `fault` injects its
-//! fault, and `table` checks the targets. The client is `tests/clients/go/outage`.
+//! This module schedules the tries and writes the report. `single_try` runs one of them, and `table` checks the
+//! targets. The faults are in [`kontiki_tests::harness::outage`], and the client is `tests/clients/go/outage`.
 //!
 //! Each try runs in a child process with its own namespaces. All clusters have the same addresses, and the
 //! harness finds the certificates for an address in a table that belongs to the process.
 
-mod fault;
-mod read_throttle;
 mod row;
 mod single_try;
 mod table;

@@ -4,8 +4,7 @@ use std::fmt;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-
-use super::fault::Fault;
+use kontiki_tests::harness::outage::Fault;
 
 /// The value of [`Column::TruthfulReadyz`] if the answers never became right. The sum of two still fits in a `u64`.
 pub(super) const NEVER: u64 = u64::MAX / 2;

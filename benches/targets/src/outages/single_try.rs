@@ -10,10 +10,10 @@ use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::disk::Disk;
 use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::outage::Injection;
 use kontiki_tests::harness::scratch::{Scratch, workspace};
 use kontiki_tests::harness::server::Binary;
 
-use super::fault::Injection;
 use super::row::{Figures, NEVER, Row, parse_numbers};
 
 const MEMBERS: usize = 3;
@@ -65,7 +65,7 @@ fn measure(
     let leader = cluster.wait_leader()?;
     let victim = if row.is_on_leader { leader } else { (leader + 1) % MEMBERS };
     eprintln!("The leader is m{leader}, and the fault is on m{victim}.");
-    let injection = Injection::prepare(row.fault, cluster, victim)?;
+    let mut injection = Injection::prepare(row.fault, cluster, victim)?;
 
     let urls: Vec<_> = cluster.clients().iter().map(|address| format!("https://{address}")).collect();
     let metrics = SocketAddr::new(cluster.clients()[victim].ip(), METRICS_PORT);

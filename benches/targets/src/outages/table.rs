@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::fault::Fault;
+use kontiki_tests::harness::outage::Fault;
+
 use super::row::{Column, Figures, Row};
 
 /// The longest gap that Kontiki may have in any try, which is five default election timeouts.

@@ -4,14 +4,16 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use kontiki_tests::harness::network::run;
 use rustix::fs::{major, minor, stat};
+
+use crate::harness::network::run;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// The lowest limit that both versions accept. The read of one page then takes half an hour.
 const BYTES_PER_SECOND: u32 = 2;
 
 /// The control groups of one process. Dropping them lets the waiting reads complete.
+#[derive(Debug)]
 pub(super) struct ReadThrottle {
     process_id: u32,
     mount_point: PathBuf,

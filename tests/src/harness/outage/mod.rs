@@ -1,26 +1,33 @@
-//! The faults of the benchmark: how each is injected, and what proves that it has taken effect.
+//! The faults of the outage benchmark and the soak: how each is injected and repaired, and what proves that it has
+//! taken effect.
 //!
-//! Every fault is applied from outside, by the kernel, and is the same for both servers.
+//! Every fault is applied from outside, by the kernel, and is the same for etcd and Kontiki. The cluster must be on a
+//! [bridge](super::network::Network::Bridge).
+
+mod read_throttle;
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::Command;
-use std::thread;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
-use kontiki_tests::harness::client::{Client, expect_ok};
-use kontiki_tests::harness::cluster::Cluster;
-use kontiki_tests::harness::disk::Disk;
-use kontiki_tests::harness::network::{BRIDGE_IP, MemberAddrs, run};
-use kontiki_tests::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use kontiki_tests::harness::random::Random;
-use kontiki_tests::harness::requests::{compare, op, put, txn};
 
-use super::read_throttle::ReadThrottle;
+use crate::harness::client::{Client, expect_ok};
+use crate::harness::cluster::Cluster;
+use crate::harness::disk::Disk;
+use crate::harness::network::{BRIDGE_IP, MemberAddrs, run};
+use crate::harness::proto::etcdserverpb as pb;
+use crate::harness::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::harness::random::Random;
+use crate::harness::requests::{compare, del_range, op, put, txn};
+
+use read_throttle::ReadThrottle;
 
 /// The number of large values that exceed what a new member has preallocated and what it buffers.
 const FULL_DISK_VALUES: u32 = 768;
@@ -31,6 +38,8 @@ const LARGE_VALUE_BYTES: usize = 128 << 10;
 const LARGE_VALUE_INTERVAL: Duration = Duration::from_millis(5);
 /// The time between two attempts to take the space that has become free on a full disk.
 const REFILL_INTERVAL: Duration = Duration::from_millis(50);
+/// The file that takes this space.
+const SECOND_FILLER: &str = "second-filler";
 /// The size above which packets are dropped, as on a path with a smaller MTU than its ends assume.
 const PACKET_BYTES_MAX: usize = 1400;
 /// The time for which a proxy closes connections, which is a little less than half the default election timeout.
@@ -38,23 +47,34 @@ const PROXY_RESTART: Duration = Duration::from_millis(400);
 
 /// A fault of one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Fault {
+pub enum Fault {
+    /// The disk is full.
     FullDisk,
+    /// No write to the disk completes.
     HungDisk,
+    /// No read from the disk completes.
     HungReads,
+    /// The links to the peers lose large packets.
     LargePackets,
+    /// The peers cannot open connections to the member.
     NoDialIn,
+    /// The member cannot open connections to its peers.
     NoDialOut,
+    /// A proxy between the member and its peers restarts.
     ProxyRestart,
+    /// The process is stopped.
     Stop,
+    /// The process is killed.
     Kill,
+    /// The process is paused.
     Pause,
+    /// The links to the peers lose all packets.
     Partition,
 }
 
 impl Fault {
     /// Returns the sentences with which the report explains the fault.
-    pub(super) fn description(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Fault::FullDisk => {
                 "Other files keep taking all free blocks. Both servers preallocate space, so a further client then \
@@ -87,7 +107,7 @@ impl Fault {
     }
 
     /// Returns whether the member's disk is unusable, so that it is not ready even if it still answers.
-    pub(super) fn breaks_disk(self) -> bool {
+    pub fn breaks_disk(self) -> bool {
         matches!(self, Fault::FullDisk | Fault::HungDisk | Fault::HungReads)
     }
 }
@@ -96,26 +116,47 @@ impl Fault {
 ///
 /// Dropping it releases the member's disk. That must happen before the cluster is dropped, because a process
 /// that waits for its disk cannot be killed.
-pub(super) struct Injection {
+#[derive(Debug)]
+pub struct Injection {
     fault: Fault,
     victim: usize,
     process_id: u32,
     mount_point: PathBuf,
     addrs: MemberAddrs,
     peers: Vec<MemberAddrs>,
+    /// The number of lines that the member had logged before the fault.
+    earlier_lines: usize,
     throttle: Option<ReadThrottle>,
+    /// Dropping this ends the thread that keeps the disk full.
+    refill: Option<Sender<()>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 impl Injection {
     /// Takes the steps that must precede `fault` on the member with the index `victim`.
-    pub(super) fn prepare(fault: Fault, cluster: &mut Cluster, victim: usize) -> Result<Injection> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member has never run, or if a control group or the cold values cannot be created.
+    pub fn prepare(fault: Fault, cluster: &mut Cluster, victim: usize) -> Result<Injection> {
         let mut peers: Vec<_> = cluster.members().iter().map(|member| member.addrs.clone()).collect();
         let addrs = peers.remove(victim);
         let member = &mut cluster.members()[victim];
-        let process_id = member.process().context("the member has no process")?.id();
+        let process = member.process().context("the member has no process")?;
+        let (process_id, earlier_lines) = (process.id(), process.lines().len());
         let mount_point = member.dir().to_owned();
-        let mut injection =
-            Injection { fault, victim, process_id, mount_point, addrs, peers, throttle: None };
+        let mut injection = Injection {
+            fault,
+            victim,
+            process_id,
+            mount_point,
+            addrs,
+            peers,
+            earlier_lines,
+            throttle: None,
+            refill: None,
+            threads: Vec::new(),
+        };
         if fault == Fault::HungReads {
             let throttle = injection.throttle.insert(ReadThrottle::new(process_id, &injection.mount_point)?);
             let revision = write_large_values(injection.peers[0].client, COLD_STORE_VALUES)?;
@@ -126,28 +167,36 @@ impl Injection {
     }
 
     /// Starts the fault. `disk` is the disk of the faulty member.
-    pub(super) fn start(&self, cluster: &mut Cluster, disk: &Disk) -> Result<()> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host lacks a program or a feature of the kernel that the fault needs.
+    pub fn start(&mut self, cluster: &mut Cluster, disk: &Disk) -> Result<()> {
         let (ip, healthy) = (self.addrs.peer.ip(), self.peers[0].client);
         let (to, from) = (format!("ip daddr {ip}"), format!("ip saddr {ip}"));
         match self.fault {
             Fault::FullDisk => {
-                let mut rest = File::create(self.mount_point.join("second-filler"))?;
+                let mut rest = File::create(self.mount_point.join(SECOND_FILLER))?;
                 disk.fill()?;
-                // A member may free some of its own space, which this thread takes until the try ends.
-                thread::spawn(move || {
+                // A member may free some of its own space, which this thread takes until the fault ends.
+                let (refill, ended) = mpsc::channel();
+                self.refill = Some(refill);
+                self.threads.push(thread::spawn(move || {
                     loop {
                         while rest.write_all(&[0; 4096]).is_ok() {}
-                        thread::sleep(REFILL_INTERVAL);
+                        if ended.recv_timeout(REFILL_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
+                            break;
+                        }
                     }
-                });
+                }));
                 // The fault may make these writes fail. The thread ends with the cluster at the latest.
-                thread::spawn(move || write_large_values(healthy, FULL_DISK_VALUES));
+                self.threads.push(thread::spawn(move || drop(write_large_values(healthy, FULL_DISK_VALUES))));
             }
             Fault::HungDisk => run("fsfreeze", &["--freeze", &self.mount_point.display().to_string()])?,
             Fault::HungReads => {
                 self.throttle.as_ref().expect("the fault was prepared").stop_reads()?;
                 // The fault may keep this transaction from being answered.
-                thread::spawn(move || compare_old_value(healthy));
+                self.threads.push(thread::spawn(move || drop(compare_old_value(healthy))));
             }
             Fault::LargePackets => {
                 drop_packets(&[to, from].map(|side| format!("{side} ip length > {PACKET_BYTES_MAX}")))?;
@@ -168,20 +217,51 @@ impl Injection {
         Ok(())
     }
 
-    /// Fails unless the fault has reached the member and is still in place.
-    pub(super) fn verify(&self, cluster: &mut Cluster) -> Result<()> {
+    /// Ends the fault, and waits for the requests that it has sent. [`delete_large_values`] removes what they wrote.
+    ///
+    /// # Errors
+    ///
+    /// Fails for a fault of the process or the proxy, which has no repair, and if a repair fails.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a thread of the fault has panicked.
+    pub fn repair(mut self, disk: &Disk) -> Result<()> {
+        let (fault, second_filler) = (self.fault, self.mount_point.join(SECOND_FILLER));
+        let threads = std::mem::take(&mut self.threads);
+        drop(self);
+        threads.into_iter().for_each(|thread| thread.join().expect("a thread of the fault has panicked"));
+        match fault {
+            Fault::FullDisk => disk.free().and_then(|()| fs::remove_file(second_filler))?,
+            Fault::HungDisk | Fault::HungReads => {}
+            Fault::LargePackets | Fault::NoDialIn | Fault::NoDialOut | Fault::Partition => {
+                run("nft", &["delete table bridge fault"])?;
+            }
+            Fault::ProxyRestart | Fault::Stop | Fault::Kill | Fault::Pause => {
+                bail!("{fault:?} has no repair")
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the fault has reached the member and is still in place.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it has not, or is not.
+    pub fn verify(&self, cluster: &mut Cluster) -> Result<()> {
         let process = cluster.members()[self.victim].process().context("the member has no process")?;
         let is_running = process.is_running();
         match self.fault {
             Fault::FullDisk => {
-                let has_logged = |text| process.wait_for_line(text, Duration::ZERO);
+                let lines = process.lines();
+                let has_logged = |text| lines.iter().skip(self.earlier_lines).any(|line| line.contains(text));
                 let has_run_out = has_logged("no space left on device") || has_logged("disk is full");
                 ensure!(has_run_out, "the member has not run out of space");
             }
             Fault::Stop | Fault::Kill => ensure!(!is_running, "the member is still running"),
             _ if !is_running => bail!("the member has exited"),
             Fault::HungDisk | Fault::HungReads => {
-                eprintln!("These threads wait for the disk: {:?}", self.threads_in_state('D')?);
                 // A thread that waits for a working disk does not do so in every sample.
                 for _ in 0..10 {
                     ensure!(
@@ -190,6 +270,7 @@ impl Injection {
                     );
                     thread::sleep(Duration::from_millis(10));
                 }
+                eprintln!("These threads wait for the disk: {:?}", self.threads_in_state('D')?);
             }
             // `restart_proxy` has checked that the proxy was dialled.
             Fault::ProxyRestart => {}
@@ -276,6 +357,11 @@ impl Drop for Injection {
     }
 }
 
+/// Returns the request that deletes the large values which some faults write.
+pub fn delete_large_values() -> pb::DeleteRangeRequest {
+    del_range("/large/", "/large0")
+}
+
 fn large_key(number: u32) -> Vec<u8> {
     format!("/large/{number:03}").into_bytes()
 }
@@ -283,8 +369,7 @@ fn large_key(number: u32) -> Vec<u8> {
 /// Writes `count` large values through the member at `address`, and returns the last revision.
 fn write_large_values(address: SocketAddr, count: u32) -> Result<i64> {
     let mut client = Client::open(address)?;
-    let mut random = Random::new(1);
-    let value: Vec<u8> = (0..LARGE_VALUE_BYTES).map(|_| random.bits() as u8).collect();
+    let value = Random::new(1).bytes(LARGE_VALUE_BYTES);
     let (started, mut revision) = (Instant::now(), 0);
     for number in 0..count {
         thread::sleep((LARGE_VALUE_INTERVAL * number).saturating_sub(started.elapsed()));
