@@ -15,6 +15,7 @@ use kontiki_tests::harness::secure::HttpsConn;
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use kontiki_tests::harness::watch::{Watch, watch_key};
+use kontiki_tests::harness::wire::StreamEnd;
 
 const LIVENESS_PATHS: [&str; 2] = ["/livez", "/health?serializable=true&exclude=NOSPACE"];
 /// The number of puts of one megabyte that exceeds the space which a member has allocated in advance.
@@ -157,6 +158,30 @@ fn frontend_sheds_its_clients_if_the_replica_thread_is_blocked(binary: &Binary) 
     Ok(())
 }
 test_with!(frontend_sheds_its_clients_if_the_replica_thread_is_blocked: #[ignore = "needs root"] frontend_thread);
+
+fn clients_of_a_blocked_event_loop_are_disconnected(binary: &Binary) -> Result<()> {
+    let mut scene = Scene::start(binary, 0)?;
+    let watch = scene.watch()?;
+    // The followers report to each other twice per election timeout.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    let pid = scene.cluster.members()[0].process().context("the member is running")?.id();
+    let mut loops = vec![pid];
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
+        if std::fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name == "frontend\n") {
+            loops.push(thread.file_name().to_string_lossy().parse()?);
+        }
+    }
+    let hangs = loops.into_iter().rev().map(Hang::main_thread).collect::<Result<Vec<_>, _>>()?;
+    assert_eq!(watch.end().context("the watch stays silent")?.end, StreamEnd::Closed);
+    drop(hangs);
+    let serves = || scene.client(0).is_ok_and(|mut client| expect_ok(client.put(b"k", b"v")).is_ok());
+    assert!(wait_until(HANG_TIMEOUT, serves).is_some(), "the member does not serve again");
+    Ok(())
+}
+test_with!(clients_of_a_blocked_event_loop_are_disconnected:
+    #[ignore = "needs root"] one_thread,
+    #[ignore = "needs root"] frontend_thread,
+);
 
 fn member_without_a_quorum_answers_probes_and_keeps_its_clients(binary: &Binary) -> Result<()> {
     let mut scene = Scene::start(binary, 1)?;

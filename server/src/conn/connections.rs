@@ -18,7 +18,7 @@ use super::slow_start::SlowStartList;
 use super::socket::Http2Socket;
 use super::table::ConnTable;
 use crate::context::{LoopState, ThreadContext};
-use crate::runtime::Stream;
+use crate::runtime::{SharedSockets, Stream};
 use crate::telemetry::rate_limit::TOO_MANY_CONNECTIONS;
 
 /// How long after the last accepted connection a shutdown waits for clients that have not sent anything yet.
@@ -31,6 +31,8 @@ pub(super) type Opening = Rc<Cell<Instant>>;
 /// The incoming connections of one thread, with their limits, timers and pending output.
 pub(crate) struct Connections<S> {
     pub context: Rc<ThreadContext<S>>,
+    /// The sockets that may carry gRPC calls, which another thread shuts down if this one is blocked.
+    pub grpc_sockets: SharedSockets,
     pub(super) limits: ConnectionLimits,
     pub(super) http1_timeouts: Http1Timeouts,
     pub(super) slow_start: RefCell<SlowStartList>,
@@ -46,6 +48,7 @@ impl<S: StoreHandle> Connections<S> {
         Connections {
             flusher: Rc::new(Flusher::new(Rc::clone(&context))),
             context,
+            grpc_sockets: SharedSockets::default(),
             limits: ConnectionLimits::new(budget),
             http1_timeouts: Http1Timeouts::default(),
             slow_start: RefCell::default(),
@@ -126,7 +129,8 @@ impl<S: StoreHandle> Connections<S> {
         if self.context.is_draining.get() {
             dispatcher.connections_mut().shutdown(Instant::now(), id);
         }
-        let socket = Rc::new(Http2Socket::new(id, stream, remote));
+        let shared = (!matches!(kind, ConnKind::Http)).then_some(&self.grpc_sockets);
+        let socket = Rc::new(Http2Socket::new(id, stream, remote, shared));
         self.table.borrow_mut().insert(Rc::clone(&socket));
         socket
     }

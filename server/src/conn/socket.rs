@@ -15,7 +15,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 use service::ConnId;
 
 use crate::context::LoopState;
-use crate::runtime::{LocalNotify, Stream};
+use crate::runtime::{LocalNotify, SharedSocket, SharedSockets, Stream};
 
 /// The result of [`Http2Socket::send`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +33,8 @@ pub(super) struct Http2Socket {
     pub remote: Option<SocketAddr>,
     /// Whether the socket was full, and waits to become writable or for its turn after that.
     pub is_blocked: Cell<bool>,
+    /// This field precedes the stream, so that it is dropped first.
+    _shared: Option<SharedSocket>,
     stream: RefCell<Stream>,
     /// Bytes that the stream has accepted but not flushed. Only a TLS stream buffers output.
     unflushed_bytes: Cell<usize>,
@@ -47,11 +49,18 @@ pub(super) struct Http2Socket {
 }
 
 impl Http2Socket {
-    pub(super) fn new(id: ConnId, stream: Stream, remote: Option<SocketAddr>) -> Http2Socket {
+    /// Creates the socket, which is among the `shared` ones for as long as it exists.
+    pub(super) fn new(
+        id: ConnId,
+        stream: Stream,
+        remote: Option<SocketAddr>,
+        shared: Option<&SharedSockets>,
+    ) -> Http2Socket {
         Http2Socket {
             id,
             remote,
             is_blocked: Cell::new(false),
+            _shared: shared.map(|sockets| sockets.add(&stream)),
             stream: RefCell::new(stream),
             unflushed_bytes: Cell::new(0),
             is_closing: Cell::new(false),

@@ -67,6 +67,8 @@ pub(super) enum RunError {
     WalThread(io::Error),
     #[error("cannot start the thread that exports traces: {0}")]
     TracingThread(io::Error),
+    #[error("cannot start the thread that checks the event loops: {0}")]
+    DisconnectorThread(io::Error),
     #[error("cannot start the executor of the replica thread: {0}")]
     Executor(io::Error),
     /// The text is etcd's.

@@ -42,7 +42,9 @@ use crate::telemetry::repairs::{self, RepairKind};
 use crate::telemetry::slow_requests::SlowThresholds;
 use crate::telemetry::tracing::Tracer;
 use crate::telemetry::usage::UsageHistory;
-use crate::threads::{FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready};
+use crate::threads::{
+    Disconnector, FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready,
+};
 use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
 
 /// Delay between two checks of whether a client listener may start accepting.
@@ -76,6 +78,8 @@ pub(super) async fn serve(
     let limits = storage.opened.replica.config();
     let template = ThreadTemplate {
         probe_timeouts: ProbeTimeouts { stuck: limits.stuck_timeout(), request: limits.request_timeout },
+        disconnector: Disconnector::start(log.clone(), limits.stuck_timeout())
+            .map_err(RunError::DisconnectorThread)?,
         client_memory: Arc::new(client_memory(config)),
         config,
         log,
@@ -202,6 +206,7 @@ struct ThreadTemplate<'a> {
     damage: Arc<DamageHandler>,
     status: Arc<StatusSource>,
     probe_timeouts: ProbeTimeouts,
+    disconnector: Disconnector,
     connection_budget: ConnectionBudget,
 }
 
@@ -227,6 +232,7 @@ impl ThreadTemplate<'_> {
             gateway_request_bytes_max: gateway_request_bytes_max(config),
             status: Arc::clone(&self.status),
             probe_timeouts: self.probe_timeouts,
+            disconnector: self.disconnector.clone(),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -86,14 +86,18 @@ impl Stream {
         }
     }
 
-    /// Returns whether the other side has closed or reset the connection, even if some input is still unread.
-    pub fn has_disconnected(&self) -> bool {
-        let socket = match self {
+    pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
+        match self {
             Stream::Uring(stream) => stream.inner().as_fd(),
             Stream::Epoll(stream) => stream.as_fd(),
             Stream::EpollUnix(stream) => stream.as_fd(),
-            Stream::Tls(tls) => return tls.socket.has_disconnected(),
-        };
+            Stream::Tls(tls) => tls.socket.descriptor(),
+        }
+    }
+
+    /// Returns whether the other side has closed or reset the connection, even if some input is still unread.
+    pub fn has_disconnected(&self) -> bool {
+        let socket = self.descriptor();
         // The kernel also reports errors and resets, without being asked.
         poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
     }

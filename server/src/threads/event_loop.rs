@@ -10,6 +10,7 @@ use service::audit::AuditedPrefixes;
 use service::rpc::request_key;
 use storage::sched::Wakeup;
 
+use super::disconnector::Disconnector;
 use crate::conn::ConnectionBudget;
 use crate::context::{LoopState, ThreadContext};
 use crate::damage::DamageHandler;
@@ -53,11 +54,13 @@ pub(crate) struct ThreadSettings {
     pub gateway_request_bytes_max: Option<usize>,
     pub status: Arc<StatusSource>,
     pub probe_timeouts: ProbeTimeouts,
+    pub disconnector: Disconnector,
 }
 
 /// The part of an event loop that does not depend on the kind of thread.
 pub(super) struct EventLoop<S> {
     pub context: Rc<ThreadContext<S>>,
+    pub disconnector: Disconnector,
 }
 
 impl<S> EventLoop<S> {
@@ -86,7 +89,7 @@ impl<S> EventLoop<S> {
             ThreadUsage::new(settings.usage, Instant::now()),
             settings.damage,
         );
-        EventLoop { context }
+        EventLoop { context, disconnector: settings.disconnector }
     }
 
     /// Waits until a task requests an iteration, until `wakeup`, or until `timeout` has passed.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
-use engine::replica::view::ReadView;
+use engine::replica::view::{ReadStore, ReadView};
 use storage::sched::Wakeup;
 
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
@@ -144,6 +144,7 @@ impl FrontendThread {
     async fn run_timers(self: Rc<Self>, replica_clock: Option<CpuClock>) {
         let (context, connections) = (&self.event_loop.context, &self.handler.connections);
         let mut slow_tick_at = Instant::now();
+        let watched = self.event_loop.disconnector.watch_current_thread(connections.grpc_sockets.clone());
         let mut watchdog = Watchdog::new(self.handler.probe_timeouts.stuck);
         loop {
             let wait = connections.next_timeout().unwrap_or(TICK_INTERVAL_MAX);
@@ -159,6 +160,9 @@ impl FrontendThread {
                 let cpu_time = replica_clock.and_then(CpuClock::read);
                 let activity = cpu_time.map(|time| (time, self.signals.replica_tick_count()));
                 self.set_replica_blocked(watchdog.tick(SLOW_TICK_INTERVAL, activity));
+                if !context.state.borrow().dispatcher.is_suspended() {
+                    watched.on_tick(context.state.borrow_mut().store.pin().status().is_replaceable);
+                }
                 context.metrics.flush_scheduler(context.state.borrow_mut().store.scheduler());
                 context.metrics.flush(&context.state.borrow().dispatcher);
                 // Watch progress notifications are sent by iterations, so one must run even on an idle

@@ -6,10 +6,11 @@
 //!
 //! `event_loop` has the steps that both loops share, and `handlers` has each thread's treatment of traffic
 //! that is not gRPC. `peers` connects the replica to the transport. The replica thread starts frontend threads
-//! with `spawn` and controls them through `frontend_handles`. `docs/internals/threading.md` describes the
-//! design.
+//! with `spawn` and controls them through `frontend_handles`. `disconnector` closes the connections of a
+//! blocked loop. `docs/internals/threading.md` describes the design.
 
 mod batch_queue;
+mod disconnector;
 mod event_loop;
 mod forward;
 mod frontend;
@@ -21,6 +22,7 @@ mod replica;
 mod spawn;
 mod watchdog;
 
+pub(crate) use disconnector::Disconnector;
 pub(crate) use event_loop::ThreadSettings;
 pub(crate) use frontend::FrontendDeps;
 pub(crate) use replica::{ReplicaDeps, ReplicaThread};

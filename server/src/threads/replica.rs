@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::replica::view::ReadView;
+use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{Fatal, InstallProgress, Replica};
 use storage::sched::Wakeup;
 
@@ -284,6 +284,7 @@ impl ReplicaThread {
     /// Runs the timers of the replica and of the connections until the process exits.
     async fn run_timers(self: Rc<Self>) {
         let (context, connections) = (self.context(), &self.handler.connections);
+        let watched = self.event_loop.disconnector.watch_current_thread(connections.grpc_sockets.clone());
         let (mut replica_due, mut iterations_before) = (Instant::now(), 0);
         loop {
             // Each tick can cause one iteration itself, which does not count as activity.
@@ -305,6 +306,7 @@ impl ReplicaThread {
             self.event_loop.report_usage(now);
             self.disk_io.update_checkpoint_urgency();
             self.frontends.on_tick();
+            watched.on_tick(ReadStore::status(&context.state.borrow().store).is_replaceable);
             context.signal_tick();
         }
     }

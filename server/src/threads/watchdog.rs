@@ -1,4 +1,4 @@
-//! Lets a frontend thread notice that the replica thread is blocked in the kernel.
+//! Lets a thread notice that an event loop, such as that of the replica thread, is blocked in the kernel.
 //!
 //! The replica thread makes no blocking calls, but it waits for the disk if it touches a page that the kernel has
 //! reclaimed. If that read hangs, the replica cannot report it. The frontend threads would go on answering pings,
