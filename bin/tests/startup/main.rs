@@ -4,7 +4,7 @@
 //! `shutdown` uses the same harness to check how a server stops, and `version` checks `--version`.
 //! `clients`, `terminal` and `membership_log` check what programs that start or use etcd rely on.
 //! `cluster` starts three members and kills the leader, and `frontend_threads` serves with several threads.
-//! `formats` opens a recorded data directory and restores recorded backups.
+//! `formats` opens the recorded data directories and restores the recorded backups.
 //! `exit_status` checks that no subcommand reports a success after doing less than was asked for.
 
 mod browsers;
