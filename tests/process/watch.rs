@@ -25,6 +25,7 @@ const MIX: Mix = Mix {
     weights: &[(Kind::Put, 1)],
     keys: KEYS,
     padding_bytes_max: 0,
+    has_random_padding: false,
     pipeline_depth: 1,
     interval: Duration::from_millis(4),
     expected_errors: ExpectedErrors::Unavailable,

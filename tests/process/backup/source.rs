@@ -23,6 +23,7 @@ const MIX: Mix = Mix {
     ],
     keys: 50,
     padding_bytes_max: 0,
+    has_random_padding: false,
     pipeline_depth: 1,
     interval: Duration::ZERO,
     expected_errors: ExpectedErrors::Unavailable,

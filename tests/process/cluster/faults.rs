@@ -357,7 +357,7 @@ fn fail_disk(cluster: &mut Cluster, disk: &mut Disk) -> Result<()> {
 }
 
 /// Writes bulk values until all are written, the disk owner exits, or `BULK_DURATION_MAX` has passed.
-pub(super) fn write_bulk(cluster: &mut Cluster) -> Result<()> {
+fn write_bulk(cluster: &mut Cluster) -> Result<()> {
     let (members, index) = (cluster.clients(), disk_owner(cluster));
     let value = vec![b'b'; BULK_LEN];
     let deadline = Instant::now() + BULK_DURATION_MAX;

@@ -34,6 +34,7 @@ pub(super) const MIX: Mix = Mix {
     ],
     keys: 20,
     padding_bytes_max: 3000,
+    has_random_padding: false,
     pipeline_depth: 1,
     interval: Duration::ZERO,
     expected_errors: ExpectedErrors::All,

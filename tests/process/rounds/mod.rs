@@ -19,7 +19,7 @@ use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::requests::{del_range, op, range, txn};
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 use kontiki_tests::harness::watcher::Watcher;
-use kontiki_tests::harness::workload::{Call, Mix, Record, RetryPolicy, Workload};
+use kontiki_tests::harness::workload::{Call, ClientOptions, Mix, Record, RetryPolicy, Workload};
 
 pub(crate) use porcupine::Porcupine;
 
@@ -39,13 +39,15 @@ pub(crate) struct Rounds {
     pub cluster: Cluster,
     /// The operations of the load. The default is [`Mix::CONTENDED`].
     pub mix: Mix,
+    /// The user as which the clients of the load log in, if any.
+    pub user: Option<&'static str>,
     checker: Checker,
     porcupine: Porcupine,
 }
 
 impl Rounds {
     pub(crate) fn new(cluster: Cluster, porcupine: Porcupine) -> Rounds {
-        Rounds { cluster, mix: Mix::CONTENDED, checker: Checker::default(), porcupine }
+        Rounds { cluster, mix: Mix::CONTENDED, user: None, checker: Checker::default(), porcupine }
     }
 
     /// Starts a watcher on each member. The watchers of a round must start before its load.
@@ -60,7 +62,8 @@ impl Rounds {
         seed: u64,
         disturb: impl FnOnce(&mut Rounds, &Workload) -> Result<()>,
     ) -> Result<Record> {
-        let workload = Workload::start(&self.cluster.clients(), self.mix, policies.iter().copied(), seed);
+        let clients = policies.iter().map(|&policy| ClientOptions { policy, user: self.user });
+        let workload = Workload::start(&self.cluster.clients(), self.mix, clients, seed);
         thread::sleep(QUIET_PERIOD);
         workload.wait_for_writes(QUIET_WRITES_MIN)?;
         disturb(self, &workload)?;
@@ -70,6 +73,11 @@ impl Rounds {
         let waited = workload.wait_for_writes(writes + QUIET_WRITES_MIN);
         let record = workload.stop()?;
         waited.map(|()| record)
+    }
+
+    /// Returns the newest revision that has been verified.
+    pub(crate) fn verified_revision(&self) -> i64 {
+        self.checker.revision()
     }
 
     /// Compacts the revisions of the earlier rounds. They have been verified, so the outcome does not matter.
@@ -83,8 +91,20 @@ impl Rounds {
     /// Ends a round: waits until the members agree, and verifies the calls and events against their history.
     pub(crate) fn verify(&mut self, watchers: Vec<Watcher>, calls: &[Call]) -> Result<()> {
         let (newest, bulk_revisions) = clear_bulk(&mut self.connect_to_leader()?)?;
+        self.verify_up_to(newest, &bulk_revisions, watchers, calls)
+    }
+
+    /// Works like [`Rounds::verify`] for the revisions up to `newest`. Of these, `others` have changed only keys
+    /// outside the workload.
+    pub(crate) fn verify_up_to(
+        &mut self,
+        newest: i64,
+        others: &BTreeSet<i64>,
+        watchers: Vec<Watcher>,
+        calls: &[Call],
+    ) -> Result<()> {
         let state = self.checker.state().clone();
-        let history = self.checker.verify_round(&self.cluster, watchers, calls, newest, &bulk_revisions)?;
+        let history = self.checker.verify_round(&self.cluster, watchers, calls, newest, others)?;
         self.porcupine.verify(&state, &history, calls)
     }
 

@@ -223,8 +223,13 @@ impl Cluster {
 
     /// Returns the settings of a client that offers `protocols` through ALPN, or `None` in a cluster without TLS.
     pub fn tls_client(&self, protocols: &[&str]) -> Option<Arc<ClientConfig>> {
+        self.tls_client_as("root", protocols)
+    }
+
+    /// Works like [`Cluster::tls_client`], but the certificate names `user` instead of `root`.
+    pub fn tls_client_as(&self, user: &str, protocols: &[&str]) -> Option<Arc<ClientConfig>> {
         let authority = self.authority.as_ref()?;
-        Some(certificates::client(authority, Some(&authority.issue("root", &[])), protocols))
+        Some(certificates::client(authority, Some(&authority.issue(user, &[])), protocols))
     }
 
     /// Returns the network that connects the members.

@@ -39,7 +39,15 @@ impl Watch {
     ///
     /// Fails if the connection cannot be established.
     pub fn open_with(address: SocketAddr, request: &Request) -> io::Result<Watch> {
-        let mut conn = Conn::open(address)?;
+        Watch::open_on(Conn::open(address)?, request)
+    }
+
+    /// Works like [`Watch::open_with`], but uses an existing connection.
+    ///
+    /// # Errors
+    ///
+    /// Fails if writing to the connection fails.
+    pub fn open_on(mut conn: Conn, request: &Request) -> io::Result<Watch> {
         let stream = conn.start(request)?;
         Ok(Watch { conn, stream })
     }

@@ -89,15 +89,19 @@ pub enum ExpectedErrors {
     Unavailable,
     /// The errors of a member that is temporarily unable to serve, for example because it has no leader.
     Transient,
+    /// Those errors, and the rejection of a token, which a member forgets when it installs a Raft snapshot.
+    TransientOrToken,
     /// Every error. The clients then also use leases that may not exist, and grant ones that do.
     All,
 }
 
 impl ExpectedErrors {
-    pub(super) fn contain(self, status: &Status) -> bool {
+    /// Returns whether `status` is one of these errors.
+    pub fn contain(self, status: &Status) -> bool {
         match self {
             ExpectedErrors::Unavailable => status.code == UNAVAILABLE,
             ExpectedErrors::Transient => TRANSIENT_CODES.contains(&status.code) || status.message == STOPPED,
+            ExpectedErrors::TransientOrToken => !is_rejection(status),
             ExpectedErrors::All => true,
         }
     }
@@ -117,6 +121,8 @@ pub struct Mix {
     pub keys: u64,
     /// The maximum number of bytes that are appended to a value.
     pub padding_bytes_max: u64,
+    /// Whether those bytes are random, so that they do not compress.
+    pub has_random_padding: bool,
     /// The number of calls that each client has in flight.
     ///
     /// If it is 1, all clients share the keys that [`shared_key`] returns. Otherwise, each position in each
@@ -144,6 +150,7 @@ impl Mix {
         ],
         keys: 12,
         padding_bytes_max: 0,
+        has_random_padding: false,
         pipeline_depth: 1,
         interval: Duration::from_millis(8),
         expected_errors: ExpectedErrors::Transient,
@@ -159,6 +166,7 @@ impl Mix {
         ],
         keys: 500,
         padding_bytes_max: 2000,
+        has_random_padding: true,
         interval: Duration::from_millis(40),
         ..Mix::CONTENDED
     };
@@ -173,6 +181,7 @@ impl Mix {
         ],
         keys: 20,
         padding_bytes_max: 300,
+        has_random_padding: false,
         pipeline_depth: 8,
         interval: Duration::ZERO,
         expected_errors: ExpectedErrors::Unavailable,
@@ -289,8 +298,12 @@ impl Generator {
         format!("{}-{}-{}", self.seed, self.client, self.sequence)
     }
 
-    fn value(&mut self) -> String {
-        self.unique_text() + &"v".repeat(self.random.below(self.mix.padding_bytes_max + 1) as usize)
+    fn value(&mut self) -> Vec<u8> {
+        let len = self.random.below(self.mix.padding_bytes_max + 1) as usize;
+        let mut padding = if self.mix.has_random_padding { self.random.bytes(len) } else { vec![b'v'; len] };
+        // A digit would continue the unique text.
+        padding.iter_mut().take(1).for_each(|first| *first = b'v');
+        [self.unique_text().into_bytes(), padding].concat()
     }
 
     fn put(&mut self, key: Bytes) -> Change {

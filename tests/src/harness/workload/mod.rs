@@ -110,6 +110,11 @@ impl Workload {
         *self.shared.endpoints.lock().unwrap_or_else(PoisonError::into_inner) = endpoints;
     }
 
+    /// Returns the clients' current list of endpoints.
+    pub fn endpoints(&self) -> Vec<SocketAddr> {
+        self.shared.endpoints.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// Returns the number of calls so far that have a [`Call::written_revision`].
     pub fn acknowledged_writes(&self) -> u64 {
         self.shared.acknowledged_writes.load(Ordering::Relaxed)

@@ -42,6 +42,20 @@ impl Usage {
             fs::read_to_string(proc.join("maps"))?.lines().count() as u64,
         ]))
     }
+
+    /// Works like [`Usage::read`], but leaves out the files in `data_dir` that the process maps as a cache. Their
+    /// amount varies widely with faults. Mappings of deleted files still count.
+    ///
+    /// # Errors
+    ///
+    /// See [`Usage::read`].
+    pub fn read_without_cache(process: u32, data_dir: &Path) -> io::Result<Usage> {
+        let Usage([disk, resident, mapped, descriptors, _]) = Usage::read(process, data_dir)?;
+        let (maps, dir) = (fs::read_to_string(format!("/proc/{process}/maps"))?, data_dir.canonicalize()?);
+        let is_cache = |line: &str| line.contains(&*dir.to_string_lossy()) && !line.ends_with("(deleted)");
+        let mappings = maps.lines().filter(|line| !is_cache(line)).count() as u64;
+        Ok(Usage([disk, resident.saturating_sub(mapped), mapped.saturating_sub(disk), descriptors, mappings]))
+    }
 }
 
 impl fmt::Display for Usage {
