@@ -130,7 +130,8 @@ impl Auth {
         }
         match principal {
             Principal::Member => Ok(()),
-            Principal::Anonymous => Err(ApiError::UserEmpty),
+            // The name is empty if the caller's certificate has no Common Name.
+            Principal::Anonymous | Principal::User("", _) => Err(ApiError::UserEmpty),
             Principal::User(name, _) => match self.users.get(name.as_bytes()) {
                 Some(user) if user.has_role(ROOT) => Ok(()),
                 Some(_) => Err(ApiError::PermissionDenied),

@@ -68,6 +68,7 @@ fn permissions_of_all_roles_are_combined() {
     assert_eq!(auth.check(Principal::User("ann", 11), Access::Read, keys), Err(ApiError::AuthOldRevision));
     assert_eq!(auth.check(Principal::User("eve", 12), Access::Read, keys), Err(ApiError::PermissionDenied));
     assert_eq!(auth.check_admin(Principal::User("eve", 12)), Err(ApiError::UserNotFound));
+    assert_eq!(auth.check_admin(Principal::User("", 12)), Err(ApiError::UserEmpty));
     assert_eq!(Auth::default().check(Principal::Anonymous, Access::Write, keys), Ok(()));
 }
 
