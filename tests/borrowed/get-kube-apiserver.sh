@@ -5,6 +5,8 @@ set -euo pipefail
 if [ -n "${KUBE_APISERVER:-}" ]; then exec realpath -e "$KUBE_APISERVER"; fi
 here=$(cd "$(dirname "$0")" && pwd)
 cd "$here/envtest"
+# Kubernetes needs a recent Go, which an older one then downloads.
+export GOTOOLCHAIN=auto
 version=$(go list -m -f '{{.Version}}' k8s.io/kubernetes)
 target="$here/bin/envtest/$version/kube-apiserver"
 # The release check calls this script from several checks at once.

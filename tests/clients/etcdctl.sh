@@ -11,7 +11,7 @@ reference=${1:?usage: etcdctl.sh REFERENCE SUBJECT ETCDCTL} subject=${2:?} etcdc
 
 mask() { # ENDPOINT
   # IDs are sometimes shorter, which changes the width of tables, so collapse borders and runs of spaces.
-  sed -E -e 's/─+/─/g' -e 's/-{3,}/---/g' -e 's/ +/ /g' -e "s#(http://)?${1//./\\.}#ENDPOINT#g" -e 's#http://127\.0\.0\.1:[0-9]+#URL#g' \
+  sed -E -e 's/─+/─/g' -e 's/-{3,}/---/g' -e 's/ +/ /g' -e "s#(https?://)?${1//./\\.}#ENDPOINT#g" -e 's#https?://127\.0\.0\.1:[0-9]+#URL#g' \
     -e 's/"(cluster_id|member_id|raft_term|leader|raftIndex|raftTerm|raftAppliedIndex|dbSize|dbSizeInUse|ID|memberID)":[0-9]+/"\1":N/g' \
     -e 's/"(ClusterID|MemberID|RaftTerm|Leader|RaftIndex|RaftAppliedIndex|DBSize|DBSizeInUse|DBSizeQuota|ID)" : [0-9]+/"\1" : N/g' \
     -e 's/\b[0-9a-f]{13,16}\b/HEX/g' -e 's/memberID:[0-9]+/memberID:N/g' \
@@ -26,7 +26,7 @@ run() { # ENDPOINT ARGUMENT...: prints the masked stdout and stderr, and the exi
   shift
   set -- "${@//LEASE/${lease[$endpoint]}}"
   set -- "${@//LEARNER/${learner[$endpoint]}}"
-  "$etcdctl" --endpoints="$endpoint" --command-timeout=10s "${@//OWN/${own[$endpoint]}}" </dev/stdin 2>&1 |
+  "$etcdctl" --endpoints="$endpoint" --dial-timeout=10s --command-timeout=10s "${@//OWN/${own[$endpoint]}}" </dev/stdin 2>&1 |
     mask "$endpoint" || code=${PIPESTATUS[0]}
   echo "exit $code"
 }
@@ -35,7 +35,7 @@ run() { # ENDPOINT ARGUMENT...: prints the masked stdout and stderr, and the exi
 first_lines() { # ENDPOINT LINES ARGUMENT...
   local endpoint=$1 lines=$2 output command
   shift 2
-  exec {output}< <(exec timeout 10 "$etcdctl" --endpoints="$endpoint" "${@//LEASE/${lease[$endpoint]}}" 2>&1)
+  exec {output}< <(exec timeout 10 "$etcdctl" --endpoints="$endpoint" --dial-timeout=10s "${@//LEASE/${lease[$endpoint]}}" 2>&1)
   command=$!
   head -n "$lines" <&"$output" | mask "$endpoint"
   # SIGTERM lets etcdctl exit cleanly and release what it holds, such as the leadership of an election.

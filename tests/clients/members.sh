@@ -11,6 +11,8 @@ reference=${1:?usage: members.sh REFERENCE SUBJECT ETCDCTL} subject=${2:?} etcdc
 root=$(cd "$(dirname "$0")/../.." && pwd)
 mkdir -p "$root/target/tmp"
 scratch=$(mktemp -d "$root/target/tmp/members.XXXXXX")
+# With mutual TLS, run.sh sets this variable, and those that name the certificates.
+scheme=${SCHEME:-http}
 ready_timeout_s=60
 # pid, client and peer are keyed by side and member, for example "subject m1".
 declare -A pid client peer program=([reference]=$reference [subject]=$subject)
@@ -28,7 +30,7 @@ advance_port() {
 
 assign_ports() { # SIDE MEMBER
   advance_port && client["$1 $2"]=127.0.0.1:$port
-  advance_port && peer["$1 $2"]=http://127.0.0.1:$port
+  advance_port && peer["$1 $2"]=$scheme://127.0.0.1:$port
 }
 
 initial() { # SIDE MEMBER...: prints the value of --initial-cluster
@@ -38,7 +40,7 @@ initial() { # SIDE MEMBER...: prints the value of --initial-cluster
 }
 
 launch() { # SIDE MEMBER STATE INITIAL
-  local url="http://${client["$1 $2"]}"
+  local url="$scheme://${client["$1 $2"]}"
   "${program[$1]}" --name="$2" --data-dir="$scratch/$1-$2" --listen-client-urls="$url" --advertise-client-urls="$url" \
     --listen-peer-urls="${peer["$1 $2"]}" --initial-advertise-peer-urls="${peer["$1 $2"]}" \
     --initial-cluster="$4" --initial-cluster-state="$3" >"$scratch/$1-$2.log" 2>&1 &
@@ -75,7 +77,7 @@ leader() { # SIDE: prints the name of the leader
     esac
   done <"$scratch/status"
   for key in "${!client[@]}"; do
-    if [ "${key% *}" = "$1" ] && [ "http://${client[$key]}" = "$endpoint" ]; then echo "${key#* }"; fi
+    if [ "${key% *}" = "$1" ] && [ "$scheme://${client[$key]}" = "$endpoint" ]; then echo "${key#* }"; fi
   done
 }
 
@@ -83,7 +85,7 @@ mask() { # SIDE: masks stdin; spaces before an ID are dropped, because short IDs
   local script=() key
   for key in "${!client[@]}"; do
     if [ "${key% *}" = "$1" ]; then
-      script+=(-e "s#(http://)?${client[$key]}#CLIENT-${key#* }#g" -e "s#${peer[$key]}#PEER-${key#* }#g")
+      script+=(-e "s#($scheme://)?${client[$key]}#CLIENT-${key#* }#g" -e "s#${peer[$key]}#PEER-${key#* }#g")
     fi
   done
   sed -E "${script[@]}" -e 's/ *\b[0-9a-f]{13,16}\b/ HEX/g' -e 's/took( = | |":")[0-9.]+(µs|ms|s)/took\1T/g' \

@@ -1,12 +1,15 @@
 #!/usr/bin/env bash
 # Runs third-party etcd clients against the server under test. Each client gets a new, empty server.
 #
-#   run.sh [SUBJECT [CLIENT...]]
+#   run.sh [--secure] [SUBJECT [CLIENT...]]
 #
 # SUBJECT is the server program, by default $KONTIKI_BIN or target/debug/kontiki. The clients are go, etcdctl,
 # members, python, patroni, node, java and rust; by default all of them run. etcdctl and members compare the
 # server with real etcd. A client whose tools are not installed is skipped and listed at the end, unless it is
 # go or was requested by name, in which case the run fails.
+#
+# With --secure, the servers require mutual TLS, and the client libraries also meet enabled authentication. They find
+# their files in CLIENT_CA, CLIENT_CERT and CLIENT_KEY. Variables such as ETCD_KONTIKI_THREADS reach the server.
 #
 # A client program gets HOST:PORT as its argument. When it prints the line "restart", this script kills the
 # server, restarts it on the same data, and then writes a line to the client's standard input. The last line
@@ -15,11 +18,15 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 bin="$root/tests/borrowed/bin"
+export SCHEME=http
+if [ "${1:-}" = --secure ]; then SCHEME=https && shift; fi
 subject=${1:-${KONTIKI_BIN:-$root/target/debug/kontiki}}
 shift || true
 # Downloaded packages and build products are cached here between runs.
 built="$root/target/clients"
 client_timeout_s=120
+# Logins are cheap, so that they end in time on a busy machine.
+export ETCD_BCRYPT_COST=4
 mkdir -p "$root/target/tmp" "$built"
 scratch=$(mktemp -d "$root/target/tmp/clients.XXXXXX")
 pids=()
@@ -29,6 +36,14 @@ finish() {
   rm -rf "$scratch"
 }
 trap finish EXIT
+
+if [ "$SCHEME" = https ]; then
+  bash "$root/tests/borrowed/get-etcd.sh" etcd37
+  pki=$scratch/certificates
+  bash "$root/tests/borrowed/certificates.sh" "$pki" root tester
+  export {ETCD_{,PEER_}TRUSTED_CA_FILE,ETCDCTL_CACERT}="$pki/ca.crt" ETCD_{,PEER_}CLIENT_CERT_AUTH=true
+  export {ETCD_{,PEER_}CERT_FILE,ETCDCTL_CERT}="$pki/anonymous.crt" {ETCD_{,PEER_}KEY_FILE,ETCDCTL_KEY}="$pki/anonymous.key"
+fi
 
 kill_and_wait() { # PID
   kill -9 "$1" 2>/dev/null || true
@@ -43,14 +58,14 @@ free_port() {
 }
 
 start() { # PROGRAM NAME: starts a server on new ports; sets `endpoint` and `peer`
-  endpoint=127.0.0.1:$(free_port) peer=http://127.0.0.1:$(free_port)
+  endpoint=127.0.0.1:$(free_port) peer=$SCHEME://127.0.0.1:$(free_port)
   serve "$1" "$2"
 }
 
 serve() { # PROGRAM NAME: starts a server at `endpoint` on NAME's data; sets `server` to its pid
   local log="$scratch/$2.log"
-  "$1" --name=m0 --data-dir="$scratch/$2" --listen-client-urls="http://$endpoint" \
-    --advertise-client-urls="http://$endpoint" --listen-peer-urls="$peer" \
+  "$1" --name=m0 --data-dir="$scratch/$2" --listen-client-urls="$SCHEME://$endpoint" \
+    --advertise-client-urls="$SCHEME://$endpoint" --listen-peer-urls="$peer" \
     --initial-advertise-peer-urls="$peer" --initial-cluster="m0=$peer" >"$log" 2>&1 &
   server=$!
   pids+=("$server")
@@ -64,10 +79,27 @@ serve() { # PROGRAM NAME: starts a server at `endpoint` on NAME's data; sets `se
   return 1
 }
 
+secure() { # CLIENT: enables authentication at `endpoint`, and exports the client's credentials
+  local ctl=("$bin/etcd37/etcdctl" --endpoints="$endpoint" --command-timeout=60s) user certificate=tester
+  for user in root tester; do
+    "${ctl[@]}" role add "$user"
+    "${ctl[@]}" user add "$user:password"
+    "${ctl[@]}" user grant-role "$user" "$user"
+  done
+  "${ctl[@]}" role grant-permission tester readwrite '' --from-key
+  "${ctl[@]}" auth enable
+  case $1 in
+    go) certificate=root ;;           # Only root may compact.
+    patroni) certificate=anonymous ;; # The JSON gateway accepts only passwords.
+  esac
+  export CLIENT_CA=$pki/ca.crt CLIENT_CERT=$pki/$certificate.crt CLIENT_KEY=$pki/$certificate.key
+}
+
 check() { # NAME COMMAND...: runs a client against a new server and handles its restart requests
   local name=$1 started_at=$SECONDS line result=''
   shift
   start "$subject" "$name"
+  if [ "$SCHEME" = https ]; then secure "$name" >/dev/null; fi
   mkfifo "$scratch/$name.in" "$scratch/$name.out"
   # Clients also log the errors that the checks provoke, so standard error is shown only after a failure.
   timeout "$client_timeout_s" "$@" "$endpoint" <"$scratch/$name.in" >"$scratch/$name.out" 2>"$scratch/$name.err" &

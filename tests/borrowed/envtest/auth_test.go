@@ -23,14 +23,17 @@ import (
 // user is the name of kube-apiserver's etcd user and of its role.
 const user = "kube-apiserver"
 
-// configureAuth makes the control plane use a server on which authentication is enabled.
+// configureTLS makes the control plane use mutual TLS, and with usesAuth a server on which authentication is enabled.
 //
 // kube-apiserver cannot send a token, so the Common Name of its client certificate identifies it. The server
 // keeps a port without TLS, on which envtest checks its health.
-func configureAuth(t *testing.T, plane *envtest.ControlPlane) {
+func configureTLS(t *testing.T, plane *envtest.ControlPlane, usesAuth bool) {
 	authority, certificate, key := writeCertificates(t)
 	plain, secure := freeURL(t, "http"), freeURL(t, "https")
-	plane.Etcd = &envtest.Etcd{URL: plain, DataDir: dataDirWithAuth(t)}
+	plane.Etcd = &envtest.Etcd{URL: plain}
+	if usesAuth {
+		plane.Etcd.DataDir = dataDirWithAuth(t)
+	}
 	plane.Etcd.Configure().
 		Set("listen-client-urls", plain.String()+","+secure.String()).
 		Set("client-cert-auth", "true").

@@ -53,8 +53,8 @@ func widgetDefinition() *apiextensionsv1.CustomResourceDefinition {
 func TestAPIServer(t *testing.T) {
 	environment := &envtest.Environment{CRDs: []*apiextensionsv1.CustomResourceDefinition{widgetDefinition()}}
 	usesAuth := os.Getenv("SUITE_AUTH") != ""
-	if usesAuth {
-		configureAuth(t, &environment.ControlPlane)
+	if usesAuth || os.Getenv("SUITE_TLS") != "" {
+		configureTLS(t, &environment.ControlPlane, usesAuth)
 	}
 	config, err := environment.Start()
 	if err != nil {

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Fills the disk of each of three members in turn, while a real kube-apiserver with all endpoints serves a watch.
 #
-#   full-disk.sh [--threads N] [SUBJECT]
+#   full-disk.sh [--threads N] [--io-backend NAME] [SUBJECT]
 #
 # full_disk_test.go describes the test, and run.sh describes where kube-apiserver comes from. The members join with
 # the etcdctl in ETCD_DIR, or with that of etcd 3.7. Their disks are mounted in a private namespace.

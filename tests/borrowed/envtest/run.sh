@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Runs a real kube-apiserver on the server under test, using controller-runtime's envtest.
 #
-#   [ONLY=REGEX] run.sh [--threads N] [--auth] [--reference | SUBJECT]
+#   [ONLY=REGEX] run.sh [--threads N] [--io-backend NAME] [--tls] [--auth] [--build] [--reference | SUBJECT]
 #
-# ../suite.sh describes the options, and auth_test.go implements --auth. switch.sh and full-disk.sh run the
-# tests that are left out here.
+# ../suite.sh describes the options, and auth_test.go implements --tls and --auth, which implies --tls.
+# switch.sh and full-disk.sh run the tests that are left out here.
 # kube-apiserver is built from its Go module, so no binary is downloaded. The first run takes about eight
 # minutes and 2 GiB of build cache. To use an existing program instead, set KUBE_APISERVER to its path.
 set -euo pipefail
@@ -17,6 +17,7 @@ built="$bin/envtest/$(go list -m -f '{{.Version}}' k8s.io/kubernetes)"
 mkdir -p "$built"
 program="$built/envtest-$(fingerprint ./*.go go.mod).test"
 build_tests "$program" . .
+[ -z "$only_builds" ] || exit 0
 
 scratch=$(mktemp -d "$root/target/tmp/envtest.XXXXXX")
 trap 'rm -rf "$scratch"' EXIT

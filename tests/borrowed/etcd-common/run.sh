@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Runs etcd's own tests/common suite in end-to-end mode against the server under test.
 #
-#   [ONLY=REGEX] run.sh [--threads N] [--auth] [--reference | SUBJECT]
+#   [ONLY=REGEX] run.sh [--threads N] [--io-backend NAME] [--tls] [--auth] [--build] [--reference | SUBJECT]
 #
-# ../suite.sh describes the options, and common/with_auth_test.go implements --auth.
+# ../suite.sh describes the options, and the files in common/ implement --tls and --auth.
 # The suite drives the server with etcdctl, with one and three members, without TLS and with each TLS
 # configuration. skips.tsv lists the tests to skip. When ONLY is set, nothing is skipped and the total is not
 # checked. SUITE_TIMEOUT is the time after which the tests are considered to hang, by default 30m.
@@ -28,6 +28,7 @@ mkdir -p "$built/common"
 install -m 644 "$source"/common/*.go common/*.go "$built/common"
 cp go.mod go.sum "$built"
 build_tests "$program" "$built" -tags e2e ./common
+[ -z "$only_builds" ] || exit 0
 
 logs="$root/target/tmp/etcd-common-$configuration"
 rm -rf "$logs"

@@ -2,20 +2,18 @@
 # Runs Kubernetes' tests of its storage layer (etcd3, the watch cache, and the packages built on them) against
 # the server under test. Each test gets a new server process.
 #
-#   [ONLY=REGEX] run.sh [--threads N] [--auth] [--reference | SUBJECT]
+#   [ONLY=REGEX] run.sh [--threads N] [--io-backend NAME] [--tls] [--auth] [--build] [--reference | SUBJECT]
 #
-# ../suite.sh describes the options, and testserver/auth.go implements --auth.
+# ../suite.sh describes the options, and testserver/ implements --tls and --auth.
 # known.tsv lists the expected failures; the run also fails if one of those passes or does not run.
 # When ONLY is set, expected failures that did not run are not reported.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 source "$here/../suite.sh"
 packages=(storage/etcd3 storage/cacher storage/storagebackend/factory reconcilers registry/generic/registry)
-# Kubernetes needs a recent Go, which an older one then downloads.
-export GOTOOLCHAIN=auto
 
 # Copy the apiserver module, replace the package that starts an embedded etcd with one that starts a process, and
-# let the storage factory log in.
+# give the storage factory its credentials.
 read -r version source < <(cd "$here" && go mod download k8s.io/apiserver &&
   go list -m -f '{{.Version}} {{.Dir}}' k8s.io/apiserver)
 built="$bin/kubernetes/$version-$(fingerprint "$here"/{testserver,factory}/*.go)"
@@ -32,14 +30,19 @@ if [ ! -d "$built/apiserver" ]; then
   mv "$built/part" "$built/apiserver"
 fi
 
+for package in "${packages[@]}"; do
+  build_tests "$built/${package//\//-}.test" "$built/apiserver" "./pkg/$package"
+done
+[ -z "$only_builds" ] || exit 0
+
 scratch=$(mktemp -d "${KONTIKI_TEST_DIR:-$root/target/tmp}/kubernetes.XXXXXX")
 trap 'rm -rf "$scratch"' EXIT
 logs="$root/target/tmp/kubernetes-$configuration"
 mkdir -p "$logs"
-export TMPDIR="$scratch" ETCD_UNDER_TEST="$subject"
+export TMPDIR="$scratch" ETCD_UNDER_TEST="$subject" SUITE_CERTIFICATES="$scratch/certificates"
+if [ -n "$SUITE_TLS" ]; then bash "$here/../certificates.sh" "$SUITE_CERTIFICATES"; fi
 for package in "${packages[@]}"; do
   program="$built/${package//\//-}.test" log="$logs/${package//\//-}"
-  build_tests "$program" "$built/apiserver" "./pkg/$package"
   started=$SECONDS
   (cd "$built/apiserver/pkg/$package" &&
     "$program" -test.v=test2json -test.timeout 15m -test.run "${ONLY:-.}") >"$log.log" 2>&1 || true

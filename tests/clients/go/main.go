@@ -17,17 +17,25 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 const callTimeout = 10 * time.Second
+
+var scheme = "http"
 
 func main() {
 	if len(os.Args) != 2 {
 		fmt.Fprintln(os.Stderr, "usage: clients HOST:PORT")
 		os.Exit(2)
 	}
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{os.Args[1]}, DialTimeout: callTimeout})
+	config := clientv3.Config{Endpoints: []string{os.Args[1]}, DialTimeout: callTimeout}
+	if ca := os.Getenv("CLIENT_CA"); ca != "" {
+		files := transport.TLSInfo{TrustedCAFile: ca, CertFile: os.Getenv("CLIENT_CERT"), KeyFile: os.Getenv("CLIENT_KEY")}
+		config.TLS, scheme = must(files.ClientConfig()), "https"
+	}
+	client, err := clientv3.New(config)
 	if err != nil {
 		fail("cannot create the client: %v", err)
 	}
@@ -225,6 +233,6 @@ func status(ctx context.Context, c *clientv3.Client) {
 func members(ctx context.Context, c *clientv3.Client) {
 	response := must(c.MemberList(ctx))
 	equal("members", len(response.Members), 1)
-	equal("client URL", response.Members[0].ClientURLs[0], "http://"+c.Endpoints()[0])
+	equal("client URL", response.Members[0].ClientURLs[0], scheme+"://"+c.Endpoints()[0])
 	must(1, c.Sync(ctx))
 }

@@ -20,6 +20,7 @@ import io.etcd.jetcd.watch.WatchResponse;
 import io.grpc.Status;
 import io.grpc.stub.StreamObserver;
 import java.io.BufferedReader;
+import java.io.File;
 import java.io.InputStreamReader;
 import java.util.ArrayList;
 import java.util.List;
@@ -30,6 +31,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Collectors;
+import javax.net.ssl.SSLException;
 
 /**
  * Tests one server with the jetcd client. Usage: Client HOST:PORT
@@ -47,8 +49,15 @@ public final class Client {
   private final BufferedReader stdin = new BufferedReader(new InputStreamReader(System.in, UTF_8));
   private final io.etcd.jetcd.Client client;
 
-  private Client(String endpoint) {
-    client = io.etcd.jetcd.Client.builder().endpoints("http://" + endpoint).build();
+  private Client(String endpoint) throws SSLException {
+    var builder = io.etcd.jetcd.Client.builder();
+    var ca = System.getenv("CLIENT_CA");
+    if (ca != null) {
+      var certificate = new File(System.getenv("CLIENT_CERT"));
+      var key = new File(System.getenv("CLIENT_KEY"));
+      builder.authority(endpoint).sslContext(tls -> tls.trustManager(new File(ca)).keyManager(certificate, key));
+    }
+    client = builder.endpoints((ca == null ? "http://" : "https://") + endpoint).build();
   }
 
   public static void main(String[] args) throws Exception {

@@ -6,6 +6,7 @@
 'use strict';
 
 const assert = require('node:assert');
+const { readFileSync } = require('node:fs');
 const readline = require('node:readline');
 const { setTimeout: sleep } = require('node:timers/promises');
 const { Etcd3, EtcdLeaseInvalidError } = require('etcd3');
@@ -141,7 +142,13 @@ async function leaseOverRestart(client) {
 
 async function main() {
   assert(process.argv.length === 3, 'usage: client.js HOST:PORT');
-  const client = new Etcd3({ hosts: `http://${process.argv[2]}` });
+  const { CLIENT_CA, CLIENT_CERT, CLIENT_KEY } = process.env;
+  const credentials = CLIENT_CA && {
+    rootCertificate: readFileSync(CLIENT_CA),
+    certChain: readFileSync(CLIENT_CERT),
+    privateKey: readFileSync(CLIENT_KEY),
+  };
+  const client = new Etcd3({ hosts: `${credentials ? 'https' : 'http'}://${process.argv[2]}`, credentials });
   for (const check of [putAndGet, watchOverRestart, lease, leaseOverRestart]) {
     await check(client);
   }

@@ -32,8 +32,12 @@ def restart_server():
 
 
 def node(endpoint, name):
+    etcd = {"host": endpoint}
+    if "CLIENT_CA" in os.environ:
+        etcd.update(protocol="https", cacert=os.environ["CLIENT_CA"], cert=os.environ["CLIENT_CERT"],
+                    key=os.environ["CLIENT_KEY"], username="tester", password="password")
     return get_dcs({
-        "etcd3": {"host": endpoint}, "namespace": "/service/", "scope": "test", "name": name, "ttl": TTL,
+        "etcd3": etcd, "namespace": "/service/", "scope": "test", "name": name, "ttl": TTL,
         "loop_wait": LOOP_WAIT, "retry_timeout": 10})
 
 

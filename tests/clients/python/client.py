@@ -9,6 +9,7 @@ import queue
 import sys
 import threading
 import time
+from pathlib import Path
 
 import grpc
 import kv_pb2
@@ -92,7 +93,12 @@ def prefix_end(prefix):
 
 class Client:
     def __init__(self, endpoint):
-        channel = grpc.insecure_channel(endpoint, options=[("grpc.max_reconnect_backoff_ms", 200)])
+        options = [("grpc.max_reconnect_backoff_ms", 200)]
+        if "CLIENT_CA" in os.environ:
+            files = (Path(os.environ[name]).read_bytes() for name in ("CLIENT_CA", "CLIENT_KEY", "CLIENT_CERT"))
+            channel = grpc.secure_channel(endpoint, grpc.ssl_channel_credentials(*files), options=options)
+        else:
+            channel = grpc.insecure_channel(endpoint, options=options)
         self.kv = rpc_pb2_grpc.KVStub(channel)
         self.lease = rpc_pb2_grpc.LeaseStub(channel)
         self.watch = rpc_pb2_grpc.WatchStub(channel)

@@ -56,6 +56,10 @@ func RunEtcd(t T, changes ...func(*embed.Config)) *kubernetes.Client {
 	for _, change := range changes {
 		change(config)
 	}
+	// A test of TLS brings its own certificates.
+	if os.Getenv("SUITE_TLS") != "" && config.ClientTLSInfo.Empty() {
+		requireMutualTLS(config)
+	}
 	start(t, arguments(config))
 	tls, err := config.ClientTLSInfo.ClientConfig()
 	if err != nil {
@@ -77,6 +81,15 @@ func RunEtcd(t T, changes ...func(*embed.Config)) *kubernetes.Client {
 	client.KV = storagetesting.NewKVRecorder(client.KV, recorder)
 	client.Kubernetes = recorder
 	return client
+}
+
+// requireMutualTLS makes the server and its client use the certificate that run.sh has issued.
+func requireMutualTLS(config *embed.Config) {
+	directory, info := os.Getenv("SUITE_CERTIFICATES"), &config.ClientTLSInfo
+	info.CertFile, info.KeyFile = filepath.Join(directory, "anonymous.crt"), filepath.Join(directory, "anonymous.key")
+	// This makes the server require a certificate. Users are still identified by their tokens.
+	info.TrustedCAFile = filepath.Join(directory, "ca.crt")
+	config.ListenClientUrls[0].Scheme, config.AdvertiseClientUrls[0].Scheme = "https", "https"
 }
 
 func connect(t testing.TB, config clientv3.Config) *kubernetes.Client {

@@ -8,13 +8,14 @@ mod watch;
 
 use std::env;
 use std::error::Error;
+use std::fs;
 use std::io;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 use tokio::time;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Status};
 
 use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -41,7 +42,17 @@ struct Client {
 
 impl Client {
     fn new(endpoint: &str) -> Result<Client, Box<dyn Error>> {
-        let channel = Endpoint::from_shared(format!("http://{endpoint}"))?.connect_lazy();
+        let endpoint = if let Ok(ca) = env::var("CLIENT_CA") {
+            let (certificate, key) =
+                (fs::read(env::var("CLIENT_CERT")?)?, fs::read(env::var("CLIENT_KEY")?)?);
+            let tls = ClientTlsConfig::new()
+                .ca_certificate(Certificate::from_pem(fs::read(ca)?))
+                .identity(Identity::from_pem(certificate, key));
+            Endpoint::from_shared(format!("https://{endpoint}"))?.tls_config(tls)?
+        } else {
+            Endpoint::from_shared(format!("http://{endpoint}"))?
+        };
+        let channel = endpoint.connect_lazy();
         let (kv, lease) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
         Ok(Client { kv, lease, watch: WatchClient::new(channel) })
     }
