@@ -26,12 +26,14 @@ serve() {
   name=$1 file_system=$2 backend=$3 port=$4
   # A periodic commit would make writes durable that the server has failed to sync.
   case $file_system in xfs) options=defaults ;; *) options=commit=300 ;; esac
+  # The two configurations of the release check.
+  case $backend in epoll) threads=3 ;; *) threads=1 ;; esac
   mkdir -p "/data/$name"
   mount -t "$file_system" -o "$options" "$(find_disk "$name")" "/data/$name" || return
   chown "$port:$port" "/data/$name"
   setpriv_arguments="--reuid $port --regid $port --clear-groups"
   /usr/bin/setpriv $setpriv_arguments /usr/bin/kontiki --name test --data-dir "/data/$name/data" \
-    --kontiki-io-backend "$backend" --kontiki-wal-sync "$LOG_MODE" \
+    --kontiki-io-backend "$backend" --kontiki-threads "$threads" --kontiki-wal-sync "$LOG_MODE" \
     --listen-client-urls "http://10.0.2.15:$port" --advertise-client-urls "http://10.0.2.15:$port" \
     --listen-peer-urls http://127.0.0.1:0 --warning-apply-duration 1h --warning-unary-request-duration 1h
 }

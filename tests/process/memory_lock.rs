@@ -31,7 +31,7 @@ const BATCH_KEYS: usize = 100;
 /// its data directory nor begun to import one.
 #[test]
 fn server_does_not_start_without_locked_memory() -> Result<()> {
-    let binary = &subject::kontiki()?;
+    let binary = &subject::unconfigured()?;
     let site = Site::new("memory-lock")?;
     expect_refusal(binary, &site)?;
     assert!(!site.data_dir().exists(), "the data directory was created");
@@ -56,7 +56,7 @@ fn expect_refusal(binary: &Binary, site: &Site) -> Result<()> {
 /// serving when the index outgrows the limit.
 #[test]
 fn server_locks_the_index_as_far_as_allowed() -> Result<()> {
-    let binary = &subject::kontiki()?;
+    let binary = &subject::unconfigured()?;
     ensure!(
         getrlimit(Resource::Memlock).maximum.is_none_or(|bytes| bytes >= USUAL_LIMIT_BYTES),
         "this test needs 8 MiB of locked memory; raise the hard limit to `ulimit -l 8192`"

@@ -29,29 +29,29 @@ const REMEDIES: [&str; 3] =
 
 #[test]
 fn server_falls_back_to_epoll_under_a_seccomp_filter() -> Result<()> {
-    check_fallback(&subject::kontiki()?, Restriction::NoIoUring, SECCOMP_ADVICE)
+    check_fallback(&subject::unconfigured()?, Restriction::NoIoUring, SECCOMP_ADVICE)
 }
 
 #[test]
 fn server_falls_back_to_epoll_without_locked_memory() -> Result<()> {
-    check_fallback(&with_ulimit(&subject::kontiki()?, "-l 0"), Restriction::NoIpcLock, MEMLOCK_ADVICE)
+    check_fallback(&with_ulimit(&subject::unconfigured()?, "-l 0"), Restriction::NoIpcLock, MEMLOCK_ADVICE)
 }
 
 #[test]
 fn server_that_requires_io_uring_exits_under_a_seccomp_filter() -> Result<()> {
-    Restriction::NoIoUring.apply_to(|| check_fallback_disabled(&subject::kontiki()?, SECCOMP_ADVICE))
+    Restriction::NoIoUring.apply_to(|| check_fallback_disabled(&subject::unconfigured()?, SECCOMP_ADVICE))
 }
 
 #[test]
 fn server_that_requires_io_uring_exits_without_locked_memory() -> Result<()> {
-    let limited = with_ulimit(&subject::kontiki()?, "-l 0");
+    let limited = with_ulimit(&subject::unconfigured()?, "-l 0");
     Restriction::NoIpcLock.apply_to(|| check_fallback_disabled(&limited, MEMLOCK_ADVICE))
 }
 
 /// Runs three servers on the same data: an unrestricted one, `restricted` under `restriction`, and an
 /// unrestricted one again. Each is killed, so that the next must recover a WAL of the other I/O backend.
 fn check_fallback(restricted: &Binary, restriction: Restriction, expected_text: &str) -> Result<()> {
-    let unrestricted = subject::kontiki()?;
+    let unrestricted = subject::unconfigured()?;
     let start = |binary, site| Server::start_at(binary, site, &[]).map_err(|(error, _)| error);
     let server = start(&unrestricted, Site::new("no-io-uring")?)?;
     check_keys(&server, 0)?;

@@ -6,9 +6,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kontiki_tests::harness::server::Binary;
 
-/// Returns the server under test with the settings that it chooses for this host.
+/// Returns the server under test with the flags in `KONTIKI_TEST_FLAGS`, and otherwise with the settings that it
+/// chooses for this host.
 pub(crate) fn default() -> Result<Binary> {
-    Ok(Binary::subject()?)
+    let flags = env::var("KONTIKI_TEST_FLAGS").unwrap_or_default();
+    Ok(Binary::subject()?.with_flags(&flags.split_whitespace().collect::<Vec<_>>()))
 }
 
 /// Returns the server under test like [`default`], and fails if it is not Kontiki.
@@ -22,9 +24,14 @@ pub(crate) fn kontiki() -> Result<Binary> {
     Ok(binary)
 }
 
+/// Returns Kontiki with the settings that it chooses for this host, whatever `KONTIKI_TEST_FLAGS` says.
+pub(crate) fn unconfigured() -> Result<Binary> {
+    Ok(Binary { flags: Vec::new(), ..kontiki()? })
+}
+
 /// Returns Kontiki on the io_uring backend.
 pub(crate) fn io_uring() -> Result<Binary> {
-    Ok(kontiki()?.with_flags(&["--kontiki-io-backend=io_uring"]))
+    Ok(unconfigured()?.with_flags(&["--kontiki-io-backend=io_uring"]))
 }
 
 /// Returns Kontiki on the epoll backend.
@@ -39,7 +46,7 @@ pub(crate) fn frontend_thread() -> Result<Binary> {
 
 /// Returns Kontiki with the replica thread alone.
 pub(crate) fn one_thread() -> Result<Binary> {
-    Ok(kontiki()?.with_flags(&["--kontiki-threads=1"]))
+    Ok(unconfigured()?.with_flags(&["--kontiki-threads=1"]))
 }
 
 /// Returns Kontiki with two frontend threads besides the replica thread.

@@ -29,46 +29,53 @@ use faults::{DISK_OWNER, Fault, FaultTools};
 use crate::rounds::{Porcupine, QUIET_PERIOD, Rounds, SHORT_LOG};
 use crate::subject;
 
-/// Defines `FAULTS`, and a test for each fault in each of the listed configurations of the server.
+/// Flags with which a follower that has missed a checkpoint needs a Raft snapshot. A packaged server has them too.
+const NO_CATCH_UP: [&str; 2] = ["--snapshot-catchup-entries=100", "--kontiki-catch-up-wal-bytes=0"];
+
+/// Defines `FAULTS`, and a test for each fault.
 macro_rules! test_faults {
-    ($($fault:ident => $name:ident: $($configuration:ident),+;)+) => {
+    ($($fault:ident => $name:ident;)+) => {
         /// All faults, in the order in which [`random_faults`] first injects them.
         const FAULTS: &[Fault] = &[$(Fault::$fault),+];
         $(
-            fn $name(binary: &Binary) -> Result<()> {
-                inject_once(binary, Fault::$fault)
+            #[test]
+            #[ignore = "depends on real timers, and needs Go"]
+            fn $name() -> Result<()> {
+                inject_once(Fault::$fault)
             }
-            test_with!($name: $(#[ignore = "depends on real timers, and needs Go"] $configuration),+);
         )+
     };
 }
 
 test_faults! {
-    KillLeader => survives_a_killed_leader: io_uring, epoll;
-    PartitionFollowers => survives_a_one_way_partition_of_followers: default;
-    PauseLeader => survives_a_paused_leader: default;
-    DropFromLeader => survives_a_leader_that_cannot_send: default;
-    RollingRestart => survives_a_rolling_restart: io_uring, epoll;
-    DropToLeader => survives_a_leader_that_cannot_receive: default;
-    SlowLeaderDisk => survives_a_slow_leader_disk: default;
-    KillFollower => survives_a_killed_follower: default;
-    PartitionLeader => survives_a_partitioned_leader: default;
-    FullDisk => survives_a_full_disk: default;
-    FullLeaderDisk => survives_a_full_leader_disk: default;
-    FailingLeaderDisk => survives_a_failing_leader_disk: io_uring, epoll;
-    FlappingLinks => survives_lost_packets_and_connections: default;
-    WrongClocks => survives_wrong_clocks: default;
-    ReplaceMember => survives_a_replaced_member: io_uring, epoll;
-    KillAll => survives_a_kill_of_all_members: default;
-    GrowAndShrink => survives_growing_and_shrinking: default;
-    PromoteLearner => survives_kills_around_a_promotion: default;
-    FreezeLeader => survives_a_frozen_leader: default;
+    KillLeader => survives_a_killed_leader;
+    PartitionFollowers => survives_a_one_way_partition_of_followers;
+    PauseLeader => survives_a_paused_leader;
+    DropFromLeader => survives_a_leader_that_cannot_send;
+    RollingRestart => survives_a_rolling_restart;
+    DropToLeader => survives_a_leader_that_cannot_receive;
+    SlowLeaderDisk => survives_a_slow_leader_disk;
+    KillFollower => survives_a_killed_follower;
+    PartitionLeader => survives_a_partitioned_leader;
+    FullDisk => survives_a_full_disk;
+    FullLeaderDisk => survives_a_full_leader_disk;
+    FailingLeaderDisk => survives_a_failing_leader_disk;
+    FlappingLinks => survives_lost_packets_and_connections;
+    WrongClocks => survives_wrong_clocks;
+    ReplaceMember => survives_a_replaced_member;
+    KillAll => survives_a_kill_of_all_members;
+    GrowAndShrink => survives_growing_and_shrinking;
+    PromoteLearner => survives_kills_around_a_promotion;
+    FreezeLeader => survives_a_frozen_leader;
 }
 
-/// Injects `fault` into a new cluster. A round without a fault comes first, so that there is a history to
-/// compact.
-fn inject_once(binary: &Binary, fault: Fault) -> Result<()> {
-    let (mut check, seed) = (Check::start(binary, &[fault])?, subject::seed()? << 32);
+/// Injects `fault` into a new cluster with mutual TLS. A round without a fault comes first, so that there is a history
+/// to compact.
+fn inject_once(fault: Fault) -> Result<()> {
+    let binary = subject::default()?;
+    let flags: &[&str] = if binary.is_kontiki()? { &NO_CATCH_UP } else { &[] };
+    let (mut check, seed) =
+        (Check::start(&binary.with_flags(flags), &[fault], true)?, subject::seed()? << 32);
     let watchers = check.rounds.watch();
     let record = check.rounds.under_load(&fault.retry_policies(), seed, |_, _| Ok(()));
     record
@@ -80,11 +87,14 @@ fn inject_once(binary: &Binary, fault: Fault) -> Result<()> {
 
 /// Injects every fault once into the same cluster, and then random ones until `KONTIKI_TEST_MINUTES` have
 /// passed since the start. That variable is 0 by default, and 30 at the large size.
+///
+/// The members have one thread, io_uring and no TLS, and they write checkpoints often.
 #[test]
 #[ignore = "takes minutes, and needs Go, root and libfaketime"]
 fn random_faults() -> Result<()> {
     let duration = subject::duration(subject::size(0, 30))?;
-    let (mut check, seed) = (Check::start(&subject::default()?, FAULTS)?, subject::seed()?);
+    let binary = subject::io_uring()?.with_flags(&["--kontiki-threads=1"]).with_flags(&SHORT_LOG);
+    let (mut check, seed) = (Check::start(&binary, FAULTS, false)?, subject::seed()?);
     let (mut random, started) = (Random::new(seed), Instant::now());
     for round in (0..).take_while(|round| *round < FAULTS.len() || started.elapsed() < duration) {
         let fault = FAULTS.get(round).copied().unwrap_or_else(|| *random.pick(FAULTS));
@@ -105,7 +115,7 @@ struct Check {
 
 impl Check {
     /// Starts a cluster with everything that `faults` need.
-    fn start(binary: &Binary, faults: &[Fault]) -> Result<Check> {
+    fn start(binary: &Binary, faults: &[Fault], tls: bool) -> Result<Check> {
         let (porcupine, scratch) = (Porcupine::build()?, Scratch::new("cluster")?);
         let needs_disk = faults.iter().any(|fault| fault.needs_disk());
         // The mount namespace of the bridge also removes the disk if the test is killed.
@@ -116,8 +126,8 @@ impl Check {
         let clocks =
             faults.contains(&Fault::WrongClocks).then(|| Clocks::find(scratch.path())).transpose()?;
         let is_kontiki = binary.is_kontiki()?;
-        let binary = binary.clone().with_flags(if is_kontiki { &SHORT_LOG } else { &[] });
-        let rounds = Rounds::new(Cluster::start(&binary, network, scratch.path(), 3)?, porcupine);
+        let start = if tls { Cluster::start_with_tls } else { Cluster::start };
+        let rounds = Rounds::new(start(binary, network, scratch.path(), 3)?, porcupine);
         Ok(Check {
             rounds,
             tools: FaultTools { disk, clocks },

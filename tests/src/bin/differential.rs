@@ -30,6 +30,12 @@ struct Options {
     /// The number of threads of the subject, as a value of --kontiki-threads [default: the subject's choice]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     threads: Option<u64>,
+    /// The I/O backend of the subject, as a value of --kontiki-io-backend [default: the subject's choice]
+    #[arg(long, value_name = "NAME", value_parser = ["io_uring", "epoll"])]
+    io_backend: Option<String>,
+    /// Let the clients and peers of the subject use mutual TLS
+    #[arg(long)]
+    tls: bool,
     /// Enable authentication on both servers, and send the calls as an ordinary user where etcd allows that
     #[arg(long)]
     auth: bool,
@@ -75,8 +81,10 @@ fn run(options: &Options) -> Result<bool, Box<dyn std::error::Error>> {
     let reference = from_flag("reference", &options.reference).unwrap_or_else(etcd)?;
     let mut subject = from_flag("subject", &options.subject).unwrap_or_else(Binary::subject)?;
     subject.flags.extend(options.threads.map(|threads| format!("--kontiki-threads={threads}")));
+    subject.flags.extend(options.io_backend.iter().map(|backend| format!("--kontiki-io-backend={backend}")));
     subject.flags.extend(options.etcd_3_6.then(|| "--kontiki-etcd-version=3.6".to_owned()));
-    let servers = Servers { reference, subject, auth: options.auth, is_etcd_3_6: options.etcd_3_6 };
+    let servers =
+        Servers { reference, subject, auth: options.auth, tls: options.tls, is_etcd_3_6: options.etcd_3_6 };
     let only = options.only.as_deref();
     let mut passed = true;
     for (mode, suite) in [(Mode::Cases, Suite::Standard), (Mode::Timing, Suite::Timing)] {

@@ -353,7 +353,7 @@ pub struct Normalizer {
     ids: BTreeMap<u64, u64>,
     terms: BTreeMap<u64, u64>,
     /// Each address with its placeholder. No placeholder may contain another, because they are replaced as
-    /// plain text.
+    /// plain text. Only the URLs of a server with TLS do, and they come first.
     addresses: Vec<(String, &'static str)>,
     own_id: u64,
     added_id: u64,
@@ -376,6 +376,16 @@ impl Normalizer {
     /// Registers the addresses of a second member that has joined the server's cluster.
     pub fn add_server(&mut self, client: SocketAddr, peer: SocketAddr) {
         self.addresses.extend([(client.to_string(), "CLIENT-2"), (peer.to_string(), "PEER-2")]);
+    }
+
+    /// Gives the `https` URLs of all registered addresses the placeholders of a server without TLS.
+    pub fn hide_tls(&mut self) {
+        for name in ["http://CLIENT-1", "http://PEER-1", "http://CLIENT-2", "http://PEER-2"] {
+            let found = self.addresses.iter().find(|(_, placeholder)| name.ends_with(placeholder));
+            if let Some((address, _)) = found.filter(|(_, placeholder)| *placeholder != name) {
+                self.addresses.insert(0, (format!("https://{address}"), name));
+            }
+        }
     }
 
     /// Returns the most recent token of `user`, if that user has authenticated.

@@ -1,11 +1,11 @@
 //! A minimal HTTP/1.1 client that sends requests as they are written.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 
 use flate2::read::GzDecoder;
 
-use crate::harness::wire::RESPONSE_TIMEOUT;
+use crate::harness::wire::{self, ByteStream};
 
 /// An HTTP/1.1 response, without the parts that may differ between correct servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub(super) fn http1_with_body(
 
 /// A connection on which several requests can be sent.
 #[derive(Debug)]
-pub(super) struct Http1Connection(BufReader<TcpStream>);
+pub(super) struct Http1Connection(BufReader<Box<dyn ByteStream>>);
 
 impl Http1Connection {
     /// Connects to `address`.
@@ -71,9 +71,7 @@ impl Http1Connection {
     ///
     /// Fails if the server does not accept the connection.
     pub(super) fn open(address: SocketAddr) -> io::Result<Http1Connection> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-        Ok(Http1Connection(BufReader::new(stream)))
+        Ok(Http1Connection(BufReader::new(wire::connect(address, "http/1.1")?)))
     }
 
     /// Sends `text` unchanged.

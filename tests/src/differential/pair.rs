@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::harness::certificates::CertificateAuthority;
 use crate::harness::proto::etcdserverpb::MemberAddRequest;
 use crate::harness::requests::get;
 use crate::harness::server::{Binary, Server, Site, StartError};
@@ -48,6 +49,9 @@ pub struct Servers {
     pub subject: Binary,
     /// Whether authentication is enabled before the first call, and requests carry a token.
     pub auth: bool,
+    /// Whether the subject's clients and peers use mutual TLS. Those of the reference never do, because etcd then serves
+    /// gRPC through another implementation of HTTP/2, which sends other frames.
+    pub tls: bool,
     /// Whether the servers behave as etcd 3.6 instead of 3.7.
     pub is_etcd_3_6: bool,
 }
@@ -57,6 +61,8 @@ pub struct Servers {
 struct Side {
     binary: Binary,
     server: Server,
+    /// The issuer of the certificates, if this side uses TLS.
+    authority: Option<CertificateAuthority>,
     /// A second member that has joined this server's cluster.
     second: Option<Server>,
     /// Whether calls go to the second member.
@@ -70,15 +76,20 @@ struct Side {
 }
 
 impl Side {
-    fn start(binary: &Binary, flags: &[&str]) -> Result<Side, StartError> {
+    fn start(binary: &Binary, flags: &[&str], tls: bool) -> Result<Side, StartError> {
         let mut binary = binary.clone();
         binary.flags.extend(flags.iter().map(|&flag| flag.to_owned()));
-        let server = Server::start(&binary, &[])?;
+        let authority = tls.then(|| CertificateAuthority::new("differential"));
+        let server = Server::start_with_authority(&binary, &[], authority.as_ref())?;
         let conn = Conn::open(server.client())?;
-        let normalizer = Normalizer::new(server.client(), server.site().peer());
+        let mut normalizer = Normalizer::new(server.client(), server.site().peer());
+        if tls {
+            normalizer.hide_tls();
+        }
         Ok(Side {
             binary,
             server,
+            authority,
             second: None,
             uses_second: false,
             conn,
@@ -136,8 +147,9 @@ impl Side {
     }
 
     fn add_learner(&mut self) -> Result<(), StartError> {
-        let site = Site::new(&self.binary.name)?;
-        let urls = [self.server.site().peer(), site.peer()].map(|peer| format!("http://{peer}"));
+        let mut site = Site::new(&self.binary.name)?;
+        self.authority.as_ref().map(|authority| site.require_tls(authority)).transpose()?;
+        let urls = [self.server.site(), &site].map(|site| site.url(site.peer()));
         let add = MemberAddRequest { peer_ur_ls: vec![urls[1].clone()], is_learner: true };
         self.require(&add.into())?;
         // These flags repeat some of the site's flags. The last occurrence takes effect.
@@ -145,6 +157,9 @@ impl Side {
         let flags = ["--name=m1", &initial, "--initial-cluster-state=existing"];
         let second = Server::start_at(&self.binary, site, &flags).map_err(|(error, _)| error)?;
         self.normalizer.add_server(second.client(), second.site().peer());
+        if self.authority.is_some() {
+            self.normalizer.hide_tls();
+        }
         self.second = Some(second);
         // A member that joins from a snapshot does not know the tokens that were issued before it joined.
         self.log_in()?;
@@ -232,14 +247,14 @@ impl Pair {
     pub fn start(servers: &Servers, flags: &[&str]) -> Result<Pair, StartError> {
         let flags = [if servers.auth { &auth::FLAGS[..] } else { &[] }, flags].concat();
         // A server with a short keep-alive closes a connection that sits idle while the other server starts.
-        let start = |binary| -> Result<Side, StartError> {
-            let mut side = Side::start(binary, &flags)?;
+        let start = |binary, tls| -> Result<Side, StartError> {
+            let mut side = Side::start(binary, &flags, tls)?;
             if servers.auth {
                 side.enable_auth()?;
             }
             Ok(side)
         };
-        let sides = [start(&servers.reference)?, start(&servers.subject)?];
+        let sides = [start(&servers.reference, false)?, start(&servers.subject, servers.tls)?];
         Ok(Pair {
             sides,
             rows: Vec::new(),

@@ -36,6 +36,22 @@ pub struct CertFiles {
     pub key: PathBuf,
 }
 
+impl CertFiles {
+    /// Returns the flags with which a server presents this certificate to clients and peers, and requires theirs to
+    /// come from the authority in the file `ca`.
+    pub fn mutual_tls_flags(&self, ca: &Path) -> Vec<String> {
+        let flags = ["", "peer-"].map(|side| {
+            [
+                format!("--{side}cert-file={}", self.certificate.display()),
+                format!("--{side}key-file={}", self.key.display()),
+                format!("--{side}trusted-ca-file={}", ca.display()),
+                format!("--{side}client-cert-auth=true"),
+            ]
+        });
+        flags.concat()
+    }
+}
+
 impl CertificateAuthority {
     /// Creates a CA with a new key and the common name `name`.
     pub fn new(name: &str) -> CertificateAuthority {

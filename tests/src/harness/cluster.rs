@@ -183,16 +183,8 @@ impl Cluster {
         let Some(authority) = &self.authority else { return Ok(None) };
         let issued = authority.issue(name, &["localhost", &client.ip().to_string()]);
         let files = issued.write(&self.dir, name)?;
-        let flags = ["", "peer-"].map(|side| {
-            [
-                format!("--{side}cert-file={}", files.certificate.display()),
-                format!("--{side}key-file={}", files.key.display()),
-                format!("--{side}trusted-ca-file={}", self.dir.join("ca.crt").display()),
-                format!("--{side}client-cert-auth=true"),
-            ]
-        });
         let port = TlsPort::register(client, certificates::client(authority, Some(&issued), &["h2"]));
-        Ok(Some((port, flags.concat())))
+        Ok(Some((port, files.mutual_tls_flags(&self.dir.join("ca.crt")))))
     }
 
     fn initial_cluster(&self) -> String {

@@ -57,7 +57,7 @@ impl StreamResponse {
 }
 
 /// A socket, or a TLS session on it.
-trait ByteStream: Read + Write + Debug + Send + Sync {}
+pub trait ByteStream: Read + Write + Debug + Send + Sync {}
 
 impl<T: Read + Write + Debug + Send + Sync> ByteStream for T {}
 
@@ -80,6 +80,23 @@ impl Drop for TlsPort {
     fn drop(&mut self) {
         TLS_PORTS.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
     }
+}
+
+/// Connects to a client port without sending anything. If the port uses TLS, the stream offers `protocol` through ALPN.
+///
+/// # Errors
+///
+/// Fails if the connection cannot be established.
+pub fn connect(address: SocketAddr, protocol: &str) -> io::Result<Box<dyn ByteStream>> {
+    let socket = TcpStream::connect(address)?;
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    let config = TLS_PORTS.lock().unwrap_or_else(PoisonError::into_inner).get(&address).cloned();
+    let Some(mut config) = config.map(Arc::unwrap_or_clone) else { return Ok(Box::new(socket)) };
+    config.alpn_protocols = vec![protocol.into()];
+    let name = ServerName::try_from("localhost").expect("localhost is a valid server name");
+    let session = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
+    Ok(Box::new(StreamOwned::new(session, socket)))
 }
 
 /// An HTTP/2 connection to a server.

@@ -112,6 +112,19 @@ const GROUPS: &[Group] = &[
     },
 ];
 
+/// Groups that run without TLS, whatever [`Servers::tls`] says. TLS changes the settings and pings of HTTP/2, the
+/// handling of other content types and the server's own origin, and it turns the host whitelist off.
+const GROUPS_WITHOUT_TLS: [&str; 8] = [
+    "wire",
+    "wire, stream cap",
+    "http, forms",
+    "http, flags",
+    "WebSockets",
+    "http, hosts",
+    "pings",
+    "pings to clients",
+];
+
 /// Groups that enable authentication themselves. Their servers start without it, whatever [`Servers::auth`]
 /// says.
 const AUTH_GROUPS: &[Group] = &[
@@ -189,7 +202,8 @@ pub fn run_cases(servers: &Servers, only: Option<&str>, suite: Suite) -> Result<
             continue;
         }
         let start = Instant::now();
-        let mut pair = Pair::start(servers, group.flags)?;
+        let tls = servers.tls && !GROUPS_WITHOUT_TLS.contains(&group.name);
+        let mut pair = Pair::start(&Servers { tls, ..servers.clone() }, group.flags)?;
         if suite != Suite::Standard {
             pair.enable_timing_checks();
         }

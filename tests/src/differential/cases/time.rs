@@ -3,13 +3,13 @@
 
 use std::cell::RefCell;
 use std::io::{self, BufReader, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::Duration;
 
 use crate::harness::proto::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest};
 use crate::harness::requests::{compact, get, put};
-use crate::harness::wire::{Frame, FrameKind, PREFACE, RESPONSE_TIMEOUT};
+use crate::harness::wire::{Frame, FrameKind, PREFACE, connect};
 
 use super::super::call::{Outcome, Reply};
 use super::super::pair::Pair;
@@ -119,8 +119,7 @@ fn expect_compacted_at(p: &mut Pair, revision: i64) {
 /// Opens a connection, sends `pings` PING frames at once, and returns a description of the PING and GOAWAY
 /// frames received until the server closes the connection.
 fn ping_and_read_until_close(address: SocketAddr, pings: u8) -> io::Result<Vec<String>> {
-    let mut writer = TcpStream::connect(address)?;
-    writer.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    let mut writer = connect(address, "h2")?;
     let mut bytes = PREFACE.to_vec();
     Frame::new(FrameKind::Settings, 0, 0, []).write(&mut bytes)?;
     for number in 0..pings {

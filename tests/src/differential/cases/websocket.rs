@@ -1,7 +1,7 @@
 //! Cases for WebSockets on the JSON gateway (rows `http/websocket`).
 
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 use tungstenite::Message;
@@ -11,7 +11,7 @@ use tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 
 use crate::harness::proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use crate::harness::websocket::WebSocketClient;
-use crate::harness::wire::{RESPONSE_TIMEOUT, Request};
+use crate::harness::wire::{ByteStream, Request, connect};
 
 use super::super::auth;
 use super::super::http1::http1_with_body;
@@ -152,16 +152,14 @@ fn put(p: &mut Pair, key: &'static str, len: usize) {
 }
 
 /// One WebSocket to each server of a pair. Everything that they receive is compared.
-struct Sockets([io::Result<WebSocketClient<TcpStream>>; 2]);
+struct Sockets([io::Result<WebSocketClient<Box<dyn ByteStream>>>; 2]);
 
 impl Sockets {
     /// Sends a handshake to each server and compares the responses. `headers` returns the extra headers for the
     /// reference (0) or the subject (1).
     fn open(p: &mut Pair, request: &str, headers: impl Fn(usize) -> Vec<(&'static str, String)>) -> Sockets {
         let mut sockets = Sockets([0, 1].map(|side| {
-            let stream = TcpStream::connect(p.addresses()[side])?;
-            stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-            stream.set_nodelay(true)?;
+            let stream = connect(p.addresses()[side], "http/1.1")?;
             let headers = headers(side);
             let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
             WebSocketClient::open(stream, request, &headers)
@@ -184,7 +182,7 @@ impl Sockets {
         &mut self,
         p: &mut Pair,
         what: &str,
-        step: impl Fn(&mut WebSocketClient<TcpStream>) -> io::Result<Value>,
+        step: impl Fn(&mut WebSocketClient<Box<dyn ByteStream>>) -> io::Result<Value>,
     ) -> Value {
         let [expected, found] = self.0.each_mut().map(|client| {
             let client = client.as_mut().map_err(|error| error.to_string())?;

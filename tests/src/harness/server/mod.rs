@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use crate::harness::certificates::{self, CertificateAuthority};
 use crate::harness::scratch::{Scratch, free_ports, workspace};
+use crate::harness::wire::TlsPort;
 
 pub use child::Process;
 
@@ -26,6 +28,15 @@ pub const SERVER_START_TIMEOUT: Duration = Duration::from_secs(60);
 pub const SERVER_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of attempts to start a server. Another process may take a chosen port before the server binds it.
 const START_ATTEMPTS: usize = 3;
+/// The beginnings of the arguments that a packaged server cannot honour. It has no test-only flags, and it is linked
+/// statically.
+const NEED_TEST_BUILD: [&str; 5] = [
+    "--kontiki-checkpoint-entries",
+    "--kontiki-fail-io-uring",
+    "--kontiki-record-disk",
+    "--kontiki-stall-reads",
+    "LD_PRELOAD=",
+];
 
 /// A server program and the way to start it.
 #[derive(Clone, Debug)]
@@ -82,7 +93,8 @@ impl Binary {
     }
 
     /// Returns the server under test: `KONTIKI_BIN` if set, and otherwise the more recently built of
-    /// `target/release/kontiki` and `target/debug/kontiki`.
+    /// `target/release/kontiki` and `target/debug/kontiki`. If `KONTIKI_TEST_BIN` is set too, that program takes the
+    /// place of `KONTIKI_BIN` for each process that has a test-only flag or a preloaded library.
     ///
     /// # Errors
     ///
@@ -167,9 +179,18 @@ impl Binary {
         Ok(Process::new(self.command(args.into_iter().map(Into::into)).spawn()?))
     }
 
+    fn executable(&self, args: &[OsString]) -> OsString {
+        let mut words =
+            args.iter().filter_map(|arg| arg.to_str()).chain(self.launcher.iter().map(String::as_str));
+        let needs_test_build = words.any(|word| NEED_TEST_BUILD.iter().any(|start| word.starts_with(start)));
+        let is_subject = std::env::var_os("KONTIKI_BIN").is_some_and(|path| self.path == Path::new(&path));
+        let test_build = std::env::var_os("KONTIKI_TEST_BIN").filter(|_| is_subject && needs_test_build);
+        test_build.unwrap_or_else(|| self.path.clone().into_os_string())
+    }
+
     fn command(&self, args: impl Iterator<Item = OsString>) -> Command {
-        let mut command_line =
-            self.launcher.iter().map(OsString::from).chain([self.path.clone().into_os_string()]);
+        let args: Vec<OsString> = args.collect();
+        let mut command_line = self.launcher.iter().map(OsString::from).chain([self.executable(&args)]);
         let mut command =
             Command::new(command_line.next().expect("the command line contains at least the executable"));
         command.args(command_line);
@@ -242,6 +263,8 @@ pub struct Site {
     scratch: Scratch,
     client: u16,
     peer: u16,
+    /// The client port and the flags for the certificates, at a site with TLS.
+    tls: Option<Box<(TlsPort, Vec<String>)>>,
 }
 
 impl Site {
@@ -252,7 +275,7 @@ impl Site {
     /// Fails if the directory cannot be created or no ports are free.
     pub fn new(name: &str) -> io::Result<Site> {
         let [client, peer] = free_ports()?;
-        Ok(Site { scratch: Scratch::new(name)?, client, peer })
+        Ok(Site { scratch: Scratch::new(name)?, client, peer, tls: None })
     }
 
     /// Creates a site in an existing directory, for example one that holds a copied data directory.
@@ -262,7 +285,28 @@ impl Site {
     /// Fails if no ports are free.
     pub fn with_scratch(scratch: Scratch) -> io::Result<Site> {
         let [client, peer] = free_ports()?;
-        Ok(Site { scratch, client, peer })
+        Ok(Site { scratch, client, peer, tls: None })
+    }
+
+    /// Makes clients and peers use mutual TLS, with a certificate from `authority` that identifies no user.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificates cannot be written.
+    pub fn require_tls(&mut self, authority: &CertificateAuthority) -> io::Result<()> {
+        let issued = authority.issue("member", &["localhost", "127.0.0.1"]);
+        let (files, ca) = (issued.write(self.scratch.path(), "member")?, self.scratch.path().join("ca.crt"));
+        std::fs::write(&ca, authority.pem())?;
+        let port = TlsPort::register(self.client(), certificates::client(authority, Some(&issued), &["h2"]));
+        // The trusted authority alone makes the server require a certificate. It then takes no user from it.
+        let flags = [files.mutual_tls_flags(&ca), vec!["--client-cert-auth=false".to_owned()]].concat();
+        self.tls = Some(Box::new((port, flags)));
+        Ok(())
+    }
+
+    /// Returns the URL of the client or peer `address` of this site.
+    pub fn url(&self, address: SocketAddr) -> String {
+        format!("{}://{address}", if self.tls.is_some() { "https" } else { "http" })
     }
 
     /// Returns the temporary directory that contains the data directory.
@@ -292,9 +336,8 @@ impl Site {
 
     /// Returns the flags that run a single-member cluster at this site.
     pub fn flags(&self) -> Vec<String> {
-        let client = format!("http://{}", self.client());
-        let peer = format!("http://{}", self.peer());
-        vec![
+        let (client, peer) = (self.url(self.client()), self.url(self.peer()));
+        let flags = [
             "--name=m0".into(),
             format!("--data-dir={}", self.data_dir().display()),
             format!("--listen-client-urls={client}"),
@@ -302,7 +345,8 @@ impl Site {
             format!("--listen-peer-urls={peer}"),
             format!("--initial-advertise-peer-urls={peer}"),
             format!("--initial-cluster=m0={peer}"),
-        ]
+        ];
+        flags.into_iter().chain(self.tls.iter().flat_map(|tls| tls.1.clone())).collect()
     }
 }
 
@@ -322,9 +366,23 @@ impl Server {
     ///
     /// Fails if the site cannot be created, or if the server exits or does not become ready in time.
     pub fn start(binary: &Binary, flags: &[&str]) -> Result<Server, StartError> {
+        Server::start_with_authority(binary, flags, None)
+    }
+
+    /// Works like [`Server::start`]. With an `authority`, the site [requires TLS](Site::require_tls).
+    ///
+    /// # Errors
+    ///
+    /// See [`Server::start`].
+    pub fn start_with_authority(
+        binary: &Binary,
+        flags: &[&str],
+        authority: Option<&CertificateAuthority>,
+    ) -> Result<Server, StartError> {
         let mut attempt = 1;
         loop {
-            let site = Site::new(&binary.name)?;
+            let mut site = Site::new(&binary.name)?;
+            authority.map(|authority| site.require_tls(authority)).transpose()?;
             match Server::start_at(binary, site, flags) {
                 Err((StartError::Exited { log, .. }, _))
                     if attempt < START_ATTEMPTS
