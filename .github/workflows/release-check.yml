@@ -1,4 +1,4 @@
-# Every check, with the optimized server. It runs each night, and before each release. xtask/src/checks.rs lists them.
+# Every check, with the packaged server. It runs each night, and before each release. xtask/src/checks.rs lists them.
 name: Release check
 
 on:

@@ -1,5 +1,4 @@
-//! The list of all checks, of which `cargo xtask ci` runs the first ones and `cargo xtask release-check` runs
-//! all.
+//! The list of all checks, for `cargo xtask ci` and for `cargo xtask release-check`.
 //!
 //! CI must finish within 30 minutes on two cores, starting from an empty cache, and its result must not
 //! depend on the speed of the machine. It therefore builds the workspace once, with one profile and one set
@@ -9,27 +8,51 @@
 
 use crate::step::Step;
 
-/// The configurations in which the compatibility suites run, with options that all of them accept.
-const SUITE_CONFIGURATIONS: [(&str, &[&str]); 4] = [
-    ("1-thread", &["--threads", "1"]),
-    ("1-thread-auth", &["--threads", "1", "--auth"]),
-    ("3-threads", &["--threads", "3"]),
-    ("3-threads-auth", &["--threads", "3", "--auth"]),
-];
+/// The options of the suites for the main configuration, which is that of a Kubernetes pod on a host with several
+/// cores. [`SECURITY`] completes it.
+const MAIN: [&str; 4] = ["--threads", "3", "--io-backend", "epoll"];
+const SECURITY: [&str; 2] = ["--tls", "--auth"];
+/// The options of the suites for the second configuration, which has neither TLS nor authentication.
+const SECOND: [&str; 4] = ["--threads", "1", "--io-backend", "io_uring"];
+
+/// The amount by which the nice value of work in the background is raised, so that it gets only the CPU time that the
+/// servers under test leave unused.
+pub(crate) const BACKGROUND_NICENESS: i32 = 19;
+
+// The builds that other checks need.
+const AMD64: &str = "build/amd64";
+const ARM64: &str = "build/arm64";
+const DEBUG: &str = "build/debug";
+const ETCD: &str = "build/etcd";
+const SIMULATOR: &str = "build/simulator";
 
 /// The tests of etcd's common suite that CI runs. They start one and three members on a terminal, with and
 /// without TLS, and stop them again.
 const QUICK_ETCD_COMMON_TESTS: &str = "^Test(KVPut|EndpointHealth|LeaseGrantTimeToLive|UserDelete)$";
 
-/// One named check, which passes if all of its steps succeed.
-///
-/// The steps include the builds that the check needs, so that any check can run alone. Those steps do nothing
-/// if their results are up to date.
+/// One named check, which passes if all of its steps succeed. CI uses only its name and its steps.
 pub(crate) struct Check {
     /// A name such as `simulator/cluster`. The part before the slash names a group of checks.
     pub name: String,
     /// The commands, which run in order until one fails.
     pub steps: Vec<Step>,
+    /// The demand on the host.
+    pub load: Load,
+    /// The names of the builds that must have succeeded before the check starts. They come earlier in the list.
+    pub needs: Vec<String>,
+    /// The name of something that only one check may use at a time.
+    pub lock: Option<&'static str>,
+    /// The directory that a build fills, if it is so slow that it should not be repeated for the same sources.
+    pub output: Option<String>,
+}
+
+/// The demand of a check on the host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Load {
+    /// The check only compiles or computes, so it does not matter when it gets a CPU.
+    Background,
+    /// The check has real timers, and uses about this percentage of one CPU when it is busy.
+    Foreground(u32),
 }
 
 impl Check {
@@ -38,59 +61,29 @@ impl Check {
         self.name.split('/').next().unwrap_or_default()
     }
 
-    /// Returns the queue in which the release check runs this check.
-    pub(crate) fn queue(&self) -> Queue {
-        match self.group() {
-            "lint" | "simulator" | "model" | "loom" | "miri" | "tour" => Queue::Background,
-            "packages" | "kubeadm" => Queue::Packages,
-            "etcd-common" | "kubernetes" | "envtest" => Queue::BorrowedSuites,
-            "differential" | "clients" => Queue::Clients,
-            "soak" | "power-cut" => Queue::Faults,
-            _ => Queue::Servers,
-        }
+    /// Returns whether the check only builds something for other checks.
+    pub(crate) fn is_build(&self) -> bool {
+        self.group() == "build"
+    }
+
+    /// Moves the check to the [foreground](Load::Foreground).
+    pub(crate) fn uses(self, cpu_percent: u32) -> Check {
+        Check { load: Load::Foreground(cpu_percent), ..self }
+    }
+
+    /// Adds `builds` to [`Check::needs`].
+    pub(crate) fn after(mut self, builds: &[&str]) -> Check {
+        self.needs.extend(builds.iter().map(|&build| build.to_owned()));
+        self
+    }
+
+    /// Sets [`Check::lock`].
+    pub(crate) fn locks(self, lock: &'static str) -> Check {
+        Check { lock: Some(lock), ..self }
     }
 }
 
-/// A sequence of checks that run one at a time. The release check runs all queues at once, because most checks
-/// that start servers spend their time waiting.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Queue {
-    /// The project's own checks that start servers. Many of them depend on real timers.
-    Servers,
-    /// The test suites of etcd and Kubernetes.
-    BorrowedSuites,
-    /// The comparisons with etcd, and the client libraries.
-    Clients,
-    /// The long runs with faults.
-    Faults,
-    /// The checks that write or read `target/dist`.
-    Packages,
-    /// The checks that mostly compile or compute.
-    Background,
-}
-
-impl Queue {
-    /// Every queue.
-    pub(crate) const ALL: [Queue; 6] = [
-        Queue::Servers,
-        Queue::BorrowedSuites,
-        Queue::Clients,
-        Queue::Faults,
-        Queue::Packages,
-        Queue::Background,
-    ];
-
-    /// Returns the amount by which the queue's nice value is raised. Long builds get only the CPU time that the
-    /// servers under test leave unused.
-    pub(crate) fn niceness(self) -> i32 {
-        match self {
-            Queue::Servers | Queue::BorrowedSuites | Queue::Clients | Queue::Faults => 0,
-            Queue::Packages | Queue::Background => 15,
-        }
-    }
-}
-
-/// The build of the server that the checks start as a process. Both builds have the test-only flags.
+/// A build of the server that has the test-only flags.
 #[derive(Clone, Copy)]
 pub(crate) enum Server {
     /// The build of `cargo test`, which has debug assertions.
@@ -116,16 +109,10 @@ impl Server {
             Server::Optimized => Step::cargo(["build", "--release", "--features", "test-flags"]),
         }
     }
-
-    /// Returns a check that builds this server, and runs `steps` with its path in `KONTIKI_BIN`.
-    fn check(self, name: &str, steps: impl IntoIterator<Item = Step>) -> Check {
-        let steps = steps.into_iter().map(|step| step.env("KONTIKI_BIN", &self.path()));
-        check(name, [self.build()].into_iter().chain(steps))
-    }
 }
 
 /// Returns the checks that need only Rust and a C compiler.
-pub(crate) fn quick(server: Server) -> Vec<Check> {
+pub(crate) fn quick() -> Vec<Check> {
     let clippy = |targets: &str| {
         Step::cargo(["clippy", "--quiet", "--workspace", "--all-features", targets, "--", "-D", "warnings"])
     };
@@ -136,7 +123,7 @@ pub(crate) fn quick(server: Server) -> Vec<Check> {
         // `--all-targets` leaves out the test targets that run only when they are named.
         check("lint/clippy", [clippy("--all-targets"), clippy("--test=*")]),
         check("lint/rustdoc", [rustdoc.env("RUSTDOCFLAGS", "-D warnings")]),
-        server.check("cargo-test", [Step::cargo(["test", "--workspace", "--no-fail-fast"])]),
+        debug_check("cargo-test", [Step::cargo(["test", "--workspace", "--no-fail-fast"])]),
         check("simulator/long-runs", [Step::cargo(["test", "--workspace", "--test", "long_runs"])]),
         check("simulator/single-member", program("sim", &["--seeds", "200..600"])),
         check("simulator/fairness", program("sim", &["--fairness", "1..3"])),
@@ -152,99 +139,190 @@ pub(crate) fn quick(server: Server) -> Vec<Check> {
 }
 
 /// Returns the checks of CI. Beyond [`quick`], they need Go, cargo-nextest, valgrind and strace.
-pub(crate) fn ci(server: Server) -> Vec<Check> {
+pub(crate) fn ci() -> Vec<Check> {
     let watch_cases = ["--threads", "3", "--auth", "--only", "watch/4/", "--cases", "1000"];
     let etcd_common = script("borrowed/etcd-common/run.sh", &[]).env("ONLY", QUICK_ETCD_COMMON_TESTS);
-    let mut checks = quick(server);
+    let mut checks = quick();
     checks.extend([
-        server.check("differential/cases", differential(&["cases"])),
-        server.check("differential/generated", differential(&["generated", "--cases", "3000"])),
-        server.check("differential/watch-with-threads", differential(&watch_cases)),
-        server.check("process/quick", [get_etcd(&["etcd37"]), process_tests()]),
-        server.check("etcd-common/quick", [etcd_common.env("SUITE_TIMEOUT", "5m")]),
-        server.check("counts", program("counts", &[])),
+        debug_check("differential/cases", differential(&["cases"])),
+        debug_check("differential/generated", differential(&["generated", "--cases", "3000"])),
+        debug_check("differential/watch-with-threads", differential(&watch_cases)),
+        debug_check("process/quick", [get_etcd(&["etcd37"]), process_tests()]),
+        debug_check("etcd-common/quick", [etcd_common.env("SUITE_TIMEOUT", "5m")]),
+        debug_check("counts", program("counts", &[])),
         check("costs", program("costs", &[])),
     ]);
     checks
 }
 
-/// Returns every check. In each queue, those that are most likely to fail after an ordinary change come first.
+/// Returns the checks of the release check, in the order in which they start if the host has room. The longest
+/// sequences come first.
 pub(crate) fn release() -> Vec<Check> {
-    let server = Server::Optimized;
-    let mut checks = ci(server);
-    checks.extend(slow_process_checks(server));
-    checks.extend(compatibility_checks(server));
+    // The lints precede the debug build. Later, they would keep the tests waiting for Cargo's lock on `target/debug`.
+    let lints = quick().into_iter().filter(|check| check.group() == "lint");
+    let mut checks: Vec<Check> = lints.map(|check| check.locks("target/debug")).collect();
+    checks.extend(builds());
+    checks.extend(process_checks());
+    checks.extend(deployment_checks());
+    checks.extend(compatibility_checks());
     checks.extend([
-        check("simulator/catch-up-long", long_simulation(&["--catch-up", "0..300"])),
-        check("simulator/cluster", long_simulation(&["--cluster", "0..300"])),
-        check("simulator/cluster-long", long_simulation(&["--cluster-once", "0..2000"])),
-        check("simulator/fairness-long", long_simulation(&["--fairness", "0..60"])),
-        check("simulator/writers-long", long_simulation(&["--writers", "0..60"])),
-        check("simulator/links-long", long_simulation(&["--links", "0..1000"])),
-        check("simulator/liveness-long", long_simulation(&["--liveness", "0..5000"])),
-        check("simulator/operator-long", long_simulation(&["--operator", "0..20000"])),
-        check("simulator/campaigns", long_simulation(&["--faults"])),
-        check("simulator/seeded-bugs", long_simulation(&["--bugs"])),
-        server.check("power-cut", [xtask(&["power-cut", "--server", &server.path()])]),
-        check("model", [Step::new("bash", ["raft/model/run.sh"])]),
-        check("tour", [xtask(&["tour"])]),
+        packaged_check("power-cut", 110, [xtask(&["power-cut", "--server", &packaged_server()])]),
+        packaged_check("tour", 50, [xtask(&["tour", "--server", &packaged_server()])]),
+        debug_check("counts", program("counts", &[])).uses(100).after(&[DEBUG]),
+        check("costs", program("costs", &[])).uses(100).after(&[DEBUG]),
     ]);
+    checks.extend(simulator_checks());
+    checks.push(check("model", [Step::new("bash", ["raft/model/run.sh"])]));
     checks.extend(unsafe_code_checks());
-    checks.extend(deployment_checks(server));
+    checks.push(package_build("arm64"));
+    checks.push(package_check("arm64").after(&[ARM64]));
     checks
 }
 
-/// Returns the process tests that are marked `#[ignore]`.
-fn slow_process_checks(server: Server) -> Vec<Check> {
-    let ignored = |filter| {
-        let tests = process_tests().args(["--run-ignored", "only", "--filterset", filter]);
-        [
-            get_etcd(&["etcd35", "etcd36", "etcd37"]),
-            script("borrowed/get-h2spec.sh", &[]),
-            script("borrowed/get-otel-collector.sh", &[]),
-            tests,
-        ]
-    };
-    let long = |filter| {
-        [process_tests().args(["--run-ignored", "only", "--profile", "unlimited", "--no-capture", filter])]
-    };
+/// Returns the builds that the checks in the foreground wait for.
+fn builds() -> Vec<Check> {
+    let tests = || Step::cargo(["test", "--workspace", "--no-run"]);
+    let debug = [tests(), tests().args(["--test", "process", "--test", "long_runs"])];
+    let programs = ["kontiki", "differential", "counts", "costs"].map(build_program);
+    let suite =
+        |name| check(&format!("build/{name}"), [script(&format!("borrowed/{name}/run.sh"), &["--build"])]);
     vec![
-        server.check("process/slow", ignored("not test(/^(cluster|upgrade|backup::large)::/)")),
-        server.check("process/cluster", ignored("test(/^cluster::/) - test(/^cluster::soak::/)")),
-        server.check("soak", long("cluster::soak::")),
-        server.check("process/large-backup", long("backup::large::")),
-        server.check("process/upgrade", [script("upgrade/run.sh", &[&server.path()])]),
+        package_build("amd64"),
+        check(DEBUG, debug.into_iter().chain(programs)).locks("target/debug"),
+        check(ETCD, [get_etcd(&["etcd35", "etcd36", "etcd37"])]),
+        suite("etcd-common"),
+        suite("kubernetes"),
+        // This build reuses many packages of the previous one.
+        suite("envtest"),
     ]
 }
 
-/// Returns the checks that compare the server with etcd, or that use it from other projects' code.
-fn compatibility_checks(server: Server) -> Vec<Check> {
-    let older_etcd = [get_etcd(&["etcd36"])].into_iter().chain(differential(&["--etcd-3.6"]));
-    let mut checks = vec![
-        // Comparing etcd with itself shows that the differential test reports no false differences.
-        check(
-            "differential/etcd-itself",
-            differential(&["cases", "--subject", "tests/borrowed/bin/etcd37/etcd"]),
-        ),
-        server.check("differential/etcd-3.6", older_etcd),
-        server.check("differential/timing", differential(&["timing"])),
-        server.check("differential/slow", differential(&["slow"])),
+/// Returns the build of the packages for `arch`, which also unpacks the server from its tarball.
+fn package_build(arch: &str) -> Check {
+    let dir = packages_dir(arch);
+    let keep = format!(
+        "rm -rf {dir} && mkdir -p {dir} && cp target/dist/* {dir} && cd {dir} && \
+         tar -xf kontiki-*-linux-{arch}.tar.gz --strip-components=1 --wildcards \\*/kontiki"
+    );
+    let steps = [xtask(&["dist", "--arch", arch]), Step::new("bash", ["-c", &keep])];
+    Check { output: Some(dir), ..check(&format!("build/{arch}"), steps).locks("target/dist") }
+}
+
+fn package_check(arch: &str) -> Check {
+    check(&format!("packages/{arch}"), [script("dist/check.sh", &[&packages_dir(arch)])]).uses(100)
+}
+
+/// Returns `cargo test`, and the process tests with the main configuration as their default.
+fn process_checks() -> Vec<Check> {
+    let process = |name: &str, cpu_percent, steps: Vec<Step>| {
+        let configure = |step: Step| {
+            step.env("KONTIKI_TEST_FLAGS", "--kontiki-threads=3 --kontiki-io-backend=epoll")
+                .env("KONTIKI_TEST_BIN", &Server::Debug.path())
+        };
+        packaged_check(name, cpu_percent, steps.into_iter().map(configure)).after(&[DEBUG, ETCD])
+    };
+    let ignored = |filter| process_tests().args(["--run-ignored", "only", "--filterset", filter]);
+    let long = |filter| {
+        process_tests().args(["--run-ignored", "only", "--profile", "unlimited", "--no-capture", filter])
+    };
+    let slow = vec![
+        script("borrowed/get-h2spec.sh", &[]),
+        script("borrowed/get-otel-collector.sh", &[]),
+        ignored("not test(/^(cluster|upgrade|backup::large)::/)"),
     ];
-    for (configuration, options) in SUITE_CONFIGURATIONS {
-        checks.push(server.check(&format!("differential/{configuration}"), differential(options)));
-        for suite in ["etcd-common", "kubernetes", "envtest"] {
-            let step = script(&format!("borrowed/{suite}/run.sh"), options);
-            checks.push(server.check(&format!("{suite}/{configuration}"), [step]));
+    let one_at_a_time = [
+        debug_check("cargo-test", [Step::cargo(["test", "--workspace", "--no-fail-fast"])])
+            .uses(130)
+            .after(&[DEBUG]),
+        process("process/quick", 130, vec![process_tests()]),
+        process("process/slow", 120, slow),
+        process("process/cluster", 100, vec![ignored("test(/^cluster::/) - test(/^cluster::soak::/)")]),
+        process("process/upgrade", 130, vec![script("upgrade/run.sh", &[&packaged_server()])]),
+        process("process/large-backup", 120, vec![long("backup::large::")]),
+    ];
+    let soak = process("soak", 60, vec![long("cluster::soak::")]);
+    one_at_a_time.map(|check| check.locks("process")).into_iter().chain([soak]).collect()
+}
+
+/// Returns the checks that compare the server with etcd, or that use it from other projects' code.
+fn compatibility_checks() -> Vec<Check> {
+    let main = [&MAIN[..], &SECURITY].concat();
+    let mut checks = Vec::new();
+    for (suite, cpu_percent) in [("etcd-common", 80), ("kubernetes", 100), ("envtest", 80)] {
+        let mut add = |name: &str, file: &str, options: &[&str]| {
+            let step = script(&format!("borrowed/{suite}/{file}.sh"), options);
+            let check = packaged_check(&format!("{suite}/{name}"), cpu_percent, [step]);
+            checks.push(check.after(&[ETCD, &format!("build/{suite}")]).locks(suite));
+        };
+        add("main", "run", &main);
+        add("second", "run", &SECOND);
+        if suite == "envtest" {
+            add("switch", "switch", &MAIN);
+            add("full-disk", "full-disk", &MAIN);
         }
     }
-    checks.push(server.check("envtest/switch", [script("borrowed/envtest/switch.sh", &[])]));
-    let full_disk = script("borrowed/envtest/full-disk.sh", &["--threads", "3"]);
-    checks.push(server.check("envtest/full-disk", [full_disk]));
+
+    let comparisons: [(&str, &[&str], &[&str]); 5] = [
+        // The mode `timing` includes the mode `cases`.
+        ("main", &["timing", "generated"], &main),
+        ("second", &["cases", "generated"], &SECOND),
+        ("slow", &["slow"], &main),
+        ("etcd-3.6", &["--etcd-3.6", "--tls"], &MAIN),
+        // Comparing etcd with itself shows that the differential test reports no false differences.
+        ("etcd-itself", &["cases", "--subject", "tests/borrowed/bin/etcd37/etcd"], &[]),
+    ];
+    for (name, args, options) in comparisons {
+        let steps = program("differential", &[args, options].concat());
+        checks.push(packaged_check(&format!("differential/{name}"), 30, steps).after(&[DEBUG, ETCD]));
+    }
+
     for client in ["go", "etcdctl", "members", "python", "patroni", "node", "java", "rust"] {
-        let steps = [get_etcd(&["etcd36", "etcd37"]), script("clients/run.sh", &[&server.path(), client])];
-        checks.push(server.check(&format!("clients/{client}"), steps));
+        let run = |options: &[&str], [_, threads, _, backend]: [&str; 4]| {
+            let step = script("clients/run.sh", options).args([&*packaged_server(), client]);
+            step.env("ETCD_KONTIKI_THREADS", threads).env("ETCD_KONTIKI_IO_BACKEND", backend)
+        };
+        let steps = [run(&["--secure"], MAIN), run(&[], SECOND)];
+        checks.push(packaged_check(&format!("clients/{client}"), 60, steps).after(&[ETCD]));
     }
     checks
+}
+
+/// Returns the runs of the simulator. Together, they include the seeds of CI.
+fn simulator_checks() -> Vec<Check> {
+    // The seeded bugs are always compiled in, so that one build serves all runs. Only `--bugs` enables them.
+    let build = Step::cargo([
+        "build",
+        "--profile",
+        "simulation",
+        "--package",
+        "kontiki-sim",
+        "--features",
+        "seeded-bugs",
+    ]);
+    let long_runs = Step::cargo(["test", "--workspace", "--test", "long_runs"]);
+    let runs: [(&str, &[&str]); 14] = [
+        ("liveness", &["--liveness", "0..5000"]),
+        ("operator", &["--operator", "0..20000"]),
+        ("seeded-bugs", &["--bugs"]),
+        // `long_runs` has the first seeds of a single member and of a cluster.
+        ("cluster", &["--cluster", "135..300"]),
+        ("cluster-once", &["--cluster-once", "300..2000"]),
+        ("single-member", &["--seeds", "200..600"]),
+        ("campaigns", &["--faults"]),
+        ("catch-up", &["--catch-up", "0..300"]),
+        ("fairness", &["--fairness", "0..60"]),
+        ("writers", &["--writers", "0..60"]),
+        ("links", &["--links", "0..1000"]),
+        ("directed", &["--directed", "0..20"]),
+        ("disk-faults", &["--disk-faults", "0..60"]),
+        ("recovery", &["--recovery", "0..300"]),
+    ];
+    let runs = runs.map(|(name, args)| {
+        let step = Step::new("target/simulation/sim", args.iter().copied());
+        check(&format!("simulator/{name}"), [step]).after(&[SIMULATOR])
+    });
+    let first = [check(SIMULATOR, [build]), check("simulator/long-runs", [long_runs]).after(&[DEBUG])];
+    first.into_iter().chain(runs).collect()
 }
 
 /// Returns the checks of the pager with loom and Miri. `docs/internals/testing/miri.md` explains the
@@ -270,22 +348,21 @@ fn unsafe_code_checks() -> Vec<Check> {
     ]
 }
 
-/// Returns the checks of the packages, and of the files with which they are released and deployed.
-fn deployment_checks(server: Server) -> Vec<Check> {
-    let mut checks =
-        vec![check("deploy/advisories", [Step::cargo(["deny", "--locked", "check", "advisories"])])];
-    for name in ["dependencies", "workflows", "alerts"] {
-        checks.push(check(&format!("deploy/{name}"), [script("deploy/run.sh", &[name])]));
-    }
-    checks.push(server.check("deploy/chart", [script("deploy/run.sh", &["chart"])]));
-    let packages = |arch| check(&format!("packages/{arch}"), [xtask(&["dist", "--arch", arch, "--check"])]);
-    checks.push(packages("amd64"));
-    for scenario in KUBEADM_SCENARIOS {
-        let steps = [xtask(&["dist", "--arch", "amd64"]), script("kubeadm/run.sh", &[scenario])];
-        checks.push(check(&format!("kubeadm/{scenario}"), steps));
-    }
-    checks.push(packages("arm64"));
-    checks
+/// Returns the checks of the packages for amd64, and of the files with which they are released and deployed.
+fn deployment_checks() -> Vec<Check> {
+    let kubeadm = KUBEADM_SCENARIOS.map(|scenario| {
+        let step = script("kubeadm/run.sh", &["--dist", &packages_dir("amd64"), scenario]);
+        check(&format!("kubeadm/{scenario}"), [step]).uses(70).after(&[AMD64, ETCD]).locks("kubeadm")
+    });
+    let files = ["dependencies", "workflows", "alerts"]
+        .map(|name| check(&format!("deploy/{name}"), [script("deploy/run.sh", &[name])]).uses(50));
+    let others = [
+        check("deploy/advisories", [Step::cargo(["deny", "--locked", "check", "advisories"])]).uses(50),
+        packaged_check("deploy/chart", 80, [script("deploy/run.sh", &["chart"])])
+            .after(&[ETCD, "build/envtest"]),
+        package_check("amd64").after(&[AMD64]),
+    ];
+    kubeadm.into_iter().chain(files).chain(others).collect()
 }
 
 /// The scenarios in `tests/kubeadm`.
@@ -308,13 +385,6 @@ fn build_program(name: &str) -> Step {
     Step::cargo(["build", "--quiet", "--workspace", "--bin", name, "--test", "monitoring"])
 }
 
-/// Returns the step that runs an optimized simulator with `args`. The seeded bugs are always compiled in, so that
-/// one build serves all long runs. Only `--bugs` enables them.
-fn long_simulation(args: &[&str]) -> [Step; 1] {
-    let run = Step::cargo(["run", "--quiet", "--profile", "simulation", "--package", "kontiki-sim"]);
-    [run.args(["--features", "seeded-bugs", "--"]).args(args.iter().copied())]
-}
-
 fn differential(args: &[&str]) -> Vec<Step> {
     [get_etcd(&["etcd37"])].into_iter().chain(program("differential", args)).collect()
 }
@@ -323,12 +393,38 @@ fn get_etcd(releases: &[&str]) -> Step {
     script("borrowed/get-etcd.sh", releases)
 }
 
-fn check(name: &str, steps: impl IntoIterator<Item = Step>) -> Check {
-    Check { name: name.to_owned(), steps: steps.into_iter().collect() }
+/// Returns a check in the background that needs nothing.
+pub(crate) fn check(name: &str, steps: impl IntoIterator<Item = Step>) -> Check {
+    let (name, steps) = (name.to_owned(), steps.into_iter().collect());
+    Check { name, steps, load: Load::Background, needs: Vec::new(), lock: None, output: None }
 }
 
+/// Returns a check that builds the debug server, and runs `steps` with its path in `KONTIKI_BIN`.
+fn debug_check(name: &str, steps: impl IntoIterator<Item = Step>) -> Check {
+    let steps = steps.into_iter().map(|step| step.env("KONTIKI_BIN", &Server::Debug.path()));
+    check(name, [Server::Debug.build()].into_iter().chain(steps))
+}
+
+/// Returns a check that uses `cpu_percent`, and runs `steps` with the packaged server in `KONTIKI_BIN`.
+fn packaged_check(name: &str, cpu_percent: u32, steps: impl IntoIterator<Item = Step>) -> Check {
+    let steps = steps.into_iter().map(|step| step.env("KONTIKI_BIN", &packaged_server()));
+    check(name, steps).uses(cpu_percent).after(&[AMD64])
+}
+
+/// Returns the absolute path of the program in the tarball for amd64.
+fn packaged_server() -> String {
+    format!("{}/{}/kontiki", crate::root().display(), packages_dir("amd64"))
+}
+
+/// Returns the directory in which the release check keeps the packages for `arch`.
+fn packages_dir(arch: &str) -> String {
+    format!("target/packaged/{arch}")
+}
+
+/// Returns the step that runs this program. `cargo xtask` would wait for any build in the same target directory.
 fn xtask(args: &[&str]) -> Step {
-    Step::cargo(["xtask"]).args(args.iter().copied())
+    let program = std::env::current_exe().expect("Linux knows the path of a running program");
+    Step::new(&program.to_string_lossy(), args.iter().copied())
 }
 
 fn script(path: &str, args: &[&str]) -> Step {
@@ -353,9 +449,25 @@ mod tests {
     }
 
     #[test]
-    fn release_check_never_names_the_debug_server() {
-        for step in release().iter().flat_map(|check| &check.steps) {
-            assert!(!step.to_string().contains("debug/kontiki"), "{step}");
+    fn every_needed_build_comes_earlier_and_needs_nothing_itself() {
+        let checks = release();
+        for (index, check) in checks.iter().enumerate() {
+            for need in &check.needs {
+                let build = checks[..index].iter().find(|build| build.name == *need);
+                assert!(build.is_some_and(|build| build.is_build() && build.needs.is_empty()), "{need}");
+            }
+        }
+    }
+
+    #[test]
+    fn release_check_has_each_group_of_ci_and_each_kind_of_simulation() {
+        let release = release();
+        for check in ci() {
+            let has_counterpart = |other: &Check| match check.group() {
+                "simulator" => other.name == check.name,
+                group => other.group() == group,
+            };
+            assert!(release.iter().any(has_counterpart), "{}", check.name);
         }
     }
 

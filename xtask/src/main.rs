@@ -19,7 +19,7 @@ use std::time::Instant;
 
 use clap::{Args, Parser, ValueEnum};
 
-use checks::{Queue, Server};
+use checks::Server;
 use step::Step;
 
 /// Development commands for Kontiki.
@@ -33,7 +33,7 @@ enum Command {
         #[arg(long)]
         full: bool,
     },
-    /// Run every check with the optimized server, and write a report for the commit. Takes hours and needs
+    /// Run every check with the packaged server, and write a report for the commit. Takes hours and needs
     /// root
     ReleaseCheck(release_check::Options),
     /// Check crate layering, import cycles, vocabulary and other repository rules
@@ -82,11 +82,17 @@ struct SuiteOptions {
     /// The server to test [default: a release build of Kontiki]
     server: Option<String>,
     /// Test etcd 3.6 instead
-    #[arg(long, conflicts_with_all = ["server", "threads"])]
+    #[arg(long, conflicts_with_all = ["server", "threads", "io_backend"])]
     reference: bool,
     /// The number of server threads, as a value of --kontiki-threads [default: the server's choice]
     #[arg(long, value_name = "N")]
     threads: Option<String>,
+    /// The I/O backend, as a value of --kontiki-io-backend [default: the server's choice]
+    #[arg(long, value_name = "NAME")]
+    io_backend: Option<String>,
+    /// Use mutual TLS
+    #[arg(long)]
+    tls: bool,
     /// Enable authentication, and send the suite's requests as an authenticated user
     #[arg(long)]
     auth: bool,
@@ -142,7 +148,7 @@ fn main() -> ExitCode {
 /// run.
 fn run_ci(full: bool) -> bool {
     let start = Instant::now();
-    let checks = if full { checks::ci(Server::Debug) } else { checks::quick(Server::Debug) };
+    let checks = if full { checks::ci() } else { checks::quick() };
     let failed = OnceLock::new();
     let run_groups = |is_selected: fn(&str) -> bool| {
         for check in checks.iter().filter(|check| is_selected(check.group())) {
@@ -155,7 +161,7 @@ fn run_ci(full: bool) -> bool {
     thread::scope(|scope| {
         // The simulator has no real timers, so it uses the CPU time during which the other tests wait.
         scope.spawn(|| {
-            rustix::process::nice(Queue::Background.niceness()).expect("a thread may lower its own priority");
+            rustix::process::nice(checks::BACKGROUND_NICENESS).expect("a thread may lower its own priority");
             run_groups(|group| group == "simulator");
         });
         run_groups(|group| !matches!(group, "lint" | "simulator"));
@@ -180,6 +186,8 @@ fn run_suite(suite: Suite, options: &SuiteOptions) -> bool {
     let script = format!("tests/borrowed/{}/run.sh", suite.get_name());
     let step = Step::new("bash", [script.as_str()])
         .args(options.threads.iter().flat_map(|threads| ["--threads", threads]))
+        .args(options.io_backend.iter().flat_map(|backend| ["--io-backend", backend]))
+        .args(options.tls.then_some("--tls"))
         .args(options.auth.then_some("--auth"))
         .args(options.reference.then_some("--reference"))
         .args(options.server.as_deref());

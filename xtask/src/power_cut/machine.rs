@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use super::{Case, Error};
 use crate::root;
 
-/// The number of CPUs of the machine, which is the smallest with which the server uses frontend threads.
+/// The number of CPUs of the machine, which is enough for a server with frontend threads.
 pub(super) const CPUS: usize = 4;
 
 /// The size of each disk. Its file is sparse.

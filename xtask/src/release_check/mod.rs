@@ -1,29 +1,34 @@
-//! `cargo xtask release-check`: runs every check on one commit, and writes a report that names the commit.
+//! `cargo xtask release-check`: runs every check, and writes a report that names the commit of each result.
 //!
-//! A run takes hours, so it continues after a failure and can be resumed. The result of each check is a file
-//! in a directory that is named after the commit. A result is kept only if the working tree was that commit,
-//! without changes, both before and after the check.
+//! A run takes hours, so it continues after a failure and can be resumed. A result is kept only if the working tree was
+//! one commit, without changes, both before and after the check.
 //!
-//! [`crate::checks`] lists the checks and their queues, `supervisor` runs the steps of one, and `report` stores and presents
-//! the results.
+//! [`crate::checks`] lists the checks, `scheduler` decides when each starts, and `supervisor` runs its steps. `results`
+//! stores the outcomes, and `report` presents them.
 
 mod report;
+mod results;
+mod scheduler;
 mod supervisor;
 
-use std::io;
 use std::process::Command;
-use std::sync::Mutex;
-use std::thread;
+use std::sync::mpsc;
 use std::time::Instant;
+use std::{fs, io, thread};
 
 use clap::Args;
 
-use crate::checks::{self, Check, Queue};
+use crate::checks::{self, Check, Load};
 use crate::root;
-use report::{Outcome, Report, Results};
+use report::Report;
+use results::{Outcome, Results};
+use scheduler::Scheduler;
+
+/// The file in the [output](Check::output) of a build that names the commit from which it was made.
+const STAMP_FILE: &str = "commit";
 
 /// The options of `cargo xtask release-check`.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(crate) struct Options {
     /// Run only these checks or groups, such as simulator/cluster or kubeadm [default: all]
     #[arg(value_name = "NAME")]
@@ -34,6 +39,10 @@ pub(crate) struct Options {
     /// Also run the checks that have already passed on this commit
     #[arg(long)]
     again: bool,
+    /// Accept the latest results of ancestor commits. With NAME, only the named checks run, and the others are
+    /// carried over. Without it, the checks run whose latest result is not a pass
+    #[arg(long)]
+    carry_over: bool,
     /// Print the checks and their commands instead of running them
     #[arg(long)]
     list: bool,
@@ -70,75 +79,136 @@ fn run_checks(options: &Options, checks: &[Check]) -> Result<bool, Error> {
     let selected = select(checks, &options.names, &options.exclude)?;
     if options.list {
         for check in selected {
-            println!("{}", check.name);
+            let needs: String = check.needs.iter().map(|build| format!(", after {build}")).collect();
+            match check.load {
+                Load::Background => println!("{}: in the background{needs}", check.name),
+                Load::Foreground(percent) => println!("{}: {percent}% of a CPU{needs}", check.name),
+            }
             check.steps.iter().for_each(|step| println!("    {step}"));
         }
         return Ok(true);
     }
 
     let commit = clean_commit()?;
+    let commits = if options.carry_over { git(&["rev-list", "--topo-order", &commit])? } else { commit };
+    let commits = commits.lines().map(str::to_owned).collect();
     let results =
-        Results::open(&root().join("target/release-check"), &commit)?.ok_or(Error::AlreadyRunning)?;
-    let run = Run { checks, exclude: &options.exclude, commit, results, report_lock: Mutex::new(()) };
-    let has_passed = |check: &Check| run.results.get(&check.name).is_some_and(|outcome| outcome.passed);
-    let pending: Vec<_> = selected.iter().filter(|check| options.again || !has_passed(check)).collect();
-    let (remaining, total) = (pending.len(), selected.len());
-    println!("release-check: {remaining} of {total} selected checks remain on {}", run.commit);
-    let start = Instant::now();
-    let run_queue = |queue: Queue| -> Result<(), Error> {
-        // On Linux, each thread has its own nice value, which the processes that it starts inherit.
-        rustix::process::nice(queue.niceness()).map_err(io::Error::from)?;
-        pending.iter().filter(|check| check.queue() == queue).try_for_each(|check| run.execute(check))
+        Results::open(&root().join("target/release-check"), commits)?.ok_or(Error::AlreadyRunning)?;
+    let is_current = |build: &Check| is_up_to_date(build, results.commit(), options.carry_over);
+    let pending = pending(checks, &selected, options, &results, is_current);
+    println!("release-check: {} checks and builds remain on {}", pending.len(), results.commit());
+    // If the run is interrupted, the next one must not carry over the checks that this one was asked to repeat.
+    pending.iter().filter(|check| !check.is_build()).try_for_each(|check| results.reserve(&check.name))?;
+
+    let write_report = || -> io::Result<Report> {
+        let names = checks.iter().map(|check| (check.name.as_str(), is_named(check, &options.exclude)));
+        let report = Report::new(&results, names);
+        fs::write(results.report_path(), report.to_string())?;
+        Ok(report)
     };
-    thread::scope(|scope| {
-        let threads = Queue::ALL.map(|queue| scope.spawn(move || run_queue(queue)));
-        threads.into_iter().try_for_each(|thread| thread.join().expect("a queue does not panic"))
+    let (start, earlier_seconds) = (Instant::now(), results.wall_seconds(results.commit()));
+    let cpus = thread::available_parallelism().map_or(1, usize::from);
+    let (mut scheduler, (sender, receiver)) = (Scheduler::new(pending, cpus), mpsc::channel());
+    thread::scope(|scope| -> Result<(), Error> {
+        loop {
+            while let Some(check) = scheduler.start_next() {
+                let (sender, results) = (sender.clone(), &results);
+                scope.spawn(move || {
+                    // The receiver outlives the scope.
+                    let _ = sender.send((check, execute(check, results)));
+                });
+            }
+            results.set_wall_seconds(earlier_seconds + start.elapsed().as_secs())?;
+            write_report()?;
+            if scheduler.is_idle() {
+                return Ok(());
+            }
+            let (check, passed) = receiver.recv().expect("this thread holds a sender");
+            let passed = passed.inspect_err(|error| {
+                eprintln!("release-check: stopping after the running checks: {error}")
+            })?;
+            for blocked in scheduler.finish(check, passed) {
+                println!("{}: not run, because {} has failed", blocked.name, check.name);
+                results.begin(&blocked.name)?;
+            }
+        }
     })?;
     let minutes = start.elapsed().as_secs().div_ceil(60);
-    println!("release-check: {}, after {minutes} minutes", run.write_report()?.verdict());
-    println!("release-check: the report is {}", run.results.report_path().display());
-    Ok(selected.iter().all(|check| has_passed(check)))
+    println!("release-check: {}, after {minutes} minutes", write_report()?.verdict());
+    println!("release-check: the report is {}", results.report_path().display());
+    Ok(selected.iter().all(|check| results.passed_on(&check.name).is_some()))
 }
 
-/// The state that the queues of one run share.
-struct Run<'a> {
+/// Returns the checks of `selected` that have to run, and the builds that they need, in the order of `checks`.
+fn pending<'a>(
     checks: &'a [Check],
-    exclude: &'a [String],
-    commit: String,
-    results: Results,
-    /// A lock that is held while the report is written.
-    report_lock: Mutex<()>,
+    selected: &[&Check],
+    options: &Options,
+    results: &Results,
+    is_up_to_date: impl Fn(&Check) -> bool,
+) -> Vec<&'a Check> {
+    // A result is carried over only if the caller has not named its check.
+    let is_done = |check: &Check| {
+        let passed_on = results.passed_on(&check.name);
+        !options.again
+            && passed_on.is_some_and(|commit| commit == results.commit() || options.names.is_empty())
+    };
+    let wanted: Vec<_> = selected.iter().filter(|check| !is_done(check)).collect();
+    let is_needed = |build: &Check| {
+        wanted.iter().any(|check| check.needs.contains(&build.name))
+            && !(results.passed_on(&build.name).is_some() && is_up_to_date(build))
+    };
+    checks
+        .iter()
+        .filter(|check| wanted.iter().any(|other| other.name == check.name) || is_needed(check))
+        .collect()
 }
 
-impl Run<'_> {
-    /// Runs `check`, and stores and prints its result.
-    fn execute(&self, check: &Check) -> Result<(), Error> {
-        let name = &check.name;
-        println!("{name}: started");
-        let log = self.results.begin(name)?;
-        self.write_report()?;
-        let start = Instant::now();
-        let passed = supervisor::run(name, &check.steps, &log, supervisor::SILENCE_MAX)?;
-        if clean_commit()? != self.commit {
-            return Err(Error::CommitChanged(name.clone()));
-        }
-        let seconds = start.elapsed().as_secs();
-        self.results.finish(name, Outcome { passed, seconds })?;
-        self.write_report()?;
-        if passed {
-            println!("{name}: passed in {seconds} s");
-        } else {
-            let tail = supervisor::last_lines(&log, 12)?.join("\n    | ");
-            println!("{name}: FAILED after {seconds} s. {} ends with:\n    | {tail}", log.display());
-        }
-        Ok(())
-    }
+/// Returns whether the output of `build` was made from `commit`, or with `carry_over` from one that differs only in
+/// Markdown files. A build without such an output finds out by itself what has changed.
+fn is_up_to_date(build: &Check, commit: &str, carry_over: bool) -> bool {
+    let stamp =
+        build.output.as_ref().and_then(|dir| fs::read_to_string(root().join(dir).join(STAMP_FILE)).ok());
+    stamp.is_some_and(|built| {
+        built == commit
+            || carry_over && git(&["diff", "--quiet", &built, commit, "--", ":(exclude)*.md"]).is_ok()
+    })
+}
 
-    fn write_report(&self) -> io::Result<Report> {
-        let _guard = self.report_lock.lock();
-        let names = self.checks.iter().map(|check| (check.name.as_str(), is_named(check, self.exclude)));
-        self.results.write_report(&self.commit, names)
+/// Runs `check` on the calling thread, stores and prints its result, and returns whether it passed.
+fn execute(check: &Check, results: &Results) -> Result<bool, Error> {
+    let name = &check.name;
+    println!("{name}: started");
+    let silence_max = if check.load == Load::Background {
+        // On Linux, each thread has its own nice value, which the processes that it starts inherit.
+        rustix::process::nice(checks::BACKGROUND_NICENESS).map_err(io::Error::from)?;
+        supervisor::BACKGROUND_SILENCE_MAX
+    } else {
+        supervisor::SILENCE_MAX
+    };
+    // A resumed run repeats the builds, which then have little to do. Their times add up.
+    let earlier = results.get(results.commit(), name).filter(|_| check.is_build()).unwrap_or_default();
+    let log = results.begin(name)?;
+    let Outcome { passed, seconds, cpu_seconds } = supervisor::run(name, &check.steps, &log, silence_max)?;
+    if clean_commit()? != results.commit() {
+        return Err(Error::CommitChanged(name.clone()));
     }
+    if let Some(dir) = check.output.as_ref().filter(|_| passed) {
+        fs::write(root().join(dir).join(STAMP_FILE), results.commit())?;
+    }
+    let total = Outcome {
+        passed,
+        seconds: earlier.seconds + seconds,
+        cpu_seconds: earlier.cpu_seconds + cpu_seconds,
+    };
+    results.finish(name, total)?;
+    if passed {
+        println!("{name}: passed in {seconds} s, with {cpu_seconds} s of CPU time");
+    } else {
+        let tail = supervisor::last_lines(&log, 12)?.join("\n    | ");
+        println!("{name}: FAILED after {seconds} s. {} ends with:\n    | {tail}", log.display());
+    }
+    Ok(passed)
 }
 
 /// Returns the checks that `names` selects, or all if it is empty, without those that `exclude` names.
@@ -176,10 +246,10 @@ fn git(args: &[&str]) -> Result<String, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checks::check;
 
     fn selected(names: &[&str], exclude: &[&str]) -> Result<Vec<String>, Error> {
-        let checks =
-            ["miri/a", "miri/b", "loom"].map(|name| Check { name: name.to_owned(), steps: Vec::new() });
+        let checks = ["miri/a", "miri/b", "loom"].map(|name| check(name, []));
         let owned = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
         Ok(select(&checks, &owned(names), &owned(exclude))?.iter().map(|check| check.name.clone()).collect())
     }
@@ -189,6 +259,30 @@ mod tests {
         assert_eq!(selected(&[], &[]).unwrap(), ["miri/a", "miri/b", "loom"]);
         assert_eq!(selected(&["miri"], &["miri/a"]).unwrap(), ["miri/b"]);
         assert_eq!(selected(&[], &["miri"]).unwrap(), ["loom"]);
+    }
+
+    #[test]
+    fn named_checks_are_repeated_with_their_builds_and_the_others_are_carried_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let checks =
+            [check("build/x", []), check("a", []).after(&["build/x"]), check("b", []), check("failed", [])];
+        let old = results::tests::open(&dir, &["old"]);
+        checks.iter().for_each(|check| results::tests::record(&old, &check.name, check.name != "failed"));
+        drop(old);
+
+        let results = results::tests::open(&dir, &["new", "old"]);
+        let names = |named: &[&str], is_built: bool| -> Vec<&str> {
+            let options =
+                Options { names: named.iter().map(|&name| name.to_owned()).collect(), ..Options::default() };
+            let selected = select(&checks, &options.names, &[]).unwrap();
+            let pending = pending(&checks, &selected, &options, &results, |_| is_built);
+            pending.into_iter().map(|check| check.name.as_str()).collect()
+        };
+        assert_eq!(names(&[], false), ["failed"]);
+        assert_eq!(names(&["a"], false), ["build/x", "a"]);
+        assert_eq!(names(&["a"], true), ["a"]);
+        results::tests::record(&results, "a", true);
+        assert_eq!(names(&["a", "b"], false), ["b"]);
     }
 
     #[test]

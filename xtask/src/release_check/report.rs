@@ -1,125 +1,25 @@
-//! The results of the checks on one commit, and the report that presents them.
-//!
-//! The commit's directory holds `report.md`, and for each check that has started the files `NAME.log` and,
-//! once it has ended, `NAME.result`. A result is one line: `passed` or `failed`, and the duration in seconds.
+//! The report, which presents the latest result of every check as Markdown.
 
-use std::fmt;
-use std::fs::{self, File, TryLockError};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::{fmt, fs};
 
-/// The result of a check that has run to its end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Outcome {
-    pub passed: bool,
-    pub seconds: u64,
-}
+use super::results::{Outcome, Results};
 
-/// The stored results of one commit.
-pub(super) struct Results {
-    dir: PathBuf,
-    /// An exclusive lock. Two runs in one working tree would disturb each other's builds and ports.
-    lock: File,
-}
+/// The number of digits of a commit in the tables.
+const COMMIT_DIGITS: usize = 8;
 
-impl Drop for Results {
-    /// Closing the file would not release the lock while a child process that has not called `exec` yet shares it.
-    fn drop(&mut self) {
-        let _ = self.lock.unlock();
-    }
-}
-
-impl Results {
-    /// Opens the results of `commit` below `parent`. Returns `None` if another run is using `parent`.
-    pub(super) fn open(parent: &Path, commit: &str) -> io::Result<Option<Results>> {
-        let dir = parent.join(commit);
-        fs::create_dir_all(&dir)?;
-        let lock = File::create(parent.join("lock"))?;
-        match lock.try_lock() {
-            Ok(()) => Ok(Some(Results { dir, lock })),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
-    }
-
-    /// Returns the result of the check `name`, or `None` if the check has not run to its end.
-    pub(super) fn get(&self, name: &str) -> Option<Outcome> {
-        let text = fs::read_to_string(self.path(name, "result")).ok()?;
-        let (word, seconds) = text.strip_suffix('\n')?.split_once(' ')?;
-        Some(Outcome { passed: word == "passed", seconds: seconds.parse().ok()? })
-    }
-
-    /// Forgets the result of the check `name`, and returns the path for its new log. The log of a failed
-    /// attempt is kept, and the report counts it, so that repeating a check cannot hide an intermittent
-    /// failure.
-    pub(super) fn begin(&self, name: &str) -> io::Result<PathBuf> {
-        let log = self.path(name, "log");
-        if self.get(name).is_some_and(|outcome| !outcome.passed) && log.exists() {
-            fs::rename(&log, self.failed_log(name, self.failed_attempts(name)))?;
-        }
-        fs::write(self.path(name, "result"), "")?;
-        Ok(log)
-    }
-
-    /// Stores the result of the check `name`.
-    pub(super) fn finish(&self, name: &str, outcome: Outcome) -> io::Result<()> {
-        let word = if outcome.passed { "passed" } else { "failed" };
-        fs::write(self.path(name, "result"), format!("{word} {}\n", outcome.seconds))
-    }
-
-    /// Writes the report. `checks` gives the name of every check, and whether the caller has excluded it.
-    pub(super) fn write_report<'a>(
-        &self,
-        commit: &str,
-        checks: impl Iterator<Item = (&'a str, bool)>,
-    ) -> io::Result<Report> {
-        let row = |(name, is_excluded): (&str, bool)| Row {
-            name: name.to_owned(),
-            outcome: self.get(name),
-            failed_attempts: self.failed_attempts(name),
-            is_excluded,
-        };
-        let report =
-            Report { commit: commit.to_owned(), host: describe_host(), rows: checks.map(row).collect() };
-        fs::write(self.report_path(), report.to_string())?;
-        Ok(report)
-    }
-
-    /// Returns the path of the report.
-    pub(super) fn report_path(&self) -> PathBuf {
-        self.dir.join("report.md")
-    }
-
-    fn failed_attempts(&self, name: &str) -> usize {
-        (0..).take_while(|&earlier| self.failed_log(name, earlier).exists()).count()
-    }
-
-    fn failed_log(&self, name: &str, earlier_failures: usize) -> PathBuf {
-        self.path(name, &format!("failure-{}.log", earlier_failures + 1))
-    }
-
-    fn path(&self, name: &str, extension: &str) -> PathBuf {
-        self.dir.join(format!("{}.{extension}", name.replace('/', "_")))
-    }
-}
-
-fn describe_host() -> String {
-    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    format!("Linux {} on {}, with {cpus} CPUs", kernel.trim(), std::env::consts::ARCH)
-}
-
-/// The state of every check on one commit. It is displayed as Markdown.
+/// The state of every check. It is displayed as Markdown.
 pub(super) struct Report {
     commit: String,
-    host: String,
+    /// The duration of all runs on the commits that the rows name.
+    wall_seconds: u64,
     rows: Vec<Row>,
 }
 
 struct Row {
     name: String,
-    outcome: Option<Outcome>,
-    /// The number of times that the check failed before its latest attempt.
+    /// The latest result, and its commit.
+    result: Option<(String, Outcome)>,
     failed_attempts: usize,
     is_excluded: bool,
 }
@@ -134,8 +34,8 @@ enum State {
 
 impl Row {
     fn state(&self) -> State {
-        match self.outcome {
-            Some(Outcome { passed: true, .. }) => State::Passed,
+        match self.result {
+            Some((_, Outcome { passed: true, .. })) => State::Passed,
             // A missing prerequisite shows as a failure, so a check can still be excluded after it has failed.
             // Its row keeps the number of failed attempts.
             _ if self.is_excluded => State::Excluded,
@@ -147,16 +47,34 @@ impl Row {
 
 impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}`", self.name)?;
-        let Some(outcome) = self.outcome else { return Ok(()) };
-        match self.failed_attempts + usize::from(!outcome.passed) {
-            0 => write!(f, " ({} s)", outcome.seconds),
-            failures => write!(f, " ({} s, failed attempts: {failures})", outcome.seconds),
+        write!(f, "| `{}` |", self.name)?;
+        match &self.result {
+            Some((commit, Outcome { seconds, cpu_seconds, .. })) => {
+                write!(f, " `{commit:.COMMIT_DIGITS$}` | {seconds} | {cpu_seconds} |")?;
+            }
+            None => write!(f, " | | |")?,
         }
+        write!(f, " {} |", self.failed_attempts)
     }
 }
 
 impl Report {
+    /// Collects the results. `checks` gives the name of every check, and whether the caller has excluded it.
+    pub(super) fn new<'a>(results: &Results, checks: impl Iterator<Item = (&'a str, bool)>) -> Report {
+        let row = |(name, is_excluded): (&str, bool)| Row {
+            name: name.to_owned(),
+            result: results.latest(name).map(|(commit, outcome)| (commit.to_owned(), outcome)),
+            failed_attempts: results.failed_attempts(name),
+            is_excluded,
+        };
+        let mut rows: Vec<Row> = checks.map(row).collect();
+        rows.sort_by(|a, b| a.name.cmp(&b.name));
+        let commits: BTreeSet<&str> =
+            rows.iter().filter_map(|row| Some(row.result.as_ref()?.0.as_str())).collect();
+        let wall_seconds = commits.into_iter().map(|commit| results.wall_seconds(commit)).sum();
+        Report { commit: results.commit().to_owned(), wall_seconds, rows }
+    }
+
     /// Returns one line with the overall result and the number of checks in each state.
     pub(super) fn verdict(&self) -> String {
         let [failed, not_run, excluded, passed] =
@@ -168,7 +86,15 @@ impl Report {
             (0, ..) => "INCOMPLETE",
             _ => "FAILED",
         };
-        format!("{result}: {passed} passed, {failed} failed, {excluded} excluded, {not_run} not run")
+        let is_carried_over =
+            |row: &&Row| row.result.as_ref().is_some_and(|(commit, _)| *commit != self.commit);
+        let carried_over = match self.rows_in(State::Passed).filter(is_carried_over).count() {
+            0 => String::new(),
+            count => format!(" ({count} on earlier commits)"),
+        };
+        format!(
+            "{result}: {passed} passed{carried_over}, {failed} failed, {excluded} excluded, {not_run} not run"
+        )
     }
 
     fn rows_in(&self, state: State) -> impl Iterator<Item = &Row> {
@@ -179,7 +105,14 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "# Release check of commit {}\n\n**{}**\n", self.commit, self.verdict())?;
-        writeln!(f, "The host ran {}. Several checks ran at once, so their times overlap.", self.host)?;
+        writeln!(f, "The host ran {}. Several checks ran at once, so their times overlap.", describe_host())?;
+        let cpu_seconds: u64 =
+            self.rows.iter().filter_map(|row| Some(row.result.as_ref()?.1.cpu_seconds)).sum();
+        let (wall, cpu) = (self.wall_seconds.div_ceil(60), cpu_seconds.div_ceil(60));
+        writeln!(
+            f,
+            "The runs took {wall} minutes in all, and the attempts below used {cpu} minutes of CPU time."
+        )?;
         let sections = [
             (State::Failed, "Failed"),
             (State::Excluded, "Excluded"),
@@ -187,61 +120,35 @@ impl fmt::Display for Report {
             (State::Passed, "Passed"),
         ];
         for (state, title) in sections {
-            let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
-            for row in self.rows_in(state) {
-                let name = row.name.split('/').next().unwrap_or_default();
-                match groups.iter_mut().find(|(group, _)| *group == name) {
-                    Some((_, rows)) => rows.push(row.to_string()),
-                    None => groups.push((name, vec![row.to_string()])),
-                }
+            if self.rows_in(state).next().is_some() {
+                writeln!(f, "\n## {title}\n\n| Check | Commit | Seconds | CPU seconds | Failed attempts |")?;
+                writeln!(f, "|---|---|--:|--:|--:|")?;
             }
-            if !groups.is_empty() {
-                writeln!(f, "\n## {title}\n")?;
-            }
-            groups.iter().try_for_each(|(_, rows)| writeln!(f, "- {}", rows.join(", ")))?;
+            self.rows_in(state).try_for_each(|row| writeln!(f, "{row}"))?;
         }
         Ok(())
     }
 }
 
+fn describe_host() -> String {
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    format!("Linux {} on {}, with {cpus} CPUs", kernel.trim(), std::env::consts::ARCH)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn record(results: &Results, name: &str, passed: bool) {
-        fs::write(results.begin(name).unwrap(), "output").unwrap();
-        results.finish(name, Outcome { passed, seconds: 7 }).unwrap();
-    }
+    use crate::release_check::results::tests::{open, record};
 
     fn report(results: &Results, excluded: &str) -> Report {
-        results.write_report("abc", ["a/1", "a/2"].map(|name| (name, name == excluded)).into_iter()).unwrap()
-    }
-
-    #[test]
-    fn results_survive_a_restart_but_count_only_for_their_commit() {
-        let dir = tempfile::tempdir().unwrap();
-        let open = |commit| Results::open(dir.path(), commit).unwrap();
-        record(&open("abc").unwrap(), "a/1", true);
-        assert_eq!(open("def").unwrap().get("a/1"), None);
-
-        let results = open("abc").unwrap();
-        assert_eq!(results.get("a/1"), Some(Outcome { passed: true, seconds: 7 }));
-        assert!(open("def").is_none(), "a second run must not start");
-    }
-
-    #[test]
-    fn interrupted_check_has_no_result() {
-        let dir = tempfile::tempdir().unwrap();
-        let results = Results::open(dir.path(), "abc").unwrap().unwrap();
-        record(&results, "a/1", true);
-        results.begin("a/1").unwrap();
-        assert_eq!(results.get("a/1"), None);
+        Report::new(results, ["a/1", "a/2"].map(|name| (name, name == excluded)).into_iter())
     }
 
     #[test]
     fn report_passes_only_if_every_check_has_passed_or_is_excluded() {
         let dir = tempfile::tempdir().unwrap();
-        let results = Results::open(dir.path(), "abc").unwrap().unwrap();
+        let results = open(&dir, &["abc"]);
         record(&results, "a/1", true);
         assert_eq!(report(&results, "").verdict(), "INCOMPLETE: 1 passed, 0 failed, 0 excluded, 1 not run");
         record(&results, "a/2", false);
@@ -249,11 +156,30 @@ mod tests {
 
         let text = report(&results, "a/2").to_string();
         assert!(text.starts_with("# Release check of commit abc\n\n**PASSED WITH EXCLUSIONS"), "{text}");
-        assert!(text.contains("## Excluded\n\n- `a/2` (7 s, failed attempts: 1)\n"), "{text}");
+        assert!(text.contains("| `a/2` | `abc` | 70 | 60 | 1 |\n\n## Passed"), "{text}");
 
         record(&results, "a/2", true);
         let text = report(&results, "").to_string();
-        assert!(text.contains("**PASSED: 2 passed"), "{text}");
-        assert!(text.ends_with("- `a/1` (7 s), `a/2` (7 s, failed attempts: 1)\n"), "{text}");
+        assert!(
+            text.contains("**PASSED: 2 passed,") && text.ends_with("| `abc` | 70 | 60 | 1 |\n"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn report_names_the_commit_of_each_result_and_adds_up_their_times() {
+        let dir = tempfile::tempdir().unwrap();
+        for (commit, name) in [("0123456789", "a/1"), ("def", "a/2")] {
+            let results = open(&dir, &[commit]);
+            record(&results, name, true);
+            results.set_wall_seconds(600).unwrap();
+        }
+        let text = report(&open(&dir, &["def", "0123456789"]), "").to_string();
+        assert!(text.contains("**PASSED: 2 passed (1 on earlier commits), 0 failed"), "{text}");
+        assert!(text.contains("took 20 minutes in all, and the attempts below used 2 minutes"), "{text}");
+        assert!(
+            text.ends_with("| `a/1` | `01234567` | 70 | 60 | 0 |\n| `a/2` | `def` | 70 | 60 | 0 |\n"),
+            "{text}"
+        );
     }
 }

@@ -7,13 +7,17 @@ use std::process::{Child, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
+use super::results::Outcome;
 use crate::step::Step;
 
 /// The time without output after which a step is considered to hang. It is longer than the limits of the Go
 /// test suites, which print nothing until they end, and which explain a hang better.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(45 * 60);
+
+/// The same for a step in the background, which may get little CPU time for a long while.
+pub(super) const BACKGROUND_SILENCE_MAX: Duration = Duration::from_secs(150 * 60);
 
 /// The time that the processes of a step get to clean up between SIGTERM and SIGKILL.
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
@@ -23,21 +27,33 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Variables with which a developer narrows a test down, or lets it rewrite what it expects. A check must not
 /// inherit them from the caller's shell.
-const DEVELOPER_VARIABLES: [&str; 4] = ["ONLY", "UPDATE_DOCS", "PROPTEST_CASES", "CARGO_TARGET_DIR"];
+const DEVELOPER_VARIABLES: [&str; 7] = [
+    "ONLY",
+    "UPDATE_DOCS",
+    "PROPTEST_CASES",
+    "CARGO_TARGET_DIR",
+    "KONTIKI_TEST_FLAGS",
+    "KONTIKI_TEST_MINUTES",
+    "KONTIKI_TEST_BACKUP_MB",
+];
 
-/// Runs `steps` in order until one fails, writes their output to `log`, and returns whether all succeeded.
+/// Runs `steps` in order until one fails, writes their output to `log`, and returns the outcome.
 ///
-/// Progress is printed under the check's `name`. A step that cannot be started, or that writes nothing for `silence_max`, has failed.
-pub(super) fn run(name: &str, steps: &[Step], log: &Path, silence_max: Duration) -> io::Result<bool> {
-    let mut file = File::create(log)?;
+/// Progress is printed under the check's `name`. A step that cannot be started, or that writes nothing for
+/// `silence_max`, has failed.
+pub(super) fn run(name: &str, steps: &[Step], log: &Path, silence_max: Duration) -> io::Result<Outcome> {
+    let (mut file, start, mut cpu_time) = (File::create(log)?, Instant::now(), Duration::ZERO);
+    let mut passed = true;
     for step in steps {
         writeln!(file, "$ {step}")?;
         let mut command = step.command(&DEVELOPER_VARIABLES);
         // A failed property test would otherwise add a file to the working tree, which ends the run.
         command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
+        // Each crate is compiled once, so the data for incremental builds would only cost time and space.
+        command.env("CARGO_INCREMENTAL", "0");
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
         let failure = match command.spawn() {
-            Ok(child) => match supervise(name, child, log, silence_max)? {
+            Ok(child) => match supervise(name, child, log, silence_max, &mut cpu_time)? {
                 Some(status) if status.success() => continue,
                 Some(status) => status.to_string(),
                 None => format!("no output for {} s", silence_max.as_secs()),
@@ -45,9 +61,10 @@ pub(super) fn run(name: &str, steps: &[Step], log: &Path, silence_max: Duration)
             Err(error) => format!("cannot start: {error}"),
         };
         writeln!(file, "FAILED ({failure}): {step}")?;
-        return Ok(false);
+        passed = false;
+        break;
     }
-    Ok(true)
+    Ok(Outcome { passed, seconds: start.elapsed().as_secs(), cpu_seconds: cpu_time.as_secs() })
 }
 
 /// Returns the last `count` lines of the file `log`.
@@ -60,17 +77,22 @@ pub(super) fn last_lines(log: &Path, count: usize) -> io::Result<Vec<String>> {
     Ok(lines)
 }
 
-/// Waits for `child` and returns its status, or `None` if it was ended because `log` had stopped growing.
+/// Waits for `child` and returns its status, or `None` if it was ended because `log` had stopped growing. If it ends
+/// by itself, its CPU time is added to `cpu_time`.
 fn supervise(
     name: &str,
     mut child: Child,
     log: &Path,
     silence_max: Duration,
+    cpu_time: &mut Duration,
 ) -> io::Result<Option<ExitStatus>> {
     let (mut log_bytes, mut last_output, mut last_progress) = (0, Instant::now(), Instant::now());
     while last_output.elapsed() < silence_max {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Some(status));
+        // The child stays a zombie until its times have been read.
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        if waitid(WaitId::Pid(Pid::from_child(&child)), options)?.is_some() {
+            *cpu_time += read_cpu_time(&fs::read_to_string(format!("/proc/{}/stat", child.id()))?);
+            return child.wait().map(Some);
         }
         let bytes = log.metadata()?.len();
         if bytes != log_bytes {
@@ -102,6 +124,14 @@ fn supervise(
     Ok(None)
 }
 
+/// Returns the CPU time of a process and of the descendants that have been waited for, given its `/proc/PID/stat`.
+fn read_cpu_time(stat: &str) -> Duration {
+    // Fields 14 to 17 are utime, stime, cutime and cstime. Field 2 is the name, which may contain spaces.
+    let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(4);
+    let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
+    Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second())
+}
+
 /// Returns `process`, its children, their children, and so on.
 fn with_descendants(process: Pid) -> Vec<Pid> {
     let threads =
@@ -118,7 +148,10 @@ mod tests {
 
     fn run_steps(steps: &[Step], silence_max: Duration) -> (bool, String) {
         let log = tempfile::NamedTempFile::new().unwrap();
-        (run("check", steps, log.path(), silence_max).unwrap(), fs::read_to_string(log.path()).unwrap())
+        (
+            run("check", steps, log.path(), silence_max).unwrap().passed,
+            fs::read_to_string(log.path()).unwrap(),
+        )
     }
 
     #[test]
@@ -127,6 +160,13 @@ mod tests {
         let expected = "$ echo one\none\n$ false\nFAILED (exit status: 1): false\n";
         assert_eq!(run_steps(&steps, SILENCE_MAX), (false, expected.to_owned()));
         assert!(run_steps(&steps[..1], SILENCE_MAX).0);
+    }
+
+    #[test]
+    fn cpu_time_includes_that_of_the_children() {
+        let second = rustix::param::clock_ticks_per_second();
+        let stat = format!("7 (a) b) Z 1 7 7 0 -1 4 90 80 70 60 {second} {second} {second} {second} 20 0 1");
+        assert_eq!(read_cpu_time(&stat), Duration::from_secs(4));
     }
 
     #[test]
