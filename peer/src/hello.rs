@@ -505,6 +505,17 @@ mod tests {
         assert_eq!(crc, crc32c::crc32c(expected).to_le_bytes());
     }
 
+    /// Like `messages-v4`, the fixture must never change once its format has been released.
+    #[test]
+    fn format_4_responses_are_stable() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/responses-v4");
+        let bytes: Vec<u8> = responses().iter().flat_map(HelloResponse::encode).collect();
+        if std::env::var_os("KONTIKI_WRITE_FIXTURES").is_some() {
+            std::fs::write(path, &bytes).unwrap();
+        }
+        assert_eq!(bytes, std::fs::read(path).unwrap());
+    }
+
     #[test]
     fn other_protocols_are_distinguished_from_corruption() {
         for other_protocol in [&b"GET /members HTTP/1.1\r\n"[..], b"PRI * HTTP/2.0", b"\x16\x03\x01", b"\0k?"]
