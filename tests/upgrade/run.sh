@@ -3,28 +3,39 @@
 #
 #   run.sh SERVER
 #
-# The previous release is the newest tag vX.Y.Z before the current commit. The test needs Go.
+# The previous release is the highest tag vX.Y.Z that is not above the version in Cargo.toml, and is not the current
+# commit. The first release has none, so SERVER is then upgraded to itself. The test needs Go.
 set -euo pipefail
 server=$(realpath "${1:?usage: run.sh SERVER}")
 cd "$(dirname "$0")/../.."
 
-# This commit stands in for the previous release until the first one has been tagged.
-fallback=b5cb0194ff70549a28642424cb8e7e0d11c262ae
-previous=$(git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null || echo "$fallback")
-commit=$(git rev-parse --quiet --verify "$previous^{commit}") || {
-  echo "run.sh: this clone does not contain $previous. Run \`git fetch --unshallow --tags\`." >&2
-  exit 1
-}
+first=v0.1.0
+current=v$(sed -n 's/^version = "\([0-9.]*\).*/\1/p' Cargo.toml)
+tags=$(git tag --list --no-contains HEAD | sed -n '/^v[0-9]*\.[0-9]*\.[0-9]*$/p')
+previous=$(printf '%s\n' $tags "$current.end" | sort --version-sort | sed '/\.end$/,$d' | tail -n 1)
 
 dir=$PWD/target/previous
-old=$dir/kontiki-$commit
-if [ ! -x "$old" ]; then
-  rm -rf "$dir"
-  mkdir -p "$dir/source"
-  git archive "$commit" | tar -x -C "$dir/source"
-  (cd "$dir/source" && KONTIKI_GIT_SHA=${commit:0:8} cargo build --quiet --locked --package kontiki \
-    --features test-flags --target-dir target)
-  mv "$dir/source/target/debug/kontiki" "$old"
-  rm -rf "$dir/source"
+if [ -n "$previous" ]; then
+  echo "run.sh: upgrading from $previous"
+  commit=$(git rev-parse "$previous^{commit}")
+  old=$dir/kontiki-$commit
+  if [ ! -x "$old" ]; then
+    rm -rf "$dir"
+    mkdir -p "$dir/source"
+    git archive "$commit" | tar -x -C "$dir/source"
+    (cd "$dir/source" && KONTIKI_GIT_SHA=${commit:0:8} cargo build --quiet --locked --package kontiki --target-dir target)
+    mv "$dir/source/target/debug/kontiki" "$old"
+    rm -rf "$dir/source"
+  fi
+elif [ "$current" = "$first" ] && [ "$(git rev-parse --is-shallow-repository)" = false ]; then
+  echo "run.sh: no earlier commit has the tag $first, so this checkout is that release and is upgraded to itself"
+  # The test tells the two servers apart by their paths.
+  old=$dir/kontiki-$first
+  mkdir -p "$dir"
+  cp --remove-destination "$server" "$old"
+else
+  echo "run.sh: this clone lacks the tag of the previous release. Run \`git fetch --tags\`, with \`--unshallow\` if" \
+    "the clone is shallow." >&2
+  exit 1
 fi
 KONTIKI_BIN=$server KONTIKI_PREVIOUS_BIN=$old exec cargo xtask process --run-ignored all upgrade::
