@@ -29,8 +29,8 @@ use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Server, Site};
 use kontiki_tests::harness::wait::wait_until;
-use kontiki_tests::harness::watch::watch_range;
-use kontiki_tests::harness::watcher::{Watcher, event_revision};
+use kontiki_tests::harness::watch::{Watch, watch_range};
+use kontiki_tests::harness::watcher::event_revision;
 use kontiki_tests::harness::workload::{ExpectedErrors, Mix, PREFIX, Workload, current_revision};
 use kontiki_tests::scenarios::soak::{Growth, Usage};
 use serde_json::Value;
@@ -52,6 +52,8 @@ const LOAD_TIME: Duration = Duration::from_secs(24);
 const FAULT_DELAY: Duration = Duration::from_secs(3);
 /// The time after which the leases of a round are no longer renewed, so that they end with its load.
 const LEASE_TIME: Duration = Duration::from_secs(20);
+/// The silence after which a watch asks whether it has reached the end of the history.
+const PROGRESS_REQUEST_DELAY: Duration = Duration::from_millis(200);
 /// The number of rounds between two restores.
 const RESTORE_INTERVAL: usize = 4;
 
@@ -215,10 +217,30 @@ impl Soak {
     /// sort before those of the workload.
     fn other_revisions(&self, newest: i64) -> Result<BTreeSet<i64>> {
         let start_revision = self.rounds.verified_revision() + 1;
-        let watch = pb::WatchCreateRequest { start_revision, ..watch_range("\0", PREFIX) };
-        let watcher =
-            Watcher::open(self.rounds.cluster.clients()[0], [watch], |event| event_revision(&event))?;
-        Ok(watcher.stop(newest)?.into_iter().flatten().collect())
+        let mut watch = Watch::open(self.rounds.cluster.clients()[0])?;
+        // Without fragments, one response could hold the whole round, and a slow host would seem to be silent.
+        watch.create(pb::WatchCreateRequest {
+            start_revision,
+            fragment: true,
+            ..watch_range("\0", PREFIX)
+        })?;
+        let (mut revisions, mut last_response) = (BTreeSet::new(), Instant::now());
+        loop {
+            let Some(response) = watch.recv(PROGRESS_REQUEST_DELAY)? else {
+                let is_alive = !watch.has_ended() && last_response.elapsed() < PROGRESS_TIMEOUT;
+                ensure!(is_alive, "the watch of the other keys has stopped after {:?}", revisions.last());
+                let request = pb::watch_request::RequestUnion::ProgressRequest(Default::default());
+                watch.send(&pb::WatchRequest { request_union: Some(request) })?;
+                continue;
+            };
+            ensure!(!response.canceled, "the watch of the other keys was canceled: {response:?}");
+            revisions.extend(response.events.iter().map(event_revision));
+            if !response.events.is_empty() {
+                last_response = Instant::now();
+            } else if !response.created && response.header.is_some_and(|header| header.revision >= newest) {
+                return Ok(revisions);
+            }
+        }
     }
 
     /// Checks that the backup has no gap, and that a restore at `revision` has the hash of `source`.
