@@ -152,7 +152,7 @@ struct Shared {
     reserved_bytes: usize,
     /// The bytes of that request that the client has yet to send.
     missing_bytes: usize,
-    /// The bytes that the client has sent or accepted, by which its progress is judged.
+    /// The bytes that the client has sent or accepted, which measure its progress.
     transferred_bytes: u64,
     response: ResponseCredit,
     /// The data of [`LocalCall::store`], of which the first `stored_taken` bytes have been returned.
