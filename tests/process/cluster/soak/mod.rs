@@ -56,6 +56,9 @@ const LEASE_TIME: Duration = Duration::from_secs(20);
 const PROGRESS_REQUEST_DELAY: Duration = Duration::from_millis(200);
 /// The number of rounds between two restores.
 const RESTORE_INTERVAL: usize = 4;
+/// Twice the size of the backup at the highest rate of rounds. The backup retains a fixed time, so its size follows the
+/// speed of the host, and need not stay level.
+const BACKUP_MIB_MAX: u64 = 1400;
 
 /// The flags of the members, all of which the packaged server has. A member that misses a short part of a round
 /// catches up from the WAL, and one that misses more needs a snapshot.
@@ -164,6 +167,8 @@ impl Soak {
             member.push(Usage::read_without_cache(id, &data_dir)?);
             backup.push(Usage::read_without_cache(self.backup.process.id(), Path::new(&self.target))?);
             println!("member: {}; backup: {}", member[self.round - 1], backup[self.round - 1]);
+            let backup_mib = backup[self.round - 1].take_disk_mib();
+            ensure!(backup_mib <= BACKUP_MIB_MAX, "the backup takes {backup_mib} MiB");
             final_time = started.elapsed() / self.round as u32 * finals.len() as u32;
         }
         let (member, backup) = (Growth::of(&member), Growth::of(&backup));

@@ -43,6 +43,11 @@ impl Usage {
         ]))
     }
 
+    /// Returns the disk space in MiB, and leaves zero in its place.
+    pub fn take_disk_mib(&mut self) -> u64 {
+        std::mem::take(&mut self.0[0])
+    }
+
     /// Works like [`Usage::read`], but leaves out the files in `data_dir` that the process maps as a cache. Their
     /// amount varies widely with faults. Mappings of deleted files still count.
     ///
