@@ -206,7 +206,7 @@ struct Known {
     contacts: Vec<Contact>,
     /// The endpoints that did not respond. They are not waited for a second time.
     unreachable: Vec<Arc<RequestError>>,
-    /// Those of them that respond to HTTP, by member ID.
+    /// The given endpoints that respond only to HTTP, by member ID.
     http_endpoints: BTreeMap<u64, Endpoint>,
 }
 

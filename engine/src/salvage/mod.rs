@@ -83,7 +83,7 @@ pub(crate) struct Salvage {
     pub members: IndexedConfState,
     /// The WAL entries that follow the new store.
     pub log: LogRemains,
-    /// What is known about the users and roles, if they are damaged. The new store then has authentication
+    /// The remains of the users and roles, if they are damaged. The new store then has authentication
     /// disabled, which must be decided again once the entries have been applied.
     pub auth: Option<AuthRemains>,
     /// The data that the new store lacks, before the entries are applied.

@@ -47,7 +47,7 @@ pub(super) fn recover_auth(
     Ok(None)
 }
 
-/// What is known about the users and roles at some point of the WAL.
+/// The known part of the users and roles at some point of the WAL.
 ///
 /// A member names the user of a request only while it sees authentication enabled, and admits an anonymous write
 /// only while it sees it disabled. The two differ from the real state only next to a request that changes it.

@@ -22,7 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub(crate) struct Disconnector(Sender<Arc<WatchedLoop>>);
 
-/// What one event loop shares with the [`Disconnector`].
+/// The state that one event loop shares with the [`Disconnector`].
 #[derive(Debug)]
 pub(super) struct WatchedLoop {
     sockets: SharedSockets,

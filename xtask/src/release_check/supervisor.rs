@@ -16,7 +16,7 @@ use crate::step::Step;
 /// test suites, which print nothing until they end, and which explain a hang better.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(45 * 60);
 
-/// The same for a step in the background, which may get little CPU time for a long while.
+/// The longest silence of a step in the background, which may get little CPU time for a long while.
 pub(super) const BACKGROUND_SILENCE_MAX: Duration = Duration::from_secs(150 * 60);
 
 /// The time that the processes of a step get to clean up between SIGTERM and SIGKILL.

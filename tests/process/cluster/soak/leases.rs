@@ -41,7 +41,7 @@ pub(super) fn renew(client: &mut Client, id: i64) -> Reply<pb::LeaseKeepAliveRes
     client.call("/etcdserverpb.Lease/LeaseKeepAlive", &pb::LeaseKeepAliveRequest { id })
 }
 
-/// What the lease clients of all rounds have seen.
+/// The observations of the lease clients of all rounds.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     /// The IDs of the leases that are known to have ended, oldest first.

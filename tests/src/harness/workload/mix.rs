@@ -89,7 +89,7 @@ pub enum ExpectedErrors {
     Unavailable,
     /// The errors of a member that is temporarily unable to serve, for example because it has no leader.
     Transient,
-    /// Those errors, and the rejection of a token, which a member forgets when it installs a Raft snapshot.
+    /// Transient errors, and the rejection of a token, which a member forgets when it installs a Raft snapshot.
     TransientOrToken,
     /// Every error. The clients then also use leases that may not exist, and grant ones that do.
     All,
