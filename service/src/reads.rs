@@ -16,7 +16,6 @@ use net::grpc::{Code, Status};
 use storage::sched::{BYTES_PER_UNIT, QUANTUM, Task};
 
 use crate::calls::{CallState, Calls, ReclaimWaiter};
-use crate::connections::Transport;
 use crate::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 use crate::open_calls::OpenCalls;
@@ -195,13 +194,6 @@ impl Reads {
             _ => false,
         });
         for call_key in stalled {
-            if let Some(Transport::Local(local, _)) = open.connections.server(call_key.conn)
-                && local.is_response_waiting()
-                && let Some(CallState::Responding(streamed)) = open.calls.get_mut(call_key)
-            {
-                streamed.excuse_stall();
-                continue;
-            }
             let text = "etcdserver: response aborted because the client read none of it for one minute";
             open.end(call_key, &Status::new(Code::DeadlineExceeded, text));
         }

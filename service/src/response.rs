@@ -104,11 +104,6 @@ impl StreamedResponse {
         self.progress_seen_at.is_some_and(|since| now.saturating_duration_since(since) >= timeout)
     }
 
-    /// Starts the time of [`StreamedResponse::is_stalled`] again, because the client is not the cause of the wait.
-    pub(crate) fn excuse_stall(&mut self) {
-        self.made_progress = true;
-    }
-
     /// Adds the records that follow to `prefetch`, if the last turn has ended because a record was not in
     /// memory.
     pub(crate) fn prefetch(&mut self, prefetch: &mut Prefetch<'_>) {

@@ -11,10 +11,9 @@
 //! A caller that holds memory for its client, as the JSON gateway does, adds it to the call with
 //! [`LocalCall::charge`], and its work with [`LocalCall::charge_work`]. If the memory limit is exceeded, a
 //! call of the client that holds the most is *evicted*. Before a caller reads a large request, it waits for
-//! [`LocalCall::poll_reserved`], which takes the place of flow-control credit. A caller that holds large responses
-//! for its client has them wait for a reservation too, with [`LocalCall::reserve_responses`].
+//! [`LocalCall::poll_reserved`], which takes the place of flow-control credit.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::fmt;
 use std::rc::Rc;
@@ -38,9 +37,6 @@ pub const LOCAL_CALL_ID: CallId = CallId::from_u64(1);
 
 /// Estimated memory of a queued message in addition to its contents, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 48;
-
-/// The memory that is reserved for each byte of a large response. It covers the message and its JSON form.
-const RESERVED_BYTES_PER_RESPONSE_BYTE: usize = 3;
 
 const MEMORY_FULL_TEXT: &str = "etcdserver: the call was ended because the server holds too much \
      memory for its clients; retry later, or request less data at a time; a write may still take effect";
@@ -104,23 +100,6 @@ impl MessageQueue {
     }
 }
 
-/// The reservations for the large responses of a call. All figures are in bytes.
-#[derive(Debug, Default)]
-struct ResponseCredit {
-    /// Whether [`LocalCall::reserve_responses`] has been called.
-    is_required: bool,
-    /// The reservation for which the incomplete message waits, or 0.
-    wanted_bytes: usize,
-    /// The reservation of the message that the caller has not taken yet.
-    granted_bytes: usize,
-    /// The reservation of the message that the caller has taken.
-    taken_bytes: usize,
-    /// The output that the client has yet to accept.
-    unsent_bytes: usize,
-    /// The argument of [`LocalCall::report_response_wait`].
-    wait_flag: Option<Rc<Cell<bool>>>,
-}
-
 /// The state that both ends of a call use.
 #[derive(Debug, Default)]
 struct Shared {
@@ -152,9 +131,8 @@ struct Shared {
     reserved_bytes: usize,
     /// The bytes of that request that the client has yet to send.
     missing_bytes: usize,
-    /// The bytes that the client has sent or accepted, which measure its progress.
-    transferred_bytes: u64,
-    response: ResponseCredit,
+    /// The bytes that have been passed to [`LocalCall::on_received`].
+    received_bytes: u64,
     /// The data of [`LocalCall::store`], of which the first `stored_taken` bytes have been returned.
     stored: Vec<u8>,
     stored_taken: usize,
@@ -232,14 +210,7 @@ impl LocalCall {
             return Poll::Ready(None);
         }
         let mut shared = self.shared.borrow_mut();
-        shared.response.unsent_bytes = 0;
-        if std::mem::take(&mut shared.response.taken_bytes) > 0 {
-            shared.wake_server();
-        }
         if let Some(message) = shared.responses.pop() {
-            if message.len() > UNREAD_BYTES_MAX {
-                shared.response.taken_bytes = std::mem::take(&mut shared.response.granted_bytes);
-            }
             shared.wake_server();
             return Poll::Ready(Some(Ok(message)));
         }
@@ -319,36 +290,13 @@ impl LocalCall {
     pub fn on_received(&self, len: usize) {
         let mut shared = self.shared.borrow_mut();
         shared.missing_bytes = shared.missing_bytes.saturating_sub(len);
-        shared.transferred_bytes += len as u64;
-    }
-
-    /// Makes each response of more than [`UNREAD_BYTES_MAX`] bytes wait for a reservation before it is assembled.
-    /// The reservation lasts until the caller polls for the next message or drops the call.
-    pub fn reserve_responses(&self) {
-        self.shared.borrow_mut().response.is_required = true;
-    }
-
-    /// Has `flag` set, and the caller woken, when a response asks for a reservation. A caller whose request is
-    /// reserved elsewhere must then release that reservation, or the response could wait for it for ever.
-    pub fn report_response_wait(&self, flag: Rc<Cell<bool>>) {
-        self.shared.borrow_mut().response.wait_flag = Some(flag);
-    }
-
-    /// Sets how many bytes of the last response the client has yet to accept. While that is not 0, the response's
-    /// reservation counts only as long as the number falls fast enough.
-    pub fn set_unsent(&self, bytes: usize) {
-        let mut shared = self.shared.borrow_mut();
-        let previous = std::mem::replace(&mut shared.response.unsent_bytes, bytes);
-        shared.transferred_bytes += previous.saturating_sub(bytes) as u64;
-        if shared.response.taken_bytes > 0 && (previous == 0) != (bytes == 0) {
-            shared.wake_server();
-        }
+        shared.received_bytes += len as u64;
     }
 
     /// Returns whether a reservation has been granted and has not been released.
     pub fn has_reservation(&self) -> bool {
         let shared = self.shared.borrow();
-        shared.reserved_bytes > 0 && shared.status.is_none() || shared.response.taken_bytes > 0
+        shared.reserved_bytes > 0 && shared.status.is_none()
     }
 
     /// Polls until the last [`Self::reserve`] has been granted, or the call has ended.
@@ -378,7 +326,6 @@ impl LocalCall {
     /// Eviction frees the data even if the caller does not run, for example because its socket is full.
     pub fn store(&self, data: Vec<u8>) {
         self.charge(data.capacity());
-        self.set_unsent(data.len());
         let mut shared = self.shared.borrow_mut();
         if !shared.is_evicted {
             (shared.stored, shared.stored_taken) = (data, 0);
@@ -398,11 +345,9 @@ impl LocalCall {
         let rest = &shared.stored[shared.stored_taken..];
         let part = rest[..rest.len().min(len_max)].to_vec();
         shared.stored_taken += part.len();
-        let unsent_bytes = shared.stored.len() - shared.stored_taken;
-        drop(shared);
-        match unsent_bytes {
-            0 => self.store(Vec::new()),
-            _ => self.set_unsent(unsent_bytes),
+        if shared.stored_taken == shared.stored.len() {
+            drop(shared);
+            self.store(Vec::new());
         }
         Ok(part)
     }
@@ -435,8 +380,6 @@ pub struct LocalServer {
     work_left: i64,
     /// The response message that is being assembled from chunks.
     partial: Vec<u8>,
-    /// The time at which that message began.
-    partial_since: Option<Instant>,
     /// The total length of all responses so far, including their gRPC prefixes.
     sent_bytes: usize,
     wants_writable: bool,
@@ -469,7 +412,6 @@ impl LocalServer {
             deadline,
             work_left: 0,
             partial: Vec::new(),
-            partial_since: None,
             sent_bytes: 0,
             wants_writable: false,
             is_cancel_pending: false,
@@ -498,46 +440,30 @@ impl LocalServer {
         self.shared.borrow().caller_work
     }
 
-    /// Returns whether the incomplete response message waits for a reservation.
-    pub fn is_response_waiting(&self) -> bool {
-        self.shared.borrow().response.wanted_bytes > 0
-    }
-
-    /// Returns the reservation for which the response waits, or else that for which the caller waits.
+    /// Returns the reservation for which the caller waits.
     pub fn next_credit_request(&self) -> Option<CreditRequest> {
-        let shared = self.shared.borrow();
-        let message_bytes =
-            if self.is_response_waiting() { shared.response.wanted_bytes } else { shared.wanted_bytes };
+        let message_bytes = self.shared.borrow().wanted_bytes;
         (self.is_live() && message_bytes > 0).then_some(CreditRequest { message_bytes, received_bytes: 0 })
     }
 
-    /// Returns the state of the reservations for the request and for the responses.
+    /// Returns the state of the caller's reservation.
     pub fn credit_use(&self) -> CreditUse {
         let shared = self.shared.borrow();
         let reserved_bytes = if self.is_live() { shared.reserved_bytes } else { 0 };
         let granted_bytes = if reserved_bytes > 0 { shared.missing_bytes } else { 0 };
-        let response = &shared.response;
         CreditUse {
-            reserved_bytes: reserved_bytes + response.granted_bytes + response.taken_bytes,
-            granted_bytes: granted_bytes + if response.taken_bytes > 0 { response.unsent_bytes } else { 0 },
-            received_bytes: shared.transferred_bytes,
+            reserved_bytes,
+            granted_bytes,
+            received_bytes: shared.received_bytes,
             unanswered_bytes: 0,
         }
     }
 
-    /// Grants the reservation of [`Self::next_credit_request`]. If `has_waited` is set, the call counts as slowed
+    /// Grants the reservation for which the caller waits. If `has_waited` is set, the call counts as slowed
     /// down.
     pub fn grant_credit(&mut self, has_waited: bool) {
-        let mut shared = self.shared.borrow_mut();
-        if let wanted_bytes @ 1.. = std::mem::take(&mut shared.response.wanted_bytes) {
-            shared.response.granted_bytes += wanted_bytes;
-            // A response that does not begin during the call's input joins the queue even if there is room.
-            if has_waited && self.stats.now() != self.partial_since {
-                self.call.timings.slowed_by = Some(Resource::Memory);
-            }
-            return;
-        }
         self.call.timings.slowed_by = has_waited.then_some(Resource::Memory);
+        let mut shared = self.shared.borrow_mut();
         shared.reserved_bytes = std::mem::take(&mut shared.wanted_bytes);
         shared.wake_caller();
     }
@@ -632,8 +558,8 @@ impl LocalServer {
         true
     }
 
-    /// Starts a response message of exactly `len` bytes, which all count as buffered unless it waits for a
-    /// reservation. Returns `false` if the call has ended, or fails it because the message is too long.
+    /// Starts a response message of exactly `len` bytes, which all count as buffered from now on. Returns
+    /// `false` if the call has ended, or fails it because the message is too long.
     ///
     /// # Panics
     ///
@@ -652,19 +578,6 @@ impl LocalServer {
             self.complete_message();
         }
         self.wants_writable |= len > 0;
-        let mut shared = self.shared.borrow_mut();
-        if shared.response.is_required && len as usize > UNREAD_BYTES_MAX {
-            // Calls that kept the reservations of their requests could wait for each other.
-            if self.call.kind == MethodKind::OneMessage {
-                shared.reserved_bytes = 0;
-            }
-            shared.response.wanted_bytes = len as usize * RESERVED_BYTES_PER_RESPONSE_BYTE;
-            self.partial_since = self.stats.now();
-            if let Some(flag) = shared.response.wait_flag.take() {
-                flag.set(true);
-                shared.wake_caller();
-            }
-        }
         true
     }
 
@@ -679,9 +592,7 @@ impl LocalServer {
             return false;
         }
         let (start, left) = (self.partial.len(), self.call.message_left);
-        if !self.is_response_waiting() {
-            self.partial.reserve_exact(left as usize);
-        }
+        self.partial.reserve_exact(left as usize);
         encode(&mut self.partial);
         let pushed = self.partial.len() - start;
         assert!(pushed as u64 <= left, "pushed {pushed} bytes, but the message needs only {left} more");
@@ -699,7 +610,7 @@ impl LocalServer {
         self.sent_bytes += PREFIX_LEN;
         let mut shared = self.shared.borrow_mut();
         shared.responses.push(std::mem::take(&mut self.partial));
-        (shared.reserved_bytes, shared.response.wanted_bytes) = (0, 0);
+        shared.reserved_bytes = 0;
         shared.wake_caller();
     }
 
@@ -713,7 +624,7 @@ impl LocalServer {
         let is_truncated = std::mem::take(&mut self.call.message_left) > 0 && status.code == Code::Ok;
         (self.partial, self.call.charged_bytes, self.wants_writable) = (Vec::new(), 0, false);
         let mut shared = self.shared.borrow_mut();
-        (shared.requests, shared.response.wanted_bytes) = (MessageQueue::default(), 0);
+        shared.requests = MessageQueue::default();
         shared.was_proposed = self.call.timings.progress == CallProgress::Proposed;
         shared.status = Some(match is_truncated {
             true => Status::new(Code::Internal, "the call ended in the middle of a response message"),
@@ -748,7 +659,7 @@ impl LocalServer {
         let mut shared = self.shared.borrow_mut();
         (shared.responses, shared.status) = (MessageQueue::default(), Some(status));
         (shared.is_evicted, shared.stored) = (true, Vec::new());
-        (shared.caller_bytes, shared.input_bytes, shared.response) = (0, 0, ResponseCredit::default());
+        (shared.caller_bytes, shared.input_bytes) = (0, 0);
         shared.wake_caller();
     }
 
@@ -760,8 +671,7 @@ impl LocalServer {
     /// Returns the call and the number of bytes that it should send, if it has asked to send and may do so.
     pub fn poll_writable(&mut self) -> Option<(CallId, usize)> {
         let room = UNREAD_BYTES_MAX.saturating_sub(self.queued());
-        (room > 0 && !self.is_response_waiting() && std::mem::take(&mut self.wants_writable))
-            .then_some((self.call.id, room))
+        (room > 0 && std::mem::take(&mut self.wants_writable)).then_some((self.call.id, room))
     }
 
     /// Returns the memory of the complete response messages that the caller has not read, in bytes.
@@ -796,10 +706,7 @@ impl LocalServer {
     /// Returns the memory that is held for the call, in bytes.
     pub fn buffered_bytes(&self) -> usize {
         let shared = self.shared.borrow();
-        let assembled = match self.is_response_waiting() {
-            true => self.partial.capacity(),
-            false => self.partial.len() + self.call.message_left as usize,
-        };
+        let assembled = self.partial.len() + self.call.message_left as usize;
         shared.requests.bytes
             + shared.responses.bytes
             + assembled

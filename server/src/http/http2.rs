@@ -36,14 +36,11 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
 ) {
     let context = &*endpoints.host.handler.connections().context;
     let body = std::mem::take(&mut request.body);
-    let release_body = || {
+    if !body.is_empty() && !gateway::keeps_reservation(&request.target) {
         context.state.borrow_mut().dispatcher.connections_mut().http(conn).release_credit(request.call);
         context.wake();
-    };
-    if !body.is_empty() && !gateway::keeps_reservation(&request.target) {
-        release_body();
     }
-    let mut call = pin!(serve::respond_http2(&request, body, release_body, port, endpoints));
+    let mut call = pin!(serve::respond_http2(&request, body, port, endpoints));
     let response = loop {
         if let Some(response) = context.runtime.timeout(DISCONNECT_POLL_INTERVAL, call.as_mut()).await {
             break response;
@@ -64,11 +61,10 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
             // From here on, the body is charged to the HTTP/2 connection.
             send_response(context, conn, &request, response);
             call.charge(0);
-            // The client's further scrapes and large responses wait until it has read this one.
+            // The client's further scrapes wait until it has read this one.
             let queued =
                 || context.state.borrow_mut().dispatcher.connections_mut().http(conn).queued(request.call);
             while call.has_reservation() && queued() > 0 {
-                call.set_unsent(queued());
                 context.runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
             }
         }
@@ -122,8 +118,7 @@ async fn stream_response<H: ConnectionHandler>(
             None => String::new(),
         };
         let mut unsent = append(line.as_bytes());
-        while let Some(bytes) = unsent.filter(|bytes| *bytes > UNSENT_BYTES_MAX) {
-            lines.call().set_unsent(bytes);
+        while unsent.is_some_and(|bytes| bytes > UNSENT_BYTES_MAX) {
             context.wake();
             context.runtime.sleep(BACKPRESSURE_POLL_INTERVAL).await;
             unsent = append(&[]);

@@ -4,9 +4,6 @@
 //! [`respond`] is the only way to an endpoint. It needs the [`RequestCall`] of the request, so a new endpoint
 //! is charged to its client without doing anything itself.
 
-use std::cell::Cell;
-use std::rc::Rc;
-
 use net::grpc::{LocalCall, Status, gzip};
 
 use super::access::AccessPolicy;
@@ -29,20 +26,13 @@ pub(super) trait RequestBody {
 
 /// The body of an HTTP/2 request. It is complete, and its stream holds its reservation until the response
 /// begins. Reserving again would make the request wait for itself.
-pub(super) struct Http2Body {
-    pub text: Vec<u8>,
-    /// Set when the response needs a reservation of its own.
-    pub must_release: Rc<Cell<bool>>,
-}
-
-impl RequestBody for Http2Body {
-    async fn read(&mut self, len_max: usize, call: &LocalCall) -> Result<Vec<u8>, Status> {
-        call.report_response_wait(Rc::clone(&self.must_release));
-        gateway::check_body_len(self.text.len(), len_max).map(|()| std::mem::take(&mut self.text))
+impl RequestBody for Vec<u8> {
+    async fn read(&mut self, len_max: usize, _: &LocalCall) -> Result<Vec<u8>, Status> {
+        gateway::check_body_len(self.len(), len_max).map(|()| std::mem::take(self))
     }
 
     async fn read_small(&mut self, len_max: usize, _: &RequestCall) -> Option<Vec<u8>> {
-        (self.text.len() <= len_max).then(|| std::mem::take(&mut self.text))
+        (self.len() <= len_max).then(|| std::mem::take(self))
     }
 }
 

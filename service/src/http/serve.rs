@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
@@ -29,7 +29,7 @@ use super::endpoints::{Port, Probe, Request, Response};
 use super::gateway::{self, GatewayResponse, Host, JsonStream, websocket};
 use super::io::Rewind;
 use super::path;
-use super::router::{self, Http2Body, RequestBody};
+use super::router::{self, RequestBody};
 use super::status::StatusBackend;
 
 /// Maximum size of the request line and headers, in bytes. A larger request gets a 431 response.
@@ -203,15 +203,13 @@ async fn respond<N: HttpBackend>(
     response
 }
 
-/// Responds to a request that arrived over HTTP/2, whose body has been moved to `body`. `release_body` must
-/// release the reservation of that body. It is called before a large response waits for its own.
+/// Responds to a request that arrived over HTTP/2, whose body has been moved to `body`.
 ///
 /// The caller must hold the call of a [`GatewayResponse::Large`] until the body is charged to the connection.
 /// If that call has a reservation, the caller must hold it until the body has been sent.
 pub async fn respond_http2<N: HttpBackend>(
     request: &HttpRequest,
-    body: Vec<u8>,
-    release_body: impl Fn(),
+    mut body: Vec<u8>,
     port: &Port,
     backend: &N,
 ) -> GatewayResponse<N::Host> {
@@ -221,18 +219,8 @@ pub async fn respond_http2<N: HttpBackend>(
         Err(status) => return GatewayResponse::Complete(gateway::call_error_response(&status)),
     };
     let header = |name| request.header(name);
-    let (head, must_release) = (Request::from_http2(request), Rc::new(Cell::new(false)));
-    let mut body = Http2Body { text: body, must_release: Rc::clone(&must_release) };
-    let response = {
-        let mut response = pin!(router::respond(&call, &head, header, &mut body, port, backend));
-        poll_fn(|context| {
-            if must_release.take() {
-                release_body();
-            }
-            response.as_mut().poll(context)
-        })
-        .await
-    };
+    let response =
+        router::respond(&call, &Request::from_http2(request), header, &mut body, port, backend).await;
     call.finish(response)
 }
 

@@ -7,8 +7,6 @@
 //! size can be received. The threads take turns at exceeding their pools, because a small limit has no room for one
 //! large request on each. Further requests wait on their client's host, and the clients take turns as reservations end.
 //!
-//! A large response of the JSON gateway is held in full, so it needs a reservation from the same pool until it is sent.
-//!
 //! Slow uploads and slow commits can keep the pool full for a long time. A client may therefore always reserve an
 //! *equal part*: the size of the pool divided by one more than the number of clients that have reservations.
 

@@ -7,8 +7,8 @@
 //!
 //! The request body and large responses are charged to the call, so they count against the memory limit for
 //! clients. A request that is evicted gets HTTP 429, unless its response has already started. A large body is
-//! read, and a large response is assembled, only after its memory has been reserved, so concurrent uploads and
-//! downloads wait for each other. Conversions on the event loop are charged as work.
+//! read only after its memory has been reserved, so concurrent uploads wait for each other. Conversions on
+//! the event loop are charged as work.
 //!
 //! `paths.rs` maps URL paths to gRPC methods, and `json.rs` converts between JSON and protobuf. It uses
 //! `request.rs` for requests and `transcode.rs` for responses.
@@ -206,7 +206,6 @@ async fn start_call<'a, H: Host>(
     })?
     .with_gateway_timeout(header("grpc-timeout").unwrap_or_default())?;
     let call = host.call_local(method.path, metadata)?;
-    call.reserve_responses();
     let text = body(&call).await?;
     let memory_bytes = json::parse_memory_bytes(&text);
     let messages = match memory_bytes > INLINE_MEMORY_BYTES_MAX {

@@ -16,7 +16,7 @@ fn unread(path: &'static str) -> Scenario {
             probe.spawn(|member| async move {
                 let request = http2_request(path, token.as_deref());
                 // A small response is charged to the connection as soon as it is returned.
-                let response = respond_http2(&request, Vec::new(), || (), &client_port(), &member).await;
+                let response = respond_http2(&request, Vec::new(), &client_port(), &member).await;
                 if let GatewayResponse::Large(head, _) = &response {
                     assert_eq!(head.status, 200, "{path}");
                     pending().await

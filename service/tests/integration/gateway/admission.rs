@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use engine::error::ApiError;
 use net::grpc::{LocalCall, Metadata, Status};
@@ -21,8 +20,7 @@ use service::{ClientMemory, Config, LocalCaller};
 use super::websocket::{Client, PING, Pipe, ServerEnd, frame};
 use super::{GET_KEY, LIMIT_BYTES};
 use crate::http_backend::{METRICS_BYTES, client_port, http2_request};
-use crate::node::{CLIENT_MEMORY, INPUT_UNITS, Member, Node, ON_FRONTEND};
-use crate::{PUT, WINDOW, put};
+use crate::node::{CLIENT_MEMORY, INPUT_UNITS, Member, Node};
 
 type Task<T> = Pin<Box<dyn Future<Output = T>>>;
 
@@ -58,7 +56,7 @@ impl Backend {
             let (GatewayResponse::Complete(head)
             | GatewayResponse::Large(head, _)
             | GatewayResponse::Streamed(head, _)) =
-                respond_http2(&request, Vec::new(), || (), &port, &backend).await;
+                respond_http2(&request, Vec::new(), &port, &backend).await;
             (head.status, head.body.len())
         })
     }
@@ -186,9 +184,8 @@ fn conversions_on_the_event_loop_are_charged_by_their_size() {
             let (backend, body) = (client.clone(), body.clone().into_bytes());
             let mut request = http2_request("/v3/kv/range", None);
             request.method = "POST".into();
-            Box::pin(
-                async move { drop(respond_http2(&request, body, || (), &client_port(), &backend).await) },
-            ) as Task<()>
+            Box::pin(async move { drop(respond_http2(&request, body, &client_port(), &backend).await) })
+                as Task<()>
         };
         let mut tasks: Vec<_> = (0..32).map(post).collect();
         (1..100).find(|_| !client.iterate(1, &mut tasks).is_empty() && tasks.is_empty()).unwrap()
@@ -287,7 +284,7 @@ fn silent_http1_uploads_delay_those_of_the_same_client_only_once() {
     tasks.push(task);
     client.iterate(10, &mut tasks);
     assert_eq!(count_of("200 OK", &pipe), 0);
-    client.member.0.borrow_mut().advance_time(Duration::from_secs(1));
+    client.member.0.borrow_mut().advance_time(std::time::Duration::from_secs(1));
     client.iterate(200, &mut tasks);
     assert_eq!(count_of("200 OK", &pipe), 10);
 }
@@ -306,90 +303,4 @@ fn concurrent_websocket_uploads_wait() {
         let output = String::from_utf8_lossy(&client.pipe.to_client.borrow()).into_owned();
         assert!(output.contains(r#"{"header":"#), "{output}");
     }
-}
-
-/// The length of a value whose responses need a reservation. Thirty of them need twice the memory limit.
-const LARGE_VALUE_BYTES: usize = 120 << 10;
-
-/// The end of that value in JSON.
-const LARGE_VALUE_END: &str = r#"dnZ2"}"#;
-
-fn post(path: &str, body: &str) -> String {
-    format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len())
-}
-
-impl Backend {
-    /// Returns two clients of a member whose key `key` has a large value.
-    fn pair_with_large_value() -> [Backend; 2] {
-        let pair = Backend::pair(LIMIT_BYTES);
-        let mut node = pair[0].member.0.borrow_mut();
-        let writer = node.connect(WINDOW);
-        node.call::<()>(writer, PUT, &put("key", &"v".repeat(LARGE_VALUE_BYTES))).unwrap();
-        drop(node);
-        pair
-    }
-
-    /// Sends `request` on each of `count` new connections, whose sockets are full.
-    fn download(&self, count: usize, request: &str) -> (Vec<Task<()>>, Vec<Rc<Pipe>>) {
-        let connections = (0..count).map(|_| self.connect(request));
-        connections.map(|(task, pipe, _)| (task, pipe)).inspect(|(_, pipe)| pipe.is_full.set(true)).unzip()
-    }
-}
-
-#[test]
-fn concurrent_large_responses_wait_for_memory_for_any_time() {
-    // A transaction with a nested one counts as a write, so a frontend thread forwards it.
-    let nested =
-        format!(r#"{{"success":[{{"request_txn":{{"success":[{{"request_range":{GET_KEY}}}]}}}}]}}"#);
-    let watch = r#"{"create_request":{"key":"a2V5","start_revision":1}}"#;
-    for (on_frontend, request) in
-        [(false, post("kv/range", GET_KEY)), (false, post("watch", watch)), (true, post("kv/txn", &nested))]
-    {
-        ON_FRONTEND.set(on_frontend);
-        let [client, _] = Backend::pair_with_large_value();
-        client.holds_jobs.set(true);
-        let (mut tasks, pipes) = client.download(30, &request);
-        for _ in 0..3 {
-            client.iterate(20, &mut tasks);
-            client.member.0.borrow_mut().advance_time(Duration::from_secs(40));
-        }
-        client.holds_jobs.set(false);
-        client.iterate(20, &mut tasks);
-        pipes.iter().for_each(|pipe| pipe.is_full.set(false));
-        client.iterate(300, &mut tasks);
-        assert!(pipes.iter().all(|pipe| count_of(LARGE_VALUE_END, pipe) == 1), "{request}");
-    }
-}
-
-#[test]
-fn unread_responses_delay_no_other_client_and_their_own_client_only_once() {
-    let ([client, other], request) = (Backend::pair_with_large_value(), post("kv/range", GET_KEY));
-    let (mut tasks, _unread) = client.download(3, &request);
-    client.iterate(20, &mut tasks);
-    let [own, others] = [&client, &other].map(|backend| {
-        let (task, pipe, _) = backend.connect(&request.repeat(3));
-        tasks.push(task);
-        pipe
-    });
-    client.iterate(60, &mut tasks);
-    assert_eq!([&own, &others].map(|pipe| count_of(LARGE_VALUE_END, pipe)), [0, 3]);
-    client.member.0.borrow_mut().advance_time(Duration::from_secs(1));
-    client.iterate(60, &mut tasks);
-    assert_eq!(count_of(LARGE_VALUE_END, &own), 3);
-}
-
-#[test]
-fn large_response_does_not_wait_for_the_reservation_of_its_own_http2_request() {
-    let [client, _] = Backend::pair_with_large_value();
-    // This call stands for the connection, whose reservations take the whole share of the client.
-    let connection = client.call_local(PUT, Metadata::default()).unwrap();
-    connection.reserve(LIMIT_BYTES / 8);
-    let (backend, mut request) = (client.clone(), http2_request("/v3/kv/range", None));
-    request.method = "POST".into();
-    let task: Task<bool> = Box::pin(async move {
-        let release = || connection.reserve(0);
-        let response = respond_http2(&request, GET_KEY.into(), release, &client_port(), &backend).await;
-        matches!(response, GatewayResponse::Large(head, _) if head.status == 200)
-    });
-    assert_eq!(client.iterate(20, &mut vec![task]), [true]);
 }

@@ -82,7 +82,6 @@ fn open_call<H: Host>(upgrade: &Upgrade, host: &H) -> Result<JsonStream<H>, Stat
     let metadata =
         Metadata::from_headers(|name| upgrade.authorization.as_deref().filter(|_| name == "authorization"))?;
     let call = host.call_local(method.path, metadata)?;
-    call.reserve_responses();
     call.start();
     Ok(JsonStream::new(call, method, host))
 }
