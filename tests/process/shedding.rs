@@ -2,6 +2,8 @@
 //!
 //! Each cluster uses mutual TLS, and its probes offer HTTP/2 as those of the kubelet do.
 
+use std::io::ErrorKind;
+
 use anyhow::{Context, Result};
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
@@ -161,7 +163,8 @@ test_with!(frontend_sheds_its_clients_if_the_replica_thread_is_blocked: #[ignore
 
 fn clients_of_a_blocked_event_loop_are_disconnected(binary: &Binary) -> Result<()> {
     let mut scene = Scene::start(binary, 0)?;
-    let watch = scene.watch()?;
+    let (watch, mut http) = (scene.watch()?, scene.connect(0, &["http/1.1"]));
+    assert_eq!(http.get("/version")?.0, 200);
     // The followers report to each other twice per election timeout.
     std::thread::sleep(std::time::Duration::from_secs(2));
     let pid = scene.cluster.members()[0].process().context("the member is running")?.id();
@@ -173,6 +176,8 @@ fn clients_of_a_blocked_event_loop_are_disconnected(binary: &Binary) -> Result<(
     }
     let hangs = loops.into_iter().rev().map(Hang::main_thread).collect::<Result<Vec<_>, _>>()?;
     assert_eq!(watch.end().context("the watch stays silent")?.end, StreamEnd::Closed);
+    let error = http.get("/version").expect_err("the thread is blocked");
+    assert!(!matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut), "HTTP/1 stays silent");
     drop(hangs);
     let serves = || scene.client(0).is_ok_and(|mut client| expect_ok(client.put(b"k", b"v")).is_ok());
     assert!(wait_until(HANG_TIMEOUT, serves).is_some(), "the member does not serve again");

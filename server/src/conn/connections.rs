@@ -31,8 +31,8 @@ pub(super) type Opening = Rc<Cell<Instant>>;
 /// The incoming connections of one thread, with their limits, timers and pending output.
 pub(crate) struct Connections<S> {
     pub context: Rc<ThreadContext<S>>,
-    /// The sockets that may carry gRPC calls, which another thread shuts down if this one is blocked.
-    pub grpc_sockets: SharedSockets,
+    /// The sockets of the HTTP/1 and HTTP/2 connections, which another thread shuts down if this one is blocked.
+    pub client_sockets: SharedSockets,
     pub(super) limits: ConnectionLimits,
     pub(super) http1_timeouts: Http1Timeouts,
     pub(super) slow_start: RefCell<SlowStartList>,
@@ -48,7 +48,7 @@ impl<S: StoreHandle> Connections<S> {
         Connections {
             flusher: Rc::new(Flusher::new(Rc::clone(&context))),
             context,
-            grpc_sockets: SharedSockets::default(),
+            client_sockets: SharedSockets::default(),
             limits: ConnectionLimits::new(budget),
             http1_timeouts: Http1Timeouts::default(),
             slow_start: RefCell::default(),
@@ -129,8 +129,7 @@ impl<S: StoreHandle> Connections<S> {
         if self.context.is_draining.get() {
             dispatcher.connections_mut().shutdown(Instant::now(), id);
         }
-        let shared = (!matches!(kind, ConnKind::Http)).then_some(&self.grpc_sockets);
-        let socket = Rc::new(Http2Socket::new(id, stream, remote, shared));
+        let socket = Rc::new(Http2Socket::new(id, stream, remote, &self.client_sockets));
         self.table.borrow_mut().insert(Rc::clone(&socket));
         socket
     }

@@ -20,13 +20,13 @@ use service::http::io as http_io;
 use service::http::serve::{self, RequestPhase};
 use service::http::timeouts::Http1Timer;
 
-use crate::runtime::{LocalNotify, Stream};
+use crate::runtime::{LocalNotify, SharedSocket, SharedSockets, Stream};
 
 /// Time between two scans of all deadlines.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Serves HTTP/1 requests with `endpoints` until the connection closes or `deadline` expires. `head` holds
-/// the bytes that have already been read from `stream`.
+/// the bytes that have already been read from `stream`, whose socket is among `sockets` for as long as it is open.
 ///
 /// # Errors
 ///
@@ -35,11 +35,12 @@ pub(crate) async fn serve(
     stream: Stream,
     head: Vec<u8>,
     deadline: Rc<Http1Deadline>,
+    sockets: &SharedSockets,
     port: &Port,
     endpoints: &impl serve::HttpBackend,
 ) -> io::Result<()> {
     deadline.update(Http1Timer::on_http1_detected);
-    let stream = TimedStream { stream, deadline: Rc::clone(&deadline) };
+    let stream = TimedStream { _shared: Some(sockets.add(&stream)), stream, deadline: Rc::clone(&deadline) };
     let io = http_io::Rewind::new(Bytes::from(head), http_io::Stream(stream));
     let updated = Rc::clone(&deadline);
     let on_progress = move |progress| {
@@ -149,6 +150,8 @@ impl Http1Deadline {
 /// A stream that reports its reads and writes to an [`Http1Deadline`].
 #[derive(Debug)]
 struct TimedStream<S> {
+    /// This field precedes the stream, so that it is dropped first.
+    _shared: Option<SharedSocket>,
     stream: S,
     deadline: Rc<Http1Deadline>,
 }
@@ -230,7 +233,7 @@ mod tests {
         let (now, mut context) = (Instant::now(), Context::from_waker(Waker::noop()));
         let timeouts = Http1Timeouts::default();
         let deadline = timeouts.register(now, None);
-        let mut stream = TimedStream { stream: Vec::new(), deadline: Rc::clone(&deadline) };
+        let mut stream = TimedStream { _shared: None, stream: Vec::new(), deadline: Rc::clone(&deadline) };
         deadline.update(|timer| timer.on_request(now));
         assert!(Pin::new(&mut stream).poll_write(&mut context, b"response").is_ready());
         assert!(Pin::new(&mut stream).poll_flush(&mut context).is_ready());
@@ -243,7 +246,7 @@ mod tests {
     fn half_closed_connection_gets_its_response_but_cannot_wait_for_a_call() {
         let (now, mut context) = (Instant::now(), Context::from_waker(Waker::noop()));
         let deadline = Http1Timeouts::default().register(now, None);
-        let mut stream = TimedStream { stream: &b""[..], deadline: Rc::clone(&deadline) };
+        let mut stream = TimedStream { _shared: None, stream: &b""[..], deadline: Rc::clone(&deadline) };
         let mut work = pin!(deadline.timeout(std::future::pending::<()>()));
         deadline.update(|timer| timer.on_request(now));
         assert!(Pin::new(&mut stream).poll_read(&mut context, &mut [0]).is_pending());

@@ -34,7 +34,7 @@ pub(super) struct Http2Socket {
     /// Whether the socket was full, and waits to become writable or for its turn after that.
     pub is_blocked: Cell<bool>,
     /// This field precedes the stream, so that it is dropped first.
-    _shared: Option<SharedSocket>,
+    _shared: SharedSocket,
     stream: RefCell<Stream>,
     /// Bytes that the stream has accepted but not flushed. Only a TLS stream buffers output.
     unflushed_bytes: Cell<usize>,
@@ -54,13 +54,13 @@ impl Http2Socket {
         id: ConnId,
         stream: Stream,
         remote: Option<SocketAddr>,
-        shared: Option<&SharedSockets>,
+        shared: &SharedSockets,
     ) -> Http2Socket {
         Http2Socket {
             id,
             remote,
             is_blocked: Cell::new(false),
-            _shared: shared.map(|sockets| sockets.add(&stream)),
+            _shared: shared.add(&stream),
             stream: RefCell::new(stream),
             unflushed_bytes: Cell::new(0),
             is_closing: Cell::new(false),

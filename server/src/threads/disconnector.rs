@@ -1,4 +1,4 @@
-//! Closes the gRPC connections of an event loop that is blocked in the kernel.
+//! Closes the client connections of an event loop that is blocked in the kernel.
 //!
 //! An event loop waits for the disk if it touches a page that the kernel has reclaimed. If that read hangs, the loop
 //! cannot send its clients elsewhere, and their watches would stay silent. The same disk can block every loop, so the
@@ -43,7 +43,7 @@ impl Disconnector {
         Ok(Disconnector(sender))
     }
 
-    /// Begins to check the event loop of the calling thread, whose gRPC connections are `sockets`.
+    /// Begins to check the event loop of the calling thread, whose client connections are `sockets`.
     pub(super) fn watch_current_thread(&self, sockets: SharedSockets) -> Arc<WatchedLoop> {
         let clock = CpuClock::of_current_thread();
         let watched =

@@ -144,7 +144,7 @@ impl FrontendThread {
     async fn run_timers(self: Rc<Self>, replica_clock: Option<CpuClock>) {
         let (context, connections) = (&self.event_loop.context, &self.handler.connections);
         let mut slow_tick_at = Instant::now();
-        let watched = self.event_loop.disconnector.watch_current_thread(connections.grpc_sockets.clone());
+        let watched = self.event_loop.disconnector.watch_current_thread(connections.client_sockets.clone());
         let mut watchdog = Watchdog::new(self.handler.probe_timeouts.stuck);
         loop {
             let wait = connections.next_timeout().unwrap_or(TICK_INTERVAL_MAX);

@@ -68,7 +68,7 @@ impl ConnectionHandler for ReplicaHandler {
     async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         let SniffedConn { stream, remote, port, head, deadline } = conn;
         let probes = self.probes(remote, self.connections.certificate_user(&stream));
-        http1::serve(stream, head, deadline, &port, &probes).await
+        http1::serve(stream, head, deadline, &self.connections.client_sockets, &port, &probes).await
     }
 
     async fn serve_peer(&self, conn: SniffedConn, permit: &ConnectionPermit) -> io::Result<()> {
@@ -133,7 +133,15 @@ impl ConnectionHandler for FrontendHandler {
 
     async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {
         let probes = self.probes(conn.remote, self.connections.certificate_user(&conn.stream));
-        http1::serve(conn.stream, conn.head, conn.deadline, &conn.port, &probes).await
+        http1::serve(
+            conn.stream,
+            conn.head,
+            conn.deadline,
+            &self.connections.client_sockets,
+            &conn.port,
+            &probes,
+        )
+        .await
     }
 
     async fn serve_http_request(self: Rc<Self>, conn: ConnId, port: Rc<Port>, request: HttpRequest) {

@@ -284,7 +284,7 @@ impl ReplicaThread {
     /// Runs the timers of the replica and of the connections until the process exits.
     async fn run_timers(self: Rc<Self>) {
         let (context, connections) = (self.context(), &self.handler.connections);
-        let watched = self.event_loop.disconnector.watch_current_thread(connections.grpc_sockets.clone());
+        let watched = self.event_loop.disconnector.watch_current_thread(connections.client_sockets.clone());
         let (mut replica_due, mut iterations_before) = (Instant::now(), 0);
         loop {
             // Each tick can cause one iteration itself, which does not count as activity.
