@@ -9,7 +9,8 @@ use crate::datadir::DataDirError;
 
 /// The remedy for a state that etcd leaves behind only when it is killed.
 const RESTART_ADVICE: &str = "start etcd on this directory, wait until it is healthy, stop it with SIGTERM, \
-    and start Kontiki again";
+    and start Kontiki again. If a majority already serves with Kontiki, move this member's data and WAL aside \
+    instead, and start it with --initial-cluster-state=existing";
 
 /// The reason why etcd's data cannot be imported or deleted. etcd's files are unchanged.
 ///
@@ -65,7 +66,7 @@ pub enum ImportError {
     /// The `members` bucket and Raft's configuration have different members.
     #[error(
         "cannot import etcd's data: the members in {path} ({listed}) differ from Raft's configuration \
-         ({configured}); {RESTART_ADVICE}. If they still differ, replace this member with \
+         ({configured}); {RESTART_ADVICE}. If they still differ under etcd, replace this member with \
          `etcdctl member remove` and `etcdctl member add` before the switch"
     )]
     Membership {
