@@ -111,8 +111,9 @@ pub enum Error {
     /// The target belongs to a store that has the ID of the cluster that is to be backed up, but another history.
     #[error(
         "{url} holds the backup of another store with the same cluster ID. If the endpoints lead to a copy, give it \
-         a target of its own. If the cluster has lost its data, restore the backup. If it has been restored or \
-         imported again on purpose, start the backup with --new-cluster-id={store:x}"
+         a target of its own. If the cluster has the right data, as after a restore, another import or \
+         --force-new-cluster, start the backup with --new-cluster-id={store:x}. If it has lost its data, restore the \
+         backup"
     )]
     OtherStore {
         /// The URL of the target.
