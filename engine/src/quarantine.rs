@@ -90,6 +90,18 @@ pub(crate) fn is_unfinished_replacement(file: FileName) -> bool {
     matches!(file, FileName::Incoming | FileName::NewIndex)
 }
 
+/// Returns the length of the marker in bytes, and as much of its text as can be read.
+fn read_marker(disk: &mut dyn Disk) -> Result<(u64, String), DiskError> {
+    let len = file_len(disk, MARKER)?.unwrap_or(0);
+    let bytes = disk::read(disk, MARKER, 0, len.min(MARKER_BYTES_MAX) as usize).unwrap_or_default();
+    Ok((len, String::from_utf8_lossy(&bytes).into_owned()))
+}
+
+fn reason_in(text: &str) -> &str {
+    let reason = text.lines().next().map(|line| line.trim_matches('\0')).filter(|line| !line.is_empty());
+    reason.unwrap_or("the index or the history is damaged")
+}
+
 /// Reads and completes the marker.
 ///
 /// `had_replacement` says that [`has_replacement`] was true for a replacement that has since been given up.
@@ -100,11 +112,8 @@ pub(crate) fn resume(
     had_replacement: bool,
     checkpoint_segment: u64,
 ) -> Result<Marker, DiskError> {
-    let len = file_len(disk, MARKER)?.unwrap_or(0);
-    let bytes = disk::read(disk, MARKER, 0, len.min(MARKER_BYTES_MAX) as usize).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
-    let reason = text.lines().next().map(|line| line.trim_matches('\0')).filter(|line| !line.is_empty());
-    let reason = reason.unwrap_or("the index or the history is damaged").to_owned();
+    let (len, text) = read_marker(disk)?;
+    let reason = reason_in(&text).to_owned();
     let segments: Vec<u64> = (disk.list()?.into_iter())
         .filter_map(|(file, _)| if let FileName::History(segment) = file { Some(segment) } else { None })
         .collect();
@@ -138,14 +147,25 @@ pub(crate) fn cancel(disk: &mut dyn Disk) -> Result<(), DiskError> {
     remove_if_present(disk, MARKER, Evidence::NoUserData)
 }
 
+/// Updates the marker, if there is one, after the quarantined files have been opened and written to.
+///
+/// That ends the quarantine if opening them had revealed the damage. Other damage may still be there, so the next start
+/// must check the files. It gets a new marker, because the old one lacks the new segments.
+pub(crate) fn reset_after_open(disk: &mut dyn Disk) -> Result<(), DiskError> {
+    if !is_active(disk)? {
+        return Ok(());
+    }
+    let (_, text) = read_marker(disk)?;
+    cancel(disk)?;
+    if text.lines().any(|line| line == FOUND_AT_STARTUP) { Ok(()) } else { begin(disk, reason_in(&text)) }
+}
+
 /// Ends a quarantine that a read of the history has caused, if no start has acted on it yet.
 ///
 /// A running member reads records without the header of their chunk, so it takes a chunk of another format for a
 /// corrupt one. The version that wrote the chunk must not find it quarantined.
 pub(crate) fn cancel_after_history_read(disk: &mut dyn Disk) -> Result<(), DiskError> {
-    let len = file_len(disk, MARKER)?.unwrap_or(0);
-    let bytes = disk::read(disk, MARKER, 0, len.min(MARKER_BYTES_MAX) as usize).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
+    let (_, text) = read_marker(disk)?;
     let is_named = |file: FileName| matches!(file, FileName::History(_)) && text.contains(&file.to_string());
     if text.lines().count() == 1 && disk.list()?.into_iter().any(|(file, _)| is_named(file)) {
         cancel(disk)?;

@@ -105,8 +105,7 @@ pub fn force_new_cluster(
     }
     driver.replica.stop();
     driver.run_until(deadline, Replica::is_stopped)?;
-    // No other member is left that could repair quarantined files, and they have proved usable.
-    quarantine::cancel(driver.disk).map_err(|error| Error::Open(open::Error::Quarantine(error)))?;
+    quarantine::reset_after_open(driver.disk).map_err(|error| Error::Open(open::Error::Quarantine(error)))?;
     markers::clear_refounded(driver.disk).map_err(|error| Error::Open(open::Error::Marker(error)))?;
     Ok(removed)
 }

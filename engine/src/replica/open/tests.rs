@@ -192,6 +192,20 @@ fn restarts_without_a_quorum_do_not_fill_the_disk() {
 }
 
 #[test]
+fn forced_cluster_ends_only_a_quarantine_that_opening_the_files_disproves() {
+    let (config, mut disk, now) = (Config::new(0xc1, MemberId(1), 7), MemDisk::new(), Clock::new().at(0));
+    force_new_cluster(config.clone(), &mut disk, 1 << 40, now).unwrap();
+    quarantine::begin_at_startup(&mut disk, "a file is missing").unwrap();
+    force_new_cluster(config.clone(), &mut disk, 2 << 40, now).unwrap();
+    assert_eq!(quarantine::is_active(&mut disk), Ok(false));
+
+    quarantine::begin(&mut disk, "a read failed").unwrap();
+    force_new_cluster(config.clone(), &mut disk, 3 << 40, now).unwrap();
+    assert_eq!(quarantine::is_active(&mut disk), Ok(true));
+    assert!(open_or_repair(config, &mut disk, None, 4 << 40, now).unwrap().was_repaired);
+}
+
+#[test]
 fn only_voter_that_has_found_damage_while_running_starts_only_when_it_is_gone() {
     let (mut config, mut disk, now) = (Config::new(0xc1, MemberId(1), 7), MemDisk::new(), Clock::new().at(0));
     for start in 1..6 {
