@@ -164,6 +164,8 @@ impl Space {
             // That is so after a full disk, a restore or an import, and on a member that has joined during the alarm.
             // New data must not take the place of the reserve.
             self.reserve.restore(now);
+            // A member that was restarted during the alarm has no other sign of its cause.
+            self.quota.on_disks_full();
         } else if self.monitor.report_room(now, &shared.raft, &mut shared.outbox) && has_shrunk {
             for (member, kind) in shared.store.alarms().filter(|(_, kind)| *kind == AlarmKind::NoSpace) {
                 let alarm = Write::Alarm(Alarm { action: AlarmAction::Deactivate, member, kind });

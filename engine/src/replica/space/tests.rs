@@ -264,6 +264,22 @@ fn alarm_of_full_disks_is_disarmed_when_a_database_far_below_its_quota_has_shrun
 }
 
 #[test]
+fn member_that_starts_without_its_reserve_takes_the_alarm_for_one_of_full_disks() {
+    let clock = Clock::new();
+    let mut member = member_under_alarm(Some(1 << 30), clock.at(0));
+    member.space.reserve = DiskReserve::new(4096, false, false);
+    member.space.quota.on_alarm_active(1 << 20);
+    assert!(!member.tick(clock.at(0), false));
+    assert!(matches!(member.space.poll_disk(), Some((_, Op::Create { .. }))));
+    member.space.on_disk(clock.at(0), Ok(Output::Done)).unwrap();
+    for now in [100, 3100].map(|millis| clock.at(millis)) {
+        member.space.on_peer_has_room(now, MemberId(2));
+        assert!(!member.tick(now, false));
+    }
+    member.assert_proposes(&[alarm(Deactivate, 3, AlarmKind::NoSpace)]);
+}
+
+#[test]
 fn reserve_is_released_for_as_long_as_a_marker_finds_the_disk_full() {
     let clock = Clock::new();
     let mut member = Member::new(config(), clock.at(0));
