@@ -28,7 +28,7 @@ const SAME_VALIDATION_VERSION: [u64; 2] = [3, 6];
 /// The reason why the outcome of an entry is unknown.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Ambiguity {
-    #[error("it is a transaction of the user {0:?}, which some releases of etcd deny and others accept")]
+    #[error("it is a transaction of the user {0:?}, which the releases of etcd may decide differently")]
     Transaction(String),
     #[error("it is a write during an alarm, which the releases of etcd 3.5 decide in different ways")]
     WriteDuringAlarm,
@@ -123,7 +123,7 @@ impl Search {
             Write::Auth(request) => return self.on_auth(*principal, request),
             Write::Alarm(alarm) if alarm.kind != AlarmKind::None => self.on_alarm(alarm),
             Write::Put(put) => self.attach(put.lease, put.key),
-            Write::Txn(txn) => {
+            Write::Txn(txn) if !self.is_certainly_denied(*principal, txn) => {
                 if self.authorizes_differently && !self.is_certainly_permitted(*principal, txn) {
                     let name = if let Principal::User(name, _) = principal { name } else { "" };
                     return Some(Ambiguity::Transaction(name.to_owned()));
@@ -160,15 +160,28 @@ impl Search {
         self.alarms.iter().any(|(_, active)| *active == kind)
     }
 
-    /// Returns whether every release of etcd permits `txn`. A denial is never certain, because the releases make
-    /// different checks.
+    /// Returns whether every release of etcd denies `txn`. Only its compares and its first operation are examined, which
+    /// decide the usual denials.
+    fn is_certainly_denied(&self, user: Principal<'_>, txn: &Txn<'_>) -> bool {
+        let first = match txn.success.first() {
+            Some(Op::Range(range)) => Some((Access::Read, range.keys)),
+            Some(Op::Put(put)) => Some((Access::Write, KeyRange::new(put.key, &[]))),
+            Some(Op::DeleteRange(delete)) => Some((Access::Write, delete.keys)),
+            _ => None,
+        };
+        let mut checks = txn.compare.iter().map(|compare| (Access::Read, compare.keys)).chain(first);
+        checks.any(|(access, keys)| !is_inverted(keys) && self.auth.check(user, access, keys).is_err())
+    }
+
+    /// Returns whether every release of etcd permits `txn`.
     fn is_certainly_permitted(&self, user: Principal<'_>, txn: &Txn<'_>) -> bool {
         let permits = |access, keys: KeyRange<'_>| {
             // An inverted range has no keys, but can cancel its transaction. That depends on the order of the
             // permissions with the same first key.
-            let is_inverted = matches!(keys.end, RangeEnd::Before(bound) if bound < keys.key);
             self.auth.check(user, access, keys).is_ok()
-                && (!is_inverted || self.auth.is_root(user) || !self.auth.has_tied_permissions(user, access))
+                && (!is_inverted(keys)
+                    || self.auth.is_root(user)
+                    || !self.auth.has_tied_permissions(user, access))
         };
         let permits_write = |keys, is_returned: bool| {
             permits(Access::Write, keys) && (!is_returned || permits(Access::Read, keys))
@@ -186,6 +199,10 @@ impl Search {
                 Op::Unset => true,
             })
     }
+}
+
+fn is_inverted(keys: KeyRange<'_>) -> bool {
+    matches!(keys.end, RangeEnd::Before(bound) if bound < keys.key)
 }
 
 /// Returns the puts in all branches of `txn`.

@@ -557,8 +557,11 @@ fn entry_whose_outcome_is_unknown_is_never_imported_silently() {
     assert_accepted(after_both("3.6.0"));
 
     let denied = txn(2, &message(&[], &[(1, b"z")]));
-    member_with_requests("3.6.0", &[&denied]).assert_rejected("a transaction of the user \"ann\"");
-    assert_accepted(member_with_requests("3.7.0", &[&denied]));
+    assert_accepted(member_with_requests("3.6.0", &[&denied]));
+    let [own, other] = [b"n", b"z"].map(|key| message(&[], &[(2, &message(&[], &[(1, key)]))]));
+    let denied_later = message(&[], &[(6, &message(&[], &[(2, &own), (2, &other)])), (100, &ann)]);
+    member_with_requests("3.6.0", &[&denied_later]).assert_rejected("a transaction of the user \"ann\"");
+    assert_accepted(member_with_requests("3.7.0", &[&denied_later]));
 
     let delete = message(&[], &[(5, &message(&[], &[(1, b"n")])), (100, &ann)]);
     member_with_requests("3.5.0", &[&alarm(1, 1), &delete]).assert_rejected("a write during an alarm");
