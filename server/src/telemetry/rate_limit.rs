@@ -4,9 +4,9 @@
 //! logged at most once a minute, together with the number of occurrences that were suppressed since the last
 //! time.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use net::h2::abuse;
@@ -86,23 +86,26 @@ pub(crate) const OTHER_CLUSTER: &str = "the peer belongs to another cluster";
 /// Rejection reason: a peer has this cluster's ID, but its log is unrelated.
 pub(crate) const OTHER_FOUNDING: &str = "the peer belongs to another founding of the cluster";
 
+/// The rejections that any thread has logged, by reason. Reasons are string literals, so there are only a few.
+static LOGGED_REJECTIONS: LazyLock<Mutex<LogRateLimiter<&'static str>>> = LazyLock::new(Mutex::default);
+
 /// Logs a rate-limited warning when a connection or request is rejected.
 #[derive(Debug)]
 pub(crate) struct RejectionLog {
     log: Logger,
-    /// Keyed by reason. Reasons are string literals, so there are only a few.
-    limiter: RefCell<LogRateLimiter<&'static str>>,
 }
 
 impl RejectionLog {
     pub(crate) fn new(log: Logger) -> RejectionLog {
-        RejectionLog { log, limiter: RefCell::default() }
+        RejectionLog { log }
     }
 
     /// Logs that `remote` was rejected for `reason`, unless the same reason was logged recently. `reason` is
     /// one of the constants of this module or a limit name from `net::h2::abuse`.
     pub(crate) fn record(&self, reason: &'static str, remote: Option<SocketAddr>) {
-        let Some(suppressed) = self.limiter.borrow_mut().check(Instant::now(), reason) else { return };
+        let checked =
+            LOGGED_REJECTIONS.lock().unwrap_or_else(PoisonError::into_inner).check(Instant::now(), reason);
+        let Some(suppressed) = checked else { return };
         let remote = remote.map_or_else(|| "unknown".to_owned(), |remote| remote.to_string());
         self.log.warn(
             "rejected a client",
