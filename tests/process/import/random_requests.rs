@@ -109,7 +109,7 @@ impl Requests {
                 true => Some(ROOT),
                 false => Some(*self.random.pick(&USERS)).filter(|_| self.random.percent(97)),
             };
-            if needs_root {
+            if needs_root && self.has_jwts {
                 // An old token would lead to a denial.
                 self.logged_in.retain(|name| *name != ROOT);
             }
