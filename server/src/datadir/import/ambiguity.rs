@@ -170,19 +170,22 @@ impl Search {
             _ => None,
         };
         let mut checks = txn.compare.iter().map(|compare| (Access::Read, compare.keys)).chain(first);
-        checks.any(|(access, keys)| !is_inverted(keys) && self.auth.check(user, access, keys).is_err())
+        checks.any(|(access, keys)| self.decide(user, access, keys) == Some(false))
+    }
+
+    /// Returns whether `user` has `access` to `keys`, unless that depends on the order of permissions with the same
+    /// first key. The order matters only for an inverted range, which has no keys but can cancel its transaction.
+    fn decide(&self, user: Principal<'_>, access: Access, keys: KeyRange<'_>) -> Option<bool> {
+        let is_undecided = matches!(keys.end, RangeEnd::Before(bound) if bound < keys.key)
+            && !self.auth.is_root(user)
+            && self.auth.check(user, access, KeyRange::new(keys.key, &[])).is_ok()
+            && self.auth.has_tied_permissions(user, access);
+        (!is_undecided).then(|| self.auth.check(user, access, keys).is_ok())
     }
 
     /// Returns whether every release of etcd permits `txn`.
     fn is_certainly_permitted(&self, user: Principal<'_>, txn: &Txn<'_>) -> bool {
-        let permits = |access, keys: KeyRange<'_>| {
-            // An inverted range has no keys, but can cancel its transaction. That depends on the order of the
-            // permissions with the same first key.
-            self.auth.check(user, access, keys).is_ok()
-                && (!is_inverted(keys)
-                    || self.auth.is_root(user)
-                    || !self.auth.has_tied_permissions(user, access))
-        };
+        let permits = |access, keys: KeyRange<'_>| self.decide(user, access, keys) == Some(true);
         let permits_write = |keys, is_returned: bool| {
             permits(Access::Write, keys) && (!is_returned || permits(Access::Read, keys))
         };
@@ -199,10 +202,6 @@ impl Search {
                 Op::Unset => true,
             })
     }
-}
-
-fn is_inverted(keys: KeyRange<'_>) -> bool {
-    matches!(keys.end, RangeEnd::Before(bound) if bound < keys.key)
 }
 
 /// Returns the puts in all branches of `txn`.

@@ -557,7 +557,8 @@ fn entry_whose_outcome_is_unknown_is_never_imported_silently() {
     assert_accepted(after_both("3.6.0"));
 
     let denied = txn(2, &message(&[], &[(1, b"z")]));
-    assert_accepted(member_with_requests("3.6.0", &[&denied]));
+    let denied_inverted = txn(3, &message(&[], &[(1, b"z"), (2, b"y")]));
+    assert_accepted(member_with_requests("3.6.0", &[&denied, &tie, &denied_inverted]));
     let [own, other] = [b"n", b"z"].map(|key| message(&[], &[(2, &message(&[], &[(1, key)]))]));
     let denied_later = message(&[], &[(6, &message(&[], &[(2, &own), (2, &other)])), (100, &ann)]);
     member_with_requests("3.6.0", &[&denied_later]).assert_rejected("a transaction of the user \"ann\"");
