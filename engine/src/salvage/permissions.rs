@@ -61,7 +61,7 @@ pub(crate) struct AuthRemains {
     may_be_enabled: bool,
     /// Whether the rows of the store may be out of date, and not merely incomplete.
     may_be_outdated: bool,
-    /// A user who was authenticated at a lower auth revision may have been told to retry.
+    /// The cluster may have rejected a request with a lower auth revision as outdated.
     revision_min: u64,
 }
 
@@ -162,7 +162,7 @@ impl AuthRemains {
     }
 }
 
-/// Returns the state with `rows` and the root user, who has the root role whenever authentication is enabled.
+/// Returns the state with `rows` and the root user. That user has the root role whenever authentication is enabled.
 fn with_root(rows: Vec<AuthRow>) -> Auth {
     let root = AuthRow::User(ROOT.to_vec(), User { roles: vec![ROOT.to_vec()], ..User::default() });
     let rows = [AuthRow::State(true, 0)].into_iter().chain(rows).chain([root]);

@@ -2,7 +2,8 @@
 //!
 //! The outcome of such an entry depends on something that etcd does not store, such as its patch release. It may be an
 //! acknowledged write or a rejected one, so applying it in either way could be wrong. Nothing is applied here. The
-//! search follows the users, the roles and the alarms through the log, which do not depend on any key.
+//! search follows the users, the roles and the alarms through the log. It reads keys only for the leases that
+//! transactions name.
 
 use std::collections::{BTreeMap, BTreeSet};
 

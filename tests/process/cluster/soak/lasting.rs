@@ -54,7 +54,7 @@ pub(super) fn inject(
 ) -> Result<()> {
     make_leader(cluster, if is_on_leader { VICTIM } else { VICTIM + 1 })?;
     let mut injection = Injection::prepare(fault, cluster, VICTIM)?;
-    // A member that hears from nobody cannot know that the others make progress. Like etcd, it ends only the
+    // A partitioned member cannot know that the others make progress. Like etcd, it ends only the
     // streams that require a leader.
     let mut probe = Probe::start(endpoints, fault == Fault::Partition)?;
     injection.start(cluster, disk)?;
