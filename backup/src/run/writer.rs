@@ -124,7 +124,7 @@ struct Writer<'a> {
     member: watch::Sender<Option<Member>>,
     /// The last revision in the target, or 0 until this process has written a segment.
     written: watch::Sender<i64>,
-    /// The last segment that this process has written.
+    /// The last segment that this process has written, unless objects have disappeared since. The next one is then due.
     segment: Cell<Option<SegmentName>>,
     /// The size of the largest segment that this process has written since it last lost one.
     largest_bytes: Cell<usize>,
@@ -378,7 +378,7 @@ impl Writer<'_> {
                 if queued == 0 {
                     self.update_metrics(now_complete);
                 }
-                if is_due {
+                if is_due || self.segment.get().is_none() {
                     break;
                 }
                 sleep(POLL_INTERVAL).await;
@@ -570,12 +570,16 @@ impl Writer<'_> {
             match result {
                 Ok(snapshot) => {
                     monitor.succeeded(SNAPSHOTTING);
-                    backoff.reset();
                     if let Some((name, spool)) = snapshot {
                         self.upload(name, spool).await?;
                     }
                     let interval = AUTH_INTERVAL.min(options.snapshot_interval);
                     let _ = timeout(interval, self.check_snapshot.notified()).await;
+                    // A target that loses each new snapshot must not make the cluster send them without a pause.
+                    match self.snapshot.get() {
+                        Some(_) => backoff.reset(),
+                        None => backoff.pause().await,
+                    }
                 }
                 Err(error) => {
                     self.context.tolerate(SNAPSHOTTING, error)?;
@@ -585,8 +589,10 @@ impl Writer<'_> {
         }
     }
 
+    /// Waits until the target has a segment of this process that reaches `revision`.
     async fn written(&self, revision: i64) {
-        let _ = self.written.subscribe().wait_for(|&written| written >= revision).await;
+        let is_written = |&written: &i64| written >= revision && self.segment.get().is_some();
+        let _ = self.written.subscribe().wait_for(is_written).await;
     }
 
     /// Downloads and checks a snapshot if the last one is too old, or has other users or roles.
@@ -690,6 +696,8 @@ impl Writer<'_> {
         if known.is_some() && current.is_none() && self.snapshot.get() == known {
             monitor.errors.inc();
             monitor.log(Level::Warn, "objects have disappeared from the target; taking a new snapshot");
+            // The segments may be gone too, and a snapshot cannot be restored without one that continues it.
+            self.segment.set(None);
             self.replace_snapshot();
         }
         if let Some(known) = known {

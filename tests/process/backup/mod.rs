@@ -184,6 +184,9 @@ fn emptied_target_is_noticed_and_filled_again(check: &mut Check) -> Result<()> {
         "the metrics report a backup that is gone"
     );
     backup.wait("another snapshot", || backup.count_lines("saved a snapshot") > 1)?;
+    // The cluster is idle, so only the loss itself can have caused a new segment.
+    assert_eq!(check.ranges()?, [[check.source.revision; 2]], "the new snapshot cannot be restored");
+    assert_eq!(backup.count_lines("objects have disappeared"), 1, "one loss was reported several times");
     check.stop(backup)?;
     check.restore_at_random_revisions()
 }
