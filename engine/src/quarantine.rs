@@ -150,14 +150,18 @@ pub(crate) fn cancel(disk: &mut dyn Disk) -> Result<(), DiskError> {
 /// Updates the marker, if there is one, after the quarantined files have been opened and written to.
 ///
 /// That ends the quarantine if opening them had revealed the damage. Other damage may still be there, so the next start
-/// must check the files. It gets a new marker, because the old one lacks the new segments.
+/// must check the files. The marker then keeps only its reason, because its last segment is out of date. It is
+/// overwritten in place, so that a crash cannot end the quarantine.
 pub(crate) fn reset_after_open(disk: &mut dyn Disk) -> Result<(), DiskError> {
     if !is_active(disk)? {
         return Ok(());
     }
     let (_, text) = read_marker(disk)?;
-    cancel(disk)?;
-    if text.lines().any(|line| line == FOUND_AT_STARTUP) { Ok(()) } else { begin(disk, reason_in(&text)) }
+    if text.lines().any(|line| line == FOUND_AT_STARTUP) {
+        return cancel(disk);
+    }
+    let reason = reason_in(&text);
+    write_durably(disk, 0, reason.to_owned() + &"\n".repeat(text.len().saturating_sub(reason.len())))
 }
 
 /// Ends a quarantine that a read of the history has caused, if no start has acted on it yet.
@@ -334,6 +338,31 @@ mod tests {
                 assert!(last == segment.max(checkpoint_segment) && has_segment(&disk, segment));
             }
         }
+    }
+
+    #[test]
+    fn reset_forgets_the_last_segment_without_ever_deleting_the_marker() {
+        struct NoDeletions(MemDisk);
+
+        impl Disk for NoDeletions {
+            fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
+                self.0.list()
+            }
+
+            fn run(&mut self, op: Op) -> Outcome {
+                let outcome = self.0.run(op);
+                assert_eq!(is_active(&mut self.0), Ok(true));
+                outcome
+            }
+        }
+
+        let (mut disk, written) = (NoDeletions(MemDisk::new()), 4 + REPLACEMENT_SEGMENT_GAP);
+        begin(&mut disk, "a read failed").unwrap();
+        resume(&mut disk, false, 3).unwrap();
+        disk.0.put(FileName::History(written), vec![1]);
+        reset_after_open(&mut disk).unwrap();
+        let marker = resume(&mut disk, true, 0).unwrap();
+        assert_eq!((&*marker.reason, marker.last_segment), ("a read failed", written));
     }
 
     #[test]
