@@ -548,6 +548,7 @@ impl Writer<'_> {
         let Context { target, monitor, options, .. } = self.context;
         let mut sessions = self.member.subscribe();
         let mut backoff = Backoff::up_to(SNAPSHOT_RETRY_INTERVAL_MAX);
+        let mut loss_backoff = Backoff::up_to(SNAPSHOT_RETRY_INTERVAL_MAX);
         // A process that loses the chain to another one must not load the cluster with a snapshot.
         self.written(1).await;
         loop {
@@ -570,6 +571,7 @@ impl Writer<'_> {
             match result {
                 Ok(snapshot) => {
                     monitor.succeeded(SNAPSHOTTING);
+                    backoff.reset();
                     if let Some((name, spool)) = snapshot {
                         self.upload(name, spool).await?;
                     }
@@ -577,8 +579,8 @@ impl Writer<'_> {
                     let _ = timeout(interval, self.check_snapshot.notified()).await;
                     // A target that loses each new snapshot must not make the cluster send them without a pause.
                     match self.snapshot.get() {
-                        Some(_) => backoff.reset(),
-                        None => backoff.pause().await,
+                        Some(_) => loss_backoff.reset(),
+                        None => loss_backoff.pause().await,
                     }
                 }
                 Err(error) => {
@@ -647,9 +649,10 @@ impl Writer<'_> {
     /// has written later segments.
     async fn apply_retention(&self) -> End {
         let Context { target, monitor, .. } = self.context;
-        let mut has_warned = false;
+        // The objects of the last listing are probed also while further listings fail.
+        let (mut has_warned, mut probed) = (false, Vec::new());
         loop {
-            let (known, mut probed) = (self.snapshot.get(), Vec::new());
+            let known = self.snapshot.get();
             let result = match target.chains_despite(Error::is_denied).await {
                 Ok(chains) => {
                     let next = (self.chain, self.recorder.borrow().next_sequence());

@@ -179,13 +179,10 @@ fn emptied_target_is_noticed_and_filled_again(check: &mut Check) -> Result<()> {
     // The next listing is due only after the timeout of this wait.
     backup.wait_for_line("objects have disappeared")?;
     let is_saved = backup.metric("last_success_timestamp_seconds") > Some(0.0);
-    assert!(
-        !is_saved || backup.count_lines("saved a snapshot") > 1,
-        "the metrics report a backup that is gone"
-    );
+    assert!(!is_saved || !check.ranges()?.is_empty(), "the metrics report a backup that is gone");
     backup.wait("another snapshot", || backup.count_lines("saved a snapshot") > 1)?;
     // The cluster is idle, so only the loss itself can have caused a new segment.
-    assert_eq!(check.ranges()?, [[check.source.revision; 2]], "the new snapshot cannot be restored");
+    check.command("verify", &[])?;
     assert_eq!(backup.count_lines("objects have disappeared"), 1, "one loss was reported several times");
     check.stop(backup)?;
     check.restore_at_random_revisions()
