@@ -1,6 +1,6 @@
 //! Works out which keys a request would change, without applying it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use storage::sched::Budget;
@@ -21,6 +21,8 @@ pub(super) struct KeyChanges<'a> {
     pub puts: BTreeMap<&'a [u8], Put<'a>>,
     /// The keys that the request deletes, with their entries before it.
     pub deleted: BTreeMap<Vec<u8>, KeyEntry>,
+    /// The keys that the request creates and then deletes. As in etcd, a range without an end may overlap a put.
+    created_and_deleted: BTreeSet<&'a [u8]>,
 }
 
 impl<'a> KeyChanges<'a> {
@@ -82,7 +84,10 @@ impl<'a> KeyChanges<'a> {
             let entry = KeyEntry::decode(&value).filter(KeyEntry::is_live);
             self.deleted.extend(entry.map(|entry| (last.clone(), entry)));
             Ok(Progress::More)
-        })
+        })?;
+        let created = self.puts.keys().copied().filter(|key| !self.deleted.contains_key(*key));
+        self.created_and_deleted.extend(created.filter(|key| keys.contains(key)));
+        Ok(())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -92,12 +97,17 @@ impl<'a> KeyChanges<'a> {
     /// Returns whether these are exactly the changes of `transaction`.
     pub(super) fn are(&self, transaction: &[(Version, Bytes)]) -> bool {
         let is_made = |(version, value): &(Version, Bytes)| match version.is_tombstone {
-            true => self.deleted.contains_key(&*version.key),
+            true => {
+                self.deleted.contains_key(&*version.key) || self.created_and_deleted.contains(&*version.key)
+            }
             false => self.puts.get(&*version.key).is_some_and(|put| {
                 (put.ignore_value || *put.value == **value)
                     && (put.ignore_lease || put.lease == version.lease)
             }),
         };
-        transaction.len() == self.puts.len() + self.deleted.len() && transaction.iter().all(is_made)
+        let distinct: BTreeSet<_> =
+            transaction.iter().map(|(version, _)| (&*version.key, version.is_tombstone)).collect();
+        distinct.len() == self.puts.len() + self.deleted.len() + self.created_and_deleted.len()
+            && transaction.iter().all(is_made)
     }
 }

@@ -4,7 +4,7 @@
 //! the history after the checkpoint decides, as far as it reaches: a request that it does not show had no effect,
 //! and a transaction whose entry is lost is copied from it. `docs/internals/salvage.md` describes the design.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use storage::sched::Budget;
 use storage::wal::{Entry, EntryId};
@@ -198,19 +198,19 @@ impl Replay<'_, '_> {
     fn copy_history(&mut self) -> Result<Vec<Version>, Fatal> {
         let mut copied = Vec::new();
         while let Some(transaction) = self.later.transactions.remove(&self.member.store.next_revision()) {
-            let mut previous = Vec::new();
+            // A transaction may change a key several times. Version 0 means that the key does not exist.
+            let mut versions = BTreeMap::new();
             for (change, _) in &transaction {
-                let live = self.member.live_entry(&change.key)?;
-                let continues_key = match change.is_tombstone {
-                    true => live.is_some(),
-                    false => change.version == live.map_or(1, |live| live.version + 1),
-                };
+                let stored = self.member.live_entry(&change.key)?.map_or(0, |live| live.version);
+                let after = if change.is_tombstone { 0 } else { change.version };
+                let before = versions.insert(&*change.key, after).unwrap_or(stored);
+                let continues_key = if change.is_tombstone { before > 0 } else { after == before + 1 };
                 if !continues_key {
                     return Ok(copied);
                 }
-                previous.push(live);
             }
-            for ((change, value), live) in transaction.into_iter().zip(previous) {
+            for (change, value) in transaction {
+                let live = self.member.live_entry(&change.key)?;
                 let put = Put { key: &change.key, value: &value, lease: change.lease, ..Put::default() };
                 self.member.retry(|store| match live.filter(|_| change.is_tombstone) {
                     Some(live) => store.delete(put.key, &live),

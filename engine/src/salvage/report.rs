@@ -84,6 +84,12 @@ impl LossReport {
                 .into(),
         );
         add(
+            !self.unchecked_requests.is_empty() && self.compacted.is_some(),
+            "That history begins at the compaction that is named below. If an unchecked put was applied at or before \
+             that revision, the snapshot LACKS the previous value. Take it from a backup, and keep the damaged files."
+                .into(),
+        );
+        add(
             self.is_replay_uncertain,
             "The WAL could not be replayed exactly. Recent writes may be missing or may have other results, \
              so ANY key may be outdated without being listed, and the revision may be too low. \

@@ -208,6 +208,30 @@ fn assert_gap_is_bridged(disk: &mut MemDisk, intact: &Snapshot) {
 }
 
 #[test]
+fn transactions_that_change_a_key_several_times_do_not_end_the_history() {
+    let write = || TxnOp::Put(put(b"z", b"value"));
+    let delete = || TxnOp::DeleteRange(DeleteRange { keys: KeyRange::new(b"z", b"\0"), prev_kv: false });
+    let mut member = with_keys(member_with_users());
+    // Each transaction runs before and after the lost entry, on a key that is absent and on one that exists.
+    for n in [2, 3] {
+        for success in [vec![write(), delete()], vec![delete(), write(), delete()], vec![delete(), write()]] {
+            let txn = Write::Txn(Txn { success, ..Txn::default() });
+            member.write(&txn);
+            member.write(&Write::Put(put(b"z", b"old")));
+            member.write(&txn);
+        }
+        member.put(b"other", n);
+    }
+    flush_history(&mut member);
+    let (_, intact) = salvage(&mut member.disk);
+    flip_wal(&mut member.disk, 2);
+    let (exported, file) = run_export(&mut member.disk, true).unwrap();
+    let loss = exported.salvaged.unwrap();
+    assert!(loss.revisions_from_history.is_some(), "{loss:?}");
+    assert!(Snapshot::parse(&file).versions == intact.versions, "{loss:?}");
+}
+
+#[test]
 fn history_replaces_lost_entries_and_the_wal_continues_after_it() {
     let (mut disk, intact) = member_with_a_gap();
     assert_gap_is_bridged(&mut disk, &intact);
@@ -331,6 +355,10 @@ fn every_kind_of_loss_has_a_line_in_the_report() {
         ),
         (LossReport { missing_requests: vec![String::new()], ..none() }, "were not applied"),
         (LossReport { compacted: Some(Revision(9)), ..none() }, "compacted at revision 9"),
+        (
+            LossReport { compacted: Some(Revision(9)), unchecked_requests: vec![String::new()], ..none() },
+            "LACKS the previous value",
+        ),
         (LossReport { recreated_leases: [LeaseId(7)].into(), ..none() }, "TTL of 3600 seconds: 1"),
         (LossReport { may_have_disabled_auth: true, ..none() }, "DISABLED"),
         (table(Table::Auth), "etcdctl auth status"),
