@@ -27,6 +27,15 @@ use scheduler::Scheduler;
 /// The file in the [output](Check::output) of a build that names the commit from which it was made.
 const STAMP_FILE: &str = "commit";
 
+/// The report that is kept in the repository.
+const COMMITTED_REPORT: &str = "docs/internals/testing/release-report.md";
+
+/// The files that do not affect the programs in the packages, as Git pathspecs.
+const NOT_COMPILED: [&str; 5] = ["*.md", "benches", "findings", "tests", "xtask/src/release_check"];
+
+/// The exception among [`NOT_COMPILED`]: the script that builds etcd's tools for the image.
+const TOOLS_SCRIPT: &str = "tests/borrowed/get-etcd.sh";
+
 /// The options of `cargo xtask release-check`.
 #[derive(Args, Default)]
 pub(crate) struct Options {
@@ -39,8 +48,8 @@ pub(crate) struct Options {
     /// Also run the checks that have already passed on this commit
     #[arg(long)]
     again: bool,
-    /// Accept the latest results of ancestor commits. With NAME, only the named checks run, and the others are
-    /// carried over. Without it, the checks run whose latest result is not a pass
+    /// Accept the latest results of ancestor commits, including those in the committed report. With NAME, only the
+    /// named checks run, and the others are carried over. Without it, the checks run whose latest result is not a pass
     #[arg(long)]
     carry_over: bool,
     /// Print the checks and their commands instead of running them
@@ -92,8 +101,11 @@ fn run_checks(options: &Options, checks: &[Check]) -> Result<bool, Error> {
     let commit = clean_commit()?;
     let commits = if options.carry_over { git(&["rev-list", "--topo-order", &commit])? } else { commit };
     let commits = commits.lines().map(str::to_owned).collect();
-    let results =
+    let mut results =
         Results::open(&root().join("target/release-check"), commits)?.ok_or(Error::AlreadyRunning)?;
+    if options.carry_over {
+        report::import(&fs::read_to_string(root().join(COMMITTED_REPORT))?, &mut results)?;
+    }
     let is_current = |build: &Check| is_up_to_date(build, results.commit(), options.carry_over);
     let pending = pending(checks, &selected, options, &results, is_current);
     println!("release-check: {} checks and builds remain on {}", pending.len(), results.commit());
@@ -165,13 +177,16 @@ fn pending<'a>(
 }
 
 /// Returns whether the output of `build` was made from `commit`, or with `carry_over` from one that differs only in
-/// Markdown files. A build without such an output finds out by itself what has changed.
+/// [`NOT_COMPILED`] files. A build without such an output finds out by itself what has changed.
 fn is_up_to_date(build: &Check, commit: &str, carry_over: bool) -> bool {
     let stamp =
         build.output.as_ref().and_then(|dir| fs::read_to_string(root().join(dir).join(STAMP_FILE)).ok());
     stamp.is_some_and(|built| {
+        let are_equal =
+            |paths: &[&str]| git(&[&["diff", "--quiet", &built, commit, "--"], paths].concat()).is_ok();
+        let compiled = NOT_COMPILED.map(|path| format!(":(exclude){path}"));
         built == commit
-            || carry_over && git(&["diff", "--quiet", &built, commit, "--", ":(exclude)*.md"]).is_ok()
+            || carry_over && are_equal(&compiled.each_ref().map(String::as_str)) && are_equal(&[TOOLS_SCRIPT])
     })
 }
 

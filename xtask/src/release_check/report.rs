@@ -1,12 +1,16 @@
-//! The report, which presents the latest result of every check as Markdown.
+//! The report, which presents the latest result of every check as Markdown. Another working tree can [`import`] it
+//! and continue the run.
 
 use std::collections::BTreeSet;
-use std::{fmt, fs};
+use std::{fmt, fs, io};
 
 use super::results::{Outcome, Results};
 
 /// The number of digits of a commit in the tables.
 const COMMIT_DIGITS: usize = 8;
+
+/// The first line of a report, up to its commit.
+const TITLE: &str = "# Release check of commit ";
 
 /// The state of every check. It is displayed as Markdown.
 pub(super) struct Report {
@@ -104,14 +108,18 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# Release check of commit {}\n\n**{}**\n", self.commit, self.verdict())?;
-        writeln!(f, "The host ran {}. Several checks ran at once, so their times overlap.", describe_host())?;
+        writeln!(f, "{TITLE}{}\n\n**{}**\n", self.commit, self.verdict())?;
+        writeln!(
+            f,
+            "The host of the last run had {}. Several checks ran at once, so their times overlap.",
+            describe_host()
+        )?;
         let cpu_seconds: u64 =
             self.rows.iter().filter_map(|row| Some(row.result.as_ref()?.1.cpu_seconds)).sum();
         let (wall, cpu) = (self.wall_seconds.div_ceil(60), cpu_seconds.div_ceil(60));
         writeln!(
             f,
-            "The runs took {wall} minutes in all, and the attempts below used {cpu} minutes of CPU time."
+            "The runs on that host took {wall} minutes in all, and the attempts below used {cpu} minutes of CPU time."
         )?;
         let sections = [
             (State::Failed, "Failed"),
@@ -128,6 +136,25 @@ impl fmt::Display for Report {
         }
         Ok(())
     }
+}
+
+/// Adds the rows of the report `text` to `results`. Rows of commits that are not ancestors are ignored.
+pub(super) fn import(text: &str, results: &mut Results) -> io::Result<()> {
+    let Some(reported) = text.lines().find_map(|line| line.strip_prefix(TITLE)) else { return Ok(()) };
+    let mut section = "";
+    for line in text.lines() {
+        section = line.strip_prefix("## ").unwrap_or(section);
+        let cells: Vec<&str> = line.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
+        let ["", name, commit, seconds, cpu_seconds, failed_attempts, ""] = cells[..] else { continue };
+        let Ok(failed_attempts) = failed_attempts.parse() else { continue };
+        let times = seconds.parse().ok().zip(cpu_seconds.parse().ok());
+        let outcome =
+            times.map(|(seconds, cpu_seconds)| Outcome { passed: section == "Passed", seconds, cpu_seconds });
+        if let Some(commit) = results.find_commit(if commit.is_empty() { reported } else { commit }) {
+            results.import(&commit, name, outcome, failed_attempts)?;
+        }
+    }
+    Ok(())
 }
 
 fn describe_host() -> String {
@@ -164,6 +191,38 @@ mod tests {
             text.contains("**PASSED: 2 passed,") && text.ends_with("| `abc` | 70 | 60 | 1 |\n"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn another_working_tree_gets_the_same_rows_from_a_report_of_its_ancestors() {
+        let rows = |results: &Results| {
+            let names = ["flaky", "failed", "interrupted", "due", "never"];
+            Report::new(results, names.map(|name| (name, false)).into_iter()).to_string()
+        };
+        let [first, second, unrelated] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let old = open(&first, &["0123456789"]);
+        for (name, passed) in
+            [("flaky", false), ("flaky", true), ("failed", false), ("interrupted", false), ("due", true)]
+        {
+            record(&old, name, passed);
+        }
+        drop(old);
+        let new = open(&first, &["def", "0123456789"]);
+        record(&new, "failed", false);
+        new.begin("interrupted").unwrap();
+        new.reserve("due").unwrap();
+        let text = rows(&new);
+
+        let mut copy = open(&second, &["def", "0123456789"]);
+        import(&text, &mut copy).unwrap();
+        assert_eq!(rows(&copy), text);
+        record(&copy, "due", true);
+        import(&text, &mut copy).unwrap();
+        assert_eq!((copy.passed_on("due"), copy.failed_attempts("failed")), (Some("def"), 2));
+
+        let mut other = open(&unrelated, &["abc"]);
+        import(&text, &mut other).unwrap();
+        assert_eq!(other.passed_on("flaky"), None);
     }
 
     #[test]

@@ -19,7 +19,9 @@ pub(super) struct Outcome {
 /// The results of the current commit, and of the ancestors from which results may be carried over.
 pub(super) struct Results {
     parent: PathBuf,
-    /// The current commit, and then those ancestors that have results, newest first.
+    /// The current commit and its ancestors, newest first.
+    history: Vec<String>,
+    /// Those commits of `history` that have a directory.
     commits: Vec<String>,
     /// An exclusive lock. Two runs in one working tree would disturb each other's builds and ports.
     lock: File,
@@ -33,14 +35,14 @@ impl Drop for Results {
 }
 
 impl Results {
-    /// Opens the results of `commits` below `parent`. The first commit is the current one, and no commit precedes one
+    /// Opens the results of the commits in `history` below `parent`. The first is the current one, and none precedes one
     /// of its descendants. Returns `None` if another run is using `parent`.
-    pub(super) fn open(parent: &Path, mut commits: Vec<String>) -> io::Result<Option<Results>> {
-        fs::create_dir_all(parent.join(&commits[0]))?;
-        commits.retain(|commit| parent.join(commit).is_dir());
+    pub(super) fn open(parent: &Path, history: Vec<String>) -> io::Result<Option<Results>> {
+        fs::create_dir_all(parent.join(&history[0]))?;
+        let commits = with_directory(parent, &history);
         let lock = File::create(parent.join("lock"))?;
         match lock.try_lock() {
-            Ok(()) => Ok(Some(Results { parent: parent.to_owned(), commits, lock })),
+            Ok(()) => Ok(Some(Results { parent: parent.to_owned(), history, commits, lock })),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -94,9 +96,35 @@ impl Results {
 
     /// Stores the result of the check `name`.
     pub(super) fn finish(&self, name: &str, outcome: Outcome) -> io::Result<()> {
-        let word = if outcome.passed { "passed" } else { "failed" };
-        let line = format!("{word} {} {}\n", outcome.seconds, outcome.cpu_seconds);
-        fs::write(self.path(self.commit(), name, "result"), line)
+        self.store(self.commit(), name, outcome)
+    }
+
+    /// Returns the commit whose hash begins with `prefix`, if it is the current one or an ancestor.
+    pub(super) fn find_commit(&self, prefix: &str) -> Option<String> {
+        self.history.iter().find(|commit| commit.starts_with(prefix)).cloned()
+    }
+
+    /// Stores what another working tree has reported for the check `name` on `commit`, unless it has been due on that
+    /// commit here. `outcome` is `None` if it did not end. Each failed attempt before the last gets an empty log.
+    pub(super) fn import(
+        &mut self,
+        commit: &str,
+        name: &str,
+        outcome: Option<Outcome>,
+        failed_attempts: usize,
+    ) -> io::Result<()> {
+        let path = self.path(commit, name, "result");
+        if path.exists() {
+            return Ok(());
+        }
+        fs::create_dir_all(self.parent.join(commit))?;
+        self.commits = with_directory(&self.parent, &self.history);
+        match outcome {
+            Some(outcome) => self.store(commit, name, outcome)?,
+            None => fs::write(path, "")?,
+        }
+        let missing = failed_attempts.saturating_sub(self.failed_attempts(name));
+        (0..missing).try_for_each(|earlier| fs::write(self.failed_log(commit, name, earlier), ""))
     }
 
     /// Returns the number of times that the check `name` has failed on any of the commits.
@@ -122,6 +150,12 @@ impl Results {
         self.parent.join(self.commit()).join("report.md")
     }
 
+    fn store(&self, commit: &str, name: &str, outcome: Outcome) -> io::Result<()> {
+        let word = if outcome.passed { "passed" } else { "failed" };
+        let line = format!("{word} {} {}\n", outcome.seconds, outcome.cpu_seconds);
+        fs::write(self.path(commit, name, "result"), line)
+    }
+
     fn has_failed(&self, commit: &str, name: &str) -> bool {
         self.get(commit, name).is_some_and(|outcome| !outcome.passed)
     }
@@ -137,6 +171,10 @@ impl Results {
     fn path(&self, commit: &str, name: &str, extension: &str) -> PathBuf {
         self.parent.join(commit).join(format!("{}.{extension}", name.replace('/', "_")))
     }
+}
+
+fn with_directory(parent: &Path, commits: &[String]) -> Vec<String> {
+    commits.iter().filter(|commit| parent.join(commit).is_dir()).cloned().collect()
 }
 
 #[cfg(test)]
