@@ -3,7 +3,7 @@
 //! Clients such as Patroni reject a response whose term is older than one that they have seen. That works only if the
 //! term is that of the last applied entry, and not the member's current term.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
@@ -17,6 +17,8 @@ use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use crate::subject;
 
 const LAGGING: usize = 2;
+/// The number of clusters in which the test tries to make a member lag.
+const ATTEMPTS_MAX: usize = 8;
 /// The rate of a link that carries all that a test sends at once, in bytes per second.
 const UNLIMITED: u64 = 1 << 40;
 
@@ -36,6 +38,17 @@ fn lagging_member_reports_the_term_of_its_data_as_etcd_does() -> Result<()> {
 
 /// Returns the answers of a member that knows the new leader, before and after it has received the log.
 fn lag_and_catch_up(binary: &Binary) -> Result<[Answer; 2]> {
+    for _ in 0..ATTEMPTS_MAX {
+        // The relays may hold the whole backlog, which the member can then apply before it is asked.
+        let [before, after] = try_to_lag_and_catch_up(binary)?;
+        if before.0 == "old" {
+            return Ok([before, after]);
+        }
+    }
+    bail!("the member did not lag in any of {ATTEMPTS_MAX} attempts")
+}
+
+fn try_to_lag_and_catch_up(binary: &Binary) -> Result<[Answer; 2]> {
     let (scratch, link) = (Scratch::new("applied-term")?, Downlink::default());
     link.limit(UNLIMITED);
     let cluster = Cluster::start(binary, Network::Limited(LAGGING, link.clone()), scratch.path(), 3)?;
