@@ -16,6 +16,10 @@ use super::latency_log::Minute;
 const STABLE_PERCENT_MAX: u64 = 110;
 /// The minimum number of rows for detecting growth.
 const ROWS_MIN: usize = 8;
+/// The mappings of one thread: its stack and its signal stack, each with a guard page.
+const MAPPINGS_PER_THREAD: u64 = 4;
+/// The size of all blocking thread pools of a server with two frontend threads.
+const POOL_THREADS_MAX: u64 = 64;
 
 /// The server's usage of each resource in `RESOURCES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +55,9 @@ impl Usage {
     /// Works like [`Usage::read`], but leaves out the files in `data_dir` that the process maps as a cache. Their
     /// amount varies widely with faults. Mappings of deleted files still count.
     ///
+    /// It also leaves out the stacks of the blocking thread pools, up to their fixed size. A pool grows whenever a
+    /// fault makes more of its jobs wait than ever before, and keeps its threads.
+    ///
     /// # Errors
     ///
     /// See [`Usage::read`].
@@ -59,6 +66,8 @@ impl Usage {
         let (maps, dir) = (fs::read_to_string(format!("/proc/{process}/maps"))?, data_dir.canonicalize()?);
         let is_cache = |line: &str| line.contains(&*dir.to_string_lossy()) && !line.ends_with("(deleted)");
         let mappings = maps.lines().filter(|line| !is_cache(line)).count() as u64;
+        let mappings =
+            mappings.saturating_sub(MAPPINGS_PER_THREAD * pool_threads(process)?.min(POOL_THREADS_MAX));
         Ok(Usage([disk, resident.saturating_sub(mapped), mapped.saturating_sub(disk), descriptors, mappings]))
     }
 }
@@ -68,6 +77,13 @@ impl fmt::Display for Usage {
         let parts = RESOURCES.iter().zip(self.0).map(|((name, _), amount)| format!("{name} {amount}"));
         f.write_str(&parts.collect::<Vec<_>>().join(", "))
     }
+}
+
+/// Returns the number of threads in the blocking thread pools of `process`.
+fn pool_threads(process: u32) -> io::Result<u64> {
+    let threads = fs::read_dir(format!("/proc/{process}/task"))?.flatten();
+    let names = threads.filter_map(|thread| fs::read_to_string(thread.path().join("comm")).ok());
+    Ok(names.filter(|name| name.trim_end() == "background").count() as u64)
 }
 
 /// Returns the disk space in bytes of the files under `dir`. Files that disappear during the scan are
