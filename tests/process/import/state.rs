@@ -118,16 +118,20 @@ pub(super) fn describe_members(client: &mut Client) -> Result<Vec<String>> {
 
 /// Adds two learners that never start, and removes the first. The cluster keeps its quorum.
 pub(super) fn change_members(client: &mut Client) -> Result<()> {
+    // etcd 3.5 can respond before a change is complete. A linearizable read waits for that.
+    let settle = |client: &mut Client| expect_ok(client.range(&get("last"))).map(drop);
     for port in [1, 2] {
         let request =
             pb::MemberAddRequest { peer_ur_ls: vec![format!("http://127.0.0.1:{port}")], is_learner: true };
         let added: pb::MemberAddResponse =
             expect_ok(client.call("/etcdserverpb.Cluster/MemberAdd", &request))?;
+        settle(client)?;
         if port == 1 {
             let id = added.member.map_or(0, |member| member.id);
             expect_ok::<()>(
                 client.call("/etcdserverpb.Cluster/MemberRemove", &pb::MemberRemoveRequest { id }),
             )?;
+            settle(client)?;
         }
     }
     Ok(())
