@@ -228,15 +228,19 @@ fn process_checks() -> Vec<Check> {
     let slow = vec![
         script("borrowed/get-h2spec.sh", &[]),
         script("borrowed/get-otel-collector.sh", &[]),
-        ignored("not test(/^(cluster|upgrade|backup::large)::/)"),
+        ignored("not test(/^(backup|cluster|damage|import|upgrade)::/)"),
     ];
     let one_at_a_time = [
         debug_check("cargo-test", [Step::cargo(["test", "--workspace", "--no-fail-fast"])])
             .uses(130)
             .after(&[DEBUG]),
         process("process/quick", 130, vec![process_tests()]),
-        process("process/slow", 120, slow),
         process("process/cluster", 100, vec![ignored("test(/^cluster::/) - test(/^cluster::soak::/)")]),
+        // The largest modules are checks of their own, so that one failure does not repeat an hour of tests.
+        process("process/backup", 120, vec![ignored("test(/^backup::/) - test(/^backup::large::/)")]),
+        process("process/damage", 120, vec![ignored("test(/^damage::/)")]),
+        process("process/import", 120, vec![ignored("test(/^import::/)")]),
+        process("process/slow", 120, slow),
         process("process/upgrade", 130, vec![script("upgrade/run.sh", &[&packaged_server()])]),
         process("process/large-backup", 120, vec![long("backup::large::")]),
     ];

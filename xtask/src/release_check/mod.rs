@@ -31,7 +31,8 @@ const STAMP_FILE: &str = "commit";
 const COMMITTED_REPORT: &str = "docs/internals/testing/release-report.md";
 
 /// The files that do not affect the programs in the packages, as Git pathspecs.
-const NOT_COMPILED: [&str; 5] = ["*.md", "benches", "findings", "tests", "xtask/src/release_check"];
+const NOT_COMPILED: [&str; 6] =
+    ["*.md", "benches", "findings", "tests", "xtask/src/checks.rs", "xtask/src/release_check"];
 
 /// The exception among [`NOT_COMPILED`]: the script that builds etcd's tools for the image.
 const TOOLS_SCRIPT: &str = "tests/borrowed/get-etcd.sh";
