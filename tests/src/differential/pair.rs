@@ -446,6 +446,17 @@ impl Pair {
         }
     }
 
+    /// Sends `call` only to the reference, where it must succeed. This repairs the effect of a known bug of etcd.
+    pub fn succeeds_on_reference(&mut self, call: impl Into<Call>) {
+        let result = self.sides[0].require(&call.into());
+        self.expect(result.is_ok(), &format!("the reference accepts the repair: {result:?}"));
+    }
+
+    /// Returns whether authentication was enabled before the first call.
+    pub fn has_auth(&self) -> bool {
+        self.sides[0].auth
+    }
+
     /// Sends `call` to each server, followed by the calls that `follow` derives from that server's outcome.
     /// Nothing is compared.
     pub fn call_each(&mut self, call: Call, follow: impl Fn(Outcome) -> Vec<Call>) {

@@ -22,7 +22,7 @@ pub(super) const CASES: &[Case] = &[
             p.succeeds(lock("l", 7));
             p.succeeds(lock("l", 7));
             p.succeeds(range("l/", "l0"));
-            block_until_deadline(p, lock("l", 8));
+            block_until_deadline(p, lock("l", 8), "l/8");
             // A waiter that has timed out must not leave its key behind.
             p.succeeds(range("l/", "l0"));
             p.succeeds(unlock("l/7"));
@@ -54,7 +54,7 @@ pub(super) const CASES: &[Case] = &[
             p.succeeds(leader("e"));
             p.succeeds(CampaignRequest { value: b"two"[..].into(), ..first });
             p.succeeds(leader("e"));
-            block_until_deadline(p, campaign("e", 8, "other"));
+            block_until_deadline(p, campaign("e", 8, "other"), "e/8");
             p.succeeds(range("e/", "e0"));
             p.succeeds(ProclaimRequest { leader: leader_key.clone(), value: b"three"[..].into() });
             p.succeeds(leader("e"));
@@ -88,11 +88,11 @@ fn revoke(p: &mut Pair) {
     }
 }
 
-/// Makes a call that blocks until its deadline expires, and gives the servers time to clean up after it.
+/// Makes a call that blocks until its deadline expires, and gives the servers time to delete its `key`.
 ///
 /// This runs only when timing is checked. A client cannot tell when a server has started to wait, and a
 /// deadline that expires earlier leaves a different revision behind.
-fn block_until_deadline(p: &mut Pair, call: impl Into<Call>) {
+fn block_until_deadline(p: &mut Pair, call: impl Into<Call>, key: &str) {
     if !p.checks_timing() {
         return;
     }
@@ -103,6 +103,10 @@ fn block_until_deadline(p: &mut Pair, call: impl Into<Call>) {
         (outcome.blocks, outcome.body) = (Vec::new(), RawBody::Replies(Vec::new()));
     });
     std::thread::sleep(Duration::from_millis(300));
+    // With authentication, etcd fails to delete the key. Kontiki must do so by itself.
+    if p.has_auth() {
+        p.succeeds_on_reference(unlock(key));
+    }
 }
 
 fn lock(name: &str, lease: i64) -> LockRequest {
