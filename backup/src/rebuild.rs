@@ -111,7 +111,8 @@ pub async fn rebuild(
             return Err(Error::RevisionNotCovered(revision));
         }
         RestorePoint::Time(time) if may_lack_writes => warnings.push(format!(
-            "Writes between {} and {time} may be missing, because the backup was not running or was catching up.",
+            "Writes between {} and {time} may be missing, because the backup was not running, was catching up, or has \
+             yet to save that time. The backup of an idle cluster saves its progress only every ten seconds.",
             reached.complete
         )),
         RestorePoint::Latest if reached.revision < chain.highest_revision() => {

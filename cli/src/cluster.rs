@@ -110,7 +110,7 @@ const USE_CERTIFIED_NAME: &str =
 const USE_OTHER_MEMBER: &str =
     "Add the client URL of another member to --endpoints. `kontiki status` then shows the whole cluster.";
 const ONLY_HTTP: &str = "The member responds to HTTP there. If that is one of its --listen-client-http-urls, \
-                         add a client URL to --endpoints.";
+                         add a client URL to --endpoints. Otherwise, its /readyz says why it refuses gRPC.";
 const NO_TLS: &str = "The server does not seem to use TLS on this port. Try an http:// endpoint.";
 
 impl RequestError {

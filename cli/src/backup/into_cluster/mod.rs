@@ -197,7 +197,7 @@ fn restore(
         return Err(IntoClusterError::Skipped { written: 0, skipped }.into());
     } else if steps.is_empty() {
         return print(
-            "There is nothing to change. To get earlier values back, choose their time with --to-time.",
+            "There is nothing to change. To get earlier values back, choose an earlier point with --to-time.",
         );
     }
     let mut quotas = client::block_on(async {
