@@ -21,7 +21,7 @@ pub(super) struct Results {
     parent: PathBuf,
     /// The current commit and its ancestors, newest first.
     history: Vec<String>,
-    /// Those commits of `history` that have a directory.
+    /// The commits in `history` that have a directory of results.
     commits: Vec<String>,
     /// An exclusive lock. Two runs in one working tree would disturb each other's builds and ports.
     lock: File,
