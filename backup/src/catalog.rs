@@ -11,6 +11,7 @@
 //! ignored, and never deleted.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
@@ -18,6 +19,9 @@ use jiff::tz::Offset;
 use crate::time::Time;
 
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
+
+/// The time between two checks for a change of users or roles while no keys are written.
+pub(crate) const AUTH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The result of `AuthStatus`. Every change of users or roles changes one of the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,7 +7,7 @@ use engine::snapshot::bbolt::read;
 use futures_util::StreamExt;
 
 use crate::ReportProgress;
-use crate::catalog::{AuthState, Chain, SnapshotName, Unwatched};
+use crate::catalog::{AUTH_INTERVAL, AuthState, Chain, SegmentName, SnapshotName, Unwatched};
 use crate::error::Error;
 use crate::merge::{Contents, MergeError, Merger, UNKNOWN_LEASE_TTL_SECONDS};
 use crate::segment::Position;
@@ -122,7 +122,7 @@ pub async fn rebuild(
         }
         _ => {}
     }
-    let Reached { revision, time, was_late, .. } = reached;
+    let Reached { revision, time, .. } = reached;
     let at_revision = last_unwatched(target, chain, revision, RestorePoint::Latest).await?;
     let unwatched = match point {
         RestorePoint::Time(_) => last_unwatched(target, chain, revision, point).await?,
@@ -133,8 +133,13 @@ pub async fn rebuild(
     }
     let auth = unwatched.auth.max(snapshot.auth);
     let is_copied = auth == snapshot.auth || copy_auth(target, chain, auth, &mut merger, progress).await?;
-    // The backup has seen a change that was made while it was away only when it had caught up.
-    let may_have_older_users = !is_copied || (was_late && chain.end.is_some_and(|end| end.auth > auth));
+    // The backup notices a change of users only afterwards, so it must have found them unchanged after the point. It
+    // checks them with each observation of a new revision, and otherwise at an interval.
+    let is_confirmed = match point {
+        RestorePoint::Time(time) => outlasts(target, chain, auth, time.plus(AUTH_INTERVAL)).await?,
+        _ => revision == snapshot.revision || outlasts(target, chain, auth, time).await?,
+    };
+    let may_have_older_users = !is_copied || !is_confirmed;
     if may_have_older_users {
         member_warnings.push(format!(
             "Users or roles may have changed since the snapshot of {}, and the backup does not have them for this \
@@ -190,19 +195,39 @@ async fn last_unwatched(
     point: RestorePoint,
 ) -> Result<Unwatched, Error> {
     // The candidates are the segment that holds the revision, the one before it, and those that follow directly.
-    // There are many of the latter if the cluster was idle, so the search is binary.
     let first = chain.segments.partition_point(|name| name.after_revision < revision).saturating_sub(2);
     let candidates = &chain.segments[first..];
-    let mut rest = &candidates[..candidates.partition_point(|name| name.after_revision <= revision)];
-    let mut found = Unwatched::default();
-    while !rest.is_empty() {
-        let (before, after) = rest.split_at(rest.len().div_ceil(2));
-        rest = match target.last_intact(before).await? {
-            Some(end) if end.revision > revision || !point.includes(end.revision, Time(end.written_ms)) => {
+    let candidates = &candidates[..candidates.partition_point(|name| name.after_revision <= revision)];
+    let is_included =
+        |end: &Position| end.revision <= revision && point.includes(end.revision, Time(end.written_ms));
+    Ok(last_where(target, candidates, is_included).await?.map(|end| end.unwatched()).unwrap_or_default())
+}
+
+/// Returns whether `auth` is the last state of `chain`, or was still current in a segment that is complete up to `time`.
+async fn outlasts(target: &Target, chain: &Chain, auth: AuthState, time: Time) -> Result<bool, Error> {
+    if chain.end.is_none_or(|end| end.auth <= auth) {
+        return Ok(true);
+    }
+    let last = last_where(target, &chain.segments, |end| end.unwatched().auth <= auth).await?;
+    Ok(last.is_some_and(|end| Time(end.complete_ms) >= time))
+}
+
+/// Returns the end of the last readable segment for which `holds` is true. The search is binary, so `holds` must also be
+/// true for all earlier `segments`.
+async fn last_where(
+    target: &Target,
+    mut segments: &[SegmentName],
+    holds: impl Fn(&Position) -> bool,
+) -> Result<Option<Position>, Error> {
+    let mut found = None;
+    while !segments.is_empty() {
+        let (before, after) = segments.split_at(segments.len().div_ceil(2));
+        segments = match target.last_intact(before).await? {
+            Some(end) if !holds(&end) => {
                 &before[..before.partition_point(|name| name.sequence < end.sequence)]
             }
             end => {
-                found = end.map_or(found, |end| end.unwatched());
+                found = end.or(found);
                 after
             }
         };
@@ -273,8 +298,6 @@ struct Reached {
     time: Time,
     /// No later revision was acknowledged before this time.
     complete: Time,
-    /// Whether the backup was catching up when it received the revision.
-    was_late: bool,
 }
 
 /// Adds the revisions after `snapshot` up to `point`.
@@ -287,7 +310,7 @@ async fn replay(
     progress: ReportProgress<'_>,
 ) -> Result<Reached, Error> {
     let SnapshotName { revision, time, .. } = *snapshot;
-    let mut reached = Reached { revision, time, complete: time, was_late: false };
+    let mut reached = Reached { revision, time, complete: time };
     let names = chain.segments_after(snapshot.revision);
     let mut segments = target.segments(names).enumerate();
     let mut previous: Option<Position> = None;
@@ -321,7 +344,6 @@ async fn replay(
             }
             merger.add(change).map_err(Error::Output)?;
             (reached.revision, reached.time) = (change.revision(), Time(change.received_ms));
-            reached.was_late = reached.time.since(Time(change.absent_ms)) > UNCERTAINTY_MAX;
         }
         reached.complete = Time(segment.end.complete_ms);
         if matches!(point, RestorePoint::Time(time) if reached.complete > time) {

@@ -617,19 +617,36 @@ fn revision_that_has_lost_an_event_to_a_compaction_is_restored() {
     }
 }
 
-#[test]
-fn revision_that_was_received_late_warns_about_users_that_changed_meanwhile() {
+/// Returns a backup that has last seen the old users at revision 10 and at second 70. At `time_ms`, it receives the
+/// revisions up to `revision` and sees other users.
+fn backup_with_changed_users(revision: i64, time_ms: i64) -> Backup {
     let backup = Backup::new();
     let mut recorder =
         Recorder::resume(block_on(backup.target.segment(backup.chain.segments[5])).unwrap().end);
-    recorder.push(history(11)).unwrap();
-    let auth = AuthState { revision: 2, is_enabled: false };
-    let unwatched = Unwatched { auth, ..Unwatched::default() };
-    recorder.observe(Observation { unwatched, ..cluster(11, 80_000) }).unwrap();
-    backup.append(&recorder.seal(Time(80_000), usize::MAX));
-    let warns =
-        |revision| !backup.restore(RestorePoint::Revision(revision)).unwrap().0.member_warnings.is_empty();
-    assert_eq!([9, 10].map(warns), [false, true]);
+    for revision in 11..=revision {
+        recorder.push(Change { received_ms: time_ms, ..history(revision) }).unwrap();
+    }
+    let unwatched = Unwatched { auth: AuthState { revision: 2, is_enabled: false }, ..Unwatched::default() };
+    recorder.observe(Observation { unwatched, ..cluster(revision, time_ms) }).unwrap();
+    backup.append(&recorder.seal(Time(time_ms), usize::MAX));
+    backup
+}
+
+#[test]
+fn revision_warns_about_users_that_changed_before_the_next_observation() {
+    for time_ms in [70_100, 200_000] {
+        let backup = backup_with_changed_users(12, time_ms);
+        let warns =
+            |revision| backup.restore(RestorePoint::Revision(revision)).unwrap().0.may_have_older_users;
+        assert_eq!([6, 9, 10, 11].map(warns), [false, false, false, true]);
+    }
+}
+
+#[test]
+fn time_warns_about_users_that_changed_while_no_keys_were_written() {
+    let backup = backup_with_changed_users(10, 200_000);
+    let warns = |time_ms| backup.restore(RestorePoint::Time(Time(time_ms))).unwrap().0.may_have_older_users;
+    assert_eq!([60_000, 60_001, 199_999].map(warns), [false, true, true]);
 }
 
 #[test]

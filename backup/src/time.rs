@@ -33,6 +33,11 @@ impl Time {
         Time(self.0.saturating_sub(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)))
     }
 
+    /// Returns the time `duration` after this one.
+    pub(crate) fn plus(self, duration: Duration) -> Time {
+        Time(self.0.saturating_add(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)))
+    }
+
     pub(crate) fn seconds(self) -> f64 {
         self.0 as f64 / 1000.0
     }

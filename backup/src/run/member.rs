@@ -11,7 +11,7 @@ use net::pb::etcdserverpb as pb;
 use net::pb::founding::{FoundingRequest, FoundingResponse};
 use prost::Message;
 
-use crate::catalog::{AuthState, Unwatched};
+use crate::catalog::{AUTH_INTERVAL, AuthState, Unwatched};
 use crate::error::Error;
 use crate::recorder::Observation;
 use crate::spool::Spool;
@@ -22,9 +22,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The amount of a snapshot that is collected for one write to the temporary file.
 const SPOOL_WRITE_BYTES: usize = 1 << 20;
-
-/// The time between two checks for a change of users or roles while no keys are written.
-pub(super) const AUTH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The error of a read before the compaction revision.
 pub(super) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";

@@ -16,11 +16,11 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::context::{Connected, Context};
-use super::member::{AUTH_INTERVAL, Member};
+use super::member::Member;
 use super::monitor::Level;
 use super::session::{POLL_INTERVAL, Session, SessionError};
 use super::stop::{Base, CATCH_UP_TIMEOUT, Coverage};
-use crate::catalog::{AuthState, Chain, SegmentName, SnapshotName};
+use crate::catalog::{AUTH_INTERVAL, AuthState, Chain, SegmentName, SnapshotName};
 use crate::error::Error;
 use crate::recorder::{Break, Observation, Recorder};
 use crate::segment::{Segment, WRITER_TIMEOUT};

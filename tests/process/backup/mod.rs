@@ -622,7 +622,7 @@ impl Check {
         }
         self.stop(backup)?;
 
-        // On a slow machine, the backup may receive the revision too late to know that the users are the right ones.
+        // In the large variants, the users change too soon after this time for the backup to know the order.
         let time = String::from_utf8_lossy(&date.stdout);
         let server = self.restore_and_compare(sample, &[time.trim(), "--chain=2", "--allow-older-users"])?;
         let mut client = Client::open(server.client())?;
