@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use engine::apply::read_txn::ReadTxn;
-use engine::mvcc::hash::HashTask;
+use engine::mvcc::hash::{HashTask, KvHash};
 use engine::mvcc::range::{Progress, RangeTask};
 use engine::mvcc::scan::Budget;
 use engine::replica::view::ReadStore;
@@ -13,7 +13,7 @@ use engine::response::Response;
 use engine::snapshot::bbolt::leases::LeaseCopy;
 use engine::types::Revision;
 
-use super::header::HeaderIds;
+use super::header::{Header, HeaderIds};
 use super::lease::scans::{LeaseKeyScan, LeaseListScan};
 use super::maintenance::{self, snapshot::Snapshot};
 use super::{Reply, Stop, replica_of};
@@ -28,8 +28,8 @@ pub enum ScanKind {
     Range(Box<RangeTask>, HeaderIds),
     /// A read-only transaction.
     Txn(Box<ReadTxn>, HeaderIds),
-    /// A `HashKV` computation over all keys.
-    Hash(Box<HashTask>, HeaderIds),
+    /// A hash of all keys, and the encoder of the response to `Hash` or to `HashKV`.
+    Hash(Box<HashTask>, HeaderIds, fn(Header, KvHash) -> Vec<u8>),
     /// Copying the leases for a snapshot whose messages report this version.
     SnapshotLeases(Box<LeaseCopy>, EtcdVersion),
     /// Computing the size of a snapshot before it is sent. The snapshot is taken out by the last slice.
@@ -57,7 +57,7 @@ impl ScanKind {
         match self {
             ScanKind::Range(range, _) => Some(range.pinned()),
             ScanKind::Txn(txn, _) => Some(txn.pinned()),
-            ScanKind::Hash(task, _) => Some(task.pin()),
+            ScanKind::Hash(task, ..) => Some(task.pin()),
             ScanKind::SnapshotSize(snapshot) => snapshot.as_ref().map(|snapshot| snapshot.pinned_revision()),
             ScanKind::SnapshotLeases(..) | ScanKind::LeaseKeys(_) | ScanKind::Leases(_) => None,
         }
@@ -68,7 +68,7 @@ impl ScanKind {
         match self {
             ScanKind::Range(range, _) => range.held_bytes(),
             ScanKind::Txn(txn, _) => txn.held_bytes(),
-            ScanKind::Hash(task, _) => task.held_bytes(),
+            ScanKind::Hash(task, ..) => task.held_bytes(),
             ScanKind::SnapshotLeases(copy, _) => copy.held_bytes(),
             ScanKind::SnapshotSize(snapshot) => snapshot.as_ref().map_or(0, |snapshot| snapshot.held_bytes()),
             ScanKind::LeaseKeys(listing) => listing.held_bytes(),
@@ -95,10 +95,10 @@ impl ScanKind {
             ScanKind::Txn(txn, ids) => txn.advance(&store.view(), budget)?.map(|response| {
                 response.map_or_else(Reply::from, |response| Reply::Scanned(Response::Txn(response), *ids))
             }),
-            ScanKind::Hash(task, ids) => {
+            ScanKind::Hash(task, ids, encode) => {
                 let header = ids.at(task.current());
                 let hashed = task.advance(&store.view(), budget)?;
-                hashed.map(|hash| Reply::Message(maintenance::encode_hash_kv(header, hash)))
+                hashed.map(|hash| Reply::Message(encode(header, hash)))
             }
             ScanKind::SnapshotLeases(copy, version) => {
                 let replica = replica_of(store)?;

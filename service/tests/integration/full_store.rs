@@ -1,4 +1,4 @@
-//! Tests of the calls that can read the whole store: `HashKV`, `Snapshot` and `RangeStream`.
+//! Tests of the calls that can read the whole store: `Hash`, `HashKV`, `Snapshot` and `RangeStream`.
 
 use net::pb::etcdserverpb as pb;
 use prost::Message;
@@ -6,6 +6,7 @@ use prost::Message;
 use super::node::Node;
 use super::{COMPACT, DELETE, PUT, WINDOW, failure, get, put, range, revision};
 
+const HASH: &str = "/etcdserverpb.Maintenance/Hash";
 const HASH_KV: &str = "/etcdserverpb.Maintenance/HashKV";
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
@@ -53,6 +54,18 @@ pub(crate) fn hash_kv_handles_current_past_and_compacted_revisions() {
     );
     let now = hash(&mut node, 0).unwrap();
     assert_eq!((now.compact_revision, now.hash_revision), (300, 601));
+}
+
+#[test]
+fn hash_tells_stores_apart_that_differ_only_in_a_value() {
+    let [first, same, other] = ["1", "1", "2"].map(|value| {
+        let mut node = Node::new();
+        let client = node.connect(WINDOW);
+        let _: pb::PutResponse = node.call(client, PUT, &put("key", value)).unwrap();
+        node.call::<pb::HashResponse>(client, HASH, &pb::HashRequest {}).unwrap().hash
+    });
+    assert_eq!(first, same);
+    assert_ne!(first, other);
 }
 
 #[test]

@@ -96,13 +96,11 @@ pub(super) fn defragment(context: &Context<'_>, replica: &Replica) -> Result<Act
     Ok(Action::Defer(Job::Reclaim(replica.store().published_state().compacted)))
 }
 
-/// Handles `Hash`. The result is a checksum of store metadata that changes when the content does. It is not
-/// comparable between members, and neither is etcd's.
+/// Handles `Hash`. The result is that of `HashKV` at the current revision, so it covers neither leases nor users.
 pub(super) fn hash(context: &Context<'_>, replica: &Replica) -> Result<Action<'static>, Stop> {
     replica.auth().check_admin(context.caller.principal())?;
-    let (root, state) = (replica.store().published_root(), replica.store().published_state());
-    let words = [root.live, state.revision.0 as u64, state.compacted.0 as u64].map(u64::to_le_bytes);
-    Ok(Action::message(encode_hash(Header::current(replica), crc32fast::hash(words.as_flattened()))))
+    let task = Box::new(HashTask::new(&replica.view(), 0)?);
+    Ok(Action::Scan(ScanKind::Hash(task, HeaderIds::of(replica), encode_hash)))
 }
 
 /// Handles `HashKV`. The hashes of recent compactions are cached, and the call waits if the requested one is
@@ -118,7 +116,8 @@ pub(super) fn hash_kv(
         Some(hash) => Action::message(encode_hash_kv(HeaderIds::of(replica).at(view.revision), hash)),
         None if context.stage == Stage::New => Action::Await(Condition::CompactionHash(revision)),
         None => {
-            Action::Scan(ScanKind::Hash(Box::new(HashTask::new(&view, revision)?), HeaderIds::of(replica)))
+            let task = Box::new(HashTask::new(&view, revision)?);
+            Action::Scan(ScanKind::Hash(task, HeaderIds::of(replica), encode_hash_kv))
         }
     })
 }
@@ -253,7 +252,7 @@ pub fn decode_alarm(message: &[u8]) -> Result<Alarm, RpcError> {
 }
 
 /// Encodes a `Hash` response.
-pub fn encode_hash(header: Header, hash: u32) -> Vec<u8> {
+pub fn encode_hash(header: Header, KvHash { hash, .. }: KvHash) -> Vec<u8> {
     HashResponse { header: header.message(), hash }.encode_to_vec()
 }
 
@@ -432,6 +431,7 @@ mod tests {
         let response = KvHash { hash: 1_084_519_789, compacted: Revision(-1), revision: Revision(1) };
         let expected = b"\x0a\0\x10\xed\xea\x91\x85\x04\x18\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\x20\x01";
         assert_eq!(encode_hash_kv(Header::default(), response), expected);
-        assert_eq!(encode_hash(HeaderIds::default().at(Revision(5)), 9), b"\x0a\x02\x18\x05\x10\x09");
+        let response = KvHash { hash: 9, ..response };
+        assert_eq!(encode_hash(HeaderIds::default().at(Revision(5)), response), b"\x0a\x02\x18\x05\x10\x09");
     }
 }

@@ -109,11 +109,11 @@ fn scenarios_of(route: &'static Route) -> Vec<Scenario> {
         }
         LeaseRevoke | MemberRemove | MemberPromote | AuthEnable | AuthDisable => vec![waiting(route, |_| ())],
         MoveLeader => vec![waiting(route, |_| pb::MoveLeaderRequest { target_id: 8 })],
-        MemberList | Status | Defragment | Hash | HealthCheck | HealthList | HealthWatch => {
+        MemberList | Status | Defragment | HealthCheck | HealthList | HealthWatch => {
             vec![small_responses()]
         }
         Alarm | AuthStatus => vec![small_responses().growing_the_store()],
-        HashKV => vec![unread(route, "compacted keys", FEW, |_| ()).on(store::compacted_keys)],
+        Hash | HashKV => vec![unread(route, "compacted keys", FEW, |_| ()).on(store::compacted_keys)],
         Snapshot => vec![
             unread(route, "compacted keys", |_| 2, |_| ()).on(store::compacted_keys),
             unread(route, "many leases", FEW, |_| ()).on(store::leases),
