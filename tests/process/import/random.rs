@@ -8,12 +8,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::rollback::{minor_version, roll_back};
 use kontiki_tests::harness::server::{Binary, Server, Site};
-use kontiki_tests::harness::wait::HANG_TIMEOUT;
+use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use kontiki_tests::harness::watch::{Watch, watch_range};
 use kontiki_tests::harness::wire::Request;
 use prost::Message;
@@ -64,11 +64,13 @@ fn for_seeds(count: u64, compare: impl Fn(u64) -> Result<()>) -> Result<()> {
 }
 
 fn compare_import(etcd: &Binary, seed: u64) -> Result<()> {
-    let avoids_ambiguity = minor_version(etcd)? != "3.7";
+    let version = minor_version(etcd)?;
+    let avoids_ambiguity = version != "3.7";
     let server = start(etcd, Site::new("random-import")?, seed)?;
     let snapshot = server.site().data_dir().with_file_name("snapshot.db");
     let mut requests = Requests::start(server.client(), seed, avoids_ambiguity)?;
     requests.run(Random::new(seed).below(REQUEST_COUNT / 4))?;
+    wait_for_cluster_version(server.client(), &version)?;
     save_snapshot(server.client(), &snapshot)?;
     let (site, expected) = complete_and_kill(server, requests, seed)?;
     rewind_database(&site.data_dir(), &snapshot)?;
@@ -104,6 +106,14 @@ fn flags(site: &Site, seed: u64) -> Result<Vec<String>> {
 fn start(binary: &Binary, site: Site, seed: u64) -> Result<Server> {
     let flags = flags(&site, seed)?;
     Ok(Server::start_at(binary, site, &as_strs(&flags)).map_err(|(error, _)| error)?)
+}
+
+/// Waits until etcd has stored its minor `version`, which can take a new cluster four seconds. The import treats a
+/// database without one as that of etcd 3.5.
+fn wait_for_cluster_version(address: SocketAddr, version: &str) -> Result<()> {
+    let field = format!(r#""etcdcluster":"{version}.0""#);
+    let is_stored = || http_get(address, "/version").is_ok_and(|body| body.contains(&field));
+    wait_until(HANG_TIMEOUT, is_stored).map(drop).context("etcd has not decided its cluster version")
 }
 
 fn with_token(request: Request, client: &Client) -> Request {
