@@ -208,7 +208,7 @@ impl Health {
     /// Starts an early election if `peer`, which has stepped down, was this member's leader.
     pub(super) fn on_resigned(&mut self, peer: MemberId, shared: &mut SharedState) {
         if shared.raft.leader() == Some(peer) {
-            self.progress.trust_uplink();
+            self.progress.on_leader_resigned();
             shared.raft.report_leader_loss(peer, Evidence::Resigned);
         }
     }
@@ -427,7 +427,8 @@ impl Health {
         let successors = Successors { transferee, are_majority: is_outpaced };
         if self.resignation.advance(now, cause, successors, raft, outbox) {
             self.notices.push(Notice::Resigning(cause));
-            if cause == StuckCause::NotCommitting {
+            // A leader that could not hand over may have a faulty link, even if `cause` names its disk.
+            if !raft.is_leader() {
                 self.progress.distrust_uplink();
             }
         }

@@ -119,6 +119,10 @@ pub(super) struct Progress {
     /// Whether the link to the leader counts as broken until a probe has crossed it. Without this, a member that
     /// has sent its clients away would have nothing pending, and would call them back.
     is_uplink_broken: bool,
+    /// Whether that has been so since this member stepped down, so that no later leader can take the blame.
+    has_stepped_down: bool,
+    /// The time for which this member has been the leader.
+    led_for: Duration,
     /// For how much longer the member counts as slow.
     slow_for: Duration,
     condition: Condition,
@@ -151,15 +155,23 @@ impl Progress {
         self.is_uplink_broken || self.forward.elapsed >= self.slow_timeout()
     }
 
-    /// Records that the link to the leader works, or that the leader has taken the blame for it.
+    /// Records that the link to the leader works.
     pub(super) fn trust_uplink(&mut self) {
         self.is_uplink_broken = false;
         self.forward = Wait::default();
     }
 
+    /// Records that the leader has taken the blame for the link to it.
+    pub(super) fn on_leader_resigned(&mut self) {
+        if !self.has_stepped_down {
+            self.trust_uplink();
+        }
+    }
+
     /// Makes the link to the next leader count as broken until a probe has crossed it.
     pub(super) fn distrust_uplink(&mut self) {
         self.is_uplink_broken = true;
+        self.has_stepped_down = true;
     }
 
     /// Advances the waits by one tick, and updates the condition.
@@ -182,6 +194,8 @@ impl Progress {
         self.is_uplink_broken |= self.forward.tick(interval, stages.forward) >= timeout;
         self.is_uplink_broken &= stages.followers.is_none();
         seeded!(TrustIdleUplink && stages.forward.is_none(), self.is_uplink_broken = false);
+        self.has_stepped_down &= self.is_uplink_broken;
+        self.led_for = if stages.followers.is_some() { self.led_for + interval } else { Duration::ZERO };
         let causes = [
             (StuckCause::DiskFull, is_full),
             (StuckCause::DiskWrites, write_wait >= timeout),
@@ -209,7 +223,9 @@ impl Progress {
         let mut stalled_count = 0;
         for follower in followers {
             let wait = self.followers.entry(follower.id).or_default().tick(self.interval, follower.replicate);
-            stalled_count += usize::from(wait >= self.stuck_timeout || follower.is_not_forwarding);
+            // An earlier report is about the link to a previous leader.
+            let is_not_forwarding = follower.is_not_forwarding && self.led_for >= self.stuck_timeout;
+            stalled_count += usize::from(wait >= self.stuck_timeout || is_not_forwarding);
         }
         stalled_count > followers.len() / 2
     }
@@ -322,6 +338,30 @@ mod tests {
         assert!(progress.needs_probe());
         progress.trust_uplink();
         assert_eq!(run(&mut progress, 1, |_| Stages::default()), Condition::Prompt);
+    }
+
+    #[test]
+    fn resignation_excuses_a_follower_unless_it_has_stepped_down_itself() {
+        let mut progress = Progress::new(&config());
+        progress.distrust_uplink();
+        progress.on_leader_resigned();
+        assert_eq!(run(&mut progress, 1, |_| Stages::default()).stuck(), Some(StuckCause::NotForwarding));
+        progress.trust_uplink();
+        assert!(
+            run(&mut progress, 21, |_| Stages { forward: Some(0), ..Stages::default() }).stuck().is_some()
+        );
+        progress.on_leader_resigned();
+        assert_eq!(run(&mut progress, 1, |_| Stages::default()), Condition::Prompt);
+    }
+
+    #[test]
+    fn new_leader_is_not_blamed_for_the_links_to_its_predecessor() {
+        let (mut progress, stages) = (Progress::new(&config()), followers(&[None, None], 2));
+        for _ in 0..2 {
+            run(&mut progress, 1, |_| Stages::default());
+            assert_eq!(run(&mut progress, 19, |_| stages.clone()), Condition::Prompt);
+            assert_eq!(run(&mut progress, 1, |_| stages.clone()).stuck(), Some(StuckCause::NotCommitting));
+        }
     }
 
     #[test]

@@ -195,6 +195,14 @@ fn leader_whose_entries_do_not_arrive_steps_down_and_distrusts_its_link() {
 }
 
 #[test]
+fn leader_whose_transfer_has_failed_distrusts_its_link_after_its_disk_has_recovered() {
+    let mut member = Member::new(leader());
+    member.run(26, &hung_writes(), &[PROMPT, PROMPT]);
+    member.run(1, &Stages::default(), &[PROMPT, PROMPT]);
+    assert_eq!(member.health.shedding(), Some(StuckCause::NotForwarding));
+}
+
+#[test]
 fn leader_with_one_follower_transfers_only_if_it_can_still_store_entries() {
     let hung_reads = Stages { apply: Some(0), ..Stages::default() };
     for (stages, transferee) in [(hung_writes(), None), (hung_reads, Some(MemberId(2)))] {

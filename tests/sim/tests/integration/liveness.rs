@@ -9,6 +9,14 @@ fn first_liveness_runs_pass() {
     }
 }
 
+/// In these runs, a second fault once made a member with a faulty link call its clients back.
+#[test]
+fn second_fault_does_not_hide_a_faulty_link() {
+    for seed in [2616, 4762] {
+        liveness::run(seed).unwrap_or_else(|error| panic!("liveness {seed}: {error}"));
+    }
+}
+
 #[test]
 fn liveness_run_is_deterministic() {
     let trace = || {
