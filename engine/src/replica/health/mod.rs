@@ -265,6 +265,7 @@ impl Health {
         std::mem::swap(&mut self.reports, &mut old.reports);
         std::mem::swap(&mut self.notices, &mut old.notices);
         self.reports.renew(now);
+        self.progress.inherit(&old.progress);
         self.is_replaceable = old.is_replaceable;
         self.shedding = old.shedding.map(|shedding| Shedding { is_outdated: true, ..shedding });
     }

@@ -119,7 +119,7 @@ pub(super) struct Progress {
     /// Whether the link to the leader counts as broken until a probe has crossed it. Without this, a member that
     /// has sent its clients away would have nothing pending, and would call them back.
     is_uplink_broken: bool,
-    /// Whether that has been so since this member stepped down, so that no later leader can take the blame.
+    /// Whether that has been so since this member stepped down, and no leader has resigned since.
     has_stepped_down: bool,
     /// The time for which this member has been the leader.
     led_for: Duration,
@@ -162,10 +162,19 @@ impl Progress {
     }
 
     /// Records that the leader has taken the blame for the link to it.
+    ///
+    /// That does not excuse its predecessor, whose link failed earlier. The next resignation does, because a majority
+    /// of former leaders would otherwise depose every leader, even in an idle cluster.
     pub(super) fn on_leader_resigned(&mut self) {
-        if !self.has_stepped_down {
+        if !std::mem::take(&mut self.has_stepped_down) {
             self.trust_uplink();
         }
+    }
+
+    /// Takes over what `old`, the progress of a replica that has been reopened, knew about the link to the leader.
+    pub(super) fn inherit(&mut self, old: &Progress) {
+        self.is_uplink_broken = old.is_uplink_broken;
+        self.has_stepped_down = old.has_stepped_down;
     }
 
     /// Makes the link to the next leader count as broken until a probe has crossed it.
@@ -341,12 +350,13 @@ mod tests {
     }
 
     #[test]
-    fn resignation_excuses_a_follower_unless_it_has_stepped_down_itself() {
+    fn resignation_excuses_every_follower_except_the_previous_leader() {
         let mut progress = Progress::new(&config());
         progress.distrust_uplink();
         progress.on_leader_resigned();
         assert_eq!(run(&mut progress, 1, |_| Stages::default()).stuck(), Some(StuckCause::NotForwarding));
-        progress.trust_uplink();
+        progress.on_leader_resigned();
+        assert_eq!(run(&mut progress, 1, |_| Stages::default()), Condition::Prompt);
         assert!(
             run(&mut progress, 21, |_| Stages { forward: Some(0), ..Stages::default() }).stuck().is_some()
         );

@@ -203,6 +203,15 @@ fn leader_whose_transfer_has_failed_distrusts_its_link_after_its_disk_has_recove
 }
 
 #[test]
+fn broken_uplink_outlasts_the_installation_of_a_snapshot() {
+    let (mut old, mut new) = (Member::new(follower()), Member::new(follower()));
+    old.run(26, &Stages { forward: Some(0), ..Stages::default() }, &[PROMPT, PROMPT]);
+    new.health.inherit(new.clock.at(0), &mut old.health);
+    new.run(1, &Stages::default(), &[PROMPT, PROMPT]);
+    assert_eq!(new.health.condition().stuck(), Some(StuckCause::NotForwarding));
+}
+
+#[test]
 fn leader_with_one_follower_transfers_only_if_it_can_still_store_entries() {
     let hung_reads = Stages { apply: Some(0), ..Stages::default() };
     for (stages, transferee) in [(hung_writes(), None), (hung_reads, Some(MemberId(2)))] {
