@@ -122,7 +122,7 @@ pub async fn rebuild(
         }
         _ => {}
     }
-    let Reached { revision, time, .. } = reached;
+    let Reached { revision, time, behind_since, .. } = reached;
     let at_revision = last_unwatched(target, chain, revision, RestorePoint::Latest).await?;
     let unwatched = match point {
         RestorePoint::Time(_) => last_unwatched(target, chain, revision, point).await?,
@@ -139,7 +139,9 @@ pub async fn rebuild(
         RestorePoint::Time(time) => outlasts(target, chain, auth, time.plus(AUTH_INTERVAL)).await?,
         _ => revision == snapshot.revision || outlasts(target, chain, auth, time).await?,
     };
-    let may_have_older_users = !is_copied || !is_confirmed;
+    // A chain that ends before the backup has caught up says nothing about the users since it fell behind.
+    let ends_behind = behind_since.zip(chain.end).is_some_and(|(since, end)| end.complete <= since);
+    let may_have_older_users = !is_copied || !is_confirmed || ends_behind;
     if may_have_older_users {
         member_warnings.push(format!(
             "Users or roles may have changed since the snapshot of {}, and the backup does not have them for this \
@@ -298,6 +300,8 @@ struct Reached {
     time: Time,
     /// No later revision was acknowledged before this time.
     complete: Time,
+    /// When the backup had last been current, if it was catching up when it received the revision.
+    behind_since: Option<Time>,
 }
 
 /// Adds the revisions after `snapshot` up to `point`.
@@ -310,7 +314,7 @@ async fn replay(
     progress: ReportProgress<'_>,
 ) -> Result<Reached, Error> {
     let SnapshotName { revision, time, .. } = *snapshot;
-    let mut reached = Reached { revision, time, complete: time };
+    let mut reached = Reached { revision, time, complete: time, behind_since: None };
     let names = chain.segments_after(snapshot.revision);
     let mut segments = target.segments(names).enumerate();
     let mut previous: Option<Position> = None;
@@ -344,6 +348,8 @@ async fn replay(
             }
             merger.add(change).map_err(Error::Output)?;
             (reached.revision, reached.time) = (change.revision(), Time(change.received_ms));
+            let absent = Time(change.absent_ms);
+            reached.behind_since = (reached.time.since(absent) > UNCERTAINTY_MAX).then_some(absent);
         }
         reached.complete = Time(segment.end.complete_ms);
         if matches!(point, RestorePoint::Time(time) if reached.complete > time) {

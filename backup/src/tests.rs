@@ -643,6 +643,20 @@ fn revision_warns_about_users_that_changed_before_the_next_observation() {
 }
 
 #[test]
+fn chain_that_ends_while_catching_up_warns_about_users() {
+    let backup = Backup::new();
+    let warns = || backup.restore(RestorePoint::Latest).unwrap().0.may_have_older_users;
+    let mut recorder =
+        Recorder::resume(block_on(backup.target.segment(backup.chain.segments[5])).unwrap().end);
+    recorder.observe(cluster(12, 190_000)).unwrap();
+    for (revision, is_behind) in [(11, true), (12, false)] {
+        recorder.push(Change { received_ms: 200_000, ..history(revision) }).unwrap();
+        backup.append(&recorder.seal(Time(200_000), usize::MAX));
+        assert_eq!(warns(), is_behind, "at revision {revision}");
+    }
+}
+
+#[test]
 fn time_warns_about_users_that_changed_while_no_keys_were_written() {
     let backup = backup_with_changed_users(10, 200_000);
     let warns = |time_ms| backup.restore(RestorePoint::Time(Time(time_ms))).unwrap().0.may_have_older_users;
