@@ -3,6 +3,8 @@
 //! This module decides which chain to write. `writer` then extends that chain until it cannot be continued.
 //! Everything runs on one thread, except for hashing, compression, encryption and file I/O.
 
+#[cfg(target_env = "gnu")]
+mod allocator;
 mod context;
 mod member;
 mod monitor;
@@ -80,6 +82,8 @@ pub fn run(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(client::Error::Runtime)?;
     let context = Context::new(client.clone(), read_tls, target, options, Monitor::new(log));
+    #[cfg(target_env = "gnu")]
+    runtime.spawn(allocator::release_free_memory());
     let result = runtime.block_on(supervise(&context));
     // A thread may still be hashing a snapshot, or waiting for a file system that does not respond.
     runtime.shutdown_background();

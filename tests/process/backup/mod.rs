@@ -29,13 +29,16 @@ use kontiki_tests::harness::auth::call_auth;
 use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::disk::Disk;
+use kontiki_tests::harness::memory::anonymous_bytes;
 use kontiki_tests::harness::network::{self, Network};
 use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::requests::{del_range, op, put, range, txn};
 use kontiki_tests::harness::scratch::{Scratch, free_ports};
 use kontiki_tests::harness::server::{Binary, Process, Server, Site};
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
-use kontiki_tests::harness::workload::LEASE_TTL;
+use kontiki_tests::harness::workload::{LEASE_TTL, current_revision};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use self::source::{Sample, Source};
@@ -186,6 +189,24 @@ fn emptied_target_is_noticed_and_filled_again(check: &mut Check) -> Result<()> {
     assert_eq!(backup.count_lines("objects have disappeared"), 1, "one loss was reported several times");
     check.stop(backup)?;
     check.restore_at_random_revisions()
+}
+
+#[test]
+fn backup_releases_its_memory_after_it_has_caught_up() -> Result<()> {
+    const IDLE_BYTES_MAX: u64 = 24 << 20;
+    let (mut check, mut random) = (Check::start(Variant::OneMember)?, Random::new(1));
+    let backup = check.start_backup(&[])?;
+    backup.wait_for_revision(1)?;
+    backup.process.signal(Signal::STOP)?;
+    for _ in 0..1000 {
+        expect_ok(check.source.client.put(b"key", &random.bytes(64 << 10)))?;
+    }
+    backup.process.signal(Signal::CONT)?;
+    backup.wait_for_revision(current_revision(&mut check.source.client)?)?;
+    let used = || anonymous_bytes(backup.process.id()).expect("the backup is running");
+    let is_released = wait_until(HANG_TIMEOUT, || used() <= IDLE_BYTES_MAX).is_some();
+    assert!(is_released, "the idle backup uses {} MiB", used() >> 20);
+    Ok(())
 }
 
 /// The file system fails without writing its cache, as in a power cut. It must hold every revision that the backup
