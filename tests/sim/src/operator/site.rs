@@ -16,6 +16,7 @@ use engine::replica::{CallId, Config, Direction, Event, Fatal, open};
 use engine::request::{Alarm, AlarmAction, AlarmKind, Compact, Put, Write};
 use engine::response::Response;
 use raft::{MemberId, Payload};
+use storage::disk::FileName;
 use storage::disk::mem::MemDisk;
 use storage::disk::pcg::Pcg;
 use storage::sched::Policy;
@@ -210,6 +211,10 @@ impl Site {
             return Err(format!("an intact store was quarantined on host {host}: {damage}"));
         }
         (directory.initial_members, directory.cluster) = (Some(initial_members), Some(cluster));
+        // The files of the old store would damage the one that has replaced it.
+        directory.aside.take_if(|(file, _)| {
+            opened.was_repaired && matches!(file, FileName::Index | FileName::History(_))
+        });
         let was_rebuilt = opened.was_repaired && raft.conf_state().voters.len() == 1;
         let replay_end = if was_rebuilt { raft.last_index().0 } else { 0 };
         *process = Some(Process {

@@ -41,3 +41,8 @@ fn rebuilt_store_is_checked_after_its_replay() {
 fn export_may_end_with_an_uncommitted_entry_that_a_later_leader_replaced() {
     operator::run(14_766).unwrap();
 }
+
+#[test]
+fn cluster_heals_if_only_the_member_that_is_still_damaged_gets_its_index_back() {
+    operator::run(13_962).unwrap();
+}
