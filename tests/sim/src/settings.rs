@@ -307,6 +307,10 @@ impl Settings {
         // The data directory is opened thousands of times, each time with a new memory mapping, so keep the
         // mappings small.
         config.index_limits = pager::Limits { page_count_max: 4096, frame_count_max: 1024, readers_max: 4 };
+        if self.is_for_fairness {
+            // There is no quota, and one flood of campaigns with long names adds more than 4 MiB of keys.
+            (config.index_limits.page_count_max, config.index_limits.frame_count_max) = (16_384, 8192);
+        }
         config.reserve_bytes = 32 << 10;
         config.checkpoint_entries = self.checkpoint_entries;
         config.checkpoint_log_bytes = 64 << 10;
