@@ -14,11 +14,15 @@ const INDIVISIBLE_UNITS_MAX: u64 = (1 << 20) / BYTES_PER_UNIT as u64;
 /// less than half of it to repay [`INDIVISIBLE_UNITS_MAX`].
 const WAIT_MAX: Duration = Duration::from_millis(15);
 
+/// The iterations that a class may miss, however long they take. In one iteration, a task may lose its backlog
+/// without work, and another task of its class may gain one after its turn.
+const MISSED_ITERATIONS_MAX: u32 = 1;
+
 /// Observes the scheduler of one thread.
 #[derive(Clone, Debug, Default)]
 pub struct SchedulerChecker {
-    /// For each class that has a backlog, the time since which it has done no work.
-    waiting_since: [Option<Instant>; Class::ALL.len()],
+    /// For each class that has a backlog, the time since which it has done no work, and the iterations since then.
+    waits: [Option<(Instant, u32)>; Class::ALL.len()],
     work_units: u64,
 }
 
@@ -33,9 +37,9 @@ impl SchedulerChecker {
     /// # Errors
     ///
     /// Returns a violation if a class has exceeded its budget, or if it has a backlog and has done no work for
-    /// 15 ms or would not be woken within that time.
+    /// 15 ms and two iterations, or would not be woken within 15 ms.
     pub fn check(&mut self, now: Instant, scheduler: &mut Scheduler, wakeup: Wakeup) -> Result<(), String> {
-        for (class, waiting_since) in Class::ALL.into_iter().zip(&mut self.waiting_since) {
+        for (class, wait) in Class::ALL.into_iter().zip(&mut self.waits) {
             let (used, used_max, work) =
                 (scheduler.used(class), scheduler.used_max(class), scheduler.take_work(class));
             self.work_units += work;
@@ -46,12 +50,14 @@ impl SchedulerChecker {
                 ));
             }
             if !scheduler.has_backlog(class) {
-                *waiting_since = None;
+                *wait = None;
                 continue;
             }
-            let since = waiting_since.filter(|_| work == 0).unwrap_or(now);
-            *waiting_since = Some(since);
-            if now > since + WAIT_MAX || wakeup > Wakeup::At(now + WAIT_MAX) {
+            let (since, missed) =
+                wait.filter(|_| work == 0).map_or((now, 0), |(since, missed)| (since, missed + 1));
+            *wait = Some((since, missed));
+            let is_overdue = now > since + WAIT_MAX && missed > MISSED_ITERATIONS_MAX;
+            if is_overdue || wakeup > Wakeup::At(now + WAIT_MAX) {
                 return Err(format!(
                     "a class is starving: {class:?} has a backlog and has done no work for {:?}: {scheduler:?}",
                     now - since
