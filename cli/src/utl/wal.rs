@@ -106,7 +106,7 @@ fn read_applied(disk: &mut FileDisk) -> Result<EntryId, WalToolError> {
 
 /// Checks the WAL of a member that has an identity. Such a member has written a block, so a WAL without one is lost.
 fn inspect_wal(disk: &mut FileDisk, applied: EntryId) -> Result<inspect::Report, RecoverError> {
-    let mut report = inspect::check(disk, applied.index)?;
+    let mut report = inspect::check(disk, applied)?;
     if report.identity.is_none() && report.result.is_intact() {
         report.result = inspect::CheckResult::Empty;
     }

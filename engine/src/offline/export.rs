@@ -245,13 +245,15 @@ impl Exporter<'_> {
         disk: &mut dyn Disk,
         later: Option<LaterWrites>,
     ) -> Result<Exported, ExportError> {
-        let newest = salvage::newest_checkpoint(disk)?.map_or(0, |(_, checkpoint)| checkpoint.applied.index);
+        let newest = salvage::newest_checkpoint(disk)?.map(|(_, meta)| meta.applied).unwrap_or_default();
         let mut disk = OverlayDisk::new(disk)?;
         if !start.select(&mut disk)? {
             return Err(ExportError::Damaged(format!("there is no {start:?}")));
         }
         (self.on_progress)(StageProgress { stage: "reading the WAL", done: 0, total: 0 });
-        let is_cut = inspect::is_cut(&mut disk);
+        // A cut has lost nothing if the missing segments are back.
+        let is_cut = inspect::is_cut(&mut disk)
+            && !inspect::check(&mut disk, newest).is_ok_and(|report| report.result.is_intact());
         let (opened, accepted_loss) =
             open_member(self.config.clone(), &mut disk, self.options.nonce, self.now)?;
         let accepted_loss = accepted_loss.or_else(|| is_cut.then(|| WAL_LOSS.to_owned()));
@@ -263,7 +265,7 @@ impl Exporter<'_> {
         let mut warnings = opened.warnings.clone();
         warnings.extend(quarantine_warning(&mut disk));
         let log = wal::recover(&mut disk, self.identity(), checkpoint, Voters::Multiple)?;
-        if log.last().index < newest {
+        if log.last().index < newest.index {
             return Err(ExportError::Damaged(
                 "the newest checkpoint is unusable, and the WAL ends before it".into(),
             ));

@@ -20,7 +20,7 @@ use storage::pager::page::PageNo;
 use storage::pager::{self, PagerError, StoredCheckpoint};
 use storage::wal::inspect::{self, CheckResult};
 use storage::wal::recover::{RecoverError, Voters};
-use storage::wal::{self, Entry};
+use storage::wal::{self, Entry, EntryId};
 
 use super::pages::PageCache;
 use super::versions::{Contradiction, VersionChecker};
@@ -138,8 +138,8 @@ pub fn verify(
     verifier.check_incoming(&config);
     let checkpoint = verifier.read_checkpoint();
     // If the checkpoint is unreadable, nothing shows which entries the WAL must hold.
-    let applied = checkpoint.as_ref().map(|found| found.as_ref().map_or(0, |(_, meta)| meta.applied.index));
-    verifier.check_wal(applied.unwrap_or(0));
+    let applied = checkpoint.as_ref().and_then(Option::as_ref).map(|(_, meta)| meta.applied);
+    verifier.check_wal(applied.unwrap_or_default());
     if let Some(Some((stored, meta))) = checkpoint {
         verifier.report.revision = Some(meta.state.revision);
         verifier.check_store(&stored, &meta);
@@ -202,7 +202,7 @@ impl Verifier<'_, '_> {
         Some(Some((stored, meta)))
     }
 
-    fn check_wal(&mut self, applied: u64) {
+    fn check_wal(&mut self, applied: EntryId) {
         self.progress("checking the WAL", 0, 0);
         let wal = match inspect::check(&mut self.disk, applied) {
             Ok(wal) => wal,

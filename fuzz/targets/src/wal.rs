@@ -27,7 +27,7 @@ pub fn target(data: &[u8]) {
     let mut input = Input(data);
     let mode = input.byte();
     let mut disk = edited_disk(mode, input);
-    let _ = inspect::check(&mut disk, 0);
+    let _ = inspect::check(&mut disk, EntryId::default());
     let voters = if mode & 4 == 0 { Voters::Single } else { Voters::Multiple };
     let applied = if mode & 8 == 0 { EntryId::default() } else { EntryId { index: 4, term: 2 } };
     let Ok(recovered) = recover(&mut disk, stored::IDENTITY, applied, voters) else { return };

@@ -14,8 +14,9 @@ use super::loss::WalLoss;
 use super::manifest::LostSegment;
 use super::recover::{LossPolicy, RecoverError, Recovered, Voters, recover_with_policy};
 use super::scan::{CorruptBlock, FullScan, ValidBlock, full_scan, scan_heads};
-use super::{Entry, EntryId, Identity, open};
+use super::{Entry, EntryId, Identity, open, undo_cut};
 use crate::disk::lenient::LenientDisk;
+use crate::disk::overlay::OverlayDisk;
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
 
 /// A summary of one WAL segment.
@@ -118,18 +119,23 @@ pub fn is_cut(disk: &mut dyn Disk) -> bool {
 
 /// Reads the entire WAL and reports on its condition, without modifying it.
 ///
-/// `applied` is the index of the last entry in the checkpoint. Corruption at or below it is only a warning.
-/// Pass 0 to treat all corruption as data loss.
+/// `applied` is the last entry in the checkpoint. Corruption at or below it is only a warning. Pass the default
+/// to treat all corruption as data loss. If lost segments have been put back, the report describes the WAL
+/// that the next start will find after [`undo_cut`].
 ///
 /// # Errors
 ///
 /// Returns an error if a read fails, or if a segment is too large, has an unsupported format, or belongs to a
 /// different member than the others. Corruption is described in the report and is not an error.
-pub fn check(disk: &mut dyn Disk, applied: u64) -> Result<Report, RecoverError> {
+pub fn check(disk: &mut dyn Disk, applied: EntryId) -> Result<Report, RecoverError> {
+    let disk = &mut OverlayDisk::new(disk)?;
+    if let Some(identity) = identity(disk) {
+        undo_cut(disk, identity, applied)?;
+    }
     let disk = &mut LenientDisk::new(disk);
     let mut scan = full_scan(disk, None)?;
     scan.unreadable = disk.unreadable().clone();
-    let chain = follow(&scan, applied);
+    let chain = follow(&scan, applied.index);
     let mut segments = Vec::with_capacity(scan.segments.len());
     for &(number, len) in &scan.segments {
         segments.push(segment_report(disk, &scan, &chain.accepted, number, len)?);
@@ -137,11 +143,11 @@ pub fn check(disk: &mut dyn Disk, applied: u64) -> Result<Report, RecoverError> 
     let last = chain.accepted.last();
     let is_after_chain =
         |block: &&ValidBlock| last.is_none_or(|last| block.header.number > last.header.number);
-    let from_index = last.map_or(0, |last| last.header.last_index).max(applied).saturating_add(1);
+    let from_index = last.map_or(0, |last| last.header.last_index).max(applied.index).saturating_add(1);
     let result = match chain.corruption {
         _ if chain.is_index_behind => CheckResult::IndexBehind,
         _ if let Some(lost) = chain.lost_segment => CheckResult::Lost { lost, from_index },
-        None if last.is_none() && applied > 0 => CheckResult::Empty,
+        None if last.is_none() && applied.index > 0 => CheckResult::Empty,
         None if last.is_some_and(|last| last.header.flags & flags::RECOVERING != 0) => {
             CheckResult::Recovering
         }
@@ -360,6 +366,7 @@ pub fn cut(
     nonce: u64,
 ) -> Result<Recovered, CutError> {
     copy(&mut LenientDisk::new(disk), backup)?;
+    undo_cut(disk, identity, applied)?;
     let policy = match voters {
         Voters::Single => LossPolicy::Accept,
         Voters::Multiple => LossPolicy::Recover,
@@ -399,7 +406,9 @@ fn copy(disk: &mut dyn Disk, backup: &mut dyn Disk) -> Result<(), CutError> {
         let files = disk.list().map_err(CutError::Backup)?;
         Ok(files
             .into_iter()
-            .filter(|(file, _)| matches!(file, FileName::Wal(_) | FileName::WalManifest))
+            .filter(|(file, _)| {
+                matches!(file, FileName::Wal(_) | FileName::WalManifest | FileName::WalManifestCopy(_))
+            })
             .collect())
     };
     if let Some(&(file, _)) = segments(backup)?.first() {

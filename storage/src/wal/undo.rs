@@ -10,6 +10,8 @@
 //!    [`super::Writer::release_cut_segments`].
 //! 3. At each start, [`undo_cut`] checks whether the old segments are complete again. If they are, it deletes
 //!    the new ones, in which a recovering member has promised nothing.
+//!
+//! The offline tools do the same, except for a salvage, which needs any entries that the new segments hold.
 
 use super::layout::flags;
 use super::manifest::Manifest;

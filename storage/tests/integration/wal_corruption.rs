@@ -284,7 +284,7 @@ fn member_with_a_corrupt_wal_can_keep_writing_and_restarting() {
 #[test]
 fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
     let mut world = sealed_world(4);
-    let report = inspect::check(&mut world.disk, 0).unwrap();
+    let report = inspect::check(&mut world.disk, EntryId::default()).unwrap();
     assert_eq!(report.result, CheckResult::Intact { torn: 0 }, "{report}");
     assert!(report.to_string().contains("WAL of member 3e of cluster c1"), "{report}");
 
@@ -292,7 +292,7 @@ fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
     let (file, at, header) = blocks[blocks.len() / 2].clone();
     world.disk.flip_bit(file, at, 0);
     let before = world.disk.clone();
-    let report = inspect::check(&mut world.disk, 0).unwrap();
+    let report = inspect::check(&mut world.disk, EntryId::default()).unwrap();
     let CheckResult::Corrupt { file: f, offset, block, from_index, to_index } = report.result else {
         panic!("{report}");
     };
@@ -311,7 +311,7 @@ fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
     world.disk.crash(&mut Pcg::new(4));
     let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
     assert_eq!(recovered.last().index, from_index - 1);
-    let after_cut = inspect::check(&mut world.disk, 0).unwrap();
+    let after_cut = inspect::check(&mut world.disk, EntryId::default()).unwrap();
     assert_eq!(after_cut.result, CheckResult::Cut, "{after_cut}");
 }
 
@@ -717,7 +717,7 @@ mod random_input {
                 disk.put(FileName::Wal(number as u64), content);
             }
             let _ = recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single);
-            let _ = inspect::check(&mut disk, 0);
+            let _ = inspect::check(&mut disk, EntryId::default());
         }
 
         #[test]
@@ -730,7 +730,7 @@ mod random_input {
                 world.disk.flip_bit(file, rng.below(len), rng.below(8) as u8);
             }
             recover_and_classify(&world, &mut world.disk.clone());
-            let _ = inspect::check(&mut world.disk, 0);
+            let _ = inspect::check(&mut world.disk, EntryId::default());
         }
     }
 }

@@ -174,7 +174,7 @@ fn corrupt_header_below_the_applied_entry_drops_only_the_earlier_blocks() {
             (file == last_file, file != last_file),
             "entry {index}"
         );
-        let report = inspect::check(&mut corrupted, 0).unwrap();
+        let report = inspect::check(&mut corrupted, EntryId::default()).unwrap();
         assert!(matches!(report.result, CheckResult::Corrupt { .. }), "{report}");
     }
 }

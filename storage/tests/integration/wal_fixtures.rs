@@ -88,7 +88,7 @@ fn format_1_fixture_is_recovered() {
         (RecoveryStatus::Intact, true, 2)
     );
     assert_eq!(
-        inspect::check(&mut disk, 0).unwrap().to_string(),
+        inspect::check(&mut disk, EntryId::default()).unwrap().to_string(),
         "WAL of member 8e9e05c52164694d of cluster cdf818c75aa1ebc3\n\
          log/0000000000000001.log (20 KiB): blocks 1 to 2, written in run 1, 3 entries from 1 to 3\n\
          log/0000000000000002.log (20 KiB): blocks 3 to 5, written in run 2, 1 entries from 3 to 3\n\

@@ -74,15 +74,15 @@ fn is_loss_reported(world: &World, mut disk: MemDisk) -> bool {
         Err(error) => error,
     };
     assert!(matches!(error, RecoverError::Lost { .. }), "{error}");
-    assert!(!inspect::check(&mut disk, world.applied.index).unwrap().result.is_intact());
+    assert!(!inspect::check(&mut disk, world.applied).unwrap().result.is_intact());
     let (applied, config) = (world.applied, config(world.mode));
     let mut backup = MemDisk::new();
     let cut = inspect::cut(&mut disk, &mut backup, IDENTITY, applied, Voters::Single, config, 5).unwrap();
-    assert_eq!(inspect::check(&mut disk, applied.index).unwrap().result, CheckResult::Cut);
+    assert_eq!(inspect::check(&mut disk, applied).unwrap().result, CheckResult::Cut);
     let recovered = world.recover_on(&mut disk).unwrap();
     assert_eq!(recovered.entries, cut.entries);
     open(&mut disk, &recovered, config, 6).unwrap();
-    assert!(inspect::check(&mut disk, applied.index).unwrap().result.is_intact());
+    assert!(inspect::check(&mut disk, applied).unwrap().result.is_intact());
     true
 }
 
@@ -282,7 +282,10 @@ fn unknown_loss_survives_a_power_failure_at_every_step_of_the_next_start() {
         disk.crash(&mut Pcg::new(nth));
         assert!(as_member(&mut disk).unwrap().has_unknown_loss(), "operation {nth}");
         if is_open {
-            assert_eq!(inspect::check(&mut disk, 0).unwrap().result, CheckResult::Recovering);
+            assert_eq!(
+                inspect::check(&mut disk, EntryId::default()).unwrap().result,
+                CheckResult::Recovering
+            );
             break;
         }
     }

@@ -1,7 +1,7 @@
-//! Tests of a member that loses the start of its log before its first checkpoint.
+//! Tests of a member that loses its log, or the start of it.
 
 use storage::wal::EntryId;
-use storage::wal::inspect::cut;
+use storage::wal::inspect::{check, cut};
 use storage::wal::recover::Voters;
 
 use super::*;
@@ -86,4 +86,48 @@ fn empty_history_file_does_not_keep_a_member_from_starting() {
     open::open(config(), &mut disk, None, 5 << 40, start_time()).unwrap();
     disk.run(Op::Create { file: FileName::History(0), len: 0 }).unwrap();
     assert_eq!(open::open_or_repair(served(), &mut disk, None, 6 << 40, start_time()).err(), None);
+}
+
+#[test]
+fn tools_use_segments_that_were_put_back_after_the_server_had_missed_them() {
+    let (mut disk, hash) = killed_member();
+    let applied = crate::salvage::newest_checkpoint(&mut disk).unwrap().unwrap().1.applied;
+    let intact_segments = check(&mut disk, applied).unwrap().segments;
+    let mut moved = contents(&mut disk);
+    moved.retain(|(file, _)| matches!(file, FileName::Wal(_)));
+    for &(file, _) in &moved {
+        disk.run(Op::Remove { file }).unwrap();
+    }
+    // A member of a larger cluster takes these steps when it starts.
+    let recovered = wal::recover(&mut disk, IDENTITY, applied, Voters::Multiple).unwrap();
+    wal::save_manifest(&mut disk, &recovered).unwrap();
+    wal::open(&mut disk, &recovered, config().wal, 4 << 40).unwrap();
+    let mut cut_by_operator = disk.clone();
+    cut(
+        &mut cut_by_operator,
+        &mut MemDisk::new(),
+        IDENTITY,
+        applied,
+        Voters::Multiple,
+        config().wal,
+        5 << 40,
+    )
+    .unwrap();
+
+    for mut disk in [disk, cut_by_operator] {
+        assert_eq!(run_verify(&mut disk).severity(), Some(Severity::WalLoss));
+        for (file, content) in moved.clone() {
+            disk.put(file, content);
+        }
+        let before = contents(&mut disk);
+        assert_eq!(run_verify(&mut disk).problems, []);
+        assert_eq!(check(&mut disk, applied).unwrap().segments, intact_segments);
+        assert_eq!(restored_hash(&run_export(&mut disk, false).unwrap().1), hash);
+        assert!(contents(&mut disk) == before);
+
+        let mut backup = MemDisk::new();
+        cut(&mut disk, &mut backup, IDENTITY, applied, Voters::Single, config().wal, 6 << 40).unwrap();
+        assert_eq!(check(&mut backup, applied).unwrap().segments, intact_segments);
+        assert_eq!(Member::start(disk, 7).hash(), hash);
+    }
 }

@@ -536,6 +536,7 @@ pub fn find_voters(config: &Config, disk: &mut dyn Disk) -> Result<Voters, Error
         });
     }
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
+    wal::undo_cut(disk, identity, applied).map_err(Error::Wal)?;
     // Recovery tolerates corruption if there are other voters.
     let recovered = wal::recover(disk, identity, applied, Voters::Multiple).map_err(Error::Wal)?;
     newest_voters(config, &recovered, members)

@@ -7,8 +7,8 @@ use storage::disk::mem::MemDisk;
 use storage::disk::{Disk, FileName};
 use storage::pager::layout::Meta;
 use storage::pager::page::{PAGE_SIZE, PageNo};
-use storage::wal::inspect;
 use storage::wal::layout::{HEADER_BYTES, Header};
+use storage::wal::{EntryId, inspect};
 
 use super::{is_tail_loss, populate_and_kill};
 use crate::outcome::{Outcome, Summary};
@@ -164,7 +164,8 @@ fn has_two_metas(disk: &MemDisk) -> bool {
 /// Panics if `file` is a WAL segment that does not exist.
 pub fn is_in_unprotected_tail(disk: &mut MemDisk, file: FileName, offset: u64) -> bool {
     let FileName::Wal(_) = file else { return false };
-    let durable_watermark = inspect::check(disk, 0).map_or(0, |report| report.durable_watermark);
+    let durable_watermark =
+        inspect::check(disk, EntryId::default()).map_or(0, |report| report.durable_watermark);
     let content = disk.content(file).expect("the WAL segment exists");
     let mut at = 0;
     while at < content.len() {

@@ -4,8 +4,8 @@ use storage::disk::mem::{Fault, MemDisk};
 use storage::disk::pcg::Pcg;
 use storage::disk::{FileName, Op};
 use storage::pager::page::PAGE_SIZE;
-use storage::wal::inspect;
 use storage::wal::layout::Header;
+use storage::wal::{EntryId, inspect};
 
 use super::{is_tail_loss, populate_and_kill};
 use crate::outcome::{Outcome, Summary};
@@ -90,7 +90,8 @@ enum BlindSpot {
 fn blind_spot(disk: &mut MemDisk, op: &Op) -> BlindSpot {
     match op {
         Op::Write { file: FileName::Wal(_), data, .. } => {
-            let durable_watermark = inspect::check(disk, 0).map_or(0, |report| report.durable_watermark);
+            let durable_watermark =
+                inspect::check(disk, EntryId::default()).map_or(0, |report| report.durable_watermark);
             let is_unprotected =
                 Header::decode(data).is_ok_and(|(header, _)| header.number > durable_watermark);
             if is_unprotected { BlindSpot::WalTail } else { BlindSpot::None }
