@@ -132,7 +132,9 @@ impl Updates {
     ///
     /// Returns an error if a connection or a request fails, or if one of the objects exists already.
     pub fn open(target: &Target, plan: &UpdatePlan) -> io::Result<Updates> {
-        let paths = std::iter::repeat_n(TXN, plan.connections).chain([COMPACT]);
+        // All handshakes complete while the objects are created. A server would not wait until the first run.
+        let paths =
+            std::iter::repeat_n(TXN, plan.connections).chain([COMPACT]).chain(plan.watch.then_some(WATCH));
         let mut updates = Updates {
             plan: *plan,
             connections: paths.map(|path| GrpcConnection::open(target, path)).collect::<io::Result<_>>()?,
@@ -159,10 +161,9 @@ impl Updates {
         let created_per_period = f64::from(plan.objects) * IN_FLIGHT_PERIOD.div_duration_f64(start.elapsed());
         updates.in_flight_max = CREATIONS_IN_FLIGHT.max(created_per_period as usize);
         if plan.watch {
-            let mut conn = GrpcConnection::open(target, WATCH)?;
+            let conn = &mut updates.connections[plan.connections + 1];
             let stream = conn.start_stream();
             conn.send_message(stream, &create_watcher(plan.prefix, updates.revision + 1))?;
-            updates.connections.push(conn);
             updates.watched = Some(updates.revision);
         }
         Ok(updates)
