@@ -292,6 +292,7 @@ impl<'a> RollbackSource<'a> {
         out: &mut dyn io::Write,
         on_progress: OnProgress<'_>,
     ) -> Result<(), ExportError> {
+        self.image.omit_digest();
         self.store.write_pages(&mut self.image, &mut self.cache, "writing etcd's database", out, on_progress)
     }
 }

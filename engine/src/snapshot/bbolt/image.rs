@@ -44,7 +44,8 @@ pub struct Image {
     page_count: Option<u64>,
     /// Whether the first pass reads the records instead of their hash parts.
     verifies_first: bool,
-    digest: Sha256,
+    /// The hash of the consumed bytes, or `None` after [`Image::omit_digest`].
+    digest: Option<Sha256>,
 }
 
 /// The bucket that the current pass is writing.
@@ -74,13 +75,19 @@ impl Image {
             sent: 0,
             page_count: None,
             verifies_first: false,
-            digest: Sha256::new(),
+            digest: Some(Sha256::new()),
         }
     }
 
     /// Makes [`Image::count`] read every record, so that damage is found before any byte is produced.
     pub fn verify_first(&mut self) {
         self.verifies_first = true;
+    }
+
+    /// Stops computing the digest, which only a snapshot file needs. It dominates the time of the second pass on a CPU
+    /// without SHA instructions.
+    pub(crate) fn omit_digest(&mut self) {
+        self.digest = None;
     }
 
     /// Returns the revision to pin. Reclaim must keep all versions that are visible at or after it.
@@ -150,7 +157,10 @@ impl Image {
     ///
     /// Panics if fewer than `len` bytes are buffered.
     pub fn consume(&mut self, len: usize) {
-        self.digest.update(&self.pages.out[self.sent..][..len]);
+        let consumed = &self.pages.out[self.sent..][..len];
+        if let Some(digest) = &mut self.digest {
+            digest.update(consumed);
+        }
         self.sent += len;
         if self.sent == self.pages.out.len() || self.sent > DISCARD_THRESHOLD_BYTES {
             self.pages.out.drain(..std::mem::take(&mut self.sent));
@@ -186,8 +196,12 @@ impl Image {
     }
 
     /// Returns the SHA-256 of all bytes consumed so far.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the digest has been omitted.
     pub fn digest(&self) -> [u8; DIGEST_LEN] {
-        self.digest.clone().finalize().into()
+        self.digest.clone().expect("the digest has not been omitted").finalize().into()
     }
 
     /// Adds rows to the `key` and `lease` buckets while `should_continue` returns true. After the last row, it
