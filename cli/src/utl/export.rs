@@ -10,7 +10,6 @@ use std::time::Instant;
 
 use clap::Args;
 use engine::offline::export::{ExportError, ExportOptions, Exported, export};
-use engine::quarantine;
 use engine::salvage::LossReport;
 use engine::types::Revision;
 use server::datadir::{DataDirError, is_refounded};
@@ -168,9 +167,12 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
         }
         None => {}
     }
-    // The engine has warned that a quarantined store may lack recent writes.
-    let is_quarantined = quarantine::is_active(&mut disk) != Ok(false);
-    let is_partial = exported.accepted_loss.is_some() || loss.is_some() || doubt.is_some() || is_quarantined;
+    if exported.is_quarantined {
+        report += "The member's data was quarantined, so it may have missed recent writes. Compare the revision with \
+                   those of the other members.\n";
+    }
+    let is_partial =
+        exported.accepted_loss.is_some() || loss.is_some() || doubt.is_some() || exported.is_quarantined;
     Ok(ToolReport { text: report, outcome: if is_partial { Outcome::Partial } else { Outcome::Done } })
 }
 

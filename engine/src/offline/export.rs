@@ -72,6 +72,8 @@ pub struct Exported {
     /// The data that the file lacks, if the index or the history had to be salvaged, or if anything is known about
     /// the writes that follow the damage to the WAL.
     pub salvaged: Option<LossReport>,
+    /// Whether the server had [quarantined](quarantine) the store, which may therefore lack recent writes.
+    pub is_quarantined: bool,
     /// Messages about problems that startup tolerates.
     pub warnings: Vec<String>,
 }
@@ -156,26 +158,12 @@ pub fn export(
 ) -> Result<Exported, ExportError> {
     (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
     let mut exporter = Exporter { config, options, now, out, on_progress };
-    seeded!(ExportWithoutSalvage, return exporter.export_from(Start::Checkpoint, disk));
-    let damage = match exporter.export_from(Start::Checkpoint, disk) {
-        Err(ExportError::Damaged(damage)) => damage,
-        outcome => return outcome,
-    };
-    open::check_formats(disk).map_err(ExportError::Open)?;
-    if !options.accept_data_loss {
-        return Err(ExportError::Damaged(damage));
-    }
-    for start in [Start::ReceivedSnapshot, Start::PreviousCheckpoint, Start::EmptyStore] {
-        match exporter.export_from(start, disk) {
-            Ok(mut exported) => {
-                exported.warnings = vec![format!("{damage}; the export did not need the damaged data")];
-                return Ok(exported);
-            }
-            Err(error @ (ExportError::Write(_) | ExportError::Read(_))) => return Err(error),
-            Err(_) => {}
-        }
-    }
-    exporter.export_salvaged(disk, scratch, damage)
+    let is_quarantined = quarantine::is_active(disk)?;
+    let applied = salvage::newest_checkpoint(disk)?.map(|(_, meta)| meta.applied);
+    let disk = &mut OverlayDisk::new(disk)?;
+    // The later steps report a WAL that cannot be read, or salvage the store without it.
+    let _ = wal::undo_cut_for_export(disk, exporter.identity(), applied);
+    Ok(Exported { is_quarantined, ..exporter.export_best(disk, scratch)? })
 }
 
 /// The state to which an export applies the WAL. All but the first are used only if the WAL is complete from
@@ -225,6 +213,30 @@ impl Exporter<'_> {
         wal::Identity { cluster: self.config.cluster, member: self.config.member }
     }
 
+    /// Tries each [`Start`] that the options allow, and then a salvage.
+    fn export_best(&mut self, disk: &mut dyn Disk, scratch: &mut dyn Disk) -> Result<Exported, ExportError> {
+        seeded!(ExportWithoutSalvage, return self.export_from(Start::Checkpoint, disk));
+        let damage = match self.export_from(Start::Checkpoint, disk) {
+            Err(ExportError::Damaged(damage)) => damage,
+            outcome => return outcome,
+        };
+        open::check_formats(disk).map_err(ExportError::Open)?;
+        if !self.options.accept_data_loss {
+            return Err(ExportError::Damaged(damage));
+        }
+        for start in [Start::ReceivedSnapshot, Start::PreviousCheckpoint, Start::EmptyStore] {
+            match self.export_from(start, disk) {
+                Ok(mut exported) => {
+                    exported.warnings = vec![format!("{damage}; the export did not need the damaged data")];
+                    return Ok(exported);
+                }
+                Err(error @ (ExportError::Write(_) | ExportError::Read(_))) => return Err(error),
+                Err(_) => {}
+            }
+        }
+        self.export_salvaged(disk, scratch, damage)
+    }
+
     fn export_from(&mut self, start: Start, disk: &mut dyn Disk) -> Result<Exported, ExportError> {
         match self.try_export_from(start, disk, None) {
             Err(ExportError::WalLoss(_)) if self.options.accept_data_loss && start == Start::Checkpoint => {
@@ -251,9 +263,7 @@ impl Exporter<'_> {
             return Err(ExportError::Damaged(format!("there is no {start:?}")));
         }
         (self.on_progress)(StageProgress { stage: "reading the WAL", done: 0, total: 0 });
-        // A cut has lost nothing if the missing segments are back.
-        let is_cut = inspect::is_cut(&mut disk)
-            && !inspect::check(&mut disk, newest).is_ok_and(|report| report.result.is_intact());
+        let is_cut = inspect::is_cut(&mut disk);
         let (opened, accepted_loss) =
             open_member(self.config.clone(), &mut disk, self.options.nonce, self.now)?;
         let accepted_loss = accepted_loss.or_else(|| is_cut.then(|| WAL_LOSS.to_owned()));
@@ -262,8 +272,7 @@ impl Exporter<'_> {
         }
         let (checkpoint, conf_state) =
             (opened.replica.published(), opened.replica.raft().conf_state().clone());
-        let mut warnings = opened.warnings.clone();
-        warnings.extend(quarantine_warning(&mut disk));
+        let warnings = opened.warnings.clone();
         let log = wal::recover(&mut disk, self.identity(), checkpoint, Voters::Multiple)?;
         if log.last().index < newest.index {
             return Err(ExportError::Damaged(
@@ -309,8 +318,7 @@ impl Exporter<'_> {
         let replayed = salvaged::replay(&mut member, &mut salvage, later, self.on_progress)
             .map_err(ExportError::Read)?;
         let exported = self.write(member, replayed, commit, salvage.members.conf_state)?;
-        let warnings = [damage].into_iter().chain(quarantine_warning(disk)).collect();
-        Ok(Exported { accepted_loss, salvaged: Some(salvage.loss), warnings, ..exported })
+        Ok(Exported { accepted_loss, salvaged: Some(salvage.loss), warnings: vec![damage], ..exported })
     }
 
     /// Writes the published version of the store. `commit` is the highest index that the member knew to be
@@ -342,17 +350,13 @@ impl Exporter<'_> {
             uncommitted_entries: applied.last.index.saturating_sub(commit).min(applied.count),
             accepted_loss: None,
             salvaged: None,
+            is_quarantined: false,
             warnings: Vec::new(),
         })
     }
 }
 
 const WAL_LOSS: &str = "the WAL has lost entries that this member acknowledged";
-
-fn quarantine_warning(disk: &mut dyn Disk) -> Option<String> {
-    let warning = "the data is quarantined, and may lack recent writes; prefer another member";
-    (quarantine::is_active(disk) == Ok(true)).then(|| warning.into())
-}
 
 /// Opens the member as the server would, after cutting a corrupt WAL. Also returns a description of the
 /// entries that the WAL has lost, if any.

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 
+use rustix::io::Errno;
+
 use super::lenient::LenientDisk;
 use super::{BLOCK_SIZE, Disk, DiskError, FileName, Op, Outcome, Output};
 
@@ -95,22 +97,22 @@ impl Disk for OverlayDisk<'_> {
     }
 
     fn run(&mut self, op: Op) -> Outcome {
-        let error = |kind: ErrorKind| DiskError::new(op.to_string(), &io::Error::from(kind));
+        let error = |error: io::Error| DiskError::new(op.to_string(), &error);
         if let Op::Create { file: new_name, .. } | Op::Rename { to: new_name, .. } = &op
             && self.files.contains_key(new_name)
         {
-            return Err(error(ErrorKind::AlreadyExists));
+            return Err(error(Errno::EXIST.into()));
         }
         if let Op::Create { file, len } = op {
             self.files.insert(file, OverlayFile { len, ..OverlayFile::default() });
         }
-        let file = self.files.get_mut(&op.file()).ok_or_else(|| error(ErrorKind::NotFound))?;
+        let file = self.files.get_mut(&op.file()).ok_or_else(|| error(Errno::NOENT.into()))?;
         match &op {
             Op::Create { .. } | Op::Sync { .. } => {}
             Op::Write { offset, data, .. } => file.write(self.base, *offset, data)?,
             Op::Read { offset, len, .. } | Op::Map { offset, len, .. } => {
                 let end = offset.checked_add(*len as u64).filter(|end| *end <= file.len);
-                let end = end.ok_or_else(|| error(ErrorKind::UnexpectedEof))?;
+                let end = end.ok_or_else(|| error(ErrorKind::UnexpectedEof.into()))?;
                 return Ok(Output::Data(file.read(self.base, *offset..end)?.into()));
             }
             Op::Rename { from, to } => {

@@ -14,7 +14,7 @@ use super::loss::WalLoss;
 use super::manifest::LostSegment;
 use super::recover::{LossPolicy, RecoverError, Recovered, Voters, recover_with_policy};
 use super::scan::{CorruptBlock, FullScan, ValidBlock, full_scan, scan_heads};
-use super::{Entry, EntryId, Identity, open, undo_cut};
+use super::{Entry, EntryId, Identity, open, save_manifest, undo_cut};
 use crate::disk::lenient::LenientDisk;
 use crate::disk::overlay::OverlayDisk;
 use crate::disk::{self, Disk, DiskError, Durability, FileName, Op};
@@ -34,7 +34,7 @@ pub struct SegmentReport {
     pub entries: u64,
     /// The lowest and highest index of those entries.
     pub indexes: Option<(u64, u64)>,
-    /// The last entry of the Raft log at the end of this segment, if the segment changed it.
+    /// The last entry of the Raft log at the end of this segment, if any of its blocks is in use.
     pub last_entry: Option<EntryId>,
     /// The number of valid blocks that recovery ignores because they are stale, superseded, or not reachable
     /// through the chain.
@@ -227,15 +227,11 @@ fn segment_report(
         let at = block.read_at + HEADER_BYTES as u64;
         let body = disk::read(disk, block.file(), at, block.header.body_length as usize)?;
         for frame in frame::decode(&body).unwrap_or_default() {
-            match frame {
-                Frame::Entry(entry) => {
-                    report.entries += 1;
-                    let (low, high) = report.indexes.unwrap_or((entry.index, entry.index));
-                    report.indexes = Some((low.min(entry.index), high.max(entry.index)));
-                    report.last_entry = Some(entry.id());
-                }
-                Frame::Truncate(end) | Frame::SnapshotMark(end) => report.last_entry = Some(end),
-                _ => {}
+            report.last_entry = frame.last_entry().or(report.last_entry);
+            if let Frame::Entry(entry) = frame {
+                report.entries += 1;
+                let (low, high) = report.indexes.unwrap_or((entry.index, entry.index));
+                report.indexes = Some((low.min(entry.index), high.max(entry.index)));
             }
         }
     }
@@ -384,6 +380,9 @@ fn restart_after_loss(
     nonce: u64,
 ) -> Result<Recovered, RecoverError> {
     let mut recovered = recover_with_policy(disk, identity, applied, policy, &|| ())?;
+    if policy == LossPolicy::Recover {
+        save_manifest(disk, &recovered)?;
+    }
     // Only a member that has been started before is cut, so a WAL without any block has been lost.
     if recovered.fresh || !matches!(recovered.loss.wal, None | Some(WalLoss::Commit)) {
         recovered.loss.wal = Some(WalLoss::Accepted { was_unknown: recovered.loss.was_unknown() });

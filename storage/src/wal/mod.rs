@@ -122,5 +122,5 @@ pub use loss::{Loss, WalLoss};
 pub use manifest::{LostSegment, SegmentDamage};
 pub use open::open;
 pub use recover::{Recovered, recover};
-pub use undo::{save_manifest, undo_cut};
+pub use undo::{save_manifest, undo_cut, undo_cut_for_export};
 pub use writer::{WalFailure, Writer};

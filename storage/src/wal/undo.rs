@@ -11,13 +11,17 @@
 //! 3. At each start, [`undo_cut`] checks whether the old segments are complete again. If they are, it deletes
 //!    the new ones, in which a recovering member has promised nothing.
 //!
-//! The offline tools do the same, except for a salvage, which needs any entries that the new segments hold.
+//! The cut stays if the member has fetched newer entries than the old segments have, because it may hold their last
+//! copy. The offline tools follow the same rules.
 
+use std::cmp::{self, Ordering};
+
+use super::frame::{self, Frame};
 use super::layout::flags;
 use super::manifest::Manifest;
 use super::recover::{LossPolicy, RecoverError, Recovered, recover_with_policy};
 use super::scan::full_scan;
-use super::{EntryId, Identity};
+use super::{EntryId, Identity, oldest_boundary};
 use crate::deletion::{self, Evidence};
 use crate::disk::lenient::LenientDisk;
 use crate::disk::overlay::OverlayDisk;
@@ -42,8 +46,8 @@ pub fn save_manifest(disk: &mut dyn Disk, recovered: &Recovered) -> Result<(), D
     Ok(())
 }
 
-/// Returns the WAL to its state before it was cut, if nothing is missing from that state any more. `applied`
-/// is the last entry of the checkpoint. Returns whether the cut was undone.
+/// Returns the WAL to its state before it was cut, if nothing is missing from that state any more, and the member has
+/// not fetched newer entries. `applied` is the last entry of the checkpoint. Returns whether the cut was undone.
 ///
 /// If the call is interrupted, calling it again completes it.
 ///
@@ -52,6 +56,29 @@ pub fn save_manifest(disk: &mut dyn Disk, recovered: &Recovered) -> Result<(), D
 /// Returns an error if a disk operation fails, or if the copy has an unsupported format.
 pub fn undo_cut(disk: &mut dyn Disk, identity: Identity, applied: EntryId) -> Result<bool, RecoverError> {
     seeded!(KeepWalCut, return Ok(false));
+    undo(disk, identity, Some(applied), false)
+}
+
+/// Works like [`undo_cut`], but also returns to a state that is still damaged if that has newer entries. `applied` is
+/// `None` if no checkpoint is readable.
+///
+/// # Errors
+///
+/// Returns the same errors as [`undo_cut`].
+pub fn undo_cut_for_export(
+    disk: &mut OverlayDisk<'_>,
+    identity: Identity,
+    applied: Option<EntryId>,
+) -> Result<bool, RecoverError> {
+    undo(disk, identity, applied, true)
+}
+
+fn undo(
+    disk: &mut dyn Disk,
+    identity: Identity,
+    applied: Option<EntryId>,
+    accepts_damage: bool,
+) -> Result<bool, RecoverError> {
     let Some((first_new, manifest)) = find_copy(disk)? else { return Ok(false) };
     let copy = FileName::WalManifestCopy(first_new);
     let Some(manifest) = manifest else {
@@ -59,21 +86,67 @@ pub fn undo_cut(disk: &mut dyn Disk, identity: Identity, applied: EntryId) -> Re
         disk.run(deletion::remove(copy, Evidence::NoUserData))?;
         return Ok(false);
     };
-    let mut trial = OverlayDisk::new(disk)?;
-    restore(&mut trial, first_new, &manifest)?;
-    let recovered = recover_with_policy(&mut trial, identity, applied, LossPolicy::Recover, &|| ());
-    if !recovered.is_ok_and(|recovered| !recovered.loss.is_new()) {
-        return Ok(false);
-    }
-    let scan = full_scan(&mut LenientDisk::new(disk), Some(identity))?;
-    let mut new_blocks = (scan.live.iter().chain(&scan.superseded))
-        .filter(|block| block.segment >= first_new && block.header.incarnation > manifest.incarnation);
-    let has_promised = new_blocks.any(|block| block.header.flags & flags::RECOVERING == 0);
-    if !has_promised {
+    let boundary = |disk: &mut dyn Disk| applied.map_or_else(|| oldest_boundary(disk, identity), Ok);
+    let new_boundary = boundary(disk)?;
+    let trial = &mut OverlayDisk::new(disk)?;
+    restore(trial, first_new, &manifest)?;
+    // The old log must reach back as far as the new one, so that its part after a gap does not pass for all of it.
+    let boundary = boundary(trial)?.min(new_boundary);
+    let old = recover_with_policy(trial, identity, boundary, LossPolicy::Recover, &|| ());
+    let Some(old) = old.ok().filter(|old| accepts_damage || !old.loss.is_new()) else { return Ok(false) };
+    let new = NewBlocks::read(disk, identity, first_new, &manifest)?;
+    if !new.has_promised {
+        let is_old_better = match recency(&old.last()).cmp(&recency(&new.newest)) {
+            Ordering::Less => false,
+            Ordering::Equal => !old.loss.is_new(),
+            Ordering::Greater => true,
+        };
+        if !is_old_better {
+            return Ok(false);
+        }
         restore(disk, first_new, &manifest)?;
     }
     disk.run(deletion::remove(copy, Evidence::NoUserData))?;
-    Ok(!has_promised)
+    Ok(!new.has_promised)
+}
+
+/// Orders logs by their last entries, as an election does (Raft thesis, section 3.6.1). The more up-to-date of two logs
+/// has every committed entry of the other.
+fn recency(last: &EntryId) -> (u64, u64) {
+    (last.term, last.index)
+}
+
+/// A summary of the blocks that a member has written since a cut.
+#[derive(Default)]
+struct NewBlocks {
+    /// Whether the member had recovered when it wrote one of them.
+    has_promised: bool,
+    /// The most up-to-date entry that they name.
+    newest: EntryId,
+}
+
+impl NewBlocks {
+    /// Reads the segments from `first_new` on. `manifest` is that from before the cut.
+    fn read(
+        disk: &mut dyn Disk,
+        identity: Identity,
+        first_new: u64,
+        manifest: &Manifest,
+    ) -> Result<NewBlocks, RecoverError> {
+        let disk = &mut LenientDisk::new(disk);
+        let scan = full_scan(disk, Some(identity))?;
+        let blocks = (scan.live.iter().chain(&scan.superseded))
+            .filter(|block| block.segment >= first_new && block.header.incarnation > manifest.incarnation);
+        let mut new = NewBlocks::default();
+        for block in blocks {
+            new.has_promised |= block.header.flags & flags::RECOVERING == 0;
+            let frames = frame::decode(&block.read_body(disk)?.unwrap_or_default()).unwrap_or_default();
+            for last in frames.iter().filter_map(Frame::last_entry) {
+                new.newest = cmp::max_by_key(new.newest, last, recency);
+            }
+        }
+        Ok(new)
+    }
 }
 
 /// Returns the number of the first segment after the cut, and the copy of the manifest if it is valid.

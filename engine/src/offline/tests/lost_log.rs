@@ -2,8 +2,9 @@
 
 use storage::wal::EntryId;
 use storage::wal::inspect::{check, cut};
-use storage::wal::recover::Voters;
+use storage::wal::recover::{Recovered, Voters};
 
+use super::salvage::{flip_history, restored_member};
 use super::*;
 use crate::replica::force_new_cluster::force_new_cluster;
 
@@ -37,8 +38,14 @@ fn lose_log(disk: &MemDisk) -> [MemDisk; 3] {
     copies
 }
 
+/// Returns the last entry of the newest checkpoint.
+fn applied(disk: &mut MemDisk) -> EntryId {
+    crate::salvage::newest_checkpoint(disk).unwrap().map(|(_, meta)| meta.applied).unwrap_or_default()
+}
+
 fn cut_wal(disk: &mut MemDisk, voters: Voters) {
-    cut(disk, &mut MemDisk::new(), IDENTITY, EntryId::default(), voters, config().wal, 5 << 40).unwrap();
+    let applied = applied(disk);
+    cut(disk, &mut MemDisk::new(), IDENTITY, applied, voters, config().wal, 5 << 40).unwrap();
 }
 
 #[test]
@@ -88,33 +95,52 @@ fn empty_history_file_does_not_keep_a_member_from_starting() {
     assert_eq!(open::open_or_repair(served(), &mut disk, None, 6 << 40, start_time()).err(), None);
 }
 
-#[test]
-fn tools_use_segments_that_were_put_back_after_the_server_had_missed_them() {
-    let (mut disk, hash) = killed_member();
-    let applied = crate::salvage::newest_checkpoint(&mut disk).unwrap().unwrap().1.applied;
-    let intact_segments = check(&mut disk, applied).unwrap().segments;
-    let mut moved = contents(&mut disk);
+fn move_segments_away(disk: &mut MemDisk) -> Vec<(FileName, Vec<u8>)> {
+    let mut moved = contents(disk);
     moved.retain(|(file, _)| matches!(file, FileName::Wal(_)));
     for &(file, _) in &moved {
         disk.run(Op::Remove { file }).unwrap();
     }
-    // A member of a larger cluster takes these steps when it starts.
-    let recovered = wal::recover(&mut disk, IDENTITY, applied, Voters::Multiple).unwrap();
-    wal::save_manifest(&mut disk, &recovered).unwrap();
-    wal::open(&mut disk, &recovered, config().wal, 4 << 40).unwrap();
-    let mut cut_by_operator = disk.clone();
-    cut(
-        &mut cut_by_operator,
-        &mut MemDisk::new(),
-        IDENTITY,
-        applied,
-        Voters::Multiple,
-        config().wal,
-        5 << 40,
-    )
-    .unwrap();
+    moved
+}
 
-    for mut disk in [disk, cut_by_operator] {
+/// Moves all WAL segments away, and takes the steps with which a member of a larger cluster then starts. Returns the
+/// segments, and the writer of the new WAL.
+fn start_without_segments(disk: &mut MemDisk) -> (Vec<(FileName, Vec<u8>)>, wal::Writer) {
+    let moved = move_segments_away(disk);
+    let recovered = read_wal(disk);
+    wal::save_manifest(disk, &recovered).unwrap();
+    (moved, wal::open(disk, &recovered, config().wal, 4 << 40).unwrap())
+}
+
+/// Appends the entries of `leader`, except for the first `kept`, as a member does that is still recovering.
+fn fetch(disk: &mut MemDisk, mut writer: wal::Writer, leader: &Recovered, kept: usize) {
+    writer.push_hard_state(1, leader.hard_state);
+    writer.push_entries(2, &leader.entries[kept..]);
+    while let Some((token, op)) = writer.poll(true) {
+        writer.on_completed(token, disk.run(op)).unwrap();
+    }
+}
+
+fn read_wal(disk: &mut MemDisk) -> Recovered {
+    let applied = applied(disk);
+    wal::recover(disk, IDENTITY, applied, Voters::Multiple).unwrap()
+}
+
+#[test]
+fn tools_use_segments_that_were_put_back_after_the_server_had_missed_them() {
+    let (mut disk, hash) = killed_member();
+    let applied = applied(&mut disk);
+    let intact_segments = check(&mut disk, applied).unwrap().segments;
+    let mut never_started = disk.clone();
+    move_segments_away(&mut never_started);
+    cut_wal(&mut never_started, Voters::Multiple);
+    let (moved, _) = start_without_segments(&mut disk);
+    let mut cut_by_operator = disk.clone();
+    cut_wal(&mut cut_by_operator, Voters::Multiple);
+
+    for mut disk in [disk, cut_by_operator, never_started] {
+        assert_eq!(check(&mut disk, applied).unwrap().segments.last().unwrap().last_entry, Some(applied));
         assert_eq!(run_verify(&mut disk).severity(), Some(Severity::WalLoss));
         for (file, content) in moved.clone() {
             disk.put(file, content);
@@ -130,4 +156,74 @@ fn tools_use_segments_that_were_put_back_after_the_server_had_missed_them() {
         assert_eq!(check(&mut backup, applied).unwrap().segments, intact_segments);
         assert_eq!(Member::start(disk, 7).hash(), hash);
     }
+}
+
+/// Returns a member that has the value 1 only in its history, and the value 2 only in its WAL.
+fn member_that_needs_both_history_and_wal() -> Member {
+    let mut member = restored_member();
+    member.put(b"a", 1);
+    let mut member = Member::start(restore_file(&run_export(&mut member.disk, false).unwrap().1), 5);
+    member.put(b"b", 2);
+    member
+}
+
+#[test]
+fn salvage_uses_segments_that_were_put_back_despite_other_damage() {
+    let damages: [fn(&mut MemDisk); 3] = [
+        |disk| flip_history(disk, 1),
+        |disk| _ = flip_value(disk, 4, |file| matches!(file, FileName::Wal(_))),
+        |disk| drop(disk.run(Op::Remove { file: FileName::Index }).unwrap()),
+    ];
+    for damage in damages {
+        let mut member = member_that_needs_both_history_and_wal();
+        (3..8).for_each(|n| member.put(b"c", n));
+        let never_moved = member.disk;
+        let mut put_back = never_moved.clone();
+        for (file, content) in start_without_segments(&mut put_back).0 {
+            put_back.put(file, content);
+        }
+        let [expected, found] = [never_moved, put_back].map(|mut disk| {
+            damage(&mut disk);
+            let (exported, file) = run_export(&mut disk, true).unwrap();
+            (exported, restored_hash(&file))
+        });
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn segments_that_were_put_back_do_not_replace_newer_entries() {
+    let mut leader = member_that_needs_both_history_and_wal();
+    let mut disk = leader.disk.clone();
+    leader.put(b"c", 3);
+    let fetched = read_wal(&mut leader.disk);
+    let (moved, writer) = start_without_segments(&mut disk);
+    fetch(&mut disk, writer, &fetched, 0);
+    for (file, content) in moved {
+        disk.put(file, content);
+    }
+    assert_eq!(run_verify(&mut disk).severity(), Some(Severity::WalLoss));
+    assert_eq!(restored_hash(&run_export(&mut disk, true).unwrap().1), leader.hash());
+
+    let mut damaged = disk.clone();
+    flip_history(&mut damaged, 1);
+    assert_eq!(run_export(&mut damaged, true).unwrap().0.last_entry, fetched.last());
+
+    cut_wal(&mut disk, Voters::Single);
+    assert_eq!(Member::start(disk, 7).hash(), leader.hash());
+}
+
+#[test]
+fn export_without_a_checkpoint_keeps_the_entries_that_have_filled_a_gap() {
+    let mut member = Member::start(MemDisk::new(), 1);
+    (1..9).for_each(|n| member.put(b"a", n));
+    let (hash, mut disk) = (member.hash(), member.disk);
+    let leader = read_wal(&mut disk);
+    flip_value(&mut disk, 3, |file| matches!(file, FileName::Wal(_)));
+    let recovered = read_wal(&mut disk);
+    wal::save_manifest(&mut disk, &recovered).unwrap();
+    let writer = wal::open(&mut disk, &recovered, config().wal, 4 << 40).unwrap();
+    fetch(&mut disk, writer, &leader, recovered.entries.len());
+    let (exported, file) = run_export(&mut disk, true).unwrap();
+    assert_eq!((exported.last_entry, restored_hash(&file)), (leader.last(), hash));
 }

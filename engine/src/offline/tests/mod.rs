@@ -332,5 +332,10 @@ fn quarantine_is_reported_and_intact_data_is_still_exported() {
     let files: Vec<_> = run_verify(&mut disk).problems.iter().map(|problem| problem.file).collect();
     assert_eq!(files, [Some(FileName::Quarantine)]);
     let (exported, file) = run_export(&mut disk, false).unwrap();
-    assert_eq!((exported.warnings.len(), restored_hash(&file)), (1, hash));
+    assert_eq!((exported.is_quarantined, restored_hash(&file)), (true, hash));
+
+    // The WAL is complete, so it replaces the history.
+    disk.run(Op::Remove { file: FileName::History(2) }).unwrap();
+    let (exported, file) = run_export(&mut disk, true).unwrap();
+    assert_eq!((exported.is_quarantined, exported.salvaged, restored_hash(&file)), (true, None, hash));
 }
