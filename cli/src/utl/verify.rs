@@ -116,7 +116,8 @@ fn next_step(report: &VerifyReport, member: MemberId, dirs: &DirArgs) -> String 
              them.\nStart the member {start}"
         ),
         (Some(Severity::WalLoss), Some(Voters::Multiple)) => format!(
-            "The WAL is damaged. If no other member is intact, save everything that can be read:\n{export}\n\
+            "The WAL is damaged. If the intact members are not a quorum, they may lack writes that this one has, so \
+             save everything that can be read:\n{export}\n\
              Otherwise the member repairs itself from its cluster. Start it {start}"
         ),
         (Some(Severity::WalLoss), _) => format!(

@@ -72,7 +72,8 @@ impl LossReport {
         add(
             !self.missing_requests.is_empty(),
             "Requests that follow a lost WAL entry were not applied, because they may depend on it. The report \
-             lists each as a missing request."
+             lists each as a missing request. It cannot list the request in the lost entry itself, but another \
+             member's report may."
                 .into(),
         );
         add(

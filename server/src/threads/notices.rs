@@ -25,7 +25,8 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
                     "still recovering from data loss; waiting for a quorum of intact voters. Start those \
                      that are down. If a majority of the voters has lost its data or is gone for good, restart one \
                      intact member with --force-new-cluster, and add the others again with empty data \
-                     directories. To go back to a snapshot instead, stop all members and restore it on all of them"
+                     directories. Choose it as the disaster recovery guide says, because a damaged member may have newer \
+                     writes. To go back to a snapshot instead, stop all members and restore it on all of them"
                 }
             };
             log.warn(
