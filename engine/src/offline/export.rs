@@ -159,10 +159,9 @@ pub fn export(
     (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
     let mut exporter = Exporter { config, options, now, out, on_progress };
     let is_quarantined = quarantine::is_active(disk)?;
-    let applied = salvage::newest_checkpoint(disk)?.map(|(_, meta)| meta.applied);
     let disk = &mut OverlayDisk::new(disk)?;
     // The later steps report a WAL that cannot be read, or salvage the store without it.
-    let _ = wal::undo_cut_for_export(disk, exporter.identity(), applied);
+    let _ = wal::undo_cut_for_export(disk, exporter.identity());
     Ok(Exported { is_quarantined, ..exporter.export_best(disk, scratch)? })
 }
 

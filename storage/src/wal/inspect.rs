@@ -381,7 +381,8 @@ fn restart_after_loss(
 ) -> Result<Recovered, RecoverError> {
     let mut recovered = recover_with_policy(disk, identity, applied, policy, &|| ())?;
     if policy == LossPolicy::Recover {
-        save_manifest(disk, &recovered)?;
+        // A full disk must not prevent the cut, and the backup has the manifest too.
+        save_manifest(disk, &recovered).or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })?;
     }
     // Only a member that has been started before is cut, so a WAL without any block has been lost.
     if recovered.fresh || !matches!(recovered.loss.wal, None | Some(WalLoss::Commit)) {

@@ -12,9 +12,10 @@
 //!    the new ones, in which a recovering member has promised nothing.
 //!
 //! The cut stays if the member has fetched newer entries than the old segments have, because it may hold their last
-//! copy. The offline tools follow the same rules.
+//! copy. The member then stays recovering, even if its cluster needs it for a quorum. The offline tools follow the same
+//! rules, except for [`undo_cut_for_export`].
 
-use std::cmp::{self, Ordering};
+use std::cmp;
 
 use super::frame::{self, Frame};
 use super::layout::flags;
@@ -56,58 +57,55 @@ pub fn save_manifest(disk: &mut dyn Disk, recovered: &Recovered) -> Result<(), D
 /// Returns an error if a disk operation fails, or if the copy has an unsupported format.
 pub fn undo_cut(disk: &mut dyn Disk, identity: Identity, applied: EntryId) -> Result<bool, RecoverError> {
     seeded!(KeepWalCut, return Ok(false));
-    undo(disk, identity, Some(applied), false)
-}
-
-/// Works like [`undo_cut`], but also returns to a state that is still damaged if that has newer entries. `applied` is
-/// `None` if no checkpoint is readable.
-///
-/// # Errors
-///
-/// Returns the same errors as [`undo_cut`].
-pub fn undo_cut_for_export(
-    disk: &mut OverlayDisk<'_>,
-    identity: Identity,
-    applied: Option<EntryId>,
-) -> Result<bool, RecoverError> {
-    undo(disk, identity, applied, true)
-}
-
-fn undo(
-    disk: &mut dyn Disk,
-    identity: Identity,
-    applied: Option<EntryId>,
-    accepts_damage: bool,
-) -> Result<bool, RecoverError> {
     let Some((first_new, manifest)) = find_copy(disk)? else { return Ok(false) };
-    let copy = FileName::WalManifestCopy(first_new);
+    let remove_copy = deletion::remove(FileName::WalManifestCopy(first_new), Evidence::NoUserData);
     let Some(manifest) = manifest else {
         // The process stopped before it had written the copy, and so before the cut.
-        disk.run(deletion::remove(copy, Evidence::NoUserData))?;
+        disk.run(remove_copy)?;
         return Ok(false);
     };
-    let boundary = |disk: &mut dyn Disk| applied.map_or_else(|| oldest_boundary(disk, identity), Ok);
-    let new_boundary = boundary(disk)?;
     let trial = &mut OverlayDisk::new(disk)?;
     restore(trial, first_new, &manifest)?;
-    // The old log must reach back as far as the new one, so that its part after a gap does not pass for all of it.
-    let boundary = boundary(trial)?.min(new_boundary);
-    let old = recover_with_policy(trial, identity, boundary, LossPolicy::Recover, &|| ());
-    let Some(old) = old.ok().filter(|old| accepts_damage || !old.loss.is_new()) else { return Ok(false) };
+    let Some(old) = read_log(trial, identity, applied).ok().filter(|old| !old.loss.is_new()) else {
+        return Ok(false);
+    };
     let new = NewBlocks::read(disk, identity, first_new, &manifest)?;
     if !new.has_promised {
-        let is_old_better = match recency(&old.last()).cmp(&recency(&new.newest)) {
-            Ordering::Less => false,
-            Ordering::Equal => !old.loss.is_new(),
-            Ordering::Greater => true,
-        };
-        if !is_old_better {
+        if recency(&new.newest) > recency(&old.last()) {
             return Ok(false);
         }
         restore(disk, first_new, &manifest)?;
     }
-    disk.run(deletion::remove(copy, Evidence::NoUserData))?;
+    disk.run(remove_copy)?;
     Ok(!new.has_promised)
+}
+
+/// Undoes a cut in the overlay if that yields a more up-to-date log, or an equal one without damage. Unlike
+/// [`undo_cut`], it needs neither a checkpoint nor an intact WAL, because it deletes nothing.
+///
+/// # Errors
+///
+/// Returns an error, and leaves the cut in place, if either state of the WAL cannot be read.
+pub fn undo_cut_for_export(disk: &mut OverlayDisk<'_>, identity: Identity) -> Result<(), RecoverError> {
+    let Some((first_new, Some(manifest))) = find_copy(disk)? else { return Ok(()) };
+    let boundary = oldest_boundary(disk, identity)?;
+    let new = read_log(disk, identity, boundary)?.last();
+    let trial = &mut OverlayDisk::new(disk)?;
+    restore(trial, first_new, &manifest)?;
+    // The old log must reach back as far as the new one, so that its part after a gap does not pass for all of it.
+    let boundary = boundary.min(oldest_boundary(trial, identity)?);
+    let old = read_log(trial, identity, boundary)?;
+    let is_better = recency(&old.last()) > recency(&new) || (old.last() == new && !old.loss.is_new());
+    if is_better && !NewBlocks::read(disk, identity, first_new, &manifest)?.has_promised {
+        restore(disk, first_new, &manifest)?;
+        disk.run(deletion::remove(FileName::WalManifestCopy(first_new), Evidence::NoUserData))?;
+    }
+    Ok(())
+}
+
+/// Reads the entries from after `boundary` up to any damage.
+fn read_log(disk: &mut dyn Disk, identity: Identity, boundary: EntryId) -> Result<Recovered, RecoverError> {
+    recover_with_policy(&mut OverlayDisk::new(disk)?, identity, boundary, LossPolicy::Recover, &|| ())
 }
 
 /// Orders logs by their last entries, as an election does (Raft thesis, section 3.6.1). The more up-to-date of two logs
