@@ -68,9 +68,10 @@ fn compare_import(etcd: &Binary, seed: u64) -> Result<()> {
     let avoids_ambiguity = version != "3.7";
     let server = start(etcd, Site::new("random-import")?, seed)?;
     let snapshot = server.site().data_dir().with_file_name("snapshot.db");
+    // etcd needs the version of every member for this, and the requests add learners that never start.
+    wait_for_cluster_version(server.client(), &version)?;
     let mut requests = Requests::start(server.client(), seed, avoids_ambiguity)?;
     requests.run(Random::new(seed).below(REQUEST_COUNT / 4))?;
-    wait_for_cluster_version(server.client(), &version)?;
     save_snapshot(server.client(), &snapshot)?;
     let (site, expected) = complete_and_kill(server, requests, seed)?;
     rewind_database(&site.data_dir(), &snapshot)?;
