@@ -102,6 +102,7 @@
 //! | `follower_commit` | commits on a follower that precede the leader's |
 //! | `evicted` | entries that are only in the WAL, and their reads for lagging followers |
 //! | `recovery` | the state of a member that has lost acknowledged data |
+//! | `divergence` | the detection of committed entries that a leader contradicts |
 //! | `log`, `progress`, `inflights`, `quorum`, `random` | the data structures that the rules use |
 //! | `outbox`, `status` | pending outputs, and diagnostics |
 //! | [`seeded`](mod@seeded) | deliberate bugs for testing the simulator |
@@ -114,6 +115,7 @@ mod cases;
 
 mod confchange;
 mod config;
+mod divergence;
 mod election;
 mod evicted;
 mod failover;

@@ -154,9 +154,11 @@ impl Raft {
             self.reply_append(from, AppendOutcome::Rejected { prev_index, hint_index, hint_term }, round);
             return;
         }
+        let last_new = LogIndex(prev_index.0 + entries.len() as u64);
         if prev_index < self.log.commit() {
-            // The message is late or a duplicate. Committed entries are known to match the leader's log.
-            self.reply_append(from, AppendOutcome::Matched { index: self.log.commit() }, round);
+            // The message is late or a duplicate, unless the logs have diverged after its last entry.
+            let index = self.committed_match(last_new, leader_commit);
+            self.reply_append(from, AppendOutcome::Matched { index }, round);
             return;
         }
         let mut is_consistent = self.log.matches(prev_index, prev_term);
@@ -168,7 +170,6 @@ impl Raft {
             self.reply_append(from, AppendOutcome::Rejected { prev_index, hint_index, hint_term }, round);
             return;
         }
-        let last_new = LogIndex(prev_index.0 + entries.len() as u64);
         self.store_entries(entries);
         seeded!(
             TruncateRepeated && last_new < self.log.last_index() && !self.is_leader(),

@@ -156,8 +156,12 @@ impl Raft {
                 // The election has begun, and a longer log would void the pre-votes that were exchanged.
                 return;
             }
+            self.compare_committed(&payload);
         }
         match payload {
+            // Heartbeats are still answered, so that the leader keeps probing and thereby reveals its commit index.
+            Payload::Append { .. } | Payload::Snapshot { .. } | Payload::ReadIndexReply { .. }
+                if self.conflicts_with_leader() => {}
             Payload::PreVote { last_index, last_term } => {
                 self.handle_pre_vote(from, term, last_index, last_term)
             }

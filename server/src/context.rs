@@ -151,7 +151,7 @@ impl<S> ThreadContext<S> {
         if fatal.is_damage() {
             self.damage.handle(&self.log, fatal, self.is_draining.get());
         }
-        if matches!(fatal, Fatal::TooOld(_) | Fatal::Index(PagerError::Full)) {
+        if matches!(fatal, Fatal::TooOld(_) | Fatal::Diverged(_) | Fatal::Index(PagerError::Full)) {
             self.log.exit("cannot apply the log of the cluster", &[("error", &fatal.to_string())]);
         }
         self.log.exit(

@@ -177,6 +177,14 @@ pub enum Fatal {
     /// The marker that allows an imported member's return to etcd could not be removed.
     #[error("cannot record that rollback to etcd is closed: {0}")]
     Rollback(DiskError),
+    /// This member and the leader have committed different entries at this index.
+    #[error(
+        "committed Raft entry {0} of this member conflicts with the leader's, which can happen after two \
+         processes have run with one member ID. The data directory may hold acknowledged writes that the \
+         cluster lacks. Save them with `kontiki utl snapshot export`, move the directory away, and start \
+         again with --initial-cluster-state existing"
+    )]
+    Diverged(u64),
 }
 
 impl Fatal {
@@ -187,7 +195,11 @@ impl Fatal {
             Fatal::History(error) => error.is_damage(),
             Fatal::Index(error) => error.is_damage(),
             Fatal::Corrupt(_) => true,
-            Fatal::Wal(_) | Fatal::UndecodableEntry(_) | Fatal::TooOld(_) | Fatal::Rollback(_) => false,
+            Fatal::Wal(_)
+            | Fatal::UndecodableEntry(_)
+            | Fatal::TooOld(_)
+            | Fatal::Rollback(_)
+            | Fatal::Diverged(_) => false,
         }
     }
 }

@@ -31,8 +31,12 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// Returns [`Fatal`] if stored data is corrupt or a committed entry cannot be decoded.
+    /// Returns [`Fatal`] if stored data is corrupt, or if a committed entry cannot be decoded or conflicts with the
+    /// leader's.
     pub fn advance(&mut self, now: Instant) -> Result<(), Fatal> {
+        if let Some(index) = self.shared.raft.diverged_at() {
+            return Err(Fatal::Diverged(index.0));
+        }
         let pending_writes = self.pending_writes();
         self.shared.scheduler.begin(now, pending_writes);
         self.check_invariants();
@@ -98,6 +102,9 @@ impl Replica {
     }
 
     /// Runs the timers that are due at `now`, including Raft's ticks, and returns when to call again.
+    ///
+    /// Raft gets one tick however many were missed. A member that was paused has not read its peers' messages yet, and
+    /// the peers may have been paused too, so the missed time says nothing about them.
     pub fn handle_timeout(&mut self, now: Instant) -> Instant {
         let Replica { shared, peers, .. } = self;
         if now >= shared.next_tick + shared.config.heartbeat {
@@ -106,6 +113,8 @@ impl Replica {
         let is_tick = shared.next_tick <= now;
         while shared.next_tick <= now {
             shared.next_tick += shared.config.heartbeat;
+        }
+        if is_tick {
             shared.raft.tick();
         }
         peers.tick(now, &shared.raft);

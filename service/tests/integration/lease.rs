@@ -337,3 +337,30 @@ fn leases_expire_without_a_fixed_rate_but_not_under_a_corrupt_alarm() {
         node.now - started_at
     );
 }
+
+#[test]
+fn pause_of_all_members_keeps_the_leader_and_the_leases() {
+    for (pause_ms, renewing_node) in [(2500, 0), (2500, 1), (10_000, 0), (10_000, 1)] {
+        let mut cluster = TestCluster::led_by_first(3);
+        let client = cluster.connect(renewing_node);
+        for id in [1, 2] {
+            let request = pb::LeaseGrantRequest { id, ttl: 2 };
+            cluster.call::<pb::LeaseGrantResponse>(renewing_node, client, GRANT, &request).unwrap();
+        }
+        cluster.run_for(Duration::from_secs(1));
+        let term = cluster.nodes[0].replica.raft().term();
+        cluster.nodes.iter_mut().for_each(|node| node.now += Duration::from_millis(pause_ms));
+
+        // The renewal is served before any member has run its timers.
+        let stream = cluster.nodes[renewing_node].open_stream(client, KEEP_ALIVE, &[]);
+        cluster.nodes[renewing_node].renew(client, stream, 1);
+        cluster.run_until_idle();
+        assert_eq!(cluster.nodes[renewing_node].renewed(client, stream), [(1, 2)]);
+        for (ms, lease_count) in [(800, 2), (800, 1), (1000, 0)] {
+            cluster.run_for(Duration::from_millis(ms));
+            let leader = &cluster.nodes[0].replica;
+            assert_eq!((leader.raft().is_leader(), leader.raft().term()), (true, term));
+            assert_eq!(leader.leases().lessor().ids_by_expiry().len(), lease_count);
+        }
+    }
+}

@@ -73,9 +73,11 @@ impl Lessor {
     /// The batch is empty if nothing is due or another batch is in flight. The caller must report the outcome
     /// of a non-empty batch with [`Lessor::on_checkpoints_completed`].
     pub fn poll_checkpoints(&mut self, now: Instant) -> Vec<LeaseCheckpoint> {
-        if !self.checkpoints.in_flight.is_empty() {
+        let LeaseCheckpoints { in_flight, to_clear, scheduled, .. } = &self.checkpoints;
+        if !in_flight.is_empty() || (to_clear.is_empty() && scheduled.is_empty()) {
             return Vec::new();
         }
+        let now = self.clock.advance(now);
         let mut batch: Vec<_> = (0..BATCH_MAX)
             .map_while(|_| self.checkpoints.to_clear.pop_front())
             .map(|id| LeaseCheckpoint { id, remaining: 0 })

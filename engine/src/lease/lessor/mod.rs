@@ -18,8 +18,12 @@
 //!
 //! As in etcd, a check runs every 500 ms. Unlike there, no fixed rate limits it: it takes as many turns of the
 //! scheduler as it needs, and pauses only while [`REVOKES_MAX`] revocations are in flight.
+//!
+//! Public methods take the driver's time. Private methods, and the times of expiries, checks and checkpoints, use that
+//! of the [`LeaseClock`], which leaves out pauses.
 
 mod checkpoint;
+mod clock;
 mod promotion;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -30,6 +34,7 @@ use storage::sched::Budget;
 use storage::seeded;
 
 pub use checkpoint::LEASE_CHECKPOINT_INTERVAL;
+pub use clock::LeaseClock;
 
 use super::record::Lease;
 use crate::caller::Caller;
@@ -162,6 +167,7 @@ impl LeaseTimer {
 /// The state machine that tracks all leases and decides when they expire.
 #[derive(Debug)]
 pub struct Lessor {
+    clock: LeaseClock,
     leases: HashMap<LeaseId, LeaseTimer>,
     /// The leases, ordered by [`LeaseTimer::initial_ttl`]. A promotion starts their timers in this order.
     by_initial_ttl: BTreeSet<(i64, LeaseId)>,
@@ -192,7 +198,7 @@ impl Lessor {
     /// the time between lease checkpoints, or `None` to disable them.
     pub fn new(
         leases: impl Iterator<Item = (LeaseId, Lease)>,
-        now: Instant,
+        clock: LeaseClock,
         retry: Duration,
         interval: Option<Duration>,
     ) -> Lessor {
@@ -201,7 +207,8 @@ impl Lessor {
             by_initial_ttl: leases.iter().map(|(id, timer)| (timer.initial_ttl(), *id)).collect(),
             leases,
             check_queue: BTreeSet::new(),
-            checked_at: now,
+            checked_at: clock.time(),
+            clock,
             revokes_in_flight: 0,
             retry,
             promotion: None,
@@ -223,6 +230,7 @@ impl Lessor {
         assert!(before.is_none(), "lease {} was granted twice", id.0);
         self.by_initial_ttl.insert((ttl, id));
         if self.is_primary() {
+            let now = self.clock.advance(now);
             self.start_timer(now, id, now + ttl_duration(ttl));
         }
         self.stats.granted += 1;
@@ -254,6 +262,7 @@ impl Lessor {
         now: Instant,
         LeaseCheckpoint { id, remaining }: LeaseCheckpoint,
     ) -> Vec<Caller> {
+        let now = self.clock.advance(now);
         // The lease may move to a position that the promotion has already passed.
         self.start_timer_early(now, id);
         let Some(timer) = self.leases.get_mut(&id) else { return Vec::new() };
@@ -290,6 +299,7 @@ impl Lessor {
         if !self.is_primary() {
             return Renewal::Blocked(RenewalBlocker::Promotion);
         }
+        let now = self.clock.advance(now);
         self.start_timer_early(now, id);
         let Some(timer) = self.leases.get_mut(&id) else { return Renewal::NotFound };
         let expires_at = timer.expires_at.expect("a primary has an expiry time for every lease");
@@ -335,11 +345,14 @@ impl Lessor {
     }
 
     /// Begins a check for expired leases if one is due. Returns the time at which to call again.
+    ///
+    /// The caller must also call this on every tick, because a long gap between two calls counts as a pause.
     pub fn handle_timeout(&mut self, now: Instant) -> Instant {
-        if now >= self.checked_at + CHECK_INTERVAL {
-            self.checked_at = now;
+        let time = self.clock.advance(now);
+        if time >= self.checked_at + CHECK_INTERVAL {
+            self.checked_at = time;
         }
-        self.checked_at + CHECK_INTERVAL
+        now + (self.checked_at + CHECK_INTERVAL - time)
     }
 
     /// Continues the check within `budget`, and returns the next expired lease whose revocation should be proposed.
@@ -398,6 +411,7 @@ impl Lessor {
     /// that is not primary does not know the expiry time and returns the full TTL.
     pub fn seconds_left(&self, now: Instant, id: LeaseId) -> Option<i64> {
         let timer = self.leases.get(&id)?;
+        let now = self.clock.time_at(now);
         Some(match self.expiry_of(timer) {
             None => timer.ttl,
             Some(expires_at) => match expires_at.checked_duration_since(now) {
@@ -413,7 +427,7 @@ impl Lessor {
         Some(LeaseTimes { granted_ttl: granted, remaining_ttl: remaining })
     }
 
-    /// Returns when a lease expires, or `None` if it does not exist or the lessor is not primary.
+    /// Returns when a lease expires in lease time, or `None` if it does not exist or the lessor is not primary.
     pub fn expires_at(&self, id: LeaseId) -> Option<Instant> {
         self.expiry_of(self.leases.get(&id)?)
     }

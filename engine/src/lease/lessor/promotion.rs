@@ -82,6 +82,7 @@ impl Lessor {
     /// Panics if the lessor is already primary.
     pub fn promote(&mut self, now: Instant, extend: Duration) -> Vec<Caller> {
         assert!(!self.is_primary(), "the lessor is already primary");
+        let now = self.clock.advance(now);
         let spread = (self.leases.len() >= SPREAD_MIN).then(Spread::default);
         self.promotion = Some(Promotion { at: now, extend, next: Some(Bound::Unbounded), spread });
         self.promotions += 1;
@@ -107,6 +108,7 @@ impl Lessor {
                 let lifetime = promotion.lifetime(timer);
                 let lifetime = promotion.spread.as_mut().map_or(lifetime, |spread| spread.extend(lifetime));
                 let expires_at = promotion.at + lifetime;
+                let now = self.clock.advance(now);
                 self.start_timer(now, id, expires_at);
             }
         }

@@ -4,6 +4,7 @@ use super::*;
 use crate::caller::CallId;
 
 const RETRY: Duration = Duration::from_secs(7);
+const TICK: Duration = Duration::from_millis(100);
 const EXTEND: Duration = Duration::from_secs(1);
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(100);
 
@@ -25,7 +26,22 @@ impl Fixture {
         #[allow(clippy::disallowed_methods, reason = "arbitrary start time; only offsets matter")]
         let start = Instant::now();
         let leases = leases.iter().map(|&(id, lease)| (LeaseId(id), lease));
-        Fixture { lessor: Lessor::new(leases, start, RETRY, Some(CHECKPOINT_PERIOD)), start }
+        let clock = LeaseClock::new(start, TICK, Duration::MAX);
+        Fixture { lessor: Lessor::new(leases, clock, RETRY, Some(CHECKPOINT_PERIOD)), start }
+    }
+
+    /// Makes a gap of a second between two calls count as a pause. Otherwise a test may skip any time.
+    fn noticing_pauses(mut self) -> Fixture {
+        self.lessor.clock = LeaseClock::new(self.start, TICK, Duration::from_secs(1));
+        self
+    }
+
+    /// Runs the timer every `step_ms` from `from_ms` on, and returns the time at which the next lease expires.
+    fn next_expiry(&mut self, from_ms: u64, step_ms: usize) -> Option<u64> {
+        (from_ms..1_000_000).step_by(step_ms).find(|&ms| {
+            assert!(self.lessor.handle_timeout(self.at(ms)) > self.at(ms));
+            self.poll_expired().is_some()
+        })
     }
 
     /// Promotes the lessor and starts all timers, in small slices.
@@ -318,4 +334,44 @@ fn promotion_starts_timers_in_slices_and_serves_every_lease_meanwhile() {
         [(111_000, 1), (121_000, 2), (131_000, 3), (141_000, 4), (161_000, 6), (170_000, 7)]
     );
     assert!(fixture.lessor.by_initial_ttl.is_empty());
+}
+
+#[test]
+fn pause_extends_a_lease_once_whichever_call_notices_it() {
+    let check = |first_call: fn(&mut Fixture), expected_ms| {
+        let mut fixture = Fixture::primary().noticing_pauses();
+        fixture.grant(0, 1, 3);
+        fixture.lessor.handle_timeout(fixture.at(900));
+        assert_eq!(fixture.lessor.seconds_left(fixture.at(10_000), LeaseId(1)), Some(2));
+        first_call(&mut fixture);
+        assert_eq!(fixture.next_expiry(10_000, 100), Some(expected_ms));
+    };
+    // The checks run at 10,400 ms and every 500 ms after that.
+    check(|_| {}, 12_400);
+    check(|fixture| assert_eq!(fixture.renew(10_000, 1), Renewal::Renewed(3)), 13_400);
+    check(|fixture| fixture.grant(10_000, 2, 1), 11_400);
+    check(
+        |fixture| {
+            fixture.lessor.demote();
+            fixture.promote(fixture.at(10_000));
+        },
+        14_400,
+    );
+}
+
+#[test]
+fn lease_expires_although_one_pause_follows_another() {
+    let mut fixture = Fixture::primary().noticing_pauses();
+    fixture.grant(0, 1, 2);
+    assert_eq!(fixture.next_expiry(0, 2500), Some(20 * 2500));
+}
+
+#[test]
+fn checkpoint_leaves_out_a_pause() {
+    let mut fixture = Fixture::primary().noticing_pauses();
+    fixture.grant(0, 1, 600);
+    for ms in (200_100..300_000).step_by(100) {
+        assert_eq!(fixture.checkpoint(ms).0, []);
+    }
+    assert_eq!(fixture.checkpoint(300_000).0, [(1, 500)]);
 }

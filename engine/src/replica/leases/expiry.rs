@@ -15,7 +15,7 @@ use super::authority::Authority;
 use super::revocations::Revocations;
 use crate::error::ApiError;
 use crate::lease::ids::LeaseIds;
-use crate::lease::lessor::{LeaderRound, Lessor, Renewal, RenewalBlocker};
+use crate::lease::lessor::{LeaderRound, LeaseClock, Lessor, Renewal, RenewalBlocker};
 use crate::lease::record::Lease;
 use crate::replica::event::EventQueue;
 use crate::replica::writes::Writes;
@@ -47,8 +47,9 @@ impl LeaseExpiry {
         let leases = leases
             .into_iter()
             .map(|(id, lease)| (id, Lease { ttl: lease.ttl.max(ttl_min_seconds), ..lease }));
+        let clock = LeaseClock::new(now, config.heartbeat, config.election_timeout());
         LeaseExpiry {
-            lessor: Lessor::new(leases, now, config.request_timeout, config.lease_checkpoint_interval),
+            lessor: Lessor::new(leases, clock, config.request_timeout, config.lease_checkpoint_interval),
             ids: LeaseIds::new(config.member, nonce),
             revocations: Revocations::default(),
             ttl_min_seconds,

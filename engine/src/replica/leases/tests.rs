@@ -37,8 +37,12 @@ impl Member {
         self.shared.reads.confirm(raft.poll_read().unwrap());
     }
 
+    /// Runs every tick up to `now`, and proposes the revocations that are due.
     fn expire(&mut self, now: Instant) {
-        self.leases.handle_timeout(now, &mut self.shared.events);
+        while self.shared.next_tick <= now {
+            self.leases.handle_timeout(self.shared.next_tick, &mut self.shared.events);
+            self.shared.next_tick += self.shared.config.heartbeat;
+        }
         self.shared.scheduler.begin(now, 0);
         self.leases.propose_due(now, &mut self.shared, &mut self.writes);
     }

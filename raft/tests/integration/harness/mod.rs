@@ -244,6 +244,7 @@ impl Cluster {
         };
         self.invariants.on_delivered(&message);
         self.raft(to).step(message).unwrap();
+        assert_eq!(self.raft(to).diverged_at(), None);
         self.observe(to);
         if let (Some(index), Some(sender)) = (snapshot, self.nodes.get_mut(&from)) {
             sender.raft.snapshot_status(MemberId(to), Some(index));

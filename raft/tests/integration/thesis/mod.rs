@@ -4,6 +4,7 @@
 //! need several running members use the cluster in [`harness`](crate::harness).
 
 mod bounds;
+mod divergence;
 mod elections;
 mod failover;
 mod follower_commit;
