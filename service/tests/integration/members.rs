@@ -293,7 +293,7 @@ fn adding_or_removing_a_member_without_a_quorum_reports_an_unhealthy_cluster() {
     // The first two calls arrive before the member has noticed the loss, and the others need no time to fail.
     let early = send_both(node);
     node.run_until_idle();
-    node.advance_time(Duration::from_secs(8));
+    (0..80).for_each(|_| node.advance_time(Duration::from_millis(100)));
     let late = send_both(node);
     node.run_until_idle();
     for stream in [early, late].concat() {
