@@ -261,10 +261,13 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("a silent connection is still open", "silence is detected"),
     ("a healthy connection was closed", "healthy connections stay open"),
     ("with an earlier process", "a restart replaces connections"),
+    ("twice in a row", "connection events alternate"),
     ("the members did not connect", "members connect"),
     ("two lookups in flight", "one lookup per name"),
     ("reported as lost on a healthy lane", "healthy lanes lose nothing"),
     ("off an open socket", "a lane keeps its order"),
+    ("a client of a real member", "clients are served"),
+    ("a twin has served", "twins serve nothing"),
     ("client memory exceeds", "client memory is limited"),
     ("all clients have gone", "client memory is released"),
     ("an ordinary client was refused", "hostile clients harm only themselves"),
@@ -337,6 +340,8 @@ pub fn find_bug(bug: SeededBug) -> Option<Detection> {
         try_writers_seed
     } else if LINK_BUGS.contains(&bug) {
         try_links_seed
+    } else if bug == SeededBug::Engine(Bug::NewestIncarnationWins) {
+        try_twins_seed
     } else if LIVENESS_BUGS.contains(&bug) {
         try_liveness_seed
     } else if bug.needs_cluster() {
@@ -381,6 +386,11 @@ fn try_operator_seed(seed: u64) -> Option<Detection> {
 fn try_links_seed(seed: u64) -> Option<Detection> {
     let message = links::run(seed, &mut Trace::default()).err()?;
     Some(Detection { case: format!("links {seed}"), message })
+}
+
+fn try_twins_seed(seed: u64) -> Option<Detection> {
+    let message = links::twins::run(seed, &mut Trace::default()).err()?;
+    Some(Detection { case: format!("twins {seed}"), message })
 }
 
 fn try_liveness_seed(seed: u64) -> Option<Detection> {

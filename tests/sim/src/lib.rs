@@ -36,6 +36,7 @@
 //! - [`fairness`] attacks every method while well-behaved clients use locks, elections and the gateway.
 //!   [`fairness::writers`] sends floods of costly writes to replica threads whose work takes time.
 //! - [`links`] runs the state machines of the peer connections over slow, distant and proxied links.
+//!   [`links::twins`] adds replicas, and starts second processes with the IDs of running members.
 //! - [`faults`] injects one kind of fault at many points of a single member's run.
 //! - `bugs` checks that deliberately seeded bugs are detected. It needs the `seeded-bugs` feature.
 //!

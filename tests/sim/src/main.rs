@@ -92,6 +92,12 @@ struct Args {
     #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
     links: Option<SeedSelection>,
 
+    /// Run seeds in which second processes use the IDs of running members, or run one and print its trace
+    ///
+    /// Each seed runs only once.
+    #[arg(long, value_name = "A..B|N", value_parser = parse_seed_selection)]
+    twins: Option<SeedSelection>,
+
     /// Run seeds in which faults stay in place or the cluster is slow, or run one and print its trace
     ///
     /// Each seed runs only once.
@@ -163,9 +169,15 @@ fn main() -> ExitCode {
         Args { writers: Some(SeedSelection::Many(seeds)), .. } => {
             run_once_each("writers", seeds, writers::run)
         }
-        Args { links: Some(SeedSelection::One(seed)), .. } => print_links_trace(seed),
+        Args { links: Some(SeedSelection::One(seed)), .. } => print_network_trace("links", seed, links::run),
         Args { links: Some(SeedSelection::Many(seeds)), .. } => {
             run_once_each("links", seeds, |seed| links::run(seed, &mut Trace::default()))
+        }
+        Args { twins: Some(SeedSelection::One(seed)), .. } => {
+            print_network_trace("twins", seed, links::twins::run)
+        }
+        Args { twins: Some(SeedSelection::Many(seeds)), .. } => {
+            run_once_each("twins", seeds, |seed| links::twins::run(seed, &mut Trace::default()))
         }
         Args { liveness: Some(SeedSelection::One(seed)), .. } => {
             print_trace(liveness::world(seed), seed, |world| liveness::run_in(world, seed).map(drop))
@@ -336,14 +348,14 @@ fn run_operators(seeds: Range<u64>) -> bool {
     failed == 0
 }
 
-/// Runs one links seed and prints its trace and any failure. Returns whether it passed.
-fn print_links_trace(seed: u64) -> bool {
+/// Runs one links or twins seed and prints its trace and any failure. Returns whether it passed.
+fn print_network_trace(label: &str, seed: u64, run: fn(u64, &mut Trace) -> Result<(), String>) -> bool {
     let mut trace = Trace::default();
     trace.lines = Some(Vec::new());
-    let outcome = links::run(seed, &mut trace);
+    let outcome = run(seed, &mut trace);
     trace.lines.iter().flatten().for_each(|line| print!("{line}"));
     println!("trace {:016x}", trace.hash());
-    outcome.map_err(|error| println!("links {seed}: {error}")).is_ok()
+    outcome.map_err(|error| println!("{label} {seed}: {error}")).is_ok()
 }
 
 /// Runs a range of liveness seeds, and prints the failures and how long clients waited for a cluster to recover.

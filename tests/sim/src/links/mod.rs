@@ -4,8 +4,11 @@
 //! between a fault, after which all running members must connect again, and a burden that is no fault, during
 //! which no connection may be closed and no message may be lost. Firewalls may leave one member able only to
 //! dial, or only to be dialled, and they stay in place during the faults and burdens that follow.
+//!
+//! [`twins`] runs replicas on the same network.
 
 mod network;
+pub mod twins;
 
 use std::time::Duration;
 
@@ -15,7 +18,7 @@ use storage::disk::pcg::Pcg;
 use crate::outcome::Outcome;
 use crate::trace::Trace;
 use crate::world::RunError;
-use network::{Firewall, Host, LOOKUP_TIMEOUT, Links, Network};
+use network::{Host, LOOKUP_TIMEOUT, Links, Network};
 
 /// The number of faults in a run.
 const FAULTS: usize = 6;
@@ -48,9 +51,9 @@ impl Scenario<'_> {
         let mut rng = Pcg::new(seed);
         let election_timeout = Duration::from_secs([1, 1, 5][rng.below(3) as usize]);
         let count = if rng.one_in(4) { 5 } else { 3 };
-        let hosts = (0..count).map(|_| {
+        let hosts = (0..count).map(|member| {
             let timeouts = Timeouts::new(election_timeout * if rng.one_in(5) { 2 } else { 1 });
-            Host::new(timeouts)
+            Host::new(member, timeouts)
         });
         let network = Network::new(hosts.collect(), trace);
         Scenario { rng, network, election_timeout }
@@ -58,7 +61,7 @@ impl Scenario<'_> {
 
     fn run(&mut self) -> Result<(), String> {
         self.choose_links();
-        self.choose_firewalls();
+        self.network.choose_firewalls(&mut self.rng);
         (0..self.network.hosts.len()).for_each(|host| self.network.start(host));
         self.wait_until_connected(Duration::ZERO)?;
         (0..FAULTS).try_for_each(|_| self.inject_fault().and_then(|()| self.apply_burden()))
@@ -73,22 +76,6 @@ impl Scenario<'_> {
             is_proxied: self.rng.one_in(2),
         };
         self.network.trace.record(format_args!("{:?}\n", self.network.links));
-    }
-
-    /// Removes all firewalls, and half of the time blocks the dials to or from one member.
-    fn choose_firewalls(&mut self) {
-        self.network.firewalls.clear();
-        if self.rng.one_in(2) {
-            let count = self.network.hosts.len();
-            let (victim, can_dial) = (self.rng.below(count as u64) as usize, self.rng.one_in(2));
-            let firewall = if self.rng.one_in(2) { Firewall::Refuses } else { Firewall::Drops };
-            for other in (0..count).filter(|other| *other != victim) {
-                self.network
-                    .firewalls
-                    .insert(if can_dial { [other, victim] } else { [victim, other] }, firewall);
-            }
-        }
-        self.network.trace.record(format_args!("{:?}\n", self.network.firewalls));
     }
 
     fn inject_fault(&mut self) -> Result<(), String> {
@@ -135,7 +122,7 @@ impl Scenario<'_> {
                 self.note("the firewalls open, and then they change and all connections are reset");
                 self.network.firewalls.clear();
                 self.wait_until_connected(Duration::ZERO)?;
-                self.choose_firewalls();
+                self.network.choose_firewalls(&mut self.rng);
                 self.network.reset_all();
             }
             _ => {

@@ -1,18 +1,28 @@
 //! Carries out the actions of each member's connection state machine on simulated sockets and name servers.
+//!
+//! A host may also run a replica, which then takes part in the handshakes and receives the messages and the events
+//! of the connections, as it does in the server. The scenario runs the replica's iterations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
+use engine::replica::handshake::PeerState;
+use engine::replica::message::Message;
 use engine::types::MemberId;
 use peer::connections::{self, Action, Connections, Dial, PeerUrl, SocketId, Timeouts};
-use peer::{KEEPALIVE, Lane, Liveness};
+use peer::{KEEPALIVE, Lane, Liveness, NotAdmitted};
+use storage::disk::pcg::Pcg;
 
+use crate::operator::host::{Host as Machine, id_of};
 use crate::trace::Trace;
 
 /// The time after which the lookup of a name without an answer fails.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The size that every handshake response, closure and message is assumed to have.
+const PACKET_BYTES: usize = 100;
 
 // The indexes of the two ends of a socket.
 const DIALER: usize = 0;
@@ -36,26 +46,40 @@ pub(super) enum Firewall {
     Drops,
 }
 
-#[derive(Debug)]
 pub(super) struct Host {
+    /// The index of the host at the peer URL of this host's member ID. Only for a twin is that another host.
+    pub member: usize,
+    /// The disk and the replica, which only twin runs use.
+    pub machine: Machine,
+    /// The time that packets to and from this host take in addition to [`Links::delay`].
+    pub extra_delay: Duration,
     pub timeouts: Timeouts,
     pub name_times_out: bool,
     /// Whether backpressure keeps the host from reading its bulk connections.
     pub is_paused: bool,
     pub process: Option<Connections>,
+    /// The time at which the timers of `process` are due.
+    timer: Option<Duration>,
     /// The number of starts so far. The host moves to a new address at each.
     starts: u16,
     lookups: BTreeSet<String>,
-    /// The socket on which the process sends each lane to each other host.
+    /// The socket on which the process sends each lane to each other member.
     carriers: BTreeMap<(usize, Lane), SocketId>,
-    /// The hosts that the process has reported as connected.
+    /// The messages of the lanes that have no carrier.
+    waiting: BTreeMap<(usize, Lane), Vec<Message>>,
+    /// The members that the process has reported as connected.
     connected: BTreeSet<usize>,
 }
 
 impl Host {
-    pub(super) fn new(timeouts: Timeouts) -> Host {
+    pub(super) fn new(member: usize, timeouts: Timeouts) -> Host {
         let (lookups, carriers, connected) = Default::default();
         Host {
+            member,
+            machine: Machine::default(),
+            extra_delay: Duration::ZERO,
+            timer: None,
+            waiting: BTreeMap::new(),
             timeouts,
             name_times_out: false,
             is_paused: false,
@@ -66,6 +90,52 @@ impl Host {
             connected,
         }
     }
+
+    /// Returns the handshake for `peer`, or `None` if the host is not ready for one.
+    fn handshake(&self, peer: MemberId) -> Option<Handshake> {
+        let state = match self.machine.replica() {
+            Some(replica) => Some(replica.peers().handshake_state(peer)?),
+            None => None,
+        };
+        Some(Handshake { liveness: self.process.as_ref()?.liveness(), state })
+    }
+
+    /// Lets the replica, if there is one, check the handshake of an admitted `peer`. Returns whether it accepts.
+    fn check_handshake(&mut self, peer: MemberId, theirs: &Handshake) -> bool {
+        let (Some(replica), Some(state)) = (self.machine.replica_mut(), &theirs.state) else { return true };
+        if replica.peers_mut().check(peer, state).is_err() {
+            return false;
+        }
+        if replica.peers().reveals_data_loss(state) {
+            replica.peers_mut().report_data_loss().expect("the cluster has other voters");
+        }
+        true
+    }
+
+    /// Passes `event` to the replica, if there is one.
+    fn notify_replica(&mut self, now: Instant, event: &connections::Event) {
+        let Some(replica) = self.machine.replica_mut() else { return };
+        match *event {
+            connections::Event::Connected(peer, _) => {
+                let version = replica.config().versions.latest;
+                replica.peers_mut().on_connected(now, peer);
+                replica.peers_mut().on_peer_version(peer, version);
+            }
+            connections::Event::Disconnected(peer) => replica.peers_mut().on_disconnected(peer),
+            connections::Event::Stopped(peer) => replica.peers_mut().on_stopped(peer),
+            connections::Event::MessagesLost(peer, lane) => {
+                self.waiting.remove(&(index_of(peer), lane));
+                if lane == Lane::Bulk {
+                    replica.on_unreachable(peer);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the index of the host at the peer URL of `member`.
+pub(super) fn index_of(member: MemberId) -> usize {
+    (member.0 - id_of(0)) as usize
 }
 
 #[derive(Debug)]
@@ -90,10 +160,21 @@ impl Socket {
     }
 }
 
+/// A hello, or the response that accepts it.
+#[derive(Debug)]
+struct Handshake {
+    liveness: Liveness,
+    /// The state of the sender's replica, if it has one.
+    state: Option<PeerState>,
+}
+
 #[derive(Debug)]
 enum Packet {
     Dialled,
-    Handshake(Liveness),
+    Handshake(Handshake),
+    /// The listener, which has this incarnation, has not admitted the dialer and has closed the socket.
+    Rejection(u64, NotAdmitted),
+    Message(Box<Message>),
     Data(usize),
     Closed,
 }
@@ -105,7 +186,6 @@ enum Event {
 }
 
 /// The members, and everything between them.
-#[derive(Debug)]
 pub(super) struct Network<'a> {
     pub hosts: Vec<Host>,
     pub links: Links,
@@ -143,22 +223,36 @@ impl Network<'_> {
         }
     }
 
+    pub(super) fn now(&self) -> Instant {
+        self.epoch + self.time
+    }
+
+    /// Returns the hosts that are at the peer URLs of the member list.
+    fn members(&self) -> impl Iterator<Item = usize> {
+        (0..self.hosts.len()).filter(|host| self.hosts[*host].member == *host)
+    }
+
     /// Starts a new process on `host`, at a new address.
     pub(super) fn start(&mut self, host: usize) {
-        let (now, count, this) = (self.epoch + self.time, self.hosts.len(), &mut self.hosts[host]);
-        this.starts += 1;
-        let mut process =
-            Connections::new(now, this.timeouts, NonZeroU64::MIN.saturating_add(this.starts.into()));
-        for peer in (0..count).filter(|peer| *peer != host) {
-            let url = PeerUrl { text: format!("http://m{peer}"), name: Some(peer.to_string()) };
-            process.set_peer(now, MemberId(peer as u64), &[url]);
+        self.hosts[host].starts += 1;
+        self.last_number += 1;
+        let incarnation = NonZeroU64::MIN.saturating_add(self.last_number);
+        let mut process = Connections::new(self.now(), self.hosts[host].timeouts, incarnation);
+        for peer in self.members().filter(|peer| *peer != self.hosts[host].member) {
+            let url =
+                PeerUrl { text: format!("http://m{peer}"), name: Some(peer.to_string()), is_listed: true };
+            process.set_peer(self.now(), MemberId(id_of(peer)), &[url]);
         }
-        this.process = Some(process);
+        self.hosts[host].process = Some(process);
+        self.hosts[host].timer = Some(self.time);
     }
 
     /// Ends the process of `host`. The other ends of its sockets are told unless it `is_silent`.
     pub(super) fn stop(&mut self, host: usize, is_silent: bool) {
         self.hosts[host].process = None;
+        self.hosts[host].timer = None;
+        self.hosts[host].machine.process = None;
+        self.hosts[host].waiting.clear();
         self.hosts[host].lookups.clear();
         self.hosts[host].carriers.clear();
         self.hosts[host].connected.clear();
@@ -187,6 +281,29 @@ impl Network<'_> {
         }
     }
 
+    /// Sends a message of the replica on `from`, or keeps it until its lane has a carrier.
+    pub(super) fn send_message(&mut self, from: usize, message: Message) {
+        let (to, lane) = (index_of(message.to()), Lane::of(&message));
+        match self.carrier(from, to, lane) {
+            Some((number, end)) => self.send(number, end, Packet::Message(Box::new(message))),
+            None => self.hosts[from].waiting.entry((to, lane)).or_default().push(message),
+        }
+    }
+
+    /// Removes all firewalls, and half of the time blocks the dials to or from one member.
+    pub(super) fn choose_firewalls(&mut self, rng: &mut Pcg) {
+        self.firewalls.clear();
+        if rng.one_in(2) {
+            let count = self.members().count();
+            let (victim, can_dial) = (rng.below(count as u64) as usize, rng.one_in(2));
+            let firewall = if rng.one_in(2) { Firewall::Refuses } else { Firewall::Drops };
+            for other in (0..count).filter(|other| *other != victim) {
+                self.firewalls.insert(if can_dial { [other, victim] } else { [victim, other] }, firewall);
+            }
+        }
+        self.trace.record(format_args!("{:?}\n", self.firewalls));
+    }
+
     /// Returns whether `from` has reported `to` as connected, and sends both lanes on sockets that lead there.
     pub(super) fn can_send(&self, from: usize, to: usize) -> bool {
         let is_carried = |lane| {
@@ -206,9 +323,8 @@ impl Network<'_> {
     pub(super) fn run_for(&mut self, span: Duration) -> Result<(), String> {
         let end = self.time + span;
         loop {
-            let timers = self.hosts.iter().enumerate().filter_map(|(index, host)| {
-                Some((host.process.as_ref()?.next_timeout()? - self.epoch, Some(index)))
-            });
+            let timers =
+                self.hosts.iter().enumerate().filter_map(|(index, host)| Some((host.timer?, Some(index))));
             let event = self.events.keys().next().map(|(due, _)| (*due, None));
             let Some((due, host)) = timers.chain(event).min().filter(|(due, _)| *due <= end) else { break };
             self.time = self.time.max(due);
@@ -250,7 +366,9 @@ impl Network<'_> {
         let Some(process) = &mut self.hosts[host].process else { return Ok(()) };
         event(process, self.epoch + self.time);
         let events = Vec::from_iter(std::iter::from_fn(|| process.poll_event()));
-        for action in Vec::from_iter(std::iter::from_fn(|| process.poll_action())) {
+        let actions = Vec::from_iter(std::iter::from_fn(|| process.poll_action()));
+        self.hosts[host].timer = process.next_timeout().map(|due| due - self.epoch);
+        for action in actions {
             if !matches!(action, Action::SendKeepalive(_)) {
                 self.trace.record(format_args!("{:?} m{host}: {action:?}\n", self.time));
             }
@@ -267,15 +385,18 @@ impl Network<'_> {
                     self.close(number, end);
                 }
                 Action::SetCarrier { to, lane, socket } => {
-                    if self.carrier(host, to.0 as usize, lane).is_some() {
+                    if self.carrier(host, index_of(to), lane).is_some() {
                         return Err(format!(
                             "m{host} moved the {lane:?} lane to m{} off an open socket",
-                            to.0
+                            index_of(to)
                         ));
                     }
-                    let (carriers, key) = (&mut self.hosts[host].carriers, (to.0 as usize, lane));
+                    let (carriers, key) = (&mut self.hosts[host].carriers, (index_of(to), lane));
                     carriers.remove(&key);
                     carriers.extend(socket.map(|socket| (key, socket)));
+                    for message in self.hosts[host].waiting.remove(&key).unwrap_or_default() {
+                        self.send_message(host, message);
+                    }
                 }
                 Action::ReportUnresolved { .. } => {}
             }
@@ -286,11 +407,12 @@ impl Network<'_> {
     /// Records what the process of `host` reports, and checks that connections and disconnections alternate.
     fn record_event(&mut self, host: usize, event: connections::Event) -> Result<(), String> {
         self.trace.record(format_args!("{:?} m{host}: {event:?}\n", self.time));
+        self.hosts[host].notify_replica(self.epoch + self.time, &event);
         let connected = &mut self.hosts[host].connected;
         let is_change = match event {
-            connections::Event::Connected(peer, _) => connected.insert(peer.0 as usize),
-            connections::Event::Disconnected(peer) => connected.remove(&(peer.0 as usize)),
-            connections::Event::Stopped(peer) => !connected.contains(&(peer.0 as usize)),
+            connections::Event::Connected(peer, _) => connected.insert(index_of(peer)),
+            connections::Event::Disconnected(peer) => connected.remove(&index_of(peer)),
+            connections::Event::Stopped(peer) => !connected.contains(&index_of(peer)),
             connections::Event::MessagesLost(..) => {
                 self.losses += 1;
                 true
@@ -319,7 +441,7 @@ impl Network<'_> {
     }
 
     fn dial(&mut self, host: usize, dial: &Dial) {
-        let (to, port) = (dial.to.0 as usize, dial.address.map_or(0, |address| address.port()));
+        let (to, port) = (index_of(dial.to), dial.address.map_or(0, |address| address.port()));
         let firewall = self.firewalls.get(&[host, to]).copied();
         let is_blocked = firewall.is_some();
         let is_dead = is_blocked || self.hosts[to].process.is_none() || self.hosts[to].starts != port;
@@ -331,11 +453,11 @@ impl Network<'_> {
             Socket { hosts, lane: dial.lane, is_dead, is_blocked, is_established: false, ids, starts },
         );
         if self.links.is_proxied || !is_dead {
-            let due = self.time + self.links.delay * if self.links.is_proxied { 0 } else { 2 };
+            let due = self.time + self.delay(hosts) * if self.links.is_proxied { 0 } else { 2 };
             self.schedule(due, Event::Arrival { socket, end: DIALER, packet: Packet::Dialled });
         }
         if matches!(firewall, Some(Firewall::Refuses)) {
-            let due = self.time + 2 * self.links.delay;
+            let due = self.time + 2 * self.delay(hosts);
             self.schedule(due, Event::Arrival { socket, end: DIALER, packet: Packet::Closed });
         }
     }
@@ -357,11 +479,11 @@ impl Network<'_> {
             Packet::Handshake(_) if from == DIALER => {
                 (200, links.tls_round_trips + u32::from(links.is_proxied))
             }
-            _ => (100, 0),
+            _ => (PACKET_BYTES as u64, 0),
         };
         let idle_at = self.idle_at.entry((socket.hosts[from], socket.hosts[1 - from])).or_default();
         *idle_at = self.time.max(*idle_at) + Duration::from_micros(len * 1_000_000 / links.bytes_per_second);
-        let due = *idle_at + links.delay * (1 + 2 * round_trips);
+        let due = *idle_at + self.delay(socket.hosts) * (1 + 2 * round_trips);
         self.schedule(due, Event::Arrival { socket: number, end: 1 - from, packet });
     }
 
@@ -370,36 +492,50 @@ impl Network<'_> {
         self.events.insert((due, self.last_number), event);
     }
 
-    fn liveness(&self, host: usize) -> Liveness {
-        self.hosts[host].process.as_ref().expect("a host with an open socket is running").liveness()
+    fn delay(&self, [from, to]: [usize; 2]) -> Duration {
+        self.links.delay + self.hosts[from].extra_delay + self.hosts[to].extra_delay
+    }
+
+    /// Returns the host at one end of a socket, and the member ID that the other end claims.
+    fn ends(&self, number: u64, end: usize) -> (usize, MemberId) {
+        let hosts = self.sockets[&number].hosts;
+        (hosts[end], MemberId(id_of(self.hosts[hosts[1 - end]].member)))
     }
 
     fn deliver(&mut self, number: u64, end: usize, packet: Packet) -> Result<(), String> {
         let Some(socket) = self.sockets.get(&number) else { return Ok(()) };
-        let (host, peer, lane) = (socket.hosts[end], socket.hosts[1 - end], socket.lane);
+        let (host, peer) = self.ends(number, end);
         let is_unread = self.is_paused(socket, host);
         let is_usable = !socket.is_dead && socket.ids[DIALER].is_some();
         match (packet, socket.ids[end]) {
             (Packet::Dialled, Some(id)) => {
-                self.send(number, DIALER, Packet::Handshake(self.liveness(host)));
+                let Some(hello) = self.hosts[host].handshake(peer) else {
+                    return self.deliver(number, end, Packet::Closed);
+                };
+                self.send(number, DIALER, Packet::Handshake(hello));
                 self.update(host, |process, now| process.on_dialled(now, id))
             }
             (Packet::Handshake(theirs), None) if end == LISTENER && is_usable => {
-                let (mut id, start) = (None, socket.starts[DIALER]);
-                if self.hosts[host].starts == socket.starts[LISTENER] {
-                    self.update(host, |process, now| {
-                        id = Some(process.on_accepted(now, MemberId(peer as u64), lane, theirs));
-                    })?;
-                }
-                self.sockets.entry(number).and_modify(|socket| socket.ids[LISTENER] = id);
-                let reply =
-                    if id.is_some() { Packet::Handshake(self.liveness(host)) } else { Packet::Closed };
-                self.send(number, LISTENER, reply);
-                if id.is_some() { self.check_replaced(host, peer, start) } else { Ok(()) }
+                self.on_hello(number, &theirs)
             }
-            (Packet::Handshake(theirs), Some(id)) if is_usable => {
-                self.sockets.entry(number).and_modify(|socket| socket.is_established = true);
-                self.update(host, |process, now| process.on_established(now, id, theirs))
+            (Packet::Handshake(theirs), Some(id)) if is_usable => self.on_acceptance(number, id, &theirs),
+            (Packet::Rejection(incarnation, reason), Some(id)) if is_usable => {
+                self.update(host, |process, now| {
+                    // The socket ends, whether or not the listener is admitted.
+                    let _ = process.on_answered(now, id, incarnation);
+                    if matches!(reason, NotAdmitted::Pending) {
+                        process.on_deferred(id);
+                    }
+                })?;
+                self.deliver(number, end, Packet::Closed)
+            }
+            (Packet::Message(message), Some(id)) => {
+                let Host { process, machine, .. } = &mut self.hosts[host];
+                process.as_mut().expect("it has a socket").on_received(id, PACKET_BYTES);
+                // The replica may reject a stale message. That is not a failure.
+                let _ =
+                    machine.replica_mut().expect("it has a socket").step(self.epoch + self.time, *message);
+                Ok(())
             }
             (Packet::Data(len), Some(id)) if !is_unread => {
                 self.update(host, |process, _| process.on_received(id, len))
@@ -410,6 +546,53 @@ impl Network<'_> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Lets the listener of a socket respond to the dialer's hello.
+    fn on_hello(&mut self, number: u64, theirs: &Handshake) -> Result<(), String> {
+        let (host, peer) = self.ends(number, LISTENER);
+        let Socket { hosts, lane, starts, .. } = self.sockets[&number];
+        let (now, this) = (self.now(), &mut self.hosts[host]);
+        let ours = this.handshake(peer).ok_or(NotAdmitted::Pending);
+        let Some(process) = this.process.as_mut().filter(|_| this.starts == starts[LISTENER]) else {
+            self.send(number, LISTENER, Packet::Closed);
+            return Ok(());
+        };
+        let response = match process.admit(now, peer, theirs.liveness.incarnation).and(ours) {
+            Err(reason) => {
+                self.trace
+                    .record(format_args!("{:?} m{host}: m{} is {reason:?}\n", self.time, hosts[DIALER]));
+                Packet::Rejection(process.liveness().incarnation, reason)
+            }
+            Ok(ours) => {
+                if this.check_handshake(peer, theirs) {
+                    Packet::Handshake(ours)
+                } else {
+                    Packet::Closed
+                }
+            }
+        };
+        let process = this.process.as_mut().filter(|_| matches!(response, Packet::Handshake(_)));
+        let id = process.map(|process| process.on_accepted(now, peer, lane, theirs.liveness));
+        self.sockets.entry(number).and_modify(|socket| socket.ids[LISTENER] = id);
+        // The response must precede the messages that have been waiting for this socket.
+        self.send(number, LISTENER, response);
+        self.update(host, |_, _| {})?;
+        if id.is_some() { self.check_replaced(host, hosts[DIALER], starts[DIALER]) } else { Ok(()) }
+    }
+
+    /// Lets the dialer of a socket check the response with which the listener has accepted it.
+    fn on_acceptance(&mut self, number: u64, id: SocketId, theirs: &Handshake) -> Result<(), String> {
+        let (host, peer) = self.ends(number, DIALER);
+        let mut is_admitted = false;
+        self.update(host, |process, now| {
+            is_admitted = process.on_answered(now, id, theirs.liveness.incarnation).is_ok();
+        })?;
+        if !is_admitted || !self.hosts[host].check_handshake(peer, theirs) {
+            return self.deliver(number, DIALER, Packet::Closed);
+        }
+        self.sockets.entry(number).and_modify(|socket| socket.is_established = true);
+        self.update(host, |process, now| process.on_established(now, id, theirs.liveness))
     }
 
     /// Checks that `host` has no established socket with a process of `peer` from before its start `start`.

@@ -21,19 +21,19 @@ use crate::call::FIRST_MEMBER_ID;
 const MISSES_MAX: usize = 10_000;
 
 /// Returns the member ID of the host with the index `host`.
-pub(super) fn id_of(host: usize) -> u64 {
+pub(crate) fn id_of(host: usize) -> u64 {
     FIRST_MEMBER_ID + host as u64
 }
 
 /// Returns the record with which `host` appears in `--initial-cluster`.
-pub(super) fn member_of(host: usize) -> Member {
+pub(crate) fn member_of(host: usize) -> Member {
     let (name, peer_urls) = (format!("m{host}"), vec![format!("http://peer:{host}")]);
     Member { id: MemberId(id_of(host)), name, peer_urls, ..Member::default() }
 }
 
 /// A data directory, including the files that only the server knows.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Directory {
+pub(crate) struct Directory {
     pub disk: MemDisk,
     /// The initial members in the identity file, or `None` before the first start has succeeded.
     pub initial_members: Option<Vec<Member>>,
@@ -71,7 +71,7 @@ impl Directory {
 type HashedContents = (KvHash, Result<Contents, String>);
 
 /// A running server.
-pub(super) struct Process {
+pub(crate) struct Process {
     pub replica: Replica,
     /// The time at which the replica's timers are due.
     pub timer: Instant,
@@ -84,9 +84,16 @@ pub(super) struct Process {
     pub replay_end: u64,
 }
 
+impl Process {
+    /// Creates the process of a `replica` that was opened at `now`.
+    pub(crate) fn new(replica: Replica, now: Instant) -> Process {
+        Process { replica, timer: now, has_input: true, refusals: Vec::new(), replay_end: 0 }
+    }
+}
+
 /// A machine with its data directory.
 #[derive(Default)]
-pub(super) struct Host {
+pub(crate) struct Host {
     pub directory: Directory,
     pub process: Option<Process>,
     /// The number of the disk operation during which the power fails.
@@ -95,12 +102,12 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn replica(&self) -> Option<&Replica> {
+    pub(crate) fn replica(&self) -> Option<&Replica> {
         self.process.as_ref().map(|process| &process.replica)
     }
 
     /// Returns the replica in order to give it input.
-    pub(super) fn replica_mut(&mut self) -> Option<&mut Replica> {
+    pub(crate) fn replica_mut(&mut self) -> Option<&mut Replica> {
         let process = self.process.as_mut()?;
         process.has_input = true;
         Some(&mut process.replica)
@@ -112,7 +119,7 @@ impl Host {
     }
 
     /// Returns the founding of the member if it serves linearizable requests whenever it has a leader.
-    pub(super) fn served_founding(&self) -> Option<FoundingId> {
+    pub(crate) fn served_founding(&self) -> Option<FoundingId> {
         let replica = self.replica()?;
         let is_replaced = replica.raft().is_recovering() || replica.mode().is_installing();
         let is_serving = !is_replaced && replica.status().rejection().is_none();
@@ -133,7 +140,7 @@ impl Host {
     }
 
     /// Performs all the disk work of the running replica. Returns whether there was any.
-    pub(super) fn run_work(&mut self) -> Result<bool, Fatal> {
+    pub(crate) fn run_work(&mut self) -> Result<bool, Fatal> {
         let (replica, disk) =
             (&mut self.process.as_mut().expect("it runs").replica, &mut self.directory.disk);
         let mut has_worked = false;
@@ -158,7 +165,7 @@ impl Host {
 
     /// Reads the hash and the current keys of the running replica. Returns `None` if the power fails
     /// meanwhile.
-    pub(super) fn read_store(&mut self) -> Result<Option<HashedContents>, Fatal> {
+    pub(crate) fn read_store(&mut self) -> Result<Option<HashedContents>, Fatal> {
         let view = self.replica().expect("it runs").view();
         let mut task = HashTask::new(&view, 0).expect("the current revision can be hashed");
         let mut hash = None;

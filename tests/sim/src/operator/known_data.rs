@@ -7,11 +7,11 @@ use engine::mvcc::hash::KvHash;
 use engine::wire::KeyValue;
 
 /// The number of keys that the workload writes.
-pub(super) const KEY_COUNT: u8 = 12;
+pub(crate) const KEY_COUNT: u8 = 12;
 
 /// One put of the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Version {
+pub(crate) struct Version {
     /// The only byte of the key.
     pub key: u8,
     /// The number of the put, which is unique in the run and determines the value.
@@ -19,7 +19,7 @@ pub(super) struct Version {
 }
 
 impl Version {
-    pub(super) fn value(self) -> Vec<u8> {
+    pub(crate) fn value(self) -> Vec<u8> {
         self.number.to_le_bytes().repeat(1 + (self.number * 37 % 90) as usize)
     }
 
@@ -35,7 +35,7 @@ impl Version {
 
 /// The current version of every key of a store.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Contents {
+pub(crate) struct Contents {
     pub revision: i64,
     /// The versions by their revisions.
     pub versions: BTreeMap<i64, Version>,
@@ -43,7 +43,7 @@ pub(super) struct Contents {
 
 /// The known part of the history of one founding.
 #[derive(Clone, Debug, Default)]
-pub(super) struct KnownData {
+pub(crate) struct KnownData {
     /// The revision of the store with which the founding began.
     first_revision: i64,
     /// The puts that were restored, acknowledged or served, by their revisions.
@@ -60,12 +60,12 @@ impl KnownData {
     }
 
     /// Returns the highest revision that a client has seen.
-    pub(super) fn last_revision(&self) -> i64 {
+    pub(crate) fn last_revision(&self) -> i64 {
         self.versions.last_key_value().map_or(0, |(revision, _)| *revision).max(self.first_revision)
     }
 
     /// Records that a client has seen `version` at `revision`.
-    pub(super) fn record(&mut self, revision: i64, version: Version) -> Result<(), String> {
+    pub(crate) fn record(&mut self, revision: i64, version: Version) -> Result<(), String> {
         match *self.versions.entry(revision).or_insert(version) {
             known if known == version => Ok(()),
             known => Err(format!("the data of its founding has {known:?} at {revision}, not {version:?}")),
@@ -97,7 +97,7 @@ impl KnownData {
     }
 
     /// Checks that `contents` includes the effect of every known put up to `revision`, and contradicts none.
-    pub(super) fn check(&self, contents: &Contents, revision: i64) -> Result<(), String> {
+    pub(crate) fn check(&self, contents: &Contents, revision: i64) -> Result<(), String> {
         for (at, put) in self.versions.range(..=revision) {
             if !contents.versions.range(at..).any(|(_, version)| version.key == put.key) {
                 return Err(format!("the data of its founding has {put:?} at {at}, unlike {contents:?}"));

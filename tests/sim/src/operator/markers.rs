@@ -58,7 +58,7 @@ pub(super) fn breaks_rollback(disk: &MemDisk, message: &Message) -> bool {
 
 /// Makes the first operation of a host on each of the [`FAILING_MARKERS`] fail.
 #[derive(Debug, Default)]
-pub(super) struct FailedWrites {
+pub(crate) struct FailedWrites {
     pub is_enabled: bool,
     /// Whether the operation takes effect before it fails, as when the sync of the directory fails.
     pub is_halfway: bool,

@@ -14,8 +14,8 @@
 //! Whenever a member serves, it must have the data of its founding, and the same hash as every other member
 //! of that founding at the same applied index. `known_data` makes these checks, and `site` is the event loop.
 
-mod host;
-mod known_data;
+pub(crate) mod host;
+pub(crate) mod known_data;
 mod links;
 mod markers;
 mod mistakes;

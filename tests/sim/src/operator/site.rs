@@ -217,13 +217,7 @@ impl Site {
         });
         let was_rebuilt = opened.was_repaired && raft.conf_state().voters.len() == 1;
         let replay_end = if was_rebuilt { raft.last_index().0 } else { 0 };
-        *process = Some(Process {
-            replica: opened.replica,
-            timer: now,
-            has_input: true,
-            refusals: Vec::new(),
-            replay_end,
-        });
+        *process = Some(Process { replay_end, ..Process::new(opened.replica, now) });
         Ok(())
     }
 

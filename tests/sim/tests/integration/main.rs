@@ -15,3 +15,4 @@ mod random_runs;
 mod recovering;
 mod repair;
 mod search;
+mod twins;
