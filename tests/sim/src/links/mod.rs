@@ -171,8 +171,11 @@ impl Scenario<'_> {
     /// Runs until every running member can send to every other, and has dialled both lanes unless a firewall
     /// prevents that. That may take `extra` longer.
     fn wait_until_connected(&mut self, extra: Duration) -> Result<(), String> {
-        let deadline = self.network.time + extra + CONNECT_TIMEOUTS_MAX * self.election_timeout;
         let hosts = &self.network.hosts;
+        // A member that cannot dial a new process admits it only after the time that a handshake may take.
+        let waits = self.network.firewalls.keys().map(|[from, _]| hosts[*from].timeouts.handshake_max());
+        let extra = extra + waits.max().unwrap_or_default();
+        let deadline = self.network.time + extra + CONNECT_TIMEOUTS_MAX * self.election_timeout;
         let running = || (0..hosts.len()).filter(|host| hosts[*host].process.is_some());
         let pairs =
             running().flat_map(|from| running().filter(move |to| *to != from).map(move |to| [from, to]));
