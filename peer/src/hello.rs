@@ -39,6 +39,8 @@
 //! | 5 | rejected: different format | listener's format number | |
 //! | 6 | rejected: different founding | listener's founding identifier | |
 //! | 7 | rejected: dialer's URL is listed under other IDs | listener's cluster ID | |
+//! | 8 | rejected: dialer is not admitted yet | listener's incarnation | the reason |
+//! | 9 | rejected: dialer is a twin | listener's incarnation | the reason |
 //! | other | rejected | | the reason, for a dialer that does not know the kind |
 
 use bytes::BufMut;
@@ -124,6 +126,17 @@ pub enum HelloResponse {
     },
 }
 
+/// The reason why a process does not count as the member whose ID it uses. It concerns only one connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotAdmitted {
+    /// It is not known yet which process answers at the member's peer URL. This is usual after a start.
+    #[error("it is not known yet which process answers at the member's peer URL")]
+    Pending,
+    /// The process is a twin: another one is the member, and has been running at the same time.
+    #[error("another running process has the same member ID")]
+    Twin,
+}
+
 /// The reason why a listener rejects a dialer. The error text is written for the operator of the dialer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
@@ -177,6 +190,16 @@ pub enum HandshakeError {
         .0.cluster
     )]
     Listed(Listing),
+    /// The IDs are right, but the listener has not admitted the dialer's process.
+    #[error("{text}")]
+    NotAdmitted {
+        /// The listener's decision.
+        reason: NotAdmitted,
+        /// The listener's incarnation. Two members that have just started could otherwise never admit each other.
+        incarnation: u64,
+        /// The reason in words. For a twin, it names the addresses of both processes.
+        text: String,
+    },
     /// The listener uses a different protocol format.
     #[error(
         "the peer uses protocol format {theirs}, but this member uses format {FORMAT}, so the two cannot be in \
@@ -278,6 +301,9 @@ impl HelloResponse {
                 HandshakeError::TooOld { cluster } => (4, u64::from(cluster.0), ""),
                 HandshakeError::Founding { theirs } => (6, FoundingId::encode(Some(*theirs)), ""),
                 HandshakeError::Listed(listing) => (7, listing.cluster, ""),
+                HandshakeError::NotAdmitted { reason, incarnation, text } => {
+                    (if *reason == NotAdmitted::Pending { 8 } else { 9 }, *incarnation, text.as_str())
+                }
                 HandshakeError::Format { theirs } => (5, u64::from(*theirs), ""),
                 HandshakeError::Other(reason_text) => (u8::MAX, 0, reason_text.as_str()),
             },
@@ -321,6 +347,8 @@ pub fn decode_hello_response(bytes: &[u8]) -> Result<Option<(HelloResponse, usiz
             5 => HandshakeError::Format { theirs: u16::try_from(number).ok()? },
             6 => HandshakeError::Founding { theirs: FoundingId::decode(number)? },
             7 => HandshakeError::Listed(Listing { cluster: number, member: MemberId(body.read_u64()?) }),
+            8 => HandshakeError::NotAdmitted { reason: NotAdmitted::Pending, incarnation: number, text },
+            9 => HandshakeError::NotAdmitted { reason: NotAdmitted::Twin, incarnation: number, text },
             _ => HandshakeError::Other(text),
         };
         Some(HelloResponse::Rejected { reason })
@@ -462,6 +490,11 @@ mod tests {
     }
 
     fn responses() -> Vec<HelloResponse> {
+        let not_admitted = |reason| HandshakeError::NotAdmitted {
+            reason,
+            incarnation: 0x1d,
+            text: "the reason, in the listener's words".into(),
+        };
         let errors = [
             HandshakeError::Cluster { theirs: 0xc2 },
             HandshakeError::Member { theirs: MemberId(0xd) },
@@ -471,6 +504,8 @@ mod tests {
             HandshakeError::Format { theirs: 2 },
             HandshakeError::Listed(Listing { cluster: 0xc, member: MemberId(0xd) }),
             HandshakeError::Other("a reason from a later version".into()),
+            not_admitted(NotAdmitted::Pending),
+            not_admitted(NotAdmitted::Twin),
         ];
         let Hello { version, state, liveness, .. } = hello();
         let mut responses = vec![HelloResponse::Accepted { version, state, liveness }];

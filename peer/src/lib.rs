@@ -33,7 +33,9 @@ use engine::replica::message::Message;
 pub use decode::decode;
 pub use encode::encode;
 pub use frame::{FRAME_LEN_MAX, KEEPALIVE};
-pub use hello::{HandshakeError, Hello, HelloResponse, Liveness, decode_hello, decode_hello_response};
+pub use hello::{
+    HandshakeError, Hello, HelloResponse, Liveness, NotAdmitted, decode_hello, decode_hello_response,
+};
 
 /// One of the two independent streams of messages from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -184,6 +184,8 @@ raft::seeded_bugs! {
     CountPauseAsSilence,
     /// The handshake of a peer that has restarted leaves the connections with its previous process open.
     KeepConnectionsOfOldProcess,
+    /// The latest process to use a member's ID becomes that member, even if another one answers at its peer URL.
+    NewestIncarnationWins,
     /// The time limit for the handshake with a peer does not grow after a timeout.
     FixedHandshakeLimit,
     /// Each attempt to connect to a peer starts a lookup, even if one of the same name is in flight.

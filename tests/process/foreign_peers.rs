@@ -48,6 +48,7 @@ const REMOVED: u8 = 3;
 const TOO_OLD: u8 = 4;
 const OTHER_FORMAT: u8 = 5;
 const OTHER_FOUNDING: u8 = 6;
+const NOT_ADMITTED: u8 = 8;
 
 test_with!(unwanted_peer_traffic_has_no_effect:
     #[ignore = "counts log messages that are limited per minute"] io_uring,
@@ -68,7 +69,8 @@ fn unwanted_peer_traffic_has_no_effect(binary: &Binary) -> Result<()> {
     let revision = write_through_all(&cluster)?;
 
     let founding = logged_founding(&cluster.members()[0].log())?;
-    check_handshakes(cluster.members()[0].addrs.peer_listen, &headers(&cluster)?, removed, founding)?;
+    let ports = [0, 1].map(|member| cluster.members()[member].addrs.peer_listen);
+    check_handshakes(ports, &headers(&cluster)?, removed, founding)?;
     open_empty_connections(&mut cluster)?;
     let recordings: Vec<RecordedConn> =
         tape.connections().into_iter().filter(|(_, recorded)| recorded.starts_with(MAGIC)).collect();
@@ -141,6 +143,7 @@ struct Hello {
     to: u64,
     supported_version: u32,
     founding: u64,
+    incarnation: u64,
     version: &'static str,
     /// Trailing fields that this release does not know.
     unknown_fields: &'static [u8],
@@ -166,8 +169,8 @@ impl Hello {
         body.put_u64_le(0);
         // The flags claim that the listener has run before, and that the dialer speaks for its cluster.
         body.put_u8(3);
-        // The incarnation is arbitrary, and keepalives are wanted every 500 ms.
-        body.put_u64_le(1);
+        body.put_u64_le(self.incarnation);
+        // Keepalives are wanted every 500 ms.
         body.put_u32_le(500);
         body.put_slice(self.unknown_fields);
         let mut bytes =
@@ -177,25 +180,29 @@ impl Hello {
     }
 }
 
-/// Sends valid and invalid handshakes to the first of `members`, which listens on `port`, and checks the
-/// result code and its argument in each response.
+/// Sends valid and invalid handshakes to the first of `members` in the name of the second, and checks the result code
+/// and its argument in each response. The two listen on `ports`.
 fn check_handshakes(
-    port: SocketAddr,
+    ports: [SocketAddr; 2],
     members: &[pb::ResponseHeader],
     removed: u64,
     founding: u64,
 ) -> Result<()> {
     let (cluster, to, from) = (members[0].cluster_id, members[0].member_id, members[1].member_id);
-    let valid = Hello {
+    let unknown = Hello {
         format: FORMAT,
         cluster,
         from,
         to,
         supported_version: CLUSTER_VERSION,
         founding,
+        incarnation: 1,
         version: "3.6.0",
         unknown_fields: b"",
     };
+    let (kind, incarnation) = shake_hands(ports[1], Hello { from: to, to: from, ..unknown })?;
+    assert_eq!(kind, NOT_ADMITTED);
+    let valid = Hello { incarnation, ..unknown };
     let cases = [
         (valid, WELCOME, CLUSTER_VERSION.into()),
         (
@@ -213,19 +220,18 @@ fn check_handshakes(
         (Hello { from: removed, ..valid }, REMOVED, 0),
     ];
     for (hello, kind, number) in cases {
-        let response = exchange(port, &hello.encode())?;
-        let header = [MAGIC, &hello.format.to_le_bytes()].concat();
-        assert!(response.starts_with(&header), "the dialer cannot read the response to {hello:?}");
-        let mut body = response.get(HEADER_LEN..).unwrap_or_default();
-        let found = body.try_get_u8().ok().zip(body.try_get_u64_le().ok());
-        assert_eq!(
-            found,
-            Some((kind, number)),
-            "unexpected response to {hello:?}: {}",
-            response.escape_ascii()
-        );
+        assert_eq!(shake_hands(ports[0], hello)?, (kind, number), "unexpected response to {hello:?}");
     }
     Ok(())
+}
+
+/// Sends `hello` to `port`, and returns the result code of the response and its argument.
+fn shake_hands(port: SocketAddr, hello: Hello) -> Result<(u8, u64)> {
+    let response = exchange(port, &hello.encode())?;
+    let header = [MAGIC, &hello.format.to_le_bytes()].concat();
+    assert!(response.starts_with(&header), "the dialer cannot read the response to {hello:?}");
+    let mut body = response.get(HEADER_LEN..).unwrap_or_default();
+    Ok((body.try_get_u8()?, body.try_get_u64_le()?))
 }
 
 /// Opens and closes connections without sending data, as the TCP probes of a load balancer do.

@@ -149,7 +149,7 @@ fn returning_member_is_served_from_the_wal(binary: &Binary) -> Result<()> {
 }
 
 /// Waits until a put has succeeded through each member.
-fn expect_writes(cluster: &Cluster) {
+pub(crate) fn expect_writes(cluster: &Cluster) {
     cluster.clients().into_iter().for_each(|address| expect_write(address, b"value"));
 }
 
@@ -172,7 +172,7 @@ fn make_leader(cluster: &Cluster, member: usize) {
     assert!(has_moved.is_some(), "member {member} has not become the leader");
 }
 
-fn metric(cluster: &Cluster, member: usize, name: &str) -> Result<f64> {
+pub(crate) fn metric(cluster: &Cluster, member: usize, name: &str) -> Result<f64> {
     let metrics = http_get(cluster.clients()[member], "/metrics")?;
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(value.with_context(|| format!("there is no metric {name}"))?.parse()?)

@@ -78,5 +78,6 @@ mod terminal;
 mod tls;
 mod top;
 mod tracing;
+mod twins;
 mod upgrade;
 mod watch;

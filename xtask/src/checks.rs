@@ -305,7 +305,7 @@ fn simulator_checks() -> Vec<Check> {
         "seeded-bugs",
     ]);
     let long_runs = Step::cargo(["test", "--workspace", "--test", "long_runs"]);
-    let runs: [(&str, &[&str]); 14] = [
+    let runs: [(&str, &[&str]); 15] = [
         ("liveness", &["--liveness", "0..5000"]),
         ("operator", &["--operator", "0..20000"]),
         ("seeded-bugs", &["--bugs"]),

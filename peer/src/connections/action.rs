@@ -17,6 +17,9 @@ pub struct PeerUrl {
     pub text: String,
     /// The `host:port` that must be looked up, or `None` if the URL holds an IP address or a path.
     pub name: Option<String>,
+    /// Whether the member list has this URL. Otherwise a process has only announced it, and an answer there does not
+    /// show that this process is the member. Listed URLs come first.
+    pub is_listed: bool,
 }
 
 /// One attempt to connect a lane.
@@ -76,7 +79,7 @@ pub enum Event {
     /// The last urgent connection with the member has ended, or the member has restarted.
     Disconnected(MemberId),
     /// The member's process has probably ended. Its address has refused a connection after
-    /// [`Event::Disconnected`], or a new process has answered.
+    /// [`Event::Disconnected`], or a new process has been admitted.
     Stopped(MemberId),
     /// Messages on the lane to the member may have been lost. Either its carrier has ended, or it has none and
     /// an attempt has failed. The messages that wait for a carrier are stale, and must be discarded.
@@ -112,6 +115,9 @@ pub enum CloseReason {
     /// A newer handshake of the same peer has made the socket obsolete.
     #[error("the peer has restarted or reconnected")]
     Replaced,
+    /// Another process uses the peer's ID, so the peer's URL is dialled again.
+    #[error("another process uses the peer's member ID; checking which one answers at the peer URL")]
+    Contested,
     /// The caller has removed the peer or closed all connections.
     #[error("the connection is no longer needed")]
     Unwanted,

@@ -31,6 +31,9 @@ const STABLE_CONNECTION_MIN: Duration = Duration::from_secs(1);
 /// and its listener in any order, so the first attempt may still be accepted.
 const HURRIED_BACKOFF_MIN: Duration = Duration::from_millis(2);
 
+/// An attempt that is younger than this is left to run when the peer's URL must be dialled again.
+const REDIAL_AGE_MIN: Duration = Duration::from_millis(250);
+
 /// The state that all dialers share, and the output of the state machine.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
@@ -50,7 +53,7 @@ impl Shared {
 #[derive(Debug)]
 enum State {
     Waiting { until: Instant },
-    Resolving { url: String, name: String, until: Instant },
+    Resolving { name: String, until: Instant },
     Dialling { socket: SocketId, since: Instant },
     Handshaking { socket: SocketId, since: Instant },
     Connected { socket: SocketId, since: Instant },
@@ -59,13 +62,17 @@ enum State {
 /// The connection attempts of one lane.
 #[derive(Debug)]
 pub(super) struct Dialer {
-    to: MemberId,
+    pub to: MemberId,
     pub lane: Lane,
     pub urls: Vec<PeerUrl>,
     state: State,
     /// The start of the latest attempt.
     started_at: Instant,
+    /// The URL of the latest attempt.
+    url: String,
     backoff: Duration,
+    /// Whether the end of this attempt says nothing against its address.
+    is_deferred: bool,
     /// Whether the next back-off is cut short, because the peer was heard from during this attempt.
     retries_early: bool,
     /// When the peer was last disconnected after a time without hurry; see [`Dialer::hurry`].
@@ -94,7 +101,9 @@ impl Dialer {
             urls: Vec::new(),
             state: State::Waiting { until: now },
             started_at: now,
+            url: String::new(),
             backoff: BACKOFF_MIN,
+            is_deferred: false,
             retries_early: false,
             hurried_at: None,
             hurry_time: timeouts.hurry_time(),
@@ -114,6 +123,35 @@ impl Dialer {
             | State::Handshaking { socket, .. }
             | State::Connected { socket, .. } => Some(socket),
         }
+    }
+
+    /// Returns the URL of the latest attempt, if the member list has it.
+    pub(super) fn listed_url(&self) -> Option<String> {
+        self.urls.iter().any(|url| url.is_listed && url.text == self.url).then(|| self.url.clone())
+    }
+
+    /// Lets the next attempt use a listed URL. Returns the socket that must be closed for it to begin, unless that is
+    /// recent enough to show which process answers there.
+    pub(super) fn prepare_redial(&mut self, now: Instant) -> Option<SocketId> {
+        if self.listed_url().is_none() {
+            self.failures = 0;
+        }
+        let socket = self.socket().filter(|_| now >= self.started_at + REDIAL_AGE_MIN)?;
+        self.on_deferred();
+        Some(socket)
+    }
+
+    /// Records how long the peer took to answer. A rejection measures the link as well as an acceptance does, and the
+    /// next attempt needs as much time.
+    pub(super) fn on_answered(&mut self, now: Instant) {
+        if let State::Handshaking { since, .. } = self.state {
+            self.handshake_limit.on_success(now.saturating_duration_since(since));
+        }
+    }
+
+    /// Lets the end of this attempt be followed soon by another one at the same address.
+    pub(super) fn on_deferred(&mut self) {
+        (self.is_deferred, self.retries_early) = (true, true);
     }
 
     /// Returns whether an attempt has failed since the previous call.
@@ -179,13 +217,14 @@ impl Dialer {
         let Some(index) = self.failures.checked_rem(self.urls.len()) else {
             return self.fail_unresolved(now, "the member has no peer URL", shared);
         };
-        let PeerUrl { text: url, name } = self.urls[index].clone();
-        let Some(name) = name else { return self.dial(now, url, None, false, shared) };
+        let PeerUrl { text, name, .. } = self.urls[index].clone();
+        self.url = text;
+        let Some(name) = name else { return self.dial(now, None, false, shared) };
         let (must_start, until) = shared.names.request(now, &name);
         if must_start {
             shared.actions.push_back(Action::LookUp(name.clone()));
         }
-        self.state = State::Resolving { url, name, until };
+        self.state = State::Resolving { name, until };
     }
 
     /// Continues an attempt that waits for the lookup of `resolved`. `error` says why that has failed.
@@ -212,25 +251,18 @@ impl Dialer {
     }
 
     fn end_lookup(&mut self, now: Instant, error: Option<&str>, shared: &mut Shared) {
-        let State::Resolving { url, name, .. } = &self.state else { return };
+        let State::Resolving { name, .. } = &self.state else { return };
         match shared.names.address(name, self.failures / self.urls.len().max(1)) {
             Some(address) => {
                 self.unconfirmed = error.map(|_| (name.clone(), address));
-                self.dial(now, url.clone(), Some(address), error.is_some(), shared);
+                self.dial(now, Some(address), error.is_some(), shared);
             }
             None => self.fail_unresolved(now, error.unwrap_or("the peer's host name has no address"), shared),
         }
     }
 
-    fn dial(
-        &mut self,
-        now: Instant,
-        url: String,
-        address: Option<SocketAddr>,
-        is_stale: bool,
-        shared: &mut Shared,
-    ) {
-        let (socket, to, lane) = (shared.new_socket(), self.to, self.lane);
+    fn dial(&mut self, now: Instant, address: Option<SocketAddr>, is_stale: bool, shared: &mut Shared) {
+        let (socket, to, lane, url) = (shared.new_socket(), self.to, self.lane, self.url.clone());
         shared.actions.push_back(Action::Dial(Dial { socket, to, lane, url, address, is_stale }));
         self.state = State::Dialling { socket, since: now };
     }
@@ -261,6 +293,7 @@ impl Dialer {
     /// Records the end of the attempt or of its connection, and schedules the next attempt.
     pub(super) fn on_ended(&mut self, now: Instant) {
         (self.unconfirmed, self.follows_move) = (None, false);
+        let is_deferred = std::mem::take(&mut self.is_deferred);
         let hurried_for = self
             .hurried_at
             .map(|at| now.saturating_duration_since(at))
@@ -272,7 +305,7 @@ impl Dialer {
             State::Connected { .. } => {}
             _ => {
                 // A refusal at another address than the last good one would say nothing about the peer.
-                self.failures += usize::from(hurried_for.is_none());
+                self.failures += usize::from(hurried_for.is_none() && !is_deferred);
                 self.has_new_failure = true;
             }
         }

@@ -12,6 +12,7 @@ use engine::types::MemberId;
 use storage::seeded;
 
 use super::action::{Action, Event, SocketId};
+use super::admission::Admission;
 use super::dialer::{Dialer, Shared};
 use super::socket::Established;
 use super::timeouts::Timeouts;
@@ -25,8 +26,7 @@ pub(super) struct Peer {
     pub dialers: [Dialer; 2],
     /// The carrier of each lane, in the same order.
     carriers: [Option<SocketId>; 2],
-    /// The incarnation in the peer's latest handshake.
-    pub incarnation: Option<u64>,
+    pub admission: Admission,
     /// The time since which the only urgent connection has been one that the peer has dialled.
     pub one_way_since: Option<Instant>,
     /// Whether the peer has been disconnected, and has not been reported as stopped since.
@@ -34,9 +34,9 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn new(now: Instant, id: MemberId, timeouts: Timeouts) -> Peer {
+    pub(super) fn new(now: Instant, id: MemberId, timeouts: Timeouts, admission: Admission) -> Peer {
         let dialers = Lane::ALL.map(|lane| Dialer::new(now, id, lane, timeouts));
-        Peer { id, dialers, carriers: [None; 2], incarnation: None, one_way_since: None, was_running: false }
+        Peer { id, dialers, carriers: [None; 2], admission, one_way_since: None, was_running: false }
     }
 
     /// Records that the last urgent connection has ended.

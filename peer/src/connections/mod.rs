@@ -2,7 +2,7 @@
 //!
 //! [`Connections`] is a sans-IO state machine. Its caller reports what happens to sockets and name lookups,
 //! and carries out the [`Action`]s that result. The server does so with real sockets, and the simulator with
-//! slow, distant and proxied links. The state machine sees no message, and does not decide which peers are
+//! slow, distant and proxied links. The state machine sees no message, and does not decide which members are
 //! acceptable: the replica does.
 //!
 //! Both members of a pair dial, and a connection carries messages in both directions. A peer therefore counts
@@ -11,11 +11,13 @@
 //!
 //! TCP cannot tell whether a peer is alive, because a proxy acknowledges data that it will never deliver.
 //! Both ends of a connection therefore send keepalives, and close it when nothing arrives. Any byte counts,
-//! so a large frame on a slow link is not silence. A peer that has restarted need not wait for that: its
-//! first handshake closes every connection with its previous process.
+//! so a large frame on a slow link is not silence.
+//!
+//! All connections with a member lead to one process, which the `admission` module chooses.
 //! `docs/internals/formats/peer-protocol.md` describes the design.
 
 mod action;
+mod admission;
 mod dialer;
 mod member;
 mod names;
@@ -33,8 +35,9 @@ use std::time::Instant;
 use engine::types::MemberId;
 use storage::seeded;
 
-use crate::{Lane, Liveness};
+use crate::{Lane, Liveness, NotAdmitted};
 pub use action::{Action, CloseReason, Dial, Event, PeerUrl, Reachability, SocketId};
+use admission::{Admission, Presence};
 use dialer::{Dialer, Shared};
 use member::Peer;
 use socket::{Established, next_multiple};
@@ -87,7 +90,12 @@ impl Connections {
     /// Keeps both lanes to `member` connected from now on, at one of `urls`. A connection that is established
     /// is not affected by a change of the URLs.
     pub fn set_peer(&mut self, now: Instant, member: MemberId, urls: &[PeerUrl]) {
-        let peer = self.peers.entry(member).or_insert_with(|| Peer::new(now, member, self.timeouts));
+        let peer = self.peers.entry(member).or_insert_with(|| {
+            let accepted = self.established.values().find(|socket| socket.peer == member);
+            let admission = Admission::new(accepted.map(|socket| socket.liveness.incarnation));
+            Peer::new(now, member, self.timeouts, admission)
+        });
+        peer.admission.set_urls(urls);
         peer.dialers.iter_mut().for_each(|dialer| dialer.urls = urls.to_vec());
         self.update_lanes(now);
     }
@@ -135,7 +143,44 @@ impl Connections {
         }
     }
 
-    /// Reports that the peer has accepted the handshake on `socket`, and has answered with `liveness`.
+    /// Decides whether the process `incarnation`, which has dialled this member, is `member`. If it replaces another
+    /// process, the connections with that one are closed. The caller draws no conclusion from the handshake before.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the connection must be rejected. A member that has not been passed to [`Connections::set_peer`]
+    /// has no URL to dial, and is always admitted.
+    pub fn admit(&mut self, now: Instant, member: MemberId, incarnation: u64) -> Result<(), NotAdmitted> {
+        let is_new = self.peers.get(&member).is_some_and(|peer| !peer.admission.has_refused(incarnation));
+        self.decide(now, member, incarnation, None).inspect_err(|_| self.check_url(now, member, is_new))
+    }
+
+    /// Works like [`Connections::admit`] for the process that has answered on the dialled `socket` with the expected
+    /// cluster ID and member ID. The answer counts whether or not that process has admitted this one.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the connection must be closed.
+    pub fn on_answered(
+        &mut self,
+        now: Instant,
+        socket: SocketId,
+        incarnation: u64,
+    ) -> Result<(), NotAdmitted> {
+        let dialer = self.dialer_of(socket).ok_or(NotAdmitted::Pending)?;
+        dialer.on_answered(now);
+        let (member, url) = (dialer.to, dialer.listed_url());
+        self.decide(now, member, incarnation, url)
+    }
+
+    /// Reports that the peer has answered on `socket` with [`NotAdmitted::Pending`], so that the attempt is repeated
+    /// soon. The caller then calls [`Connections::on_closed`].
+    pub fn on_deferred(&mut self, socket: SocketId) {
+        self.dialer_of(socket).into_iter().for_each(Dialer::on_deferred);
+    }
+
+    /// Reports that the peer has accepted the handshake on `socket` with `liveness`, and that
+    /// [`Connections::on_answered`] has admitted it.
     ///
     /// # Panics
     ///
@@ -146,15 +191,14 @@ impl Connections {
         for dialer in self.peers.get_mut(&peer).into_iter().flat_map(|peer| &mut peer.dialers) {
             dialer.set_handshake_limit(limit);
         }
-        self.on_handshake(now, peer, liveness);
         self.established.insert(socket, Established::new(now, peer, lane, false, liveness));
         self.update_lanes(now);
     }
 
-    /// Reports that this member has accepted a handshake in which `peer` sent `liveness`. Returns the
-    /// identifier of the socket, which replaces any earlier one that the peer has dialled for the same lane.
+    /// Reports that this member has accepted a handshake in which `peer` sent `liveness`, just after
+    /// [`Connections::admit`]. Returns the identifier of the socket, which replaces any earlier one that the peer has
+    /// dialled for the same lane.
     pub fn on_accepted(&mut self, now: Instant, peer: MemberId, lane: Lane, liveness: Liveness) -> SocketId {
-        self.on_handshake(now, peer, liveness);
         self.peers
             .get_mut(&peer)
             .into_iter()
@@ -170,20 +214,69 @@ impl Connections {
         socket
     }
 
-    /// Closes the connections with any other process of `member` than the one that has sent `liveness`.
-    fn on_handshake(&mut self, now: Instant, member: MemberId, liveness: Liveness) {
-        let incarnation = liveness.incarnation;
+    /// Decides on a handshake in either direction, and closes the connections with a process that has been replaced.
+    fn decide(
+        &mut self,
+        now: Instant,
+        member: MemberId,
+        incarnation: u64,
+        answered_at: Option<String>,
+    ) -> Result<(), NotAdmitted> {
+        let presence = self.presence(member);
+        if let Some(Peer { admission, dialers, .. }) = self.peers.get_mut(&member) {
+            let is_known = admission.is_admitted(incarnation);
+            admission.decide(
+                now,
+                incarnation,
+                answered_at,
+                presence,
+                dialers[0].handshake_limit().measured,
+            )?;
+            if is_known {
+                return Ok(());
+            }
+            dialers.iter_mut().for_each(Dialer::on_peer_started);
+        }
         self.close_if(now, CloseReason::Replaced, |_, old| {
             seeded!(KeepConnectionsOfOldProcess, return false);
             old.peer == member && old.liveness.incarnation != incarnation
         });
-        if let Some(peer) = self.peers.get_mut(&member)
-            && peer.incarnation.replace(incarnation) != Some(incarnation)
-        {
-            if std::mem::take(&mut peer.was_running) {
-                self.shared.events.push_back(Event::Stopped(member));
-            }
-            peer.dialers.iter_mut().for_each(Dialer::on_peer_started);
+        if self.peers.get_mut(&member).is_some_and(|peer| std::mem::take(&mut peer.was_running)) {
+            self.shared.events.push_back(Event::Stopped(member));
+        }
+        Ok(())
+    }
+
+    /// Finds out which process answers at the URL of `member`, because one has been refused, for the first time if
+    /// it `is_new`.
+    ///
+    /// The dialers may be held up by a half-open connection, by an attempt that a proxy has swallowed, or by a URL that
+    /// is not listed. That of the bulk lane then starts again, because its end is no evidence against a leader.
+    fn check_url(&mut self, now: Instant, member: MemberId, is_new: bool) {
+        let presence = self.presence(member);
+        let Some(peer) = self.peers.get_mut(&member).filter(|peer| !peer.admission.is_settled(presence))
+        else {
+            return;
+        };
+        peer.dialers.iter_mut().for_each(Dialer::retry_early);
+        let [_, bulk] = &mut peer.dialers;
+        let is_held_up = match bulk.socket().and_then(|socket| self.established.get(&socket)) {
+            Some(established) => !established.is_responding() || bulk.listed_url().is_none(),
+            None => is_new,
+        };
+        if is_held_up && let Some(socket) = bulk.prepare_redial(now) {
+            self.shared.actions.push_back(Action::Close(socket, CloseReason::Contested));
+            self.on_closed(now, socket);
+        }
+    }
+
+    fn presence(&self, member: MemberId) -> Presence {
+        if !self.connected.contains(&member) {
+            Presence::Disconnected
+        } else if self.established.values().any(|socket| socket.peer == member && socket.is_responding()) {
+            Presence::Responding
+        } else {
+            Presence::Silent
         }
     }
 
@@ -192,6 +285,9 @@ impl Connections {
     pub fn on_received(&mut self, socket: SocketId, len: usize) {
         if let Some(established) = self.established.get_mut(&socket) {
             established.on_received(len);
+            if let Some(peer) = self.peers.get_mut(&established.peer).filter(|_| len > 0) {
+                peer.admission.on_heard();
+            }
         }
     }
 

@@ -61,6 +61,11 @@ impl Established {
         self.received_bytes >= Some(BUSY_BYTES_MIN)
     }
 
+    /// Returns whether anything has arrived within two keepalive intervals, which are an election timeout.
+    pub(super) fn is_responding(&self) -> bool {
+        self.received_bytes.is_some() || self.silence < 2 * CONGESTION_FACTOR
+    }
+
     /// Ends one keepalive interval, and returns whether the socket has been silent for too long.
     ///
     /// Silence is counted in checks and not in elapsed time. A stall of this member then counts as one

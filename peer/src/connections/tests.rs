@@ -19,7 +19,11 @@ impl Script {
     fn new(names: &[Option<&str>]) -> Script {
         let now = Instant::now();
         let mut connections = Connections::new(now, Timeouts::new(SECOND), NonZeroU64::MAX);
-        let url = |name: &Option<&str>| PeerUrl { text: format!("{name:?}"), name: name.map(str::to_owned) };
+        let url = |name: &Option<&str>| PeerUrl {
+            text: format!("{name:?}"),
+            name: name.map(str::to_owned),
+            is_listed: true,
+        };
         connections.set_peer(now, PEER, &names.iter().map(url).collect::<Vec<_>>());
         Script { now, connections }
     }
@@ -31,6 +35,7 @@ impl Script {
             dials(script.run(Duration::ZERO)).iter().map(|dial| dial.socket).collect();
         for socket in &dialled {
             script.connections.on_dialled(script.now, *socket);
+            script.connections.on_answered(script.now, *socket, liveness.incarnation).unwrap();
             script.connections.on_established(script.now, *socket, liveness);
         }
         let accepted = Lane::ALL.map(|lane| script.accept(lane, liveness));
@@ -40,6 +45,22 @@ impl Script {
 
     fn accept(&mut self, lane: Lane, liveness: Liveness) -> SocketId {
         self.connections.on_accepted(self.now, PEER, lane, liveness)
+    }
+
+    /// Lets the process with `liveness` dial this member.
+    fn admit(&mut self, liveness: Liveness) -> Result<(), NotAdmitted> {
+        self.connections.admit(self.now, PEER, liveness.incarnation)
+    }
+
+    /// Lets the process with `liveness` accept the handshake of `dial`.
+    fn answer(&mut self, dial: &Dial, liveness: Liveness) -> Result<(), NotAdmitted> {
+        self.connections.on_dialled(self.now, dial.socket);
+        let outcome = self.connections.on_answered(self.now, dial.socket, liveness.incarnation);
+        match outcome {
+            Ok(()) => self.connections.on_established(self.now, dial.socket, liveness),
+            Err(_) => self.connections.on_closed(self.now, dial.socket),
+        }
+        outcome
     }
 
     /// Lets `time` pass with punctual timers, and returns the actions.
@@ -136,18 +157,84 @@ fn keepalives_are_sent_at_the_interval_that_the_peer_asks_for() {
 }
 
 #[test]
-fn handshake_of_a_new_process_replaces_all_connections_of_the_old_one() {
+fn new_process_that_answers_at_the_url_replaces_all_half_open_connections_of_the_old_one() {
+    let (mut script, [urgent, bulk], inbound) = Script::connected(FIRST_PROCESS);
+    assert_eq!(script.admit(SECOND_PROCESS), Err(NotAdmitted::Pending));
+    assert_eq!(dials(script.run(SECOND * 3 / 2)), []);
+    assert_eq!(script.admit(SECOND_PROCESS), Err(NotAdmitted::Pending));
+    let actions = script.run(Duration::ZERO);
+    assert!(actions.contains(&Action::Close(bulk, CloseReason::Contested)), "{actions:?}");
+    assert_eq!(script.events(), [Event::MessagesLost(PEER, Lane::Bulk)]);
+
+    assert_eq!(script.answer(&dials(actions)[0], SECOND_PROCESS), Ok(()));
+    assert_eq!(script.events()[2..], [Event::Disconnected(PEER), Event::Stopped(PEER)]);
+    assert_eq!(script.closed(Duration::ZERO, CloseReason::Replaced), [urgent, inbound[0], inbound[1]]);
+    assert_eq!(script.admit(SECOND_PROCESS), Ok(()));
+}
+
+#[test]
+fn twins_of_a_responding_member_have_no_effect() {
     let (mut script, outbound, inbound) = Script::connected(FIRST_PROCESS);
-    let new = script.accept(Lane::Urgent, SECOND_PROCESS);
-    let [urgent, bulk] = Lane::ALL.map(|lane| Event::MessagesLost(PEER, lane));
-    assert_eq!(
-        script.events(),
-        [urgent, bulk, Event::Disconnected(PEER), Event::Stopped(PEER), Event::Connected(PEER, new)]
-    );
-    let mut closed = script.closed(Duration::ZERO, CloseReason::Replaced);
-    closed.sort();
-    assert_eq!(closed, [outbound, inbound].concat());
-    assert_eq!(dials(script.run(SECOND / 20)).len(), 2);
+    script.run(Duration::ZERO);
+    for round in 0..100 {
+        let expected = if round == 0 { NotAdmitted::Pending } else { NotAdmitted::Twin };
+        assert_eq!(script.admit(SECOND_PROCESS), Err(expected));
+        let restarted_twin = Liveness { incarnation: 10 + round, ..FIRST_PROCESS };
+        assert_eq!(script.admit(restarted_twin), Err(NotAdmitted::Pending));
+        outbound.iter().chain(&inbound).for_each(|socket| script.connections.on_received(*socket, 1));
+        assert!(script.run(SECOND / 2).iter().all(|action| matches!(action, Action::SendKeepalive(_))));
+    }
+    assert_eq!(script.events(), []);
+}
+
+#[test]
+fn responding_member_yields_to_another_answer_only_after_its_url_has_been_changed() {
+    let (mut script, [_, bulk], _) = Script::connected(FIRST_PROCESS);
+    script.connections.on_closed(script.now, bulk);
+    let dial = dials(script.run(SECOND / 10)).remove(0);
+    assert_eq!(script.answer(&dial, SECOND_PROCESS), Err(NotAdmitted::Pending));
+
+    let moved = PeerUrl { text: "moved".to_owned(), name: None, is_listed: true };
+    script.connections.set_peer(script.now, PEER, &[moved]);
+    let dial = dials(script.run(SECOND / 10)).remove(0);
+    assert_eq!(script.answer(&dial, SECOND_PROCESS), Ok(()));
+}
+
+#[test]
+fn twin_does_not_take_the_place_of_a_member_that_restarts_quickly() {
+    let (mut script, outbound, inbound) = Script::connected(FIRST_PROCESS);
+    assert!(script.admit(SECOND_PROCESS).is_err());
+    script.run(2 * SECOND);
+    script.connections.on_received(inbound[0], 1);
+    outbound.iter().chain(&inbound).for_each(|socket| script.connections.on_closed(script.now, *socket));
+    assert_eq!(script.admit(SECOND_PROCESS), Err(NotAdmitted::Twin));
+    let dial = dials(script.run(SECOND * 3 / 2)).pop().unwrap();
+    assert_eq!(script.admit(SECOND_PROCESS), Err(NotAdmitted::Twin));
+    assert_eq!(script.answer(&dial, Liveness { incarnation: 3, ..FIRST_PROCESS }), Ok(()));
+    script.run(SECOND);
+    assert!(script.admit(SECOND_PROCESS).is_err());
+}
+
+#[test]
+fn process_that_does_not_answer_at_the_listed_url_is_admitted_after_a_wait_and_yields_to_one_that_does() {
+    let mut script = Script::new(&[None]);
+    let urls = [true, false].map(|is_listed| PeerUrl { text: is_listed.to_string(), name: None, is_listed });
+    script.connections.set_peer(script.now, PEER, &urls);
+    assert_eq!(script.admit(FIRST_PROCESS), Err(NotAdmitted::Pending));
+    script.run(SECOND);
+    assert_eq!(script.admit(FIRST_PROCESS), Err(NotAdmitted::Pending));
+    let announced = dials(script.run(SECOND));
+    assert_eq!(script.admit(FIRST_PROCESS), Ok(()));
+    assert_eq!(announced.len(), 2);
+    for dial in announced {
+        assert_eq!((&dial.url, script.answer(&dial, FIRST_PROCESS)), (&urls[1].text, Ok(())));
+    }
+
+    script.run(SECOND / 2);
+    assert_eq!(script.admit(SECOND_PROCESS), Err(NotAdmitted::Pending));
+    let dial = dials(script.run(Duration::ZERO)).remove(0);
+    assert_eq!((&dial.url, script.answer(&dial, SECOND_PROCESS)), (&urls[0].text, Ok(())));
+    assert!(script.admit(FIRST_PROCESS).is_err());
 }
 
 #[test]
@@ -261,8 +348,9 @@ fn seconds_of(dials: &[(u64, Dial)], lane: Lane) -> Vec<u64> {
 #[test]
 fn handshake_limit_grows_until_the_peer_turns_out_to_have_been_down() {
     let mut script = Script::new(&[None]);
-    assert_eq!(seconds_of(&swallow_dials(&mut script, 35), Lane::Urgent), [0, 2, 6, 14, 24, 34]);
-    script.accept(Lane::Urgent, FIRST_PROCESS);
+    let swallowed = swallow_dials(&mut script, 35);
+    assert_eq!(seconds_of(&swallowed, Lane::Urgent), [0, 2, 6, 14, 24, 34]);
+    script.connections.on_answered(script.now, swallowed.last().unwrap().1.socket, 1).unwrap();
     assert_eq!(seconds_of(&swallow_dials(&mut script, 3), Lane::Urgent), [2]);
 }
 

@@ -76,7 +76,7 @@ impl Timeouts {
 pub(super) struct AdaptiveLimit {
     pub current: Duration,
     /// The limit without the growth since the last success.
-    measured: Duration,
+    pub measured: Duration,
     min: Duration,
     max: Duration,
     growth_percent: u32,

@@ -1,8 +1,10 @@
-//! Logs when the connection with a peer is lost and restored, and when only the peer can open it.
+//! Logs when the connection with a peer is lost and restored, when only the peer can open it, and when
+//! one of the two members has a twin.
 //!
 //! The urgent lane logs on behalf of both lanes. The bulk lane logs only if it keeps failing alone.
 
 use std::io;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -104,6 +106,39 @@ impl ConnectionLog {
             _ => return,
         };
         log.warn(message, &[("remote-peer-id", &peer), ("remote-peer-urls", &self.urls), ("error", &text)]);
+    }
+
+    /// Records that the process at `address` has been refused as a twin of the peer. Returns the reason to send to it.
+    pub(super) fn on_twin_refused(&mut self, log: &Logger, address: Option<SocketAddr>) -> String {
+        let address = address.map_or_else(|| "a Unix socket".to_owned(), |address| address.to_string());
+        if let Some(suppressed) = self.errors.check(Instant::now(), "remote twin".to_owned()) {
+            log.warn(
+                "refused a second process with the ID of a running member; stop the copy at remote-addr",
+                &[
+                    ("remote-peer-id", &format!("{:x}", self.peer)),
+                    ("remote-peer-urls", &self.urls),
+                    ("remote-addr", &address),
+                    ("suppressed", &suppressed),
+                ],
+            );
+        }
+        format!("the member has the peer URL {}, and this process has connected from {address}", self.urls)
+    }
+
+    /// Records that the peer has refused this process as a twin, and has given `reason`.
+    pub(super) fn on_twin(&mut self, log: &Logger, local: &LocalPeer, reason: &str) {
+        if self.errors.check(Instant::now(), "local twin".to_owned()).is_some() {
+            log.warn(
+                "remote peer has refused this process, because another one is running with the same member ID; stop \
+                 the one that is a copy. This process keeps its files and retries",
+                &[
+                    ("local-member-id", &format!("{:x}", local.member_id)),
+                    ("remote-peer-id", &format!("{:x}", self.peer)),
+                    ("remote-peer-urls", &self.urls),
+                    ("error", &reason),
+                ],
+            );
+        }
     }
 
     /// Records that the bulk lane has lost its carrier, or has failed to get one.

@@ -10,8 +10,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use engine::replica::handshake::PeerState;
 use engine::types::MemberId;
-use peer::connections::{Action, Connections, Dial, Event, SocketId};
-use peer::{Hello, HelloResponse, Lane};
+use peer::connections::{Action, Connections, Dial, Event, Reachability, SocketId};
+use peer::{HandshakeError, Hello, HelloResponse, Lane, Liveness, NotAdmitted};
 
 use super::context::SocketContext;
 use super::handshake::{self, Handshake};
@@ -141,6 +141,12 @@ impl<P: PeerSink> Driver<P> {
     }
 
     fn log_error(&self, peer: MemberId, lane: Lane, error: &io::Error) {
+        // A pending admission is no fault, and a twin has its own message.
+        if let Some(HandshakeError::NotAdmitted { .. }) =
+            error.get_ref().and_then(|cause| cause.downcast_ref())
+        {
+            return;
+        }
         if lane == Lane::Urgent {
             let reachability = self.connections.borrow().reachability(Instant::now(), peer);
             let SocketContext { log, local, .. } = &self.shared;
@@ -188,15 +194,17 @@ impl<P: PeerSink> Driver<P> {
             stream = self.shared.tls.connect(stream, url.host()).await?;
         }
         let mut handshake = Handshake { stream, input: Vec::new() };
-        let (state, liveness) = match handshake.send_hello(&self.shared, dial, &url).await {
-            // Another host may have taken over the address, so a rejection says nothing about this member.
-            Err(error) if dial.is_stale => {
-                Err(io::Error::other(format!("at the last known address: {error}")))
-            }
-            outcome => outcome,
-        }?;
-        let remote =
-            RemotePeer { id: dial.to, lane: dial.lane, state, address: handshake.stream.peer_addr() };
+        let address = handshake.stream.peer_addr();
+        let response = handshake.send_hello(&self.shared, dial, &url).await;
+        let (state, liveness) =
+            match response.and_then(|response| self.check_response(dial, address, response)) {
+                // Another host may have taken over the address, so a rejection says nothing about this member.
+                Err(error) if dial.is_stale => {
+                    Err(io::Error::other(format!("at the last known address: {error}")))
+                }
+                outcome => outcome,
+            }?;
+        let remote = RemotePeer { id: dial.to, lane: dial.lane, state, address };
         self.shared.sink.on_handshake(dial.to, &state);
         let socket = self.add_established(dial.socket, remote, handshake.stream);
         self.update(|connections, now| connections.on_established(now, dial.socket, liveness));
@@ -204,6 +212,64 @@ impl<P: PeerSink> Driver<P> {
             self.with_lanes(dial.to, |lanes| lanes.log.on_dialled(&self.shared.log));
         }
         Ok((socket, handshake.input))
+    }
+
+    /// Returns what the listener of `dial` at `address` has said about itself, if both ends accept each other.
+    fn check_response(
+        self: &Rc<Self>,
+        dial: &Dial,
+        address: Option<SocketAddr>,
+        response: HelloResponse,
+    ) -> io::Result<(PeerState, Liveness)> {
+        let SocketContext { sink, local, .. } = &self.shared;
+        let admit = |incarnation| {
+            self.update(|connections, now| connections.on_answered(now, dial.socket, incarnation))
+                .map_err(|reason| io::Error::other(self.report_refusal(dial.to, address, reason)))
+        };
+        let rejection = match response {
+            HelloResponse::Accepted { state, liveness, .. } => {
+                admit(liveness.incarnation)?;
+                sink.check_peer(dial.to, &state).map_err(|refusal| handshake::dial_error(refusal, &state))?;
+                return Ok((state, liveness));
+            }
+            HelloResponse::Rejected { reason } => reason,
+        };
+        let reachability = self.connections.borrow().reachability(Instant::now(), dial.to);
+        match rejection {
+            HandshakeError::NotAdmitted { reason, incarnation, ref text } => {
+                admit(incarnation)?;
+                match reason {
+                    NotAdmitted::Pending => self.connections.borrow_mut().on_deferred(dial.socket),
+                    NotAdmitted::Twin => {
+                        self.with_lanes(dial.to, |lanes| lanes.log.on_twin(&self.shared.log, local, text));
+                    }
+                }
+            }
+            // The member itself would have closed its connections, so the rejection may come from a twin.
+            _ if reachability != Reachability::Disconnected => {}
+            HandshakeError::Removed => sink.on_local_member_removed(),
+            HandshakeError::TooOld { cluster } => sink.on_local_member_too_old(cluster),
+            HandshakeError::Listed(listing) => sink.on_local_member_listed(listing),
+            _ => {}
+        }
+        Err(io::Error::other(rejection))
+    }
+
+    /// Returns the rejection for the process at `address` that is not admitted as `member`. A twin is also logged and
+    /// counted.
+    pub(super) fn report_refusal(
+        &self,
+        member: MemberId,
+        address: Option<SocketAddr>,
+        reason: NotAdmitted,
+    ) -> HandshakeError {
+        let SocketContext { log, local, metrics, .. } = &self.shared;
+        let mut text = reason.to_string();
+        if reason == NotAdmitted::Twin {
+            metrics.on_twin_refused();
+            self.with_lanes(member, |lanes| text = lanes.log.on_twin_refused(log, address));
+        }
+        HandshakeError::NotAdmitted { reason, incarnation: local.liveness.incarnation, text }
     }
 
     /// Runs a socket from `address`, whose `hello` this member accepts with `response`, and returns the reason

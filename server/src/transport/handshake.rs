@@ -12,7 +12,7 @@ use engine::replica::handshake::{PeerState, Refusal, StopReason};
 use futures_io::AsyncWrite;
 use net::gocompat::url::{Scheme, Url};
 use peer::connections::{Dial, PeerUrl};
-use peer::{HandshakeError, Hello, HelloResponse, Liveness, Malformed, decode_hello, decode_hello_response};
+use peer::{HandshakeError, Hello, HelloResponse, Malformed, decode_hello, decode_hello_response};
 
 use super::context::SocketContext;
 use super::sink::{PeerSink, wait_for_handshake_state};
@@ -32,9 +32,9 @@ fn literal_address(url: &Url) -> Option<Address> {
 }
 
 /// Finds the host name in the URL `text`. An invalid URL has none, and fails when it is dialled.
-pub(super) fn peer_url(text: &str) -> PeerUrl {
+pub(super) fn peer_url(text: &str, is_listed: bool) -> PeerUrl {
     let url = Url::parse(text).ok().filter(|url| literal_address(url).is_none());
-    PeerUrl { text: text.to_owned(), name: url.map(|url| url.address().to_owned()) }
+    PeerUrl { text: text.to_owned(), name: url.map(|url| url.address().to_owned()), is_listed }
 }
 
 /// Opens the socket of `attempt` and waits until it is connected.
@@ -55,32 +55,16 @@ pub(super) struct Handshake {
 }
 
 impl Handshake {
-    /// Sends the hello of `attempt`, and waits until both ends have accepted each other. Returns what the
-    /// listener has said about itself.
+    /// Sends the hello of `attempt`, and returns the listener's response.
     pub(super) async fn send_hello<P: PeerSink>(
         &mut self,
         shared: &SocketContext<P>,
         attempt: &Dial,
         url: &Url,
-    ) -> io::Result<(PeerState, Liveness)> {
-        let sink = &*shared.sink;
-        let ours = wait_for_handshake_state(shared.runtime, sink, attempt.to).await;
+    ) -> io::Result<HelloResponse> {
+        let ours = wait_for_handshake_state(shared.runtime, &*shared.sink, attempt.to).await;
         self.stream.send(&shared.local.hello(attempt.to, url.as_str(), attempt.lane, ours).encode()).await?;
-        match self.read(decode_hello_response).await?.map_err(io::Error::other)? {
-            HelloResponse::Accepted { state, liveness, .. } => {
-                sink.check_peer(attempt.to, &state).map_err(|refusal| dial_error(refusal, &state))?;
-                Ok((state, liveness))
-            }
-            HelloResponse::Rejected { reason } => {
-                match reason {
-                    HandshakeError::Removed => sink.on_local_member_removed(),
-                    HandshakeError::TooOld { cluster } => sink.on_local_member_too_old(cluster),
-                    HandshakeError::Listed(listing) => sink.on_local_member_listed(listing),
-                    _ => {}
-                }
-                Err(io::Error::other(reason))
-            }
-        }
+        self.read(decode_hello_response).await?.map_err(io::Error::other)
     }
 
     /// Reads the hello of the dialer at `remote`. If that uses another format, this sends the rejection and
@@ -129,7 +113,7 @@ impl Handshake {
 }
 
 /// Returns the error with which this member gives up a listener that has accepted it and has sent `state`.
-fn dial_error(refusal: Refusal, state: &PeerState) -> io::Error {
+pub(super) fn dial_error(refusal: Refusal, state: &PeerState) -> io::Error {
     io::Error::other(match (refusal, state.founding) {
         (Refusal::OtherFounding(_) | Refusal::RestoredPeer, Some(theirs)) => {
             return io::Error::other(HandshakeError::Founding { theirs });
@@ -192,8 +176,8 @@ mod tests {
     #[test]
     fn only_host_names_are_looked_up() {
         for url in ["http://10.0.0.1:2380", "https://[::1]:2380", "unix://member:2380", "invalid"] {
-            assert_eq!(peer_url(url).name, None, "{url}");
+            assert_eq!(peer_url(url, true).name, None, "{url}");
         }
-        assert_eq!(peer_url("https://member.test:2380").name.as_deref(), Some("member.test:2380"));
+        assert_eq!(peer_url("https://member.test:2380", true).name.as_deref(), Some("member.test:2380"));
     }
 }

@@ -50,7 +50,7 @@ use lanes::Lanes;
 use local_peer::LocalPeer;
 use net::gocompat::url::Url;
 use peer::connections::{Connections, Timeouts};
-use peer::{self, HandshakeError, Hello, HelloResponse, Lane};
+use peer::{self, HandshakeError, Hello, HelloResponse, Lane, NotAdmitted};
 
 use crate::runtime::{Runtime, Stream, random, reset_affinity};
 use crate::telemetry::logging::Logger;
@@ -186,7 +186,9 @@ impl<P: PeerSink> Transport<P> {
             }
             for (id, urls) in &peers {
                 lanes.entry(*id).or_insert_with(|| Lanes::new(*id)).log.set_urls(urls);
-                connections.set_peer(now, *id, &urls.iter().map(|url| peer_url(url)).collect::<Vec<_>>());
+                let is_listed = |url| members.get(*id).is_none_or(|member| member.peer_urls.contains(url));
+                let urls: Vec<_> = urls.iter().map(|url| peer_url(url, is_listed(url))).collect();
+                connections.set_peer(now, *id, &urls);
             }
         });
     }
@@ -240,19 +242,28 @@ impl<P: PeerSink> Transport<P> {
             .await
             .ok_or(io::ErrorKind::TimedOut)?;
         let Some(hello) = hello? else { return Ok(None) };
-        let ready = runtime.timeout(limit, wait_for_handshake_state(runtime, &*shared.sink, hello.from));
-        let state = ready.await.ok_or(io::ErrorKind::TimedOut)?;
-        if let Err(reason) = self.validate_hello(&hello, is_trusted) {
-            if matches!(reason, HandshakeError::Founding { .. }) {
-                shared.rejections.record(OTHER_FOUNDING, remote);
-            } else if matches!(reason, HandshakeError::Cluster { .. }) {
-                shared.rejections.record(OTHER_CLUSTER, remote);
-            } else if matches!(reason, HandshakeError::Member { .. }) {
-                self.log_id_mismatch(&hello, state.founding);
+        let ready = wait_for_handshake_state(runtime, &*shared.sink, hello.from);
+        let state = runtime.timeout(self.timeouts.keepalive_interval(), ready).await;
+        let reason = match state {
+            Some(state) => match self.validate_hello(&hello, remote, is_trusted) {
+                Ok(()) => return Ok(Some(AcceptedPeer { handshake, remote, hello, state })),
+                Err(reason) => reason,
+            },
+            // A member that is installing a snapshot must still answer at its URL, or a twin would take its place.
+            None if shared.local.validate_hello(&hello).is_ok() => {
+                self.driver.report_refusal(hello.from, remote, NotAdmitted::Pending)
             }
-            return handshake.stream.send(&HelloResponse::Rejected { reason }.encode()).await.map(|()| None);
+            None => return Ok(None),
+        };
+        match reason {
+            HandshakeError::Founding { .. } => shared.rejections.record(OTHER_FOUNDING, remote),
+            HandshakeError::Cluster { .. } => shared.rejections.record(OTHER_CLUSTER, remote),
+            HandshakeError::Member { .. } => {
+                self.log_id_mismatch(&hello, state.and_then(|state| state.founding))
+            }
+            _ => {}
         }
-        Ok(Some(AcceptedPeer { handshake, remote, hello, state }))
+        handshake.stream.send(&HelloResponse::Rejected { reason }.encode()).await.map(|()| None)
     }
 
     /// Completes the handshake of `peer` and uses its connection until it closes. Returns the reason for that.
@@ -261,7 +272,6 @@ impl<P: PeerSink> Transport<P> {
     pub(crate) async fn serve_peer(&self, peer: AcceptedPeer) -> io::Error {
         let AcceptedPeer { handshake, remote, hello, state } = peer;
         let shared = &self.driver.shared;
-        self.record_urls(&hello);
         if remote.is_none_or(|remote| remote.ip().is_loopback()) {
             // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
             // the one that handles the disk's interrupts, so pinning would make them compete for it.
@@ -272,8 +282,13 @@ impl<P: PeerSink> Transport<P> {
         self.driver.run_accepted(handshake, remote, &hello, &response).await
     }
 
-    /// Checks the handshake of a peer. One that `is_trusted` has presented a certificate, or needs none.
-    fn validate_hello(&self, hello: &Hello, is_trusted: bool) -> Result<(), HandshakeError> {
+    /// Checks the handshake of a peer at `remote`. One that `is_trusted` has presented a certificate, or needs none.
+    fn validate_hello(
+        &self,
+        hello: &Hello,
+        remote: Option<SocketAddr>,
+        is_trusted: bool,
+    ) -> Result<(), HandshakeError> {
         let SocketContext { local, sink, .. } = &self.driver.shared;
         let expected = Listing { cluster: hello.cluster, member: hello.to };
         // A peer that has dialled another URL has merely reached an address that was reassigned.
@@ -290,7 +305,16 @@ impl<P: PeerSink> Transport<P> {
             return Err(HandshakeError::Listed(listing));
         }
         local.validate_hello(hello)?;
-        sink.check_peer(hello.from, &hello.state).map_err(handshake_error)
+        let refuse = |reason| self.driver.report_refusal(hello.from, remote, reason);
+        self.driver
+            .update(|connections, now| connections.admit(now, hello.from, hello.liveness.incarnation))
+            .map_err(refuse)?;
+        sink.check_peer(hello.from, &hello.state).map_err(handshake_error)?;
+        // Even a twin announces the URLs of the member list, so they can be dialled for a peer that is not known yet.
+        if self.record_urls(hello) && !self.driver.lanes.borrow().contains_key(&hello.from) {
+            return Err(refuse(NotAdmitted::Pending));
+        }
+        Ok(())
     }
 
     /// Logs etcd's warning that a peer expected another member at this address. `founding` is this member's.
@@ -320,14 +344,17 @@ impl<P: PeerSink> Transport<P> {
         }
     }
 
-    /// Records the URLs that a peer has announced.
-    fn record_urls(&self, hello: &Hello) {
+    /// Records the URLs that a peer has announced, and returns whether they will be dialled.
+    fn record_urls(&self, hello: &Hello) -> bool {
         let mut announced = self.announced.borrow_mut();
         let has_capacity = announced.len() < ANNOUNCED_PEERS_MAX || announced.contains_key(&hello.from);
-        if (has_capacity || self.driver.shared.sink.is_member(hello.from)) && !hello.peer_urls.is_empty() {
+        let is_wanted =
+            (has_capacity || self.driver.shared.sink.is_member(hello.from)) && !hello.peer_urls.is_empty();
+        if is_wanted {
             announced.insert(hello.from, hello.peer_urls.clone());
             self.has_new_announcements.set(true);
         }
+        is_wanted
     }
 }
 

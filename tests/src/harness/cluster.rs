@@ -224,6 +224,11 @@ impl Cluster {
         Some(certificates::client(authority, Some(&authority.issue(user, &[])), protocols))
     }
 
+    /// Returns the authority that has issued the members' certificates, or `None` in a cluster without TLS.
+    pub fn authority(&self) -> Option<&CertificateAuthority> {
+        self.authority.as_ref()
+    }
+
     /// Returns the network that connects the members.
     pub fn network(&self) -> &Network {
         &self.network

@@ -72,6 +72,11 @@ impl PeerMetrics {
         self.receive_failures.get([format!("{member:x}")], create).inc();
     }
 
+    /// Counts a connection that was refused because another running process has the same member ID.
+    pub(crate) fn on_twin_refused(&self) {
+        self.shared.twins_refused.inc();
+    }
+
     /// Records that this member, `local`, has gained its first urgent connection with `remote`.
     pub(crate) fn on_connected(&self, local: MemberId, remote: MemberId) {
         self.shared.active_peers.with_label_values(&pair_labels(local, remote)).inc();

@@ -243,6 +243,8 @@ metrics! {
         peer_received_failures: IntCounterVec(labels: &["From"]), "etcd_network_peer_received_failures_total",
             "Number of messages from another member that were malformed or rejected. Each closes its \
              connection.";
+        twins_refused: IntCounter, "kontiki_network_duplicate_member_refusals_total",
+            "Number of peer connections that were refused because another running process has the same member ID.";
         known_peers: GaugeVec(labels: MEMBER_PAIR), "etcd_network_known_peers",
             "1 for each member of the cluster, including this one, and 0 after it has been removed.";
         active_peers: GaugeVec(labels: MEMBER_PAIR), "etcd_network_active_peers",
