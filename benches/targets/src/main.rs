@@ -108,7 +108,7 @@ enum Measurement {
     Cluster,
     /// The gaps between writes during one-way network partitions (needs root)
     Partitions,
-    /// The Go client's outages during a fault on one of three members (needs root, etcd and Go)
+    /// The outages of clients during a fault on one of three members (needs root, etcd, Go and HAProxy)
     Outages,
     /// Slow requests during hours of Kubernetes-like load
     Soak,

@@ -1,7 +1,7 @@
-//! Measures what etcd's Go client sees when one of three members has a fault, for Kontiki and for etcd.
+//! Measures what five kinds of client see when one of three members has a fault, for Kontiki and for etcd.
 //!
 //! This module schedules the tries and writes the report. `single_try` runs one of them, and `table` checks the
-//! targets. The faults are in [`kontiki_tests::harness::outage`], and the client is `tests/clients/go/outage`.
+//! targets. The faults are in [`kontiki_tests::harness::outage`], and the clients are in `tests/clients/go/outage`.
 //!
 //! Each try runs in a child process with its own namespaces. All clusters have the same addresses, and the
 //! harness finds the certificates for an address in a table that belongs to the process.
@@ -24,7 +24,7 @@ use kontiki_tests::harness::scratch::scratch_root;
 use kontiki_tests::harness::server::Binary;
 
 use crate::report::{Report, describe_setup};
-use row::{Column, Figures, Row, parse_numbers};
+use row::{Client, Column, Figures, LIGHT_INTERVAL, Row, parse_numbers};
 use table::{Contender, Table};
 
 /// The time between the starts of the first tries, so that their clusters do not all start at once.
@@ -54,6 +54,10 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     fault_seconds: u64,
 
+    /// For outages: the size of the values. The default is typical of a Kubernetes object, and needs several packets
+    #[arg(long, value_name = "N", default_value_t = 3000)]
+    value_bytes: u32,
+
     /// Run one try of the first selected row against this server, and print its figures
     #[arg(long, hide = true)]
     single_try: Option<Contender>,
@@ -72,9 +76,14 @@ impl Options {
 pub(crate) fn run_as_child(subject: &Binary, options: &Options) -> Option<Result<()>> {
     let measure = |contender| {
         let binary = if contender == Contender::Etcd { Binary::etcd()? } else { subject.clone() };
-        let times = [Duration::from_millis(options.interval_ms), Duration::from_secs(options.fault_seconds)];
-        let figures = single_try::run(&binary, options.selected_rows()?[0], times)?;
-        println!("{}", figures.0.map(|value| value.to_string()).join(" "));
+        let load = single_try::Load {
+            interval: Duration::from_millis(options.interval_ms),
+            duration: Duration::from_secs(options.fault_seconds),
+            value_bytes: options.value_bytes,
+        };
+        for figures in single_try::run(&binary, options.selected_rows()?[0], load)? {
+            println!("{}", figures.0.map(|value| value.to_string()).join(" "));
+        }
         Ok(())
     };
     options.single_try.map(measure)
@@ -95,7 +104,12 @@ pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut
             queue.extend([Contender::Etcd, Contender::Kontiki].map(|contender| (row, contender, number)));
         }
     }
-    let mut table = Table { rows, interval: Duration::from_millis(options.interval_ms), tries: Vec::new() };
+    let mut tables = Client::ALL.map(|client| Table {
+        client,
+        rows: rows.clone(),
+        interval: client.interval(Duration::from_millis(options.interval_ms)),
+        tries: Vec::new(),
+    });
     let (next, (sender, outcomes)) = (AtomicUsize::new(0), mpsc::channel());
     thread::scope(|scope| {
         for job in 0..options.jobs {
@@ -114,10 +128,13 @@ pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut
         for (name, row, contender, figures) in outcomes {
             match figures {
                 Ok(figures) => {
-                    let cells =
-                        Column::ALL.map(|column| format!("{:>10}", column.format(figures.get(column))));
-                    println!("  {name:36}{}", cells.concat());
-                    table.tries.push((row, contender, figures));
+                    println!("  {name}");
+                    for (table, figures) in tables.iter_mut().zip(figures) {
+                        let cell = |column: Column| format!("{:>10}", column.format(figures.get(column)));
+                        let cells: String = table.client.columns().map(cell).collect();
+                        println!("    {:26}{cells}", table.client.title());
+                        table.tries.push((row, contender, figures));
+                    }
                 }
                 Err(error) => {
                     text += &format!("The try `{name}` has failed, and is not included.\n\n");
@@ -127,9 +144,9 @@ pub(crate) fn run(subject: &Binary, options: &Options, path: &Path, report: &mut
         }
     });
 
-    text += &table.to_markdown();
+    text += &table::to_markdown(&tables);
     println!("\n{text}");
-    table.misses().into_iter().for_each(|miss| report.miss(&miss));
+    tables.iter().flat_map(Table::misses).for_each(|miss| report.miss(&miss));
     fs::write(path, text).with_context(|| format!("cannot write the report {}", path.display()))
 }
 
@@ -140,11 +157,12 @@ fn run_child(
     row: Row,
     contender: Contender,
     log: &Path,
-) -> Result<Figures> {
+) -> Result<Vec<Figures>> {
     let output = Command::new(std::env::current_exe()?)
         .arg(format!("--single-try={contender:?}").to_lowercase())
         .args([format!("--rows={row}"), format!("--interval-ms={}", options.interval_ms)])
         .arg(format!("--fault-seconds={}", options.fault_seconds))
+        .arg(format!("--value-bytes={}", options.value_bytes))
         .arg("--")
         .args(&subject.flags)
         .stderr(File::create(log)?)
@@ -152,7 +170,7 @@ fn run_child(
         .process_group(0)
         .output()?;
     ensure!(output.status.success(), "a try has failed; the reason is at the end of {}", log.display());
-    parse_numbers(&String::from_utf8_lossy(&output.stdout)).map(Figures)
+    String::from_utf8_lossy(&output.stdout).lines().map(|line| parse_numbers(line).map(Figures)).collect()
 }
 
 /// Returns the title of the report, and the description of the setup.
@@ -162,11 +180,14 @@ fn introduction(subject: &Binary, options: &Options) -> Result<String> {
          `cargo xtask targets outages` wrote this report. [The method](../../README.md#outages) explains the columns.\n\n\
          {}\
          | Tries | {} for each row and server, {} at a time |\n\
-         | Load | A write and a read every {} ms, during {} s of each fault |\n\n",
+         | Load | A write of {} bytes and a read every {} ms with all endpoints, and every {} ms from each other \
+         client, during {} s of each fault |\n\n",
         describe_setup(subject)?,
         options.tries,
         options.jobs,
+        options.value_bytes,
         options.interval_ms,
+        LIGHT_INTERVAL.as_millis(),
         options.fault_seconds,
     ))
 }

@@ -1,13 +1,16 @@
-//! The rows of the benchmark's table, and the figures that one try of a row yields.
+//! The rows of the benchmark's tables, its clients, and the figures that one try of a row yields.
 
 use std::fmt;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use kontiki_tests::harness::outage::Fault;
 
-/// The value of [`Column::TruthfulReadyz`] if the answers never became right. The sum of two still fits in a `u64`.
+/// The time until something that did not happen while it was observed. The sum of two still fits in a `u64`.
 pub(super) const NEVER: u64 = u64::MAX / 2;
+/// The time between two writes, and between two reads, of every client but [`Client::AllEndpoints`].
+pub(super) const LIGHT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A fault, and the role that the faulty member has when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +25,8 @@ impl Row {
         let on_each_role = |&fault| [true, false].map(|is_on_leader| Row { fault, is_on_leader });
         let is_selected =
             |row: &Row| filters.is_empty() || filters.iter().any(|text| row.to_string().contains(text));
-        Fault::value_variants().iter().flat_map(on_each_role).filter(is_selected).collect()
+        let exists = |row: &Row| !(row.fault == Fault::BrokenLink && row.is_on_leader);
+        Fault::value_variants().iter().flat_map(on_each_role).filter(exists).filter(is_selected).collect()
     }
 
     /// Returns the first part of the row's name.
@@ -37,23 +41,71 @@ impl fmt::Display for Row {
     }
 }
 
-/// A column of the table.
+/// A way of reaching the cluster. All clients run in every try, and each has its own table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Client {
+    AllEndpoints,
+    OneEndpoint,
+    Gateway,
+    TcpBalancer,
+    ReadyzBalancer,
+}
+
+impl Client {
+    /// The clients, in the order in which the Go program prints their figures.
+    pub(super) const ALL: [Client; 5] = [
+        Client::AllEndpoints,
+        Client::OneEndpoint,
+        Client::Gateway,
+        Client::TcpBalancer,
+        Client::ReadyzBalancer,
+    ];
+
+    pub(super) fn title(self) -> &'static str {
+        match self {
+            Client::AllEndpoints => "All endpoints",
+            Client::OneEndpoint => "One endpoint",
+            Client::Gateway => "JSON gateway",
+            Client::TcpBalancer => "HAProxy, TCP check",
+            Client::ReadyzBalancer => "HAProxy, `/readyz` check",
+        }
+    }
+
+    /// Returns the columns of the client's table. Only the first table has those that are measured once in a try.
+    pub(super) fn columns(self) -> impl Iterator<Item = Column> {
+        Column::ALL.into_iter().filter(move |column| {
+            self == Client::AllEndpoints
+                || !matches!(column, Column::WatchGap | Column::TruthfulReadyz | Column::Elections)
+        })
+    }
+
+    /// Returns the time between two of the client's writes, given that of the client with all endpoints.
+    pub(super) fn interval(self, main_interval: Duration) -> Duration {
+        if self == Client::AllEndpoints { main_interval } else { LIGHT_INTERVAL }
+    }
+}
+
+/// A column of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Column {
     WriteGap,
     ReadGap,
     WatchGap,
     FailedRequests,
+    LostLeases,
+    Recovery,
     TruthfulReadyz,
     Elections,
 }
 
 impl Column {
-    pub(super) const ALL: [Column; 6] = [
+    pub(super) const ALL: [Column; 8] = [
         Column::WriteGap,
         Column::ReadGap,
         Column::WatchGap,
         Column::FailedRequests,
+        Column::LostLeases,
+        Column::Recovery,
         Column::TruthfulReadyz,
         Column::Elections,
     ];
@@ -64,6 +116,8 @@ impl Column {
             Column::ReadGap => "Gap in reads",
             Column::WatchGap => "Gap in watch events",
             Column::FailedRequests => "Failed requests",
+            Column::LostLeases => "Lost leases",
+            Column::Recovery => "Recovery",
             Column::TruthfulReadyz => "Truthful `/readyz`",
             Column::Elections => "Elections",
         }
@@ -76,14 +130,14 @@ impl Column {
     /// Formats a value of this column for a person.
     pub(super) fn format(self, value: u64) -> String {
         match self {
-            Column::FailedRequests | Column::Elections => value.to_string(),
-            Column::TruthfulReadyz if value >= NEVER / 2 => "never".to_owned(),
+            Column::FailedRequests | Column::LostLeases | Column::Elections => value.to_string(),
+            _ if value >= NEVER / 2 => "never".to_owned(),
             _ => format!("{} ms", value / 1000),
         }
     }
 }
 
-/// The result of one try, with a value for each of [`Column::ALL`]. Times are in microseconds.
+/// The result of one try for one client, with a value for each of [`Column::ALL`]. Times are in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Figures(pub(super) [u64; Column::ALL.len()]);
 

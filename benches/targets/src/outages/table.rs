@@ -6,13 +6,16 @@ use clap::ValueEnum;
 
 use kontiki_tests::harness::outage::Fault;
 
-use super::row::{Column, Figures, Row};
+use super::row::{Client, Column, Figures, Row};
 
 /// The longest gap that Kontiki may have in any try, which is five default election timeouts.
 const GAP_MAX: Duration = Duration::from_secs(5);
 /// The amount by which Kontiki's median may exceed etcd's worst try. Election timeouts are random, and a few
 /// tries do not show their whole range. For failed requests, it stands for the requests of that time.
 const NOISE: Duration = Duration::from_millis(250);
+/// Takes the place of [`NOISE`] for recovery, and for the clients that use one member at a time. These figures depend on
+/// the phase of health checks and of attempts to reconnect, which are a second apart.
+const RECONNECT_NOISE: Duration = Duration::from_secs(1);
 /// The factor by which the median gap in writes must be shorter than etcd's after the leader was killed.
 const FAILOVER_SPEEDUP_MIN: u64 = 20;
 /// The longest median gap in writes while the leader stops gracefully.
@@ -25,9 +28,10 @@ pub(super) enum Contender {
     Etcd,
 }
 
-/// The figures of the tries that have been completed.
+/// The figures of one client in the tries that have been completed.
 #[derive(Debug)]
 pub(super) struct Table {
+    pub(super) client: Client,
     pub(super) rows: Vec<Row>,
     /// The time between two writes, and between two reads.
     pub(super) interval: Duration,
@@ -38,20 +42,33 @@ impl Table {
     /// Returns a sentence for each figure of Kontiki that misses a target.
     pub(super) fn misses(&self) -> Vec<String> {
         let mut misses = Vec::new();
-        for (&row, column) in self.rows.iter().flat_map(|row| Column::ALL.map(|column| (row, column))) {
+        for (&row, column) in
+            self.rows.iter().flat_map(|row| self.client.columns().map(move |column| (row, column)))
+        {
             let ours = self.sorted(row, Contender::Kontiki, column);
             let (Some(median), Some(&worst)) = (median(&ours), ours.last()) else { continue };
-            let name = format!("`{row}`: {}", column.title());
+            let name = format!("{}, `{row}`: {}", self.client.title(), column.title());
+            let has_all_endpoints = self.client == Client::AllEndpoints;
+            if !(has_all_endpoints || row.fault.breaks_disk() || row.fault.breaks_link()) {
+                continue;
+            }
             // A paused member can neither answer its clients nor close their connections.
             let is_paused = row.fault == Fault::Pause;
-            if column.is_gap() && !is_paused && Duration::from_micros(worst) > GAP_MAX {
+            if has_all_endpoints && column.is_gap() && !is_paused && Duration::from_micros(worst) > GAP_MAX {
                 misses
                     .push(format!("{name} is {} in the worst try, above {GAP_MAX:?}.", column.format(worst)));
             }
-            if column == Column::Elections {
-                if row.fault == Fault::ProxyRestart && worst > 0 {
-                    misses.push(format!("{name} is {worst} in the worst try."));
+            let must_be_zero = match column {
+                Column::Elections => row.fault == Fault::ProxyRestart,
+                Column::FailedRequests | Column::LostLeases => {
+                    row.fault == Fault::HungDisk && !row.is_on_leader
                 }
+                _ => false,
+            };
+            if must_be_zero && worst > 0 {
+                misses.push(format!("{name} is {worst} in the worst try."));
+            }
+            if column == Column::Elections {
                 continue;
             }
             if let Some(limit) = self.failover_limit(row, column).filter(|&limit| median > limit) {
@@ -79,58 +96,31 @@ impl Table {
         }
     }
 
-    /// Returns the table of medians, the table of ranges, and the explanations of the faults and targets.
-    pub(super) fn to_markdown(&self) -> String {
-        let medians = self.format(|column, values| Some(column.format(median(values)?)));
-        let ranges = self.format(|column, values| {
-            let [best, worst] = [values.first()?, values.last()?].map(|&value| column.format(value));
-            Some(if best == worst { best } else { format!("{} to {worst}", best.trim_end_matches(" ms")) })
-        });
-        let mut faults: Vec<_> = self
-            .rows
-            .iter()
-            .map(|row| format!("| `{}` | {} |\n", row.fault_name(), row.fault.description()))
-            .collect();
-        faults.dedup();
-        let misses: String = self.misses().iter().map(|miss| format!("- {miss}\n")).collect();
-        let verdict = if misses.is_empty() {
-            "All targets were met.\n".to_owned()
-        } else {
-            format!("These figures miss a target:\n\n{misses}")
-        };
-        format!(
-            "## Medians\n\nEach cell shows Kontiki / etcd.\n\n{medians}\n## Targets\n\n\
-             1. No gap of Kontiki exceeds {GAP_MAX:?} in any try, unless the member is paused.\n\
-             2. No median of Kontiki exceeds etcd's worst try by more than {NOISE:?} or {} requests. For a paused \
-             leader, only the gap in writes is compared.\n\
-             3. The median gap in writes is at most 1/{FAILOVER_SPEEDUP_MIN} of etcd's if the leader is killed, and at \
-             most {STOP_GAP_MAX:?} if it is stopped.\n\
-             4. The restart of a proxy causes no election in any try.\n\n{verdict}\n## Best and worst tries\n\n{ranges}\n\
-             ## Faults\n\n| Fault | Method |\n|---|---|\n{}",
-            self.noise(Column::FailedRequests),
-            faults.concat(),
-        )
-    }
-
     /// Formats one table. `summarize` receives the sorted values of one server for one cell.
     fn format(&self, summarize: impl Fn(Column, &[u64]) -> Option<String>) -> String {
-        let titles = Column::ALL.map(Column::title).join(" | ");
-        let mut text = format!("| Row | {titles} |\n|---|{}\n", "---:|".repeat(Column::ALL.len()));
+        let titles: Vec<_> = self.client.columns().map(Column::title).collect();
+        let (client, alignments) = (self.client.title(), "---:|".repeat(titles.len()));
+        let mut text = format!("| {client} | {} |\n|---|{alignments}\n", titles.join(" | "));
         for &row in &self.rows {
-            let cells = Column::ALL.map(|column| {
+            let cells = self.client.columns().map(|column| {
                 let summary = |contender| summarize(column, &self.sorted(row, contender, column));
                 [Contender::Kontiki, Contender::Etcd]
                     .map(|contender| summary(contender).unwrap_or("-".into()))
                     .join(" / ")
             });
-            text += &format!("| `{row}` | {} |\n", cells.join(" | "));
+            text += &format!("| `{row}` | {} |\n", cells.collect::<Vec<_>>().join(" | "));
         }
         text
     }
 
     fn noise(&self, column: Column) -> u64 {
-        let micros = NOISE.as_micros() as u64;
-        if column == Column::FailedRequests { 2 * micros / self.interval.as_micros() as u64 } else { micros }
+        let reconnects = self.client != Client::AllEndpoints || column == Column::Recovery;
+        let micros = if reconnects { RECONNECT_NOISE } else { NOISE }.as_micros() as u64;
+        match column {
+            Column::FailedRequests => 2 * micros / self.interval.as_micros() as u64,
+            Column::LostLeases => 0,
+            _ => micros,
+        }
     }
 
     fn sorted(&self, row: Row, contender: Contender, column: Column) -> Vec<u64> {
@@ -139,6 +129,44 @@ impl Table {
         values.sort_unstable();
         values
     }
+}
+
+/// Returns the medians and the ranges of all clients, and the explanations of the faults and targets.
+pub(super) fn to_markdown(tables: &[Table; Client::ALL.len()]) -> String {
+    let format_all = |summarize: fn(Column, &[u64]) -> Option<String>| {
+        tables.each_ref().map(|table| table.format(summarize)).join("\n")
+    };
+    let medians = format_all(|column, values| Some(column.format(median(values)?)));
+    let ranges = format_all(|column, values| {
+        let [best, worst] = [values.first()?, values.last()?].map(|&value| column.format(value));
+        Some(if best == worst { best } else { format!("{} to {worst}", best.trim_end_matches(" ms")) })
+    });
+    let describe = |row: &Row| format!("| `{}` | {} |\n", row.fault_name(), row.fault.description());
+    let mut faults: Vec<_> = tables[0].rows.iter().map(describe).collect();
+    faults.dedup();
+    let misses: String = tables.iter().flat_map(Table::misses).map(|miss| format!("- {miss}\n")).collect();
+    let verdict = if misses.is_empty() {
+        "All targets were met.\n".to_owned()
+    } else {
+        format!("These figures miss a target:\n\n{misses}")
+    };
+    format!(
+        "## Medians\n\nEach client has a table, and each cell shows Kontiki / etcd.\n\n{medians}\n## Targets\n\n\
+         The first three targets apply to the client with all endpoints.\n\n\
+         1. No gap of Kontiki exceeds {GAP_MAX:?} in any try, unless the member is paused.\n\
+         2. No median of Kontiki exceeds etcd's worst try by more than {NOISE:?} ({RECONNECT_NOISE:?} for recovery) or \
+         {} requests, or by a lease. For a paused leader, only the gap in writes is compared.\n\
+         3. The median gap in writes is at most 1/{FAILOVER_SPEEDUP_MIN} of etcd's if the leader is killed, and at \
+         most {STOP_GAP_MAX:?} if it is stopped.\n\
+         4. The restart of a proxy causes no election in any try.\n\
+         5. With a faulty disk or dropped packets, no median of another client exceeds etcd's worst try by more than \
+         {RECONNECT_NOISE:?} or {} requests, or by a lease.\n\
+         6. While a follower's disk hangs, no client has a failed request or loses its lease in any try.\n\n\
+         {verdict}\n## Best and worst tries\n\n{ranges}\n## Faults\n\n| Fault | Method |\n|---|---|\n{}",
+        tables[0].noise(Column::FailedRequests),
+        tables[1].noise(Column::FailedRequests),
+        faults.concat(),
+    )
 }
 
 fn median(sorted: &[u64]) -> Option<u64> {
@@ -151,12 +179,48 @@ mod tests {
 
     /// Returns the number of misses for these gaps in writes, in milliseconds.
     fn count_misses(row: &str, ours: &[u64], theirs: &[u64]) -> usize {
+        count_misses_of(Client::AllEndpoints, Column::WriteGap, row, [ours, theirs])
+    }
+
+    /// Returns the number of misses for Kontiki's and etcd's values in one column. Times are in milliseconds.
+    fn count_misses_of(client: Client, column: Column, row: &str, values: [&[u64]; 2]) -> usize {
         let rows = Row::select(&[row.to_owned()]);
+        let unit = if column.is_gap() || column == Column::Recovery { 1000 } else { 1 };
+        let figures =
+            |value| Figures(Column::ALL.map(|other| if other == column { value * unit } else { 0 }));
         let mut tries = Vec::new();
-        for (contender, gaps) in [(Contender::Kontiki, ours), (Contender::Etcd, theirs)] {
-            tries.extend(gaps.iter().map(|gap| (rows[0], contender, Figures([gap * 1000, 0, 0, 0, 0, 0]))));
+        for (contender, values) in [Contender::Kontiki, Contender::Etcd].into_iter().zip(values) {
+            tries.extend(values.iter().map(|&value| (rows[0], contender, figures(value))));
         }
-        Table { rows, interval: Duration::from_millis(20), tries }.misses().len()
+        Table { client, rows, interval: client.interval(Duration::from_millis(20)), tries }.misses().len()
+    }
+
+    #[test]
+    fn other_clients_are_compared_with_etcd_for_faults_of_disks_and_links() {
+        let limits = [
+            (Column::WriteGap, 9000, 10_000),
+            (Column::Recovery, 700, 1700),
+            (Column::FailedRequests, 5, 15),
+            (Column::LostLeases, 0, 0),
+        ];
+        for &client in &Client::ALL[1..] {
+            for (column, theirs, limit) in limits {
+                for (row, misses) in
+                    [("full-disk", 1), ("hung-disk-leader", 1), ("broken-link", 1), ("kill", 0)]
+                {
+                    assert_eq!(count_misses_of(client, column, row, [&[limit], &[theirs]]), 0);
+                    assert_eq!(count_misses_of(client, column, row, [&[limit + 1], &[theirs]]), misses);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn one_failed_request_is_a_miss_while_the_disk_of_a_follower_hangs() {
+        for client in Client::ALL {
+            let count = |row| count_misses_of(client, Column::FailedRequests, row, [&[0, 0, 1], &[200]]);
+            assert_eq!(["hung-disk-follower", "hung-disk-leader"].map(count), [1, 0]);
+        }
     }
 
     #[test]

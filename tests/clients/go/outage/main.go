@@ -1,15 +1,20 @@
-// Command outage measures what etcd's own Go client sees of a fault on one member. The measurement "outages" in
-// benches/targets runs it, and injects the fault.
+// Command outage measures what five kinds of client see of a fault on one member. The measurement "outages" in
+// benches/targets runs it, and injects the fault. benches/README.md describes the clients.
 //
-// One client with all endpoints and kube-apiserver's settings starts a write and a linearizable read in every
-// interval, without waiting for earlier ones. It also has a watch on each member. After a warm-up, the program prints
-// "ready", and the next line on its standard input marks the start of the fault. It then prints one line with:
+// After a warm-up, the program prints "ready", and the next line on its standard input marks the start of the fault.
+// When the fault has been observed, the program prints one line with:
 //
-//   - the longest gaps between successful writes, between successful reads, and between the events of one watch;
-//   - the number of failed requests;
+//   - the longest gap between the events of one watch;
 //   - the time from which the faulty member's /readyz kept passing, and the time from which it kept failing, of which
 //     at least one is the whole duration;
 //   - 1 if the faulty member served a write at the end, and 0 otherwise.
+//
+// The next line of input marks the end of the fault. The program then prints a line for each client with:
+//
+//   - the longest gaps between successful writes, and between successful reads;
+//   - the number of failed requests;
+//   - 1 if the client has lost its lease, and 0 otherwise;
+//   - the time from the end of the fault to the next successful write.
 //
 // Times are in microseconds. The errors and the moves of the watches are logged to the standard error.
 package main
@@ -17,9 +22,11 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"flag"
 	"fmt"
 	"log"
+	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -29,7 +36,6 @@ import (
 
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 )
 
 const (
@@ -44,80 +50,114 @@ const (
 	probeInterval = 100 * time.Millisecond
 	// rewatchDelay is the time between the end of a watch and its replacement.
 	rewatchDelay = 20 * time.Millisecond
-	// key is the key of all requests and watches.
-	key = "/outage"
-	// valueBytes is typical of a Kubernetes object, and more than fits in one packet.
-	valueBytes = 3000
+	// drainTime is the time for which the fault outlasts the start of the last request. A request that has no answer by
+	// then has failed. The time is fixed, so that the fault is equally long for every server.
+	drainTime = time.Second
+	// key is the key of the client with all endpoints, and of its watches. The other clients use lightKey.
+	key      = "/outage"
+	lightKey = "/light"
 )
 
 func main() {
-	endpoints := flag.String("endpoints", "", "client URLs of all members, separated by commas")
-	victim := flag.String("victim", "", "client URL of the member that will have the fault")
-	readyz := flag.String("readyz", "", "URL of that member's /readyz")
+	endpoints := flag.String("endpoints", "", "HOST:PORT of all members, separated by commas; the first will have the fault")
+	metricsPort := flag.String("metrics-port", "2381", "port at which each member serves /readyz without TLS")
 	certificates := flag.String("certificates", "", "directory with ca.crt, client.crt and client.key")
-	interval := flag.Duration("interval", 20*time.Millisecond, "time between two writes, and between two reads")
+	interval := flag.Duration("interval", 20*time.Millisecond, "time between two writes of the client with all endpoints")
+	lightInterval := flag.Duration("light-interval", 200*time.Millisecond, "time between two writes of each other client")
 	duration := flag.Duration("duration", 10*time.Second, "duration of the measurement after the start of the fault")
+	recoveryTimeout := flag.Duration("recovery-timeout", 30*time.Second, "longest wait after the end of the fault")
+	valueBytes := flag.Int("value-bytes", 3000, "size of each value")
 	flag.Parse()
 	log.SetFlags(log.Lmicroseconds | log.LUTC)
 
-	members := strings.Split(*endpoints, ",")
-	client, direct := connect(*certificates, members), connect(*certificates, []string{*victim})
-	value := strings.Repeat("v", valueBytes)
-	watches := watchEachMember(client, len(members))
-	running, stop := context.WithCancel(context.Background())
-	var writes, reads, probes timeline
+	members, tlsConfig := strings.Split(*endpoints, ","), loadCertificates(*certificates)
+	value := strings.Repeat("v", *valueBytes)
+	tcpBalancer, readyzBalancer := startHAProxy(members, *metricsPort)
+	all, direct := connect(tlsConfig, members...), connect(tlsConfig, members[0])
+	victim := memberID(direct)
+	through := func(endpoint string) protocol {
+		return grpcProtocol{connect(tlsConfig, endpoint), victim, lightKey, value}
+	}
+	clients := []*client{
+		{name: "all endpoints", interval: *interval, protocol: grpcProtocol{all, victim, key, value}},
+		{name: "one endpoint", interval: *lightInterval, protocol: through(members[0])},
+		{name: "gateway", interval: *lightInterval, protocol: newGateway(tlsConfig, members, value)},
+		{name: "TCP check", interval: *lightInterval, protocol: through(tcpBalancer)},
+		{name: "/readyz check", interval: *lightInterval, protocol: through(readyzBalancer)},
+	}
+	watches := watchEachMember(all, len(members))
+	observed, abandon := context.WithCancel(context.Background())
+	running, stop := context.WithCancel(observed)
+	var probes timeline
 	var requests sync.WaitGroup
-	requests.Go(func() {
-		repeat(running, *interval, &writes, func(ctx context.Context) error {
-			_, err := client.Put(ctx, key, value)
-			return err
-		})
-	})
-	requests.Go(func() {
-		repeat(running, *interval, &reads, func(ctx context.Context) error {
-			_, err := client.Get(ctx, key)
-			return err
-		})
-	})
-	go probe(running, *readyz, &probes)
+	timelines := append([]*timeline{&probes}, watches...)
+	for _, c := range clients {
+		c.holdLease(&c.renewals)
+		requests.Go(func() { repeat(running, observed, c.interval, &c.writes, c.write) })
+		requests.Go(func() { repeat(running, observed, c.interval, &c.reads, c.read) })
+		timelines = append(timelines, &c.writes, &c.reads, &c.renewals)
+	}
+	host, _, _ := net.SplitHostPort(members[0])
+	go probe(running, "http://"+net.JoinHostPort(host, *metricsPort)+"/readyz", &probes)
 
 	time.Sleep(warmUp)
-	for _, series := range append([]*timeline{&writes, &reads, &probes}, watches...) {
+	for _, series := range timelines {
 		if !series.lastSucceeded() {
 			log.Fatal("the cluster does not serve before the fault")
 		}
 	}
 	fmt.Println("ready")
-	if _, err := bufio.NewReader(os.Stdin).ReadString('\n'); err != nil {
-		log.Fatalf("cannot read the start of the fault: %v", err)
-	}
-	start := time.Now()
+	input := bufio.NewScanner(os.Stdin)
+	start := await(input, "the start of the fault")
 	end := start.Add(*duration)
-	log.Print("the fault starts")
 	time.Sleep(*duration)
 	stop()
 
-	// The fault stays in place until the last requests have succeeded or failed.
-	serves := 0
-	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout/2)
-	defer cancel()
-	if _, err := direct.Put(ctx, key, value); err == nil {
-		serves = 1
-	}
+	time.AfterFunc(drainTime, abandon)
+	_, err := direct.Put(observed, key, value)
+	<-observed.Done()
 	requests.Wait()
-
 	var watchGap time.Duration
 	for _, events := range watches {
 		watchGap = max(watchGap, events.longestGap(start, end))
 	}
 	fmt.Println(
-		writes.longestGap(start, end).Microseconds(), reads.longestGap(start, end).Microseconds(), watchGap.Microseconds(),
-		writes.countFailures("writes", start)+reads.countFailures("reads", start),
+		watchGap.Microseconds(),
 		probes.settledAfter(true, start, end).Microseconds(), probes.settledAfter(false, start, end).Microseconds(),
-		serves)
+		oneIf(err == nil))
+
+	await(input, "the end of the fault")
+	lines := make([]string, len(clients))
+	for index, c := range clients {
+		requests.Go(func() {
+			recovery := c.timeToNextWrite(*recoveryTimeout)
+			lines[index] = fmt.Sprintln(
+				c.writes.longestGap(start, end).Microseconds(), c.reads.longestGap(start, end).Microseconds(),
+				c.writes.countFailures("writes ("+c.name+")", start)+c.reads.countFailures("reads ("+c.name+")", start),
+				oneIf(c.hasLostLease()), recovery.Microseconds())
+		})
+	}
+	requests.Wait()
+	fmt.Print(strings.Join(lines, ""))
 }
 
-func connect(certificates string, endpoints []string) *clientv3.Client {
+// await waits for the line of input that marks event, and returns the time of its arrival.
+func await(input *bufio.Scanner, event string) time.Time {
+	if !input.Scan() {
+		log.Fatalf("the input has ended before %s", event)
+	}
+	log.Printf("this is %s", event)
+	return time.Now()
+}
+
+func oneIf(condition bool) int {
+	if condition {
+		return 1
+	}
+	return 0
+}
+
+func loadCertificates(certificates string) *tls.Config {
 	tlsConfig, err := transport.TLSInfo{
 		TrustedCAFile: filepath.Join(certificates, "ca.crt"),
 		CertFile:      filepath.Join(certificates, "client.crt"),
@@ -126,27 +166,7 @@ func connect(certificates string, endpoints []string) *clientv3.Client {
 	if err != nil {
 		log.Fatalf("cannot load the certificates: %v", err)
 	}
-	client, err := clientv3.New(clientv3.Config{
-		Endpoints: endpoints, TLS: tlsConfig, Logger: zap.NewNop(),
-		DialTimeout: dialTimeout, DialKeepAliveTime: keepAliveTime, DialKeepAliveTimeout: keepAliveTimeout,
-	})
-	if err != nil {
-		log.Fatalf("cannot create a client for %v: %v", endpoints, err)
-	}
-	return client
-}
-
-// repeat starts request in every interval until running ends, and then waits for the requests in flight.
-func repeat(running context.Context, interval time.Duration, outcomes *timeline, request func(context.Context) error) {
-	var inFlight sync.WaitGroup
-	for ticks := time.Tick(interval); running.Err() == nil; <-ticks {
-		inFlight.Go(func() {
-			ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
-			defer cancel()
-			outcomes.record(request(ctx))
-		})
-	}
-	inFlight.Wait()
+	return tlsConfig
 }
 
 // probe requests url as the kubelet does, on a new connection each time, and records the answers. A refused

@@ -8,7 +8,7 @@ mod read_throttle;
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
@@ -29,8 +29,10 @@ use crate::harness::requests::{compare, del_range, op, put, txn};
 
 use read_throttle::ReadThrottle;
 
-/// The number of large values that exceed what a new member has preallocated and what it buffers.
-const FULL_DISK_VALUES: u32 = 768;
+/// The number of values of 1 MiB that exceed what a new member has preallocated and what it buffers.
+const FULL_DISK_VALUES_MAX: u32 = 192;
+/// The time between two of these values.
+const FULL_DISK_VALUE_INTERVAL: Duration = Duration::from_millis(40);
 /// The number of large values that exceed the history which Kontiki keeps in its own memory.
 const COLD_STORE_VALUES: u32 = 192;
 const LARGE_VALUE_BYTES: usize = 128 << 10;
@@ -70,6 +72,8 @@ pub enum Fault {
     Pause,
     /// The links to the peers lose all packets.
     Partition,
+    /// The link between a follower and the leader loses all packets.
+    BrokenLink,
 }
 
 impl Fault {
@@ -78,7 +82,7 @@ impl Fault {
         match self {
             Fault::FullDisk => {
                 "Other files keep taking all free blocks. Both servers preallocate space, so a further client then \
-                 writes 96 MiB within four seconds."
+                 writes 25 MiB per second until the member refuses connections."
             }
             Fault::HungDisk => "The file system is frozen with `fsfreeze`, so no write completes.",
             Fault::HungReads => {
@@ -103,12 +107,23 @@ impl Fault {
             Fault::Partition => {
                 "All packets between the member and its peers are dropped. Clients still reach it."
             }
+            Fault::BrokenLink => {
+                "All packets between one follower and the leader are dropped. The other links work."
+            }
         }
     }
 
     /// Returns whether the member's disk is unusable, so that it is not ready even if it still answers.
     pub fn breaks_disk(self) -> bool {
         matches!(self, Fault::FullDisk | Fault::HungDisk | Fault::HungReads)
+    }
+
+    /// Returns whether the fault drops packets between members until it is repaired.
+    pub fn breaks_link(self) -> bool {
+        matches!(
+            self,
+            Fault::LargePackets | Fault::NoDialIn | Fault::NoDialOut | Fault::Partition | Fault::BrokenLink
+        )
     }
 }
 
@@ -189,8 +204,8 @@ impl Injection {
                         }
                     }
                 }));
-                // The fault may make these writes fail. The thread ends with the cluster at the latest.
-                self.threads.push(thread::spawn(move || drop(write_large_values(healthy, FULL_DISK_VALUES))));
+                let faulty = self.addrs.client;
+                self.threads.push(thread::spawn(move || write_until_refused(healthy, faulty)));
             }
             Fault::HungDisk => run("fsfreeze", &["--freeze", &self.mount_point.display().to_string()])?,
             Fault::HungReads => {
@@ -213,6 +228,11 @@ impl Injection {
             Fault::Kill => cluster.kill(self.victim)?,
             Fault::Pause => cluster.pause(self.victim, true)?,
             Fault::Partition => drop_packets(&[to, from])?,
+            Fault::BrokenLink => {
+                let leader = cluster.wait_leader()?;
+                let leader = cluster.members()[leader].addrs.peer.ip();
+                drop_packets(&[format!("{to} ip saddr {leader}"), format!("{from} ip daddr {leader}")])?;
+            }
         }
         Ok(())
     }
@@ -234,7 +254,11 @@ impl Injection {
         match fault {
             Fault::FullDisk => disk.free().and_then(|()| fs::remove_file(second_filler))?,
             Fault::HungDisk | Fault::HungReads => {}
-            Fault::LargePackets | Fault::NoDialIn | Fault::NoDialOut | Fault::Partition => {
+            Fault::LargePackets
+            | Fault::NoDialIn
+            | Fault::NoDialOut
+            | Fault::Partition
+            | Fault::BrokenLink => {
                 run("nft", &["delete table bridge fault"])?;
             }
             Fault::ProxyRestart | Fault::Stop | Fault::Kill | Fault::Pause => {
@@ -275,7 +299,7 @@ impl Injection {
             // `restart_proxy` has checked that the proxy was dialled.
             Fault::ProxyRestart => {}
             Fault::Pause => ensure!(!self.threads_in_state('T')?.is_empty(), "the member is not paused"),
-            Fault::LargePackets | Fault::Partition => {
+            Fault::LargePackets | Fault::Partition | Fault::BrokenLink => {
                 ensure!(has_dropped_packets()?, "no packet was dropped")
             }
             Fault::NoDialIn | Fault::NoDialOut => {
@@ -377,6 +401,22 @@ fn write_large_values(address: SocketAddr, count: u32) -> Result<i64> {
         revision = response.header.map_or(revision, |header| header.revision);
     }
     Ok(revision)
+}
+
+/// Writes large values through the member at `healthy` until the one at `faulty` refuses connections. With a full
+/// disk, etcd does so because it exits, and Kontiki once it can no longer serve.
+fn write_until_refused(healthy: SocketAddr, faulty: SocketAddr) {
+    let (value, mut client) = (Random::new(1).bytes(1 << 20), None);
+    for number in 0..FULL_DISK_VALUES_MAX {
+        let started = Instant::now();
+        if TcpStream::connect(faulty).is_err() {
+            return eprintln!("The member refuses connections after {number} MiB.");
+        }
+        // A change of the leader may make a write fail.
+        client = client.or_else(|| Client::open(healthy).ok());
+        client.take_if(|client| client.put(&large_key(number), &value).is_err());
+        thread::sleep(FULL_DISK_VALUE_INTERVAL.saturating_sub(started.elapsed()));
+    }
 }
 
 /// Sends a transaction that no member can apply without reading one of the oldest large values.
