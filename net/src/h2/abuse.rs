@@ -57,7 +57,7 @@ pub const MESSAGE_PROGRESS_BYTES_MIN: usize = 16 << 10;
 
 /// Length of the interval to which the frame count limits apply. The counters restart after each interval.
 pub const COUNTER_INTERVAL: Duration = Duration::from_secs(10);
-/// A stream that the client resets at less than this age counts as a rapid reset.
+/// A stream that the client resets at less than this age, and before any response, counts as a rapid reset.
 ///
 /// Such a reset arrives together with the request or immediately after it. Legitimate mass cancellations
 /// affect older streams, for example when a client closes thousands of watches, or when deadlines expire
@@ -128,6 +128,10 @@ pub fn remedy(limit: &str) -> &'static str {
         "handshake timeout" | "header timeout" | MESSAGE_TIMEOUT => {
             "the client did not finish sending in time; check for a hung client or a slow network"
         }
+        TOO_MANY_UPLOADS => {
+            "a proxy cannot complete some large requests while others wait; send fewer of them at a time, or \
+             let the proxy forward TCP instead of HTTP/2"
+        }
         PASSWORD_QUEUE_FULL => {
             "this client has the most logins waiting for a password check; make it reuse its token, or lower \
              --bcrypt-cost and set the passwords again"
@@ -149,6 +153,8 @@ pub const MEMORY_FULL: &str = "connection holds too much memory";
 /// Limit name and GOAWAY debug data for a connection of the client that holds the most memory when all
 /// clients together exceed their limit.
 pub const MEMORY_FULL_ALL: &str = "connections hold too much memory";
+/// Limit name reported when a request is refused because its wait for credit holds up the requests that have some.
+pub const TOO_MANY_UPLOADS: &str = "too many large requests at once";
 /// Limit name reported when a call is rejected because too many passwords wait to be hashed or verified.
 pub const PASSWORD_QUEUE_FULL: &str = "password queue is full";
 /// Limit name reported when a call fails because of [`MESSAGE_TIME_MAX`].

@@ -23,6 +23,7 @@
 //! 4. Call [`Connection::handle_timeout`] if [`Connection::next_timeout`] has passed.
 
 pub mod abuse;
+mod cancellations;
 pub mod connection;
 pub mod error;
 pub mod flow;

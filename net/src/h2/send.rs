@@ -196,6 +196,9 @@ impl Sender {
 
     /// Returns how many bytes the stream can send without queueing.
     pub(super) fn capacity(&self, streams: &mut Streams, key: StreamKey) -> usize {
+        if streams.cancelled.contains(key.id) {
+            return 0;
+        }
         match streams.get_mut(key) {
             Some(stream) if stream.queued() == 0 && self.out.len() < OUTPUT_HIGH_BYTES => {
                 self.window.available().min(stream.send_window.available())
@@ -215,6 +218,7 @@ impl Sender {
             return;
         }
         match trailers {
+            _ if streams.cancelled.contains(key.id) => {}
             [] => self.out.buf.extend_from_slice(&frame::head(0, kind::DATA, flag::END_STREAM, key.id)),
             trailers => self.headers(key.id, trailers, true),
         }
@@ -233,6 +237,9 @@ impl Sender {
     pub(super) fn send_queued(&mut self, streams: &mut Streams) {
         while self.out.len() < OUTPUT_HIGH_BYTES && self.window.available() > 0 {
             let Some(key) = self.ready.pop_front() else { return };
+            if streams.cancelled.contains(key.id) {
+                continue;
+            }
             let Some(stream) = streams.get_mut(key) else { continue };
             stream.scheduled = false;
             self.spare_bytes -= stream.spare_queue_bytes();
@@ -321,6 +328,9 @@ impl Sender {
                 return None;
             }
             let key = self.writable.pop_front()?;
+            if streams.cancelled.contains(key.id) {
+                continue;
+            }
             let Some(stream) = streams.get_mut(key) else { continue };
             stream.in_writable_queue = false;
             let capacity = capacity.min(stream.send_window.available());

@@ -21,6 +21,7 @@
 //! request has still not ended by then, the stream is reset with NO_ERROR, which grpc-go does immediately.
 
 use super::abuse::{FREE_SLOT_COST_BYTES, WARM_SLOT_COUNT_MAX};
+use super::cancellations::Cancellations;
 use super::error::Reason;
 use super::flow::{RecvWindow, STREAM_WINDOW_MAX, SendWindow};
 use super::frame;
@@ -67,6 +68,8 @@ pub(super) struct Stream {
     pub(super) id: u32,
     pub(super) state: State,
     pub(super) opened_at: Instant,
+    /// Whether the headers of a response have been sent.
+    pub(super) is_answered: bool,
     pub(super) recv_window: RecvWindow,
     pub(super) send_window: SendWindow,
     /// The bytes that the peer has yet to send of the message for which it needs credit, or 0 if there is
@@ -107,6 +110,7 @@ impl Stream {
             id: 0,
             state: State::Open,
             opened_at: now,
+            is_answered: false,
             recv_window: RecvWindow::new(0, 0),
             send_window: SendWindow::new(0),
             missing_bytes: 0,
@@ -177,6 +181,8 @@ pub(super) struct Streams {
     /// The streams that the server reset most recently. Frames for them are ignored, because the peer may
     /// have sent them before it saw the reset (§5.4.2).
     reset: VecDeque<u32>,
+    /// The streams on which nothing may be sent any more.
+    pub(super) cancelled: Cancellations,
     /// The most recent time passed to the connection.
     pub(super) now: Instant,
     /// The initial receive window of a stream that the connection started with, in bytes.
@@ -206,6 +212,7 @@ impl Streams {
             last_id: 0,
             lingering: VecDeque::new(),
             reset: VecDeque::new(),
+            cancelled: Cancellations::new(),
             now,
         }
     }
@@ -242,6 +249,7 @@ impl Streams {
         stream.id = id;
         stream.state = if end_stream { State::HalfClosedRemote } else { State::Open };
         stream.opened_at = self.now;
+        stream.is_answered = false;
         stream.recv_window = RecvWindow::new(self.recv_window, STREAM_WINDOW_MAX);
         stream.recv_window.shift(-i64::from(self.window_reduction));
         stream.send_window = SendWindow::new(send_window);
@@ -339,12 +347,22 @@ impl Streams {
 
     /// Closes the stream and appends a RST_STREAM frame to `out`.
     pub(super) fn reset(&mut self, key: StreamKey, reason: Reason, out: &mut Vec<u8>) {
-        frame::put_reset(out, key.id, reason);
         self.close(key);
-        self.remember_reset(key.id);
+        self.send_reset(key.id, reason, out);
     }
 
-    pub(super) fn remember_reset(&mut self, id: u32) {
+    /// Appends a WINDOW_UPDATE frame for stream `id` to `out`, unless the peer has cancelled that stream.
+    pub(super) fn send_window_update(&self, id: u32, increment: u32, out: &mut Vec<u8>) {
+        if !self.cancelled.contains(id) {
+            frame::put_window_update(out, id, increment);
+        }
+    }
+
+    /// Appends a RST_STREAM frame for the closed stream `id` to `out`, unless the peer has cancelled that stream.
+    pub(super) fn send_reset(&mut self, id: u32, reason: Reason, out: &mut Vec<u8>) {
+        if !self.cancelled.contains(id) {
+            frame::put_reset(out, id, reason);
+        }
         if self.reset.len() == RECENT_RESETS_MAX {
             self.reset.pop_front();
         }

@@ -185,6 +185,7 @@ fn every_limit_has_a_specific_remedy() {
         "keepalive timeout",
         abuse::HEADERS_TOO_LARGE,
         abuse::TOO_MANY_STREAMS,
+        abuse::TOO_MANY_UPLOADS,
         abuse::MEMORY_FULL,
         abuse::MEMORY_FULL_ALL,
         abuse::MESSAGE_TIMEOUT,
@@ -207,6 +208,55 @@ fn cancelling_many_established_calls_is_allowed() {
     assert!(client.error.is_none());
     let free_slot_bytes = (1000 - abuse::WARM_SLOT_COUNT_MAX) * abuse::FREE_SLOT_COST_BYTES;
     assert_eq!(client.server.memory_bytes(), free_slot_bytes);
+}
+
+#[test]
+fn cancelling_answered_calls_is_allowed_and_cancelling_unanswered_ones_is_not() {
+    for waits_for_response in [true, false] {
+        let mut client = Client::new();
+        for stream in (1..6000).step_by(2) {
+            let request =
+                [client.headers(stream, "/t.T/Chat", &[], 0), data(stream, &grpc(b"a"), 0)].concat();
+            let bytes = [&request[..], &reset(stream)].concat();
+            bytes
+                .chunks(if waits_for_response { request.len() } else { bytes.len() })
+                .for_each(|part| client.feed(part));
+        }
+        assert_eq!(client.error.map(|error| error.text), (!waits_for_response).then_some("too_many_resets"));
+    }
+}
+
+#[test]
+fn nothing_is_sent_on_a_stream_whose_cancellation_has_been_read() {
+    let (small, large) = (grpc(b"a"), grpc(&[0; 100_000]));
+    // Without the cancellation, each of these makes the server send a frame on the stream.
+    let cases = [
+        ("/t.T/Chat", data(1, &small, 0), data(1, &[], flag::END_STREAM)),
+        ("/t.T/Chat", data(1, &small, 0), data(1, &small, 0)),
+        ("/t.T/Chat", vec![], window_update(1, 0)),
+        ("/t.T/Echo", vec![], data(1, &small, flag::END_STREAM)),
+        ("/t.T/Echo", vec![], data(1, &large[..100], 0)),
+        ("/t.T/Echo", data(1, &grpc(&[0; 500]), flag::END_STREAM), window_update(1, 1000)),
+        ("/t.T/Big", data(1, &grpc(&500u32.to_be_bytes()), flag::END_STREAM), window_update(1, 1000)),
+    ];
+    for (path, first, second) in cases {
+        for (is_cancelled, is_one_read) in [(false, false), (true, false), (true, true)] {
+            let mut client = Client::new();
+            let mut bytes = [settings(&[(4, 100)]), client.headers(1, path, &[], 0), first.clone()].concat();
+            if !is_one_read {
+                client.feed(&std::mem::take(&mut bytes));
+                client.lines.clear();
+            }
+            bytes.extend([second.clone(), client.call(3, "/t.T/Echo", &[], &reset(3))].concat());
+            bytes.extend(if is_cancelled { reset(1) } else { vec![] });
+            client.feed(&bytes);
+            let has_frame = |id| {
+                client.lines.iter().any(|line| line.starts_with('<') && line.split(' ').nth(2) == Some(id))
+            };
+            assert_eq!((has_frame("1"), has_frame("3")), (!is_cancelled, true), "{:?}", client.lines);
+            assert!(!is_cancelled || client.server.memory_bytes() == 0, "{:?}", client.lines);
+        }
+    }
 }
 
 /// While there is no leader, a client with short deadlines cancels many calls. It must not lose its

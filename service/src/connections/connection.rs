@@ -54,6 +54,10 @@ pub(super) struct Share {
     pub uses_credit: bool,
     /// The reservations that count against the pool, in bytes. Those of a stalled connection do not.
     pub reserved_bytes: usize,
+    /// The part of the connection's reservations that was borrowed instead of taken from the pool, in bytes.
+    pub borrowed_bytes: usize,
+    /// The borrowed bytes that count against the limits on borrowing. Those of a stalled connection do not.
+    pub counted_borrowed_bytes: usize,
     /// The amount of reservations at which the connection was last found to have enough.
     pub reserved_bytes_max: usize,
     /// While the input is paused, the units of work that its turn should have at most, and otherwise 0.
@@ -69,6 +73,7 @@ pub(super) struct Share {
     /// The number of connections that had stalled on this thread when this one joined the queue for credit.
     pub stalls_when_queued: u64,
     pub upload: Upload,
+    pub deadlock: Deadlock,
     /// The connection's part of the backlog of its client, in bytes.
     pub backlog_bytes: usize,
     pub backlog_wait: BacklogWait,
@@ -101,6 +106,30 @@ pub(super) enum UploadState {
     Receiving(Instant),
     /// Granted data is missing, and arrives too slowly or not at all.
     Stalled,
+}
+
+/// The evidence that the waiting requests of a connection hold up those that have credit.
+#[derive(Debug, Default)]
+pub(super) struct Deadlock {
+    pub remedy: Remedy,
+    /// The connection's received bytes and granted bytes when it was last accounted.
+    pub progress: (u64, usize),
+    /// A time since which they have not changed.
+    pub quiet_since: Option<Instant>,
+    /// The number of PINGs that have been sent since then.
+    pub probe_count: u8,
+    /// Whether a check of the connection is scheduled.
+    pub is_listed: bool,
+}
+
+/// What happens to a request for which the pool has no credit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Remedy {
+    #[default]
+    Wait,
+    /// It borrows its reservation if it can, and otherwise waits.
+    Borrow,
+    BorrowOrRefuse,
 }
 
 /// Whether the input of a connection waits for the backlog of its client to shrink.

@@ -2,12 +2,14 @@
 //!
 //! Several members that share one memory limit stand for the threads of one server.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
 use net::pb::etcdserverpb as pb;
 use prost::Message;
 use service::ConnKind;
+use test_client::StreamEnd;
 use test_client::grpc::{compress, frame_message};
 
 use super::fairness::{assert_succeeded, connect, ended, limit_memory, on_both_threads};
@@ -148,6 +150,75 @@ fn backlog_of_one_client_stops_neither_other_clients_nor_its_own_small_reads() {
             node.call::<pb::RangeResponse>(client, RANGE, &read).unwrap();
         }
     });
+}
+
+/// Sends `count` puts of `len` bytes as a proxy does that passes their interleaved frames on strictly in order.
+/// Returns how many were refused, and checks that all others succeed.
+fn put_in_order(node: &mut Node, client: usize, count: usize, len: usize) -> usize {
+    let is_refused = |node: &mut Node, stream| node.stream(client, stream).end == Some(StreamEnd::Reset(7));
+    let mut streams: Vec<u32> = (0..count).map(|_| node.open_stream(client, PUT, &[])).collect();
+    let mut bodies: VecDeque<_> = streams.iter().map(|&stream| (stream, put_body(len))).collect();
+    while let Some((stream, mut body)) = bodies.pop_front() {
+        let (mut frame, mut is_running) = (body.split_to(body.len().min(16 << 10)), true);
+        while !frame.is_empty() && !is_refused(node, stream) {
+            let part = frame.split_to(node.write(client, |http2| http2.send_window(stream)).min(frame.len()));
+            if part.is_empty() {
+                assert!(is_running, "stream {stream} waits for ever");
+                is_running = node.run_once();
+            } else {
+                node.write(client, |http2| {
+                    http2.send_data(stream, &part, frame.is_empty() && body.is_empty())
+                });
+            }
+        }
+        bodies.extend((!body.is_empty()).then_some((stream, body)));
+    }
+    node.run_until_idle();
+    streams.retain(|&stream| !is_refused(node, stream));
+    assert_succeeded(node, client, &streams);
+    count - streams.len()
+}
+
+#[test]
+fn uploads_in_a_fixed_order_succeed_within_the_share_of_their_client_and_are_refused_beyond_it() {
+    for (threads, kind) in [(1, ConnKind::Grpc), (3, ConnKind::GrpcAndHttp), (8, ConnKind::Grpc)] {
+        on_both_threads(|| {
+            // The share of a client has room for ten of these puts, with any number of threads.
+            limit_memory(8 << 20);
+            let mut nodes: Vec<Node> = (0..threads).map(|_| Node::new()).collect();
+            let node = &mut nodes[0];
+            let client = node.connect_from(kind, WINDOW, None);
+            for (count, refused) in [(10, 0), (30, 20), (10, 0)] {
+                assert_eq!(put_in_order(node, client, count, 100_000), refused, "{threads} threads");
+            }
+            // The connection waits again when its uploads no longer depend on each other.
+            let (_, streams) = start_puts(node, client, 30, &put_body(100_000));
+            node.run_until_idle();
+            assert_succeeded(node, client, &streams);
+            assert_eq!(node.dispatcher.usage().accounted_bytes, 0);
+            node.close(client);
+        });
+    }
+}
+
+#[test]
+fn uploads_of_a_suspended_client_neither_borrow_nor_are_refused() {
+    limit_memory(8 << 20);
+    let mut node = Node::new();
+    let client = connect(&mut node, 1);
+    node.fill_socket(client);
+    for _ in 0..30 {
+        let stream = node.open_stream(client, PUT, &[]);
+        node.write(client, |http2| http2.send_data(stream, &put_body(100_000)[..2000], false));
+    }
+    let mut state_after = |seconds| {
+        node.advance_time(Duration::from_secs(seconds));
+        node.run_until_idle();
+        let conn = node.conn(client);
+        let server = node.dispatcher.connections_mut().http2(conn).unwrap();
+        (server.stream_count(), server.credit_use().reserved_bytes / 100_000)
+    };
+    (0..6).for_each(|seconds| assert_eq!(state_after(seconds), (30, 6)));
 }
 
 /// Starts two large puts on each of `connections` new connections of host 1, and sends only their first bytes.

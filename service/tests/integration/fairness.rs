@@ -278,7 +278,8 @@ fn message_times_out_only_if_it_has_credit_and_makes_no_progress() {
     let body = frame_message(&put("key", &"v".repeat(100_000)).encode_to_vec(), false);
     let [slow, waiting] = [(); 2].map(|()| node.open_stream(client, PUT, &[]));
     node.push_body(client, slow, &body[..10], false);
-    node.push_body(client, waiting, &body, true);
+    // If this stream used up its window, the pauses of the other one would count as a deadlock.
+    node.push_body(client, waiting, &body[..10], false);
     for part in body[10..].chunks(20_000).take(3) {
         node.push_body(client, slow, part, false);
         node.advance_time(abuse::MESSAGE_TIME_MAX);
@@ -289,6 +290,8 @@ fn message_times_out_only_if_it_has_credit_and_makes_no_progress() {
     node.advance_time(abuse::MESSAGE_TIME_MAX);
     node.run_until_idle();
     assert_eq!(node.take_response::<()>(client, slow), Err(failure(4, abuse::MESSAGE_TIMEOUT)));
+    node.push_body(client, waiting, &body[10..], true);
+    node.run_until_idle();
     assert_succeeded(&mut node, client, &[waiting]);
 }
 

@@ -16,7 +16,7 @@ use crate::hpack::encode::Field;
 use crate::usage::{CallOrigin, ClientInfo};
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The configuration of a [`Server`].
 #[derive(Clone, Copy, Debug)]
@@ -175,6 +175,27 @@ impl Server {
         }
         self.granted.extend(was_held.then_some(id));
         was_held
+    }
+
+    /// Ends the call of [`Connection::next_credit_request`] in a way that clients report as `UNAVAILABLE`.
+    pub fn refuse_credit(&mut self) {
+        let Some(id) = self.http.next_waiting_stream().map(CallId) else { return };
+        self.http.record_limit(h2::abuse::TOO_MANY_UPLOADS);
+        match live_call(&self.calls, id).map(|call| call.phase) {
+            // Earlier messages of a streaming call have had an effect, which `REFUSED_STREAM` would deny.
+            Some(CallPhase::Reported) => {
+                self.abort(id, &Status::new(Code::Unavailable, h2::abuse::TOO_MANY_UPLOADS))
+            }
+            Some(_) => self.refuse(id),
+            None if self.http_requests.is_incomplete(id) => {
+                self.http.reset(id.0, Reason::RefusedStream);
+                self.http_requests.end(id, &mut self.http);
+            }
+            None => {}
+        }
+        // The peer must discard the rest of the request, even if the status still waits behind response data.
+        let reason = if self.http.queued(id.0) > 0 { Reason::EnhanceYourCalm } else { Reason::NoError };
+        self.http.reset(id.0, reason);
     }
 
     /// Returns [`Connection::credit_use`].
@@ -371,6 +392,16 @@ impl Server {
         self.http_requests.end(id, &mut self.http);
     }
 
+    /// Ends a non-gRPC HTTP request without a response, and starts a graceful shutdown. This is the counterpart of
+    /// closing an HTTP/1 connection, and leaves it open whether the request has had an effect.
+    pub fn abandon_http_request(&mut self, now: Instant, id: CallId) {
+        self.http.shutdown(now);
+        if self.http.is_writable(id.0) {
+            self.http.reset(id.0, Reason::Cancel);
+        }
+        self.http_requests.end(id, &mut self.http);
+    }
+
     /// Asks [`Self::poll_writable`] to report the call once it has nothing queued and can send more.
     pub fn want_writable(&mut self, id: CallId) {
         if live_call_mut(&mut self.calls, id).is_some() {
@@ -485,6 +516,11 @@ impl Server {
     /// Starts a graceful shutdown. Calls in flight continue, and the client is told not to start new ones.
     pub fn shutdown(&mut self, now: Instant) {
         self.http.shutdown(now);
+    }
+
+    /// Works like [`Self::shutdown`] if the connection had been open for `age` at its latest input or timeout.
+    pub fn shutdown_if_older(&mut self, age: Duration) {
+        self.http.shutdown_if_older(age);
     }
 
     /// Closes the connection immediately with a GOAWAY frame. The caller then sends the output and closes the

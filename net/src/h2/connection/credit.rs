@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use super::super::flow::RecvWindow;
 use super::super::stream::{State, StreamKey};
 use super::super::{abuse, frame, settings};
-use super::{Connection, Phase};
+use super::{Connection, PROBE_PING, Phase};
 
 /// The initial window of the streams of a throttled connection, in bytes.
 pub const THROTTLED_WINDOW_BYTES: usize = 1 << 10;
@@ -44,6 +44,10 @@ pub(super) struct Credit {
     pub(super) received_bytes: u64,
     /// Whether [`Connection::count_unanswered`] has an effect.
     counts_unanswered: bool,
+    /// See [`Connection::is_probing`].
+    pub(super) is_probing: bool,
+    /// See [`Connection::may_have_blocked_upload`].
+    may_have_blocked_upload: bool,
 }
 
 impl Credit {
@@ -56,6 +60,8 @@ impl Credit {
             unacknowledged_settings: 1,
             received_bytes: 0,
             counts_unanswered: false,
+            is_probing: false,
+            may_have_blocked_upload: false,
         }
     }
 }
@@ -147,6 +153,7 @@ impl Connection {
     }
 
     fn ask_for_credit(&mut self, key: StreamKey) {
+        self.credit.may_have_blocked_upload = true;
         if !std::mem::replace(&mut self.streams.expect_mut(key).in_credit_queue, true) {
             self.credit.waiting.push_back(key);
             self.credit.has_new_request = true;
@@ -229,6 +236,43 @@ impl Connection {
         Some((key, was_held))
     }
 
+    /// Returns the stream of [`Self::next_credit_request`].
+    pub fn next_waiting_stream(&mut self) -> Option<StreamKey> {
+        self.next_credit_request()?;
+        self.credit.waiting.front().copied()
+    }
+
+    /// Returns whether a stream that waits for credit has sent all that its window allows.
+    pub fn has_blocked_upload(&mut self) -> bool {
+        self.credit.may_have_blocked_upload = self.credit.waiting.iter().any(|&key| {
+            self.streams.get_mut(key).is_some_and(|stream| {
+                stream.needs_credit() && !stream.is_held && !stream.recv_window.allows(1)
+            })
+        });
+        self.credit.may_have_blocked_upload
+    }
+
+    /// Returns `false` if [`Self::has_blocked_upload`] is known to be false. This takes constant time.
+    pub fn may_have_blocked_upload(&self) -> bool {
+        self.credit.may_have_blocked_upload && !self.credit.waiting.is_empty()
+    }
+
+    /// Sends a PING, whose answer shows that the peer runs and has seen all credit that was granted before.
+    pub fn probe(&mut self) {
+        self.credit.is_probing = true;
+        frame::put(&mut self.sender.out.buf, frame::kind::PING, 0, 0, &PROBE_PING);
+    }
+
+    /// Returns whether the peer has yet to answer [`Self::probe`].
+    pub fn is_probing(&self) -> bool {
+        self.credit.is_probing
+    }
+
+    /// Returns the bytes that will be left of the connection's memory limit when all granted data has arrived.
+    pub fn unpromised_bytes(&self) -> usize {
+        abuse::MEMORY_BYTES_MAX.saturating_sub(self.limited_bytes() + self.streams.granted_bytes)
+    }
+
     /// Returns whether the stream waits for [`Self::grant_credit`].
     pub fn is_waiting_for_credit(&mut self, key: StreamKey) -> bool {
         self.streams.get_mut(key).is_some_and(|stream| stream.needs_credit())
@@ -288,6 +332,8 @@ impl Connection {
         self.credit.unacknowledged_settings = self.credit.unacknowledged_settings.saturating_add(1);
         let change = i64::from(std::mem::replace(&mut self.streams.window_reduction, reduction))
             - i64::from(reduction);
+        self.credit.may_have_blocked_upload = true;
+        let mut updates = Vec::new();
         for (key, stream) in self.streams.iter_mut().filter(|(_, stream)| stream.state == State::Open) {
             stream.recv_window.shift(change);
             // A message that has credit keeps it, and an idle stream must be able to start its next message.
@@ -296,9 +342,10 @@ impl Connection {
                 0 => THROTTLED_WINDOW_BYTES,
                 missing => missing as usize,
             };
-            if let Some(increment) = stream.recv_window.ensure(kept_bytes) {
-                frame::put_window_update(out, key.id, increment);
-            }
+            updates.extend(stream.recv_window.ensure(kept_bytes).map(|increment| (key.id, increment)));
+        }
+        for (id, increment) in updates {
+            self.streams.send_window_update(id, increment, out);
         }
         self.work_left -= self.streams.count() as i64;
     }
@@ -306,7 +353,7 @@ impl Connection {
     /// Opens the stream's receive window far enough for the peer to send `bytes` more bytes without waiting.
     fn open_window(&mut self, key: StreamKey, bytes: usize) {
         if let Some(increment) = self.streams.expect_mut(key).recv_window.ensure(bytes) {
-            frame::put_window_update(&mut self.sender.out.buf, key.id, increment);
+            self.streams.send_window_update(key.id, increment, &mut self.sender.out.buf);
         }
     }
 }

@@ -203,13 +203,22 @@ impl Connection {
         input: &mut &'i [u8],
     ) -> Result<Option<Event<'i>>, ConnectionError> {
         self.advance(now);
+        self.look_ahead(input);
         self.end_throttle_if_due(now);
         let before = input.len();
         let polled = self.poll_frames(input);
         if input.len() < before {
             self.read_at = now;
+            self.streams.cancelled.consume(before - input.len());
         }
         polled.map_err(|error| self.fail(error))
+    }
+
+    /// Stops all output on the streams that the unconsumed `input` cancels. [`Self::poll_event`] does this too, so
+    /// it is needed only for input that must wait.
+    #[inline]
+    pub fn look_ahead(&mut self, input: &[u8]) {
+        self.streams.cancelled.scan(input);
     }
 
     /// Returns the units of work that may still be spent on input, for the caller to set or lower. Each frame
@@ -246,7 +255,10 @@ impl Connection {
     /// Sends the response headers. The stream must be [writable](Self::is_writable).
     pub fn send_headers(&mut self, key: StreamKey, fields: &[Field<'_>]) {
         debug_assert!(self.is_writable(key), "cannot send headers: {key:?} is not writable");
-        self.sender.headers(key.id, fields, false);
+        if !self.streams.cancelled.contains(key.id) {
+            self.sender.headers(key.id, fields, false);
+            self.streams.expect_mut(key).is_answered = true;
+        }
         self.streams.on_response(key, false);
     }
 
@@ -421,6 +433,13 @@ impl Connection {
         frame::put(out, kind::PING, 0, 0, &SHUTDOWN_PING);
     }
 
+    /// Works like [`Self::shutdown`] if the connection had been open for `age` at its latest input or timeout.
+    pub fn shutdown_if_older(&mut self, age: Duration) {
+        if self.streams.now >= self.opened_at + age {
+            self.shutdown(self.streams.now);
+        }
+    }
+
     /// Closes the connection immediately with a GOAWAY frame. The caller then sends the output and closes the
     /// socket.
     pub fn close(&mut self, reason: Reason, debug_data: &[u8]) {
@@ -572,5 +591,7 @@ const STREAM_ID_MAX: u32 = (1 << 31) - 1;
 /// Payload of the PING that follows the first GOAWAY. Its acknowledgement proves that the peer has seen the
 /// GOAWAY.
 const SHUTDOWN_PING: [u8; 8] = *b"kontiki\0";
+/// Payload of the PING that [`Connection::probe`] sends.
+const PROBE_PING: [u8; 8] = *b"kontiki\x01";
 /// How long to wait for the acknowledgement of [`SHUTDOWN_PING`] before sending the final GOAWAY anyway.
 const SHUTDOWN_PING_TIME_MAX: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use super::super::abuse;
 use super::super::error::{ConnectionError, FrameError, Reason, connection_error};
 use super::super::frame::{self, Frame, flag, kind};
 use super::super::request;
-use super::super::stream::{State, Stream, StreamKey, Streams};
-use super::{BYTES_PER_UNIT, Connection, Event, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown};
+use super::super::stream::{State, StreamKey, Streams};
+use super::{BYTES_PER_UNIT, Connection, Event, PROBE_PING, PartialHeaders, Phase, SHUTDOWN_PING, Shutdown};
 
 impl Connection {
     pub(super) fn on_frame<'i>(&mut self, frame: Frame<'i>) -> Result<Option<Event<'i>>, FrameError> {
@@ -51,8 +51,7 @@ impl Connection {
             self.counters.on_reset()?;
         }
         let Some(stream) = self.streams.find(id) else {
-            frame::put_reset(&mut self.sender.out.buf, id, reason);
-            self.streams.remember_reset(id);
+            self.streams.send_reset(id, reason, &mut self.sender.out.buf);
             return Ok(None);
         };
         let notify_caller = self.streams.expect_mut(stream).state != State::HalfClosedLocal;
@@ -122,7 +121,7 @@ impl Connection {
             && !stream.needs_credit()
             && let Some(increment) = stream.recv_window.refill()
         {
-            frame::put_window_update(&mut self.sender.out.buf, key.id, increment);
+            self.streams.send_window_update(key.id, increment, &mut self.sender.out.buf);
         }
         Ok((!response_finished).then_some(Event::Data { stream: key, payload, end_stream }))
     }
@@ -265,6 +264,7 @@ impl Connection {
         if self.is_idle(frame.stream) {
             return connection_error(Reason::ProtocolError, "RST_STREAM on an idle stream");
         }
+        self.streams.cancelled.remove(frame.stream);
         let Some(stream) = self.streams.find(frame.stream) else {
             // This reset may have crossed one from the server. That can happen for many streams at once, so
             // it counts only as an idle frame.
@@ -273,12 +273,15 @@ impl Connection {
             return Ok(None);
         };
         let now = self.streams.now;
-        let Stream { state, opened_at, .. } = *self.streams.expect_mut(stream);
-        if now < opened_at + abuse::RESET_AGE_MAX {
+        let entry = self.streams.expect_mut(stream);
+        let notify_caller = entry.state != State::HalfClosedLocal;
+        // Cancelling is the normal way to end a watch, and a finished response leaves no work behind.
+        if entry.is_answered || entry.trailers.is_some() || !notify_caller {
+            self.work_left -= CANCELLATION_UNITS;
+        } else if now < entry.opened_at + abuse::RESET_AGE_MAX {
             self.update_counters();
             self.counters.on_reset()?;
         }
-        let notify_caller = state != State::HalfClosedLocal;
         self.sender.discard(&mut self.streams, stream);
         self.streams.close(stream);
         Ok(notify_caller.then_some(Event::Reset { stream }))
@@ -373,6 +376,7 @@ impl Connection {
         }
         if frame.has(flag::ACK) {
             self.counters.on_idle_frame()?;
+            self.credit.is_probing &= frame.payload != PROBE_PING;
             if frame.payload == SHUTDOWN_PING && matches!(self.shutdown, Shutdown::Announced(_)) {
                 self.finish_shutdown();
             }
@@ -438,6 +442,9 @@ impl Connection {
         self.counters.on_work(std::mem::take(&mut self.sender.frames));
     }
 }
+
+/// The units of work that a client is charged for setting up and removing a call that it cancels after a response.
+const CANCELLATION_UNITS: i64 = 32;
 
 /// Length in bytes of the priority fields in a PRIORITY or HEADERS frame.
 const PRIORITY_LEN: usize = 5;

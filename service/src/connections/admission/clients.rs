@@ -16,6 +16,8 @@ pub(super) struct Client {
     pub memory: ClientBytes,
     /// The total length of its requests that have been granted credit and have no response yet.
     pub reserved_bytes: usize,
+    /// The reservations that its deadlocked connections have borrowed in addition, in bytes.
+    pub borrowed_bytes: usize,
     /// The memory of its requests that wait without a reservation, in bytes.
     pub backlog_bytes: usize,
     /// The round of input turns to which the next two fields refer.
@@ -49,8 +51,8 @@ impl Clients {
         client.connections -= 1;
         if client.connections == 0 {
             assert_eq!(
-                (client.memory.held(), client.reserved_bytes, client.backlog_bytes),
-                (0, 0, 0),
+                (client.memory.held(), client.reserved_bytes, client.borrowed_bytes, client.backlog_bytes),
+                (0, 0, 0, 0),
                 "{client:?} has left with charges"
             );
             self.by_id.remove(&client.id);

@@ -9,6 +9,10 @@
 //!
 //! Slow uploads and slow commits can keep the pool full for a long time. A client may therefore always reserve an
 //! *equal part*: the size of the pool divided by one more than the number of clients that have reservations.
+//!
+//! The requests of a [deadlocked](super::deadlocks) connection cannot wait for each other. It *borrows* reservations
+//! from the quarter of the limit by which the threads may exceed their pools, until its client has half of all pools
+//! together. They take no room in the pool, so other connections keep their turns.
 
 use std::time::{Duration, Instant};
 
@@ -16,13 +20,16 @@ use net::h2::{CreditRequest, THROTTLED_WINDOW_BYTES};
 use storage::sched::Wakeup;
 
 use super::clients::{Client, Clients};
-use crate::connections::connection::{Connection, Share, Table};
+use crate::connections::connection::{Connection, Remedy, Share, Table};
 use crate::fair_queue::FairQueue;
 use crate::ids::{ClientId, ConnId};
 use crate::memory::MemoryAccount;
 
 /// The most that one connection may reserve, in bytes. It is well below the limit on a connection's memory.
 const CONNECTION_BYTES_MAX: usize = 16 << 20;
+
+/// The part of a connection's memory limit that borrowing leaves for its other calls, in bytes.
+const CONNECTION_HEADROOM_BYTES: usize = 4 << 20;
 
 /// If the pool has had no room for this long, one waiting client that has no reservation gets one beyond it.
 const FULL_TIME_MAX: Duration = Duration::from_secs(1);
@@ -34,6 +41,7 @@ const EXCESS_POLL_INTERVAL: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(super) struct CreditPool {
     reserved_bytes: usize,
+    borrowed_bytes: usize,
     /// The number of clients that have reservations.
     holders: usize,
     /// The connections that need credit. Some of them may have closed, or no longer need it.
@@ -64,7 +72,7 @@ impl CreditPool {
         self.exceeding.map_or(Wakeup::Never, |_| Wakeup::At(now + EXCESS_POLL_INTERVAL))
     }
 
-    /// Returns the reservations of a connection that count against the pool, in bytes.
+    /// Returns the reservations of a connection that count, whether borrowed or not, in bytes.
     pub(super) fn bytes_of(connection: &Connection) -> usize {
         if connection.share.is_stalled() { 0 } else { connection.server.credit_use().reserved_bytes }
     }
@@ -77,8 +85,11 @@ impl CreditPool {
         bytes: usize,
         memory: &mut MemoryAccount,
     ) {
+        let borrowed = share.borrowed_bytes.min(bytes);
+        let bytes = bytes - borrowed;
+        let old_borrowed = std::mem::replace(&mut share.counted_borrowed_bytes, borrowed);
         let old = std::mem::replace(&mut share.reserved_bytes, bytes);
-        if old != bytes {
+        if (old, old_borrowed) != (bytes, borrowed) {
             assert!(
                 old <= client.reserved_bytes && client.reserved_bytes <= self.reserved_bytes,
                 "{old} bytes of {client:?}"
@@ -88,8 +99,42 @@ impl CreditPool {
             self.holders += usize::from(client.reserved_bytes > 0);
             self.reserved_bytes = self.reserved_bytes - old + bytes;
             self.has_changed |= bytes < old;
-            memory.set_excess(self.reserved_bytes.saturating_sub(pool_bytes(memory)));
+            client.borrowed_bytes = client.borrowed_bytes - old_borrowed + borrowed;
+            self.borrowed_bytes = self.borrowed_bytes - old_borrowed + borrowed;
+            memory.set_excess(self.reserved_bytes.saturating_sub(pool_bytes(memory)) + self.borrowed_bytes);
         }
+    }
+
+    /// Applies a connection's [`Remedy`] to its waiting requests. Returns whether it must be polled again.
+    pub(super) fn apply_remedy(
+        &mut self,
+        connection: &mut Connection,
+        client: &mut Client,
+        memory: &mut MemoryAccount,
+    ) -> bool {
+        let (remedy, limit_bytes) = (connection.share.deadlock.remedy, memory.limit_bytes());
+        let mut has_message = false;
+        while remedy != Remedy::Wait
+            && let Some(request) = connection.server.next_credit_request()
+        {
+            let counted_bytes = CreditPool::bytes_of(connection);
+            self.record(&mut connection.share, client, counted_bytes, memory);
+            let server = connection.server.http2().expect("only an HTTP/2 connection can be deadlocked");
+            let bytes = request.message_bytes + server.credit_use().reserved_bytes - counted_bytes;
+            if request.message_bytes + CONNECTION_HEADROOM_BYTES <= server.http().unpromised_bytes()
+                && client.reserved_bytes + client.borrowed_bytes + bytes <= limit_bytes / 8
+                && memory.total_excess() + bytes <= limit_bytes / 4
+                && memory.used_bytes() + bytes <= limit_bytes / 4 * 3
+            {
+                connection.share.borrowed_bytes += request.message_bytes;
+                has_message |= server.grant_credit(true);
+            } else if remedy == Remedy::BorrowOrRefuse {
+                server.refuse_credit();
+            } else {
+                break;
+            }
+        }
+        has_message
     }
 
     /// Grants the credit that a connection's input has asked for if that is within its client's equal part or
@@ -113,6 +158,7 @@ impl CreditPool {
                 || !self.is_due_at_once(client, request.message_bytes, memory);
             has_message |= !is_waiting && connection.server.grant_credit(false);
         }
+        has_message |= is_waiting && self.apply_remedy(connection, client, memory);
         let Some(server) = connection.server.http2() else { return false };
         // Requests that fit in one frame need no reservation until the connection is throttled.
         let holds_much = server.http().held_bytes() > (memory.limit_bytes() / 16).min(CONNECTION_BYTES_MAX)
@@ -249,7 +295,7 @@ impl CreditPool {
         if excess_bytes == 0 || self.exceeding.is_some_and(|other| other != client) {
             return excess_bytes == 0;
         }
-        self.exceeding = (!memory.try_exceed(excess_bytes)).then_some(client);
+        self.exceeding = (!memory.try_exceed(excess_bytes + self.borrowed_bytes)).then_some(client);
         self.exceeding.is_none()
     }
 

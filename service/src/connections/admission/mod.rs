@@ -8,7 +8,7 @@
 //! | Resource | A client that wants more than its share | Module |
 //! |---|---|---|
 //! | The time of the event loop | has its input paused until a later iteration | `turns` |
-//! | The memory for large requests | is given no credit until earlier ones are answered | `credit`, `stalls` |
+//! | The memory for large requests | is given no credit until earlier ones are answered | `credit`, `stalls`, `deadlocks` |
 //! | The memory for small writes | is not read until earlier ones are answered, if memory is short | `backlog` |
 //! | All memory held for clients | loses calls if it is the largest when the limit is exceeded | this one |
 //!
@@ -18,6 +18,7 @@
 mod backlog;
 mod clients;
 mod credit;
+mod deadlocks;
 mod stalls;
 mod turns;
 
@@ -39,6 +40,7 @@ use crate::memory::MemoryAccount;
 use backlog::Backlogs;
 use clients::Clients;
 use credit::CreditPool;
+use deadlocks::Deadlocks;
 use stalls::Stalls;
 use turns::InputTurns;
 
@@ -77,6 +79,7 @@ pub struct Admission {
     later_units: i64,
     credit: CreditPool,
     stalls: Stalls,
+    deadlocks: Deadlocks,
     backlogs: Backlogs,
     /// The time of the latest iteration or input.
     now: Instant,
@@ -99,6 +102,7 @@ impl Admission {
             later_units: 0,
             credit: CreditPool::default(),
             stalls: Stalls::default(),
+            deadlocks: Deadlocks::default(),
             backlogs: Backlogs::default(),
             now: config.clock.at,
             resumed: VecDeque::new(),
@@ -160,10 +164,11 @@ impl Admission {
     /// Returns when the connections that wait for credit need another iteration, even if nothing happens.
     #[inline]
     pub(crate) fn next_wakeup(&self) -> Wakeup {
-        match self.credit.has_waiting() {
+        let for_credit = match self.credit.has_waiting() {
             true => self.credit.next_wakeup(self.now).min(self.stalls.next_wakeup()),
             false => Wakeup::Never,
-        }
+        };
+        for_credit.min(self.deadlocks.next_wakeup())
     }
 
     /// Makes a new connection one of its client.
@@ -262,12 +267,13 @@ impl Admission {
         if self.clients[previous].id == connection.owner() || connection.share.is_queued() {
             return;
         }
-        let Share { memory_bytes, reserved_bytes, backlog_bytes, .. } = connection.share;
+        let Share { memory_bytes, reserved_bytes, counted_borrowed_bytes, backlog_bytes, .. } =
+            connection.share;
         self.release(connection);
         self.clients.leave(previous);
         connection.share.client = Some(self.clients.join(connection.owner()));
         self.record_memory(connection, memory_bytes);
-        self.record_credit(connection, reserved_bytes, backlog_bytes);
+        self.record_credit(connection, reserved_bytes + counted_borrowed_bytes, backlog_bytes);
     }
 
     /// Charges the memory that a connection holds now, and queues it if it needs credit. `resume_local` receives it
@@ -301,6 +307,10 @@ impl Admission {
         let Some(client) = self.client_of(connection) else { return false };
         self.stalls.update(self.now, conn, connection);
         let has_credit = self.credit.update_queue(conn, connection, client, self.stalls.count());
+        self.deadlocks.update(self.now, conn, connection);
+        // A reservation that ends is returned to the pool first, because other connections may wait for that.
+        connection.share.borrowed_bytes =
+            connection.share.borrowed_bytes.min(connection.server.credit_use().reserved_bytes);
         let (reserved_bytes, backlog_bytes) =
             (CreditPool::bytes_of(connection), Backlogs::bytes_of(connection));
         self.record_credit(connection, reserved_bytes, backlog_bytes);
@@ -366,6 +376,24 @@ impl Admission {
             self.stalls.on_granted(self.now, conn, connection);
         }
         Some(conn)
+    }
+
+    /// Checks the next connection that may be deadlocked, and returns it. The caller must account it, release its
+    /// aborted calls and send its output.
+    #[inline]
+    pub(super) fn check_deadlock(&mut self, table: &mut Table) -> Option<ConnId> {
+        loop {
+            let conn = self.deadlocks.poll_due(self.now)?;
+            if let Some(connection) = table.get_mut(conn.0).filter(|connection| !connection.share.is_evicted)
+                && let Some(client) = connection.share.client
+            {
+                Deadlocks::check(self.now, connection);
+                if self.credit.apply_remedy(connection, &mut self.clients[client], &mut self.memory) {
+                    self.resumed.push_back(conn);
+                }
+                return Some(conn);
+            }
+        }
     }
 
     /// If the memory limit is exceeded and this thread must act, frees at least half of the memory of the
