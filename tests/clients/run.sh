@@ -4,8 +4,9 @@
 #   run.sh [--secure] [SUBJECT [CLIENT...]]
 #
 # SUBJECT is the server program, by default $KONTIKI_BIN or target/debug/kontiki. The clients are go, etcdctl,
-# members, python, patroni, node, java and rust; by default all of them run. etcdctl and members compare the
-# server with real etcd. A client whose tools are not installed is skipped and listed at the end, unless it is
+# members, python, patroni, node, java, rust, haproxy and caddy; by default all of them run. The last two are the
+# Go client with large puts behind that proxy. etcdctl and members compare the server with real etcd.
+# A client whose tools are not installed is skipped and listed at the end, unless it is
 # go or was requested by name, in which case the run fails.
 #
 # With --secure, the servers require mutual TLS, and the client libraries also meet enabled authentication. They find
@@ -203,7 +204,20 @@ run_rust() {
   check rust "$built/rust/debug/kontiki-client-check"
 }
 
-clients=(go etcdctl members python patroni node java rust)
+check_proxy() { # PROXY
+  (cd "$here/go" && go build -o "$built/uploads" ./uploads)
+  check "$1" bash "$here/proxy.sh" "$1" "$scratch" "$(free_port)" "$built/uploads"
+}
+
+haproxy_tools="Go and HAProxy (apt-get install haproxy), and a run without --secure"
+has_haproxy() { needs go haproxy && [ "$SCHEME" = http ]; }
+run_haproxy() { check_proxy haproxy; }
+
+caddy_tools="Go and Caddy (apt-get install caddy), and a run without --secure"
+has_caddy() { needs go caddy && [ "$SCHEME" = http ]; }
+run_caddy() { check_proxy caddy; }
+
+clients=(go etcdctl members python patroni node java rust haproxy caddy)
 skipped=()
 if [ $# -gt 0 ]; then
   clients=("$@")
