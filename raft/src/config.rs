@@ -45,10 +45,10 @@ pub struct Config {
     /// The maximum size of the entries in one `Append` message, in bytes. A larger entry is sent in a message
     /// of its own. The value must not be zero.
     pub append_bytes_max: u64,
-    /// The maximum number of unacknowledged `Append` messages per follower. It must not be zero.
-    pub inflight_count_max: usize,
-    /// The limit on the bytes in unacknowledged `Append` messages per follower. One message may cross the
-    /// limit. The value must not be zero.
+    /// The limit on the bytes in unacknowledged `Append` messages per follower, including
+    /// [`Config::APPEND_OVERHEAD_BYTES`] for each. One message may cross the limit. The value must not be zero.
+    ///
+    /// A follower whose WAL waits acknowledges nothing, but applies committed entries until this limit is reached.
     pub inflight_bytes_max: u64,
     /// The maximum number of entries before the compaction point that stay in the log for slow followers.
     /// etcd calls these snapshot catch-up entries.
@@ -73,6 +73,10 @@ pub enum ConfigError {
 }
 
 impl Config {
+    /// The bytes that each message counts toward [`Config::inflight_bytes_max`] in addition to its entries. They stand
+    /// for the memory that both members need to keep track of it.
+    pub const APPEND_OVERHEAD_BYTES: u64 = 256;
+
     /// Returns the default settings for member `id`, with `seed` for its election timeouts.
     ///
     /// The defaults follow etcd, except that `apply_gap_max` is 50,000 instead of 5,000. If 10,000 clients
@@ -89,7 +93,6 @@ impl Config {
             uncommitted_bytes_max: 64 << 20,
             apply_gap_max: 50_000,
             append_bytes_max: 1 << 20,
-            inflight_count_max: 512,
             inflight_bytes_max: 16 << 20,
             kept_entries_max: 5_000,
             memory_bytes: 2 << 20,
@@ -104,7 +107,7 @@ impl Config {
             return Err(ConfigError::ElectionTooShort);
         }
         let counts = [self.uncommitted_bytes_max, self.append_bytes_max, self.inflight_bytes_max];
-        if self.inflight_count_max == 0 || counts.contains(&0) {
+        if counts.contains(&0) {
             return Err(ConfigError::ZeroLimit);
         }
         Ok(())
@@ -126,7 +129,7 @@ mod tests {
         check(|c| c.id = MemberId(0), Err(ConfigError::ZeroId));
         check(|c| c.election_ticks = 1, Err(ConfigError::ElectionTooShort));
         check(|c| c.election_ticks = 2, Ok(()));
-        check(|c| c.inflight_count_max = 0, Err(ConfigError::ZeroLimit));
+        check(|c| c.inflight_bytes_max = 0, Err(ConfigError::ZeroLimit));
         check(|c| c.append_bytes_max = 0, Err(ConfigError::ZeroLimit));
     }
 }

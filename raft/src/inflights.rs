@@ -1,11 +1,12 @@
 //! The sliding window of `Append` messages that a follower has not acknowledged yet.
 //!
-//! The window limits both the number of messages and their total size. Acknowledgements are cumulative, so
+//! The window limits the total size of the messages. Acknowledgements are cumulative, so
 //! one acknowledgement also frees all earlier messages. This module corresponds to `tracker/inflights.go` in
 //! etcd's Raft library.
 
 use std::collections::VecDeque;
 
+use crate::config::Config;
 use crate::types::LogIndex;
 
 /// The unacknowledged `Append` messages to one follower.
@@ -14,19 +15,18 @@ pub(crate) struct Inflights {
     /// The last entry index and the size in bytes of each message, oldest first.
     sent: VecDeque<(LogIndex, u64)>,
     bytes: u64,
-    count_max: usize,
     bytes_max: u64,
 }
 
 impl Inflights {
-    pub(crate) fn new(count_max: usize, bytes_max: u64) -> Self {
-        Self { sent: VecDeque::new(), bytes: 0, count_max, bytes_max }
+    pub(crate) fn new(bytes_max: u64) -> Self {
+        Self { sent: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     /// Returns whether the leader must wait for an acknowledgement before sending more entries. The last
     /// message may exceed the byte limit.
     pub(crate) fn is_full(&self) -> bool {
-        self.sent.len() >= self.count_max || self.bytes >= self.bytes_max
+        self.bytes + self.sent.len() as u64 * Config::APPEND_OVERHEAD_BYTES >= self.bytes_max
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     fn filled(ends: &[u64]) -> Inflights {
-        let mut window = Inflights::new(4, 100);
+        let mut window = Inflights::new(4 * Config::APPEND_OVERHEAD_BYTES);
         for &end in ends {
             window.add(LogIndex(end), 30);
         }
@@ -89,10 +89,10 @@ mod tests {
     }
 
     #[test]
-    fn window_is_full_at_the_count_limit_or_the_byte_limit() {
+    fn window_is_filled_by_several_small_messages_or_a_large_one() {
         assert!(!filled(&[1, 2, 3]).is_full());
         assert!(filled(&[1, 2, 3, 4]).is_full());
-        let mut one_large = Inflights::new(4, 100);
+        let mut one_large = Inflights::new(4 * Config::APPEND_OVERHEAD_BYTES);
         one_large.add(LogIndex(1), 1_000);
         assert!(one_large.is_full());
     }

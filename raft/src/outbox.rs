@@ -9,10 +9,17 @@
 //! `Advance`: the state machine never waits for the caller to finish a batch.
 
 use std::collections::VecDeque;
+use std::mem::discriminant;
 
 use crate::message::Message;
 use crate::read_index::ReadState;
 use crate::types::{ConfState, Entry, HardState, LogIndex, LogPosition, MemberId, SnapshotMeta};
+
+/// The number of held messages from which a new one replaces the previous one of its kind to the same member.
+///
+/// A member whose WAL waits would otherwise collect replies without limit, and send them all at once. Raft tolerates
+/// the loss of any message, and acknowledgements are cumulative.
+const HELD_COUNT_MAX: usize = 1024;
 
 /// One write to the WAL. The caller carries out its parts in the order of the fields, and reports it only
 /// when all of them are durable.
@@ -143,6 +150,12 @@ impl Outbox {
 
     /// Holds `message` until the write at `position` is durable.
     pub(crate) fn hold(&mut self, position: LogPosition, message: Message) {
+        let kind = |message: &Message| (message.to, discriminant(&message.payload));
+        if self.held.len() >= HELD_COUNT_MAX
+            && let Some(previous) = self.held.iter().rposition(|(_, held)| kind(held) == kind(&message))
+        {
+            self.held.remove(previous);
+        }
         let at = self.held.partition_point(|(held, _)| *held <= position);
         self.held.insert(at, (position, message));
     }

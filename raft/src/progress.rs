@@ -78,7 +78,7 @@ impl Progress {
             round_acked: ReadRound(0),
             sent_commit: LogIndex(0),
             awaiting_heartbeat_reply: false,
-            inflights: Inflights::new(config.inflight_count_max, config.inflight_bytes_max),
+            inflights: Inflights::new(config.inflight_bytes_max),
             stalled_ticks: 0,
             has_probed: false,
             paused: false,
@@ -267,7 +267,7 @@ mod tests {
 
     fn progress(state: ProgressState, matched: u64, next: u64) -> Progress {
         let mut config = Config::new(MemberId(1), 0);
-        config.inflight_count_max = 2;
+        config.inflight_bytes_max = 2 * Config::APPEND_OVERHEAD_BYTES;
         let mut progress = Progress::new(&config, LogIndex(next));
         progress.match_index = LogIndex(matched);
         progress.state = state;

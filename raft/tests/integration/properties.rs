@@ -287,7 +287,7 @@ fn cluster_for_seed(seed: u64) -> Cluster {
     let ids: &[u64] = [&[1, 2, 3][..], &[1, 2, 3, 4, 5], &[1, 2, 3], &[1, 2, 3, 4], &[1]][seed as usize % 5];
     let mut cluster = Cluster::empty();
     cluster.config = Config {
-        inflight_count_max: 1 + seed as usize / 5 % 4,
+        inflight_bytes_max: (1 + seed / 5 % 4) * Config::APPEND_OVERHEAD_BYTES,
         append_bytes_max: 60,
         kept_entries_max: seed / 20 % 4,
         pre_vote: seed % 7 != 3,

@@ -65,7 +65,7 @@ pub struct Settings {
     /// The divisor of the grants of the other classes.
     background_divisor: u32,
     append_bytes_max: Option<u64>,
-    inflight_count_max: Option<usize>,
+    inflight_bytes_max: Option<u64>,
     kept_entries_max: Option<u64>,
     /// The size of the applied entries that a member keeps in memory, in bytes. Older ones are read from the WAL.
     pub log_memory_bytes: u64,
@@ -141,7 +141,7 @@ impl Settings {
             reclaim_bytes_per_second: [1 << 20, 64 << 20][rng.below(2) as usize],
             background_divisor: [200, 16, 1][rng.below(3) as usize],
             append_bytes_max: None,
-            inflight_count_max: None,
+            inflight_bytes_max: None,
             kept_entries_max: None,
             log_memory_bytes: [0, 0, 200, 4 << 10][rng.clone().below(4) as usize],
             catch_up_wal_bytes: u64::MAX,
@@ -163,7 +163,7 @@ impl Settings {
                 [None, Some(20), Some(700)][rng.clone().below(3) as usize].map(Duration::from_millis);
         }
         settings.append_bytes_max = [Some(1), Some(400), None][rng.below(3) as usize];
-        settings.inflight_count_max = [Some(1), Some(3), None, None][rng.below(4) as usize];
+        settings.inflight_bytes_max = [Some(1), Some(1_000), None, None][rng.below(4) as usize];
         settings.kept_entries_max = [Some(0), Some(20), None][rng.below(3) as usize];
         let mut wal_rng = Pcg::new(rng.clone().next_u64());
         settings.catch_up_wal_bytes = [0, 128 << 10, u64::MAX][wal_rng.below(3) as usize];
@@ -260,7 +260,7 @@ impl Settings {
         self.input_units = service::Config::INPUT_UNITS;
         self.checkpoint_entries = self.checkpoint_entries.max(15);
         (self.seal_after, self.checkpoint_idle) = (Duration::from_millis(100), Duration::from_secs(2));
-        (self.append_bytes_max, self.inflight_count_max) = (None, None);
+        self.append_bytes_max = None;
         self.history.chunk_bytes = self.history.chunk_bytes.min(16 << 10);
         if !rng.one_in(3) {
             self.history.cache_bytes = 0;
@@ -268,6 +268,12 @@ impl Settings {
         // Mappings and hashes read in the background. Without them, someone waits for every read.
         (self.history.mapped_bytes, self.corruption_checks) = (0, CheckSchedule::default());
         self.history_unwritten_max = rng.one_in(2).then_some(64 << 10);
+        self.inflight_bytes_max = rng.clone().one_in(2).then_some(128 << 10);
+    }
+
+    /// Lets a member keep as many entries and as much history unwritten as the server does.
+    pub fn use_default_backlogs(&mut self) {
+        (self.inflight_bytes_max, self.history_unwritten_max) = (None, None);
     }
 
     /// Returns the replica configuration for these settings.
@@ -285,7 +291,7 @@ impl Settings {
             seal_after: self.seal_after,
         };
         config.raft.append_bytes_max = self.append_bytes_max.unwrap_or(config.raft.append_bytes_max);
-        config.raft.inflight_count_max = self.inflight_count_max.unwrap_or(config.raft.inflight_count_max);
+        config.raft.inflight_bytes_max = self.inflight_bytes_max.unwrap_or(config.raft.inflight_bytes_max);
         config.raft.kept_entries_max = self.kept_entries_max.unwrap_or(config.raft.kept_entries_max);
         (config.raft.memory_bytes, config.catch_up_wal_bytes) =
             (self.log_memory_bytes, self.catch_up_wal_bytes);

@@ -234,7 +234,8 @@ impl Invariants {
                 "{peer:?} is ahead of the leader's last index {}",
                 status.last_index
             );
-            assert!(peer.inflight_count <= config.inflight_count_max, "{peer:?}");
+            let count_max = config.inflight_bytes_max.div_ceil(Config::APPEND_OVERHEAD_BYTES);
+            assert!(peer.inflight_count as u64 <= count_max, "{peer:?}");
             assert!(peer.state == ProgressState::Replicate || peer.inflight_count == 0, "{peer:?}");
         }
         let is_current_term = |index: LogIndex| raft.term_at(index) == Some(raft.term());

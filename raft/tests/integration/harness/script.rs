@@ -257,7 +257,7 @@ fn set(config: &mut Config, name: &str, value: &str) {
         "pre-vote" => config.pre_vote = value == "on",
         "check-quorum" => config.check_quorum = value == "on",
         "keep" => config.kept_entries_max = number(),
-        "window" => config.inflight_count_max = number() as usize,
+        "window" => config.inflight_bytes_max = number() * Config::APPEND_OVERHEAD_BYTES,
         "window-bytes" => config.inflight_bytes_max = number(),
         "append-bytes" => config.append_bytes_max = number(),
         "uncommitted-bytes" => config.uncommitted_bytes_max = number(),

@@ -6,7 +6,7 @@ use super::helpers::*;
 #[test]
 fn window_limits_unacknowledged_appends() {
     let mut config = config_without_pre_vote();
-    config.inflight_count_max = 2;
+    config.inflight_bytes_max = 2 * Config::APPEND_OVERHEAD_BYTES;
     let mut raft = member_with(config, 3, 1, &[]);
     raft.campaign();
     run(&mut raft);
@@ -21,6 +21,34 @@ fn window_limits_unacknowledged_appends() {
     assert_eq!(raft.status().followers[0].inflight_count, 2);
     let sent = step(&mut raft, 2, 2, matched(2));
     assert!(to_second(sent) >= 1, "an acknowledgement must free space in the window");
+}
+
+#[test]
+fn default_window_holds_thousands_of_small_appends() {
+    let mut raft = leader(3, 2, &[]);
+    step(&mut raft, 2, 2, matched(1));
+    for _ in 0..10_000 {
+        raft.propose([Bytes::from_static(&[0; 1_000])]).unwrap();
+        run(&mut raft);
+    }
+    assert_eq!(raft.status().followers[0].inflight_count, 10_000);
+}
+
+#[test]
+fn follower_whose_wal_waits_commits_without_acknowledging_and_holds_few_replies() {
+    let mut raft = member(3, 1, &[1]);
+    for index in 2..=6_000 {
+        deliver(&mut raft, 2, 1, append((index - 1, 1), entries_from(index, &[1]), index));
+        let position = raft.poll_append().unwrap().position;
+        assert_eq!((raft.commit_index().0, raft.poll_message()), (index, None));
+        if index % 2_000 == 0 {
+            raft.persisted(raft::LogPosition(position.0 - 1));
+            let early: Vec<_> = std::iter::from_fn(|| raft.poll_message()).collect();
+            assert!(early.len() <= 1_024, "{} replies were held", early.len());
+            raft.persisted(position);
+            assert_eq!(outcome(&run(&mut raft)), Some(AppendOutcome::Matched { index: LogIndex(index) }));
+        }
+    }
 }
 
 #[test]

@@ -176,7 +176,7 @@ fn only_the_leader_reports_a_follower_as_recovering() {
 
 #[test]
 fn acknowledgement_of_a_recovering_follower_frees_its_window() {
-    let mut raft = leader_with(Config { inflight_count_max: 1, ..config_without_pre_vote() }, 3, 2, &[]);
+    let mut raft = leader_with(Config { inflight_bytes_max: 1, ..config_without_pre_vote() }, 3, 2, &[]);
     step(&mut raft, 2, 2, matched_while_recovering(1));
     for _ in 0..2 {
         raft.propose([Bytes::new()]).unwrap();
