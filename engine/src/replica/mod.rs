@@ -402,17 +402,18 @@ impl Replica {
     }
 
     /// Works like [`Replica::read_index`], for a call that must also work on a member that has no quorum or is stuck.
-    /// Such a call resumes without a read index, in the first case after the stuck timeout.
+    /// Such a call goes on without a read index: at once if the member knows that it cannot get one, and otherwise
+    /// after two seconds.
     pub fn read_index_if_possible(&mut self, now: Instant, call: CallId) -> ReadStart {
-        if self.health.is_disk_stuck()
-            || self.health.shedding().is_some()
-            || self.shared.check_takes_requests().is_err()
-        {
+        let wait = self.health.optional_read_wait();
+        // A member that has no leader may just have started, and be about to connect.
+        let has_lost_quorum = self.raft().leader().is_some() && self.peers().lacks_quorum();
+        if wait.is_zero() || has_lost_quorum || self.shared.check_takes_requests().is_err() {
             return ReadStart::Ready;
         }
         let start = self.read_index(now, call);
         if start == ReadStart::Waiting {
-            self.shared.reads.make_optional(call.into(), now + self.shared.config.stuck_timeout());
+            self.shared.reads.make_optional(call.into(), now + wait);
         }
         start
     }

@@ -2,7 +2,7 @@
 //!
 //! Health is derived from progress and not from heartbeats, which still pass when a disk hangs or a link drops
 //! large packets. A member that is [stuck](StuckCause) says so to its peers. It gets out of the way only if a
-//! majority of the voters does better without it: it then *sheds* its clients, and gives up leadership.
+//! majority of the voters does better without it: it gives up leadership, and *sheds* its clients if it cannot serve them.
 //! `docs/internals/health.md` describes the design.
 //!
 //! | module | responsibility |
@@ -43,6 +43,10 @@ const SLOW_MAJORITY_TIMEOUTS: u32 = 4;
 /// The number of stuck timeouts for which clients wait for an installation that advances, if they have an alternative.
 const INSTALL_TIMEOUTS: u32 = 2;
 
+/// The longest wait for a read index that a call can do without. It does not depend on the election timeout, because
+/// `etcdctl` gives up after five seconds in any case.
+const OPTIONAL_READ_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// The part of a replica that knows which members are stuck.
 #[derive(Debug)]
 pub struct Health {
@@ -62,10 +66,13 @@ pub struct Health {
     probed_at: Option<Instant>,
     /// The time for which this member has been stuck while a majority has made progress.
     outpaced_for: Duration,
+    is_outpaced: bool,
     /// The time for which the replica has been closed to install a snapshot.
     closed_for: Duration,
     /// Whether a peer had reported a majority without this member at the last tick.
     is_replaceable: bool,
+    /// The time for which this member has had no leader, and has heard too few voters to elect one.
+    isolated_for: Duration,
     shedding: Option<Shedding>,
 }
 
@@ -77,6 +84,8 @@ struct Shedding {
     catch_up_to: LogIndex,
     /// Whether the replica has been reopened since, and no peer has reported the current commit index yet.
     is_outdated: bool,
+    /// The time for which the member has been able to serve again, although it is still stuck.
+    able_for: Duration,
 }
 
 /// How far the driver has got in installing a snapshot; see [`Replica::tick_closed`](super::Replica::tick_closed).
@@ -101,8 +110,10 @@ impl Health {
             receive_count: 0,
             probed_at: None,
             outpaced_for: Duration::ZERO,
+            is_outpaced: false,
             closed_for: Duration::ZERO,
             is_replaceable: false,
+            isolated_for: Duration::ZERO,
             shedding: None,
         }
     }
@@ -120,11 +131,17 @@ impl Health {
 
     /// Returns why this member must send its clients elsewhere, or `None` if it must serve them.
     ///
-    /// A member sheds its clients from the time it is stuck until it has caught up again, but only while a majority
-    /// of the voters makes progress without it.
+    /// A member sheds its clients from the time it is stuck and cannot serve them until it has caught up again, but
+    /// only while a majority of the voters makes progress without it.
     #[inline]
     pub fn shedding(&self) -> Option<StuckCause> {
         self.shedding.map(|shedding| shedding.cause)
+    }
+
+    /// Returns whether this member is stuck, and a majority of the voters clearly does better without it. It then fails
+    /// its readiness checks, even if it can still serve.
+    pub fn is_outpaced(&self) -> bool {
+        self.is_outpaced
     }
 
     /// Returns whether a majority of the voters makes progress without this member.
@@ -136,6 +153,15 @@ impl Health {
     /// Returns whether this member is stuck because it cannot store or apply entries.
     pub(super) fn is_disk_stuck(&self) -> bool {
         self.condition().stuck().is_some_and(StuckCause::is_disk)
+    }
+
+    /// Returns how long a call that can do without a read index should wait for one.
+    pub(super) fn optional_read_wait(&self) -> Duration {
+        let keeps_up = self.is_replaceable && !self.progress.is_holding_up_clients();
+        if self.shedding.is_some() || (self.condition().stuck().is_some() && !keeps_up) {
+            return Duration::ZERO;
+        }
+        OPTIONAL_READ_WAIT_MAX.saturating_sub(self.isolated_for)
     }
 
     /// Records that a disk operation of `owner` has completed.
@@ -255,7 +281,7 @@ impl Health {
         let is_long = self.closed_for > INSTALL_TIMEOUTS * shared.config.stuck_timeout();
         let cause = cause.or(is_long.then_some(StuckCause::Installing));
         if cause.is_some() {
-            self.update_shedding(cause, true, shared);
+            self.update_shedding(cause, true, false, shared);
         }
     }
 
@@ -309,6 +335,7 @@ impl Health {
             // A member that holds back its input has a reason of its own, which the stages above measure.
             receive: (is_active && is_behind && !shared.needs_backpressure())
                 .then_some(raft.commit_index().0 + stored.0 + self.receive_count),
+            unpublished: applies.published().index..raft.commit_index().max(self.reports.highest_commit()).0,
             forward: leader
                 .filter(|leader| is_active && (writes.pending_count() > 0 || is_unheard(*leader)))
                 .map(|_| writes.applied_count()),
@@ -342,14 +369,20 @@ impl Health {
         };
         let cause = condition.stuck().filter(|cause| !is_tolerable(cause));
         let is_outpaced = self.tick_outpaced(cause, &shared.config);
-        self.update_shedding(cause, is_outpaced, shared);
+        self.is_outpaced = is_outpaced;
+        self.update_shedding(cause, is_outpaced, !self.progress.is_holding_up_clients(), shared);
         if let Some(cause) = cause.filter(|_| shared.raft.is_leader()) {
             self.resign(now, cause, is_outpaced, shared, peers);
         }
 
         let is_pausing = shared.needs_backpressure();
         let SharedState { config, raft, outbox, .. } = shared;
-        let has_rival = raft.conf_state().voters.iter().any(|voter| self.reports.is_electable(*voter));
+        let voters = &raft.conf_state().voters;
+        let is_heard = |id: &&MemberId| **id == config.member || self.reports.get(**id).is_some();
+        let is_isolated =
+            raft.leader().is_none() && voters.iter().filter(is_heard).count() <= voters.len() / 2;
+        self.isolated_for = if is_isolated { self.isolated_for + config.heartbeat } else { Duration::ZERO };
+        let has_rival = voters.iter().any(|voter| self.reports.is_electable(*voter));
         self.resignation.delay_campaigns(now, condition.stuck().is_some(), has_rival, raft);
         self.reports.send(now, condition, is_pausing, raft, outbox);
         if let Some(leader) = raft.leader().filter(|_| self.progress.needs_probe() && !raft.is_leader())
@@ -379,25 +412,32 @@ impl Health {
         self.outpaced_for > delay
     }
 
-    fn update_shedding(&mut self, cause: Option<StuckCause>, is_outpaced: bool, shared: &SharedState) {
+    fn update_shedding(
+        &mut self,
+        cause: Option<StuckCause>,
+        is_outpaced: bool,
+        can_serve: bool,
+        shared: &SharedState,
+    ) {
         self.is_replaceable = self.reports.majority() != Majority::Absent;
         let was_shedding = self.shedding.is_some();
         seeded!(KeepShedding && was_shedding, return);
         let catch_up_to = self.reports.highest_commit();
+        let begin = |cause| Shedding { cause, catch_up_to, is_outdated: false, able_for: Duration::ZERO };
         self.shedding = match cause {
             _ if !self.is_replaceable => None,
-            Some(cause) => {
-                (was_shedding || is_outpaced).then_some(Shedding { cause, catch_up_to, is_outdated: false })
-            }
+            // A member that keeps up only for moments must not call its clients back each time.
+            Some(cause) if can_serve => self
+                .shedding
+                .map(|old| Shedding { cause, able_for: old.able_for + shared.config.heartbeat, ..old })
+                .filter(|shedding| shedding.able_for < shared.config.stuck_timeout()),
+            Some(cause) => (was_shedding || is_outpaced).then(|| begin(cause)),
             None => {
                 let published = shared.applies.published().index;
                 self.shedding.filter(|shedding| shedding.is_outdated || published < shedding.catch_up_to.0)
             }
         };
-        seeded!(
-            ShedWithoutMajority,
-            self.shedding = cause.map(|cause| Shedding { cause, catch_up_to, is_outdated: false })
-        );
+        seeded!(ShedWithoutMajority, self.shedding = cause.map(begin));
         if was_shedding != self.shedding.is_some() {
             self.notices.push(self.shedding().map_or(Notice::SheddingEnded, Notice::SheddingBegan));
         }

@@ -14,6 +14,10 @@ use storage::seeded;
 use crate::replica::Config;
 use crate::replica::condition::{Condition, StuckCause};
 
+/// A member holds up its clients if it lags behind the cluster by the stuck timeout divided by this. The time can be
+/// short, because it matters only to a member that is stuck already.
+const LAG_DIVISOR: u32 = 5;
+
 /// The state of one stage at a tick. It is `None` if no work is pending. Otherwise it is a number that changes
 /// whenever any part of that work advances.
 pub(super) type Stage = Option<u64>;
@@ -36,6 +40,8 @@ pub(super) struct Stages {
     pub loads: Stage,
     /// The arrival of entries that a peer knows to be committed.
     pub receive: Stage,
+    /// The index that this member has published, and the highest that it or a peer knows to be committed.
+    pub unpublished: Range<u64>,
     /// On a follower, the writes that it has forwarded.
     pub forward: Stage,
     /// On the leader, the replication to each of the other voters.
@@ -116,6 +122,9 @@ pub(super) struct Progress {
     receive: Wait,
     forward: Wait,
     followers: BTreeMap<MemberId, Wait>,
+    /// The wait until a committed index is published, for one index at a time.
+    publish: Wait,
+    is_holding_up_clients: bool,
     /// Whether the link to the leader counts as broken until a probe has crossed it. Without this, a member that
     /// has sent its clients away would have nothing pending, and would call them back.
     is_uplink_broken: bool,
@@ -142,6 +151,12 @@ impl Progress {
         [self.wal_position, self.history, self.apply, self.receive]
             .iter()
             .any(|wait| wait.elapsed >= self.stuck_timeout)
+    }
+
+    /// Returns whether calls have to wait, or are about to. A WAL that waits and a disk that is full do not imply that,
+    /// because a follower applies what the other voters have committed.
+    pub(super) fn is_holding_up_clients(&self) -> bool {
+        self.is_holding_up_clients
     }
 
     /// Returns whether committed entries have failed to arrive for the stuck timeout.
@@ -213,6 +228,16 @@ impl Progress {
             (StuckCause::NotForwarding, self.is_uplink_broken),
             (StuckCause::NotCommitting, self.tick_followers(stages.followers.as_deref().unwrap_or_default())),
         ];
+
+        let Range { start: published, end: committed } = stages.unpublished;
+        let awaited = self.publish.stage.into_iter().chain([committed]).find(|index| *index > published);
+        // A leader is about to resign, and its successor sends it entries only once it has stored the new term.
+        let leader_wait = if stages.followers.is_some() { self.wal_position.elapsed } else { Duration::ZERO };
+        let is_of_writes = |cause| matches!(cause, StuckCause::DiskFull | StuckCause::DiskWrites);
+        self.is_holding_up_clients = self.publish.tick(interval, awaited).max(leader_wait)
+            >= timeout / LAG_DIVISOR
+            || self.history.elapsed >= timeout
+            || causes.iter().any(|&(cause, applies)| applies && !is_of_writes(cause));
 
         let is_slow = is_full || write_wait.max(read_wait) >= self.slow_timeout();
         self.slow_for = if is_slow { timeout } else { self.slow_for.saturating_sub(interval) };

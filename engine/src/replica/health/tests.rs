@@ -57,8 +57,9 @@ impl Member {
     }
 }
 
+/// Returns the stages of a member whose WAL waits, and which gets no more entries.
 fn hung_writes() -> Stages {
-    Stages { wal_operations: Some(0), wal_pending: 0..1, ..Stages::default() }
+    Stages { wal_operations: Some(0), wal_pending: 0..1, unpublished: 0..1, ..Stages::default() }
 }
 
 #[test]
@@ -152,13 +153,11 @@ fn closed_member_sheds_if_its_installation_stands_still_and_goes_on_when_it_is_r
 }
 
 #[test]
-fn full_leader_sheds_at_once_and_transfers_after_an_election_timeout() {
+fn full_leader_serves_and_transfers_after_an_election_timeout() {
     let full = Stages { is_disk_full: true, ..Stages::default() };
     let mut member = Member::new(leader());
-    member.run(1, &full, &[PROMPT, PROMPT]);
-    assert_eq!(member.health.shedding(), Some(StuckCause::DiskFull));
-    member.run(9, &full, &[PROMPT, PROMPT]);
-    assert_eq!(member.transferee(), None);
+    member.run(10, &full, &[PROMPT, PROMPT]);
+    assert_eq!((member.health.shedding(), member.transferee()), (None, None));
     member.run(1, &full, &[PROMPT, PROMPT]);
     assert_eq!(member.transferee(), Some(MemberId(2)));
 }
@@ -327,5 +326,51 @@ fn long_installation_keeps_the_clients_only_if_no_majority_can_serve_them() {
             member.health.shedding().map(|cause| (step_count, cause))
         });
         assert_eq!((shed, member.health.condition().stuck()), (expected, None));
+    }
+}
+
+#[test]
+fn follower_whose_wal_waits_sheds_only_while_it_does_not_keep_up() {
+    for (is_disk_full, cause) in [(false, StuckCause::DiskWrites), (true, StuckCause::DiskFull)] {
+        let mut member = Member::new(follower());
+        let mut run = |count, unpublished| {
+            member.run(count, &Stages { is_disk_full, unpublished, ..hung_writes() }, &[PROMPT, PROMPT]);
+            assert_eq!(member.health.condition(), Condition::Stuck(cause));
+            assert_eq!(member.health.optional_read_wait().is_zero(), member.health.shedding().is_some());
+            member.health.shedding()
+        };
+        assert_eq!(run(30, 0..0), None);
+        assert_eq!((0..600).find_map(|index| run(1, index..index + 1)), None);
+        assert_eq!(
+            (600..700).position(|index| run(1, index..700).is_some()),
+            Some(4),
+            "a trickle is too little"
+        );
+        assert_eq!([run(10, 700..700), run(5, 700..701), run(19, 701..701)], [Some(cause); 3]);
+        assert_eq!(run(1, 701..701), None);
+    }
+}
+
+#[test]
+fn member_whose_wal_waits_sheds_if_it_leads_or_has_another_fault() {
+    let current = || Stages { unpublished: 0..0, ..hung_writes() };
+    for stages in [
+        Stages { followers: Some(Vec::new()), ..current() },
+        Stages { history: Some(0), ..current() },
+        Stages { loads: Some(0), ..current() },
+        Stages { forward: Some(0), ..current() },
+    ] {
+        let mut member = Member::new(follower());
+        member.run(21, &stages, &[PROMPT, PROMPT]);
+        assert_eq!(member.health.shedding(), Some(StuckCause::DiskWrites), "{stages:?}");
+    }
+}
+
+#[test]
+fn optional_read_waits_for_an_election_only_if_enough_voters_are_heard() {
+    let mut member = Member::new(follower());
+    for (tick_count, reports, millis) in [(5, &[][..], 1500), (50, &[ALONE], 2000), (35, &[], 0)] {
+        member.run(tick_count, &Stages::default(), reports);
+        assert_eq!(member.health.optional_read_wait(), Duration::from_millis(millis));
     }
 }
