@@ -238,6 +238,7 @@ const CHECK_BY_PHRASE: &[(&str, &str)] = &[
     ("an acknowledged write is ignored", "calls see acknowledged writes"),
     ("a header hides stale data", "headers have the applied term"),
     ("a stream is silent", "no stream stays silent"),
+    ("without GOAWAY", "load balancers can choose again"),
     ("a lease does not expire", "leases expire"),
     ("hides that it is stuck", "a stuck member says so"),
     ("is stuck without a reason", "a healthy member is not stuck"),

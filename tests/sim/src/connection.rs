@@ -48,9 +48,14 @@ impl CallFailure {
     pub fn as_shed(&self) -> Option<ApiError> {
         match *self {
             CallFailure::Api(error @ (ApiError::Stuck | ApiError::TimeoutStuck)) => Some(error),
-            CallFailure::Reset(code) if code == Reason::RefusedStream as u32 => Some(ApiError::Stuck),
+            _ if self.is_refused_stream() => Some(ApiError::Stuck),
             _ => None,
         }
+    }
+
+    /// Returns whether the server has reset the stream with `REFUSED_STREAM`.
+    pub fn is_refused_stream(&self) -> bool {
+        *self == CallFailure::Reset(Reason::RefusedStream as u32)
     }
 
     /// Returns whether the server ended the call to protect its own resources.

@@ -104,6 +104,8 @@ pub struct ServiceThread {
     pub password_jobs: u64,
     /// Whether ordinary clients present a certificate for `root`.
     uses_root_certificate: bool,
+    /// Whether the member was shedding its clients in this thread's last iteration.
+    was_shedding: bool,
 }
 
 impl ServiceThread {
@@ -115,12 +117,18 @@ impl ServiceThread {
         ServiceThread {
             tasks: Tasks::new(&config),
             password_jobs: 0,
+            was_shedding: false,
             uses_root_certificate,
             dispatcher: Dispatcher::new(config),
             sockets: BTreeMap::new(),
             closed: Vec::new(),
             scheduler_checker: SchedulerChecker::default(),
         }
+    }
+
+    /// Returns whether the thread may refuse calls, because the member sheds its clients or has an unverified import.
+    pub fn refuses_calls(&self, store: &impl ReadStore) -> bool {
+        self.was_shedding || store.status().shedding.is_some() || store.status().is_unverified
     }
 
     /// Returns the connection of `client`. If there is none, it accepts the one that `connect` returns.
@@ -208,7 +216,7 @@ impl ServiceThread {
     pub fn read_sockets(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.tasks.run(now, &mut self.dispatcher);
         // The dispatcher may stop shedding later in this iteration.
-        if !self.dispatcher.accepts_grpc(store) {
+        if self.refuses_calls(store) {
             self.sockets.values_mut().for_each(|socket| socket.is_shed = true);
         }
         while let Some(conn) = self.dispatcher.connections_mut().admission_mut().poll_resumed() {
@@ -238,6 +246,7 @@ impl ServiceThread {
     ///
     /// Returns [`Fatal`] if a response encounters corrupt data.
     pub fn write_sockets(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
+        self.was_shedding = store.status().shedding.is_some();
         while let Some(call) = self.dispatcher.poll_concurrency_call() {
             self.tasks.spawn_concurrency_call(call);
         }

@@ -107,7 +107,7 @@ impl WatchClients {
         for (index, client) in clients.iter_mut().enumerate() {
             let thread = &mut threads[thread_of(index, threads.len())];
             if !thread.sockets.contains_key(&ClientId::Watch(index))
-                && (*is_away || !serves_watchers(replica) || !thread.dispatcher.accepts_grpc(replica))
+                && (*is_away || !serves_watchers(replica) || thread.refuses_calls(replica))
             {
                 continue;
             }

@@ -1,8 +1,9 @@
-//! The connections of a client that knows all endpoints, as gRPC's round-robin balancer in Go keeps them.
+//! The connections of a client, as gRPC's round-robin balancer in Go keeps them.
 //!
 //! The balancer knows nothing about a member but the state of its connection. It uses every connection that
-//! the server has accepted, stops using one after GOAWAY, and dials again with gRPC's back-off.
+//! the server has accepted, and replaces one at once after GOAWAY. Only a failed attempt causes gRPC's back-off.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use storage::disk::pcg::Pcg;
@@ -21,6 +22,7 @@ const BACKOFF_FIRST: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Channel {
     pub node: usize,
+    pub opened_at: Duration,
     thread: usize,
     id: ClientId,
 }
@@ -80,11 +82,11 @@ pub(super) struct Balancer {
 }
 
 impl Balancer {
-    /// Creates the balancer of `client`, whose endpoints are the first `node_count` nodes.
-    pub(super) fn new(client: usize, node_count: usize) -> Balancer {
+    /// Creates the balancer of `client`, whose endpoints are `nodes`.
+    pub(super) fn new(client: usize, nodes: Range<usize>) -> Balancer {
         let endpoint =
             |node| Endpoint { node, state: State::Waiting(Duration::ZERO), backoff: BACKOFF_FIRST };
-        let endpoints = (0..node_count).map(endpoint).collect();
+        let endpoints = nodes.map(endpoint).collect();
         Balancer { client, endpoints, draining: Vec::new(), dial_count: 0, pick_count: client }
     }
 
@@ -113,13 +115,13 @@ impl Balancer {
             };
             endpoint.state = match endpoint.state {
                 State::Waiting(until) if now < until => continue,
-                State::Waiting(_) if !world.accepts_grpc(endpoint.node, thread) => back_off(),
+                State::Waiting(_) if !world.is_listening(endpoint.node, thread) => back_off(),
                 State::Waiting(_) => {
                     self.dial_count += 1;
                     let id = ClientId::Balanced(self.client, self.dial_count);
                     let (server, now) = world.wake_thread(endpoint.node, thread);
                     server.connection(now, id, || Connection::new(Reading::Eager, WINDOW));
-                    State::Connecting(Channel { node: endpoint.node, thread, id })
+                    State::Connecting(Channel { node: endpoint.node, opened_at: world.elapsed(), thread, id })
                 }
                 State::Connecting(channel) => match channel.read(world) {
                     None => back_off(),

@@ -1,16 +1,16 @@
-//! A client that behaves like etcd's Go client with all endpoints.
+//! A client that behaves like etcd's Go client, with all endpoints or with one.
 //!
 //! It starts writes and linearizable reads at a steady rate, without waiting for earlier ones. It also watches
 //! all keys, keeps one lease alive, and lets others expire. A read is retried after `Unavailable`, but a write
-//! only if the server has not processed it. A stream that ends is opened again on the next connection.
+//! only once, and only if its stream was refused. A stream that ends is opened again on the next connection.
 
 use std::collections::BTreeMap;
+use std::ops;
 use std::time::Duration;
 
 use bytes::Bytes;
 use engine::error::Code;
 use engine::request::CompareResult;
-use net::h2::Reason;
 use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use net::pb::mvccpb::event::EventType;
 use storage::disk::pcg::Pcg;
@@ -43,6 +43,9 @@ const GRANT_INTERVAL: Duration = Duration::from_secs(3);
 /// The TTL of the lease that a client keeps alive, in seconds. It is longer than any run.
 const KEPT_TTL_SECONDS: i64 = 600;
 
+/// The age from which a connection on which a call is refused must have received GOAWAY.
+const REFUSING_AGE_MAX: Duration = Duration::from_secs(5);
+
 /// The requests that the clients of a run start by themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Load {
@@ -72,6 +75,8 @@ struct Call {
     stream: Option<(Channel, u32)>,
     /// The earliest time of the next attempt, or of the next renewal.
     due: Duration,
+    /// Whether gRPC has used its only transparent retry.
+    is_retried: bool,
 }
 
 /// One client.
@@ -90,12 +95,12 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Creates a client whose endpoints are the first `node_count` nodes.
-    pub(super) fn new(index: usize, node_count: usize, seed: u64, now: Duration) -> Client {
+    /// Creates a client whose endpoints are `nodes`.
+    pub(super) fn new(index: usize, nodes: ops::Range<usize>, seed: u64, now: Duration) -> Client {
         let mut client = Client {
             index,
             rng: Pcg::new(seed),
-            balancer: Balancer::new(index, node_count),
+            balancer: Balancer::new(index, nodes),
             calls: BTreeMap::new(),
             call_count: 0,
             next_request_at: now,
@@ -116,7 +121,10 @@ impl Client {
 
     fn start(&mut self, now: Duration, purpose: Purpose) {
         self.call_count += 1;
-        self.calls.insert(self.call_count, Call { purpose, started_at: now, stream: None, due: now });
+        self.calls.insert(
+            self.call_count,
+            Call { purpose, started_at: now, stream: None, due: now, is_retried: false },
+        );
     }
 
     /// Starts a put of a random key with a value of `value_bytes`.
@@ -150,6 +158,9 @@ impl Client {
 
         let mut timed_out = Vec::new();
         for (tag, call) in &self.calls {
+            if let (Purpose::Renewals, Some((channel, _))) = (&call.purpose, call.stream) {
+                checker.on_renewing(now, self.index, channel.node);
+            }
             let Purpose::Request(request, _) = &call.purpose else { continue };
             checker.check_pending(
                 now,
@@ -256,6 +267,16 @@ impl Client {
                 "{} client {index} call {tag} on {node:?}: {status:?}\n",
                 now.as_micros()
             ));
+            // A read is also reset in this way if it fails in the middle of its response.
+            if let Some(&Call { stream: Some((channel, _)), started_at, ref purpose, .. }) =
+                self.calls.get(tag)
+                && matches!(purpose, Purpose::Request(request, _) if request.as_write().is_some())
+                && status.as_ref().is_err_and(CallFailure::is_refused_stream)
+                && started_at > channel.opened_at + REFUSING_AGE_MAX
+                && channel.read(world).is_some_and(|connection| !connection.is_going_away())
+            {
+                return Err(format!("a call was refused without GOAWAY on the old {channel:?}"));
+            }
             if let Some(node) = node {
                 self.on_ended(now, node, ended, checker)?;
             }
@@ -318,7 +339,8 @@ impl Client {
             // The wait at this member does not count against the one that gets the next attempt.
             call.started_at = now;
         }
-        if !status.as_ref().is_err_and(|failure| may_retry(&request, failure)) {
+        let is_retried = std::mem::replace(&mut call.is_retried, true);
+        if !status.as_ref().is_err_and(|failure| may_retry(&request, failure, is_retried)) {
             self.calls.remove(&tag);
         }
         if let Err(failure) = status {
@@ -353,10 +375,10 @@ fn put(key: Bytes, value_bytes: usize, lease: i64) -> Op {
 }
 
 /// Returns whether the Go client sends `request` again after `failure`.
-fn may_retry(request: &Request, failure: &CallFailure) -> bool {
+fn may_retry(request: &Request, failure: &CallFailure, is_retried: bool) -> bool {
     let is_read = matches!(request, Request::Op(Op::Range(_)));
     match *failure {
-        CallFailure::Reset(code) => code == Reason::RefusedStream as u32,
+        CallFailure::Reset(_) => failure.is_refused_stream() && (is_read || !is_retried),
         CallFailure::Api(error) => is_read && error.code() == Code::Unavailable,
         CallFailure::Status(code, _) => is_read && code == Code::Unavailable as u32,
     }

@@ -7,6 +7,7 @@ use storage::disk::pcg::Pcg;
 use storage::disk::{BLOCK_SIZE, Op, Owner};
 
 use super::lanes::Lanes;
+use crate::directed::script::id;
 use crate::world::World;
 use crate::world::hangs::Hang;
 
@@ -95,13 +96,26 @@ pub(super) fn is_of_disk(cause: StuckCause) -> bool {
     matches!(cause, StuckCause::DiskFull | StuckCause::DiskWrites | StuckCause::DiskReads)
 }
 
+/// Returns whether `node` keeps its clients although it reads no more entries, or the leader holds some back from it.
+fn is_saturated(world: &World, node: usize) -> bool {
+    let is_withheld = |status: raft::Status| {
+        status.followers.iter().any(|one| one.id == id(node) && one.next_index <= status.last_index)
+    };
+    let Some(replica) = world.replica_of(node).filter(|replica| replica.health().shedding().is_none()) else {
+        return false;
+    };
+    replica.needs_backpressure()
+        || (world.leader().is_some() && is_withheld(world.leader_replica().raft().status()))
+}
+
 /// The faults that are in place.
 #[derive(Debug, Default)]
 pub(super) struct Faults {
     injected: Vec<(usize, Fault)>,
     /// The faults of disks that hold up work, with their nodes and since when they do, oldest first.
     blocked_since: Vec<(usize, Fault, Duration)>,
-    /// The number of links that have lost a large message, and of disks that have held a read.
+    /// The number of links that have lost a large message, of disks that have held a read, and of members
+    /// that can take no more entries while their disk is blocked.
     effect_count: usize,
     /// When a fault last began to have an effect.
     last_onset: Duration,
@@ -166,7 +180,9 @@ impl Faults {
             }
         }
         let holds_read = |node: &usize| world.held_by(*node, Hang::Reads).next().is_some();
-        let effect_count = lanes.blocked_link_count() + (0..world.nodes()).filter(holds_read).count();
+        let effect_count = lanes.blocked_link_count()
+            + (0..world.nodes()).filter(holds_read).count()
+            + self.blocked_since.iter().filter(|(node, ..)| is_saturated(world, *node)).count();
         if std::mem::replace(&mut self.effect_count, effect_count) < effect_count {
             self.last_onset = now;
         }

@@ -38,12 +38,16 @@ pub use service_checker::RECOVERY_TIME;
 
 type Scenario = fn(&mut Run<'_>) -> Result<(), RunError>;
 
+/// The position of the scenario that needs the server's limits on unwritten data.
+const STALLED_FOLLOWER: usize = 15;
+
 /// The scenarios of consecutive seeds.
 const SCENARIOS: [Scenario; 16] = {
     use scenarios::{busy, catching_up, faulty_majority, faulty_minority, idle, slow_disks, slow_links};
     let mut all: [Scenario; 16] = [faulty_minority; 16];
     (all[1], all[3], all[5], all[7]) = (faulty_majority, slow_disks, slow_links, catching_up);
     (all[9], all[11], all[13]) = (faulty_majority, busy, idle);
+    all[STALLED_FOLLOWER] = scenarios::stalled_follower;
     all
 };
 
@@ -62,6 +66,9 @@ pub fn world(seed: u64) -> World {
     let mut rng = Pcg::new(seed ^ 0x11fe);
     let mut settings = Settings::for_cluster(&mut rng, false);
     settings.use_for_liveness(&mut rng);
+    if seed as usize % SCENARIOS.len() == STALLED_FOLLOWER {
+        settings.use_default_backlogs();
+    }
     let members = match seed % SOLE_MEMBER_PERIOD {
         9 => 1,
         _ if rng.one_in(3) => 5,

@@ -20,7 +20,7 @@ use crate::world::{RunError, World};
 /// The time between two turns of the clients and the checkers.
 const TURN_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The number of clients.
+/// The number of clients that have all endpoints.
 const CLIENT_COUNT: usize = 2;
 
 /// The possible one-way delays between two members, in microseconds.
@@ -40,6 +40,10 @@ pub(super) struct Run<'w> {
     pub lanes: Lanes,
     pub faults: Faults,
     pub clients: Vec<Client>,
+    /// A client that has only one endpoint, and the node of that endpoint.
+    pub single: Option<(Client, usize)>,
+    /// The record of what that client has seen.
+    pub single_service: ServiceChecker,
     pub load: Load,
     pub service: ServiceChecker,
     pub health: HealthChecker,
@@ -62,6 +66,8 @@ impl<'w> Run<'w> {
             lanes,
             faults: Faults::default(),
             clients: Vec::new(),
+            single: None,
+            single_service: ServiceChecker::default(),
             load,
             service: ServiceChecker::default(),
             // The first election is no change of the leader.
@@ -81,7 +87,7 @@ impl<'w> Run<'w> {
             run.open(learner)?;
         }
         for index in 0..CLIENT_COUNT {
-            run.clients.push(Client::new(index, run.voter_count, run.rng.next_u64(), run.now()));
+            run.clients.push(Client::new(index, 0..run.voter_count, run.rng.next_u64(), run.now()));
         }
         let warm_up = Duration::from_millis(1_500 + run.rng.below(1_000));
         run.wait(warm_up)?;
@@ -89,6 +95,13 @@ impl<'w> Run<'w> {
         run.health =
             HealthChecker::new(Expectation::HealthyMajority, run.world.leader_replica().raft().term());
         Ok(run)
+    }
+
+    /// Starts the client whose only endpoint is the voter on `node`, and waits until it is served.
+    pub(super) fn connect_single(&mut self, node: usize) -> Result<(), RunError> {
+        let (now, seed) = (self.now(), self.rng.clone().next_u64());
+        self.single = Some((Client::new(CLIENT_COUNT, node..node + 1, seed, now), node));
+        self.until("a new client has written", |run| run.single_service.has_written_since(node, now))
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -205,6 +218,9 @@ impl<'w> Run<'w> {
         let now = world.elapsed();
         service.on_disturbed(faults.poll_onset(world, lanes));
         for node in 0..world.nodes() {
+            if world.replica_of(node).is_some_and(|replica| replica.health().shedding().is_some()) {
+                service.on_shedding(now, node);
+            }
             let is_cut_off = (0..world.nodes()).any(|peer| lanes.link(peer, node).is_cut);
             if is_cut_off && !(Truth { world, lanes, faults, service }).hears_healthy_voter(node) {
                 service.allow_silence(node, now + RECOVERY_TIME);
@@ -215,6 +231,11 @@ impl<'w> Run<'w> {
         changes.iter().for_each(|change| world.trace.record(format_args!("{} {change}\n", now.as_micros())));
         verdict?;
         clients.iter_mut().try_for_each(|client| client.act(world, self.load, service))?;
+        if let Some((client, _)) = &mut self.single {
+            let checker = &mut self.single_service;
+            let verdict = client.act(world, self.load, checker).and_then(|()| checker.check_leases(now));
+            verdict.map_err(|error| format!("with one endpoint, {error}"))?;
+        }
         service.check_leases(now)
     }
 }

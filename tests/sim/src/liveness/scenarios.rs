@@ -29,6 +29,9 @@ const SLOW_BYTES_PER_SECOND: u64 = 15_000;
 /// The size of a value that takes longer than the stuck timeout on a slow link.
 const HUGE_VALUE_BYTES: usize = 45_000;
 
+/// The number of turns for which a follower is stalled. Each turn sends it at least one `Append` message.
+const STALLED_TURN_COUNT: usize = 600;
+
 type Step = Result<(), RunError>;
 
 fn ensure(condition: bool, message: impl FnOnce() -> String) -> Step {
@@ -40,6 +43,7 @@ fn ensure(condition: bool, message: impl FnOnce() -> String) -> Step {
 pub(super) fn faulty_minority(run: &mut Run<'_>) -> Step {
     run.service.is_enforced = true;
     let mut node = if run.rng.one_in(2) { run.leader()? } else { random_node(run) };
+    run.connect_single(node % run.voter_count)?;
     let fault = Fault::random(&mut run.rng);
     run.inject(node, fault);
     if run.rng.one_in(2) {
@@ -72,7 +76,20 @@ fn healthy_voters(run: &Run<'_>) -> Vec<usize> {
 
 /// Repairs the faults. Their members must serve clients again without a restart, and no request may be lost.
 fn repair(run: &mut Run<'_>) -> Step {
+    let node = run.single.as_ref().expect("the scenario has connected this client").1;
+    let was_full = run.faults.of(node).any(|fault| matches!(fault, Fault::FullDisk { .. }));
+    let committed = run.world.leader_replica().raft().commit_index().0;
     let (nodes, repaired_at) = (run.repair(), run.now());
+    run.until("a repaired member serves clients again", |run| {
+        // Only a member with a full disk may have made its clients back off.
+        (!was_full || run.single_service.has_written_since(node, repaired_at))
+            && run.world.replica_of(node).is_some_and(|replica| {
+                let health = replica.health();
+                replica.published().index > committed
+                    && health.shedding().or(health.condition().stuck()).is_none()
+            })
+    })?;
+    run.single_service.flawless_from = Some(run.now() + ELECTION_TIMEOUT);
     run.wait(RECOVERY_TIME + ELECTION_TIMEOUT)?;
     run.until("a repaired member serves clients again", |run| {
         nodes.iter().all(|node| *node >= run.voter_count || run.service.has_written_since(*node, repaired_at))
@@ -155,6 +172,22 @@ pub(super) fn faulty_majority(run: &mut Run<'_>) -> Step {
     run.service.on_disturbed(run.now());
     (run.service.is_enforced, run.health.expectation) = (true, Expectation::HealthyMajority);
     run.wait_beyond_recovery(ELECTION_TIMEOUT)
+}
+
+/// Stalls the WAL or all writes of a follower under many small writes. No client may notice.
+pub(super) fn stalled_follower(run: &mut Run<'_>) -> Step {
+    let node = (run.leader()? + 1) % run.voter_count;
+    run.connect_single(node)?;
+    (run.service.flawless_from, run.single_service.flawless_from) = (Some(run.now()), Some(run.now()));
+    let hang = if run.rng.one_in(2) { Hang::WalWrites } else { Hang::Writes };
+    run.inject(node, Fault::Hung(hang));
+    for _ in 0..STALLED_TURN_COUNT {
+        let now = run.now();
+        run.clients.iter_mut().for_each(|client| client.start_put(now, 20));
+        run.take_turn()?;
+    }
+    run.repair();
+    run.wait(OBSERVATION_TIME)
 }
 
 /// Makes all disks equally slow, with up to several seconds for each write.

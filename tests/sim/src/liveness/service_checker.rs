@@ -2,8 +2,8 @@
 //!
 //! A *disturbance* is the moment at which a fault first takes effect, or at which an operator stops a member.
 //! For [`RECOVERY_TIME`] after it, anything may fail. At all other times no request may fail, and nothing may
-//! take longer than [`RESPONSE_TIME`]. The one exception are the requests to a member that
-//! [may be silent](ServiceChecker::allow_silence). Watches and renewals must leave even that member.
+//! take longer than [`RESPONSE_TIME`]. A member that sheds its clients may refuse streams, though, and one that is
+//! cut off [may be silent](ServiceChecker::allow_silence). Watches and renewals must leave even that member.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -22,6 +22,9 @@ pub const RECOVERY_TIME: Duration = ELECTION_TIMEOUT.saturating_mul(8);
 /// The longest time that a request, a watch event or a renewal may take in a cluster that has recovered.
 const RESPONSE_TIME: Duration = ELECTION_TIMEOUT;
 
+/// The longest time between two renewals if a member that sheds its clients has tried to serve one in between.
+const DETOUR_TIME: Duration = ELECTION_TIMEOUT.saturating_mul(4);
+
 /// The TTL of the leases that are left to expire.
 pub(super) const EXPIRING_TTL: Duration = Duration::from_secs(2);
 
@@ -33,6 +36,10 @@ const EXPIRY_TIME: Duration = EXPIRING_TTL.saturating_add(ELECTION_TIMEOUT).satu
 pub(super) struct ServiceChecker {
     /// Whether the cluster is able to serve promptly. If not, only wrong responses are violations.
     pub is_enforced: bool,
+    /// The time from which nothing may be refused, fail or be late, whatever the disturbances.
+    pub flawless_from: Option<Duration>,
+    /// When each node was last seen to shed its clients.
+    shed_at: BTreeMap<usize, Duration>,
     disturbed_at: Duration,
     /// The longest time from a disturbance to the start of something that was lost or late.
     recovery_time: Duration,
@@ -44,6 +51,8 @@ pub(super) struct ServiceChecker {
     written_at: BTreeMap<usize, Duration>,
     /// When each client last had its lease renewed.
     renewed_at: BTreeMap<usize, Duration>,
+    /// The clients whose renewal stream has since then been on a member that sheds its clients.
+    detoured: BTreeSet<usize>,
     /// The keys whose leases have yet to expire, and when they were put.
     expiring: BTreeMap<Bytes, Duration>,
     expired: BTreeSet<Bytes>,
@@ -53,6 +62,10 @@ impl ServiceChecker {
     /// Records a disturbance.
     pub(super) fn on_disturbed(&mut self, now: Duration) {
         self.disturbed_at = self.disturbed_at.max(now);
+    }
+
+    pub(super) fn on_shedding(&mut self, now: Duration, node: usize) {
+        self.shed_at.insert(node, now);
     }
 
     /// Returns the time by which the cluster must have recovered from all disturbances so far.
@@ -103,6 +116,11 @@ impl ServiceChecker {
         self.expired.insert(key);
     }
 
+    /// Records that the renewal stream of `client` is on `node`.
+    pub(super) fn on_renewing(&mut self, now: Duration, client: usize, node: usize) {
+        self.detoured.extend((self.shed_at.get(&node) == Some(&now)).then_some(client));
+    }
+
     pub(super) fn on_renewed(
         &mut self,
         now: Duration,
@@ -110,6 +128,7 @@ impl ServiceChecker {
         ttl_seconds: i64,
     ) -> Result<(), String> {
         self.renewed_at.insert(client, now);
+        self.detoured.remove(&client);
         if ttl_seconds > 0 {
             Ok(())
         } else {
@@ -134,7 +153,7 @@ impl ServiceChecker {
         })
     }
 
-    /// Checks an attempt that `node` has failed. Even one that the client retries should not have been made.
+    /// Checks an attempt that `node` has failed. Even one that the client retries needs a reason.
     pub(super) fn check_failure(
         &mut self,
         now: Duration,
@@ -143,7 +162,9 @@ impl ServiceChecker {
         request: &Request,
         failure: &CallFailure,
     ) -> Result<(), String> {
-        if self.may_be_silent(started_at, node) {
+        let may_refuse =
+            self.flawless_from.is_none() && self.shed_at.get(&node).is_some_and(|at| *at >= started_at);
+        if self.may_be_silent(started_at, node) || (may_refuse && failure.is_refused_stream()) {
             return Ok(());
         }
         self.excuse(started_at, || {
@@ -168,7 +189,8 @@ impl ServiceChecker {
     /// Checks that leases are renewed and that they expire.
     pub(super) fn check_leases(&mut self, now: Duration) -> Result<(), String> {
         let since = now.saturating_sub(RESPONSE_TIME);
-        if let Some((&client, _)) = self.renewed_at.iter().find(|(_, at)| **at < since) {
+        let limit = |client| if self.detoured.contains(client) { DETOUR_TIME } else { RESPONSE_TIME };
+        if let Some((&client, _)) = self.renewed_at.iter().find(|(client, at)| **at + limit(*client) < now) {
             self.excuse(since, || {
                 format!("a stream is silent: the lease of client {client} is not renewed")
             })?;
@@ -182,6 +204,9 @@ impl ServiceChecker {
 
     /// Accepts that something that began at `since` is lost or late, if a disturbance explains that.
     fn excuse(&mut self, since: Duration, problem: impl FnOnce() -> String) -> Result<(), String> {
+        if let Some(from) = self.flawless_from.filter(|from| since >= *from) {
+            return Err(format!("{}, although everything must work from {from:?} on", problem()));
+        }
         if !self.is_enforced {
             return Ok(());
         }

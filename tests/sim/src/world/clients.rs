@@ -161,7 +161,7 @@ impl World {
         if self.hostile.is_enabled() || self.settings.is_for_fairness {
             memory_checker::check_limit(threads, index).map_err(RunError::Violation)?;
         }
-        if !threads[index].dispatcher.accepts_grpc(replica) {
+        if threads[index].refuses_calls(replica) {
             let sockets = threads.iter_mut().flat_map(|thread| thread.sockets.values_mut());
             sockets.for_each(|socket| socket.is_shed = true);
         }

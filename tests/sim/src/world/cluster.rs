@@ -241,7 +241,7 @@ impl World {
                     && process.replica.published().index == leader.last_index().0
                     && !raft.is_recovering()
                     && process.replica.health().condition().stuck().is_none()
-                    && process.threads.iter().all(|thread| thread.dispatcher.accepts_grpc(&process.replica))
+                    && process.threads.iter().all(|thread| !thread.refuses_calls(&process.replica))
                     && !process.replica.mode().is_quarantined()
                     && !process.replica.integrity().is_verifying_repair()
                     && node.disk.content(FileName::UnverifiedRepair).is_none()

@@ -80,9 +80,9 @@ impl World {
     }
 
     /// Returns whether the thread `index` of `node` accepts a new gRPC connection. It does not if no process runs.
-    pub fn accepts_grpc(&self, node: usize, index: usize) -> bool {
+    pub fn is_listening(&self, node: usize, index: usize) -> bool {
         let process = self.nodes[node].process.as_ref();
-        process.is_some_and(|process| process.threads[index].dispatcher.accepts_grpc(&process.replica))
+        process.is_some_and(|process| !process.threads[index].dispatcher.looks_gone())
     }
 
     /// Calls `action` with the replica of `node` and the time on its clock, and schedules an iteration. Returns
