@@ -151,7 +151,10 @@ impl<S> ThreadContext<S> {
         if fatal.is_damage() {
             self.damage.handle(&self.log, fatal, self.is_draining.get());
         }
-        if matches!(fatal, Fatal::TooOld(_) | Fatal::Diverged(_) | Fatal::Index(PagerError::Full)) {
+        if matches!(fatal, Fatal::Diverged(_)) {
+            self.damage.exit_diverged(&self.log, fatal);
+        }
+        if matches!(fatal, Fatal::TooOld(_) | Fatal::Index(PagerError::Full)) {
             self.log.exit("cannot apply the log of the cluster", &[("error", &fatal.to_string())]);
         }
         self.log.exit(

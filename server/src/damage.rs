@@ -15,7 +15,7 @@ use std::sync::{Mutex, PoisonError};
 use engine::quarantine;
 use engine::replica::Fatal;
 use storage::deletion::{self, Evidence};
-use storage::disk::{Disk, DiskError, FileName};
+use storage::disk::{Disk, DiskError, FileName, Op};
 
 use crate::telemetry::logging::Logger;
 
@@ -45,6 +45,19 @@ pub(crate) struct DamageHandler {
 impl DamageHandler {
     pub(crate) fn new(disk: OpenDisk, restart: fn() -> io::Error) -> DamageHandler {
         DamageHandler { disk: Mutex::new(disk), restart }
+    }
+
+    /// Exits because of [`Fatal::Diverged`], and keeps the member from starting again. A supervisor would otherwise
+    /// restart it until the leader has compacted its log, and sends a snapshot that replaces this member's writes.
+    pub(crate) fn exit_diverged(&self, log: &Logger, diverged: &Fatal) -> ! {
+        let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Err(error) = disk().run(Op::Create { file: FileName::Diverged, len: 0 }) {
+            log.error(
+                "cannot record the conflict; keep this member from restarting",
+                &[("error", &error.to_string())],
+            );
+        }
+        log.exit("cannot apply the log of the cluster", &[("error", &diverged.to_string())])
     }
 
     /// Starts the repair of `damage`, or exits. A member that `is_stopping` leaves the repair to its next

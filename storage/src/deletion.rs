@@ -51,6 +51,7 @@ impl Evidence {
             | FileName::UnverifiedImport
             | FileName::RollbackOpen
             | FileName::Refounded
+            | FileName::Diverged
             | FileName::Founding { .. } => &[NoUserData],
         };
         self == Operator || accepted.contains(&self)

@@ -96,6 +96,38 @@ fn peer_tls_keeps_out_a_copy_at_another_address_while_the_member_is_down() -> Re
     Ok(())
 }
 
+/// Copies of two members run in place of the real ones, and commit other entries than the third member has.
+#[test]
+fn member_whose_log_has_diverged_says_so_and_stays_stopped() -> Result<()> {
+    let (binary, scratch) = (subject::kontiki()?, Scratch::new("twins")?);
+    let mut cluster = Cluster::start(&binary, Network::Loopback, scratch.path(), MEMBERS)?;
+    let dir = |member: usize| scratch.path().join(format!("copied{member}"));
+    (1..MEMBERS).try_for_each(|member| copy(&mut cluster, member, &dir(member)))?;
+    (0..10).for_each(|_| expect_writes(&cluster));
+    let term = cluster.status(0).context("no status")?.raft_term;
+    (0..MEMBERS).rev().try_for_each(|member| cluster.kill(member))?;
+    for member in 1..MEMBERS {
+        let data = cluster.members()[member].dir().join("data");
+        std::fs::remove_dir_all(&data).and_then(|()| std::fs::rename(dir(member), &data))?;
+        cluster.launch(member)?;
+    }
+    (1..MEMBERS).try_for_each(|member| cluster.wait_ready(member))?;
+    while cluster.status(1).is_none_or(|status| status.raft_term <= term) {
+        cluster.wait_leader().and_then(|leader| cluster.move_leader(leader, MEMBERS - leader))?;
+    }
+    // The second start has no leader that could reveal the conflict again.
+    for _ in 0..2 {
+        cluster.launch(0)?;
+        let error = cluster.wait_ready(0).expect_err("the member must not serve").to_string();
+        assert!(
+            error.contains("conflicts with the leader's") && error.contains("snapshot export"),
+            "{error}"
+        );
+        (1..MEMBERS).try_for_each(|member| cluster.kill(member))?;
+    }
+    Ok(())
+}
+
 /// Copies the data directory of the running `member` to `dir`, as a snapshot of its volume would.
 fn copy(cluster: &mut Cluster, member: usize, dir: &Path) -> Result<()> {
     cluster.pause(member, true)?;

@@ -178,14 +178,15 @@ pub enum Fatal {
     #[error("cannot record that rollback to etcd is closed: {0}")]
     Rollback(DiskError),
     /// This member and the leader have committed different entries at this index.
-    #[error(
-        "committed Raft entry {0} of this member conflicts with the leader's, which can happen after two \
-         processes have run with one member ID. The data directory may hold acknowledged writes that the \
-         cluster lacks. Save them with `kontiki utl snapshot export`, move the directory away, and start \
-         again with --initial-cluster-state existing"
-    )]
+    #[error("committed Raft entry {0} of this member conflicts with the leader's. {advice}", advice = DIVERGED_ADVICE)]
     Diverged(u64),
 }
+
+/// What the operator should do about a member whose log has diverged.
+pub(super) const DIVERGED_ADVICE: &str = "That can happen after two processes have run with one member ID; stop the \
+    copy. The data directory may hold acknowledged writes that the cluster lacks, so save them with `kontiki utl \
+    snapshot export --accept-data-loss`. If the other members have a quorum, then move the directory away, and start \
+    again with --initial-cluster-state=existing. Otherwise move nothing, and rebuild the cluster from one of the two sides";
 
 impl Fatal {
     /// Returns whether this member's index or history is corrupt, unreadable, truncated or missing. A Raft

@@ -106,7 +106,7 @@ pub fn force_new_cluster(
     driver.replica.stop();
     driver.run_until(deadline, Replica::is_stopped)?;
     quarantine::reset_after_open(driver.disk).map_err(|error| Error::Open(open::Error::Quarantine(error)))?;
-    markers::clear_refounded(driver.disk).map_err(|error| Error::Open(open::Error::Marker(error)))?;
+    markers::allow_start(driver.disk).map_err(|error| Error::Open(open::Error::Marker(error)))?;
     Ok(removed)
 }
 

@@ -45,10 +45,12 @@ pub(super) fn exists(disk: &mut dyn Disk, file: FileName) -> Result<bool, DiskEr
     Ok(disk.list()?.iter().any(|(name, _)| *name == file))
 }
 
-/// Lets a member start again that has founded a second cluster, because an operator has chosen to keep it.
-pub(super) fn clear_refounded(disk: &mut dyn Disk) -> Result<(), DiskError> {
-    if exists(disk, FileName::Refounded)? {
-        disk.run(deletion::remove(FileName::Refounded, Evidence::NoUserData))?;
+/// Lets a member start again whose log differs from its cluster's, because an operator has chosen to keep that log.
+pub(super) fn allow_start(disk: &mut dyn Disk) -> Result<(), DiskError> {
+    for file in [FileName::Refounded, FileName::Diverged] {
+        if exists(disk, file)? {
+            disk.run(deletion::remove(file, Evidence::NoUserData))?;
+        }
     }
     Ok(())
 }

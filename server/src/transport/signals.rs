@@ -32,9 +32,9 @@ impl SocketSignals {
         self.is_keepalive_due.take()
     }
 
-    /// Returns whether the socket was closed because its peer was removed or the replica is being replaced.
+    /// Returns whether the socket was closed for a reason that is no fault of the link, and so is not logged.
     pub(super) fn is_unwanted(&self) -> bool {
-        self.close_reason.get() == Some(CloseReason::Unwanted)
+        matches!(self.close_reason.get(), Some(CloseReason::Unwanted | CloseReason::Contested))
     }
 
     /// Makes the socket's task poll the work that it has passed to [`SocketSignals::until_closed`].

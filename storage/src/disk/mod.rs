@@ -107,6 +107,8 @@ pub enum FileName {
     RollbackOpen,
     /// The marker that the member has founded a second cluster by accident, and must not start.
     Refounded,
+    /// The marker that the member's committed entries conflict with its leader's, so that it must not start.
+    Diverged,
 }
 
 impl FileName {
@@ -133,6 +135,7 @@ impl FileName {
             FileName::UnverifiedImport => "unverified".into(),
             FileName::RollbackOpen => "rollback-open".into(),
             FileName::Refounded => "refounded".into(),
+            FileName::Diverged => "diverged".into(),
         }
     }
 
@@ -150,6 +153,7 @@ impl FileName {
             "unverified" => return Some(FileName::UnverifiedImport),
             "rollback-open" => return Some(FileName::RollbackOpen),
             "refounded" => return Some(FileName::Refounded),
+            "diverged" => return Some(FileName::Diverged),
             _ => {}
         }
         let number = |digits: &str| {
@@ -485,6 +489,7 @@ mod tests {
             FileName::UnverifiedImport,
             FileName::RollbackOpen,
             FileName::Refounded,
+            FileName::Diverged,
         ] {
             assert_eq!(FileName::parse(&name.path()), Some(name));
             let path = name.to_string();

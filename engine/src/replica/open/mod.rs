@@ -92,6 +92,12 @@ pub enum Error {
          directory away to rejoin the old cluster, or start with --force-new-cluster to keep the new one"
     )]
     Refounded,
+    /// An earlier process has ended with [`Fatal::Diverged`](super::Fatal::Diverged).
+    #[error(
+        "a committed Raft entry of this member conflicts with the leader's. {}",
+        super::event::DIVERGED_ADVICE
+    )]
+    Diverged,
     /// The data is damaged again after [`Config::repairs_max`] repairs.
     #[error(
         "{reason}. This member has been repaired {repairs} times without running for an hour in between, so \
@@ -134,7 +140,7 @@ impl Error {
                 false
             }
             Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
-            Error::NoOtherVoter(_) | Error::TooOld(_) | Error::LogLost => false,
+            Error::NoOtherVoter(_) | Error::TooOld(_) | Error::LogLost | Error::Diverged => false,
         }
     }
 

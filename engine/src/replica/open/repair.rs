@@ -49,6 +49,9 @@ pub fn open_or_repair(
     if markers::exists(disk, FileName::Refounded).map_err(Error::Marker)? {
         return Err(Error::Refounded);
     }
+    if markers::exists(disk, FileName::Diverged).map_err(Error::Marker)? {
+        return Err(Error::Diverged);
+    }
     // The error with which this call has found damage.
     let mut found: Option<Error> = None;
     loop {
