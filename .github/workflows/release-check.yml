@@ -28,7 +28,8 @@ jobs:
       - name: Install the tools for the checks
         run: |
           sudo apt-get install --yes --no-install-recommends binutils btrfs-progs cpio debian-archive-keyring faketime \
-            age kmod mmdebstrap nftables prometheus promtool qemu-system-x86 spin strace valgrind xfsprogs zstd
+            age caddy haproxy kmod mmdebstrap nftables postgresql prometheus promtool qemu-system-x86 spin strace \
+            valgrind xfsprogs zstd
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" --override-channels --channel conda-forge \
             actionlint=1.7.12 cargo-deny=0.19.0 cargo-nextest=0.9.132 kubernetes-client kubernetes-helm=4.2.0 \
             micromamba minio-server

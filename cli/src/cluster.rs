@@ -72,14 +72,18 @@ impl From<RequestError> for CommandError {
 pub(crate) struct RequestError {
     pub(crate) endpoint: Endpoint,
     pub(crate) error: client::Error,
-    /// The member's own report, if it refuses gRPC because it cannot serve. See [`RequestError::explained`].
+    /// The member's own report, if it refuses calls because it cannot serve them. See [`RequestError::explained`].
     pub(crate) refusal: Option<Box<HealthSummary>>,
     /// The ID of the member that responds to HTTP at the endpoint, although it does not to gRPC.
     pub(crate) http_member: Option<u64>,
 }
 
 /// Parts of error messages, and the advice for the first part that a message contains.
-const ADVICE: [(&str, &str); 17] = [
+const ADVICE: [(&str, &str); 18] = [
+    (
+        REFUSED_STREAM,
+        "The member may be stuck. Run `kontiki status` to see why, or add another member to --endpoints.",
+    ),
     ("user name is empty", "The cluster requires authentication. Give a user with --user."),
     ("authentication failed", "Check the name and the password in --user and --password."),
     ("invalid auth token", "The token has expired, or was not issued for this cluster."),
@@ -104,13 +108,15 @@ const ADVICE: [(&str, &str); 17] = [
     ("tls handshake eof", NO_TLS),
     ("lookup address", "Check the host name in --endpoints."),
 ];
+/// The text with which the HTTP/2 library reports `REFUSED_STREAM`.
+const REFUSED_STREAM: &str = "refused stream";
 const CHECK_QUORUM: &str = "The cluster may have lost its quorum. Run `kontiki status` to check its members.";
 const USE_CERTIFIED_NAME: &str =
     "In --endpoints, use a name or an address that the server's certificate lists.";
 const USE_OTHER_MEMBER: &str =
     "Add the client URL of another member to --endpoints. `kontiki status` then shows the whole cluster.";
 const ONLY_HTTP: &str = "The member responds to HTTP there. If that is one of its --listen-client-http-urls, \
-                         add a client URL to --endpoints. Otherwise, its /readyz says why it refuses gRPC.";
+                         add a client URL to --endpoints.";
 const NO_TLS: &str = "The server does not seem to use TLS on this port. Try an http:// endpoint.";
 
 impl RequestError {
@@ -118,8 +124,8 @@ impl RequestError {
         RequestError { endpoint: endpoint.clone(), error, refusal: None, http_member: None }
     }
 
-    /// Asks the member over HTTP/1.1 whether the request failed because it refuses gRPC. The error alone does not
-    /// tell that from a mistake in the TLS flags. A member that has not responded is not waited for again.
+    /// Asks the member over HTTP/1.1 whether the request failed because it is stuck. A refused stream carries no
+    /// reason. A member that has not responded is not waited for again.
     pub(crate) async fn explained(self, client: &Client) -> RequestError {
         if matches!(self.error.cause(), client::Error::Timeout(_)) {
             return self;
@@ -140,11 +146,11 @@ impl RequestError {
             None => self.error.cause().to_string(),
             Some(HealthSummary { name, stuck: Some(stuck), .. }) => {
                 format!(
-                    "member {name} refuses gRPC, because it is stuck: {}. {}",
+                    "member {name} refuses calls, because it is stuck: {}. {}",
                     stuck.description, stuck.remedy
                 )
             }
-            Some(HealthSummary { name, .. }) => format!("member {name} refuses gRPC until it has caught up"),
+            Some(HealthSummary { name, .. }) => format!("member {name} refuses calls until it has caught up"),
         };
         printable(format!("{}: {reason}", self.endpoint).as_bytes())
     }
@@ -162,7 +168,7 @@ impl RequestError {
         }
     }
 
-    /// Returns whether the member `id` has said that it refuses gRPC at this endpoint.
+    /// Returns whether the member `id` has said that it refuses calls at this endpoint.
     pub(crate) fn is_refusal_by(&self, id: u64) -> bool {
         self.refusal.as_ref().is_some_and(|report| report.member_id == format!("{id:x}"))
     }
@@ -173,6 +179,9 @@ impl RequestError {
             FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, ResourceExhausted,
             Unauthenticated,
         };
+        if self.error.cause().to_string().contains(REFUSED_STREAM) {
+            return true;
+        }
         let client::Error::Rpc(status) = self.error.cause() else { return false };
         matches!(
             status.code(),
@@ -208,9 +217,10 @@ impl RequestError {
         };
         match error {
             client::Error::Connect(error) => match error.kind() {
-                io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
-                    Some("Check that the server is running, and that --endpoints has its client URL.")
-                }
+                io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => Some(
+                    "Check that the server is running, and that --endpoints has its client URL. A member of a larger \
+                          cluster also closes that port while its disk is full.",
+                ),
                 io::ErrorKind::InvalidInput => {
                     Some("Give each endpoint as HOST:PORT or as a URL with a port.")
                 }
@@ -325,7 +335,8 @@ where
     connection.unary(path, request).await.map_err(|error| RequestError::new(connection.endpoint(), error))
 }
 
-/// Connects to the first endpoint whose member is a voter and has a leader, or else to the first that responds.
+/// Connects to the first endpoint whose member is a voter, has a leader and is not stuck, or else to the first that
+/// responds.
 ///
 /// An open socket does not show that a member works. Since a write is sent only once, each member is first
 /// asked for its status, which is safe to repeat.
@@ -339,8 +350,15 @@ pub(crate) async fn connect(client: &Client) -> Result<Connection, CommandError>
                 continue;
             }
         };
-        match member_status(&mut connection).await {
-            Ok(status) if status.leader != 0 && !status.is_learner => return Ok(connection),
+        match member_health(&mut connection).await {
+            // A member reports its own health first.
+            Ok((status, health))
+                if status.leader != 0
+                    && !status.is_learner
+                    && health.first().is_none_or(MemberHealth::is_working) =>
+            {
+                return Ok(connection);
+            }
             Err(error) if !error.is_from_server() => errors.push(error),
             _ => fallback = fallback.or(Some(connection)),
         }
@@ -414,7 +432,8 @@ mod tests {
         assert_eq!(
             CommandError::Request(vec![refused("a:1"), refused("https://b:2")]).to_string(),
             "no endpoint can be used:\n  http://a:1: connection refused\n  https://b:2: connection refused\n\
-             Check that the server is running, and that --endpoints has its client URL."
+             Check that the server is running, and that --endpoints has its client URL. A member of a larger cluster \
+             also closes that port while its disk is full."
         );
     }
 
@@ -425,7 +444,7 @@ mod tests {
             HealthSummary { name: "m1".into(), shedding: stuck.clone(), stuck, ..HealthSummary::default() };
         let closed = RequestError::new(&Endpoint::parse("a:1", false), client::Error::Http("closed".into()));
         let text = RequestError { refusal: Some(Box::new(report)), ..closed }.to_string();
-        assert!(text.contains("member m1 refuses gRPC, because it is stuck: the disk is full"), "{text}");
+        assert!(text.contains("member m1 refuses calls, because it is stuck: the disk is full"), "{text}");
         assert!(text.ends_with(USE_OTHER_MEMBER) && !text.contains("TLS"), "{text}");
     }
 
@@ -476,5 +495,12 @@ mod tests {
     fn text_from_the_server_is_escaped() {
         let error = RequestError { error: client::Error::WatchCancelled("\x1b[2J".into()), ..refused("a:1") };
         assert!(!error.to_string().contains('\x1b'));
+    }
+
+    #[test]
+    fn refused_stream_has_had_no_effect_and_is_not_blamed_on_tls() {
+        let error = client::Error::Http("stream error received: refused stream before processing".into());
+        let refused = RequestError::new(&Endpoint::parse("a:1", false), error);
+        assert!(refused.is_rejection() && refused.advice().unwrap().contains("may be stuck"));
     }
 }

@@ -163,23 +163,6 @@ impl Client {
         Err(last_error)
     }
 
-    /// Opens a connection to the first endpoint that accepts one.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::AllEndpointsFailed`] if [`Client::connect`] fails on every endpoint, or
-    /// [`Error::NoEndpoints`].
-    pub async fn connect_any(&self) -> Result<Connection, Error> {
-        let mut last_error = Error::NoEndpoints;
-        for endpoint in &self.endpoints {
-            match self.connect(endpoint).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => last_error = error.at(endpoint),
-            }
-        }
-        Err(last_error)
-    }
-
     /// Opens a connection to `endpoint`, and authenticates if the client has credentials and no token.
     ///
     /// # Errors

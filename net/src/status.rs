@@ -62,7 +62,7 @@ pub struct StatusReport {
 }
 
 /// The part of a [`StatusReport`] that anyone may read, as served by `GET /status/health`. It says why a member
-/// cannot serve, even if that member refuses gRPC or cannot check a password.
+/// cannot serve, even if that member refuses calls or cannot check a password.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthSummary {
     /// The name of this member.

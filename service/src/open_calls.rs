@@ -375,11 +375,6 @@ impl OpenCalls {
             }
             ForwardedResponse::End(status, timings) => (Some(status), timings),
             ForwardedResponse::Refused(status) => {
-                // This thread may not have noticed the shedding yet. The GOAWAY frame must come first, or the
-                // client would spend its only transparent retry on the same connection.
-                if let Some(server) = server.http2() {
-                    server.shutdown(now);
-                }
                 self.forwarder().on_end(call);
                 self.calls.take(call_key);
                 return server.refuse(id, &status);

@@ -1,18 +1,20 @@
-//! Sends the clients of a stuck member to the other members.
+//! Ends the calls that a stuck member cannot serve, so that their clients try again, here or on another member.
 //!
 //! The replica decides whether the member *sheds* its clients (`MemberStatus::shedding`). This module decides
-//! what that means for the connections and the open calls of one thread. The dispatcher refuses the new calls.
+//! what that means for the open calls of one thread. The dispatcher refuses the new calls.
 //!
-//! etcd's Go client spreads its calls over all ready connections, and repeats a write only if gRPC can prove
-//! that the server has not processed it. Every gRPC connection therefore first gets a GOAWAY frame. Then:
+//! The member refuses calls and not connections, because a client with one endpoint would otherwise sit out gRPC's
+//! back-off after the fault has ended. The exception is a full disk, on which etcd exits: the member then *looks gone*,
+//! and ends its connections and everything on them except snapshots.
 //!
 //! | Call | What happens |
 //! |---|---|
-//! | It waits and has had no effect, such as a read or a write that has not been proposed. | Its stream is refused, so gRPC repeats it elsewhere. |
-//! | `Watch` or `LeaseKeepAlive` | It ends with `UNAVAILABLE`, on which clients resume elsewhere. |
+//! | It waits and has had no effect, such as a read or a write that has not been proposed. | Its stream is refused, so gRPC repeats it. |
+//! | `Watch` | It ends with `UNAVAILABLE`, on which clients resume. |
+//! | `LeaseKeepAlive` | It continues, because renewals need no disk. It ends if one is overdue, like a write. |
 //! | A write that has been proposed | It fails with an unknown outcome unless it completes within [`GRACE_PERIOD`]. |
 //! | A scan or a streamed response | It continues, unless one read from the disk takes longer than that. |
-//! | It waits for reclaim. | It fails with an unknown outcome. |
+//! | It waits for reclaim. | It fails with an unknown outcome if the disk is at fault. |
 //! | `Snapshot` | It continues, because it may be the last copy of this member's data. |
 //! | `Health/Watch` | It reports the change, and stays open. |
 //! | A lock or an election | It fails when its current step does. |
@@ -52,6 +54,12 @@ impl Shedding {
         self.cause
     }
 
+    /// See [`Dispatcher::looks_gone`](crate::Dispatcher::looks_gone).
+    #[inline]
+    pub(crate) fn looks_gone(&self) -> bool {
+        self.cause == Some(StuckCause::DiskFull)
+    }
+
     /// Acts on the current `cause` of the replica. The dispatcher calls this in every iteration, while no
     /// connection is in use.
     #[inline]
@@ -74,11 +82,13 @@ impl Shedding {
 
     #[cold]
     fn shed(&mut self, now: Instant, cause: Option<StuckCause>, open: &mut OpenCalls) {
-        if std::mem::replace(&mut self.cause, cause).is_some() != cause.is_some() {
+        if self.cause != cause {
             *self = Shedding { cause, ..Shedding::default() };
-            open.connections.set_shedding(now, cause.is_some());
+            if self.looks_gone() {
+                open.connections.shut_down_grpc(now);
+            }
             notify_health_watchers(cause.is_none(), open);
-            cause.into_iter().for_each(|cause| end_waiting_calls(cause, open));
+            cause.into_iter().for_each(|cause| end_waiting_calls(cause, self.looks_gone(), open));
         }
         if let Some(cause) = cause
             && self.passed_at.is_none_or(|at| now.saturating_duration_since(at) >= GRACE_PERIOD)
@@ -91,7 +101,10 @@ impl Shedding {
             }
             let timed_out = RpcError::with_cause(ApiError::TimeoutStuck, cause).into();
             let waiters: Vec<CallKey> = open.calls.awaiting_reclaim().map(|(call_key, _)| call_key).collect();
-            waiters.into_iter().for_each(|call_key| open.end(call_key, &timed_out));
+            waiters
+                .into_iter()
+                .filter(|_| cause.is_disk())
+                .for_each(|call_key| open.end(call_key, &timed_out));
             self.waits.extend(open.calls.wait_ids());
             self.passed_at = Some(now);
         }
@@ -111,7 +124,7 @@ fn notify_health_watchers(is_serving: bool, open: &mut OpenCalls) {
 }
 
 /// Ends the calls that another member can take over at once.
-fn end_waiting_calls(cause: StuckCause, open: &mut OpenCalls) {
+fn end_waiting_calls(cause: StuckCause, looks_gone: bool, open: &mut OpenCalls) {
     let stuck = RpcError::with_cause(ApiError::Stuck, cause).into();
     for call_key in open.calls.select(|_| true) {
         match open.calls.get(call_key) {
@@ -122,7 +135,8 @@ fn end_waiting_calls(cause: StuckCause, open: &mut OpenCalls) {
                 | CallState::Password(_)
                 | CallState::AwaitingAuth(_),
             ) => _ = open.with_call(call_key, |open, server| open.refuse(call_key, cause, server)),
-            Some(CallState::Watch(_) | CallState::KeepAlive(_)) => {
+            Some(CallState::KeepAlive(_) | CallState::HealthWatch(_)) if !looks_gone => {}
+            Some(CallState::Watch(_) | CallState::KeepAlive(_) | CallState::HealthWatch(_)) => {
                 seeded!(KeepStreamsWhileShedding, continue);
                 open.cut_short(call_key, &stuck);
             }
@@ -131,7 +145,6 @@ fn end_waiting_calls(cause: StuckCause, open: &mut OpenCalls) {
                 CallState::Scanning { .. }
                 | CallState::Responding(_)
                 | CallState::AwaitingReclaim(_)
-                | CallState::HealthWatch(_)
                 | CallState::Concurrency { .. }
                 | CallState::Forwarded(_),
             )

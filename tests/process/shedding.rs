@@ -1,8 +1,9 @@
 //! Checks what clients and probes see of members whose disks are full or hang.
 //!
-//! Each cluster uses mutual TLS, and its probes offer HTTP/2 as those of the kubelet do.
+//! Each cluster uses mutual TLS.
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
 
 use anyhow::{Context, Result};
 use kontiki_tests::harness::client::{Client, expect_ok};
@@ -60,6 +61,12 @@ impl Scene {
         self.connect(index, &["http/1.1"]).get(path).expect("the endpoint should answer")
     }
 
+    /// Returns whether the client port of a member refuses connections.
+    fn looks_gone(&self, index: usize) -> bool {
+        TcpStream::connect(self.cluster.clients()[index])
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    }
+
     /// Returns a watch on the first member, whose watcher has been created.
     fn watch(&self) -> Result<Watch> {
         let mut watch = Watch::open(self.cluster.clients()[0])?;
@@ -68,7 +75,7 @@ impl Scene {
         Ok(watch)
     }
 
-    /// Checks that the first member sends its clients elsewhere because of `cause`.
+    /// Checks that the first member refuses the calls that it cannot serve because of `cause`.
     fn assert_sheds(&self, watch: Watch, cause: &str) -> Result<()> {
         let status = watch.end()?.status().context("the watch ended without a status")?;
         assert!(status.code == 14 && status.message.contains(cause), "{status:?}");
@@ -77,45 +84,53 @@ impl Scene {
             assert!(status == 503 && body.contains(cause), "{path}: {status} {body}");
         }
         for path in LIVENESS_PATHS.into_iter().chain(["/metrics"]) {
-            let mut probe = self.connect(0, &["h2", "http/1.1"]);
-            assert_eq!((probe.protocol(), probe.get(path)?.0), (None, 200), "{path}");
+            assert_eq!(self.probe(0, path).0, 200, "{path}");
         }
-        if let Ok(mut client) = self.client(0) {
-            assert!(!matches!(client.status(), Ok(Ok(_))) && client.conn().server_settings().is_empty());
-        }
+        expect_ok(self.client(0)?.status())?;
+        let (mut gateway, mut answer) = (self.connect(0, &["http/1.1"]).into_stream(), Vec::new());
+        gateway.write_all(b"POST /v3/kv/range HTTP/1.0\r\nContent-Length: 14\r\n\r\n{\"key\":\"aw==\"}")?;
+        let end = gateway.read_to_end(&mut answer).map_err(|error| error.kind());
+        assert!(answer.is_empty() && end != Err(ErrorKind::WouldBlock), "{end:?}: {}", answer.escape_ascii());
         assert_eq!((self.probe(1, "/readyz").0, self.probe(2, "/readyz").0), (200, 200));
         Ok(())
     }
 
     fn assert_recovers(&self) -> Result<()> {
-        assert!(
-            wait_until(HANG_TIMEOUT * 2, || self.probe(0, "/readyz").0 == 200).is_some(),
-            "it stays unready"
-        );
-        expect_ok(self.client(0)?.put(b"k", b"recovered"))?;
-        assert_eq!(self.connect(0, &["h2", "http/1.1"]).protocol().as_deref(), Some("h2"));
+        let serves =
+            || self.client(0).is_ok_and(|mut client| expect_ok(client.put(b"k", b"recovered")).is_ok());
+        let is_ready = || serves() && self.probe(0, "/readyz").0 == 200;
+        assert!(wait_until(HANG_TIMEOUT * 2, is_ready).is_some(), "it stays unready");
         Ok(())
     }
 }
 
-fn full_follower_sends_its_clients_elsewhere(binary: &Binary) -> Result<()> {
+fn full_follower_looks_gone_until_it_has_space(binary: &Binary) -> Result<()> {
     let scene = Scene::start(binary, 1)?;
     let (watch, mut writer) = (scene.watch()?, scene.client(1)?);
+    let (mut idle, mut http) = (scene.client(0)?, scene.connect(0, &["http/1.1"]));
+    expect_ok(idle.status())?;
+    http.get("/version")?;
     scene.disks[0].fill()?;
     // The member first recovers for a while, by deleting its reserve file and old WAL segments.
     let mut unready_puts = 0;
     for _ in 0..FILLING_PUTS_MAX {
         expect_ok(writer.put(b"k", &vec![b'v'; 1_000_000]))?;
-        unready_puts = if scene.probe(0, "/readyz").0 == 200 { 0 } else { unready_puts + 1 };
+        unready_puts = if scene.looks_gone(0) { unready_puts + 1 } else { 0 };
         if unready_puts == BACKLOG_PUTS {
             break;
         }
     }
-    scene.assert_sheds(watch, "the disk is full")?;
+    let status = watch.end()?.status().context("the watch ended without a status")?;
+    assert!(status.code == 14 && status.message.contains("the disk is full"), "{status:?}");
+    assert!(scene.looks_gone(0) && http.get("/version").is_err() && expect_ok(idle.status()).is_err());
     scene.disks[0].free()?;
     scene.assert_recovers()
 }
-test_with!(full_follower_sends_its_clients_elsewhere: #[ignore = "needs root"] frontend_thread);
+test_with!(full_follower_looks_gone_until_it_has_space:
+    #[ignore = "needs root"] io_uring,
+    #[ignore = "needs root"] epoll,
+    #[ignore = "needs root"] frontend_thread,
+);
 
 fn follower_with_a_hung_disk_sends_its_clients_elsewhere(binary: &Binary) -> Result<()> {
     let scene = Scene::start(binary, 1)?;
@@ -125,12 +140,16 @@ fn follower_with_a_hung_disk_sends_its_clients_elsewhere(binary: &Binary) -> Res
     write(5)?;
     expect_ok(scene.client(0)?.range(&get("k")))?;
     let frozen = scene.disks[0].freeze()?;
-    // The hung writes of the history for these values must not occupy the threads that handshakes and scrapes need.
-    write(100)?;
+    // The member is unready, but serves for as long as the leader's window has room.
+    let mut client = scene.client(0)?;
+    expect_ok(client.put(b"k", b"v"))?;
     assert!(
         wait_until(HANG_TIMEOUT, || scene.probe(0, "/readyz").0 == 503).is_some(),
         "the member stays ready"
     );
+    (0..1000).try_for_each(|_| expect_ok(client.put(b"k", b"v")).map(drop))?;
+    // The hung writes of the history for these values must not occupy the threads that handshakes and scrapes need.
+    write(100)?;
     scene.assert_sheds(watch, "writes to the disk do not complete")?;
     drop(frozen);
     scene.assert_recovers()

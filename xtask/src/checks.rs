@@ -281,14 +281,24 @@ fn compatibility_checks() -> Vec<Check> {
         checks.push(packaged_check(&format!("differential/{name}"), 30, steps).after(&[DEBUG, ETCD]));
     }
 
-    for client in ["go", "etcdctl", "members", "python", "patroni", "node", "java", "rust"] {
+    let proxies = ["haproxy", "caddy"];
+    for client in
+        ["go", "etcdctl", "members", "python", "patroni", "node", "java", "rust"].into_iter().chain(proxies)
+    {
         let run = |options: &[&str], [_, threads, _, backend]: [&str; 4]| {
             let step = script("clients/run.sh", options).args([&*packaged_server(), client]);
             step.env("ETCD_KONTIKI_THREADS", threads).env("ETCD_KONTIKI_IO_BACKEND", backend)
         };
-        let steps = [run(&["--secure"], MAIN), run(&[], SECOND)];
+        let options: &[&str] = if proxies.contains(&client) { &[] } else { &["--secure"] };
+        let steps = [run(options, MAIN), run(&[], SECOND)];
         checks.push(packaged_check(&format!("clients/{client}"), 60, steps).after(&[ETCD]));
     }
+    let full_disk = script("clients/patroni-full-disk/run.sh", &[&packaged_server()]);
+    checks.push(packaged_check(
+        "clients/patroni-full-disk",
+        60,
+        [full_disk.env("ETCD_KONTIKI_THREADS", MAIN[1])],
+    ));
     checks
 }
 

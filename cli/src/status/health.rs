@@ -51,7 +51,7 @@ impl Alarm {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Impairment<'a> {
     Stuck(&'a StuckReport),
-    /// The member was stuck, and refuses gRPC until it has caught up.
+    /// The member was stuck, and refuses calls until it has caught up.
     CatchingUp,
     Repairing,
 }
@@ -64,7 +64,7 @@ impl Impairment<'_> {
                 format!("Member {name} is stuck: {description}.\n{remedy}")
             }
             Impairment::CatchingUp => {
-                format!("Member {name} was stuck, and refuses gRPC until it has caught up.")
+                format!("Member {name} was stuck, and refuses calls until it has caught up.")
             }
             Impairment::Repairing => format!(
                 "Member {name} is repairing or verifying its data.\n\
@@ -336,7 +336,7 @@ mod tests {
         assert!(survey.problems().is_empty());
         survey.members[1].status =
             closed(Some(HealthSummary { member_id: "2".into(), ..HealthSummary::default() }));
-        assert_eq!(survey.problems(), ["Member m2 was stuck, and refuses gRPC until it has caught up."]);
+        assert_eq!(survey.problems(), ["Member m2 was stuck, and refuses calls until it has caught up."]);
     }
 
     #[test]

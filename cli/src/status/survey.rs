@@ -120,10 +120,7 @@ struct Contact {
 ///
 /// Fails only if no endpoint returns the list of members.
 pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
-    let (mut contacts, failures) = contact_all(client, &client.endpoints).await;
-    if contacts.is_empty() {
-        (contacts, _) = contact_all(client, &endpoints_of_peers(client, &failures).await).await;
-    }
+    let (contacts, failures) = contact_all(client, &client.endpoints).await;
     let Some(cluster_id) = contacts.first().map(|contact| contact.cluster_id) else {
         return Err(CommandError::Request(failures));
     };
@@ -168,19 +165,6 @@ async fn contact_all(client: &Client, endpoints: &[Endpoint]) -> (Vec<Contact>, 
         }
     }
     (contacts, failures)
-}
-
-/// Returns the advertised endpoints of the peers of a member that has refused gRPC. They are on its status page, so
-/// there are none if the client may not read that page without logging in.
-async fn endpoints_of_peers(client: &Client, failures: &[RequestError]) -> Vec<Endpoint> {
-    let Some(failure) = failures.iter().find(|failure| failure.refusal.is_some()) else { return Vec::new() };
-    let token = client.token.as_ref().map(|token| token.0.as_str());
-    let response = client.http(&failure.endpoint, DATA_PATH, token, None).await.ok();
-    let page = response.and_then(|response| serde_json::from_slice(&response.body).ok());
-    let StatusReport { members, member_id, .. } = page.unwrap_or_default();
-    let peers = members.into_iter().filter(|member| member.id != member_id);
-    let peers = peers.map(|peer| Member { client_ur_ls: peer.client_urls, ..Member::default() });
-    peers.flat_map(|peer| cluster::advertised_endpoints(client, &peer).unwrap_or_default()).collect()
 }
 
 async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, RequestError> {

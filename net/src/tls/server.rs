@@ -69,8 +69,8 @@ impl Server {
     /// Selects the configuration for a client from its ClientHello.
     ///
     /// Like Go's server, it negotiates no application protocol if the client offers none, or offers HTTP/1.1
-    /// but not HTTP/2. With `prefers_http1`, that also holds for a client that offers both.
-    pub fn config_for(&self, hello: &ClientHello<'_>, prefers_http1: bool) -> Arc<ServerConfig> {
+    /// but not HTTP/2.
+    pub fn config_for(&self, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
         let mut offered = hello.alpn().into_iter().flatten().peekable();
         let offers_none = offered.peek().is_none();
         let (mut http2, mut http1) = (false, false);
@@ -81,7 +81,7 @@ impl Server {
         let is_fast =
             hello.named_groups().unwrap_or_default().iter().any(|group| FAST_GROUPS.contains(group));
         let configs = if is_fast { &self.fast_groups } else { &self.all_groups };
-        let uses_http1 = offers_none || http1 && (prefers_http1 || !http2);
+        let uses_http1 = offers_none || http1 && !http2;
         Arc::clone(if uses_http1 { &configs.no_alpn } else { &configs.http2 })
     }
 }

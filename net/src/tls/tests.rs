@@ -130,7 +130,7 @@ fn handshake_between(
     client.write_tls(&mut bytes).unwrap();
     acceptor.read_tls(&mut &bytes[..]).unwrap();
     let accepted = acceptor.accept().map_err(|(error, _)| error)?.unwrap();
-    let config = Server::new(protocol, identity, None).unwrap().config_for(&accepted.client_hello(), false);
+    let config = Server::new(protocol, identity, None).unwrap().config_for(&accepted.client_hello());
     let mut server = Connection::from(accepted.into_connection(config).map_err(|(error, _)| error)?);
     let (mut sender, mut receiver) = (&mut server, &mut client);
     while sender.wants_write() {

@@ -1,8 +1,4 @@
 //! Accepts connections and routes each one according to its protocol.
-//!
-//! While the member refuses gRPC, it closes new HTTP/2 connections to the gRPC port before it sends its SETTINGS
-//! frame. Probes and scrapes on that port must keep working, and many of them offer HTTP/2 over TLS. Unlike gRPC
-//! clients they also offer HTTP/1.1, which the handshake then selects.
 
 use std::io;
 use std::net::SocketAddr;
@@ -11,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use service::ConnKind;
 use service::http::endpoints::{Port, Traffic};
-use service::http::sniff::{LINE_LEN_MAX, Protocol, sniff};
+use service::http::sniff::{LINE_LEN_MAX, Protocol, awaits_settings, sniff};
 
 use super::connections::Opening;
 use super::handler::{ConnectionHandler, SniffedConn};
@@ -25,6 +21,9 @@ use crate::tls::TlsAcceptor;
 /// Delay after a failed `accept`. Without it, a persistent error would keep the thread busy.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Delay between two checks of whether an imported store has been verified.
+const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Number of connections after which the accepting task yields, so that a flood of them cannot occupy the thread.
 const ACCEPTS_BEFORE_YIELD: usize = 32;
 
@@ -34,7 +33,7 @@ const CLOSING_BEFORE_YIELD: usize = 4;
 /// The first byte of a TLS connection, which is the record type of a handshake. No plain protocol starts so.
 const TLS_HANDSHAKE_RECORD: u8 = 22;
 
-/// Accepts connections on `listener` until it stops listening, and spawns a task for each. `acceptor`
+/// Accepts connections on `listener` whenever it is listening, and spawns a task for each. `acceptor`
 /// performs the TLS handshake of the connections that use TLS.
 pub(crate) async fn accept<H: ConnectionHandler>(
     handler: Rc<H>,
@@ -43,7 +42,6 @@ pub(crate) async fn accept<H: ConnectionHandler>(
     role: ListenerRole,
 ) {
     let is_for_clients = role.is_for_clients();
-    let is_for_grpc = matches!(role.plain, Port::Client(_, Traffic::Both | Traffic::Grpc));
     let (schemes, ports) = (role.schemes, [role.plain, role.tls].map(Rc::new));
     let connections = handler.connections();
     let context = &connections.context;
@@ -63,10 +61,8 @@ pub(crate) async fn accept<H: ConnectionHandler>(
                     connections.displace(&displaced);
                 }
                 let opening = is_for_clients.then(|| connections.begin_opening());
-                // This is decided once, so that a probe is never refused the protocol that it has negotiated.
-                let refuses_http2 = is_for_grpc && !connections.accepts_grpc();
                 let (handler, acceptor, [plain, tls]) =
-                    (Rc::clone(&handler), acceptor.preferring_http1(refuses_http2), ports.clone());
+                    (Rc::clone(&handler), acceptor.clone(), ports.clone());
                 context.runtime.spawn_local(async move {
                     // An error means that the client disconnected or violated the protocol. Anything worth
                     // reporting has been reported where it was detected.
@@ -74,13 +70,14 @@ pub(crate) async fn accept<H: ConnectionHandler>(
                     let secured = Box::pin(secure(&*handler, stream, remote, schemes, &acceptor));
                     if let Some(Ok((stream, head))) = permit.unless_displaced(secured).await {
                         let port = if matches!(stream, Stream::Tls(_)) { tls } else { plain };
-                        let _ =
-                            serve_stream(handler, stream, head, &permit, port, opening, refuses_http2).await;
+                        let _ = serve_stream(handler, stream, head, &permit, port, opening).await;
                     }
                 });
             }
-            // The listener has stopped because the server is shutting down.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
+            // The listener has stopped, because the server is shutting down or looks gone.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                context.runtime.sleep(ACCEPT_RETRY_DELAY).await
+            }
             Err(error) => {
                 context.log.warn("failed to accept a client connection", &[("error", &error.to_string())]);
                 context.runtime.sleep(ACCEPT_RETRY_DELAY).await;
@@ -133,7 +130,6 @@ async fn serve_stream<H: ConnectionHandler>(
     permit: &ConnectionPermit,
     port: Rc<Port>,
     opening: Option<Opening>,
-    refuses_http2: bool,
 ) -> io::Result<()> {
     stream.set_nodelay();
     let remote = permit.handle.remote;
@@ -144,24 +140,30 @@ async fn serve_stream<H: ConnectionHandler>(
         None | Some(Protocol::Undecided) => return Ok(()),
         Some(protocol) => protocol,
     };
+    let is_for_clients = opening.is_some();
     drop(opening);
+    // The connection was accepted just before the listener stopped, or it uses a Unix socket, which keeps listening.
+    if is_for_clients && handler.connections().looks_gone() {
+        return Ok(());
+    }
     let reject = || {
         handler.connections().context.rejections.record(UNKNOWN_PROTOCOL, remote);
         Ok(())
     };
     match (protocol, http2_kind(&port, matches!(stream, Stream::Tls(_)))) {
-        (Protocol::Http2, Some(_)) if refuses_http2 || !handler.connections().establish(permit, false) => {
-            Ok(())
-        }
+        (Protocol::Http2, Some(_)) if !handler.connections().establish(permit, false) => Ok(()),
         (Protocol::Http2, Some(kind)) => {
             // The dispatcher enforces the timeouts of HTTP/2 connections.
             drop(deadline);
+            let held = Box::pin(hold_until_verified(&*handler, &mut stream, &mut head));
+            permit.unless_displaced(held).await.ok_or(io::ErrorKind::ConnectionAborted)??;
             http2::serve(handler, stream, permit, port, kind, head).await
         }
         (Protocol::Peer, _) if *port != Port::Peer => reject(),
         (Protocol::Http1, _) if matches!(*port, Port::Client(_, Traffic::Grpc)) => reject(),
         (Protocol::Http1, _) if !handler.connections().establish(permit, false) => Ok(()),
         (Protocol::Http1, _) => {
+            deadline.is_for_clients.set(is_for_clients);
             permit.handle.served.replace(Some(ServedAs::Http1(Rc::clone(&deadline))));
             let served = Box::pin(handler.serve_http1(SniffedConn { stream, remote, port, head, deadline }));
             permit.unless_displaced(served).await.unwrap_or(Ok(()))
@@ -171,6 +173,26 @@ async fn serve_stream<H: ConnectionHandler>(
         }
         (Protocol::Unknown | Protocol::Http2 | Protocol::Undecided, _) => reject(),
     }
+}
+
+/// Leaves the handshake of a gRPC client unanswered while the member's imported store is unverified, as etcd does until
+/// it is ready. The client uses its other endpoints meanwhile. Further input is appended to `head`.
+async fn hold_until_verified(
+    handler: &impl ConnectionHandler,
+    stream: &mut Stream,
+    head: &mut Vec<u8>,
+) -> io::Result<()> {
+    let connections = handler.connections();
+    while connections.is_store_unverified() && awaits_settings(head) {
+        let mut chunk = [0; LINE_LEN_MAX];
+        let read =
+            connections.context.runtime.timeout(VERIFICATION_POLL_INTERVAL, stream.receive(&mut chunk));
+        match read.await.transpose()? {
+            Some(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            len => head.extend_from_slice(&chunk[..len.unwrap_or(0)]),
+        }
+    }
+    Ok(())
 }
 
 /// Returns what an HTTP/2 connection on `port` may carry, or `None` if HTTP/2 is not allowed. Non-gRPC HTTP

@@ -111,12 +111,16 @@ impl<S: StoreHandle> Connections<S> {
         Rc::clone(&self.opening)
     }
 
-    /// Returns whether a new connection may carry gRPC calls.
-    pub(super) fn accepts_grpc(&self) -> bool {
-        let LoopState { store, dispatcher } = &mut *self.context.state.borrow_mut();
+    /// Returns whether the member has imported its store from etcd, and may not serve it yet.
+    pub(super) fn is_store_unverified(&self) -> bool {
         // The event loop releases what the pin takes.
         self.context.wake();
-        dispatcher.accepts_grpc(&store.pin())
+        self.context.state.borrow_mut().store.pin().status().is_unverified
+    }
+
+    /// See [`Dispatcher::looks_gone`](service::Dispatcher::looks_gone).
+    pub(crate) fn looks_gone(&self) -> bool {
+        self.context.state.borrow().dispatcher.looks_gone()
     }
 
     /// Registers a new HTTP/2 connection with the dispatcher.
@@ -229,6 +233,9 @@ impl<S: StoreHandle> Connections<S> {
             rejections.record(limit, remote);
         }
         drop((state, table));
+        if self.looks_gone() {
+            self.http1_timeouts.close_idle_clients();
+        }
         self.http1_timeouts.expire(now, |reason, remote| rejections.record(reason, remote));
     }
 

@@ -70,12 +70,22 @@ impl Http1Timeouts {
     pub(super) fn register(&self, now: Instant, remote: Option<SocketAddr>) -> Rc<Http1Deadline> {
         let deadline = Rc::new(Http1Deadline {
             remote,
+            is_for_clients: Cell::new(false),
             timer: Cell::new(Http1Timer::new(now)),
             parked_reader: RefCell::default(),
             expired: LocalNotify::default(),
         });
         self.deadlines.borrow_mut().push(Rc::downgrade(&deadline));
         deadline
+    }
+
+    /// Closes the connections to client ports that are between two requests.
+    pub(super) fn close_idle_clients(&self) {
+        for deadline in self.deadlines.borrow().iter().filter_map(Weak::upgrade) {
+            if deadline.is_for_clients.get() && deadline.is_between_requests() {
+                deadline.expired.notify();
+            }
+        }
     }
 
     /// Notifies the connections whose deadline has passed, and calls `on_expired` with the reason and address
@@ -104,6 +114,8 @@ impl Http1Timeouts {
 #[derive(Debug)]
 pub(crate) struct Http1Deadline {
     remote: Option<SocketAddr>,
+    /// Whether this is known to be an HTTP/1 connection to a client port.
+    pub(super) is_for_clients: Cell<bool>,
     timer: Cell<Http1Timer>,
     /// The reader from which the end of the stream is being hidden. It is woken after the next write.
     parked_reader: RefCell<Option<Waker>>,

@@ -5,7 +5,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use net::grpc::{CallId, HttpRequest};
 use service::http::endpoints::{Port, Response};
@@ -54,6 +54,16 @@ pub(crate) async fn serve_http2_request<H: ConnectionHandler + ReplicaQueries>(
     };
     match response {
         GatewayResponse::Complete(response) => send_response(context, conn, &request, response),
+        GatewayResponse::Withheld(_) => {
+            context
+                .state
+                .borrow_mut()
+                .dispatcher
+                .connections_mut()
+                .http(conn)
+                .abandon(Instant::now(), request.call);
+            context.wake();
+        }
         GatewayResponse::Streamed(head, lines) => {
             stream_response(context, conn, request.call, head, lines).await
         }

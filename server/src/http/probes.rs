@@ -108,6 +108,10 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
         shedding.or_else(|| stuck_cause(&self.status))
     }
 
+    fn is_outpaced(&self) -> bool {
+        self.status.is_outpaced
+    }
+
     fn serializable_read(&self) -> Result<(), ApiError> {
         // This thread serves reads, and the replica thread has just provided its status, so both are running.
         Ok(())

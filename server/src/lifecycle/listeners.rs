@@ -5,11 +5,13 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use engine::replica::Replica;
 use net::gocompat::url::{Scheme, Url};
 
 use super::error::RunError;
 use crate::config::Config;
 use crate::conn::Schemes;
+use crate::context::ThreadContext;
 use crate::runtime::Runtime;
 use crate::runtime::listen::Listener;
 
@@ -68,6 +70,33 @@ pub(super) async fn close(listeners: Vec<ListenGuard>, runtime: Runtime) {
         runtime.sleep(QUEUE_CHECK_INTERVAL).await;
         if !draining.iter().any(is_busy) {
             return;
+        }
+    }
+}
+
+/// Keeps the TCP `listeners` from listening for as long as the member [looks gone](service::Dispatcher::looks_gone).
+pub(super) async fn stop_while_gone(listeners: &[ListenGuard], context: &ThreadContext<Replica>) -> ! {
+    let mut is_stopped = false;
+    loop {
+        context.next_tick().await;
+        let looks_gone = context.state.borrow().dispatcher.looks_gone();
+        if std::mem::replace(&mut is_stopped, looks_gone) == looks_gone {
+            continue;
+        }
+        match looks_gone {
+            true => context.log.warn("closing the client ports until the disk has space again", &[]),
+            false => context.log.info("opening the client ports again", &[]),
+        }
+        for guard in listeners {
+            if let ListenGuard::Tcp(listener) = guard
+                && let Err(error) =
+                    if looks_gone { listener.stop_listening() } else { listener.resume_listening() }
+            {
+                context.log.exit(
+                    "cannot close or reopen a client port; start the member again",
+                    &[("error", &error)],
+                );
+            }
         }
     }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
 use engine::types::MemberId;
+use futures_lite::future;
 use net::gocompat::url::{Scheme, Url};
 use service::http::endpoints::{Port, Traffic};
 use service::jwt::Jwt;
@@ -18,7 +19,7 @@ use tuning::probe::limits::{DescriptorBudget, open_files};
 use super::certificates::report_expiry;
 use super::error::RunError;
 use super::greeting::greeting;
-use super::listeners::{BoundListener, ListenAddress, ListenGuard};
+use super::listeners::{BoundListener, ListenAddress, ListenGuard, stop_while_gone};
 use super::reexec::reexec;
 use super::reopen::Reopener;
 use super::settings::{
@@ -151,7 +152,7 @@ pub(super) async fn serve(
 
     // Join the cluster. The corruption check needs the peers, and must pass before clients are served.
     let mut ports = Ports { replica: Rc::clone(&replica), guards: Vec::new() };
-    for peer in ports.accept(listeners.peer, &peer_acceptor, |_| Port::Peer)? {
+    for peer in ports.accept(listeners.peer, &peer_acceptor, |_| Port::Peer) {
         log.info("serving peer traffic", &[("address", &peer.address)]);
     }
     if config.initial_corrupt_check
@@ -170,22 +171,25 @@ pub(super) async fn serve(
     let traffic = if listeners.client_http.is_empty() { Traffic::Both } else { Traffic::Grpc };
     let client_port = |is_tls| Port::Client(http_access(config, is_tls), traffic);
     let http_port = |is_tls| Port::Client(http_access(config, is_tls), Traffic::Http);
-    let http_addresses = ports.accept(listeners.client_http, &client_acceptor, http_port)?;
+    let first_client_guard = ports.guards.len();
+    let http_addresses = ports.accept(listeners.client_http, &client_acceptor, http_port);
     let client_addresses = match thread_count {
-        ..=1 => ports.accept(listeners.client, &client_acceptor, client_port)?,
+        ..=1 => ports.accept(listeners.client, &client_acceptor, client_port),
         _ => {
             let tls = &credentials.client_tls;
             ports.accept_on_frontends(listeners.client, tls, client_port, thread_count - 1, &template)?
         }
     };
-    for metrics in ports.accept(listeners.metrics, &client_acceptor, |_| Port::Metrics)? {
+    let client_guards = first_client_guard..ports.guards.len();
+    for metrics in ports.accept(listeners.metrics, &client_acceptor, |_| Port::Metrics) {
         log.info("serving metrics", &[("address", &metrics.address)]);
     }
     let addresses = [(traffic, client_addresses), (Traffic::Http, http_addresses)];
     let (is_reachable, election_timeout) = (is_reachable(config), config.election_timeout);
     runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses, is_reachable, election_timeout));
 
-    let reason = shutdown::wait_for_exit_reason(&replica, signals).await;
+    let client_ports = async { stop_while_gone(&ports.guards[client_guards], replica.context()).await };
+    let reason = future::or(shutdown::wait_for_exit_reason(&replica, signals), client_ports).await;
     shutdown::shut_down(&replica, reason, ports.guards, config, &dir).await;
     if let Some(tracer) = &template.tracer {
         tracer.flush(runtime).await;
@@ -253,12 +257,12 @@ impl Ports {
         listeners: Vec<BoundListener>,
         tls_acceptor: &TlsAcceptor,
         port: impl Fn(bool) -> Port,
-    ) -> Result<Vec<ListenAddress>, RunError> {
+    ) -> Vec<ListenAddress> {
         let runtime = self.replica.context().runtime;
         let mut addresses = Vec::new();
         for BoundListener { address, listener, guard } in listeners {
             self.guards.push(guard);
-            let listener = runtime.listen(listener).map_err(RunError::Listener)?;
+            let listener = runtime.listen(listener);
             let (replica, acceptor) = (Rc::clone(&self.replica), tls_acceptor.clone());
             let role = ListenerRole::new(address.schemes, &port);
             runtime.spawn_local(async move {
@@ -269,7 +273,7 @@ impl Ports {
             });
             addresses.push(address);
         }
-        Ok(addresses)
+        addresses
     }
 
     /// Arranges for `count` frontend threads to start when the member is ready, and returns the addresses of

@@ -9,9 +9,8 @@ use std::time::Duration;
 use tokio::runtime::LocalOptions;
 
 use super::blocking;
-use super::stream::{Listener, Stream};
+use super::stream::Stream;
 use crate::runtime::dial::StdStream;
-use crate::runtime::listen::StdListener;
 
 /// Number of task polls after which tokio checks the sockets even though more tasks are ready.
 ///
@@ -48,13 +47,6 @@ pub(super) async fn yield_to_io() {
 
 pub(super) async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     blocking::join(tokio::task::spawn_blocking(work)).await
-}
-
-pub(super) fn listen(socket: StdListener) -> io::Result<Listener> {
-    match socket {
-        StdListener::Tcp(socket) => tokio::net::TcpListener::from_std(socket).map(Listener::Epoll),
-        StdListener::Unix(socket) => tokio::net::UnixListener::from_std(socket).map(Listener::EpollUnix),
-    }
 }
 
 pub(super) fn dial(socket: StdStream) -> io::Result<Stream> {

@@ -1,18 +1,22 @@
 //! Listening sockets for both I/O backends.
 //!
 //! The sockets are created here, with the options that Go uses, and are then passed to the executor.
-#![expect(unsafe_code, reason = "inherited sockets are known only by their numbers")]
+#![expect(
+    unsafe_code,
+    reason = "inherited sockets are known only by their numbers, and tokio takes raw descriptors"
+)]
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
-use std::os::fd::{BorrowedFd, RawFd};
-use std::os::unix::net::UnixListener;
+use std::os::fd::{AsFd, BorrowedFd, RawFd};
 use std::path::Path;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{FdFlags, fcntl_setfd};
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 /// Length of the accept queue. Go uses `net.core.somaxconn`, which has this value on current kernels.
 const BACKLOG: i32 = 4096;
@@ -129,6 +133,15 @@ impl Listener {
         self.0.shutdown(Shutdown::Read)
     }
 
+    /// Undoes [`Listener::stop_listening`]. A socket that was bound to port 0 gets another port.
+    ///
+    /// # Errors
+    ///
+    /// Returns `AddrInUse` if another process has begun to listen on the port in the meantime.
+    pub fn resume_listening(&self) -> io::Result<()> {
+        self.0.listen(BACKLOG)
+    }
+
     /// Returns the bound address, including the port that the kernel chose if port 0 was requested.
     ///
     /// # Errors
@@ -139,22 +152,20 @@ impl Listener {
         address.as_socket().ok_or_else(|| io::Error::other("not an IP socket"))
     }
 
-    /// Converts to a non-blocking standard library listener, for the epoll backend.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the socket's address family cannot be determined.
-    pub fn into_std(self) -> io::Result<StdListener> {
-        Ok(match self.0.domain()? {
-            Domain::UNIX => StdListener::Unix(self.0.into()),
-            _ => StdListener::Tcp(self.0.into()),
-        })
-    }
-
-    /// Returns the non-blocking socket, for the io_uring backend.
+    /// Returns the non-blocking socket.
     pub fn into_socket(self) -> Socket {
         self.0
     }
+}
+
+/// Waits on the epoll backend until `listener` has a connection or has stopped listening.
+///
+/// The socket is registered only for this wait. tokio never forgets that a registered socket has hung up, so it would
+/// spin on one that has stopped listening and has then resumed.
+pub(super) async fn wait_with_epoll(listener: &Socket) -> io::Result<()> {
+    // SAFETY: The registration holds a borrow of the descriptor, which therefore stays open and unchanged.
+    let registered = unsafe { AsyncFd::register_with_interest(listener.as_fd(), Interest::READABLE) }?;
+    registered.readable().await.map(drop)
 }
 
 /// Calls `bind` with `address`. A wildcard is replaced by `[::]`, and by `0.0.0.0` if IPv6 is unavailable.
@@ -195,15 +206,6 @@ pub(crate) fn close_on_exec() -> io::Result<()> {
         let _ = fcntl_setfd(descriptor, FdFlags::CLOEXEC);
     }
     Ok(())
-}
-
-/// A standard library listener of either address family.
-#[derive(Debug)]
-pub enum StdListener {
-    /// A TCP listener.
-    Tcp(std::net::TcpListener),
-    /// A Unix domain socket listener.
-    Unix(UnixListener),
 }
 
 /// Returns whether `path` is a socket on which no process is listening.
@@ -301,7 +303,7 @@ mod tests {
         let in_use = |path: &Path| Listener::bind_unix(path).unwrap_err().kind() == io::ErrorKind::AddrInUse;
         assert!(in_use(&path));
         drop(first);
-        assert!(matches!(Listener::bind_unix(&path).unwrap().into_std(), Ok(StdListener::Unix(_))));
+        assert_eq!(Listener::bind_unix(&path).unwrap().0.domain().unwrap(), Domain::UNIX);
         std::fs::remove_file(&path).unwrap();
         std::fs::write(&path, "a regular file").unwrap();
         assert!(in_use(&path));

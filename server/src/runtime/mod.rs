@@ -150,15 +150,11 @@ impl Runtime {
         }
     }
 
-    /// Registers a listening socket with this thread's executor.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the socket cannot be registered with epoll.
-    pub fn listen(self, socket: listen::Listener) -> io::Result<Listener> {
+    /// Prepares a listening socket for use on this thread's executor.
+    pub fn listen(self, socket: listen::Listener) -> Listener {
         match self {
-            Runtime::Uring => Ok(Listener::Uring(uring::Socket::new(socket.into_socket()))),
-            Runtime::Epoll => epoll::listen(socket.into_std()?),
+            Runtime::Uring => Listener::Uring(uring::Socket::new(socket.into_socket())),
+            Runtime::Epoll => Listener::Epoll(socket.into_socket()),
         }
     }
 

@@ -23,10 +23,8 @@ use crate::runtime::listen;
 pub enum Listener {
     /// A TCP or Unix socket on the io_uring backend.
     Uring(uring::Socket),
-    /// A TCP socket on the epoll backend.
-    Epoll(tokio::net::TcpListener),
-    /// A Unix socket on the epoll backend.
-    EpollUnix(tokio::net::UnixListener),
+    /// A TCP or Unix socket on the epoll backend.
+    Epoll(socket2::Socket),
 }
 
 impl Listener {
@@ -40,8 +38,22 @@ impl Listener {
             Listener::Uring(listener) => {
                 Ok(Stream::Uring(poll_fn(|context| listener.poll_accept(context)).await?))
             }
-            Listener::Epoll(listener) => Ok(Stream::Epoll(listener.accept().await?.0)),
-            Listener::EpollUnix(listener) => Ok(Stream::EpollUnix(listener.accept().await?.0)),
+            Listener::Epoll(listener) => accept_with_epoll(listener).await,
+        }
+    }
+}
+
+async fn accept_with_epoll(listener: &socket2::Socket) -> io::Result<Stream> {
+    loop {
+        match listener.accept4(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK) {
+            Ok((socket, remote)) if remote.is_unix() => {
+                return tokio::net::UnixStream::from_std(socket.into()).map(Stream::EpollUnix);
+            }
+            Ok((socket, _)) => return tokio::net::TcpStream::from_std(socket.into()).map(Stream::Epoll),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                listen::wait_with_epoll(listener).await?;
+            }
+            Err(error) => return Err(error),
         }
     }
 }

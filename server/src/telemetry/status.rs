@@ -32,6 +32,8 @@ pub(crate) struct ReplicaStatus {
     pub conditions: Vec<(MemberId, Condition)>,
     /// The reason why this member sends its clients elsewhere, if it does.
     pub shedding: Option<StuckCause>,
+    /// Whether this member is stuck while a majority does better without it.
+    pub is_outpaced: bool,
     /// Peer messages that were rejected because their term was too far ahead.
     pub terms_rejected: u64,
     /// The Raft snapshot transfers in progress.
@@ -116,6 +118,7 @@ impl ReplicaStatus {
             inactive_followers: replica.peers().inactive_followers(Instant::now()),
             conditions: health_report::conditions(replica),
             shedding: replica.health().shedding(),
+            is_outpaced: replica.health().is_outpaced(),
             terms_rejected: stats.rejected_terms,
             snapshot_transfers: replica.snapshot_transfers(Instant::now()).collect(),
             is_installing_snapshot: replica.mode().is_installing(),

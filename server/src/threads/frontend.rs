@@ -79,9 +79,7 @@ impl FrontendThread {
         runtime.spawn_local(Rc::clone(&thread).handle_signals());
         context.wake();
         for (listener, role) in listeners {
-            let listener = runtime.listen(listener).unwrap_or_else(|error| {
-                context.log.exit("frontend thread cannot use a listening socket", &[("error", &error)])
-            });
+            let listener = runtime.listen(listener);
             runtime.spawn_local(conn::accept(Rc::clone(&handler), listener, tls_acceptor.clone(), role));
         }
         pending().await

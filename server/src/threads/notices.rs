@@ -22,7 +22,8 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
                      `etcdctl member remove` for any that is gone for good"
                 }
                 (false, _) => {
-                    "still recovering from data loss; waiting for a quorum of intact voters. Start those \
+                    "still recovering from data loss; waiting for a quorum of intact voters. If a peer has refused this \
+                     process as a copy of a running member, stop it and change nothing else. Otherwise start the voters \
                      that are down. If a majority of the voters has lost its data or is gone for good, restart one \
                      intact member with --force-new-cluster, and add the others again with empty data \
                      directories. Choose it as the disaster recovery guide says, because a damaged member may have newer \
@@ -66,8 +67,7 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
             log.warn("giving up leadership, because this member is stuck", &[("cause", &cause.name())]);
         }
         Notice::SheddingBegan(cause) => log.warn(
-            "sending clients to the other members, because this member is stuck; it refuses gRPC connections until \
-             it has caught up",
+            "sending clients to the other members, because this member is stuck and cannot serve them",
             &[("cause", &cause.name())],
         ),
         Notice::SheddingEnded => log.info("serving clients again", &[]),

@@ -23,23 +23,16 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct TlsAcceptor {
     state: Option<Rc<TlsState>>,
-    prefers_http1: bool,
 }
 
 impl TlsAcceptor {
     /// Creates an acceptor that returns connections unchanged.
     pub fn plain() -> TlsAcceptor {
-        TlsAcceptor { state: None, prefers_http1: false }
+        TlsAcceptor { state: None }
     }
 
     pub(super) fn with_tls(state: &Rc<TlsState>) -> TlsAcceptor {
-        TlsAcceptor { state: Some(Rc::clone(state)), prefers_http1: false }
-    }
-
-    /// Returns a copy that, if `prefers_http1` is set, negotiates HTTP/2 only with clients that do not offer
-    /// HTTP/1.1.
-    pub(crate) fn preferring_http1(&self, prefers_http1: bool) -> TlsAcceptor {
-        TlsAcceptor { state: self.state.clone(), prefers_http1 }
+        TlsAcceptor { state: Some(Rc::clone(state)) }
     }
 
     /// Returns the expiry of each certificate file that new connections use.
@@ -59,7 +52,7 @@ impl TlsAcceptor {
         stream.set_nodelay();
         let remote = stream.peer_addr();
         let accept_and_verify = async {
-            let handshake = handshake::accept(tls, stream, head, self.prefers_http1);
+            let handshake = handshake::accept(tls, stream, head);
             let result = tls.runtime.timeout(tls.handshake_timeout, handshake).await;
             let stream = result.ok_or_else(timed_out)??;
             check_address(tls, &stream, remote).await?;

@@ -116,7 +116,6 @@ pub(super) async fn accept(
     tls: &TlsState,
     mut socket: Stream,
     mut head: &[u8],
-    prefers_http1: bool,
 ) -> Result<Stream, HandshakeFailure> {
     let steps = Steps::new(tls, true);
     let mut acceptor = Acceptor::default();
@@ -144,7 +143,7 @@ pub(super) async fn accept(
     };
     let hello = accepted.client_hello();
     let server_name = hello.server_name().unwrap_or_default().to_owned();
-    let config = tls.configs.borrow().server.as_ref().map(|server| server.config_for(&hello, prefers_http1));
+    let config = tls.configs.borrow().server.as_ref().map(|server| server.config_for(&hello));
     let config = config
         .expect("a TLS listener always has a server certificate, because a failed reload keeps the old one");
     let outcome = match steps.run(&socket, move || accepted.into_connection(config)).await {

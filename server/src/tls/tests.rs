@@ -39,7 +39,7 @@ async fn wait_until_closed(stream: &mut Stream) {
 fn listen_on_loopback(runtime: Runtime) -> (Listener, SocketAddr) {
     let listener = listen::Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
     let address = listener.local_address().unwrap();
-    (runtime.listen(listener).unwrap(), address)
+    (runtime.listen(listener), address)
 }
 
 async fn connect(runtime: Runtime, server: SocketAddr) -> Stream {
@@ -209,8 +209,7 @@ fn no_step_starts_after_the_time_limit() {
         let tls = TlsState::new(runtime, log.clone(), ConnectionKind::Client, configs, false, Duration::ZERO);
         let mut client = connect(runtime, server).await;
         write(&mut client, &hello).await;
-        let failure =
-            handshake::accept(&tls, listener.accept().await.unwrap(), &[], false).await.unwrap_err();
+        let failure = handshake::accept(&tls, listener.accept().await.unwrap(), &[]).await.unwrap_err();
         assert_eq!(failure.message, "i/o timeout");
         assert_eq!(read(&mut client, &mut [0; 1]).await, 0, "the server has computed a reply");
     });
@@ -244,7 +243,7 @@ fn accepts_itself(configs: &TlsConfigs) -> bool {
     client.write_tls(&mut bytes).unwrap();
     acceptor.read_tls(&mut &bytes[..]).unwrap();
     let Ok(Some(accepted)) = acceptor.accept() else { panic!("the hello is complete") };
-    let config = configs.server.as_ref().unwrap().config_for(&accepted.client_hello(), false);
+    let config = configs.server.as_ref().unwrap().config_for(&accepted.client_hello());
     let Ok(server) = accepted.into_connection(config) else { panic!("the hello is valid") };
     let (mut server, mut client) = (rustls::Connection::from(server), rustls::Connection::from(client));
     let (mut sender, mut receiver) = (&mut server, &mut client);

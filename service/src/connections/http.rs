@@ -2,6 +2,8 @@
 //!
 //! The dispatcher only passes these requests to the event loop and writes the responses that it is given.
 
+use std::time::Instant;
+
 use net::grpc;
 use net::hpack::encode::Field;
 
@@ -56,6 +58,11 @@ impl HttpConnection<'_> {
     /// Ends a response.
     pub fn end_response(&mut self, request: grpc::CallId) {
         self.update(|server| server.end_http_response(request));
+    }
+
+    /// Ends a request without a response, and shuts the connection down gracefully.
+    pub fn abandon(&mut self, now: Instant, request: grpc::CallId) {
+        self.update(|server| server.abandon_http_request(now, request));
     }
 
     fn update<T>(&mut self, change: impl FnOnce(&mut grpc::Server) -> T) -> Option<T> {

@@ -58,8 +58,6 @@ pub struct Connections {
     local: LocalCalls,
     admission: Admission,
     call_stats: Rc<grpc::CallStats>,
-    /// Whether every connection that may carry gRPC calls is shut down gracefully.
-    is_shedding: bool,
 }
 
 impl Connections {
@@ -72,16 +70,11 @@ impl Connections {
             local: LocalCalls::default(),
             admission: Admission::new(config),
             call_stats: Rc::default(),
-            is_shedding: false,
         }
     }
 
     /// Registers a newly accepted connection that has been identified as HTTP/2. `remote` is the address of
     /// its client, or `None` for a Unix socket.
-    ///
-    /// A connection that may carry gRPC calls should be registered only if
-    /// [`Dispatcher::accepts_grpc`](crate::Dispatcher::accepts_grpc) allows it. While the member sends its
-    /// clients elsewhere, such a connection begins with a GOAWAY frame.
     pub fn accept(&mut self, now: Instant, kind: ConnKind, remote: Option<SocketAddr>) -> ConnId {
         let mut config = self.grpc;
         config.http.serves_http = matches!(kind, ConnKind::GrpcAndHttp | ConnKind::Http);
@@ -93,23 +86,15 @@ impl Connections {
         let mut connection = Box::new(Connection::new(Transport::Http2(server), false, remote));
         connection.serves_grpc = kind != ConnKind::Http;
         self.admission.on_opened(&mut connection);
-        let conn = ConnId(self.conns.insert(connection));
-        if self.is_shedding && kind != ConnKind::Http {
-            self.shutdown(now, conn);
-        }
-        conn
+        ConnId(self.conns.insert(connection))
     }
 
-    /// Sets whether the member sends its clients elsewhere. If so, the graceful shutdown of all connections that
-    /// may carry gRPC calls begins. It cannot be taken back, so their clients must connect again later.
-    pub(crate) fn set_shedding(&mut self, now: Instant, is_shedding: bool) {
+    /// Starts the graceful shutdown of all connections that may carry gRPC calls.
+    pub(crate) fn shut_down_grpc(&mut self, now: Instant) {
         seeded!(ShedWithoutGoAway, return);
-        self.is_shedding = is_shedding;
-        if is_shedding {
-            let conns = self.iter().filter(|(_, connection)| connection.serves_grpc);
-            let conns: Vec<ConnId> = conns.map(|(conn, _)| conn).collect();
-            conns.into_iter().for_each(|conn| self.shutdown(now, conn));
-        }
+        let conns = self.iter().filter(|(_, connection)| connection.serves_grpc);
+        let conns: Vec<ConnId> = conns.map(|(conn, _)| conn).collect();
+        conns.into_iter().for_each(|conn| self.shutdown(now, conn));
     }
 
     /// Returns whether `conn` is a local call that the member makes on its own behalf.
@@ -429,7 +414,11 @@ impl Connections {
     #[inline]
     pub(crate) fn balance_memory(&mut self) -> Option<(ConnId, Box<Connection>)> {
         let table = &mut self.conns;
-        let conn = self.admission.shrink_largest(table).or_else(|| self.admission.grant_credit(table))?;
+        let conn = self
+            .admission
+            .shrink_largest(table)
+            .or_else(|| self.admission.grant_credit(table))
+            .or_else(|| self.admission.check_deadlock(table))?;
         Some((conn, self.take(conn)?))
     }
 }

@@ -3,16 +3,21 @@
 //! A [`Transport`] is an HTTP/2 connection, a single local call or the calls of a frontend thread, so no
 //! handler needs to know where a call came from. [`grpc::Server`] documents the methods.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use Transport::{Frontend, Http2, Local};
 use net::grpc::local::{LocalServer, UNREAD_BYTES_MAX};
 use net::grpc::{self, CallId, Event, Metadata, MethodId, Status, stats::CallTimings};
 use net::h2::{ConnectionError, Reason, abuse};
 use net::usage::CallOrigin;
+use storage::seeded;
 
 use crate::forward::FrontendServer;
 use crate::ids::ClientId;
+
+/// The age from which a connection is shut down when one of its calls is refused. Clients reconnect at once, so this
+/// limits the rate of their handshakes.
+const REFUSING_CONNECTION_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// The memory charged for the state of a local call, in bytes. It covers the entry in the table of connections.
 const LOCAL_CALL_BYTES: usize = 2 << 10;
@@ -102,9 +107,16 @@ impl Transport {
 
     /// Ends a call that has had no effect and no response, so that its client can repeat it on another member.
     /// A gRPC client does that by itself, even for a write, if the stream is refused. A local call gets `status`.
+    ///
+    /// An old connection is shut down first, so that the repetition uses a new one, which a load balancer may send
+    /// elsewhere.
     pub(crate) fn refuse(&mut self, id: CallId, status: &Status) {
         match self {
-            Http2(server) => server.refuse(id),
+            Http2(server) => {
+                seeded!(ShedWithoutGoAway, return server.refuse(id));
+                server.shutdown_if_older(REFUSING_CONNECTION_AGE_MAX);
+                server.refuse(id);
+            }
             Local(local, _) => _ = local.finish(status),
             Frontend(frontend) => frontend.refuse(id, status),
         }

@@ -7,7 +7,7 @@ use net::grpc::{Metadata, MethodId};
 use super::Dispatcher;
 use crate::connections::Transport;
 use crate::ids::CallKey;
-use crate::route::{self, Method, RpcKind};
+use crate::route::{self, Method};
 use crate::rpc::{self, StreamAction};
 
 impl Dispatcher {
@@ -30,11 +30,16 @@ impl Dispatcher {
         {
             return Err(ApiError::Stopped);
         }
-        // A client that requires a leader would rather fail than read from a member that has fallen behind.
-        if self.shedding.cause().is_some()
-            && (route::kind_of(id) == RpcKind::BidiStream || metadata.requires_leader())
-        {
-            return Err(ApiError::Stuck);
+        if self.shedding.cause().is_some() {
+            let is_refused = match method {
+                Method::Watch => true,
+                Method::LeaseKeepAlive => self.is_suspended || status.leader.is_none(),
+                // A client that requires a leader would rather fail than read from a member that has fallen behind.
+                _ => metadata.requires_leader(),
+            };
+            if is_refused || (self.looks_gone() && !is_internal) {
+                return Err(ApiError::Stuck);
+            }
         }
         if is_internal {
             return Ok(());

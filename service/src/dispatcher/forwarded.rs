@@ -107,7 +107,9 @@ impl Dispatcher {
                 self.charge_step(step.source.client, data.len() + server.output_position() - output_before);
                 return Ok(());
             }
-            ForwardedRequest::Open(head) if self.shedding.cause().is_some() => {
+            ForwardedRequest::Open(head)
+                if self.looks_gone() || (self.is_suspended && self.shedding.cause().is_some()) =>
+            {
                 frontend.open(id, head, data);
                 self.reject(call_key, ApiError::Stuck, server);
                 return Ok(());

@@ -157,15 +157,13 @@ impl Dispatcher {
         &mut self.open.connections
     }
 
-    /// Returns whether a new HTTP/2 connection may carry gRPC calls. If not, the event loop must close it without
-    /// sending anything, so that the client never counts it as ready.
+    /// Returns whether the member must look to its clients as if it had exited, because it cannot serve them with a
+    /// full disk. That is what etcd does, and some clients and load balancers move on for nothing else.
     ///
-    /// That is so while the member sends its clients elsewhere, and while its imported store is unverified.
-    /// Either can last long. etcd's client does not retry a write that has failed, but it avoids an endpoint to
-    /// which it cannot connect.
-    pub fn accepts_grpc(&self, store: &impl ReadStore) -> bool {
-        let status = store.status();
-        !status.is_unverified && status.shedding.or(self.shedding.cause()).is_none()
+    /// The dispatcher has then shut down its gRPC connections. The event loop must refuse new client connections, and
+    /// close the idle ones that use HTTP/1.
+    pub fn looks_gone(&self) -> bool {
+        self.shedding.looks_gone()
     }
 
     /// Returns the figures for the metrics.

@@ -87,6 +87,9 @@ impl Dispatcher {
             let Some(units) =
                 self.open.connections.admission_mut().begin_input(conn, &mut connection, input.len())
             else {
+                if let Some(server) = connection.server.http2() {
+                    server.http().look_ahead(input);
+                }
                 self.open.connections.put_back(conn, connection);
                 break;
             };
@@ -382,7 +385,9 @@ impl Dispatcher {
         store: &mut impl ReadStore,
     ) -> Result<Option<Outcome>, Fatal> {
         let Step { now, call_key, method, .. } = step;
-        if self.shedding.cause().is_some() && action.as_ref().is_ok_and(|action| !action.is_local()) {
+        if let Some(cause) = self.shedding.cause()
+            && action.as_ref().is_ok_and(|action| !action.is_possible_despite(cause))
+        {
             return Ok(Some(Outcome::Refused));
         }
         let calls = &mut self.open.calls;

@@ -49,6 +49,12 @@ pub trait Probe {
         None
     }
 
+    /// Returns whether this member is stuck while a majority does better without it. That fails the checks which need a
+    /// linearizable read, so that load balancers move new clients before the member has to refuse them.
+    fn is_outpaced(&self) -> bool {
+        false
+    }
+
     /// Checks that this member can serve a read from its local state.
     ///
     /// # Errors

@@ -5,7 +5,6 @@
 //! needs to be `Send`. The caller enforces timeouts (see [`super::timeouts`]), because it owns the clock.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
@@ -103,7 +102,7 @@ pub enum RequestPhase {
 ///
 /// # Errors
 ///
-/// Returns an error if a request is malformed or the stream fails.
+/// Returns an error if a request is malformed, its response is withheld, or the stream fails.
 pub async fn serve<I, N>(
     io: I,
     port: &Port,
@@ -118,11 +117,11 @@ where
     let upgrade = Cell::new(None);
     let service = service_fn(async |request| {
         on_phase(RequestPhase::Headers);
-        let response = respond(request, port, backend, &on_phase, &upgrade).await;
+        let response = respond(request, port, backend, &on_phase, &upgrade).await?;
         if matches!(response.body(), HttpBody::Streamed { .. }) {
             on_phase(RequestPhase::Streaming);
         }
-        Ok::<_, Infallible>(response)
+        io::Result::Ok(response)
     });
     let mut connection = http1::Builder::new()
         .header_read_timeout(None)
@@ -137,21 +136,21 @@ where
 }
 
 /// Responds to one request. If it opens a WebSocket, `upgrade` receives the accepted handshake and the maximum
-/// size of a message in bytes.
+/// size of a message in bytes. An error closes the connection without a response.
 async fn respond<N: HttpBackend>(
     request: hyper::Request<Incoming>,
     port: &Port,
     backend: &N,
     on_phase: &Rc<dyn Fn(RequestPhase)>,
     upgrade: &Cell<Option<(websocket::Upgrade, usize)>>,
-) -> hyper::Response<HttpBody<N::Host>> {
+) -> io::Result<hyper::Response<HttpBody<N::Host>>> {
     let (head, incoming) = request.into_parts();
     let call = match RequestCall::admit(&backend.host(), head_len(&head)).await {
         Ok(call) => call,
-        Err(status) => return closing_response(gateway::call_error_response(&status), head.version),
+        Err(status) => return Ok(closing_response(gateway::call_error_response(&status), head.version)),
     };
     if let Err(response) = check_head(&head) {
-        return closing_response(response, head.version);
+        return Ok(closing_response(response, head.version));
     }
     let header = |name: HeaderName| head.headers.get(name).and_then(|value| value.to_str().ok());
     let request = Request {
@@ -172,7 +171,7 @@ async fn respond<N: HttpBackend>(
             on_phase(RequestPhase::Streaming);
             response
         });
-        return to_hyper_response(response.unwrap_or_else(|rejection| rejection));
+        return Ok(to_hyper_response(response.unwrap_or_else(|rejection| rejection)));
     }
     let is_withheld = head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT);
     let mut body =
@@ -182,6 +181,7 @@ async fn respond<N: HttpBackend>(
     let is_reusable = body.skip_rest(&call).await;
     let mut response = match call.finish(response) {
         GatewayResponse::Complete(response) => to_hyper_response(response),
+        GatewayResponse::Withheld(_) => return Err(io::ErrorKind::ConnectionAborted.into()),
         GatewayResponse::Large(mut response, call) => {
             let text = std::mem::take(&mut response.body);
             let left = text.len();
@@ -200,7 +200,7 @@ async fn respond<N: HttpBackend>(
     if !is_reusable {
         close_after(&mut response, head.version);
     }
-    response
+    Ok(response)
 }
 
 /// Responds to a request that arrived over HTTP/2, whose body has been moved to `body`.

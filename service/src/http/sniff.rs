@@ -6,7 +6,7 @@
 //! Otherwise it is closed without a response. In addition, a byte that cannot occur in a request line decides
 //! immediately, so a TLS client that connects to a plaintext port does not have to wait.
 
-use net::h2::frame::PREFACE;
+use net::h2::frame::{Frame, PREFACE, kind};
 use peer::hello::MAGIC;
 
 /// Maximum length of an HTTP/1 request line, in bytes.
@@ -44,6 +44,17 @@ pub fn sniff(head: &[u8]) -> Protocol {
         None if head.len() < LINE_LEN_MAX && !head.iter().any(is_forbidden_control) => Protocol::Undecided,
         _ => Protocol::Unknown,
     }
+}
+
+/// Returns whether `head`, the start of an HTTP/2 connection, holds nothing but the client's side of the handshake.
+///
+/// gRPC clients wait for the server's SETTINGS frame before they count a connection as ready and use it. Probes and
+/// other HTTP clients send their first request at once.
+pub fn awaits_settings(head: &[u8]) -> bool {
+    let mut frames = head.strip_prefix(PREFACE).unwrap_or_default();
+    head.len() <= LINE_LEN_MAX
+        && std::iter::from_fn(|| Frame::take(&mut frames).ok().flatten())
+            .all(|frame| frame.kind != kind::HEADERS)
 }
 
 /// Returns whether `line` has the form `METHOD TARGET HTTP/1.x`.
@@ -95,6 +106,16 @@ mod tests {
         ] {
             check(other, Protocol::Unknown);
         }
+    }
+
+    #[test]
+    fn client_awaits_the_settings_until_it_has_sent_a_request_or_too_much() {
+        let mut head = PREFACE.to_vec();
+        net::h2::frame::put(&mut head, kind::SETTINGS, 0, 0, &[]);
+        assert!(!awaits_settings(&[&head[..], &[0; LINE_LEN_MAX]].concat()));
+        net::h2::frame::put(&mut head, kind::HEADERS, 0, 1, &[0x82]);
+        assert!((PREFACE.len()..head.len()).all(|len| awaits_settings(&head[..len])));
+        assert!(!awaits_settings(&head));
     }
 
     #[test]

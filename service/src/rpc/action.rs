@@ -12,6 +12,7 @@ use engine::membership::MemberChange;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::range_stream::RangeStream;
 use engine::replica::Replica;
+use engine::replica::StuckCause;
 use engine::replica::message::LeaseTimes;
 use engine::replica::view::ReadStore;
 use engine::request::Write;
@@ -80,9 +81,10 @@ impl Action<'_> {
         Action::Reply(Reply::Message(message))
     }
 
-    /// Returns whether the action can be carried out while the member neither stores nor applies anything.
-    pub(crate) fn is_local(&self) -> bool {
+    /// Returns whether the action can be carried out while the member applies no entries because of `cause`.
+    pub(crate) fn is_possible_despite(&self, cause: StuckCause) -> bool {
         match self {
+            Action::Defer(Job::Reclaim(_)) => !cause.is_disk(),
             Action::Reply(_) | Action::Scan(_) | Action::Await(Condition::CompactionHash(_)) => true,
             Action::Submit(_)
             | Action::Await(Condition::ReadIndex | Condition::Lease(..) | Condition::Room(_))

@@ -14,11 +14,14 @@ pub(crate) struct TestCluster {
     pub nodes: Vec<Node>,
     /// The ID of a member whose incoming messages are dropped.
     pub unreachable_member: Option<MemberId>,
+    /// The ID of a member whose incoming entries are held back in `held_messages`.
+    pub starved_member: Option<MemberId>,
+    held_messages: Vec<engine::replica::message::Message>,
 }
 
 impl TestCluster {
     pub(crate) fn new(nodes: Vec<Node>) -> TestCluster {
-        TestCluster { nodes, unreachable_member: None }
+        TestCluster { nodes, unreachable_member: None, starved_member: None, held_messages: Vec::new() }
     }
 
     /// Starts members with the IDs 1 to `count`, and runs them until the first has become the leader.
@@ -52,7 +55,11 @@ impl TestCluster {
         self.nodes.iter_mut().for_each(Node::run_until_idle);
         self.nodes.iter_mut().filter(|node| node.replica.needs_reopen()).for_each(Node::reopen);
         let polled = |node: &mut Node| std::iter::from_fn(|| node.replica.poll_message()).collect::<Vec<_>>();
-        let messages: Vec<_> = self.nodes.iter_mut().flat_map(polled).collect();
+        self.held_messages.extend(self.nodes.iter_mut().flat_map(polled));
+        let passing = self
+            .held_messages
+            .extract_if(.., |message| message.is_urgent() || Some(message.to()) != self.starved_member);
+        let messages: Vec<_> = passing.collect();
         if messages.is_empty() {
             return false;
         }

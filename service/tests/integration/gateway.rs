@@ -130,6 +130,7 @@ impl Member {
     fn status_of(&self, path: &str, text: &str, stalls: bool) -> u16 {
         match self.post(path, text, stalls) {
             GatewayResponse::Complete(head)
+            | GatewayResponse::Withheld(head)
             | GatewayResponse::Large(head, _)
             | GatewayResponse::Streamed(head, _) => head.status,
         }

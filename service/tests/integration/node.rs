@@ -455,11 +455,6 @@ impl Node {
         *self.clients[client].has_goaway.get_or_insert(false)
     }
 
-    /// Returns whether the clients' thread accepts a new gRPC connection.
-    pub(crate) fn accepts_grpc(&mut self) -> bool {
-        with_dispatcher!(self, |dispatcher, store| dispatcher.accepts_grpc(store))
-    }
-
     /// Stops flushing a client's connection.
     pub(crate) fn fill_socket(&mut self, client: usize) {
         self.clients[client].is_socket_full = true;

@@ -1,4 +1,4 @@
-//! Tests what clients see while a stuck member sends them elsewhere.
+//! Tests what clients see while a stuck member cannot serve them.
 
 use std::cell::RefCell;
 use std::pin::{Pin, pin};
@@ -6,6 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use engine::error::ApiError;
+use engine::types::MemberId;
 use net::grpc::{Code, LocalCall, Metadata, Status};
 use net::h2::Reason;
 use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
@@ -17,10 +18,10 @@ use test_client::StreamEnd;
 
 use super::cluster::TestCluster;
 use super::node::{Node, ON_FRONTEND};
-use super::{PUT, RANGE, WINDOW, get, put};
+use super::{PUT, RANGE, get, put};
 use service::route::Method;
 use service::rpc::concurrency::{self, Winners, cancel::CancelGuard};
-use service::{ConnKind, Delegation, LocalCaller, MemberCall};
+use service::{Delegation, LocalCaller, MemberCall};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
@@ -44,6 +45,8 @@ fn on_both_threads(test: impl Fn(Scene)) {
         let mut cluster = TestCluster::led_by_first(3);
         let (writer, client) = (cluster.connect(0), cluster.connect(1));
         cluster.nodes[1].expect_goaway(client);
+        // Only an old connection gets a GOAWAY frame.
+        cluster.run_for(Duration::from_secs(3));
         test(Scene { cluster, writer, client });
     }
 }
@@ -57,18 +60,29 @@ impl Scene {
         self.cluster.call::<pb::PutResponse>(0, self.writer, PUT, &put(key, value)).unwrap();
     }
 
-    /// Hangs the follower's WAL, and runs the cluster until the follower sheds its clients.
+    fn is_shedding(&mut self) -> bool {
+        self.follower().replica.status().shedding.is_some()
+    }
+
+    /// Hangs the follower's WAL, and withholds further entries as a full window would.
+    fn starve(&mut self) {
+        self.follower().block_wal(true);
+        self.write("pending", "");
+        self.cluster.starved_member = Some(MemberId(2));
+        self.write("withheld", "");
+    }
+
+    /// Starves the follower, and runs the cluster until the follower sheds its clients.
     ///
     /// `start` runs before each tick. Its last result is returned, and no peer has seen its calls by then.
     fn hang_with<T>(&mut self, mut start: impl FnMut(&mut Node) -> T) -> T {
-        self.follower().block_wal(true);
-        self.write("pending", "");
+        self.starve();
         for _ in 0..100 {
             self.cluster.run_until_idle();
             let started = start(self.follower());
             self.follower().run_until_idle();
             self.cluster.nodes.iter_mut().for_each(|node| node.advance_time(STEP));
-            if self.follower().replica.status().shedding.is_some() {
+            if self.is_shedding() {
                 return started;
             }
         }
@@ -82,8 +96,9 @@ impl Scene {
 
     fn recover(&mut self) {
         self.follower().block_wal(false);
+        self.cluster.starved_member = None;
         self.cluster.run_for(Duration::from_secs(1));
-        assert!(self.follower().accepts_grpc());
+        assert!(!self.is_shedding());
     }
 
     /// Lets a second pass for the follower, in which it exchanges no messages.
@@ -125,33 +140,66 @@ fn stuck() -> Status {
 }
 
 #[test]
-fn streams_end_with_the_reason_and_the_connection_drains() {
+fn watches_end_with_the_reason() {
     on_both_threads(|mut scene| {
         let (client, node) = (scene.client, scene.follower());
-        let streams = [WATCH, KEEP_ALIVE].map(|path| node.open_stream(client, path, &[]));
-        node.send_message(client, streams[0], &watch("a"));
+        let stream = node.open_stream(client, WATCH, &[]);
+        node.send_message(client, stream, &watch("a"));
         let mut gateway = start_local(node, WATCH, &watch("a"));
         assert!(next::<pb::WatchResponse>(&mut gateway).unwrap().unwrap().created);
-        // A GOAWAY frame would fail the test, because this connection expects none.
-        node.connect_as(ConnKind::Http, WINDOW);
-        assert!(node.accepts_grpc());
 
         scene.hang();
         let node = scene.follower();
-        assert!(node.expect_goaway(client) && !node.accepts_grpc());
-        for stream in streams {
-            assert_eq!(node.take_response::<()>(client, stream), Err((14, STUCK.to_owned())));
-            node.cancel(client, stream);
-        }
+        assert_eq!(node.take_response::<()>(client, stream), Err((14, STUCK.to_owned())));
         assert_eq!(next::<()>(&mut gateway), Some(Err(stuck())));
-        node.run_until_idle();
-        let conn = node.conn(client);
-        assert!(node.dispatcher.connections_mut().is_drained(conn));
-        assert_eq!(node.open_calls(), 0);
+        assert_eq!((node.open_calls(), node.dispatcher.looks_gone()), (0, false));
 
         scene.recover();
-        let client = scene.cluster.connect(1);
         scene.cluster.call::<pb::PutResponse>(1, client, PUT, &put("a", "1")).unwrap();
+    });
+}
+
+#[test]
+fn new_connection_serves_local_calls_and_drains_after_a_refusal_once_it_is_old() {
+    on_both_threads(|mut scene| {
+        scene.hang();
+        // A GOAWAY frame fails the test until the connection expects one.
+        let client = scene.cluster.connect(1);
+        let refuse_put = |node: &mut Node| {
+            let stream = node.send(client, PUT, &put("a", "1"));
+            node.run_until_idle();
+            assert_eq!(node.stream(client, stream).end, REFUSED);
+        };
+        refuse_put(scene.follower());
+        scene.cluster.run_for(Duration::from_secs(3));
+        scene.cluster.call::<()>(1, client, "/etcdserverpb.Maintenance/Status", &()).unwrap();
+
+        let node = scene.follower();
+        node.expect_goaway(client);
+        refuse_put(node);
+        node.run_until_idle();
+        let conn = node.conn(client);
+        assert!(node.expect_goaway(client) && node.dispatcher.connections_mut().is_drained(conn));
+    });
+}
+
+#[test]
+fn leases_are_renewed_for_as_long_as_the_leader_answers() {
+    on_both_threads(|mut scene| {
+        let (client, grant) = (scene.client, pb::LeaseGrantRequest { id: 1, ttl: 60 });
+        scene.cluster.call::<()>(0, scene.writer, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
+        let (old, renewal) =
+            (scene.follower().open_stream(client, KEEP_ALIVE, &[]), pb::LeaseKeepAliveRequest { id: 1 });
+        scene.hang();
+        for stream in [old, scene.follower().open_stream(client, KEEP_ALIVE, &[])] {
+            scene.follower().send_message(client, stream, &renewal);
+            scene.cluster.run_for(Duration::from_secs(2));
+            assert_eq!(scene.follower().messages::<pb::LeaseKeepAliveResponse>(client, stream)[0].ttl, 60);
+        }
+        scene.follower().send_message(client, old, &renewal);
+        scene.follower().run_until_idle();
+        scene.wait_alone();
+        assert_eq!(scene.follower().stream(client, old).status, Some(14));
     });
 }
 
@@ -162,17 +210,18 @@ fn calls_without_an_effect_are_refused_and_a_proposed_write_may_complete() {
         let (write, read) = scene
             .hang_with(|node| (node.send(client, PUT, &put("a", "1")), node.send(client, RANGE, &get("a"))));
         let node = scene.follower();
-        // The replica thread has begun to shed, and the client sends these calls before it sees the GOAWAY.
+        // The replica thread has begun to shed, and the client sends this call before its own thread has noticed.
         let now = node.now;
         let (dispatcher, replica) = node.replica_thread();
         dispatcher.serve_replica(now, replica).unwrap();
-        let late = [node.send(client, PUT, &put("late", "1")), node.open_stream(client, KEEP_ALIVE, &[])];
+        let late = node.send(client, PUT, &put("late", "1"));
         node.run_until_idle();
-        for stream in [read, late[0], late[1]] {
+        for stream in [read, late] {
             assert_eq!(node.stream(client, stream).end, REFUSED);
         }
         assert_eq!(node.stream(client, write).end, None);
 
+        scene.cluster.starved_member = None;
         scene.cluster.run_until_idle();
         scene.follower().take_response::<pb::PutResponse>(client, write).unwrap();
         let found = scene.cluster.call::<pb::RangeResponse>(0, scene.writer, RANGE, &get("late")).unwrap();
@@ -201,7 +250,6 @@ fn local_calls_fail_at_once_unless_they_need_only_this_member() {
         assert_eq!(scene.call_local::<()>(RANGE, &get("a")), Err(stuck()));
         for path in [
             WATCH,
-            KEEP_ALIVE,
             "/etcdserverpb.Lease/LeaseTimeToLive",
             "/etcdserverpb.Maintenance/Defragment",
             "/v3lockpb.Lock/Lock",
@@ -273,7 +321,7 @@ fn snapshot_download_continues() {
         scene.hang();
         scene.cluster.run_for(Duration::from_secs(2));
         let node = scene.follower();
-        assert!(node.expect_goaway(client) && node.stream(client, stream).end.is_none());
+        assert_eq!(node.stream(client, stream).end, None);
         node.open_windows(client, stream, 1 << 24);
         node.drain(client);
         assert_eq!(node.stream(client, stream).status, Some(0));
@@ -296,7 +344,7 @@ fn local_read_that_waits_for_the_disk_is_given_up() {
         scene.cluster.run_for(Duration::from_millis(500));
         let request = pb::RangeRequest { serializable: true, ..get("cold") };
         for is_shedding in [false, true] {
-            assert_eq!(scene.follower().accepts_grpc(), !is_shedding);
+            assert_eq!(scene.is_shedding(), is_shedding);
             let mut call = start_local(scene.follower(), RANGE, &request);
             scene.cluster.run_for(Duration::from_secs(4));
             let status = next::<()>(&mut call).expect("the call has ended").unwrap_err();
@@ -317,7 +365,7 @@ fn member_without_a_quorum_keeps_its_clients() {
         scene.follower().send(client, PUT, &put("a", "1"));
         scene.cluster.run_for(Duration::from_secs(12));
         let node = scene.follower();
-        assert!(node.accepts_grpc() && !node.expect_goaway(client));
+        assert!(node.replica.status().shedding.is_none() && !node.expect_goaway(client));
         assert_eq!(node.stream(client, stream).end, None);
     });
 }
@@ -391,7 +439,7 @@ fn write_that_has_failed_with_an_unknown_outcome_is_not_sent_again() {
         scene.wait_alone();
         assert_eq!(scene.follower().take_response::<()>(client, write), Err((14, TIMED_OUT.to_owned())));
         let revision = scene.cluster.nodes[0].replica.view().revision;
-        scene.follower().replica.on_unreachable(engine::types::MemberId(1));
+        scene.follower().replica.on_unreachable(MemberId(1));
         scene.recover();
         assert_eq!(scene.cluster.nodes[0].replica.view().revision, revision);
     });
@@ -402,8 +450,7 @@ fn only_contender_that_is_shed_while_it_creates_its_key_removes_that_key() {
     on_both_threads(|mut scene| {
         let grant = pb::LeaseGrantRequest { id: 1, ttl: 600 };
         scene.cluster.call::<()>(0, scene.writer, "/etcdserverpb.Lease/LeaseGrant", &grant).unwrap();
-        scene.follower().block_wal(true);
-        scene.write("pending", "");
+        scene.starve();
         scene.cluster.run_for(Duration::from_secs(1));
         let (scene, guard) = (RefCell::new(scene), CancelGuard::default());
         let request = LockRequest { name: "lock".into(), lease: 1 }.encode_to_vec();

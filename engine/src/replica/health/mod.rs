@@ -370,7 +370,11 @@ impl Health {
         let cause = condition.stuck().filter(|cause| !is_tolerable(cause));
         let is_outpaced = self.tick_outpaced(cause, &shared.config);
         self.is_outpaced = is_outpaced;
-        self.update_shedding(cause, is_outpaced, !self.progress.is_holding_up_clients(), shared);
+        // A full disk rarely heals soon, so the clients move before the leader's window is full and their calls wait.
+        let is_running_out = cause == Some(StuckCause::DiskFull)
+            && shared.log.wal().queued_bytes() as u64 > shared.config.raft.inflight_bytes_max / 2;
+        let can_serve = !is_running_out && !self.progress.is_holding_up_clients();
+        self.update_shedding(cause, is_outpaced, can_serve, shared);
         if let Some(cause) = cause.filter(|_| shared.raft.is_leader()) {
             self.resign(now, cause, is_outpaced, shared, peers);
         }

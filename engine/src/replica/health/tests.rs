@@ -352,6 +352,18 @@ fn follower_whose_wal_waits_sheds_only_while_it_does_not_keep_up() {
 }
 
 #[test]
+fn full_member_sheds_before_the_window_of_its_leader_is_full() {
+    for (is_disk_full, expected) in [(false, None), (true, Some(StuckCause::DiskFull))] {
+        let mut member = Member::new(follower());
+        member.shared.config.raft.inflight_bytes_max = 2000;
+        let entry = storage::wal::Entry { term: 1, index: 1, kind: 0, data: vec![0; 1001].into() };
+        member.shared.log.wal_mut().push_entries(1, &[entry]);
+        member.run(30, &Stages { is_disk_full, unpublished: 0..0, ..hung_writes() }, &[PROMPT, PROMPT]);
+        assert_eq!(member.health.shedding(), expected);
+    }
+}
+
+#[test]
 fn member_whose_wal_waits_sheds_if_it_leads_or_has_another_fault() {
     let current = || Stages { unpublished: 0..0, ..hung_writes() };
     for stages in [

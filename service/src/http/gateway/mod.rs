@@ -27,6 +27,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
+use engine::error::ApiError;
 use hyper::body::Body;
 use json::Method;
 use net::grpc::{Code, LocalCall, Metadata, Status};
@@ -34,6 +35,7 @@ use net::grpc::{Code, LocalCall, Metadata, Status};
 use super::charge::{WorkMeter, reserve_json, unless_evicted, wait_for_reservation, wait_for_turn};
 use super::endpoints::Response;
 use super::serve::RequestPhase;
+use crate::error::RpcError;
 pub use paths::PATHS;
 
 /// The path prefix of the gateway.
@@ -109,6 +111,21 @@ pub enum GatewayResponse<H: Host> {
     Large(Response, LocalCall),
     /// The status and headers of a streamed response, and the source of its body.
     Streamed(Response, Box<JsonStream<H>>),
+    /// An error that sends the client to another member. The connection is closed instead of sending it, because clients
+    /// such as Patroni move to another member only if they get no answer.
+    Withheld(Response),
+}
+
+impl<H: Host> GatewayResponse<H> {
+    /// Returns the outcome of a call that has failed with `status`, which `describe` turns into a response.
+    fn failed(status: &Status, describe: fn(&Status) -> Response) -> GatewayResponse<H> {
+        match RpcError::parse(&status.message) {
+            Some(ApiError::Stuck | ApiError::TimeoutStuck | ApiError::Switching | ApiError::Repairing) => {
+                GatewayResponse::Withheld(describe(status))
+            }
+            _ => GatewayResponse::Complete(describe(status)),
+        }
+    }
 }
 
 /// Handles a gateway request by calling the corresponding gRPC method.
@@ -133,13 +150,13 @@ pub async fn respond<'a, H: Host>(
     }
     let mut call = match start_call(&grpc_method, header, body, host).await {
         Ok(call) => call,
-        Err(status) => return GatewayResponse::Complete(call_error_response(&status)),
+        Err(status) => return GatewayResponse::failed(&status, call_error_response),
     };
     if grpc_method.is_server_streaming() {
         // Wait for the first message, so that a call that fails immediately gets an HTTP error status, as in
         // etcd.
         let first = match poll_fn(|context| call.poll_message(context)).await {
-            Some(Err(status)) => return GatewayResponse::Complete(stream_error_response(&status)),
+            Some(Err(status)) => return GatewayResponse::failed(&status, stream_error_response),
             first => first.and_then(Result::ok),
         };
         // etcd sends no content type for a stream without messages.
@@ -157,7 +174,7 @@ pub async fn respond<'a, H: Host>(
     match text {
         Ok(text) if text.len() > INLINE_LEN_MAX => GatewayResponse::Large(success_response(text), call),
         Ok(text) => GatewayResponse::Complete(success_response(text)),
-        Err(status) => GatewayResponse::Complete(call_error_response(&status)),
+        Err(status) => GatewayResponse::failed(&status, call_error_response),
     }
 }
 

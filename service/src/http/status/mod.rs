@@ -181,7 +181,9 @@ impl<'a> StatusRequest<'a> {
 async fn login(body: Vec<u8>, host: &impl Host) -> Response {
     let body = async |_: &LocalCall| Ok(body);
     match gateway::respond("POST", "auth/authenticate", |_| None, body, host).await {
-        GatewayResponse::Complete(response) | GatewayResponse::Large(response, _) => response,
+        GatewayResponse::Complete(response)
+        | GatewayResponse::Large(response, _)
+        | GatewayResponse::Withheld(response) => response,
         GatewayResponse::Streamed(..) => unreachable!("Authenticate is a unary method"),
     }
 }

@@ -27,6 +27,7 @@ async fn post(member: Member, path: &str, text: Rc<str>, token: Option<String>, 
     let header = |name| token.as_deref().filter(|_| name == "authorization").map(str::as_bytes);
     let mut response = gateway::respond("POST", path, header, body, &member).await;
     let (GatewayResponse::Complete(head)
+    | GatewayResponse::Withheld(head)
     | GatewayResponse::Large(head, _)
     | GatewayResponse::Streamed(head, _)) = &response;
     // Without credentials, a method fails with "user name is empty", or reports that in its stream.

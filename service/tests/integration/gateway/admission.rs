@@ -54,6 +54,7 @@ impl Backend {
         let (backend, request) = (self.clone(), http2_request(path, None));
         Box::pin(async move {
             let (GatewayResponse::Complete(head)
+            | GatewayResponse::Withheld(head)
             | GatewayResponse::Large(head, _)
             | GatewayResponse::Streamed(head, _)) =
                 respond_http2(&request, Vec::new(), &port, &backend).await;

@@ -50,7 +50,7 @@ export function findings(report) {
     if (stuck) found.push(['critical', `${nameOf(report, id)} is stuck: ${stuck.description}.`, stuck.remedy]);
   }
   if (report.shedding) {
-    found.push(['warning', `${name} sends its clients elsewhere.`, 'It refuses gRPC until it has caught up.']);
+    found.push(['warning', `${name} sends its clients elsewhere.`, 'It refuses calls until it has caught up.']);
   }
   const lost = members.filter(member => !member.is_connected).map(member => nameOf(report, member.id)).sort();
   if (lost.length > 0) {
