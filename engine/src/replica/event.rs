@@ -182,7 +182,7 @@ pub enum Fatal {
     Diverged(u64),
 }
 
-/// What the operator should do about a member whose log has diverged.
+/// The advice for the operator of a member whose log has diverged.
 pub(super) const DIVERGED_ADVICE: &str = "That can happen after two processes have run with one member ID; stop the \
     copy. The data directory may hold acknowledged writes that the cluster lacks, so save them with `kontiki utl \
     snapshot export --accept-data-loss`. If the other members have a quorum, then move the directory away, and start \

@@ -20,7 +20,7 @@ use crate::NotAdmitted;
 /// Maximum number of waiting processes that are remembered for one member. One that is forgotten waits again.
 const NEWCOMERS_MAX: usize = 16;
 
-/// What the connections show of the admitted process.
+/// The state of the connections with the admitted process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
     /// There is no urgent connection.

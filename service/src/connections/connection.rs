@@ -122,7 +122,7 @@ pub(super) struct Deadlock {
     pub is_listed: bool,
 }
 
-/// What happens to a request for which the pool has no credit.
+/// The treatment of a request for which the pool has no credit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Remedy {
     #[default]

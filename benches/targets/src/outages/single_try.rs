@@ -21,7 +21,7 @@ const METRICS_PORT: u16 = 2381;
 /// The time for which a client may try to write after the end of the fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the clients send during a try.
+/// The load that the clients send during a try.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load {
     /// The time between two writes, and between two reads, of the client with all endpoints.

@@ -1,7 +1,7 @@
 //! Starts twins, which are second processes with the IDs of running members, beside a healthy cluster.
 //!
 //! The replicas run on the machines of [`crate::operator`], and their messages travel over the network of
-//! [`crate::links`]. Each member has a second host for its twin, which dials the real members and which nobody dials.
+//! [`crate::links`]. Each member has a second host for its twin, which dials the real members and is never dialled.
 //! The checks do not look at which connections are admitted, only at what clients and operators would notice.
 
 use std::collections::BTreeMap;
