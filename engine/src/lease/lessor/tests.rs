@@ -107,15 +107,15 @@ fn lease(ttl: i64, remaining: i64) -> Lease {
 fn leases_expire_at_the_first_check_after_their_ttl() {
     let mut fixture = Fixture::primary();
     fixture.grant(0, 1, 2);
-    fixture.grant(100, 2, 2);
     fixture.grant(0, 3, 1);
+    fixture.grant(100, 2, 2);
     assert_eq!(fixture.expire_until(1400), [(1000, 3)]);
     assert_eq!(fixture.renew(1400, 1), Renewal::Renewed(2));
     assert_eq!(fixture.expire_until(10_000), [(2500, 2), (3500, 1)]);
     assert!(fixture.lessor.check_queue.is_empty() && fixture.lessor.ids_by_expiry().is_empty());
     let stats = fixture.lessor.stats();
     assert_eq!((stats.granted, stats.renewed, stats.revoked, stats.expired), (3, 1, 3, 3));
-    assert_eq!(fixture.lessor.take_ttls(), [2, 2, 1]);
+    assert_eq!(fixture.lessor.take_ttls(), [2, 1, 2]);
 }
 
 #[test]
