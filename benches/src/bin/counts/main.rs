@@ -29,8 +29,8 @@ const COLUMNS: [&str; 5] =
 /// should be about 10% above the current values. The system calls depend on how often a thread goes to sleep,
 /// and should be at least twice the current values.
 const CEILINGS: [(Request, [f64; 5]); 3] = [
-    (Request::Put, [81_000.0, 1.1, 900.0, 10.0, 16.0]),
-    (Request::Get, [75_000.0, 1.1, 0.0, 7.0, 7.0]),
+    (Request::Put, [88_000.0, 1.1, 900.0, 10.0, 16.0]),
+    (Request::Get, [81_000.0, 1.1, 0.0, 7.0, 7.0]),
     (Request::List, [4_400_000.0, 27.0, 0.0, 10.0, 10.0]),
 ];
 
