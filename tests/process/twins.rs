@@ -118,7 +118,14 @@ fn member_whose_log_has_diverged_says_so_and_stays_stopped() -> Result<()> {
     // The second start has no leader that could reveal the conflict again.
     for _ in 0..2 {
         cluster.launch(0)?;
-        let error = cluster.wait_ready(0).expect_err("the member must not serve").to_string();
+        // The member may become ready before the leader's first entries reveal the conflict.
+        let process = cluster.members()[0].process().context("no process")?;
+        assert!(
+            process.wait(HANG_TIMEOUT)?.is_some_and(|status| !status.success()),
+            "{:#?}",
+            process.lines()
+        );
+        let error = process.lines().join("\n");
         assert!(
             error.contains("conflicts with the leader's") && error.contains("snapshot export"),
             "{error}"
