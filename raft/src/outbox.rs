@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn held_messages_are_released_by_position_then_insertion_order() {
+    fn held_messages_are_released_in_order_of_position_and_then_of_insertion() {
         let mut outbox = Outbox::default();
         for _ in 0..2 {
             outbox.open_write();

@@ -42,8 +42,7 @@ pub(crate) struct Version {
     /// The result of [`content_checksum`] for the key and the value.
     pub checksum: u32,
     pub is_tombstone: bool,
-    /// The key's create revision and version, which are zero in a tombstone.
-    pub created: Revision,
+    /// The key's version, which is zero in a tombstone.
     pub version: i64,
     pub ends_transaction: bool,
     pub segment: u64,
@@ -54,7 +53,7 @@ pub(crate) struct Version {
 
 impl Version {
     /// Summarizes `record`, which is at `offset` of `segment`. Returns `None` if its fields are inconsistent.
-    pub(super) fn of(record: &Record<'_>, segment: u64, offset: u64) -> Option<Version> {
+    fn of(record: &Record<'_>, segment: u64, offset: u64) -> Option<Version> {
         let Hint { key, entry } = Hint::from_record(record)?;
         Some(Version {
             key: key.into(),
@@ -65,7 +64,6 @@ impl Version {
             lease: entry.lease,
             checksum: content_checksum(key, record.fields().value),
             is_tombstone: entry.tombstone,
-            created: entry.created,
             version: entry.version,
             ends_transaction: record.is_last(),
             segment,
@@ -76,13 +74,6 @@ impl Version {
 
     pub(super) fn creates_key(&self) -> bool {
         !self.is_tombstone && self.version == 1
-    }
-
-    /// Returns the index entry that follows from this record alone.
-    pub(super) fn entry(&self) -> KeyEntry {
-        let Version { seq, main: modified, created, version, lease, is_tombstone: tombstone, len, .. } =
-            *self;
-        KeyEntry { seq, modified, created, version, wire_len: len - HEADER_LEN as u32, lease, tombstone }
     }
 }
 

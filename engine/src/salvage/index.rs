@@ -26,22 +26,14 @@ pub(super) struct IndexRemains {
 
 /// Returns the newest checkpoint whose meta page is intact, and the slot of that page.
 pub(crate) fn newest_checkpoint(disk: &mut dyn Disk) -> Result<Option<(PageNo, CheckpointMeta)>, DiskError> {
-    Ok(checkpoints(disk)?.pop())
-}
-
-/// Returns the checkpoints whose meta pages are intact, oldest first, each with the slot of its page.
-pub(super) fn checkpoints(disk: &mut dyn Disk) -> Result<Vec<(PageNo, CheckpointMeta)>, DiskError> {
     let mut metas = Vec::new();
     for slot in (0..FIRST_PAGE.min(page_count(disk)?)).map(PageNo) {
         let bytes =
             disk::read(&mut LenientDisk::new(disk), FileName::Index, layout::offset_of(slot), PAGE_SIZE)?;
         metas.extend(bytes.first_chunk().and_then(|page| Meta::decode(slot, page).ok()));
     }
-    metas.sort_by_key(|meta| meta.generation);
-    let decode = |meta: &Meta| Some((meta.slot(), CheckpointMeta::decode(&meta.payload).ok()?));
-    // An older checkpoint must not pass for the newest one.
-    let has_newest = metas.last().and_then(decode).is_some();
-    Ok(metas.iter().filter_map(decode).filter(|_| has_newest).collect())
+    let newest = metas.into_iter().max_by_key(|meta| meta.generation);
+    Ok(newest.and_then(|meta| Some((meta.slot(), CheckpointMeta::decode(&meta.payload).ok()?))))
 }
 
 /// Erases the meta page of the newest checkpoint in the overlay, so that the previous one is used. Returns

@@ -206,13 +206,9 @@ impl<'a> Effects<'a> {
         !self.puts.is_empty() || !self.deletes.is_empty() || self.revoked.is_some()
     }
 
-    pub(super) fn may_delete(&self, key: &[u8]) -> bool {
-        self.revoked.is_some() || self.deletes.iter().any(|keys| keys.contains(key))
-    }
-
     pub(crate) fn may_have_written(&self, version: &Version) -> bool {
         if version.is_tombstone {
-            return self.may_delete(&version.key);
+            return self.revoked.is_some() || self.deletes.iter().any(|keys| keys.contains(&version.key));
         }
         let is_same = |(put, checksum): &(Put<'_>, u32)| put.ignore_value || *checksum == version.checksum;
         self.puts.iter().any(|put| *put.0.key == *version.key && is_same(put))

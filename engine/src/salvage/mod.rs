@@ -14,12 +14,10 @@ mod history;
 mod index;
 mod later;
 mod log;
-mod outcomes;
 mod permissions;
 mod rebuild;
 mod report;
 mod select;
-mod timeline;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};

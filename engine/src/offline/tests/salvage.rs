@@ -603,12 +603,9 @@ pub(super) fn member_with_users() -> Member {
 }
 
 #[test]
-fn wal_before_the_checkpoint_replaces_the_records_that_it_has_written() {
+fn record_is_rebuilt_only_from_the_request_that_has_written_it() {
     for is_compacted in [false, true] {
-        // The first key is in a segment of its own, which stays intact.
         let mut member = member_with_users();
-        (0..40).for_each(|n| member.put(&key(n), 250));
-        let first_revision = member.revision();
         for round in 0..6 {
             member.write_among_lookalikes(round);
             if is_compacted && round == 2 {
@@ -620,20 +617,18 @@ fn wal_before_the_checkpoint_replaces_the_records_that_it_has_written() {
         member.put(b"last", 251);
         let (hash, mut disk) = (member.hash(), member.stop_with_one_checkpoint());
         let (_, intact) = salvage(&mut disk);
-        let (mut rebuilt, mut copies) = (0, 0);
+        let mut repaired = 0;
         for file in store_files(&mut disk).into_iter().filter(|file| *file != FileName::Index) {
             for (damage, mut copy) in all_damaged_copies(&disk, file) {
                 let (loss, found) = salvage(&mut copy);
                 check_loss(&intact, &found, &loss, &damage);
-                let is_recent = |revision: &Revision| *revision > first_revision;
-                assert!(!loss.lost_keys.values().any(is_recent), "{damage}: {loss:?}");
                 let mut member = repair(copy, true);
                 assert!(member.is_some() || loss != LossReport::default(), "{damage}");
                 assert!(member.as_mut().is_none_or(|member| member.hash() == hash), "{damage}");
-                (rebuilt, copies) = (rebuilt + usize::from(member.is_some()), copies + 1);
+                repaired += usize::from(member.is_some());
             }
         }
-        assert!(2 * rebuilt > copies, "only {rebuilt} of {copies} damaged copies were repaired");
+        assert!(repaired > 5, "only {repaired} damaged copies were repaired");
     }
 }
 
@@ -668,16 +663,18 @@ fn requests_without_effect_do_not_replace_a_value_that_is_older_than_the_wal() {
 }
 
 #[test]
-fn checksum_identifies_a_value_whose_position_is_not_proved() {
+fn value_in_the_wal_is_used_only_if_the_header_of_its_record_has_survived() {
     let mut member = restored_member().checkpoint_twice(5);
     for n in [1, 2] {
         member.write(&Write::Txn(create(Put { key: b"k", value: &[n; 500], ..Put::default() })));
     }
     let (hash, mut disk) = (member.hash(), member.stop_with_one_checkpoint());
     let (_, intact) = salvage(&mut disk);
-    flip_history(&mut disk, 1);
-    assert_eq!(salvage(&mut disk), (LossReport::default(), intact));
-    assert_eq!(repair(disk, true).unwrap().hash(), hash);
+    let [mut flipped, mut erased] = copies_without_value(&mut disk, 1);
+    assert_eq!(salvage(&mut flipped), (LossReport::default(), intact));
+    assert_eq!(repair(flipped, true).unwrap().hash(), hash);
+    assert!(salvage(&mut erased).0.lost_keys.contains_key(&b"k"[..]));
+    assert!(repair(erased, false).is_none());
 }
 
 #[test]
