@@ -32,7 +32,7 @@
 //! use std::process::ExitCode;
 //!
 //! // Prints the help of one subcommand to standard output.
-//! assert_eq!(cli::run(["kontiki", "help", "utl", "wal", "check"]), ExitCode::SUCCESS);
+//! assert_eq!(cli::run(["kontiki", "help", "utl", "snapshot", "export"]), ExitCode::SUCCESS);
 //!
 //! // A usage error is printed to standard error and has exit status 2.
 //! assert_eq!(cli::run(["kontiki", "tune", "disk"]), ExitCode::from(2));

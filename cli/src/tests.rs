@@ -83,17 +83,9 @@ fn main_help_lists_the_commands_before_the_server_flags() {
 
 #[test]
 fn usage_errors_go_to_standard_error_with_status_2() {
-    for line in ["nope", "utl", "utl wal", "utl wal check", "tune disk", "tune disk a b", "help nope"] {
+    for line in ["nope", "utl", "utl snapshot", "utl verify", "tune disk", "tune disk a b", "help nope"] {
         let error = parse_line(line).expect_err(line);
         assert_eq!((error.use_stderr(), error.exit_code()), (true, 2), "{line}");
-    }
-}
-
-#[test]
-fn log_is_an_alias_of_wal() {
-    for args in ["check --wal-dir=w d", "cut --accept-data-loss d"] {
-        let [log, wal] = ["log", "wal"].map(|name| parse_line(&format!("utl {name} {args}")).unwrap());
-        assert_eq!(format!("{log:?}"), format!("{wal:?}"));
     }
 }
 

@@ -19,14 +19,16 @@ use storage::disk::{Disk, DiskError, FileName, Op};
 
 use crate::telemetry::logging::Logger;
 
-/// Returns what the operator should do about damage in `data_dir` that no other member can repair.
-pub(crate) fn advice(data_dir: &Path) -> String {
+/// Returns what the operator should do about damage in `data_dir` that keeps the member from starting. `wal_dir` is
+/// the value of `--wal-dir`.
+pub(crate) fn advice(data_dir: &Path, wal_dir: Option<&Path>) -> String {
+    let flag = wal_dir.map_or(String::new(), |dir| format!("--wal-dir {} ", dir.display()));
     format!(
-        "No other member can repair this damage. Run `kontiki utl verify {0}` to see its extent. \
-         `kontiki utl snapshot export --accept-data-loss {0} rescued.db` saves all readable data and \
-         lists what is lost. Restore that file or a backup with `kontiki utl snapshot restore`. If this member \
-         does have peers with a quorum, move {0}/member away instead, and start it with \
-         --initial-cluster-state=existing and all members in --initial-cluster",
+        "The member cannot repair this damage. If it has peers with a quorum, move its files away, and start it with \
+         --initial-cluster-state=existing and all members in --initial-cluster. Otherwise keep the files, and follow \
+         \"Restore the cluster\" in the disaster recovery guide: `kontiki utl verify {flag}{0}` shows what is left, and \
+         `kontiki utl snapshot export --accept-data-loss {flag}{0} rescued.db` saves it. Restore that file, or a backup \
+         if that is newer",
         data_dir.display()
     )
 }

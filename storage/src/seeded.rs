@@ -208,8 +208,6 @@ raft::seeded_bugs! {
     IgnoreSettledIndex,
     /// A cluster member whose index is missing or outdated deletes its history and discards its WAL.
     DiscardFilesWithoutIndex,
-    /// The cut of a damaged WAL stays in effect after the missing segment has come back.
-    KeepWalCut,
     /// An unreadable WAL block is an error instead of damage.
     FailOnUnreadableWal,
     /// A member serves clients after a repair without comparing its hash with the leader's.

@@ -2,8 +2,8 @@
 //!
 //! The copy must hold every write that was acknowledged before the copy began. `cp` does not copy all files
 //! at the same moment, so the WAL of a copy can be older than its manifest or its index. That looks exactly
-//! like a WAL whose end was lost. The server must then refuse to start and name the command that accepts the
-//! loss, and it must start after that command.
+//! like a WAL whose end was lost. The server must then refuse to start and name the export, whose
+//! snapshot must hold those writes.
 
 use std::path::Path;
 use std::process::Command;
@@ -18,11 +18,12 @@ use kontiki_tests::harness::server::{Binary, Server, Site};
 use kontiki_tests::harness::wait::HANG_TIMEOUT;
 use kontiki_tests::harness::workload::{Mix, RetryPolicy, Workload, current_revision};
 
+use crate::snapshot::restore;
 use crate::subject;
 
 const CLIENTS: [RetryPolicy; 2] = [RetryPolicy::Never; 2];
 const PAUSE_MS_MAX: u64 = 400;
-const CUT_COMMAND: [&str; 4] = ["utl", "wal", "cut", "--accept-data-loss"];
+const EXPORT_COMMAND: [&str; 4] = ["utl", "snapshot", "export", "--accept-data-loss"];
 
 test_with!(copy_holds_every_earlier_write: io_uring, epoll);
 
@@ -38,10 +39,10 @@ fn copy_holds_every_earlier_write(binary: &Binary) -> Result<()> {
     Ok(())
 }
 
-test_with!(copy_without_a_segment_opens_only_after_a_cut: io_uring, epoll);
+test_with!(copy_without_a_segment_is_refused_and_exported: io_uring, epoll);
 
 /// Makes a copy inconsistent on purpose, so that this case does not depend on timing.
-fn copy_without_a_segment_opens_only_after_a_cut(binary: &Binary) -> Result<()> {
+fn copy_without_a_segment_is_refused_and_exported(binary: &Binary) -> Result<()> {
     let (mut model, mut random) = (Model::default(), Random::new(subject::seed()?));
     let mut server = Server::start(binary, &[])?;
     let (site, before) = copy_under_load(&server, &mut model, &mut random, 0)?;
@@ -78,15 +79,17 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Starts a server on the copy. If the server advises cutting the WAL, follows the advice and starts it
-/// again. Returns the server and whether the WAL was cut.
+/// Starts a server on the copy. If the server advises an export, starts one on the restored snapshot instead. Returns the
+/// server, and whether it needed the export.
 fn open_copy(binary: &Binary, site: Site) -> Result<(Server, bool)> {
     let started = match Server::start_at(binary, site, &[]) {
-        Err((error, site)) if error.to_string().contains(&CUT_COMMAND.join(" ")) => {
-            let directory = site.data_dir().display().to_string();
-            let cut = binary.run(&[&CUT_COMMAND[..], &[&directory]].concat(), HANG_TIMEOUT)?;
-            assert!(cut.status.code() == Some(3), "cutting the WAL of the copy failed: {cut:?}");
-            Server::start_at(binary, site, &[]).map(|server| (server, true))
+        Err((error, site)) if error.to_string().contains(&EXPORT_COMMAND.join(" ")) => {
+            let file = site.data_dir().with_file_name("rescued.db");
+            let paths = [&site.data_dir(), &file].map(|path| path.display().to_string());
+            let export =
+                binary.run(&[&EXPORT_COMMAND[..], &[&paths[0], &paths[1]]].concat(), HANG_TIMEOUT)?;
+            assert!(export.status.code() == Some(3), "the export of the copy failed: {export:?}");
+            Ok((restore(binary, binary, &["utl"], &file, &[])?, true))
         }
         started => started.map(|server| (server, false)),
     };
@@ -94,9 +97,9 @@ fn open_copy(binary: &Binary, site: Site) -> Result<(Server, bool)> {
 }
 
 /// Opens the copy, which must be at revision `before` or later, and match the model at its revision. Returns
-/// whether its WAL had to be cut.
+/// whether it had to be exported.
 fn verify_copy(binary: &Binary, site: Site, model: &Model, before: i64) -> Result<bool> {
-    let (server, was_cut) = open_copy(binary, site)?;
+    let (server, was_exported) = open_copy(binary, site)?;
     let mut client = Client::open(server.client())?;
     let current = current_revision(&mut client)?;
     assert!(
@@ -104,5 +107,5 @@ fn verify_copy(binary: &Binary, site: Site, model: &Model, before: i64) -> Resul
         "the copy is at revision {current}, but revision {before} was acknowledged before it began"
     );
     model.verify(&mut client, current)?;
-    Ok(was_cut)
+    Ok(was_exported)
 }

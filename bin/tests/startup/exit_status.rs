@@ -81,7 +81,6 @@ fn lost_output_is_a_failure_unless_the_command_has_changed_something() {
         ("utl snapshot restore saved.db --data-dir=restored", 3),
         ("utl snapshot status saved.db", 1),
         ("utl verify data", 1),
-        ("utl wal check data", 1),
         ("check-config", 1),
         ("check-config --help", 1),
         ("migrate check --help", 1),

@@ -16,10 +16,8 @@ use server::datadir::{DataDirError, is_refounded};
 use storage::deletion::{self, Evidence};
 use storage::disk::DiskError;
 use storage::disk::file::FileDisk;
-use storage::wal::{Identity, inspect, with_data_dir};
 
 use super::member::{DirArgs, StoppedMember, progress_printer};
-use super::wal::BACKUP_DIRECTORY;
 use super::{Outcome, ToolReport};
 use crate::new_file::{NewFile, NewFileError, directory_of, remove_if_interrupted};
 use crate::output::note;
@@ -107,24 +105,14 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
     remove_if_interrupted(vec![snapshot.temporary_path(), list.temporary_path(), scratch_dir.path().into()]);
 
     let storage_version = server::version::SNAPSHOT_FILE_VERSION.into();
-    let mut set_aside = Vec::new();
-    if args.accept_data_loss {
-        // The copy usually does not exist, and the export can do without one that is unreadable.
-        let (copy, identity) =
-            (dir.path().join(BACKUP_DIRECTORY), Identity { cluster: config.cluster, member: config.member });
-        let entries = inspect::readable_entries(&mut FileDisk::read_only(&copy, copy.join("log")), identity);
-        set_aside = entries.unwrap_or_default();
-    }
-    let options =
-        ExportOptions { storage_version, accept_data_loss: args.accept_data_loss, nonce, set_aside };
+    let options = ExportOptions { storage_version, accept_data_loss: args.accept_data_loss, nonce };
     let (scratch, now) = (&mut FileDisk::open(scratch_dir.path())?, Instant::now());
     let out = &mut snapshot.file();
     let exported = export(config, &mut disk, scratch, &options, now, out, &mut progress_printer());
-    let with_dirs = |message: &str| with_data_dir(message, &args.dirs.data_dir, args.dirs.wal_dir.as_deref());
     let exported = exported.map_err(|error| match error {
-        ExportError::WalLoss(loss) => ExportToolError::WalLoss(with_dirs(&loss)),
+        ExportError::WalLoss(loss) => ExportToolError::WalLoss(loss),
         ExportError::Damaged(damage) if args.accept_data_loss => ExportToolError::NothingLeft(damage),
-        ExportError::Damaged(damage) => ExportToolError::Damaged(with_dirs(&damage)),
+        ExportError::Damaged(damage) => ExportToolError::Damaged(damage),
         ExportError::Write(error) => write_error(error),
         error => ExportToolError::Failed(Box::new(error)),
     })?;

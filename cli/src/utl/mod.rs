@@ -8,7 +8,6 @@ pub(crate) mod restore;
 mod rollback;
 mod status;
 mod verify;
-mod wal;
 
 use std::process::ExitCode;
 
@@ -32,12 +31,6 @@ pub(crate) enum Command {
     /// not modify the data directory. The exit status is 0 if the directory is intact, otherwise 1.
     #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl verify /var/lib/kontiki/data")]
     Verify(member::DirArgs),
-
-    /// Check or repair the write-ahead log (WAL) of a stopped member.
-    ///
-    /// The name "log" is an alias of this command.
-    #[command(subcommand, alias = "log", verbatim_doc_comment, after_help = wal::EXAMPLES)]
-    Wal(wal::Command),
 
     /// Work with snapshot files that were saved from etcd or Kontiki.
     #[command(subcommand, verbatim_doc_comment, after_help = restore::EXAMPLES)]
@@ -94,8 +87,6 @@ pub(crate) enum SnapshotCommand {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UtlError {
     #[error(transparent)]
-    Wal(#[from] wal::WalToolError),
-    #[error(transparent)]
     Restore(#[from] restore::RestoreError),
     #[error(transparent)]
     Verify(#[from] verify::VerifyError),
@@ -136,7 +127,6 @@ impl From<String> for ToolReport {
 
 pub(crate) fn run(command: Command) -> Result<ExitCode, UtlError> {
     let report = match command {
-        Command::Wal(command) => wal::run(command)?,
         Command::Snapshot(SnapshotCommand::Restore(args)) => restore::run(&args)?.into(),
         Command::Snapshot(SnapshotCommand::Export(args)) => export::run(&args)?,
         Command::Snapshot(SnapshotCommand::Status(args)) => status::run(&args)?,

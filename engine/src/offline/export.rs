@@ -16,11 +16,11 @@ use std::time::Instant;
 use raft::ConfState;
 use storage::deletion::{self, Evidence};
 use storage::disk::overlay::OverlayDisk;
-use storage::disk::{Disk, DiskError, FileName, Op, Outcome, Output};
+use storage::disk::{Disk, DiskError, FileName};
 use storage::pager;
 use storage::seeded;
 use storage::wal::recover::{RecoverError, Voters};
-use storage::wal::{self, Entry, EntryId, inspect};
+use storage::wal::{self, EntryId, inspect};
 
 use super::replay::{self, Replayed};
 use super::salvaged;
@@ -49,8 +49,6 @@ pub struct ExportOptions {
     pub accept_data_loss: bool,
     /// A random number, as for [`open::open`].
     pub nonce: u64,
-    /// The entries in the copy that a cut has made of the WAL. A salvage may find lost values in them.
-    pub set_aside: Vec<Entry>,
 }
 
 /// A description of the exported file.
@@ -105,20 +103,7 @@ pub enum ExportError {
 
 impl From<open::Error> for ExportError {
     fn from(error: open::Error) -> ExportError {
-        let is_damage = match &error {
-            open::Error::Wal(error) => error.is_damage(),
-            error => error.is_damage() || matches!(error, open::Error::Raft(_) | open::Error::LogLost),
-        };
-        // The messages of these two errors advise an export.
-        let description = match error {
-            open::Error::LogLost => "the WAL has lost all its entries, and index.db has no checkpoint".into(),
-            open::Error::Wal(RecoverError::IndexBehind { applied }) => format!(
-                "index.db is missing, empty or an older copy: it contains the entries up to {applied}, and the \
-                 WAL no longer holds those that follow"
-            ),
-            _ => error.to_string(),
-        };
-        if is_damage { ExportError::Damaged(description) } else { ExportError::Open(error) }
+        if error.is_data_loss() { ExportError::Damaged(error.to_string()) } else { ExportError::Open(error) }
     }
 }
 
@@ -262,10 +247,8 @@ impl Exporter<'_> {
             return Err(ExportError::Damaged(format!("there is no {start:?}")));
         }
         (self.on_progress)(StageProgress { stage: "reading the WAL", done: 0, total: 0 });
-        let is_cut = inspect::is_cut(&mut disk);
         let (opened, accepted_loss) =
             open_member(self.config.clone(), &mut disk, self.options.nonce, self.now)?;
-        let accepted_loss = accepted_loss.or_else(|| is_cut.then(|| WAL_LOSS.to_owned()));
         if let Some(loss) = accepted_loss.clone().filter(|_| later.is_none()) {
             return Err(ExportError::WalLoss(loss));
         }
@@ -301,7 +284,7 @@ impl Exporter<'_> {
         scratch: &mut dyn Disk,
         damage: String,
     ) -> Result<Exported, ExportError> {
-        let mut salvage = Salvage::read(disk, self.identity(), &self.options.set_aside, self.on_progress)?;
+        let mut salvage = Salvage::read(disk, self.identity(), self.on_progress)?;
         if salvage.is_empty() {
             return Err(ExportError::Damaged(damage));
         }
@@ -394,19 +377,6 @@ fn open_after_cut(
         None => EntryId::default(),
     };
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
-    inspect::cut(disk, &mut NoBackup, identity, applied, Voters::Single, config.wal, nonce).ok()?;
+    inspect::restart_after_loss(disk, identity, applied, config.wal, nonce).ok()?;
     open::open(config, disk, None, nonce.wrapping_add(1), now).ok()
-}
-
-/// Discards the backup that a cut makes. The original WAL is not modified, so none is needed.
-struct NoBackup;
-
-impl Disk for NoBackup {
-    fn list(&mut self) -> Result<Vec<(FileName, u64)>, DiskError> {
-        Ok(Vec::new())
-    }
-
-    fn run(&mut self, _: Op) -> Outcome {
-        Ok(Output::Done)
-    }
 }

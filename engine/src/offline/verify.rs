@@ -40,7 +40,7 @@ use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
 use crate::replica::{Config, open};
 use crate::snapshot::transfer::install;
-use crate::types::{LeaseId, Revision};
+use crate::types::LeaseId;
 
 /// Maximum number of problems that are listed for one file. Further ones are only counted.
 const PROBLEMS_PER_FILE_MAX: usize = 20;
@@ -76,18 +76,6 @@ pub struct VerifyReport {
     pub problems: Vec<Problem>,
     /// The number of further problems in files that already have many.
     pub omitted_problems: u64,
-    /// The revision of the checkpoint, or `None` if there is none or it is unreadable.
-    pub revision: Option<Revision>,
-    /// The number of entries in the WAL, including those that the checkpoint contains.
-    pub wal_entries: u64,
-    /// The number of index pages that were read.
-    pub index_pages: u64,
-    /// The number of history records that were read.
-    pub history_records: u64,
-    /// The number of keys that exist at the checkpoint, or `None` if they could not be counted.
-    pub keys: Option<u64>,
-    /// Whether other voters hold copies of the data, or `None` if the membership is unreadable.
-    pub voters: Option<Voters>,
 }
 
 impl VerifyReport {
@@ -141,7 +129,6 @@ pub fn verify(
     let applied = checkpoint.as_ref().and_then(Option::as_ref).map(|(_, meta)| meta.applied);
     verifier.check_wal(applied.unwrap_or_default());
     if let Some(Some((stored, meta))) = checkpoint {
-        verifier.report.revision = Some(meta.state.revision);
         verifier.check_store(&stored, &meta);
     }
     verifier.check_startup(config, nonce, now);
@@ -208,7 +195,6 @@ impl Verifier<'_, '_> {
             Ok(wal) => wal,
             Err(error) => return self.report.add(None, Severity::WalLoss, error),
         };
-        self.report.wal_entries = wal.segments.iter().map(|segment| segment.entries).sum();
         for warning in &wal.warnings {
             self.report.add(None, Severity::Tolerated, warning);
         }
@@ -218,7 +204,7 @@ impl Verifier<'_, '_> {
             self.report.add(Some(FileName::Wal(lost.segment)), Severity::WalLoss, wal.result);
         } else if wal.result == CheckResult::IndexBehind {
             self.report.add(Some(FileName::Index), Severity::StoreDamage, wal.result);
-        } else if !wal.result.is_intact() {
+        } else if wal.result != CheckResult::Intact {
             self.report.add(None, Severity::WalLoss, wal.result);
         }
     }
@@ -251,13 +237,8 @@ impl Verifier<'_, '_> {
     /// Verifies the checksums of all pages in file order. Returns whether all are correct.
     fn check_pages(&mut self, stored: &StoredCheckpoint) -> bool {
         let mut is_intact = true;
-        for no in stored.tree_pages.iter() {
-            self.progress(
-                "checking the index pages",
-                self.report.index_pages,
-                stored.tree_pages.count().into(),
-            );
-            self.report.index_pages += 1;
+        for (done, no) in (0..).zip(stored.tree_pages.iter()) {
+            self.progress("checking the index pages", done, stored.tree_pages.count().into());
             if let Err(error) = pager::read_verified_page(&mut self.disk, PageNo(no)) {
                 self.report.add_damage(FileName::Index, error);
                 is_intact = false;
@@ -370,7 +351,6 @@ impl Verifier<'_, '_> {
             });
             checked.unwrap_or_else(|| versions.skip_records());
         }
-        self.report.history_records = versions.record_count();
     }
 
     fn check_record(&mut self, file: FileName, record: &Record<'_>, versions: &mut VersionChecker) {
@@ -386,12 +366,11 @@ impl Verifier<'_, '_> {
         // The sum of the checksums of each lease's keys, which does not depend on their order.
         let mut attached = BTreeMap::<LeaseId, u64>::new();
         let key_checksum = |key: &[u8]| u64::from(crc32c::crc32c(key)) + 1;
-        let (mut done, mut live) = (0, 0);
+        let mut done = 0;
         self.for_each_row(root, Table::Keys, |verifier, key, value| {
             verifier.progress("comparing the index with the history", done, root.entries);
             done += 1;
             let checked = KeyEntry::decode(value).ok_or(Contradiction::Malformed).and_then(|entry| {
-                live += u64::from(entry.is_live());
                 if entry.lease != LeaseId::NONE {
                     let sum = attached.entry(entry.lease).or_default();
                     *sum = sum.wrapping_add(key_checksum(key));
@@ -403,7 +382,6 @@ impl Verifier<'_, '_> {
                 verifier.report.add_damage(FileName::Index, description);
             }
         })?;
-        self.report.keys = Some(live);
         if let Some(seq) = versions.first_unreachable() {
             self.report.add_damage(FileName::Index, format!("no entry leads to record {seq} of the history"));
         }
@@ -429,9 +407,6 @@ impl Verifier<'_, '_> {
     /// together.
     fn check_startup(&mut self, config: Config, nonce: u64, now: Instant) {
         self.progress("checking that the member can start", 0, 0);
-        self.report.voters = open::find_voters(&config, &mut self.disk)
-            .ok()
-            .or_else(|| open::find_voters_without_index(&config, &mut self.disk));
         let identity = wal::Identity { cluster: config.cluster, member: config.member };
         let is_explained = self.report.severity() > Some(Severity::Tolerated);
         let lacks_index = open::has_history_without_index(&mut self.disk) == Ok(true);

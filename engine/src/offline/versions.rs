@@ -74,10 +74,6 @@ impl VersionChecker {
         VersionChecker { state, versions: Vec::new(), last: (Revision::INITIAL, 0), is_complete: true }
     }
 
-    pub(super) fn record_count(&self) -> u64 {
-        self.versions.len() as u64
-    }
-
     /// Notes that some records could not be read.
     pub(super) fn skip_records(&mut self) {
         self.is_complete = false;

@@ -178,15 +178,21 @@ pub enum Fatal {
     #[error("cannot record that rollback to etcd is closed: {0}")]
     Rollback(DiskError),
     /// This member and the leader have committed different entries at this index.
-    #[error("committed Raft entry {0} of this member conflicts with the leader's. {advice}", advice = DIVERGED_ADVICE)]
+    #[error(
+        "committed Raft entry {0} of this member conflicts with the leader's. {DIVERGED_ADVICE} {RESTORE_ADVICE}"
+    )]
     Diverged(u64),
 }
 
-/// The advice for the operator of a member whose log has diverged.
+/// The advice for the operator of a cluster in which no majority is sound. It is the end of a sentence.
+pub const RESTORE_ADVICE: &str = "follow \"Restore the cluster\" in the disaster recovery guide: stop all members, \
+    compare them and your backups with `kontiki utl verify`, and restore the newest on every host";
+
+/// The advice for the operator of a member whose log has diverged. [`RESTORE_ADVICE`] completes it.
 pub(super) const DIVERGED_ADVICE: &str = "That can happen after two processes have run with one member ID; stop the \
     copy. The data directory may hold acknowledged writes that the cluster lacks, so save them with `kontiki utl \
     snapshot export --accept-data-loss`. If the other members have a quorum, then move the directory away, and start \
-    again with --initial-cluster-state=existing. Otherwise move nothing, and rebuild the cluster from one of the two sides";
+    again with --initial-cluster-state=existing. Otherwise move nothing, and";
 
 impl Fatal {
     /// Returns whether this member's index or history is corrupt, unreadable, truncated or missing. A Raft

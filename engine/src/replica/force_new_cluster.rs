@@ -13,11 +13,10 @@ use std::time::{Duration, Instant};
 use raft::{AppendOutcome, MemberId, Payload, Term};
 use storage::disk::Disk;
 use storage::pager;
-use storage::wal::CUT_ADVICE;
 
 use super::message::Message;
-use super::open::{self, AcceptedLoss, OpenedReplica};
-use super::{CallId, Config, Event, Fatal, Replica, Work, markers};
+use super::open::{self, OpenedReplica};
+use super::{CallId, Config, Event, Fatal, RESTORE_ADVICE, Replica, Work, markers};
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::attributes::{Founding, Origin};
@@ -42,13 +41,12 @@ pub enum Error {
     /// The member did not become the leader, for the given reason.
     #[error("cannot force a new cluster from this member: {0}. Use the data directory of another member")]
     CannotLead(&'static str),
-    /// The member has lost acknowledged entries, and no operator has accepted that.
+    /// The member has lost acknowledged entries.
     #[error(
-        "cannot force a new cluster from this member: its WAL has lost entries that it had acknowledged. Use \
-         the data directory of another member. If none is intact, {CUT_ADVICE}, and start again with \
-         --force-new-cluster"
+        "cannot force a new cluster from this member: its WAL has lost entries that it had acknowledged. Remove the \
+         flag, and {RESTORE_ADVICE}"
     )]
-    LossNotAccepted,
+    EntriesLost,
     /// The member with this ID could not be removed.
     #[error("cannot force a new cluster: removing member {0:x} failed: {1}")]
     RemoveFailed(MemberId, ApiError),
@@ -62,7 +60,7 @@ pub enum Error {
 /// # Errors
 ///
 /// Returns an error if the directory cannot be opened or written, or if the member cannot become the leader
-/// because it is not a voter, or has lost acknowledged entries and its WAL has not been cut since.
+/// because it is not a voter, or has lost acknowledged entries.
 pub fn force_new_cluster(
     config: Config,
     disk: &mut dyn Disk,
@@ -73,11 +71,10 @@ pub fn force_new_cluster(
     let founding = config.founding.map(|founding| Founding { origin, ..founding });
     let config = Config { strict_reconfig: false, founding, ..config };
     let local_id = config.member;
-    let OpenedReplica { replica, .. } =
-        open::open_with_policy(config, disk, None, nonce, now, AcceptedLoss::Abandon).map_err(Error::Open)?;
+    let OpenedReplica { replica, .. } = open::open(config, disk, None, nonce, now).map_err(Error::Open)?;
     let is_learner = replica.raft().conf_state().learners.contains(&local_id);
     if replica.raft().is_recovering() && !is_learner {
-        return Err(Error::LossNotAccepted);
+        return Err(Error::EntriesLost);
     }
     let mut driver = OfflineDriver { replica, disk, now, outcome: None };
     let deadline = now + SIMULATED_TIMEOUT;
@@ -201,11 +198,9 @@ pub(super) fn simulate_agreement(message: Message) -> Option<raft::Message> {
 mod tests {
     use storage::disk::mem::MemDisk;
     use storage::disk::{FileName, Op};
-    use storage::wal::recover::Voters;
-    use storage::wal::{self, inspect};
 
     use super::*;
-    use crate::replica::open::{find_voters, open};
+    use crate::replica::open::open;
     use crate::replica::tests::fixtures::Clock;
     use crate::request::{Put, Write};
     use crate::types::Member;
@@ -260,47 +255,20 @@ mod tests {
     }
 
     #[test]
-    fn member_with_a_damaged_wal_forces_a_new_cluster_only_after_a_cut() {
+    fn member_with_a_damaged_wal_does_not_force_a_new_cluster() {
         let now = Clock::new().at(0);
-        type Damage = fn(&mut MemDisk);
-        let damages: [(Damage, i64); 3] = [
-            (|disk| drop(disk.run(Op::Remove { file: FileName::Wal(2) }).unwrap()), 2),
-            (|disk| disk.put(FileName::Wal(1), Vec::new()), 1),
-            (|disk| disk.flip_bit(FileName::Wal(1), 2 * 4096 + 20, 0), 1),
+        let damages: [fn(&mut MemDisk); 3] = [
+            |disk| drop(disk.run(Op::Remove { file: FileName::Wal(2) }).unwrap()),
+            |disk| disk.put(FileName::Wal(1), Vec::new()),
+            |disk| disk.flip_bit(FileName::Wal(1), 2 * 4096 + 20, 0),
         ];
-        for (damage, revision) in damages {
+        for damage in damages {
             let (config, mut disk) = (config(&[MemberId(1), MemberId(2), MemberId(3)]), member_of_three(now));
             damage(&mut disk);
-            let refused = force_new_cluster(config.clone(), &mut disk, 1 << 41, now);
-            assert!(matches!(refused, Err(Error::LossNotAccepted)), "{refused:?}");
-            let identity = wal::Identity { cluster: config.cluster, member: config.member };
-            let (applied, voters) = (wal::EntryId::default(), find_voters(&config, &mut disk).unwrap());
-            inspect::cut(&mut disk, &mut MemDisk::new(), identity, applied, voters, config.wal, 5).unwrap();
-            // An ordinary start still waits for the other members, and does not revoke the acceptance.
-            let opened = open(config.clone(), &mut disk, None, 1 << 42, now).unwrap();
-            assert!(opened.replica.raft().is_recovering());
-            assert_eq!(
-                force_new_cluster(config.clone(), &mut disk, 1 << 43, now).unwrap(),
-                [2, 3].map(MemberId)
-            );
-            let OpenedReplica { replica, .. } = open(config, &mut disk, None, 1 << 44, now).unwrap();
-            assert_eq!(replica.raft().conf_state().voters, [MemberId(1)]);
-            assert_eq!(replica.store().published_revision().0, revision);
+            for nonce in [1 << 41, 1 << 42] {
+                let refused = force_new_cluster(config.clone(), &mut disk, nonce, now);
+                assert!(matches!(refused, Err(Error::EntriesLost)), "{refused:?}");
+            }
         }
-    }
-
-    #[test]
-    fn find_voters_reports_a_single_voter_after_forcing_a_new_cluster() {
-        let now = Clock::new().at(0);
-        let mut disk = member_of_three(now);
-        assert_eq!(
-            find_voters(&config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk),
-            Ok(Voters::Multiple)
-        );
-        force_new_cluster(config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk, 1 << 41, now).unwrap();
-        assert_eq!(
-            find_voters(&config(&[MemberId(1), MemberId(2), MemberId(3)]), &mut disk),
-            Ok(Voters::Single)
-        );
     }
 }

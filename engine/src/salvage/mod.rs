@@ -26,7 +26,7 @@ use bytes::Bytes;
 use raft::ConfState;
 use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, DiskError};
-use storage::wal::{Entry, EntryId, Identity, inspect};
+use storage::wal::{Entry, EntryId, Identity};
 
 use crate::auth::{self, Auth};
 use crate::checkpoint_meta::{CheckpointMeta, IndexedConfState};
@@ -90,11 +90,9 @@ pub(crate) struct Salvage {
 
 impl Salvage {
     /// Reads the data directory on `disk`. Damage is not an error, but any other failure of the disk is.
-    /// `set_aside` are entries from an earlier copy of the WAL.
     pub(crate) fn read(
         disk: &mut dyn Disk,
         identity: Identity,
-        set_aside: &[Entry],
         on_progress: OnProgress<'_>,
     ) -> Result<Salvage, DiskError> {
         let index = IndexRemains::read(disk)?;
@@ -108,7 +106,7 @@ impl Salvage {
             None => LogRemains::read(disk, identity, None)?.unwrap_or_default(),
         };
         let mut history = HistoryRemains::read(disk, &index, checkpoint, on_progress)?;
-        rebuild::rebuild_records(disk, identity, set_aside, &index, checkpoint, &mut history)?;
+        rebuild::rebuild_records(disk, identity, &index, checkpoint, &mut history)?;
         let mut before = index.checkpoint.map_or(StoreState::INITIAL, |checkpoint| checkpoint.state);
         before.revision =
             before.revision.max(history.versions.last().map_or(Revision::INITIAL, |last| last.main));
@@ -167,7 +165,7 @@ impl Salvage {
             salvage.is_lossless() && salvage.log.entries_through(newest.applied).is_some()
         };
         while newest_checkpoint(disk)?.is_some() {
-            let salvage = Salvage::read(disk, identity, &[], &mut |_| {})?;
+            let salvage = Salvage::read(disk, identity, &mut |_| {})?;
             if is_usable(&salvage) {
                 return Ok(Some(salvage));
             }
@@ -267,7 +265,6 @@ impl Salvage {
         if self.checkpoint.is_some() && !self.loss.is_replay_uncertain && self.loss.unnamed_keys == 0 {
             later.read_history(disk, self.checkpoint)?;
         }
-        self.log.is_complete &= !inspect::is_cut(disk);
         if !self.log.is_complete {
             later.read_entries(disk, identity, self.log.last().index)?;
             self.prepare_replay(&later.entries);

@@ -18,12 +18,10 @@ use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::index::table::Table;
 use crate::types::Seq;
 
-/// Adds the records that can be rebuilt to `history`, which was read up to `checkpoint`. `set_aside` are further
-/// entries that may hold their values.
+/// Adds the records that can be rebuilt to `history`, which was read up to `checkpoint`.
 pub(super) fn rebuild_records(
     disk: &mut dyn Disk,
     identity: Identity,
-    set_aside: &[Entry],
     index: &IndexRemains,
     checkpoint: Option<CheckpointMeta>,
     history: &mut HistoryRemains,
@@ -31,19 +29,15 @@ pub(super) fn rebuild_records(
     if history.damaged_records.is_empty() {
         return Ok(());
     }
-    let records = by_checksum(readable_entries(disk, identity)?.iter().chain(set_aside), index, history);
+    let records = by_checksum(&readable_entries(disk, identity)?, index, history);
     history.add_rebuilt(records, checkpoint);
     Ok(())
 }
 
 /// Returns the damaged records whose checksum is correct with the value of some put in `entries`.
-fn by_checksum<'a>(
-    entries: impl Iterator<Item = &'a Entry>,
-    index: &IndexRemains,
-    history: &HistoryRemains,
-) -> Vec<Vec<u8>> {
+fn by_checksum(entries: &[Entry], index: &IndexRemains, history: &HistoryRemains) -> Vec<Vec<u8>> {
     let mut values = BTreeMap::<&[u8], Vec<&[u8]>>::new();
-    for (put, _) in entries.flat_map(|entry| Effects::of(entry).puts) {
+    for (put, _) in entries.iter().flat_map(|entry| Effects::of(entry).puts) {
         values.entry(put.key).or_default().push(put.value);
     }
     let rows = index.rows(Table::Keys).filter_map(|(key, row)| Some((key, KeyEntry::decode(row)?)));

@@ -149,8 +149,8 @@ pub enum DataDirError {
     #[error(
         "data directory {0} belongs to a member, but its WAL was not found in {1}; mount the volume that \
          holds the WAL, or set --wal-dir to its directory, which is {0}/member/log after a restore \
-         without --wal-dir. If the WAL is lost, create {1} and run \
-         `kontiki utl wal cut --accept-data-loss {0}` with the server's --wal-dir"
+         without --wal-dir. If the WAL is lost, create {1}, and see what is left with \
+         `kontiki utl verify {0}` and the server's --wal-dir"
     )]
     WalMissing(PathBuf, PathBuf),
     /// A file operation failed. The fields are the path, the operation and the system's error.

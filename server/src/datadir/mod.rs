@@ -228,21 +228,8 @@ impl DataDir {
         DataDir::open_if(data_dir, wal_dir, wait, is_wal)
     }
 
-    /// Like [`DataDir::open`], but accepts an empty WAL directory, for an operator who gives up a lost WAL.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`DataDir::open`].
-    pub fn open_with_lost_wal(
-        data_dir: &Path,
-        wal_dir: Option<&Path>,
-        wait: Duration,
-    ) -> Result<DataDir, DataDirError> {
-        DataDir::open_if(data_dir, wal_dir, wait, |wal| Ok(wal.is_dir()))
-    }
-
-    /// Like [`DataDir::open_with_lost_wal`], for a tool that only reads. If the identity file is missing or
-    /// damaged, the IDs are taken from the WAL, and the problem with the file is returned as well.
+    /// Like [`DataDir::open`], for a tool that only reads. It accepts an empty WAL directory. If the identity file is
+    /// missing or damaged, the IDs are taken from the WAL, and the problem with the file is returned as well.
     ///
     /// # Errors
     ///
@@ -253,7 +240,7 @@ impl DataDir {
         wait: Duration,
     ) -> Result<(DataDir, Option<DataDirError>), DataDirError> {
         let Some(problem) = inspect(data_dir, wal_dir).err().filter(DataDirError::is_lost_identity) else {
-            return Ok((DataDir::open_with_lost_wal(data_dir, wal_dir, wait)?, None));
+            return Ok((DataDir::open_if(data_dir, wal_dir, wait, |wal| Ok(wal.is_dir()))?, None));
         };
         let path = member_dir(data_dir);
         let wal = wal_path(&path, wal_dir);
@@ -356,6 +343,11 @@ impl DataDir {
     /// Returns the directory of the history segments.
     pub fn history_dir(&self) -> PathBuf {
         self.path.join(HISTORY)
+    }
+
+    /// Returns the WAL directory, unless it is the default one in `member`.
+    pub fn separate_wal_dir(&self) -> Option<&Path> {
+        (self.wal != wal_path(&self.path, None)).then_some(&self.wal)
     }
 
     /// Returns the path of the index file.

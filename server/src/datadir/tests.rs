@@ -193,7 +193,7 @@ fn missing_wal_is_rejected_without_creating_anything() {
     fs::create_dir(&wal).unwrap();
     fs::write(wal.join("0000000000000001.spare"), "zeroes").unwrap();
     rejected();
-    DataDir::open_with_lost_wal(&path, Some(&wal), Duration::ZERO).unwrap();
+    DataDir::open_for_reading(&path, Some(&wal), Duration::ZERO).unwrap();
     write_wal(&wal);
     assert_eq!(DataDir::open(&path, Some(&wal), Duration::ZERO).unwrap().wal_dir(), wal);
 }

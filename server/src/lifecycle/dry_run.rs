@@ -43,7 +43,7 @@ pub struct DryRun {
 pub fn dry_run(config: &Config, log: &Logger) -> Result<DryRun, StartupError> {
     tuning::probe::limits::prepare();
     config.deferred_logs.iter().for_each(|message| message.log(log));
-    check(config, log).map_err(|error| error.into_startup_error(config))
+    check(config, log).map_err(RunError::into_startup_error)
 }
 
 fn check(config: &Config, log: &Logger) -> Result<DryRun, RunError> {

@@ -11,7 +11,6 @@ use storage::disk::DiskError;
 use storage::pager::CannotLock;
 use tuning::ProbeError;
 
-use crate::config::Config;
 use crate::config::flags::StartupError;
 
 /// An error from another module whose message already names the object and the cause.
@@ -94,17 +93,12 @@ impl RunError {
 
     /// Returns the log messages for the error. An error that etcd reports with the same text also has etcd's
     /// message, which is `discovery failed`. Every other error has the message `failed to start`.
-    pub(super) fn into_startup_error(self, config: &Config) -> StartupError {
+    pub(super) fn into_startup_error(self) -> StartupError {
         match self {
             RunError::Bootstrap(failure) => failure,
             RunError::Bind { .. } => StartupError::start(Vec::new(), self.to_string()),
             // The data may be the last copy, and deleting it is never the remedy.
-            _ => StartupError::own(storage::wal::with_data_dir(
-                &self.to_string(),
-                &config.data_dir,
-                config.wal_dir.as_deref(),
-            ))
-            .without_fatal_level(),
+            _ => StartupError::own(self.to_string()).without_fatal_level(),
         }
     }
 }

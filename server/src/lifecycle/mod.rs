@@ -107,7 +107,7 @@ pub fn run(config: Config) -> ExitCode {
         }
         Err(error) => error,
     };
-    error.into_startup_error(&config).log(&log);
+    error.into_startup_error().log(&log);
     log.flush();
     ExitCode::FAILURE
 }

@@ -159,7 +159,7 @@ impl Reopener {
                 log.exit(
                 "cannot reopen the data directory to install the received Raft snapshot. Correct the cause, \
                  then start the member again",
-                &[("error", &storage::wal::with_data_dir(&error.to_string(), data_dir, Some(dir.wal_dir())))],
+                &[("error", &error.to_string())],
             )
             });
         warnings.iter().for_each(|warning| log.warn(warning, &[]));

@@ -1,24 +1,12 @@
 //! The errors that prevent a WAL from being recovered or opened. Their messages are meant for operators.
-
-use std::path::Path;
+//!
+//! The WAL does not know its path, so the server adds the commands to run after damage.
 
 use super::frame::MalformedFrame;
 use super::layout::FORMAT;
 use super::manifest::{LostSegment, ManifestError};
 use super::{EntryId, Identity};
 use crate::disk::{DiskError, FileName};
-
-/// The last resort that error messages suggest when no other copy of the data exists.
-pub const CUT_ADVICE: &str =
-    "accept the loss with `kontiki utl wal cut --accept-data-loss DIR`, where DIR is the data directory";
-
-/// Puts `data_dir` and the value of `--wal-dir` in place of the placeholder in the advice that `message` may
-/// contain. The WAL itself does not know its path.
-pub fn with_data_dir(message: &str, data_dir: &Path, wal_dir: Option<&Path>) -> String {
-    let flag = wal_dir.map_or(String::new(), |dir| format!("--wal-dir {} ", dir.display()));
-    let command = format!("kontiki utl wal cut --accept-data-loss {flag}{}", data_dir.display());
-    message.replace(CUT_ADVICE, &format!("accept the loss with `{command}`"))
-}
 
 /// The reason why a WAL cannot be recovered or opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +49,7 @@ pub enum RecoverError {
     /// Acknowledged data is corrupt, and this member has the only copy.
     #[error(
         "the WAL is corrupt at block {block} (offset {offset} of {file}), and acknowledged entries from \
-         index {index} onward may be lost; restore a backup, or {CUT_ADVICE}"
+         index {index} onward may be lost"
     )]
     Corrupt {
         /// The segment that should contain the first corrupt block.
@@ -75,8 +63,7 @@ pub enum RecoverError {
     },
     /// A segment that may have held acknowledged data is lost, and this member has the only copy.
     #[error(
-        "{lost}, and acknowledged entries from index {index} onward may be lost; put the file back, restore \
-         a backup, or {CUT_ADVICE}"
+        "{lost}, and acknowledged entries from index {index} onward may be lost; if the file was moved, put it back"
     )]
     Lost {
         /// The segment, and what happened to it.
@@ -87,7 +74,7 @@ pub enum RecoverError {
     /// Neither a block nor the manifest is left of the WAL of a member that has been started before.
     #[error(
         "the WAL is missing, but this member has been started before (its index includes the entries up to \
-         {applied}); put the WAL directory back, restore a backup, or {CUT_ADVICE}"
+         {applied}); if the WAL directory was moved, put it back"
     )]
     Missing {
         /// The index of the last entry in the checkpoint, or 0 if there is no checkpoint.
@@ -96,18 +83,14 @@ pub enum RecoverError {
     /// The index lacks entries that the WAL has already deleted, and this member has the only copy.
     #[error(
         "index.db is missing, empty or an older copy: it contains the entries up to {applied}, and the WAL \
-         no longer holds those that follow; put the current index.db back, or run \
-         `kontiki utl snapshot export --accept-data-loss` to save what the history and the WAL hold"
+         no longer holds those that follow; if the current index.db was moved, put it back"
     )]
     IndexBehind {
         /// The index of the last entry in the checkpoint, or 0 if there is no checkpoint.
         applied: u64,
     },
     /// A block header records a commit index beyond the last entry, and this member has the only copy.
-    #[error(
-        "entries up to index {commit} were committed, but the WAL ends at index {last}; restore a backup, \
-         or {CUT_ADVICE}"
-    )]
+    #[error("entries up to index {commit} were committed, but the WAL ends at index {last}")]
     CommitLost {
         /// The highest index known to be committed.
         commit: u64,
@@ -118,7 +101,7 @@ pub enum RecoverError {
     /// voter.
     #[error(
         "this member lost acknowledged entries up to index {} (term {}) and has not recovered them from its \
-         cluster, so it cannot run as the only voter; remove the member and add it again, or {CUT_ADVICE}",
+         cluster, so it cannot run as the only voter",
         .acknowledged.index,
         .acknowledged.term
     )]
@@ -142,8 +125,7 @@ pub enum RecoverError {
     /// The WAL continues from a Raft snapshot, and the checkpoint that contained the snapshot is lost.
     #[error(
         "entries {} to {last} are missing: the WAL continues from a Raft snapshot whose checkpoint in \
-         index.db is corrupt; remove this member and add it again, or restore a backup if it is the only \
-         member",
+         index.db is corrupt",
         .last_available + 1
     )]
     Gap {

@@ -253,9 +253,7 @@ impl ScanContext<'_> {
                 None => {
                     // A corrupt last block is reported by `scan_remainder`, which starts at its offset.
                     if nth + 1 < blocks.len() {
-                        let (file, offset, reason) =
-                            (block.file(), block.offset, "the block body is corrupt");
-                        scan.corrupt_blocks.push(CorruptBlock { file, offset, reason });
+                        scan.corrupt_blocks.push(CorruptBlock { file: block.file(), offset: block.offset });
                     }
                     blocks.remove(nth);
                 }

@@ -42,18 +42,6 @@ pub enum Frame {
     Seal,
 }
 
-impl Frame {
-    /// Returns the entry at which the Raft log ends after this frame, if the frame names it.
-    pub(super) fn last_entry(&self) -> Option<EntryId> {
-        match self {
-            Frame::Entry(entry) => Some(entry.id()),
-            Frame::Truncate(last) | Frame::SnapshotMark(last) => Some(*last),
-            Frame::SegmentStart(start) => Some(start.last),
-            Frame::ConfState(_) | Frame::Seal => None,
-        }
-    }
-}
-
 /// Describes the state of the WAL at the beginning of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentStart {

@@ -26,11 +26,6 @@ pub enum WalLoss {
         /// whether other voters can supply the data.
         surviving_conf_state: Option<Bytes>,
     },
-    /// An operator has accepted the loss by cutting the WAL.
-    Accepted {
-        /// Whether the member was recovering from a loss of unknown extent when it stopped.
-        was_unknown: bool,
-    },
     /// An earlier process has found a loss, and the member had not recovered from it when it stopped.
     Earlier {
         /// Whether the extent of that loss is unknown.
@@ -47,19 +42,10 @@ impl Loss {
         matches!(self.wal, Some(WalLoss::New { .. }))
     }
 
-    /// Returns whether an operator has accepted the loss by cutting the WAL.
-    pub fn is_accepted(&self) -> bool {
-        matches!(self.wal, Some(WalLoss::Accepted { .. }))
-    }
-
     /// Returns whether the member was already recovering from a loss of unknown extent when it stopped.
     pub fn was_unknown(&self) -> bool {
         match self.wal {
-            Some(
-                WalLoss::New { was_unknown, .. }
-                | WalLoss::Accepted { was_unknown }
-                | WalLoss::Earlier { was_unknown },
-            ) => was_unknown,
+            Some(WalLoss::New { was_unknown, .. } | WalLoss::Earlier { was_unknown }) => was_unknown,
             Some(WalLoss::Commit) | None => false,
         }
     }

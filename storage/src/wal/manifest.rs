@@ -7,7 +7,7 @@
 //! ```text
 //!  0       8        12      16        24       32            40              48                56
 //!  ┌───────┬────────┬───────┬─────────┬────────┬─────────────┬───────────────┬─────────────────┬──────────┐
-//!  │ magic │ format │ flags │ cluster │ member │ incarnation │ durable block │ durable segment │ released │
+//!  │ magic │ format │ zero  │ cluster │ member │ incarnation │ durable block │ durable segment │ released │
 //!  └───────┴────────┴───────┴─────────┴────────┴─────────────┴───────────────┴─────────────────┴──────────┘
 //!  64      68                                      500          508   512      4096
 //!  ┌───────┬───────────────────────────────────────┬────────────┬─────┬────────┐
@@ -34,7 +34,6 @@ const MAGIC: [u8; 8] = *b"KontiMan";
 const RECORD_BYTES: usize = 512;
 const CRC_AT: usize = RECORD_BYTES - size_of::<u32>();
 const CHECKPOINT_AT: usize = CRC_AT - size_of::<u64>();
-const FLAG_LOSS_ACCEPTED: u32 = 1;
 
 /// The maximum number of segments that a manifest lists. If more are in use, the newest are listed. The loss
 /// of an older one is still detected, because it leaves a gap in the chain.
@@ -71,8 +70,6 @@ pub(super) struct Manifest {
     pub released: u64,
     /// A checkpoint with the entries up to this index has been durable, so the history holds them.
     pub checkpoint: u64,
-    /// Whether an operator has cut the WAL and accepted the loss of acknowledged entries.
-    pub loss_accepted: bool,
     /// The number and length in bytes of each segment that is in use or ready for use, in ascending order.
     pub segments: Vec<(u64, u64)>,
 }
@@ -87,7 +84,6 @@ impl Manifest {
             durable_segment: 0,
             released: 0,
             checkpoint: 0,
-            loss_accepted: false,
             segments: Vec::new(),
         }
     }
@@ -149,7 +145,7 @@ impl Manifest {
         let mut out = Vec::with_capacity(BLOCK_SIZE);
         out.put_slice(&MAGIC);
         out.put_u32_le(FORMAT);
-        out.put_u32_le(if self.loss_accepted { FLAG_LOSS_ACCEPTED } else { 0 });
+        out.put_u32_le(0);
         out.put_u64_le(self.identity.cluster);
         out.put_u64_le(self.identity.member.0);
         out.put_u64_le(self.incarnation);
@@ -172,8 +168,8 @@ impl Manifest {
 
     fn decode(bytes: &[u8]) -> Option<Manifest> {
         let (FORMAT, mut fields) = verify(bytes)? else { return None };
+        fields.advance(size_of::<u32>());
         let mut manifest = Manifest {
-            loss_accepted: fields.get_u32_le() & FLAG_LOSS_ACCEPTED != 0,
             identity: Identity { cluster: fields.get_u64_le(), member: MemberId(fields.get_u64_le()) },
             incarnation: fields.get_u64_le(),
             durable_block: fields.get_u64_le(),
@@ -280,7 +276,6 @@ mod tests {
             durable_segment: 2,
             released: 40,
             checkpoint: 77,
-            loss_accepted: true,
             segments: (1..=segments).map(|number| (number, number << 16)).collect(),
         }
     }

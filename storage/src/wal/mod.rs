@@ -116,11 +116,10 @@ pub struct HardState {
 
 pub use boundary::oldest_boundary;
 pub use config::{Config, Mode};
-pub use error::{CUT_ADVICE, with_data_dir};
 pub use extent::{DamagedBlock, ExtentRead};
 pub use loss::{Loss, WalLoss};
 pub use manifest::{LostSegment, SegmentDamage};
 pub use open::open;
 pub use recover::{Recovered, recover};
-pub use undo::{save_manifest, undo_cut, undo_cut_for_export};
+pub use undo::{save_manifest, undo_cut_for_export};
 pub use writer::{WalFailure, Writer};

@@ -245,7 +245,7 @@ pub(super) enum LossPolicy {
     Fail,
     /// Continue as [`RecoveryStatus::Recovering`].
     Recover,
-    /// Continue with the remaining data, because an operator has accepted the loss.
+    /// Continue with the remaining data, in order to export it.
     Accept,
 }
 
@@ -334,10 +334,8 @@ pub(super) fn recover_with_policy(
     let nothing_discarded = newest.is_some_and(|newest| scan.tail_headers(Some(newest)).count() == 1);
     let (segments, unused) = classify_segments(&scan, &accepted, applied.index);
     let was_unknown = recovery_target == Some(UNKNOWN_TARGET);
-    let is_accepted = scan.manifest.as_ref().is_some_and(|manifest| manifest.loss_accepted);
     let wal_loss = match replayed.recovery_target {
         _ if loss => Some(WalLoss::New { was_unknown, surviving_conf_state: newest_head_conf_state(&scan) }),
-        Some(_) if is_accepted => Some(WalLoss::Accepted { was_unknown }),
         Some(_) => Some(WalLoss::Earlier { was_unknown }),
         None => (highest_commit(&scan, newest) > replayed.last.index).then_some(WalLoss::Commit),
     };

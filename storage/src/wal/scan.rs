@@ -6,7 +6,7 @@
 //! nonce check, a value that imitates a block could be mistaken for one after the real block around it was
 //! corrupted.
 //!
-//! [`full_scan`] reads every segment and is used by `kontiki utl wal check`. Recovery uses
+//! [`full_scan`] reads every segment and is used by `kontiki utl verify`. Recovery uses
 //! [`super::fast_scan`], which skips data that cannot affect the result.
 
 use std::collections::BTreeSet;
@@ -95,13 +95,11 @@ impl ValidBlock {
 
 /// The location of a torn or corrupt block.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CorruptBlock {
+pub(super) struct CorruptBlock {
     /// The segment that contains the block.
     pub file: FileName,
     /// The offset of the block in the file, in bytes.
     pub offset: u64,
-    /// A description of the problem.
-    pub reason: &'static str,
 }
 
 /// The blocks and files found by a scan of the WAL, before any recovery decision is made.
@@ -352,8 +350,8 @@ pub(super) fn scan_segment(
         return scan_segment_from(reader, 0, matcher, scan);
     };
     if head.read_at != 0 {
-        let reason = "the head block is corrupt or torn, but its copy is intact";
-        scan.corrupt_blocks.push(CorruptBlock { file: head.file(), offset: 0, reason });
+        // The head block is corrupt or torn, and only its copy is intact.
+        scan.corrupt_blocks.push(CorruptBlock { file: head.file(), offset: 0 });
     }
     let end = head.end();
     scan.live.push(head);
@@ -373,9 +371,7 @@ pub(super) fn scan_segment_from(
         at += BLOCK_SIZE as u64;
         match matcher.classify(reader, offset)? {
             BoundaryContents::Nothing => {}
-            BoundaryContents::Corrupt(reason) => {
-                scan.corrupt_blocks.push(CorruptBlock { file, offset, reason })
-            }
+            BoundaryContents::Corrupt => scan.corrupt_blocks.push(CorruptBlock { file, offset }),
             BoundaryContents::Orphan => scan.orphans.push((file, offset)),
             BoundaryContents::Block(header, header_crc) => {
                 scan.update_maxima(&header);
@@ -401,8 +397,8 @@ pub(super) fn scan_segment_from(
 pub(super) enum BoundaryContents {
     /// Zeroes, or data that is not a block of this WAL.
     Nothing,
-    /// A torn or corrupt block, with a description of the problem.
-    Corrupt(&'static str),
+    /// A torn or corrupt block.
+    Corrupt,
     /// See [`FullScan::orphans`].
     Orphan,
     /// A valid block, with its header and header CRC.
@@ -428,9 +424,7 @@ impl BlockMatcher {
     ) -> Result<BoundaryContents, RecoverError> {
         let (header, crc) = match Header::decode(&reader.bytes(at, HEADER_BYTES)?) {
             Ok(decoded) => decoded,
-            Err(HeaderError::Checksum(_)) => {
-                return Ok(BoundaryContents::Corrupt("the block header is corrupt"));
-            }
+            Err(HeaderError::Checksum(_)) => return Ok(BoundaryContents::Corrupt),
             Err(_) => return Ok(BoundaryContents::Nothing),
         };
         if header.identity != self.identity {
@@ -447,7 +441,7 @@ impl BlockMatcher {
         Ok(match body_is_valid {
             true if nonce_is_known => BoundaryContents::Block(header, crc),
             true => BoundaryContents::Orphan,
-            false if nonce_is_known => BoundaryContents::Corrupt("the block body is corrupt"),
+            false if nonce_is_known => BoundaryContents::Corrupt,
             false => BoundaryContents::Nothing,
         })
     }

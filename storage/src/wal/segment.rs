@@ -158,7 +158,6 @@ impl SegmentAllocator {
                 .as_ref()
                 .filter(|_| recovered.loss.is_index_behind)
                 .map_or(recovered.boundary.index, |manifest| manifest.checkpoint),
-            loss_accepted: recovered.loss.is_accepted(),
             segments: retained.iter().chain([&active]).map(|segment| (segment.number, segment.len)).collect(),
         };
         SegmentAllocator {
@@ -206,11 +205,6 @@ impl SegmentAllocator {
     /// Schedules a write of the manifest, unless the one on disk is up to date.
     pub(super) fn refresh_manifest(&mut self) {
         self.is_manifest_due |= self.manifest != self.durable_manifest;
-    }
-
-    /// Notes that the member has recovered, so that an operator's acceptance does not cover a later loss.
-    pub(super) fn on_recovered(&mut self) {
-        self.is_manifest_due |= std::mem::take(&mut self.manifest.loss_accepted);
     }
 
     /// Allows segments to be recycled again after a loss.

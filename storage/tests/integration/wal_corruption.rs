@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::{BufMut, BytesMut};
 use raft::MemberId;
 use storage::disk::mem::{Fault, MemDisk};
+use storage::disk::overlay::OverlayDisk;
 use storage::disk::pcg::Pcg;
 use storage::disk::{Disk, FileName};
 use storage::wal::inspect::{self, CheckResult};
@@ -282,37 +283,25 @@ fn member_with_a_corrupt_wal_can_keep_writing_and_restarting() {
 }
 
 #[test]
-fn check_locates_corruption_and_cut_keeps_the_entries_before_it() {
+fn check_locates_corruption_and_a_restart_keeps_the_entries_before_it() {
     let mut world = sealed_world(4);
     let report = inspect::check(&mut world.disk, EntryId::default()).unwrap();
-    assert_eq!(report.result, CheckResult::Intact { torn: 0 }, "{report}");
-    assert!(report.to_string().contains("WAL of member 3e of cluster c1"), "{report}");
+    assert_eq!(report.result, CheckResult::Intact);
 
     let blocks = blocks(&mut world);
     let (file, at, header) = blocks[blocks.len() / 2].clone();
     world.disk.flip_bit(file, at, 0);
-    let before = world.disk.clone();
     let report = inspect::check(&mut world.disk, EntryId::default()).unwrap();
     let CheckResult::Corrupt { file: f, offset, block, from_index, to_index } = report.result else {
-        panic!("{report}");
+        panic!("{report:?}");
     };
     assert_eq!((f, offset, block), (file, at, header.number));
-    assert!(from_index <= header.first_index && to_index >= world.state().last().index, "{report}");
+    assert!(from_index <= header.first_index && to_index >= world.state().last().index, "{report:?}");
 
-    let mut backup = MemDisk::new();
-    let cut = |disk: &mut MemDisk, backup: &mut MemDisk| {
-        inspect::cut(disk, backup, IDENTITY, EntryId::default(), Voters::Single, config(DSYNC), 5)
-    };
-    cut(&mut world.disk, &mut backup).unwrap();
-    for (file, _) in segments(&mut backup) {
-        assert_eq!(backup.content(file), before.content(file), "{file}");
-    }
-    cut(&mut world.disk, &mut backup).unwrap_err();
-    world.disk.crash(&mut Pcg::new(4));
-    let recovered = recover(&mut world.disk, IDENTITY, EntryId::default(), Voters::Single).unwrap();
+    let overlay = &mut OverlayDisk::new(&mut world.disk).unwrap();
+    inspect::restart_after_loss(overlay, IDENTITY, EntryId::default(), config(DSYNC), 5).unwrap();
+    let recovered = recover(overlay, IDENTITY, EntryId::default(), Voters::Single).unwrap();
     assert_eq!(recovered.last().index, from_index - 1);
-    let after_cut = inspect::check(&mut world.disk, EntryId::default()).unwrap();
-    assert_eq!(after_cut.result, CheckResult::Cut, "{after_cut}");
 }
 
 /// Returns a well-formed block with the given number and nonce, as client data might contain it.

@@ -175,7 +175,7 @@ fn corrupt_header_below_the_applied_entry_drops_only_the_earlier_blocks() {
             "entry {index}"
         );
         let report = inspect::check(&mut corrupted, EntryId::default()).unwrap();
-        assert!(matches!(report.result, CheckResult::Corrupt { .. }), "{report}");
+        assert!(matches!(report.result, CheckResult::Corrupt { .. }), "{report:?}");
     }
 }
 

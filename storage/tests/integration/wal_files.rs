@@ -1,10 +1,9 @@
-//! Tests recovery, opening and truncation of the WAL on real files, using blocking I/O.
+//! Tests recovery and opening of the WAL on real files, using blocking I/O.
 
 use bytes::Bytes;
 use raft::MemberId;
 use storage::disk::Disk;
 use storage::disk::file::FileDisk;
-use storage::wal::inspect::{self, CutError};
 use storage::wal::recover::Voters;
 use storage::wal::{Config, Entry, EntryId, HardState, Identity, Mode, Writer, open, recover};
 
@@ -18,7 +17,7 @@ fn run(writer: &mut Writer, disk: &mut FileDisk) {
 }
 
 #[test]
-fn wal_on_real_files_can_be_reopened_copied_and_cut() {
+fn wal_on_real_files_can_be_reopened() {
     let root = std::env::temp_dir().join(format!("kontiki-wal-{}", std::process::id()));
     let _ = std::fs::remove_dir_all(&root);
     let config = Config {
@@ -54,11 +53,6 @@ fn wal_on_real_files_can_be_reopened_copied_and_cut() {
         entries.extend(new);
     }
     let mut disk = FileDisk::open(root.join("data")).unwrap();
-    let mut backup = FileDisk::open(root.join("backup")).unwrap();
-    let mut cut = |nonce| {
-        inspect::cut(&mut disk, &mut backup, IDENTITY, EntryId::default(), Voters::Single, config, nonce)
-    };
-    assert_eq!(cut(9).unwrap().entries, entries, "cutting an intact WAL must lose nothing");
-    assert!(matches!(cut(10), Err(CutError::BackupInUse(_))));
+    assert_eq!(recover(&mut disk, IDENTITY, EntryId::default(), Voters::Single).unwrap().entries, entries);
     std::fs::remove_dir_all(&root).unwrap();
 }

@@ -1,11 +1,12 @@
 //! Tests that a missing, empty, truncated, zeroed or outdated WAL segment is never taken for an unused one.
 
 use storage::disk::mem::{Fault, MemDisk};
+use storage::disk::overlay::OverlayDisk;
 use storage::disk::pcg::Pcg;
 use storage::disk::{Disk, FileName, Op};
 use storage::wal::inspect::{self, CheckResult};
 use storage::wal::recover::{RecoverError, Voters};
-use storage::wal::{EntryId, Mode, SegmentDamage, open, recover};
+use storage::wal::{EntryId, Mode, SegmentDamage, open, recover, save_manifest, undo_cut_for_export};
 
 use crate::wal_world::{IDENTITY, World, config, segments};
 
@@ -64,7 +65,7 @@ fn contents(disk: &mut MemDisk) -> Vec<(FileName, Vec<u8>)> {
 }
 
 /// Verifies that the WAL on `disk` either has all durable data or reports a lost segment, and returns whether
-/// it reports one. In that case, also verifies that a cut leaves a WAL that can be used again.
+/// it reports one. In that case, also verifies that an export can continue from the entries before the loss.
 fn is_loss_reported(world: &World, mut disk: MemDisk) -> bool {
     let error = match world.recover_on(&mut disk) {
         Ok(recovered) => {
@@ -74,15 +75,12 @@ fn is_loss_reported(world: &World, mut disk: MemDisk) -> bool {
         Err(error) => error,
     };
     assert!(matches!(error, RecoverError::Lost { .. }), "{error}");
-    assert!(!inspect::check(&mut disk, world.applied).unwrap().result.is_intact());
-    let (applied, config) = (world.applied, config(world.mode));
-    let mut backup = MemDisk::new();
-    let cut = inspect::cut(&mut disk, &mut backup, IDENTITY, applied, Voters::Single, config, 5).unwrap();
-    assert_eq!(inspect::check(&mut disk, applied).unwrap().result, CheckResult::Cut);
-    let recovered = world.recover_on(&mut disk).unwrap();
-    assert_eq!(recovered.entries, cut.entries);
-    open(&mut disk, &recovered, config, 6).unwrap();
-    assert!(inspect::check(&mut disk, applied).unwrap().result.is_intact());
+    let applied = world.applied;
+    assert_ne!(inspect::check(&mut disk, applied).unwrap().result, CheckResult::Intact);
+    let readable = recover(&mut disk, IDENTITY, applied, Voters::Multiple).unwrap().entries;
+    let overlay = &mut OverlayDisk::new(&mut disk).unwrap();
+    inspect::restart_after_loss(overlay, IDENTITY, applied, config(world.mode), 5).unwrap();
+    assert_eq!(recover(overlay, IDENTITY, applied, Voters::Single).unwrap().entries, readable);
     true
 }
 
@@ -124,7 +122,7 @@ fn lost_segments_are_named_and_nothing_is_changed() {
                 let before = contents(&mut disk);
                 let error = world.recover_on(&mut disk).unwrap_err().to_string();
                 assert!(lost.iter().any(|file| error.contains(&file.to_string())), "{error}");
-                assert!(error.contains("kontiki utl wal cut") && contents(&mut disk) == before, "{error}");
+                assert!(contents(&mut disk) == before, "{error}");
                 let member = recover(&mut disk, IDENTITY, world.applied, Voters::Multiple).unwrap();
                 assert_eq!(member.has_unknown_loss(), lost.contains(&all[3]), "{error}");
                 let calls_it_harmless = |warning: &String| warning.contains("held nothing that is needed");
@@ -286,6 +284,33 @@ fn unknown_loss_survives_a_power_failure_at_every_step_of_the_next_start() {
                 inspect::check(&mut disk, EntryId::default()).unwrap().result,
                 CheckResult::Recovering
             );
+            break;
+        }
+    }
+}
+
+#[test]
+fn segment_that_is_put_back_is_exported_after_a_power_failure_at_every_step_of_the_start() {
+    let mut world = populated();
+    let moved = files(&mut world)[1];
+    let start = |disk: &mut MemDisk, nonce| {
+        let recovered = recover(disk, IDENTITY, EntryId::default(), Voters::Multiple)?;
+        save_manifest(disk, &recovered)?;
+        open(disk, &recovered, config(DSYNC), nonce).map(drop)
+    };
+    for nth in 0.. {
+        let mut disk = damaged(&world.disk, &[moved], DELETE);
+        disk.inject(disk.operations() + nth, Fault::PowerCut);
+        let has_started = start(&mut disk, 8).is_ok();
+        disk.crash(&mut Pcg::new(nth));
+        if !has_started {
+            start(&mut disk, 9).unwrap();
+        }
+        disk.put(moved, world.disk.content(moved).unwrap().to_vec());
+        let overlay = &mut OverlayDisk::new(&mut disk).unwrap();
+        undo_cut_for_export(overlay, IDENTITY).unwrap();
+        world.check_state(&recover(overlay, IDENTITY, EntryId::default(), Voters::Single).unwrap());
+        if has_started {
             break;
         }
     }

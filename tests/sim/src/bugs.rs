@@ -66,7 +66,6 @@ const OPERATOR_BUGS: &[SeededBug] = &[
     SeededBug::Engine(Bug::ReuseRestoredFounding),
     SeededBug::Engine(Bug::IgnoreSettledIndex),
     SeededBug::Engine(Bug::DiscardFilesWithoutIndex),
-    SeededBug::Engine(Bug::KeepWalCut),
     SeededBug::Engine(Bug::FailOnUnreadableWal),
     SeededBug::Engine(Bug::ServeUnverifiedRepair),
     SeededBug::Engine(Bug::AwaitHashOfLaggingPeer),

@@ -1,12 +1,10 @@
 //! Tests of a member that loses its log, or the start of it.
 
 use storage::wal::EntryId;
-use storage::wal::inspect::{check, cut};
 use storage::wal::recover::{Recovered, Voters};
 
 use super::salvage::{flip_history, restored_member};
 use super::*;
-use crate::replica::force_new_cluster::force_new_cluster;
 
 const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(1) };
 
@@ -43,43 +41,27 @@ fn applied(disk: &mut MemDisk) -> EntryId {
     crate::salvage::newest_checkpoint(disk).unwrap().map(|(_, meta)| meta.applied).unwrap_or_default()
 }
 
-fn cut_wal(disk: &mut MemDisk, voters: Voters) {
-    let applied = applied(disk);
-    cut(disk, &mut MemDisk::new(), IDENTITY, applied, voters, config().wal, 5 << 40).unwrap();
+/// Checks that the only member refuses to start on `disk`, and changes nothing.
+fn assert_start_is_refused(disk: &mut MemDisk) {
+    let before = contents(disk);
+    let error = open::open_or_repair(served(), disk, None, 6 << 40, start_time()).err();
+    assert!(error.as_ref().is_some_and(open::Error::is_data_loss), "{error:?}");
+    assert!(contents(disk) == before);
 }
 
 #[test]
-fn member_whose_cut_wal_keeps_only_its_term_does_not_start() {
+fn member_whose_wal_keeps_only_its_term_has_nothing_to_export() {
     let [without_segment, without_block, _] = lose_log(&restarted_member(0..0));
-    for lost in [without_segment, without_block] {
-        let mut disk = lost.clone();
-        cut_wal(&mut disk, Voters::Single);
-        let before = contents(&mut disk);
-        let error = open::open_or_repair(served(), &mut disk, None, 6 << 40, start_time()).err();
-        assert_eq!(error, Some(open::Error::LogLost));
-        assert!(contents(&mut disk) == before);
+    for mut disk in [without_segment, without_block] {
+        assert_start_is_refused(&mut disk);
         assert!(matches!(run_export(&mut disk, true), Err(ExportError::Damaged(_))));
-
-        // The same holds for a member of a larger cluster that is told to give up the lost entries.
-        let mut config = served();
-        config.initial_members.push(crate::types::Member { id: MemberId(2), ..Default::default() });
-        let mut disk = lost;
-        cut_wal(&mut disk, Voters::Multiple);
-        let error = force_new_cluster(config, &mut disk, 6 << 40, start_time()).unwrap_err();
-        assert_eq!(error.to_string(), open::Error::LogLost.to_string());
     }
 }
 
 #[test]
 fn history_that_outlives_the_log_is_kept_and_exported() {
     for mut disk in lose_log(&restarted_member(1..60)) {
-        let (uncut, _) = run_export(&mut disk, true).unwrap();
-        assert!(uncut.revision > Revision(30) && uncut.salvaged.is_some(), "{uncut:?}");
-        cut_wal(&mut disk, Voters::Single);
-        let before = contents(&mut disk);
-        let error = open::open_or_repair(served(), &mut disk, None, 6 << 40, start_time()).err();
-        assert_eq!(error, Some(open::Error::LogLost));
-        assert!(contents(&mut disk) == before);
+        assert_start_is_refused(&mut disk);
         assert!(run_export(&mut disk, false).is_err());
         let (exported, _) = run_export(&mut disk, true).unwrap();
         assert!(exported.revision > Revision(30) && exported.salvaged.is_some(), "{exported:?}");
@@ -95,19 +77,14 @@ fn empty_history_file_does_not_keep_a_member_from_starting() {
     assert_eq!(open::open_or_repair(served(), &mut disk, None, 6 << 40, start_time()).err(), None);
 }
 
-fn move_segments_away(disk: &mut MemDisk) -> Vec<(FileName, Vec<u8>)> {
+/// Moves all WAL segments away, and takes the steps with which a member of a larger cluster then starts. Returns the
+/// segments, and the writer of the new WAL.
+fn start_without_segments(disk: &mut MemDisk) -> (Vec<(FileName, Vec<u8>)>, wal::Writer) {
     let mut moved = contents(disk);
     moved.retain(|(file, _)| matches!(file, FileName::Wal(_)));
     for &(file, _) in &moved {
         disk.run(Op::Remove { file }).unwrap();
     }
-    moved
-}
-
-/// Moves all WAL segments away, and takes the steps with which a member of a larger cluster then starts. Returns the
-/// segments, and the writer of the new WAL.
-fn start_without_segments(disk: &mut MemDisk) -> (Vec<(FileName, Vec<u8>)>, wal::Writer) {
-    let moved = move_segments_away(disk);
     let recovered = read_wal(disk);
     wal::save_manifest(disk, &recovered).unwrap();
     (moved, wal::open(disk, &recovered, config().wal, 4 << 40).unwrap())
@@ -128,33 +105,23 @@ fn read_wal(disk: &mut MemDisk) -> Recovered {
 }
 
 #[test]
-fn tools_use_segments_that_were_put_back_after_the_server_had_missed_them() {
-    let (mut disk, hash) = killed_member();
-    let applied = applied(&mut disk);
-    let intact_segments = check(&mut disk, applied).unwrap().segments;
-    let mut never_started = disk.clone();
-    move_segments_away(&mut never_started);
-    cut_wal(&mut never_started, Voters::Multiple);
-    let (moved, _) = start_without_segments(&mut disk);
-    let mut cut_by_operator = disk.clone();
-    cut_wal(&mut cut_by_operator, Voters::Multiple);
-
-    for mut disk in [disk, cut_by_operator, never_started] {
-        assert_eq!(check(&mut disk, applied).unwrap().segments.last().unwrap().last_entry, Some(applied));
-        assert_eq!(run_verify(&mut disk).severity(), Some(Severity::WalLoss));
-        for (file, content) in moved.clone() {
+fn export_uses_segments_that_were_put_back_after_the_server_had_missed_them() {
+    for later_starts in 0..3 {
+        let (mut disk, hash) = killed_member();
+        let (moved, _) = start_without_segments(&mut disk);
+        assert!(run_export(&mut disk, false).is_err());
+        for (file, content) in moved {
             disk.put(file, content);
         }
+        for start in 0..later_starts {
+            let recovered = read_wal(&mut disk);
+            wal::save_manifest(&mut disk, &recovered).unwrap();
+            wal::open(&mut disk, &recovered, config().wal, (5 + start) << 40).unwrap();
+        }
         let before = contents(&mut disk);
-        assert_eq!(run_verify(&mut disk).problems, []);
-        assert_eq!(check(&mut disk, applied).unwrap().segments, intact_segments);
+        assert_eq!(run_verify(&mut disk).severity(), Some(Severity::WalLoss));
         assert_eq!(restored_hash(&run_export(&mut disk, false).unwrap().1), hash);
         assert!(contents(&mut disk) == before);
-
-        let mut backup = MemDisk::new();
-        cut(&mut disk, &mut backup, IDENTITY, applied, Voters::Single, config().wal, 6 << 40).unwrap();
-        assert_eq!(check(&mut backup, applied).unwrap().segments, intact_segments);
-        assert_eq!(Member::start(disk, 7).hash(), hash);
     }
 }
 
@@ -205,12 +172,8 @@ fn segments_that_were_put_back_do_not_replace_newer_entries() {
     assert_eq!(run_verify(&mut disk).severity(), Some(Severity::WalLoss));
     assert_eq!(restored_hash(&run_export(&mut disk, true).unwrap().1), leader.hash());
 
-    let mut damaged = disk.clone();
-    flip_history(&mut damaged, 1);
-    assert_eq!(run_export(&mut damaged, true).unwrap().0.last_entry, fetched.last());
-
-    cut_wal(&mut disk, Voters::Single);
-    assert_eq!(Member::start(disk, 7).hash(), leader.hash());
+    flip_history(&mut disk, 1);
+    assert_eq!(run_export(&mut disk, true).unwrap().0.last_entry, fetched.last());
 }
 
 #[test]

@@ -158,12 +158,7 @@ fn run_verify(disk: &mut MemDisk) -> VerifyReport {
 }
 
 fn run_export(disk: &mut MemDisk, accept_data_loss: bool) -> Result<(Exported, Vec<u8>), ExportError> {
-    let options = ExportOptions {
-        storage_version: "3.6.0".into(),
-        accept_data_loss,
-        nonce: 3 << 40,
-        set_aside: Vec::new(),
-    };
+    let options = ExportOptions { storage_version: "3.6.0".into(), accept_data_loss, nonce: 3 << 40 };
     let (config, mut file) = (Config { has_served: true, ..config() }, Vec::new());
     Ok((export(config, disk, &mut MemDisk::new(), &options, start_time(), &mut file, &mut |_| {})?, file))
 }
@@ -197,12 +192,7 @@ fn contents(disk: &mut MemDisk) -> Vec<(FileName, Vec<u8>)> {
 fn intact_member_is_verified_and_exported_without_changes() {
     let (mut disk, hash) = killed_member();
     let before = contents(&mut disk);
-    let report = run_verify(&mut disk);
-    assert_eq!(report.problems, []);
-    assert!(
-        report.keys > Some(0) && Some(report.history_records) > report.keys && report.index_pages > 1,
-        "{report:?}"
-    );
+    assert_eq!(run_verify(&mut disk).problems, []);
     let (exported, file) = run_export(&mut disk, false).unwrap();
     assert!(exported.applied_entries > 15 && exported.uncommitted_entries > 0, "{exported:?}");
     assert_eq!((exported.bytes, exported.accepted_loss), (file.len() as u64, None));
@@ -299,11 +289,11 @@ fn missing_index_is_reported_although_the_wal_replaces_it() {
     let (mut disk, _) = killed_member();
     disk.run(Op::Remove { file: FileName::Index }).unwrap();
     let report = run_verify(&mut disk);
-    assert_eq!((report.severity(), report.keys), (Some(Severity::Tolerated), None), "{report:?}");
+    assert_eq!(report.severity(), Some(Severity::Tolerated), "{report:?}");
 }
 
 #[test]
-fn voters_are_known_although_the_index_is_damaged() {
+fn index_without_a_readable_page_is_reported() {
     let (mut disk, _) = killed_member();
     let len = disk.content(FileName::Index).unwrap().len() as u64;
     for page_start in (0..len).step_by(4096) {
@@ -311,7 +301,6 @@ fn voters_are_known_although_the_index_is_damaged() {
     }
     let report = run_verify(&mut disk);
     assert_eq!(report.severity(), Some(Severity::StoreDamage), "{report:?}");
-    assert_eq!(report.voters, Some(wal::recover::Voters::Single), "{report:?}");
 }
 
 #[test]

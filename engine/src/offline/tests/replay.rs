@@ -1,8 +1,5 @@
 //! Tests that the writes after the checkpoint keep their results although the users or parts of the WAL are lost.
 
-use storage::wal::inspect;
-use storage::wal::recover::Voters;
-
 use super::salvage::{
     Snapshot, create, flip_history, key, member_with_users, restored_member, salvage, zero_block,
 };
@@ -14,8 +11,6 @@ use crate::request::{
 };
 use crate::salvage::{LossReport, newest_checkpoint};
 use crate::wire::KeyValue;
-
-const IDENTITY: Identity = Identity { cluster: 0xc1, member: MemberId(1) };
 
 fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Put<'a> {
     Put { key, value, ..Put::default() }
@@ -238,10 +233,6 @@ fn history_replaces_lost_entries_and_the_wal_continues_after_it() {
     let mut without_keys = disk.clone();
     erase_pages_with(&mut without_keys, &key(30));
     assert_gap_is_bridged(&mut without_keys, &intact);
-    let applied = newest_checkpoint(&mut disk).unwrap().unwrap().1.applied;
-    inspect::cut(&mut disk, &mut MemDisk::new(), IDENTITY, applied, Voters::Single, config().wal, 9 << 40)
-        .unwrap();
-    assert_gap_is_bridged(&mut disk, &intact);
 }
 
 #[test]
@@ -300,28 +291,6 @@ fn history_after_the_checkpoint_is_deleted_only_if_the_wal_is_intact() {
 }
 
 #[test]
-fn copy_of_an_earlier_wal_supplies_a_lost_value() {
-    let mut member = restored_member();
-    member.put(b"a", 1);
-    let set_aside = inspect::readable_entries(&mut member.disk, IDENTITY).unwrap();
-    let mut disk = member.checkpoint_twice(5).checkpoint_twice(7).disk;
-    flip_history(&mut disk, 1);
-    assert_eq!(salvage(&mut disk).0.lost_keys.len(), 1);
-    let options =
-        ExportOptions { storage_version: "3.6.0".into(), accept_data_loss: true, nonce: 3 << 40, set_aside };
-    let exported = export(
-        config(),
-        &mut disk,
-        &mut MemDisk::new(),
-        &options,
-        start_time(),
-        &mut io::sink(),
-        &mut |_| {},
-    );
-    assert_eq!(exported.unwrap().salvaged, Some(LossReport::default()));
-}
-
-#[test]
 fn export_without_an_index_does_not_advise_an_export() {
     let mut disk = with_keys(restored_member()).disk;
     disk.run(Op::Remove { file: FileName::Index }).unwrap();
@@ -330,7 +299,6 @@ fn export_without_an_index_does_not_advise_an_export() {
     for text in [error.to_string(), warnings.concat()] {
         assert!(text.contains("index.db") && !text.contains("export"), "{text}");
     }
-    assert_eq!(run_verify(&mut disk).keys, None);
 }
 
 #[test]

@@ -16,7 +16,6 @@ use raft::{
     ConfState, Entry, HardState, LogIndex, MemberId, Raft, RecoveryTarget, RestoreError, Restored, Term,
 };
 use storage::deletion::{self, Evidence};
-use storage::disk::overlay::OverlayDisk;
 use storage::disk::{Disk, DiskError, FileName};
 use storage::pager::{self, PagerError};
 use storage::seeded;
@@ -25,6 +24,7 @@ use storage::wal::{self, EntryId, Recovered};
 
 use super::cache_miss::CacheLoader;
 use super::catch_up::WalReader;
+use super::event::{DIVERGED_ADVICE, RESTORE_ADVICE};
 use super::health::Health;
 use super::log::{self, RaftLog};
 use super::markers::{self, Markers};
@@ -52,8 +52,8 @@ use crate::request::AlarmKind;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
 
+pub(crate) use repair::check_formats;
 pub use repair::open_or_repair;
-pub(crate) use repair::{check_formats, find_voters_without_index};
 
 /// The reason why a data directory cannot be opened. Each message is meant for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -94,8 +94,7 @@ pub enum Error {
     Refounded,
     /// An earlier process has ended with [`Fatal::Diverged`](super::Fatal::Diverged).
     #[error(
-        "a committed Raft entry of this member conflicts with the leader's. {}",
-        super::event::DIVERGED_ADVICE
+        "a committed Raft entry of this member conflicts with the leader's. {DIVERGED_ADVICE} {RESTORE_ADVICE}"
     )]
     Diverged,
     /// The data is damaged again after [`Config::repairs_max`] repairs.
@@ -118,9 +117,7 @@ pub enum Error {
     TooOld(TooOld),
     /// The member has run before, but has neither a checkpoint nor an entry, and cannot start as a new one.
     #[error(
-        "the WAL has lost all its entries and index.db has no checkpoint, so there is nothing to start from. \
-         Restore a backup, run `kontiki utl snapshot export --accept-data-loss` to save what the history \
-         holds, or move the data directory away to start with an empty store"
+        "the WAL has lost all its entries and index.db has no checkpoint, so there is nothing to start from"
     )]
     LogLost,
 }
@@ -141,6 +138,14 @@ impl Error {
             }
             Error::Wal(_) | Error::Mismatch(_) | Error::Raft(_) | Error::Snapshot(_) => false,
             Error::NoOtherVoter(_) | Error::TooOld(_) | Error::LogLost | Error::Diverged => false,
+        }
+    }
+
+    /// Returns whether some file of the member has lost data. That includes [damage](Error::is_damage).
+    pub fn is_data_loss(&self) -> bool {
+        match self {
+            Error::Wal(error) => error.is_damage(),
+            error => error.is_damage() || matches!(error, Error::Raft(_) | Error::LogLost),
         }
     }
 
@@ -197,32 +202,11 @@ impl OpenedReplica {
 /// Returns an error if a file cannot be read or written, is corrupt, or does not match the other files. See
 /// [`Error::is_full`] for the case that can be retried.
 pub fn open(
-    config: Config,
-    disk: &mut dyn Disk,
-    mapping: Option<&dyn Fn() -> std::io::Result<File>>,
-    nonce: u64,
-    now: Instant,
-) -> Result<OpenedReplica, Error> {
-    open_with_policy(config, disk, mapping, nonce, now, AcceptedLoss::Recover)
-}
-
-/// Specifies what a voter does about lost entries whose loss an operator has accepted by cutting the WAL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AcceptedLoss {
-    /// The member fetches the entries from the other voters, as after any other loss.
-    Recover,
-    /// The member gives the entries up, because it is about to become the only voter.
-    Abandon,
-}
-
-/// Implements [`open`], with a choice of what to do about an accepted loss.
-pub(super) fn open_with_policy(
     mut config: Config,
     disk: &mut dyn Disk,
     mapping: Option<&dyn Fn() -> std::io::Result<File>>,
     nonce: u64,
     now: Instant,
-    accepted_loss: AcceptedLoss,
 ) -> Result<OpenedReplica, Error> {
     let mut warnings = Vec::new();
     let mut discarded = None;
@@ -287,13 +271,6 @@ pub(super) fn open_with_policy(
     });
     warnings.extend(recovered.warnings.iter().cloned());
     let newest = newest_conf(&recovered, members)?;
-    let is_voter = newest.as_ref().map_or(!config.initial_members.is_empty(), |newest| {
-        newest.conf_state.voters.contains(&config.member)
-    });
-    if accepted_loss == AcceptedLoss::Abandon && recovered.loss.is_accepted() && is_voter {
-        recovered.status = RecoveryStatus::Intact;
-        recovered.loss.wal = None;
-    }
     // The WAL alone must be enough to tell the configuration, in case the index is damaged later.
     recovered.conf_state = newest.as_ref().map(IndexedConfState::encode);
     // A peer may lack the last entries of the checkpoint. One more entry serves as the start of the log.
@@ -329,7 +306,7 @@ pub(super) fn open_with_policy(
 /// # Errors
 ///
 /// Returns an error if the index cannot be read.
-pub fn has_history_without_index(disk: &mut dyn Disk) -> Result<bool, PagerError> {
+pub(crate) fn has_history_without_index(disk: &mut dyn Disk) -> Result<bool, PagerError> {
     Ok(history_bytes(disk)?.is_some() && pager::is_blank(disk)?)
 }
 
@@ -347,13 +324,13 @@ fn check_wal_replaces_store(config: &Config, disk: &mut dyn Disk) -> Result<(), 
     let mut is_last_copy = has_history_without_index(disk).map_err(Error::Index)?;
     seeded!(DiscardFilesWithoutIndex, is_last_copy = false);
     match recover(config, disk, EntryId::default(), None, &|| ()) {
-        // An earlier start or a cut may already have recorded that the WAL lacks entries.
+        // An earlier start may already have recorded that the WAL lacks entries.
         Ok(wal) if !is_last_copy || (wal.status == RecoveryStatus::Intact && !wal.fresh) => {
             return Ok(());
         }
         Ok(_) => {}
         Err(error) if error.is_damage() => return Err(error),
-        // The advice for a damaged WAL is to cut it, which does not apply here.
+        // The missing index is the greater loss, so it is the one to report.
         Err(Error::Wal(error)) if is_last_copy && error.is_damage() => {}
         Err(error) => return Err(error),
     }
@@ -385,7 +362,7 @@ fn start(
 ) -> Result<OpenedReplica, Error> {
     let RestoredState { recovered, applied, mut raft, conf_index, store, loader, leases } = state;
     if raft.is_recovering() {
-        wal::save_manifest(disk, &recovered).map_err(|error| Error::Wal(error.into()))?;
+        wal::save_manifest(disk, &recovered).map_err(Error::Wal)?;
     }
     let files = disk.list().map_err(|error| Error::History(history::HistoryError::Disk(error)))?;
     let has_reserve = files.iter().any(|(file, _)| *file == FileName::Reserve);
@@ -477,16 +454,12 @@ fn recover(
     let read = |disk: &mut dyn Disk, voters| {
         wal::recover::recover_and_notify(disk, identity, applied, voters, on_unapplied).map_err(Error::Wal)
     };
-    let is_cut_undone = wal::undo_cut(disk, identity, applied).map_err(Error::Wal)?;
     let mut recovered = read(disk, Voters::Multiple)?;
     let mut is_index_behind = recovered.loss.is_index_behind;
     seeded!(DiscardFilesWithoutIndex, is_index_behind = false);
     if is_index_behind {
         // The WAL and the history must be kept. It is the index that needs a repair.
         return Err(Error::Wal(RecoverError::IndexBehind { applied: applied.index }));
-    }
-    if is_cut_undone {
-        recovered.warnings.push("the lost part of the WAL is back, so this member needs no repair".into());
     }
     let is_missing = recovered.fresh && !config.has_lost_data && (applied.index > 0 || config.has_served);
     if newest_voters(config, &recovered, members.cloned())? == Voters::Single {
@@ -517,35 +490,6 @@ fn voters(config: &Config, members: Option<&IndexedConfState>) -> Voters {
         None => config.initial_members.iter().map(|member| member.id).eq([config.member]),
     };
     if is_sole_voter { Voters::Single } else { Voters::Multiple }
-}
-
-/// Returns whether the member on `disk` is the only voter, according to its index and its WAL. This also
-/// works on a corrupt WAL, and is meant for the offline tool that truncates one. It changes no file.
-///
-/// # Errors
-///
-/// Returns an error if the index or the WAL cannot be read.
-pub fn find_voters(config: &Config, disk: &mut dyn Disk) -> Result<Voters, Error> {
-    // Opening a blank index initializes it.
-    let disk = &mut OverlayDisk::new(disk).map_err(|error| Error::Index(PagerError::Disk(error)))?;
-    let opened = pager::open(disk, None, config.index_limits).map_err(Error::Index)?;
-    let (mut applied, mut members) = (EntryId::default(), None);
-    if let Some(meta) =
-        CheckpointMeta::from_index(&opened).map_err(|error| Error::Mismatch(error.to_string()))?
-    {
-        let mut index = Index::new(opened.writer, meta.root);
-        let misc = read_table(&mut index, &mut pager::Loader::new(), disk, Table::Misc, decode_misc_row)?;
-        applied = meta.applied;
-        members = misc.into_iter().find_map(|row| match row {
-            MiscRow::Conf(conf) => Some(conf),
-            _ => None,
-        });
-    }
-    let identity = wal::Identity { cluster: config.cluster, member: config.member };
-    wal::undo_cut(disk, identity, applied).map_err(Error::Wal)?;
-    // Recovery tolerates corruption if there are other voters.
-    let recovered = wal::recover(disk, identity, applied, Voters::Multiple).map_err(Error::Wal)?;
-    newest_voters(config, &recovered, members)
 }
 
 /// Returns whether there are other voters in the newest of the WAL's configurations and the checkpoint's,
@@ -618,11 +562,7 @@ fn open_raft(
         RecoveryStatus::Intact => None,
         _ if recovered.has_unknown_loss() => Some(RecoveryTarget::UNKNOWN),
         RecoveryStatus::Recovering { recovery_target: acknowledged } if conf_state.voters == [local_id] => {
-            return Err(Error::Mismatch(format!(
-                "the WAL has lost acknowledged entries up to index {}, and there is no other voter to \
-                 recover them from. Restore this member from a backup",
-                acknowledged.index
-            )));
+            return Err(Error::Wal(RecoverError::StillRecovering { acknowledged }));
         }
         RecoveryStatus::Recovering { recovery_target: acknowledged } => {
             Some(RecoveryTarget { index: LogIndex(acknowledged.index), term: Term(acknowledged.term) })

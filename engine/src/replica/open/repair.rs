@@ -230,13 +230,6 @@ fn with_older_entries(config: &Config, disk: &mut dyn Disk, recovered: &Recovere
     Some(longer)
 }
 
-/// Returns whether there are other voters, as [`open_or_repair`] decides it when the index is damaged.
-/// Returns `None` if the WAL is unreadable or has never been written.
-pub(crate) fn find_voters_without_index(config: &Config, disk: &mut dyn Disk) -> Option<Voters> {
-    let recovered = recover_without_index(config, disk).ok().filter(|recovered| !recovered.fresh)?;
-    super::newest_voters(config, &recovered, None).ok()
-}
-
 fn recover_without_index(config: &Config, disk: &mut dyn Disk) -> Result<Recovered, Error> {
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     // If the checkpoint's applied entry is still readable, corruption of the WAL before it does no harm.

@@ -77,7 +77,7 @@ fn member_that_lost_its_wal_and_index_does_not_start_empty() {
     remove_wal(&mut disk);
     disk.run(Op::Remove { file: FileName::Index }).unwrap();
     let error = open(config, &mut disk, None, 1 << 41, now).err().unwrap();
-    assert!(error.is_damage() && !error.to_string().contains("wal cut"), "{error}");
+    assert!(error.is_damage(), "{error}");
     assert!(disk.content(FileName::History(7)).is_some());
 }
 

@@ -255,7 +255,6 @@ impl Writer {
     /// [`super::recover::RecoveryStatus::Recovering`].
     pub fn push_recovered(&mut self, position: u64) {
         self.recovery_target = None;
-        self.allocator.on_recovered();
         self.push_hard_state(position, self.hard_state);
     }
 

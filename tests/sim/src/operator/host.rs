@@ -47,8 +47,8 @@ pub(crate) struct Directory {
     pub may_be_damaged: bool,
     /// The file that the operator has moved out of the directory, with its contents.
     pub aside: Option<(FileName, Vec<u8>)>,
-    /// Whether the member has begun to fetch its log from a leader, after which a WAL segment that is put
-    /// back is of no use.
+    /// Whether the member has started without a part of its WAL, after which only an export uses a segment that is put
+    /// back.
     pub is_aside_outdated: bool,
 }
 

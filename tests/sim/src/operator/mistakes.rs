@@ -37,7 +37,7 @@ pub(super) struct Expectation {
     pub copies: Vec<Copies>,
     /// The founding that all members must serve without further help.
     pub heals_to: Option<FoundingId>,
-    /// The founding that all members must serve once the files that were set aside are back.
+    /// The founding that has lost nothing once the files that were set aside are back.
     pub reverts_to: Option<FoundingId>,
     /// Whether damage may remain unnoticed, so that no other mistake may follow.
     pub is_last: bool,

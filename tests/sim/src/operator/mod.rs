@@ -188,8 +188,10 @@ impl Site {
     /// must then serve.
     fn take_way_out(&mut self, expectation: &Expectation) -> Result<FoundingId, String> {
         let members = self.shuffled_members();
-        let can_revert = self.hosts.iter().all(|host| !host.directory.is_aside_outdated);
-        if let Some(founding) = expectation.reverts_to.filter(|_| can_revert) {
+        if let Some(founding) = expectation.reverts_to {
+            if self.hosts.iter().any(|host| host.directory.is_aside_outdated) {
+                return self.restore_newest_member(founding);
+            }
             for host in members {
                 if self.hosts[host].served_founding().is_none() {
                     self.stop(host);
@@ -234,6 +236,21 @@ impl Site {
             checked.map_err(|message| format!("an export has not listed a loss: {message}"))?;
         }
         Ok(self.restore_everywhere(&backup)?.founding)
+    }
+
+    /// Puts the files that were set aside back, and restores the member with the most up-to-date log everywhere. That
+    /// must keep every acknowledged write of `founding`. Returns the new founding.
+    fn restore_newest_member(&mut self, founding: FoundingId) -> Result<FoundingId, String> {
+        let members = self.members.clone();
+        members.iter().for_each(|host| self.stop(*host));
+        let exports = members.iter().filter_map(|host| self.export(*host, true).ok());
+        let newest = exports.max_by_key(|backup| (backup.last_entry.term, backup.last_entry.index));
+        let newest = newest.ok_or("no member can be exported")?;
+        let known = self.foundings.of(founding);
+        newest
+            .check(known, known.last_revision())
+            .map_err(|loss| format!("the newest member lacks a write: {loss}"))?;
+        Ok(self.restore_everywhere(&newest)?.founding)
     }
 
     /// Lets clients write until some puts have been acknowledged.

@@ -215,6 +215,7 @@ impl Site {
         directory.aside.take_if(|(file, _)| {
             opened.was_repaired && matches!(file, FileName::Index | FileName::History(_))
         });
+        directory.is_aside_outdated |= directory.aside.is_some() && raft.is_recovering();
         let was_rebuilt = opened.was_repaired && raft.conf_state().voters.len() == 1;
         let replay_end = if was_rebuilt { raft.last_index().0 } else { 0 };
         *process = Some(Process { replay_end, ..Process::new(opened.replica, now) });
@@ -287,9 +288,6 @@ impl Site {
             let Host { directory, process: Some(process), .. } = &mut self.hosts[host] else {
                 unreachable!()
             };
-            let raft = process.replica.raft();
-            directory.is_aside_outdated |=
-                directory.aside.is_some() && raft.is_recovering() && raft.leader().is_some();
             if let Some(StopReason::Listed(listing)) = process.replica.peers().stop_reason() {
                 if directory.has_held_data {
                     return Err(format!("host {host} gives up a directory that has held data"));

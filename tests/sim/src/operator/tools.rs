@@ -102,12 +102,8 @@ impl Site {
         if puts_back {
             directory.put_back();
         }
-        let options = ExportOptions {
-            storage_version: "3.6.0".into(),
-            accept_data_loss: true,
-            nonce: self.nonce(),
-            set_aside: Vec::new(),
-        };
+        let options =
+            ExportOptions { storage_version: "3.6.0".into(), accept_data_loss: true, nonce: self.nonce() };
         let mut file = Vec::new();
         let exported = export(
             config,
