@@ -86,7 +86,7 @@ fn check_location(binary: &Binary, etcd: &Binary, wal_dir: Option<&str>) -> Resu
         );
         for entry in fs::read_dir(data.join(wal))? {
             let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "log") {
+            if path.extension().is_some_and(|extension| extension == "walseg") {
                 fs::remove_file(path)?;
             }
         }

@@ -60,6 +60,12 @@ pub enum DataDirError {
          `kontiki utl snapshot restore FILE --data-dir NEW`"
     )]
     OldLayout(PathBuf),
+    /// The given WAL directory has segments with the extension `log`.
+    #[error(
+        "WAL directory {0} is from a development version, whose segments have another extension. Its data is not \
+         affected; run `for f in '{0}'/????????????????.log; do mv -n \"$f\" \"${{f%.log}}.walseg\"; done`, and try again"
+    )]
+    OldSegmentNames(PathBuf),
     /// The given data directory is itself a member directory, of Kontiki or of etcd.
     #[error(
         "data directory {0} holds the contents of a member directory; the data directory must be the parent \
@@ -87,7 +93,7 @@ pub enum DataDirError {
     /// There is no member, but the WAL directory in the second field holds segments.
     #[error(
         "WAL directory {1} holds the WAL of a member, but {0} holds no member; to keep the data, mount or \
-         move back that directory; to discard the data, run `rm {1}/????????????????.log` and start again"
+         move back that directory; to discard the data, run `rm {1}/????????????????.walseg` and start again"
     )]
     LeftoverWal(PathBuf, PathBuf),
     /// The WAL directory in the second field was created with another member directory.

@@ -111,6 +111,13 @@ pub(super) fn check_layout(data_dir: &Path, wal_dir: Option<&Path>) -> Result<La
     {
         return Err(DataDirError::WalInGuard(snap));
     }
+    // Without this check, the segments would count as lost.
+    let wal = wal_path(&member, wal_dir);
+    let is_old_segment =
+        |name: &String| name.strip_suffix(".log").is_some_and(|stem| is_wal_file(&format!("{stem}.walseg")));
+    if list(&wal)?.iter().any(is_old_segment) {
+        return Err(DataDirError::OldSegmentNames(wal));
+    }
     find_layout(&member, wal_dir)
 }
 

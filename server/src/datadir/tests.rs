@@ -21,7 +21,7 @@ fn initialize(path: &Path) {
 
 /// Writes a file with the name of a WAL segment. Its contents are never read.
 fn write_wal(dir: &Path) {
-    fs::write(dir.join("0000000000000001.log"), "blocks").unwrap();
+    fs::write(dir.join("0000000000000001.walseg"), "blocks").unwrap();
 }
 
 /// Creates `entries` in a new directory and inspects it. A trailing slash denotes a subdirectory.
@@ -100,7 +100,7 @@ fn directory_with_unexpected_contents_is_rejected() {
         (&["snap/db"], "holds the contents of a member directory"),
         (&["member/member/identity"], "contains unknown files (member)"),
         (&["member/snap", "member/index.db"], "has no identity file but still contains index.db"),
-        (&["member/log/0000000000000001.log"], "has no identity file but still contains log"),
+        (&["member/log/0000000000000001.walseg"], "has no identity file but still contains log"),
         (&["member/identity"], "not an identity file"),
     ] {
         let error = inspect_with(entries).unwrap_err().to_string();

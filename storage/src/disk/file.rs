@@ -575,7 +575,7 @@ mod tests {
             ),
             (Op::Create { file: one, len: 1 }, io::ErrorKind::AlreadyExists, "create"),
             (Op::Rename { from: one, to: two }, io::ErrorKind::AlreadyExists, "rename"),
-            (Op::Sync { file: FileName::Wal(3) }, io::ErrorKind::NotFound, "log/0000000000000003.log"),
+            (Op::Sync { file: FileName::Wal(3) }, io::ErrorKind::NotFound, "log/0000000000000003.walseg"),
         ] {
             let error = disk.run(op.clone()).unwrap_err();
             assert_eq!(error.kind, kind, "{op:?}");

@@ -67,7 +67,8 @@ pub const BLOCK_SIZE: usize = 4096;
 /// file, and the step that removes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FileName {
-    /// A WAL segment with the given segment number.
+    /// A WAL segment with the given segment number. Its extension is not `log`, which cleanup scripts delete, and not
+    /// `wal`, which etcd takes for its own.
     Wal(u64),
     /// A preallocated file that will be renamed to a WAL segment when one is needed.
     WalSpare(u64),
@@ -118,7 +119,7 @@ impl FileName {
     /// Returns the file's path relative to the data directory.
     pub fn path(self) -> PathBuf {
         match self {
-            FileName::Wal(n) => format!("log/{n:016x}.log").into(),
+            FileName::Wal(n) => format!("log/{n:016x}.walseg").into(),
             FileName::WalSpare(n) => format!("log/{n:016x}.spare").into(),
             FileName::History(n) => format!("history/{n:016x}.seg").into(),
             FileName::Index => "index.db".into(),
@@ -172,7 +173,7 @@ impl FileName {
         let (directory, file) = text.split_once('/')?;
         let (digits, extension) = file.split_once('.')?;
         match (directory, extension) {
-            ("log", "log") => number(digits).map(FileName::Wal),
+            ("log", "walseg") => number(digits).map(FileName::Wal),
             ("log", "spare") => number(digits).map(FileName::WalSpare),
             ("history", "seg") => number(digits).map(FileName::History),
             _ => None,
@@ -499,7 +500,7 @@ mod tests {
             assert!(documented.iter().any(|cell| cell.contains(&pattern)), "{pattern} is not documented");
         }
         for foreign in
-            ["member/snap/db", "log/1.log", "log/000000000000000A.log", "history/x.seg", "index.db.bak"]
+            ["member/snap/db", "log/1.walseg", "log/000000000000000A.walseg", "history/x.seg", "index.db.bak"]
         {
             assert_eq!(FileName::parse(Path::new(foreign)), None, "{foreign}");
         }

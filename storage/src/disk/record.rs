@@ -219,7 +219,7 @@ mod tests {
         let decoded = records(&std::fs::read(&path).unwrap());
         std::fs::remove_file(&path).unwrap();
 
-        let (spare, log) = (b"\x1a\0log/0000000000000001.spare", b"\x18\0log/0000000000000002.log");
+        let (spare, log) = (b"\x1a\0log/0000000000000001.spare", b"\x1b\0log/0000000000000002.walseg");
         let bodies: [Vec<u8>; 5] = [
             [&[CREATE], &spare[..], &4096_u64.to_le_bytes()].concat(),
             [&[WRITE], &spare[..], &[0], &7_u64.to_le_bytes(), b"abc"].concat(),

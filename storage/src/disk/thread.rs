@@ -386,7 +386,10 @@ mod tests {
         let missing = FileName::Wal(7);
         let error = run(&wal, vec![write(missing, 0, 1)]).remove(0).1.unwrap_err();
         assert_eq!(error.kind, io::ErrorKind::NotFound, "{error}");
-        assert!(error.to_string().contains("write 4096 bytes at 0 of log/0000000000000007.log"), "{error}");
+        assert!(
+            error.to_string().contains("write 4096 bytes at 0 of log/0000000000000007.walseg"),
+            "{error}"
+        );
         assert_eq!(run(&wal, vec![write(SEGMENT, 1, 2), Op::Sync { file: SEGMENT }]).remove(1).1, Err(error));
         let found = read(&mut FileDisk::open(&scratch.0).unwrap(), SEGMENT, BLOCK_SIZE as u64, 1).unwrap();
         assert_eq!(found[0], 0);

@@ -613,7 +613,7 @@ mod tests {
             ready,
             [
                 "create log/0000000000000001.spare with 131072 bytes",
-                "rename log/0000000000000001.spare to log/0000000000000002.log",
+                "rename log/0000000000000001.spare to log/0000000000000002.walseg",
             ]
         );
         let mut index = 1;
@@ -622,7 +622,7 @@ mod tests {
             complete_all(&mut allocator),
             [
                 "create log/0000000000000002.spare with 262144 bytes",
-                "rename log/0000000000000002.spare to log/0000000000000003.log",
+                "rename log/0000000000000002.spare to log/0000000000000003.walseg",
             ]
         );
         assert_eq!(allocator.total_bytes(), (64 + 128 + 256) * KIB);
@@ -650,13 +650,13 @@ mod tests {
         assert!(allocator.poll(false).is_none(), "the new head block is not durable yet");
         assert_eq!(
             complete_all(&mut allocator)[0],
-            "rename log/0000000000000001.log to log/0000000000000003.spare"
+            "rename log/0000000000000001.walseg to log/0000000000000003.spare"
         );
         assert_eq!(allocator.retained[0].number, 2);
         let next = allocator.retained[0];
         allocator.release(next.max_index, true);
         allocator.release(next.max_index, true);
-        assert_eq!(complete_all(&mut allocator), ["remove log/0000000000000002.log"], "disk space is low");
+        assert_eq!(complete_all(&mut allocator), ["remove log/0000000000000002.walseg"], "disk space is low");
     }
 
     #[test]
@@ -774,7 +774,7 @@ mod tests {
         );
         assert_eq!(
             complete_all(&mut allocator)[0],
-            "rename log/0000000000000002.log to log/0000000000000001.spare"
+            "rename log/0000000000000002.walseg to log/0000000000000001.spare"
         );
         assert_eq!(allocator.retained.len(), 1);
     }

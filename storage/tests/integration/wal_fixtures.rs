@@ -110,7 +110,7 @@ fn unsupported_format_is_rejected_with_a_clear_error() {
     assert_eq!(error, RecoverError::Format { file, format: 99 });
     assert_eq!(
         error.to_string(),
-        "WAL file log/0000000000000001.log has format 99, but this version of Kontiki supports only \
+        "WAL file log/0000000000000001.walseg has format 99, but this version of Kontiki supports only \
          format 1; use the version that wrote it"
     );
 }

@@ -194,7 +194,7 @@ fn run_cell(
 fn data_files(member: &Path) -> BTreeSet<PathBuf> {
     let image = Image::capture(member).unwrap_or_default();
     let holds_data = |path: &PathBuf| {
-        path.extension().is_some_and(|end| end == "db" || end == "log" || end == "seg")
+        path.extension().is_some_and(|end| end == "db" || end == "walseg" || end == "seg")
             && std::fs::read(member.join(path)).is_ok_and(|bytes| bytes.iter().any(|byte| *byte != 0))
     };
     image.files().map(|(path, _)| path.to_owned()).filter(holds_data).collect()

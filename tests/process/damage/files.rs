@@ -49,7 +49,7 @@ impl FileKind {
             ("", "founding", _) => FileKind::Unique(Part::Founding),
             ("", _, "stamp") => FileKind::Unique(Part::Stamp),
             ("log", _, "stamp") => FileKind::Unique(Part::WalStamp),
-            ("log", _, "log") => FileKind::WalSegment,
+            ("log", _, "walseg") => FileKind::WalSegment,
             ("log", _, "spare") => FileKind::WalSpare,
             ("history", _, "seg") => FileKind::HistorySegment,
             _ => return None,

@@ -250,7 +250,7 @@ fn whatever_passes_is_served_and_exported_correctly() {
             }
         }
     }
-    assert!(["log", "seg", "db"].iter().all(|kind| detected.contains(&Some(kind.into()))), "{detected:?}");
+    assert!(["walseg", "seg", "db"].iter().all(|kind| detected.contains(&Some(kind.into()))), "{detected:?}");
 }
 
 /// Flips a bit in the value that [`Member::write_keys`] writes in its put number `n`, in the last file of the
