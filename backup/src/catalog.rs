@@ -13,6 +13,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use engine::membership::attributes::FoundingId;
+use engine::snapshot::bbolt::contents::SourceCluster;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 
@@ -128,6 +130,8 @@ pub(crate) struct ChainEnd {
     pub sequence: u64,
     pub is_encrypted: bool,
     pub cluster_id: u64,
+    /// The founding of the cluster, or 0 if it is unknown.
+    pub founding_id: u64,
     /// The number of the first chain of the timeline.
     pub timeline: u32,
     pub revision: i64,
@@ -180,9 +184,15 @@ impl Chain {
     /// Describes the chain so that the operator can tell it from the others.
     pub(crate) fn describe(&self) -> String {
         let Some(snapshot) = self.snapshots.last() else { return "it has no snapshot".into() };
-        let cluster = self.end.map_or("unknown".to_owned(), |end| format!("{:x}", end.cluster_id));
+        let cluster = self.cluster().map_or("unknown".to_owned(), |cluster| cluster.to_string());
         let until = self.end.map_or(snapshot.time, |end| end.complete.max(snapshot.time));
         format!("cluster {cluster}, up to revision {} at {until}", self.highest_revision())
+    }
+
+    /// Returns the cluster that the chain records, unless none of its segments is readable.
+    pub(crate) fn cluster(&self) -> Option<SourceCluster> {
+        self.end
+            .map(|end| SourceCluster { id: end.cluster_id, founding: FoundingId::decode(end.founding_id) })
     }
 
     /// Returns the segments that are needed to continue from `revision`.

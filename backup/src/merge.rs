@@ -145,6 +145,8 @@ impl<'a> Merger<'a> {
                 self.attached.insert(kv.key.to_vec(), (kv.lease, ttl));
             }
         }
+        // A watch does not reveal Raft entries, so the last one is no longer known.
+        self.buckets.entry("meta".into()).or_default().insert(b"term".to_vec(), vec![0; 8]);
         if change.is_compacted {
             self.compact(change.revision());
         }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::time::Duration;
 
+use engine::snapshot::bbolt::contents::SourceCluster;
 use engine::snapshot::bbolt::read;
 use futures_util::StreamExt;
 
@@ -25,8 +26,8 @@ const UNCERTAINTY_MAX: Duration = Duration::from_secs(5);
 pub struct Rebuilt {
     /// The number of the chain that was used.
     pub chain: u32,
-    /// The ID of the cluster that this chain records, unless none of its segments is readable.
-    pub cluster_id: Option<u64>,
+    /// The cluster that this chain records, unless none of its segments is readable.
+    pub cluster: Option<SourceCluster>,
     /// The IDs of the clusters that the readable chains of the target record.
     pub cluster_ids: Vec<u64>,
     /// The revision of the file.
@@ -158,7 +159,7 @@ pub async fn rebuild(
     let differs = chain.snapshots.iter().any(is_too_late) || at_revision != unwatched;
     Ok(Rebuilt {
         chain: chain.number,
-        cluster_id: chain.end.map(|end| end.cluster_id),
+        cluster: chain.cluster(),
         cluster_ids: chains.iter().filter_map(|chain| Some(chain.end?.cluster_id)).collect(),
         revision,
         time,

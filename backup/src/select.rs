@@ -128,8 +128,8 @@ mod tests {
             assert_eq!(
                 choices,
                 [
-                    "--chain 2: cluster 0, up to revision 60 at 1970-01-01T00:00:00.300Z",
-                    "--chain 3: cluster 0, up to revision 28 at 1970-01-01T00:00:00.500Z",
+                    "--chain 2: cluster 0, founding unknown, up to revision 60 at 1970-01-01T00:00:00.300Z",
+                    "--chain 3: cluster 0, founding unknown, up to revision 28 at 1970-01-01T00:00:00.500Z",
                 ]
             );
         }

@@ -236,6 +236,7 @@ impl Target {
                 is_encrypted,
                 auth: end.unwatched().auth,
                 cluster_id: end.cluster_id,
+                founding_id: end.founding_id,
                 timeline: end.timeline(),
                 revision: end.revision,
                 complete: Time(end.complete_ms),

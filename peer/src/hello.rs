@@ -175,7 +175,7 @@ pub enum HandshakeError {
         "the peer has the same cluster ID but belongs to another founding of the cluster ({theirs}), so the \
          two logs are unrelated: one side was bootstrapped again, restored from another snapshot, or started \
          with --force-new-cluster. Compare the sides with `etcdctl endpoint status`, or with \
-         `kontiki utl snapshot export` once they are stopped, then stop the members \
+         `kontiki utl verify` once they are stopped, then stop the members \
          whose data you do not need and move their data directories away"
     )]
     Founding {

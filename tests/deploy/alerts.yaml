@@ -132,7 +132,7 @@ tests:
           - exp_labels: {job: kontiki, severity: critical}
             exp_annotations:
               summary: kontiki has a CORRUPT alarm, because its members hold different data.
-              runbook: docs/guides/disaster-recovery.md#clear-a-corrupt-alarm
+              runbook: docs/guides/disaster-recovery.md#repair-a-member
 
   - name: a member that stays stuck is reported once, however many members know of it
     interval: 1m
@@ -167,7 +167,7 @@ tests:
           - exp_labels: {job: kontiki, instance: a, kind: store, severity: warning}
             exp_annotations:
               summary: a has repaired damaged or lost data (store). Check its disk.
-              runbook: docs/guides/disaster-recovery.md#let-a-member-repair-itself
+              runbook: docs/guides/disaster-recovery.md#repair-a-member
       - {alertname: KontikiDamageRepaired, eval_time: 65m}
 
   - name: a repair long after the start is reported
@@ -182,7 +182,7 @@ tests:
           - exp_labels: {job: kontiki, instance: a, kind: wal, severity: warning}
             exp_annotations:
               summary: a has repaired damaged or lost data (wal). Check its disk.
-              runbook: docs/guides/disaster-recovery.md#let-a-member-repair-itself
+              runbook: docs/guides/disaster-recovery.md#repair-a-member
 
   - name: a repair that does not complete is reported
     interval: 1m
@@ -196,7 +196,7 @@ tests:
           - exp_labels: {job: kontiki, instance: a, kind: store, severity: critical}
             exp_annotations:
               summary: a has been repairing its data (store) for 15 minutes.
-              runbook: docs/guides/disaster-recovery.md#let-a-member-repair-itself
+              runbook: docs/guides/disaster-recovery.md#repair-a-member
 
   - name: a scrub that has never completed is reported
     interval: 1m

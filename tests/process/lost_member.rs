@@ -165,7 +165,7 @@ fn advice_for_an_emptied_member_without_a_quorum_works() -> Result<()> {
     }
     (1..3).try_for_each(|index| wipe(&mut cluster, index))?;
     cluster.launch(1)?;
-    assert_logs(&mut cluster, 1, "restart one intact member with --force-new-cluster");
+    assert_logs(&mut cluster, 1, "or is gone for good, follow");
     assert_eq!(count(&mut cluster, 1, "member remove"), 0);
 
     cluster.stop(0)?;
@@ -197,7 +197,7 @@ fn advice_for_a_repaired_member_that_cannot_be_verified_works() -> Result<()> {
     [0, 2].into_iter().try_for_each(|index| cluster.launch(index))?;
     assert_logs(&mut cluster, 0, "repair from peers started");
     assert_logs(&mut cluster, 0, "elected leader");
-    let advice = "restart the member with the highest revision with --force-new-cluster";
+    let advice = "The comparison needs a quorum of members that are up to date";
     assert!(process(&mut cluster, 0).wait_for_line(advice, 2 * HANG_TIMEOUT));
 
     cluster.stop(0)?;

@@ -150,6 +150,7 @@ pub(crate) fn ci() -> Vec<Check> {
         debug_check("differential/watch-with-threads", differential(&watch_cases)),
         debug_check("process/quick", [get_etcd(&["etcd37"]), process_tests()]),
         debug_check("etcd-common/quick", [etcd_common.env("SUITE_TIMEOUT", "5m")]),
+        debug_check("recovery-guide", [script("guides/disaster-recovery.sh", &[])]),
         debug_check("counts", program("counts", &[])),
         check("costs", program("costs", &[])),
     ]);
@@ -169,6 +170,7 @@ pub(crate) fn release() -> Vec<Check> {
     checks.extend([
         packaged_check("power-cut", 110, [xtask(&["power-cut", "--server", &packaged_server()])]),
         packaged_check("tour", 50, [xtask(&["tour", "--server", &packaged_server()])]),
+        packaged_check("recovery-guide", 50, [script("guides/disaster-recovery.sh", &[])]),
         debug_check("counts", program("counts", &[])).uses(100).after(&[DEBUG]),
         check("costs", program("costs", &[])).uses(100).after(&[DEBUG]),
     ]);

@@ -16,7 +16,8 @@ use super::{BackupError, IdentityArgs, print, show_progress};
 use crate::exit;
 use crate::new_file::{self, NewFile};
 use crate::output::note;
-use crate::utl::restore::NewMemberArgs;
+use crate::utl::restore::{NewMemberArgs, RestoreError};
+use crate::utl::summary::SourceSummary;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -61,7 +62,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "N")]
     chain: Option<u32>,
 
-    /// Write an etcd snapshot to this new file, instead of creating a data directory
+    /// Write an etcd snapshot to this new file and summarize it, instead of creating a data directory
     #[arg(long, value_name = "FILE", conflicts_with = "NewMemberArgs")]
     snapshot_file: Option<PathBuf>,
 
@@ -163,8 +164,14 @@ fn write_snapshot(args: &RestoreArgs, path: &Path) -> Result<Rebuilt, BackupErro
     let file = NewFile::create(path, args.overwrite)?;
     new_file::remove_if_interrupted(vec![file.temporary_path()]);
     let rebuilt = rebuild(args, file.file(), |error| file.error(error).into())?;
+    let len = file.file().metadata().map_err(|error| file.error(error))?.len();
+    let mut summary = SourceSummary::of_snapshot(file.file(), len).map_err(RestoreError::from)?;
+    summary.cluster = rebuilt.cluster.or(summary.cluster);
+    if rebuilt.may_lack_writes || rebuilt.is_outdated || rebuilt.may_have_older_users {
+        summary.losses.extend(rebuilt.warnings.iter().chain(&rebuilt.member_warnings).cloned());
+    }
     file.finish()?;
-    print(format_args!("Saved revision {} as {}.", rebuilt.revision, path.display()))?;
+    print(format_args!("Saved revision {} as {}.\n{summary}", rebuilt.revision, path.display()))?;
     if rebuilt.is_kubernetes {
         let bump = rebuilt.safe_bump();
         print(format_args!("For Kubernetes, restore it with --bump-revision {bump} --mark-compacted."))?;

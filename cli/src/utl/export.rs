@@ -14,10 +14,12 @@ use engine::salvage::LossReport;
 use engine::types::Revision;
 use server::datadir::{DataDirError, is_refounded};
 use storage::deletion::{self, Evidence};
-use storage::disk::DiskError;
 use storage::disk::file::FileDisk;
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, DiskError, FileName};
 
 use super::member::{DirArgs, StoppedMember, progress_printer};
+use super::summary::SourceSummary;
 use super::{Outcome, ToolReport};
 use crate::new_file::{NewFile, NewFileError, directory_of, remove_if_interrupted};
 use crate::output::note;
@@ -27,10 +29,15 @@ Example:
   kontiki utl snapshot export /var/lib/kontiki/data backup.db
   etcdutl snapshot restore backup.db --data-dir /var/lib/etcd";
 
-const NEVER_WRITTEN: &str = "this member has never stored a key. If its cluster had keys, the member has lost \
-    them or has not received them yet";
+const NEVER_WRITTEN: &str = "This member has never stored a key. If its cluster had keys, the member has lost \
+    them or has not received them yet.";
 const REFOUNDED: &str =
-    "this member lost its data and founded a new cluster, but its old cluster still exists";
+    "This member lost its data and founded a new cluster, but its old cluster still exists.";
+const WAL_DAMAGED: &str =
+    "The WAL is damaged. Any writes after this revision are MISSING, even if they were acknowledged.";
+const DIVERGED: &str =
+    "This member's log conflicts with its leader's, so each may have writes that the other lacks.";
+const QUARANTINED: &str = "The member's data was quarantined, so it may have missed recent writes.";
 
 /// The number of lost keys and revisions that are printed. The loss report lists all of them.
 const PRINTED_DETAILS_MAX: usize = 20;
@@ -67,11 +74,6 @@ pub(crate) enum ExportToolError {
     WrongStore(&'static str),
     #[error(
         "{0}\nNothing was exported. Export another member, or add --accept-data-loss to export everything \
-         that can be read."
-    )]
-    WalLoss(String),
-    #[error(
-        "{0}\nNothing was exported. Export another member, or add --accept-data-loss to export everything \
          that can be read and to list what is lost."
     )]
     Damaged(String),
@@ -82,13 +84,16 @@ pub(crate) enum ExportToolError {
     NothingLeft(String),
     #[error("cannot create a scratch directory next to the snapshot file: {0}")]
     Scratch(#[from] DiskError),
+    #[error("cannot write the snapshot: {0}")]
+    Write(io::Error),
     #[error("{0}\nNothing was exported.")]
     Failed(Box<ExportError>),
 }
 
 /// Exports the snapshot and returns the report to print.
 pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
-    let StoppedMember { dir, mut disk, config, nonce, .. } = StoppedMember::open(&args.dirs)?;
+    let mut member = StoppedMember::open(&args.dirs)?;
+    let dir = &member.dir;
     let write_error = |error| ExportToolError::from(NewFileError::Write(args.file.clone(), error));
     let parent = directory_of(&args.file).canonicalize().map_err(write_error)?;
     if dir.path().canonicalize().is_ok_and(|member| parent.starts_with(member))
@@ -104,19 +109,13 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
         tempfile::Builder::new().prefix("salvage.part-").tempdir_in(&parent).map_err(write_error)?;
     remove_if_interrupted(vec![snapshot.temporary_path(), list.temporary_path(), scratch_dir.path().into()]);
 
-    let storage_version = server::version::SNAPSHOT_FILE_VERSION.into();
-    let options = ExportOptions { storage_version, accept_data_loss: args.accept_data_loss, nonce };
-    let (scratch, now) = (&mut FileDisk::open(scratch_dir.path())?, Instant::now());
-    let out = &mut snapshot.file();
-    let exported = export(config, &mut disk, scratch, &options, now, out, &mut progress_printer());
-    let exported = exported.map_err(|error| match error {
-        ExportError::WalLoss(loss) => ExportToolError::WalLoss(loss),
-        ExportError::Damaged(damage) if args.accept_data_loss => ExportToolError::NothingLeft(damage),
-        ExportError::Damaged(damage) => ExportToolError::Damaged(damage),
-        ExportError::Write(error) => write_error(error),
-        error => ExportToolError::Failed(Box::new(error)),
-    })?;
-    let doubt = check_store(&exported, is_refounded(dir.path()), args.accept_data_loss)?;
+    let (scratch, out) = (&mut FileDisk::open(scratch_dir.path())?, &mut snapshot.file());
+    let (exported, summary) = export_member(&mut member, args.accept_data_loss, scratch, Some(out)).map_err(
+        |error| match error {
+            ExportToolError::Write(error) => write_error(error),
+            error => error,
+        },
+    )?;
 
     let loss = exported.salvaged.as_ref().filter(|loss| **loss != LossReport::default());
     snapshot.file().sync_all().map_err(write_error)?;
@@ -132,22 +131,16 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
             .map_err(|error| NewFileError::Write(list_path.clone(), error))?;
     }
 
-    let Exported { revision, bytes, last_entry, applied_entries, uncommitted_entries, .. } = exported;
-    for warning in exported.warnings.iter().map(String::as_str).chain(doubt) {
+    let Exported { revision, bytes, applied_entries, uncommitted_entries, .. } = exported;
+    for warning in &exported.warnings {
         note(format_args!("warning: {warning}"));
     }
     let mut report = format!(
-        "Exported revision {revision} to {} ({bytes} bytes), up to entry {} of term {}.\n\
+        "Exported revision {revision} to {} ({bytes} bytes).\n\
          Applied {applied_entries} WAL entries after the checkpoint, of which {uncommitted_entries} were not \
-         known to be committed.\n",
+         known to be committed.\n{summary}\n",
         args.file.display(),
-        last_entry.index,
-        last_entry.term,
     );
-    if exported.accepted_loss.is_some() {
-        report += "The WAL is damaged. Any writes after that revision are MISSING from the snapshot, even if they \
-                   were acknowledged.\n";
-    }
     match loss {
         Some(loss) => report += &describe_loss(loss, &list_path),
         None if exported.salvaged.is_some() => {
@@ -155,32 +148,61 @@ pub(super) fn run(args: &ExportArgs) -> Result<ToolReport, ExportToolError> {
         }
         None => {}
     }
-    if exported.is_quarantined {
-        report += "The member's data was quarantined, so it may have missed recent writes. Compare the revision with \
-                   those of the other members.\n";
-    }
-    let is_partial =
-        exported.accepted_loss.is_some() || loss.is_some() || doubt.is_some() || exported.is_quarantined;
+    let is_partial = loss.is_some() || !summary.losses.is_empty();
     Ok(ToolReport { text: report, outcome: if is_partial { Outcome::Partial } else { Outcome::Done } })
 }
 
-/// Checks that the exported store is the one that an operator would want, although its files are readable. Returns
-/// the reason to doubt that, if the operator accepts a loss.
-///
-/// A member that has been wiped or has just joined cannot be told from one whose cluster has never had a key.
-fn check_store(
-    exported: &Exported,
-    is_refounded: bool,
+/// Returns the summary that an export of `member` with `--accept-data-loss` would print. A salvage uses the
+/// temporary directory, or memory if there is none.
+pub(super) fn preview(member: &mut StoppedMember) -> Result<SourceSummary, ExportToolError> {
+    let scratch_dir = tempfile::Builder::new().prefix("salvage.part-").tempdir().ok();
+    let scratch: &mut dyn Disk = match &scratch_dir {
+        Some(dir) => {
+            remove_if_interrupted(vec![dir.path().into()]);
+            &mut FileDisk::open(dir.path())?
+        }
+        None => &mut MemDisk::new(),
+    };
+    Ok(export_member(member, true, scratch, None)?.1)
+}
+
+/// Exports `member` to `out`, and checks that its store is the one that an operator would want.
+fn export_member(
+    member: &mut StoppedMember,
     accept_data_loss: bool,
-) -> Result<Option<&'static str>, ExportToolError> {
+    scratch: &mut dyn Disk,
+    out: Option<&mut dyn Write>,
+) -> Result<(Exported, SourceSummary), ExportToolError> {
+    let StoppedMember { dir, disk, config, nonce, .. } = member;
+    let storage_version = server::version::SNAPSHOT_FILE_VERSION.into();
+    let options = ExportOptions { storage_version, accept_data_loss, nonce: *nonce };
+    let exported =
+        export(config.clone(), disk, scratch, &options, Instant::now(), out, &mut progress_printer());
+    let exported = exported.map_err(|error| match error {
+        ExportError::Damaged(damage) if accept_data_loss => ExportToolError::NothingLeft(damage),
+        ExportError::WalLoss(damage) | ExportError::Damaged(damage) => ExportToolError::Damaged(damage),
+        ExportError::Write(error) => ExportToolError::Write(error),
+        error => ExportToolError::Failed(Box::new(error)),
+    })?;
+    // A member that has been wiped or has just joined cannot be told from one whose cluster has never had a key.
     let is_never_written = exported.revision <= Revision::INITIAL;
     if is_never_written && (exported.accepted_loss.is_some() || exported.salvaged.is_some()) {
         return Err(ExportToolError::NothingLeft("the member is damaged, and no key can be read".into()));
     }
-    match is_refounded.then_some(REFOUNDED).or(is_never_written.then_some(NEVER_WRITTEN)) {
-        Some(doubt) if !accept_data_loss => Err(ExportToolError::WrongStore(doubt)),
-        doubt => Ok(doubt),
+    let doubt = is_refounded(dir.path()).then_some(REFOUNDED).or(is_never_written.then_some(NEVER_WRITTEN));
+    if let Some(doubt) = doubt.filter(|_| !accept_data_loss) {
+        return Err(ExportToolError::WrongStore(doubt));
     }
+    let losses = [
+        doubt,
+        exported.accepted_loss.as_ref().map(|_| WAL_DAMAGED),
+        exported.is_quarantined.then_some(QUARANTINED),
+        disk.path(FileName::Diverged).exists().then_some(DIVERGED),
+    ];
+    let losses = losses.into_iter().flatten().map(String::from);
+    let losses = losses.chain(exported.salvaged.iter().flat_map(LossReport::summary)).collect();
+    let Exported { source, last_entry, revision, keys, .. } = exported;
+    Ok((exported, SourceSummary { cluster: Some(source), last_entry, revision, keys, losses }))
 }
 
 fn write_list(loss: &LossReport, file: &File) -> io::Result<()> {
@@ -195,9 +217,8 @@ fn describe_loss(loss: &LossReport, path: &Path) -> String {
     let has_all_keys =
         loss.lost_keys.is_empty() && loss.unconfirmed_keys.is_empty() && loss.unnamed_keys == 0;
     if has_all_keys && !loss.is_checkpoint_lost && !loss.is_replay_uncertain {
-        lines.push("Every key has the value that it had at that entry.".into());
+        lines.push("Every key has the value that it had at that revision.".into());
     }
-    lines.extend(loss.summary());
     lines.extend(loss.details().take(PRINTED_DETAILS_MAX).map(|line| format!("  {line}")));
     lines.push(format!("The complete report is in {}.\n", path.display()));
     lines.join("\n")

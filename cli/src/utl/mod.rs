@@ -7,6 +7,7 @@ mod member;
 pub(crate) mod restore;
 mod rollback;
 mod status;
+pub(crate) mod summary;
 mod verify;
 
 use std::process::ExitCode;
@@ -24,11 +25,13 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Check all files of a stopped member for damage.
+    /// Check a stopped member or a snapshot file for damage, and summarize what it holds.
     ///
-    /// The command reads the WAL, the index and the history in full, and compares them with each
-    /// other. It lists each problem with its file, and ends with the next command to run. It does
-    /// not modify the data directory. The exit status is 0 if the directory is intact, otherwise 1.
+    /// DATA_DIR may also be a snapshot file. The command reads everything, and modifies nothing. It
+    /// lists each problem with its file. Its summary gives the cluster and its founding, the last
+    /// Raft entry, the revision and the number of keys that an export would save, and what is lost.
+    /// For a damaged member, TMPDIR needs room for a copy of the data. The exit status is 0 if
+    /// everything is intact, otherwise 1.
     #[command(verbatim_doc_comment, after_help = "Example:\n  kontiki utl verify /var/lib/kontiki/data")]
     Verify(member::DirArgs),
 

@@ -1,23 +1,29 @@
-//! `kontiki utl verify`: checks all files of a stopped member, and says what to do about any damage.
+//! `kontiki utl verify`: checks a stopped member or a snapshot file, prints its [`SourceSummary`], and says what to do
+//! about any damage.
 //!
-//! The checks are in `engine::offline::verify`.
+//! The checks of a member are in `engine::offline::verify`.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use engine::offline::verify::{Severity, verify};
+use engine::snapshot::bbolt::read;
 use server::datadir::DataDirError;
 use storage::disk::DiskError;
 
+use super::export::{self, ExportToolError};
 use super::member::{DirArgs, StoppedMember, progress_printer};
+use super::summary::SourceSummary;
 use super::{Outcome, ToolReport};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VerifyError {
-    #[error(
-        "{0} is a file, not a data directory; to check a snapshot, run `kontiki utl snapshot status {0}`"
-    )]
-    NotADirectory(PathBuf),
+    #[error("cannot read {0}: {1}")]
+    ReadFile(PathBuf, io::Error),
+    #[error(transparent)]
+    InvalidSnapshot(#[from] read::Error),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
@@ -25,13 +31,33 @@ pub(crate) enum VerifyError {
 }
 
 pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
-    if dirs.data_dir.is_file() {
-        return Err(VerifyError::NotADirectory(dirs.data_dir.clone()));
+    if dirs.data_dir.is_file() { verify_snapshot(&dirs.data_dir) } else { verify_member(dirs) }
+}
+
+fn verify_snapshot(path: &Path) -> Result<ToolReport, VerifyError> {
+    let read_error = |error| VerifyError::ReadFile(path.to_owned(), error);
+    let file = File::open(path).map_err(read_error)?;
+    let mut summary = SourceSummary::of_snapshot(&file, file.metadata().map_err(read_error)?.len())?;
+    let list = path.with_added_extension("lost");
+    if list.exists() {
+        summary.losses.push(format!("The file was salvaged from a damaged member. See {}.", list.display()));
     }
-    let StoppedMember { dir, mut disk, config, nonce, lost_identity } = StoppedMember::open(dirs)?;
-    let (member, cluster) = (config.member, config.cluster);
-    let report = verify(config, &mut disk, nonce, Instant::now(), &mut progress_printer())?;
-    let mut lines = vec![format!("Member {member:x} of cluster {cluster:x}.")];
+    let outcome = if summary.losses.is_empty() { Outcome::Intact } else { Outcome::Damaged };
+    Ok(ToolReport { text: format!("{summary}\n"), outcome })
+}
+
+fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
+    let mut member = StoppedMember::open(dirs)?;
+    let report = verify(
+        member.config.clone(),
+        &mut member.disk,
+        member.nonce,
+        Instant::now(),
+        &mut progress_printer(),
+    )?;
+    let summary = (report.severity() != Some(Severity::OtherVersion)).then(|| export::preview(&mut member));
+    let StoppedMember { dir, disk, lost_identity, .. } = member;
+    let mut lines = Vec::new();
     for problem in &report.problems {
         let path = problem.file.map_or(dir.path().to_owned(), |file| disk.path(file));
         let label = match problem.severity {
@@ -44,11 +70,16 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     if report.omitted_problems > 0 {
         lines.push(format!("The same files have {} more problems.", report.omitted_problems));
     }
+    let is_exportable = matches!(summary, Some(Ok(_)));
+    lines.extend(summary.map(|summary| match summary {
+        Ok(summary) => summary.to_string(),
+        Err(ExportToolError::NothingLeft(_)) => "No data can be exported from this directory.".into(),
+        Err(error) => format!("The data cannot be summarized: {error}"),
+    }));
     let is_refounded = server::datadir::is_refounded(dir.path());
     lines.push(if is_refounded {
         format!(
-            "This member lost its data and founded a new cluster, but its old cluster still exists. Do not \
-             recover from this directory. To rejoin the old cluster, run:\n  mv -T {0} {0}.refounded\n\
+            "Do not restore from this directory. To rejoin the old cluster, run:\n  mv -T {0} {0}.refounded\n\
              Then start the member with --initial-cluster-state=existing and all members in \
              --initial-cluster.",
             dir.path().display()
@@ -63,7 +94,7 @@ pub(super) fn run(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
     } else {
         next_step(report.severity(), dirs)
     });
-    let is_damaged = is_refounded || lost_identity.is_some() || !report.problems.is_empty();
+    let is_damaged = !is_exportable || is_refounded || lost_identity.is_some() || !report.problems.is_empty();
     let outcome = if is_damaged { Outcome::Damaged } else { Outcome::Intact };
     Ok(ToolReport { text: lines.join("\n") + "\n", outcome })
 }
@@ -97,16 +128,5 @@ mod tests {
         let text =
             next_step(Some(Severity::OtherVersion), &DirArgs { data_dir: "data".into(), wal_dir: None });
         assert!(text.contains("that version") && !text.contains("damaged"), "{text}");
-    }
-
-    #[test]
-    fn snapshot_file_is_referred_to_the_status_command() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let error =
-            run(&DirArgs { data_dir: file.path().to_owned(), wal_dir: None }).unwrap_err().to_string();
-        assert!(
-            error.contains(&format!("`kontiki utl snapshot status {}`", file.path().display())),
-            "{error}"
-        );
     }
 }

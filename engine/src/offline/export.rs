@@ -26,12 +26,13 @@ use super::replay::{self, Replayed};
 use super::salvaged;
 use super::store::OfflineStore;
 use crate::checkpoint_meta::CheckpointMeta;
+use crate::membership::attributes::FoundingId;
 use crate::progress::{OnProgress, StageProgress};
 use crate::quarantine;
 use crate::replica::open::{self, OpenedReplica};
 use crate::replica::{Config, Fatal};
 use crate::salvage::{self, LaterWrites, LogRemains, LossReport, Salvage};
-use crate::snapshot::bbolt::contents::SnapshotMetadata;
+use crate::snapshot::bbolt::contents::{SnapshotMetadata, SourceCluster};
 use crate::snapshot::bbolt::image::Image;
 use crate::snapshot::bbolt::leases;
 use crate::snapshot::transfer::install;
@@ -54,18 +55,22 @@ pub struct ExportOptions {
 /// A description of the exported file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exported {
+    /// The cluster that the member belongs to.
+    pub source: SourceCluster,
     /// The current revision of the exported store.
     pub revision: Revision,
-    /// The size of the file, in bytes.
+    /// The number of keys that exist at that revision.
+    pub keys: u64,
+    /// The size of the file in bytes, or 0 if none was written.
     pub bytes: u64,
-    /// The last Raft entry that was applied. The file goes further if it has
-    /// [revisions from the history](LossReport::revisions_from_history).
-    pub last_entry: EntryId,
+    /// The last Raft entry that was applied, or `None` if the file may go further, because the history has replaced
+    /// lost entries.
+    pub last_entry: Option<EntryId>,
     /// The number of WAL entries that were applied on top of the checkpoint.
     pub applied_entries: u64,
     /// How many of those entries the member did not know to be committed.
     pub uncommitted_entries: u64,
-    /// A description of the damage to the WAL, if entries after `last_entry` may be lost.
+    /// A description of the damage to the WAL, if acknowledged entries may be lost.
     pub accepted_loss: Option<String>,
     /// The data that the file lacks, if the index or the history had to be salvaged, or if anything is known about
     /// the writes that follow the damage to the WAL.
@@ -128,6 +133,8 @@ impl From<DiskError> for ExportError {
 /// Writes a snapshot of the member on `disk` to `out`, including the final SHA-256. `disk` is only read. A
 /// salvaged store is built on `scratch`, which must be empty.
 ///
+/// Without `out`, the function only finds out what the snapshot would hold.
+///
 /// # Errors
 ///
 /// Returns an [`ExportError`] if data that the snapshot needs is damaged and no loss is accepted, or if
@@ -138,11 +145,15 @@ pub fn export(
     scratch: &mut dyn Disk,
     options: &ExportOptions,
     now: Instant,
-    out: &mut dyn io::Write,
+    out: Option<&mut dyn io::Write>,
     on_progress: OnProgress<'_>,
 ) -> Result<Exported, ExportError> {
     (config.history.cache_bytes, config.history.mapped_bytes) = (HISTORY_CACHE_BYTES, 0);
-    let mut exporter = Exporter { config, options, now, out, on_progress };
+    let founding = disk.list()?.into_iter().find_map(|(file, _)| match file {
+        FileName::Founding { id, .. } => FoundingId::decode(id),
+        _ => None,
+    });
+    let mut exporter = Exporter { config, founding, options, now, out, on_progress };
     let is_quarantined = quarantine::is_active(disk)?;
     let disk = &mut OverlayDisk::new(disk)?;
     // The later steps report a WAL that cannot be read, or salvage the store without it.
@@ -184,15 +195,17 @@ impl Start {
     }
 }
 
-struct Exporter<'a> {
+struct Exporter<'a, 'o> {
     config: Config,
+    /// The founding that the member has recorded outside its index.
+    founding: Option<FoundingId>,
     options: &'a ExportOptions,
     now: Instant,
-    out: &'a mut dyn io::Write,
+    out: Option<&'o mut dyn io::Write>,
     on_progress: OnProgress<'a>,
 }
 
-impl Exporter<'_> {
+impl Exporter<'_, '_> {
     fn identity(&self) -> wal::Identity {
         wal::Identity { cluster: self.config.cluster, member: self.config.member }
     }
@@ -269,13 +282,10 @@ impl Exporter<'_> {
         let (commit, later, mut loss) = (log.commit, later.unwrap_or_default(), LossReport::default());
         let mut replayed = replay::replay(&mut member, log, later, None, &mut loss, self.on_progress)?;
         loss.unconfirmed_keys.extend(replayed.kept_keys.drain(..));
+        let is_past_wal = loss.revisions_from_history.is_some();
+        let exported = self.write(member, replayed, is_past_wal, commit, conf_state)?;
         let salvaged = Some(loss).filter(|loss| *loss != LossReport::default());
-        Ok(Exported {
-            accepted_loss,
-            salvaged,
-            warnings,
-            ..self.write(member, replayed, commit, conf_state)?
-        })
+        Ok(Exported { accepted_loss, salvaged, warnings, ..exported })
     }
 
     fn export_salvaged(
@@ -299,22 +309,30 @@ impl Exporter<'_> {
         let (commit, accepted_loss) = (log.commit, (!log.is_complete).then(|| WAL_LOSS.to_owned()));
         let replayed = salvaged::replay(&mut member, &mut salvage, later, self.on_progress)
             .map_err(ExportError::Read)?;
-        let exported = self.write(member, replayed, commit, salvage.members.conf_state)?;
+        let LossReport { revisions_from_history, is_checkpoint_lost, .. } = &salvage.loss;
+        let is_past_wal =
+            revisions_from_history.is_some() || (*is_checkpoint_lost && accepted_loss.is_some());
+        let exported = self.write(member, replayed, is_past_wal, commit, salvage.members.conf_state)?;
         Ok(Exported { accepted_loss, salvaged: Some(salvage.loss), warnings: vec![damage], ..exported })
     }
 
-    /// Writes the published version of the store. `commit` is the highest index that the member knew to be
-    /// committed.
+    /// Writes the published version of the store. `is_past_wal` says that it may have writes after the last applied
+    /// entry. `commit` is the highest index that the member knew to be committed.
     fn write(
         &mut self,
         mut member: OfflineStore<'_>,
         applied: Replayed,
+        is_past_wal: bool,
         commit: u64,
         conf_state: ConfState,
     ) -> Result<Exported, ExportError> {
         let state = member.store.published_state();
+        let founding = self.founding.or(member.store.members().attributes().founding_id());
+        let source = SourceCluster { id: self.config.cluster, founding };
+        let last_entry = Some(applied.last).filter(|_| !is_past_wal);
         let metadata = SnapshotMetadata {
-            applied: applied.last,
+            source: Some(source),
+            applied: last_entry.unwrap_or(EntryId { term: 0, ..applied.last }),
             conf_state,
             compacted: state.compacted,
             leases: member.retry(|store| leases::read_all(&store.view()))?,
@@ -325,9 +343,15 @@ impl Exporter<'_> {
             storage_version: self.options.storage_version.clone(),
         };
         Ok(Exported {
+            source,
             revision: state.revision,
-            bytes: member.write_image(Image::new(metadata, state.revision), self.out, self.on_progress)?,
-            last_entry: applied.last,
+            keys: member.store.published_root().live,
+            bytes: member.write_image(
+                Image::new(metadata, state.revision),
+                &mut self.out,
+                self.on_progress,
+            )?,
+            last_entry,
             applied_entries: applied.count,
             uncommitted_entries: applied.last.index.saturating_sub(commit).min(applied.count),
             accepted_loss: None,

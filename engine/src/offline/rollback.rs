@@ -198,6 +198,7 @@ impl<'a> RollbackSource<'a> {
     ) -> Result<RollbackSource<'a>, ExportError> {
         let (state, members) = (store.store.published_state(), store.store.members().clone());
         let metadata = SnapshotMetadata {
+            source: None,
             applied,
             conf_state: conf_state(&members),
             compacted: state.compacted,

@@ -170,17 +170,18 @@ impl<'a> OfflineStore<'a> {
         }
     }
 
-    /// Writes `image` and its digest to `out`, and returns the number of bytes written. Everything that the
+    /// Writes `image` and its digest to `out`, if there is one, and returns the number of bytes written. Everything that the
     /// image needs is read once before the first write, so damage leaves `out` untouched.
     pub(super) fn write_image(
         &mut self,
         mut image: Image,
-        out: &mut dyn io::Write,
+        out: &mut Option<&mut dyn io::Write>,
         on_progress: OnProgress<'_>,
     ) -> Result<u64, ExportError> {
         let mut cache = PageCache::default();
         image.verify_first();
         self.count_pages(&mut image, &mut cache, on_progress)?;
+        let Some(out) = out else { return Ok(0) };
         self.write_pages(&mut image, &mut cache, "writing the snapshot", out, on_progress)?;
         let len = image.encoded_len();
         let digest = image.digest();

@@ -132,12 +132,12 @@ fn remedy(reason: &str) -> &'static str {
         }
         OTHER_CLUSTER => {
             "find out which of the two members has the data that you want, with `etcdctl endpoint status` or, \
-             once it is stopped, `kontiki utl snapshot export`; stop the other one, move its data directory away, \
+             once it is stopped, `kontiki utl verify`; stop the other one, move its data directory away, \
              and restore the same snapshot on it or start it with --initial-cluster-state=existing"
         }
         OTHER_FOUNDING => {
             "two clusters have the same ID; compare them with `etcdctl endpoint status`, or with \
-             `kontiki utl snapshot export` once they are stopped, then stop the members whose \
+             `kontiki utl verify` once they are stopped, then stop the members whose \
              data you do not need and move their data directories away"
         }
         MALFORMED_PEER_MESSAGE => {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use engine::replica::Replica;
+use engine::replica::{RESTORE_ADVICE, Replica};
 
 use super::logging::Logger;
 use super::metrics::Metrics;
@@ -18,9 +18,7 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 const UNVERIFIED: &str =
     "this member has its data again, and serves once it has compared it with another member's";
 
-const UNVERIFIED_ADVICE: &str = "The comparison needs a quorum of members that are up to date. Start the members that \
-    are down. If they are gone for good, restart the member with the highest revision with --force-new-cluster, \
-    and add the others again with empty data directories";
+const VERIFICATION_NEED: &str = "The comparison needs a quorum of members that are up to date";
 
 /// The data that a repair restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,20 +54,13 @@ impl RepairKind {
         }
     }
 
-    /// Returns what the operator should do if the repair does not complete.
-    fn advice(self) -> &'static str {
+    /// Returns what the repair needs in order to complete.
+    fn need(self) -> &'static str {
         match self {
             RepairKind::Store => {
-                "The repair needs a member with intact data, and disk space for a second copy of the \
-                 database. Run `etcdctl endpoint status` for each member, and start those that are down. If \
-                 every member is damaged, stop them, run `kontiki utl verify` on each data directory, and \
-                 follow the disaster recovery guide"
+                "The repair needs a member with intact data, and disk space for a second copy of the database"
             }
-            RepairKind::Wal => {
-                "The repair needs a leader, which the intact members must elect. Start the members that are \
-                 down. If most members log this message, stop them all, run `kontiki utl verify` on each \
-                 data directory, and follow the disaster recovery guide"
-            }
+            RepairKind::Wal => "The repair needs a leader, which the intact members must elect",
         }
     }
 }
@@ -119,8 +110,8 @@ impl RepairLog {
 
     /// Reports a change of the repair `kind`. If the member `has_data`, only its verification remains.
     fn update(&mut self, now: Instant, kind: RepairKind, is_in_progress: bool, has_data: bool) {
-        let (reason, advice) =
-            if has_data { (UNVERIFIED, UNVERIFIED_ADVICE) } else { (kind.description(), kind.advice()) };
+        let (reason, need) =
+            if has_data { (UNVERIFIED, VERIFICATION_NEED) } else { (kind.description(), kind.need()) };
         let (repair, label) = (&mut self.in_progress[kind as usize], kind.label());
         match (repair.as_mut(), is_in_progress) {
             (None, true) => {
@@ -130,6 +121,9 @@ impl RepairLog {
             }
             (Some(repair), true) if now >= repair.logged_at + REMINDER_INTERVAL => {
                 repair.logged_at = now;
+                let advice = format!(
+                    "{need}. Start the members that are down. If no majority is sound, {RESTORE_ADVICE}"
+                );
                 self.log.warn(
                     "repair from peers has not completed yet",
                     &[("kind", &label), ("waited", &(now - repair.started_at)), ("advice", &advice)],

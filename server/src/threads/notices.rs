@@ -1,6 +1,6 @@
 //! Logs the replica's notices about stuck members, lost data, rejected terms and its markers.
 
-use engine::replica::Notice;
+use engine::replica::{Notice, RESTORE_ADVICE};
 use engine::types::MemberId;
 
 use crate::telemetry::logging::Logger;
@@ -22,12 +22,9 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
                      `etcdctl member remove` for any that is gone for good"
                 }
                 (false, _) => {
-                    "still recovering from data loss; waiting for a quorum of intact voters. If a peer has refused this \
-                     process as a copy of a running member, stop it and change nothing else. Otherwise start the voters \
-                     that are down. If a majority of the voters has lost its data or is gone for good, restart one \
-                     intact member with --force-new-cluster, and add the others again with empty data \
-                     directories. Choose it as the disaster recovery guide says, because a damaged member may have newer \
-                     writes. To go back to a snapshot instead, stop all members and restore it on all of them"
+                    &format!("still recovering from data loss; waiting for a quorum of intact voters. If a peer has refused \
+                     this process as a copy of a running member, stop it and change nothing else. Otherwise start the \
+                     voters that are down. If a majority of the voters has lost data or is gone for good, {RESTORE_ADVICE}")
                 }
             };
             log.warn(
@@ -80,11 +77,9 @@ pub(super) fn log_notice(log: &Logger, notice: &Notice) {
             &[("error", reason)],
         ),
         Notice::IntactMemberTooFarBehind { member, applied, first_index } => log.warn(
-            "cannot repair this member from an intact one, because this member's WAL no longer holds the entries \
-             that the intact one lacks. Start all members that are down. If there is still no leader, stop all \
-             members, run `kontiki utl snapshot export --accept-data-loss` on each damaged one, and restore the \
-             most complete snapshot. Starting the intact member with --force-new-cluster instead loses every \
-             write that it lacks",
+            &format!("cannot repair this member from an intact one, because this member's WAL no longer holds the \
+             entries that the intact one lacks. Start all members that are down. If there is still no leader, \
+             {RESTORE_ADVICE}"),
             &[
                 ("intact-member-id", &hex(member)),
                 ("intact-applied-index", applied),

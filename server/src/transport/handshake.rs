@@ -148,7 +148,7 @@ pub(super) fn handshake_error(refusal: Refusal) -> HandshakeError {
         Refusal::EarlierCluster => {
             "the peer was a member of this cluster, but now belongs to another founding of the cluster: \
              a majority was started with empty or earlier data directories. Compare the sides with \
-             `etcdctl endpoint status`, or with `kontiki utl snapshot export` once they are stopped, then stop \
+             `etcdctl endpoint status`, or with `kontiki utl verify` once they are stopped, then stop \
              the members whose data you do not need and move their data directories away"
         }
         Refusal::MustStop(StopReason::Listed(_)) => {

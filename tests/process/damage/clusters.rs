@@ -24,7 +24,7 @@ use crate::subject;
 use Outcome::{Repairs, Waits};
 
 /// The advice of a member that cannot be repaired because there is no leader.
-const NO_LEADER_ADVICE: &str = "restart one intact member with --force-new-cluster";
+const NO_LEADER_ADVICE: &str = "or is gone for good, follow";
 
 /// The history of the cluster, and the number of members that are damaged.
 #[derive(Clone, Copy, Debug)]

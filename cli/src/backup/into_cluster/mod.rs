@@ -158,8 +158,9 @@ fn restore(
 
     let file = tempfile::tempfile().map_err(Error::TemporaryFile)?;
     let rebuilt = rebuild(&file)?;
-    if rebuilt.cluster_id != Some(cluster_id) && !options.allow_other_cluster {
-        return Err(IntoClusterError::OtherCluster { saved: rebuilt.cluster_id, live: cluster_id }.into());
+    let saved = rebuilt.cluster.map(|cluster| cluster.id);
+    if saved != Some(cluster_id) && !options.allow_other_cluster {
+        return Err(IntoClusterError::OtherCluster { saved, live: cluster_id }.into());
     }
     if rebuilt.is_outdated {
         return Err(IntoClusterError::Outdated { chain: rebuilt.chain, revision: rebuilt.revision }.into());

@@ -74,7 +74,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has a CORRUPT alarm, because its members hold different data."
-          runbook: docs/guides/disaster-recovery.md#clear-a-corrupt-alarm
+          runbook: docs/guides/disaster-recovery.md#repair-a-member
 
       # Every member reports its peers too, so this rule also finds a stuck member that cannot be scraped.
       - alert: KontikiMemberStuck
@@ -109,7 +109,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has repaired damaged or lost data ({{ $labels.kind }}). Check its disk."
-          runbook: docs/guides/disaster-recovery.md#let-a-member-repair-itself
+          runbook: docs/guides/disaster-recovery.md#repair-a-member
 
       - alert: KontikiRepairStuck
         expr: kontiki_repair_in_progress{job="kontiki"} == 1
@@ -117,7 +117,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has been repairing its data ({{ $labels.kind }}) for 15 minutes."
-          runbook: docs/guides/disaster-recovery.md#let-a-member-repair-itself
+          runbook: docs/guides/disaster-recovery.md#repair-a-member
 
       # Until the first pass completes, the metric is missing, and the time counts from the start of the process.
       - alert: KontikiScrubOverdue

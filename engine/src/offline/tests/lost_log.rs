@@ -65,6 +65,7 @@ fn history_that_outlives_the_log_is_kept_and_exported() {
         assert!(run_export(&mut disk, false).is_err());
         let (exported, _) = run_export(&mut disk, true).unwrap();
         assert!(exported.revision > Revision(30) && exported.salvaged.is_some(), "{exported:?}");
+        assert_eq!(exported.last_entry, None, "the WAL's position must not rank a member that has more");
     }
 }
 
@@ -173,7 +174,7 @@ fn segments_that_were_put_back_do_not_replace_newer_entries() {
     assert_eq!(restored_hash(&run_export(&mut disk, true).unwrap().1), leader.hash());
 
     flip_history(&mut disk, 1);
-    assert_eq!(run_export(&mut disk, true).unwrap().0.last_entry, fetched.last());
+    assert_eq!(run_export(&mut disk, true).unwrap().0.last_entry, Some(fetched.last()));
 }
 
 #[test]
@@ -188,5 +189,5 @@ fn export_without_a_checkpoint_keeps_the_entries_that_have_filled_a_gap() {
     let writer = wal::open(&mut disk, &recovered, config().wal, 4 << 40).unwrap();
     fetch(&mut disk, writer, &leader, recovered.entries.len());
     let (exported, file) = run_export(&mut disk, true).unwrap();
-    assert_eq!((exported.last_entry, restored_hash(&file)), (leader.last(), hash));
+    assert_eq!((exported.last_entry, restored_hash(&file)), (Some(leader.last()), hash));
 }

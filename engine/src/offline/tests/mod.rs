@@ -23,6 +23,7 @@ use crate::mvcc::hash::HashTask;
 use crate::mvcc::range::Progress;
 use crate::replica::{CallId, Config, Event, Replica, Work, open};
 use crate::request::{Compact, DeleteRange, KeyRange, LeaseGrant, Put, Write};
+use crate::snapshot::bbolt::contents::read_source;
 use crate::snapshot::bbolt::read::Database;
 use crate::snapshot::bbolt::restore::{RestorePlan, RestoreTarget, restore};
 use crate::snapshot::bbolt::status::status;
@@ -160,7 +161,10 @@ fn run_verify(disk: &mut MemDisk) -> VerifyReport {
 fn run_export(disk: &mut MemDisk, accept_data_loss: bool) -> Result<(Exported, Vec<u8>), ExportError> {
     let options = ExportOptions { storage_version: "3.6.0".into(), accept_data_loss, nonce: 3 << 40 };
     let (config, mut file) = (Config { has_served: true, ..config() }, Vec::new());
-    Ok((export(config, disk, &mut MemDisk::new(), &options, start_time(), &mut file, &mut |_| {})?, file))
+    Ok((
+        export(config, disk, &mut MemDisk::new(), &options, start_time(), Some(&mut file), &mut |_| {})?,
+        file,
+    ))
 }
 
 /// Restores a snapshot file and returns the hash that the new member serves.
@@ -207,6 +211,30 @@ fn member_without_a_checkpoint_is_verified_and_exported() {
     let hash = member.hash();
     assert_eq!(run_verify(&mut member.disk).problems, []);
     assert_eq!(restored_hash(&run_export(&mut member.disk, false).unwrap().1), hash);
+}
+
+#[test]
+fn export_without_an_output_describes_the_file_that_it_would_write() {
+    let (mut disk, _) = killed_member();
+    let options = ExportOptions { storage_version: "3.6.0".into(), accept_data_loss: true, nonce: 3 << 40 };
+    for (file, _) in disk.list().unwrap() {
+        for (damage, mut copy) in damaged_copies(&disk, file).step_by(5) {
+            let config = Config { has_served: true, ..config() };
+            let preview =
+                export(config, &mut copy, &mut MemDisk::new(), &options, start_time(), None, &mut |_| {});
+            let Ok((exported, file)) = run_export(&mut copy, true) else {
+                assert!(preview.is_err(), "{damage}");
+                continue;
+            };
+            assert_eq!(preview.unwrap(), Exported { bytes: 0, ..exported.clone() }, "{damage}");
+            let read = |buffer: &mut [u8], at: u64| io::Read::read_exact(&mut &file[at as usize..], buffer);
+            let database = Database::open(&read, file.len() as u64, false).unwrap();
+            let plan = RestorePlan::new(&database, 0).unwrap();
+            assert_eq!((plan.revision(), plan.key_count()), (exported.revision, exported.keys), "{damage}");
+            let source = read_source(&database.rows("meta").unwrap());
+            assert_eq!(source, (Some(exported.source), exported.last_entry), "{damage}");
+        }
+    }
 }
 
 /// Returns copies of `disk` in which `file` is deleted, truncated or has one flipped bit.

@@ -222,7 +222,7 @@ fn transactions_that_change_a_key_several_times_do_not_end_the_history() {
     flip_wal(&mut member.disk, 2);
     let (exported, file) = run_export(&mut member.disk, true).unwrap();
     let loss = exported.salvaged.unwrap();
-    assert!(loss.revisions_from_history.is_some(), "{loss:?}");
+    assert!(loss.revisions_from_history.is_some() && exported.last_entry.is_none(), "{loss:?}");
     assert!(Snapshot::parse(&file).versions == intact.versions, "{loss:?}");
 }
 

@@ -5,7 +5,9 @@
 //! step when a snapshot begins. The exception is the leases, which are copied and written in slices.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
+use bytes::Buf;
 use raft::ConfState;
 use storage::wal::EntryId;
 
@@ -13,6 +15,7 @@ use super::leases::Leases;
 use crate::auth::Auth;
 use crate::auth::record::{encode_role, encode_user};
 use crate::lease::record::Lease;
+use crate::membership::attributes::FoundingId;
 use crate::mvcc::rows::RowKey;
 use crate::request::AlarmKind;
 use crate::types::{Member, MemberId, Revision};
@@ -22,10 +25,46 @@ use crate::wire;
 pub const BUCKETS: [&str; 8] =
     ["alarm", "auth", "authRoles", "authUsers", "cluster", "members", "members_removed", "meta"];
 
+/// The row of the bucket `meta` that records the [`SourceCluster`]. etcd has no such row, and ignores it.
+///
+/// Its value is the cluster ID, the founding or 0, and the applied index, each in 8 bytes, big endian. `etcdutl` keeps
+/// the row in a restore but resets the index, which shows that the row no longer applies.
+const SOURCE_ROW: &[u8] = b"kontikiSource";
+
+/// The cluster from which a snapshot was taken. Only data of the same founding can be compared by its age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SourceCluster {
+    /// The cluster ID.
+    pub id: u64,
+    /// The founding, if it is known.
+    pub founding: Option<FoundingId>,
+}
+
+impl fmt::Display for SourceCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let founding = self.founding.map_or("unknown".into(), |founding| founding.to_string());
+        write!(f, "{:x}, founding {founding}", self.id)
+    }
+}
+
+/// Returns the cluster and the last applied entry that the rows of the bucket `meta` record, each if it is known.
+pub fn read_source(meta: &BucketRows) -> (Option<SourceCluster>, Option<EntryId>) {
+    let number = |row: &[u8]| meta.get(row).and_then(|value| (&value[..]).try_get_u64().ok()).unwrap_or(0);
+    let applied = EntryId { index: number(b"consistent_index"), term: number(b"term") };
+    let cluster = meta.get(SOURCE_ROW).and_then(|value| {
+        let fields = &mut &value[..];
+        let (id, founding) = (fields.try_get_u64().ok()?, FoundingId::decode(fields.try_get_u64().ok()?));
+        (fields.try_get_u64().ok()? == applied.index).then_some(SourceCluster { id, founding })
+    });
+    (cluster, Some(applied).filter(|applied| applied.term > 0))
+}
+
 /// Everything that a snapshot file contains in addition to the keys.
 #[derive(Clone, Debug, Default)]
 pub struct SnapshotMetadata {
-    /// The last log entry whose effect the snapshot includes.
+    /// The cluster from which the snapshot is taken, or `None` in a database on which etcd is to run.
+    pub source: Option<SourceCluster>,
+    /// The last log entry whose effect the snapshot includes. Its term is 0 if the entry is unknown.
     pub applied: EntryId,
     /// The voters and learners.
     pub conf_state: ConfState,
@@ -87,6 +126,10 @@ fn meta_rows(metadata: &SnapshotMetadata) -> BucketRows {
         (b"term".to_vec(), metadata.applied.term.to_be_bytes().to_vec()),
     ]
     .into();
+    if let Some(SourceCluster { id, founding }) = metadata.source {
+        let fields = [id, FoundingId::encode(founding), metadata.applied.index];
+        rows.insert(SOURCE_ROW.to_vec(), fields.map(u64::to_be_bytes).concat());
+    }
     if metadata.compacted > Revision::NEVER_COMPACTED {
         let compacted = RowKey::new(metadata.compacted, 0, false).to_vec();
         rows.insert(b"finishedCompactRev".to_vec(), compacted.clone());
@@ -160,6 +203,18 @@ mod tests {
     use raft::MemberId;
 
     #[test]
+    fn source_is_read_back_unless_a_restore_has_reset_the_index() {
+        let source = Some(SourceCluster { id: 0xc1, founding: Some(FoundingId::new(0xf0)) });
+        let applied = EntryId { index: 258, term: 3 };
+        let mut meta = meta_rows(&SnapshotMetadata { source, applied, ..SnapshotMetadata::default() });
+        assert_eq!(read_source(&meta), (source, Some(applied)));
+        meta.insert(b"consistent_index".to_vec(), 3_u64.to_be_bytes().to_vec());
+        assert_eq!(read_source(&meta), (None, Some(EntryId { index: 3, term: 3 })));
+        meta.values_mut().for_each(|value| value.truncate(7));
+        assert_eq!(read_source(&meta), (None, None));
+    }
+
+    #[test]
     fn bucket_rows_match_etcds_encoding() {
         let member = Member {
             id: MemberId(3814096572377887232),
@@ -183,6 +238,7 @@ mod tests {
         };
         auth.users.insert_mut("ann".into(), ann);
         let metadata = SnapshotMetadata {
+            source: None,
             applied: EntryId { index: 258, term: 3 },
             conf_state: ConfState::new([MemberId(7)], [MemberId(5)]),
             compacted: Revision(-1),

@@ -12,7 +12,7 @@ use engine::mvcc::hash::{HashTask, KvHash};
 use engine::replica::Replica;
 use engine::request::{Alarm, AlarmAction, AlarmKind, Write};
 use engine::response::Response;
-use engine::snapshot::bbolt::contents::SnapshotMetadata;
+use engine::snapshot::bbolt::contents::{SnapshotMetadata, SourceCluster};
 use engine::snapshot::bbolt::leases::Leases;
 use engine::types::MemberId;
 use net::grpc::Code;
@@ -137,7 +137,9 @@ pub(super) fn snapshot(
 /// Returns a snapshot of the published revision, whose leases are `leases`.
 pub(super) fn snapshot_of(replica: &Replica, leases: Leases, version: EtcdVersion) -> Snapshot {
     let state = replica.store().published_state();
+    let founding = replica.peers().founding().map(|founding| founding.id);
     let metadata = SnapshotMetadata {
+        source: Some(SourceCluster { id: replica.config().cluster, founding }),
         applied: replica.published(),
         conf_state: replica.raft().conf_state().clone(),
         compacted: state.compacted,

@@ -244,7 +244,9 @@ impl Site {
         let members = self.members.clone();
         members.iter().for_each(|host| self.stop(*host));
         let exports = members.iter().filter_map(|host| self.export(*host, true).ok());
-        let newest = exports.max_by_key(|backup| (backup.last_entry.term, backup.last_entry.index));
+        let (unranked, ranked): (Vec<_>, Vec<_>) = exports.partition(|backup| backup.last_entry.term == 0);
+        let best = ranked.into_iter().max_by_key(|backup| (backup.last_entry.term, backup.last_entry.index));
+        let newest = unranked.into_iter().chain(best).max_by_key(|backup| backup.contents.revision);
         let newest = newest.ok_or("no member can be exported")?;
         let known = self.foundings.of(founding);
         newest

@@ -111,7 +111,7 @@ impl Site {
             &mut MemDisk::new(),
             &options,
             self.now,
-            &mut file,
+            Some(&mut file),
             &mut |_| {},
         );
         self.log(host, format_args!("is exported: {exported:?}"));
@@ -124,7 +124,7 @@ impl Site {
         let doubtful_keys = (!is_vague && exported.accepted_loss.is_none()).then_some(listed);
         Ok(Backup {
             file,
-            last_entry: exported.last_entry,
+            last_entry: exported.last_entry.unwrap_or_default(),
             contents,
             doubtful_keys,
             uncommitted_entries: exported.uncommitted_entries,

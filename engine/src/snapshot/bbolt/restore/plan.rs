@@ -37,6 +37,7 @@ const PASSES_MAX: u64 = 64;
 pub struct RestorePlan<'a> {
     pub(super) database: &'a Database<'a>,
     pub(super) state: StoreState,
+    key_count: u64,
     /// The positions of the rows of the `key` bucket that the compaction has made obsolete.
     obsolete: FixedBitSet,
     /// The rows of the metadata tables, except for the members.
@@ -71,9 +72,11 @@ impl<'a> RestorePlan<'a> {
         let leases = read_leases(database)?;
         let lease_ids = leases.keys().copied().collect();
         let mut keys = KeyChecker::new(compacted, bump > 0, live_bytes_max);
+        let mut key_count = 0;
         while keys.begin_pass() {
             database.for_each_row("key", |key, value| keys.add(KeyRow::parse(key, value)?))?;
             keys.check_leases(&lease_ids)?;
+            key_count += keys.live.len() as u64;
         }
         // The compaction revision is the higher one if the compaction has removed the newest rows.
         let revision = keys.last.0.max(compacted).max(Revision::INITIAL);
@@ -100,7 +103,17 @@ impl<'a> RestorePlan<'a> {
         for (key, value) in read_auth(database, &mut warnings)?.rows() {
             table_rows.push((Table::Auth, key, value));
         }
-        Ok(RestorePlan { database, state, obsolete: keys.obsolete, table_rows, warnings })
+        Ok(RestorePlan { database, state, key_count, obsolete: keys.obsolete, table_rows, warnings })
+    }
+
+    /// Returns the revision of the restored store.
+    pub fn revision(&self) -> Revision {
+        self.state.revision
+    }
+
+    /// Returns the number of keys that exist in the restored store.
+    pub fn key_count(&self) -> u64 {
+        self.key_count
     }
 
     /// Returns a message for each item of the file that is left out because it has no effect in etcd.

@@ -1,0 +1,67 @@
+//! The summary by which an operator compares the sources of a restore.
+//!
+//! A data directory, a snapshot file and a backup are all described in the same five lines. `utl verify`,
+//! `utl snapshot export` and `backup restore --snapshot-file` print them.
+
+use std::fmt;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+use engine::snapshot::bbolt::contents::{SourceCluster, read_source};
+use engine::snapshot::bbolt::read::{Database, Error};
+use engine::snapshot::bbolt::restore::RestorePlan;
+use engine::types::Revision;
+use storage::wal::EntryId;
+
+/// What a restore from one source yields.
+#[derive(Debug)]
+pub(crate) struct SourceSummary {
+    /// The cluster that has written the data. A snapshot of etcd does not record it.
+    pub cluster: Option<SourceCluster>,
+    /// The last Raft entry that the data includes, if it is known.
+    pub last_entry: Option<EntryId>,
+    pub revision: Revision,
+    /// The number of keys that exist at `revision`.
+    pub keys: u64,
+    /// Complete sentences about data that the source has had, and may lack now.
+    pub losses: Vec<String>,
+}
+
+impl SourceSummary {
+    /// Makes the checks of a restore on the snapshot in `file`, which has `len` bytes, and summarizes it.
+    pub(crate) fn of_snapshot(file: &File, len: u64) -> Result<SourceSummary, Error> {
+        let read_at = |buffer: &mut [u8], offset: u64| file.read_exact_at(buffer, offset);
+        let mut losses = Vec::new();
+        let database = match Database::open(&read_at, len, false) {
+            Err(Error::MissingHash) => {
+                losses.push(
+                    "The file has no hash, so damage may go unnoticed. A restore needs --skip-hash-check."
+                        .into(),
+                );
+                Database::open(&read_at, len, true)?
+            }
+            opened => opened?,
+        };
+        let (plan, (cluster, last_entry)) =
+            (RestorePlan::new(&database, 0)?, read_source(&database.rows("meta")?));
+        Ok(SourceSummary { cluster, last_entry, revision: plan.revision(), keys: plan.key_count(), losses })
+    }
+}
+
+impl fmt::Display for SourceSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cluster = self.cluster.map_or("unknown".into(), |cluster| cluster.to_string());
+        let last_entry = self
+            .last_entry
+            .map_or("unknown".into(), |last| format!("term {}, index {}", last.term, last.index));
+        let losses = match self.losses.is_empty() {
+            true => "nothing that it had received".into(),
+            false => self.losses.join("\n            "),
+        };
+        writeln!(f, "Cluster:    {cluster}")?;
+        writeln!(f, "Last entry: {last_entry}")?;
+        writeln!(f, "Revision:   {}", self.revision)?;
+        writeln!(f, "Keys:       {}", self.keys)?;
+        write!(f, "Lost:       {losses}")
+    }
+}
