@@ -53,12 +53,7 @@ impl Member {
                     let outcome = self.run(op);
                     self.replica.on_disk(token, outcome).expect(NO_FAILURE);
                 }
-                Work::Checkpoint(mut job) => {
-                    let outcome = job.run(&mut self.disk, || {});
-                    self.replica.on_checkpoint(job, outcome).expect(NO_FAILURE);
-                }
-                Work::Prefault(prefault) => self.replica.on_prefaulted(prefault.run().expect(NO_FAILURE)),
-                Work::Populate(populate) => self.replica.on_populated(populate.run()).expect(NO_FAILURE),
+                work => self.replica.perform_blocking(work, &mut self.disk).expect(NO_FAILURE),
             }
         }
     }

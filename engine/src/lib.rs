@@ -31,24 +31,16 @@
 //! use std::error::Error;
 //! use std::time::Instant;
 //!
-//! use engine::replica::{CallId, Config, Event, Replica, Work, open::open};
+//! use engine::replica::{CallId, Config, Event, Replica, open::open};
 //! use engine::request::{Put, Write};
 //! use engine::types::MemberId;
-//! use storage::disk::{Disk, mem::MemDisk};
+//! use storage::disk::mem::MemDisk;
 //!
 //! /// Advances the replica once, and performs the work that it requests.
 //! fn run_once(replica: &mut Replica, disk: &mut MemDisk) -> Result<(), Box<dyn Error>> {
 //!     replica.advance(Instant::now())?;
 //!     while let Some(work) = replica.poll_work() {
-//!         match work {
-//!             Work::Disk(token, op) => replica.on_disk(token, disk.run(op))?,
-//!             Work::Checkpoint(mut job) => {
-//!                 let outcome = job.run(disk, || {});
-//!                 replica.on_checkpoint(job, outcome)?;
-//!             }
-//!             Work::Prefault(job) => replica.on_prefaulted(job.run()?),
-//!             Work::Populate(job) => replica.on_populated(job.run())?,
-//!         }
+//!         replica.perform_blocking(work, disk)?;
 //!     }
 //!     Ok(())
 //! }

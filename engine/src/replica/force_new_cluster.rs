@@ -12,11 +12,10 @@ use std::time::{Duration, Instant};
 
 use raft::{AppendOutcome, MemberId, Payload, Term};
 use storage::disk::Disk;
-use storage::pager;
 
 use super::message::Message;
 use super::open::{self, OpenedReplica};
-use super::{CallId, Config, Event, Fatal, RESTORE_ADVICE, Replica, Work, markers};
+use super::{CallId, Config, Event, Fatal, RESTORE_ADVICE, Replica, markers};
 use crate::error::ApiError;
 use crate::membership::MemberChange;
 use crate::membership::attributes::{Founding, Origin};
@@ -143,22 +142,7 @@ impl OfflineDriver<'_> {
         let mut made_progress = replica.has_more_work();
         while let Some(work) = replica.poll_work() {
             made_progress = true;
-            match work {
-                Work::Disk(token, op) => {
-                    let outcome = self.disk.run(op);
-                    replica.on_disk(token, outcome)?;
-                }
-                Work::Checkpoint(mut job) => {
-                    let outcome = job.run(self.disk, || {});
-                    replica.on_checkpoint(job, outcome)?;
-                }
-                Work::Prefault(prefault) => {
-                    let done =
-                        prefault.run().map_err(|e| Fatal::Index(pager::PagerError::Memory(e.to_string())))?;
-                    replica.on_prefaulted(done);
-                }
-                Work::Populate(populate) => replica.on_populated(populate.run())?,
-            }
+            replica.perform_blocking(work, self.disk)?;
         }
         while let Some(message) = replica.poll_message() {
             if let Some(response) = simulate_agreement(message) {

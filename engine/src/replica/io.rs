@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use raft::{MemberId, StepError, seeded};
-use storage::disk::{Outcome, Owner, Token};
+use storage::disk::{Disk, Outcome, Owner, Token};
 use storage::pager::{self, PagerError};
 
 use super::message::{HealthBody, MembershipBody, Message, SnapshotBody};
@@ -69,6 +69,29 @@ impl Replica {
             return Some(Work::Prefault(prefault));
         }
         loader.poll_preload(store)
+    }
+
+    /// Performs `work` on `disk`, waits for it, and handles its completion.
+    ///
+    /// The call blocks, so it suits offline tools and tests. The server performs the work in the background instead.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Fatal`] if the work has failed in a way that the replica does not retry.
+    pub fn perform_blocking(&mut self, work: Work, disk: &mut dyn Disk) -> Result<(), Fatal> {
+        match work {
+            Work::Disk(token, op) => self.on_disk(token, disk.run(op)),
+            Work::Checkpoint(mut job) => {
+                let outcome = job.run(disk, || {});
+                self.on_checkpoint(job, outcome)
+            }
+            Work::Prefault(job) => {
+                let done = job.run().map_err(|error| Fatal::Index(PagerError::Memory(error.to_string())))?;
+                self.on_prefaulted(done);
+                Ok(())
+            }
+            Work::Populate(job) => self.on_populated(job.run()),
+        }
     }
 
     /// Handles the completion of a [`Work::Disk`] operation.

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use engine::mvcc::history;
 use engine::replica::open::{OpenedReplica, open};
-use engine::replica::{CallId, Config, Event, Replica, Work};
+use engine::replica::{CallId, Config, Event, Replica};
 use engine::request::{Put, Write};
 use engine::types::MemberId;
 use storage::disk::mem::MemDisk;
@@ -109,28 +109,9 @@ fn run(replica: &mut Replica, disk: &mut MemDisk) {
 }
 
 /// Completes all work that the replica has requested. Returns `false` if the replica reports a fatal error.
-///
-/// # Panics
-///
-/// Panics if memory for the replica cannot be prefaulted.
 pub fn complete_work(replica: &mut Replica, disk: &mut MemDisk) -> bool {
     while let Some(work) = replica.poll_work() {
-        let done = match work {
-            Work::Disk(token, op) => {
-                let outcome = disk.run(op);
-                replica.on_disk(token, outcome)
-            }
-            Work::Checkpoint(mut job) => {
-                let outcome = job.run(disk, || {});
-                replica.on_checkpoint(job, outcome)
-            }
-            Work::Prefault(prefault) => {
-                replica.on_prefaulted(prefault.run().expect("cannot prefault memory"));
-                Ok(())
-            }
-            Work::Populate(populate) => replica.on_populated(populate.run()),
-        };
-        if done.is_err() {
+        if replica.perform_blocking(work, disk).is_err() {
             return false;
         }
     }

@@ -651,32 +651,23 @@ impl Node {
 
     /// Performs one piece of the replica's background work. Returns `true` if that counts as progress.
     fn perform_work(&mut self, work: Work) -> bool {
+        let is_progress = !matches!(work, Work::Prefault(_));
+        if let Work::Disk(token, op) = &work {
+            if let (Owner::History, Op::Read { len, .. }) = (token.owner, op) {
+                self.history_reads.push(*len);
+            }
+            if let Op::Create { len, .. } = op {
+                self.zeroed_bytes += len;
+            }
+        }
         match work {
-            Work::Disk(token, op) => {
-                if let (Owner::History, Op::Read { len, .. }) = (token.owner, &op) {
-                    self.history_reads.push(*len);
-                }
-                if let Op::Create { len, .. } = op {
-                    self.zeroed_bytes += len;
-                }
-                if self.blocked_ops.0 == Some(token.owner) {
-                    self.blocked_ops.1.push((token, op));
-                    return false;
-                }
-                let outcome = self.disk.run(op);
-                self.replica.on_disk(token, outcome).unwrap();
-            }
-            Work::Checkpoint(mut job) => {
-                let outcome = job.run(&mut self.disk, || ());
-                self.replica.on_checkpoint(job, outcome).unwrap();
-            }
-            Work::Prefault(prefault) => {
-                self.replica.on_prefaulted(prefault.run().unwrap());
+            Work::Disk(token, op) if self.blocked_ops.0 == Some(token.owner) => {
+                self.blocked_ops.1.push((token, op));
                 return false;
             }
-            Work::Populate(_) => unreachable!("the in-memory disk has no memory-mapped files"),
+            work => self.replica.perform_blocking(work, &mut self.disk).unwrap(),
         }
-        true
+        is_progress
     }
 
     /// Delivers a client's output and runs iterations until neither makes progress.

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use engine::auth::Principal;
 use engine::auth::tokens::TokenLookup;
 use engine::replica::view::{ReadStore, ReadView};
-use engine::replica::{self, CallId, Replica, Work, open};
+use engine::replica::{self, CallId, Replica, open};
 use engine::request::Write;
 use engine::types::MemberId;
 use net::{grpc, h2};
@@ -22,7 +22,6 @@ use service::forward::{RequestBatch, ResponseBatch};
 use service::rpc::{concurrency, request_key};
 use service::version::EtcdVersion;
 use service::{ClientMemory, ConcurrencyCall, ConnId, ConnKind, Dispatcher, LocalCaller};
-use storage::disk::Disk;
 use storage::disk::mem::MemDisk;
 use storage::sched::{Class, Scheduler, Task, Wakeup};
 
@@ -282,18 +281,7 @@ impl Member {
     fn perform_work(&mut self) -> bool {
         let (Member { replica, disk, .. }, mut has_worked) = (self, false);
         while let Some(work) = replica.poll_work() {
-            match work {
-                Work::Disk(token, op) => {
-                    let outcome = disk.run(op);
-                    replica.on_disk(token, outcome).expect(NO_FAILURE);
-                }
-                Work::Checkpoint(mut job) => {
-                    let outcome = job.run(disk, || ());
-                    replica.on_checkpoint(job, outcome).expect(NO_FAILURE);
-                }
-                Work::Prefault(prefault) => replica.on_prefaulted(prefault.run().expect(NO_FAILURE)),
-                Work::Populate(populate) => replica.on_populated(populate.run()).expect(NO_FAILURE),
-            }
+            replica.perform_blocking(work, disk).expect(NO_FAILURE);
             has_worked = true;
         }
         has_worked

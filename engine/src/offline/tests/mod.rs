@@ -21,7 +21,7 @@ use super::export::{ExportError, ExportOptions, Exported, export};
 use super::verify::{Severity, VerifyReport, verify};
 use crate::mvcc::hash::HashTask;
 use crate::mvcc::range::Progress;
-use crate::replica::{CallId, Config, Event, Replica, Work, open};
+use crate::replica::{CallId, Config, Event, Replica, open};
 use crate::request::{Compact, DeleteRange, KeyRange, LeaseGrant, Put, Write};
 use crate::snapshot::bbolt::contents::read_source;
 use crate::snapshot::bbolt::read::Database;
@@ -74,15 +74,7 @@ impl Member {
         let Member { replica, disk, now } = self;
         replica.advance(*now).unwrap();
         while let Some(work) = replica.poll_work() {
-            match work {
-                Work::Disk(token, op) => replica.on_disk(token, disk.run(op)).unwrap(),
-                Work::Checkpoint(mut job) => {
-                    let outcome = job.run(disk, || {});
-                    replica.on_checkpoint(job, outcome).unwrap();
-                }
-                Work::Prefault(job) => replica.on_prefaulted(job.run().unwrap()),
-                Work::Populate(job) => replica.on_populated(job.run()).unwrap(),
-            }
+            replica.perform_blocking(work, disk).unwrap();
         }
         *now += Duration::from_millis(1);
         replica.handle_timeout(*now);

@@ -150,14 +150,10 @@ impl Host {
             has_worked = true;
             match work {
                 Work::Disk(token, op) => replica.on_disk(token, self.failed_writes.run(disk, op))?,
-                Work::Checkpoint(mut job) => {
-                    let outcome = job.run(disk, || {});
-                    replica.on_checkpoint(job, outcome)?;
-                }
                 // The index is too small to need more memory, and clearing it would take a sixth of the run's
                 // time.
                 Work::Prefault(_) => {}
-                Work::Populate(job) => replica.on_populated(job.run())?,
+                work => replica.perform_blocking(work, disk)?,
             }
         }
         Ok(has_worked)

@@ -236,13 +236,7 @@ impl TestCluster {
                     let error = DiskError::new(op.to_string(), &std::io::ErrorKind::StorageFull.into());
                     replica.on_disk(token, Err(error)).unwrap();
                 }
-                Work::Disk(token, op) => replica.on_disk(token, disk.run(op)).unwrap(),
-                Work::Checkpoint(mut job) => {
-                    let outcome = job.run(disk, || {});
-                    replica.on_checkpoint(job, outcome).unwrap();
-                }
-                Work::Prefault(prefault) => replica.on_prefaulted(prefault.run().unwrap()),
-                Work::Populate(populate) => replica.on_populated(populate.run()).unwrap(),
+                work => replica.perform_blocking(work, disk).unwrap(),
             }
         }
         while let Some(event) = replica.poll_event() {

@@ -17,7 +17,7 @@ use crate::mvcc::range::Progress;
 use crate::mvcc::rows::RowKey;
 use crate::mvcc::view::View;
 use crate::replica::open::{self, OpenedReplica};
-use crate::replica::{CallId, Config, Event, Replica, Work};
+use crate::replica::{CallId, Config, Event, Replica};
 use crate::request::{AlarmKind, Compact, DeleteRange, KeyRange, LeaseGrant, Op as TxnOp, Put, Txn, Write};
 use crate::snapshot::bbolt::contents::SnapshotMetadata;
 use crate::snapshot::bbolt::image::Image;
@@ -81,18 +81,7 @@ impl RestoredMember {
     fn run_io(&mut self) {
         let RestoredMember { replica, disk, .. } = self;
         while let Some(work) = replica.poll_work() {
-            match work {
-                Work::Disk(token, op) => {
-                    let outcome = disk.run(op);
-                    replica.on_disk(token, outcome).unwrap();
-                }
-                Work::Checkpoint(mut job) => {
-                    let outcome = job.run(disk, || {});
-                    replica.on_checkpoint(job, outcome).unwrap();
-                }
-                Work::Prefault(prefault) => replica.on_prefaulted(prefault.run().unwrap()),
-                Work::Populate(populate) => replica.on_populated(populate.run()).unwrap(),
-            }
+            replica.perform_blocking(work, disk).unwrap();
         }
     }
 
