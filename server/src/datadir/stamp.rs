@@ -13,6 +13,7 @@ use std::path::Path;
 use storage::deletion::{self, Evidence};
 
 use super::{DataDirError, list, sync_dir};
+use crate::runtime::random;
 
 const SUFFIX: &str = ".stamp";
 
@@ -28,7 +29,7 @@ pub(super) fn read(dir: &Path) -> Result<BTreeSet<String>, DataDirError> {
 
 /// Durably replaces the stamps of both directories with a new one. `wal` must hold no segment.
 pub(super) fn renew(member: &Path, wal: &Path) -> Result<(), DataDirError> {
-    let name = format!("{:016x}{SUFFIX}", u64::from_le_bytes(crate::lifecycle::random()));
+    let name = format!("{:016x}{SUFFIX}", u64::from_le_bytes(random()));
     for dir in [member, wal] {
         for old in read(dir)?.into_iter().map(|old| dir.join(old)) {
             deletion::remove_file(&old, Evidence::NoUserData)
