@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use net::grpc;
 
+use crate::fair_shares::memory::ClientMemory;
 use crate::jwt::Jwt;
-use crate::memory::ClientMemory;
 use crate::version::EtcdVersion;
 
 /// A reading of the wall clock, paired with the monotonic time at which it was taken.
@@ -60,7 +60,4 @@ pub struct Config {
 impl Config {
     /// The usual value of [`Config::input_units`]. It amounts to about 1.6 ms, or 700 small requests.
     pub const INPUT_UNITS: u32 = 16 << 10;
-
-    /// The number of shares of [`Config::input_units`] that all clients together may use in one iteration.
-    pub(crate) const SHARES_PER_ITERATION: u32 = 4;
 }

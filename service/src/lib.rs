@@ -42,44 +42,32 @@ mod connections;
 mod deferred;
 mod dispatcher;
 mod error;
-mod fair_queue;
+mod fair_shares;
 pub mod forward;
 pub mod health_report;
 pub mod http;
 mod ids;
 pub mod jwt;
-mod leader_check;
-mod loads;
-mod memory;
-mod open_calls;
-mod pins;
-mod reads;
-mod ready_calls;
-mod responder;
-mod response;
 pub mod route;
 pub mod rpc;
 mod shedding;
 pub mod stats;
-mod streams;
 #[cfg(test)]
 mod testing;
 mod turn;
-mod unreported;
 pub mod version;
 mod watch;
-mod write_queue;
 
 pub use authn::passwords::{PasswordJob, PasswordResult};
 pub use authn::{Caller, RootCheck};
+pub use calls::pins::Pin;
 pub use config::{Config, WallClock};
 pub use connections::{
     Admission, ConnKind, Connections, Delegation, HttpConnection, LocalCaller, LocalCalls, MemberCall,
 };
 pub use dispatcher::{ConcurrencyCall, Dispatcher};
 pub use error::RpcError;
-pub use fair_queue::FairQueue;
+pub use fair_shares::fair_queue::FairQueue;
+pub use fair_shares::memory::ClientMemory;
 pub use ids::{ClientId, ConnId};
-pub use memory::ClientMemory;
-pub use pins::Pin;
 pub use turn::SYSTEM_CALL_BYTES;

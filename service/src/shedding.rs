@@ -25,11 +25,11 @@ use engine::error::ApiError;
 use engine::replica::{CallId, StuckCause};
 use storage::seeded;
 
-use crate::calls::CallState;
+use crate::calls::lifecycle::OpenCalls;
+use crate::calls::table::CallState;
 use crate::error::RpcError;
 use crate::forward::Forwarder;
 use crate::ids::CallKey;
-use crate::open_calls::OpenCalls;
 use crate::route::{self, Method};
 use crate::rpc::StreamAction;
 

@@ -14,8 +14,8 @@ use net::grpc::local::LOCAL_CALL_ID;
 use net::grpc::{self, LocalCall, Metadata, Status};
 use storage::sched::{Policy, Scheduler};
 
+use crate::calls::lifecycle::OpenCalls;
 use crate::ids::CallKey;
-use crate::open_calls::OpenCalls;
 use crate::{ClientMemory, Config, LocalCaller, WallClock};
 
 pub(crate) fn config(now: Instant) -> Config {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use storage::seeded;
 
-use crate::fair_queue::FairQueue;
+use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 use crate::jwt::{Jwt, SignError};
 

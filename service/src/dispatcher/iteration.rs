@@ -31,11 +31,11 @@ use net::h2::abuse;
 use storage::sched::{Scheduler, Task, Wakeup};
 
 use super::Dispatcher;
-use crate::calls::{CallState, ReplyKind, Wait};
+use crate::calls::reads::Reads;
+use crate::calls::table::{CallState, ReplyKind, Wait};
 use crate::connections::Transport;
+use crate::fair_shares::write_queue::WriteQueue;
 use crate::ids::ConnId;
-use crate::reads::Reads;
-use crate::write_queue::WriteQueue;
 
 /// The units of work that the writes which have waited for their turn may take in one iteration.
 const QUEUED_WRITES_UNITS_MAX: u64 = 64 << 10;

@@ -31,24 +31,24 @@ use net::h2::ConnectionError;
 
 use crate::authn::passwords::{PasswordJob, PasswordQueue};
 use crate::authn::{Authenticator, AuthnResult, Credentials, RootCheck};
-use crate::calls::{ReplyKind, Wait};
+use crate::calls::lifecycle::OpenCalls;
+use crate::calls::pins::Pin;
+use crate::calls::reads::Reads;
+use crate::calls::responder::Responder;
+use crate::calls::table::{ReplyKind, Wait};
+use crate::calls::unreported::UnreportedRevisions;
 use crate::config::{Config, WallClock};
 use crate::connections::{Connection, Connections, Delegation, LocalCaller, MemberCall, Transport};
 use crate::error::RpcError;
+use crate::fair_shares::ready_queue::ReadyCalls;
+use crate::fair_shares::write_queue::WriteQueue;
 use crate::forward::{Forwarder, RequestBatch, ResponseBatch};
 use crate::ids::{CallKey, ConnId};
-use crate::open_calls::OpenCalls;
-use crate::pins::Pin;
-use crate::reads::Reads;
-use crate::ready_calls::ReadyCalls;
-use crate::responder::Responder;
 use crate::route::Method;
 use crate::rpc::StreamAction;
 use crate::rpc::concurrency::cancel::CancelToken;
 use crate::shedding::Shedding;
 use crate::stats::{Counters, Stats, Usage};
-use crate::unreported::UnreportedRevisions;
-use crate::write_queue::WriteQueue;
 
 /// A Lock or Election call that the event loop must run with [`serve`](crate::rpc::concurrency::serve).
 #[derive(Debug)]

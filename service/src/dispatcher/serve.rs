@@ -30,11 +30,12 @@ use super::step::{Outcome, Step, is_checked_reconfiguration};
 use super::{ConcurrencyCall, Dispatcher};
 use crate::authn::passwords::PasswordResult;
 use crate::authn::{AuthnResult, Caller, Credentials};
-use crate::calls::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
+use crate::calls::responder::Responder;
+use crate::calls::streams::StreamStep;
+use crate::calls::table::{CallState, HeldRequest, ReclaimWaiter, ReplyKind, Wait};
 use crate::connections::{Connection, Delegation, Transport};
 use crate::forward::CallHead;
 use crate::ids::{CallKey, ClientId, ConnId, Source};
-use crate::responder::Responder;
 use crate::route::{self, Freshness, Method};
 use crate::rpc::concurrency::cancel::CancelGuard;
 use crate::rpc::header::{Header, HeaderIds};
@@ -42,7 +43,6 @@ use crate::rpc::{
     self, Action, Condition, Context, Job, ReplicaRequest, Reply, Request, Stage, Stop, Submission,
     replica_of,
 };
-use crate::streams::StreamStep;
 
 /// The fixed cost of a request or of a message of a stream, in units of work. The transport charges for its
 /// bytes.

@@ -14,7 +14,7 @@ use net::pb::wire::Malformed;
 use storage::seeded;
 
 use super::Dispatcher;
-use crate::calls::{CallState, HeldRequest};
+use crate::calls::table::{CallState, HeldRequest};
 use crate::error::RpcError;
 use crate::ids::{CallKey, Source};
 use crate::route::{Freshness, Method};

@@ -16,9 +16,9 @@
 use storage::seeded;
 
 use super::clients::{Client, Clients};
-use crate::config::Config;
 use crate::connections::connection::{Connection, Table};
-use crate::fair_queue::FairQueue;
+use crate::fair_shares::SHARES_PER_ITERATION;
+use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::ConnId;
 
 /// The number of clients that get a turn in one round at most. With more, they take turns across rounds.
@@ -68,9 +68,8 @@ impl InputTurns {
     ) -> Option<i64> {
         let share = &mut connection.share;
         let Some(client) = share.client.map(|client| &mut clients[client]) else { return Some(i64::MAX) };
-        let left = self
-            .units_left(client)
-            .min(i64::from(Config::SHARES_PER_ITERATION) * self.share_units - self.used_units);
+        let left =
+            self.units_left(client).min(i64::from(SHARES_PER_ITERATION) * self.share_units - self.used_units);
         seeded!(UnlimitedInput, return Some(i64::MAX));
         if share.turn_units > 0 {
             return Some(share.turn_units);
@@ -138,7 +137,7 @@ impl InputTurns {
             return;
         }
         let (round_units, waiting) =
-            (i64::from(Config::SHARES_PER_ITERATION) * self.share_units, self.paused.client_count());
+            (i64::from(SHARES_PER_ITERATION) * self.share_units, self.paused.client_count());
         // The part of one further client is left for the input that arrives during the round.
         let part = (round_units / (waiting as i64 + 1).min(CLIENTS_PER_ROUND_MAX)).max(1);
         for _ in 0..waiting {

@@ -15,13 +15,13 @@ use engine::replica::{Fatal, ReadStart};
 use net::grpc::{Code, Status};
 
 use crate::authn::{Authenticator, AuthnResult, Credentials};
-use crate::calls::{CallState, StreamAwaitingAuth, Wait};
+use crate::calls::lifecycle::{OpenCalls, QUEUE_FULL_MESSAGE};
+use crate::calls::table::{CallState, StreamAwaitingAuth, Wait};
 use crate::config::Config;
 use crate::connections::Transport;
 use crate::deferred::DeferredRequests;
 use crate::error::RpcError;
 use crate::ids::CallKey;
-use crate::open_calls::{OpenCalls, QUEUE_FULL_MESSAGE};
 use crate::route::Method;
 use crate::rpc::header::Header;
 use crate::rpc::lease::keep_alive::{KeepAlive, Next};

@@ -15,13 +15,13 @@ use engine::types::Revision;
 use net::grpc::Status;
 use storage::sched::{BYTES_PER_UNIT, QUANTUM, Scheduler, Task};
 
-use crate::calls::{CallState, Calls};
+use crate::calls::lifecycle::OpenCalls;
+use crate::calls::pins::{self, Pins};
+use crate::calls::response::{ResponseBody, StoreRecords, StreamedResponse};
+use crate::calls::table::{CallState, Calls};
 use crate::connections::Transport;
-use crate::fair_queue::FairQueue;
+use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::{CallKey, ConnId};
-use crate::open_calls::OpenCalls;
-use crate::pins::{self, Pins};
-use crate::response::{ResponseBody, StoreRecords, StreamedResponse};
 use crate::rpc::encoder::Encoder;
 use crate::rpc::header::HeaderIds;
 use crate::rpc::{Reply, kv};

@@ -17,12 +17,13 @@ use engine::types::{Member, Revision};
 use slotmap::SlotMap;
 
 use crate::authn::Credentials;
+use crate::calls::pins::Pin;
+use crate::calls::response::StreamedResponse;
 use crate::deferred::DeferredRequests;
+use crate::fair_shares::loads::Loads;
+use crate::fair_shares::write_queue::WriteInFlight;
 use crate::forward::ForwardedCall;
 use crate::ids::{CallKey, ClientId, ConnId, Key};
-use crate::loads::Loads;
-use crate::pins::Pin;
-use crate::response::StreamedResponse;
 use crate::route::Method;
 use crate::rpc::Stage;
 use crate::rpc::auth::OwnedAuthRequest;
@@ -31,7 +32,6 @@ use crate::rpc::health::HealthWatch;
 use crate::rpc::lease::keep_alive::KeepAlive;
 use crate::rpc::scan::ScanKind;
 use crate::watch::WatchCall;
-use crate::write_queue::WriteInFlight;
 
 /// The stage that an open call has reached, with the resources that it holds there.
 #[derive(Debug)]

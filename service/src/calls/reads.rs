@@ -15,11 +15,11 @@ use engine::types::Revision;
 use net::grpc::{Code, Status};
 use storage::sched::{BYTES_PER_UNIT, QUANTUM, Task};
 
-use crate::calls::{CallState, Calls, ReclaimWaiter};
-use crate::fair_queue::FairQueue;
+use crate::calls::lifecycle::OpenCalls;
+use crate::calls::pins::Pins;
+use crate::calls::table::{CallState, Calls, ReclaimWaiter};
+use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
-use crate::open_calls::OpenCalls;
-use crate::pins::Pins;
 use crate::rpc::scan::{ScanKind, Slice};
 use crate::rpc::{Reply, Stop};
 use crate::turn::{SYSTEM_CALL_BYTES, TURN_UNITS};
@@ -221,7 +221,7 @@ mod tests {
     use engine::response::Response;
 
     use super::*;
-    use crate::responder::Responder;
+    use crate::calls::responder::Responder;
     use crate::testing::{self, NoStore};
 
     #[test]

@@ -14,7 +14,8 @@ use net::grpc::{Code, Status};
 
 use crate::audit::{AuditedCall, Auditor};
 use crate::authn::{Credentials, Identity};
-use crate::calls::{CallState, Calls, Wait};
+use crate::calls::leader_check::LeaderCheck;
+use crate::calls::table::{CallState, Calls, Wait};
 use crate::config::Config;
 use crate::connections::{Connection, Connections, Transport};
 use crate::error::RpcError;
@@ -22,7 +23,6 @@ use crate::forward::{
     CallHead, ForwardedCall, ForwardedIdentity, ForwardedResponse, Forwarder, ResponseBatch,
 };
 use crate::ids::{CallKey, ConnId};
-use crate::leader_check::LeaderCheck;
 use crate::route::{self, KvMethod, Method};
 use crate::rpc::StreamAction;
 use crate::watch::Watches;

@@ -16,9 +16,9 @@ use engine::replica::view::ReadStore;
 use engine::types::{Revision, Seq};
 use net::grpc::Status;
 
+use crate::calls::leader_check::LeaderCheck;
+use crate::calls::pins::Pin;
 use crate::error::RpcError;
-use crate::leader_check::LeaderCheck;
-use crate::pins::Pin;
 use crate::rpc::encoder::{Encoder, FillStatus};
 use crate::rpc::header::HeaderIds;
 use crate::rpc::maintenance::snapshot::{Snapshot, SnapshotStep};

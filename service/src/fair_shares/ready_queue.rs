@@ -8,8 +8,8 @@
 
 use storage::seeded;
 
-use crate::config::Config;
-use crate::fair_queue::FairQueue;
+use crate::fair_shares::SHARES_PER_ITERATION;
+use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 
 /// While no call waits, a step counts towards the debt of its client only if it takes more than a share divided by
@@ -24,7 +24,7 @@ pub(crate) struct ReadyCalls {
     used_units: u64,
     /// The value of `used_units` at which the current iteration takes no further step.
     used_units_max: u64,
-    /// The calls in [`CallState::Ready`](crate::calls::CallState::Ready). Some of them may have ended.
+    /// The calls in [`CallState::Ready`](crate::calls::table::CallState::Ready). Some of them may have ended.
     waiting: FairQueue<CallKey>,
 }
 
@@ -32,7 +32,7 @@ impl ReadyCalls {
     /// Creates an empty queue in which a client may use `share_units` in each iteration.
     pub(crate) fn new(share_units: u32) -> ReadyCalls {
         let share_units = u64::from(share_units);
-        let used_units_max = u64::from(Config::SHARES_PER_ITERATION) * share_units;
+        let used_units_max = u64::from(SHARES_PER_ITERATION) * share_units;
         ReadyCalls { share_units, used_units: 0, used_units_max, waiting: FairQueue::default() }
     }
 
@@ -50,7 +50,7 @@ impl ReadyCalls {
     /// Gives every client a new share.
     #[inline]
     pub(crate) fn begin_iteration(&mut self) {
-        self.used_units_max = self.used_units + u64::from(Config::SHARES_PER_ITERATION) * self.share_units;
+        self.used_units_max = self.used_units + u64::from(SHARES_PER_ITERATION) * self.share_units;
         self.waiting.repay(self.share_units);
     }
 

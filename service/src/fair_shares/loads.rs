@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use engine::mvcc::history::cold::READS_MAX;
 use engine::replica::CallId;
 
-use crate::fair_queue::FairQueue;
+use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::ClientId;
 
 /// The number of loads for which the calls of one client may wait on one thread.

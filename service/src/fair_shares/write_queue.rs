@@ -17,7 +17,7 @@ use engine::replica::PartialWrite;
 use storage::sched::BYTES_PER_UNIT;
 use storage::seeded;
 
-use crate::fair_queue::FairQueue;
+use crate::fair_shares::fair_queue::FairQueue;
 use crate::ids::{CallKey, ClientId};
 
 /// The work that may be in flight, as a multiple of [`Config::input_units`](crate::Config::input_units). With the
