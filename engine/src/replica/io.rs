@@ -334,13 +334,13 @@ impl Replica {
                 if !shared.raft.conf_state().members().any(|member| member == from) {
                     return Err(StepError::Misdelivered);
                 }
-                self.leases.on_message(now, (from, request_id), body, shared);
+                self.leases.on_message(now, from, request_id, body, shared);
             }
             Message::Hash { request_id, body, .. } => {
                 if shared.store.members().get(from).is_none() {
                     return Err(StepError::Misdelivered);
                 }
-                self.integrity.on_message((from, request_id), body, shared);
+                self.integrity.on_message(from, request_id, body, shared);
             }
             Message::Membership { body, .. } => match body {
                 MembershipBody::Change { term, request_id, change } => {

@@ -86,12 +86,16 @@ pub(super) struct SharedState {
 impl SharedState {
     /// Creates the state for a `store` that contains the entries up to `applied`, and a `log` that ends at
     /// `last_index`.
+    #[expect(clippy::too_many_arguments, reason = "the caller restores each of these parts from the disk")]
     pub(super) fn new(
         config: Config,
-        (raft, log): (Raft, RaftLog),
-        (store, loader): (WritableStore, CacheLoader),
+        raft: Raft,
+        log: RaftLog,
+        store: WritableStore,
+        loader: CacheLoader,
         markers: Markers,
-        (applied, last_index): (EntryId, u64),
+        applied: EntryId,
+        last_index: u64,
         now: Instant,
     ) -> SharedState {
         SharedState {

@@ -329,9 +329,7 @@ impl OpenCalls {
     pub(crate) fn relay_responses(&mut self, now: Instant, batch: &mut ResponseBatch) {
         while let Some((id, response, data)) = batch.pop() {
             let Some((call, call_key)) = self.forwarder().find(id) else { continue };
-            self.with_call(call_key, |open, server| {
-                open.relay(now, (call, call_key), response, data, server)
-            });
+            self.with_call(call_key, |open, server| open.relay(now, call, call_key, response, data, server));
             self.balance_memory();
         }
         batch.reset_if_empty();
@@ -340,7 +338,8 @@ impl OpenCalls {
     fn relay(
         &mut self,
         now: Instant,
-        (call, call_key): (ForwardedCall, CallKey),
+        call: ForwardedCall,
+        call_key: CallKey,
         response: ForwardedResponse,
         data: &[u8],
         server: &mut Transport,

@@ -76,15 +76,14 @@ impl Responder {
                 return;
             }
             Reply::Response(response) => {
-                let Some(state) =
-                    self.send_response(call_key, (response, HeaderIds::of(store)), server, store)
+                let Some(state) = self.send_response(call_key, response, HeaderIds::of(store), server, store)
                 else {
                     return;
                 };
                 state
             }
             Reply::Scanned(response, ids) => {
-                let Some(state) = self.send_response(call_key, (response, ids), server, store) else {
+                let Some(state) = self.send_response(call_key, response, ids, server, store) else {
                     return;
                 };
                 state
@@ -112,7 +111,8 @@ impl Responder {
     fn send_response(
         &mut self,
         CallKey { call, .. }: CallKey,
-        (response, ids): (Response, HeaderIds),
+        response: Response,
+        ids: HeaderIds,
         server: &mut Transport,
         store: &impl ReadStore,
     ) -> Option<CallState> {
@@ -230,13 +230,7 @@ impl Responder {
             let steps = store.scheduler().grant(task).0.min(QUANTUM / task.step_units());
             if steps > 0 && (is_current || task == Task::Send && is_first_in_line) {
                 let capacity = window.min((steps * task.step_units()) as usize * BYTES_PER_UNIT);
-                self.run_turn(
-                    (call_key, task),
-                    Turn { budget: Budget(steps), capacity },
-                    open,
-                    server,
-                    store,
-                )?;
+                self.run_turn(call_key, task, Turn { budget: Budget(steps), capacity }, open, server, store)?;
             } else {
                 state.is_queued = true;
                 self.queue(task).push(server.client(call), call_key);
@@ -248,7 +242,8 @@ impl Responder {
     /// Lets a call produce output within the limits of `turn`, and charges `task` for it.
     fn run_turn(
         &mut self,
-        (call_key, task): (CallKey, Task),
+        call_key: CallKey,
+        task: Task,
         mut turn: Turn,
         open: &mut OpenCalls,
         server: &mut Transport,

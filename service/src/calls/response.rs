@@ -130,7 +130,7 @@ impl StreamedResponse {
             ResponseBody::RangeStream(chunks, message, ids) => message
                 .as_mut()
                 .map_or(Ok(()), |encoder| fill_message(encoder, &mut self.has_missed_record, out, store))
-                .and_then(|()| begin_chunk((chunks, *ids), message, out, leader_check, store)),
+                .and_then(|()| begin_chunk(chunks, *ids, message, out, leader_check, store)),
         };
         self.made_progress |= out.server.output_position() > before;
         filled.err().unwrap_or(TurnEnd::Finished(Status::OK))
@@ -172,7 +172,8 @@ fn fill_message(
 
 /// Starts the next message of a `RangeStream` response. Succeeds if the response has no more messages.
 fn begin_chunk(
-    (chunks, ids): (&mut RangeStream, HeaderIds),
+    chunks: &mut RangeStream,
+    ids: HeaderIds,
     message: &mut Option<Encoder>,
     out: &mut Output<'_>,
     leader_check: &LeaderCheck,

@@ -163,7 +163,8 @@ impl Integrity {
     /// Handles a peer's request for a hash, or its response to this member's request.
     pub(super) fn on_message(
         &mut self,
-        (from, request_id): (MemberId, u64),
+        from: MemberId,
+        request_id: u64,
         body: HashBody,
         shared: &mut SharedState,
     ) {

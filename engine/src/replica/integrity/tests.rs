@@ -50,7 +50,7 @@ impl Member {
     }
 
     fn receive(&mut self, from: u64, request_id: u64, body: HashBody) {
-        self.integrity.on_message((MemberId(from), request_id), body, &mut self.shared);
+        self.integrity.on_message(MemberId(from), request_id, body, &mut self.shared);
     }
 
     /// Returns the hash with which this member responds to a request for its revision.

@@ -167,7 +167,8 @@ impl Leases {
     pub(super) fn on_message(
         &mut self,
         now: Instant,
-        (from, request_id): (MemberId, u64),
+        from: MemberId,
+        request_id: u64,
         body: LeaseBody,
         shared: &mut SharedState,
     ) {

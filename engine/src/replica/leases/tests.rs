@@ -105,7 +105,7 @@ fn only_the_leader_responds_to_a_forwarded_renewal() {
     for (raft, expected) in [(leader(), vec![response]), (follower(), vec![])] {
         let Member { mut leases, mut shared, .. } = Member::new(raft, now);
         let request = LeaseBody::Request { id: LEASE, renew: true };
-        leases.on_message(now, (MemberId(2), 9), request, &mut shared);
+        leases.on_message(now, MemberId(2), 9, request, &mut shared);
         assert_eq!(take_messages(&mut shared.outbox), expected);
     }
 }

@@ -395,10 +395,13 @@ fn start(
         tokens: Tokens::new(config.token_ttl, last_index),
         shared: SharedState::new(
             config,
-            (raft, log),
-            (store, CacheLoader::new(loader)),
+            raft,
+            log,
+            store,
+            CacheLoader::new(loader),
             markers,
-            (applied, last_index),
+            applied,
+            last_index,
             now,
         ),
     };

@@ -157,14 +157,7 @@ pub(crate) fn shared_state(config: Config, raft: Raft, now: Instant) -> SharedSt
     let loader = CacheLoader::new(pager::Loader::new());
     let applied =
         EntryId { index: raft.applied_index().0, term: raft.term_at(raft.applied_index()).unwrap().0 };
-    SharedState::new(
-        config,
-        (raft, log),
-        (store, loader),
-        Markers::new(&[], now),
-        (applied, applied.index),
-        now,
-    )
+    SharedState::new(config, raft, log, store, loader, Markers::new(&[], now), applied, applied.index, now)
 }
 
 /// Returns the peers of a member that has received a message from each of `active` at `now`.
