@@ -52,26 +52,6 @@ pub(crate) struct Version {
 }
 
 impl Version {
-    /// Summarizes `record`, which is at `offset` of `segment`. Returns `None` if its fields are inconsistent.
-    fn of(record: &Record<'_>, segment: u64, offset: u64) -> Option<Version> {
-        let Hint { key, entry } = Hint::from_record(record)?;
-        Some(Version {
-            key: key.into(),
-            seq: entry.seq,
-            prev: record.prev().unwrap_or(Seq(0)),
-            main: entry.modified,
-            sub: record.sub(),
-            lease: entry.lease,
-            checksum: content_checksum(key, record.fields().value),
-            is_tombstone: entry.tombstone,
-            version: entry.version,
-            ends_transaction: record.is_last(),
-            segment,
-            offset,
-            len: record.bytes().len() as u32,
-        })
-    }
-
     pub(super) fn creates_key(&self) -> bool {
         !self.is_tombstone && self.version == 1
     }
@@ -234,10 +214,24 @@ impl HistoryRemains {
     }
 
     fn add(&mut self, record: &Record<'_>, segment: u64, offset: u64) {
-        let Some(version) = Version::of(record, segment, offset) else { return };
-        let key = self.keys.get(&version.key).cloned().unwrap_or_else(|| Rc::clone(&version.key));
-        self.keys.insert(Rc::clone(&key));
-        self.versions.push(Version { key, ..version });
+        let Some(Hint { key, entry }) = Hint::from_record(record) else { return };
+        let name = self.keys.get(key).cloned().unwrap_or_else(|| key.into());
+        self.keys.insert(Rc::clone(&name));
+        self.versions.push(Version {
+            key: name,
+            seq: entry.seq,
+            prev: record.prev().unwrap_or(Seq(0)),
+            main: entry.modified,
+            sub: record.sub(),
+            lease: entry.lease,
+            checksum: content_checksum(key, record.fields().value),
+            is_tombstone: entry.tombstone,
+            version: entry.version,
+            ends_transaction: record.is_last(),
+            segment,
+            offset,
+            len: record.bytes().len() as u32,
+        });
     }
 
     /// Adds sealed and padded `records` to the history, which was read up to `checkpoint`.

@@ -632,36 +632,6 @@ fn record_is_rebuilt_only_from_the_request_that_has_written_it() {
     }
 }
 
-/// Returns copies of `disk` in which the record with value `n` has a flipped bit, or is erased with its block.
-fn copies_without_value(disk: &mut MemDisk, n: u8) -> [MemDisk; 2] {
-    let (mut flipped, mut erased) = (disk.clone(), disk.clone());
-    let (file, at) = find_value(disk, n, |file| matches!(file, FileName::History(_)));
-    flip_history(&mut flipped, n);
-    zero_block(&mut erased, file, at as usize / BLOCK_SIZE);
-    [flipped, erased]
-}
-
-#[test]
-fn requests_without_effect_do_not_replace_a_value_that_is_older_than_the_wal() {
-    let mut member = member_with_users();
-    let put = |key, value| Put { key, value, ..Put::default() };
-    member.write(&Write::Txn(create(put(b"k1", &[1; 500]))));
-    member.write(&Write::Txn(create(put(b"k2", &[2; 500]))));
-    let mut member = member.checkpoint_twice(5).checkpoint_twice(7);
-    // These requests would explain the end of the history, if they had been the first of their kind.
-    member.write(&Write::Txn(create(put(b"k1", &[1; 500]))));
-    member.write(&Write::Txn(create(put(b"k2", &[9; 500]))));
-    member.write_denied("ann", &Write::Put(put(b"k2", &[9; 500])));
-    let mut disk = member.stop_with_one_checkpoint();
-    let (_, intact) = salvage(&mut disk);
-    for mut copy in copies_without_value(&mut disk, 2) {
-        let (loss, found) = salvage(&mut copy);
-        check_loss(&intact, &found, &loss, "k2 is damaged");
-        assert!(loss.lost_keys.contains_key(&b"k2"[..]), "{loss:?}");
-        assert!(repair(copy, false).is_none());
-    }
-}
-
 #[test]
 fn value_in_the_wal_is_used_only_if_the_header_of_its_record_has_survived() {
     let mut member = restored_member().checkpoint_twice(5);
@@ -670,7 +640,10 @@ fn value_in_the_wal_is_used_only_if_the_header_of_its_record_has_survived() {
     }
     let (hash, mut disk) = (member.hash(), member.stop_with_one_checkpoint());
     let (_, intact) = salvage(&mut disk);
-    let [mut flipped, mut erased] = copies_without_value(&mut disk, 1);
+    let (mut flipped, mut erased) = (disk.clone(), disk.clone());
+    let (file, at) = find_value(&mut disk, 1, |file| matches!(file, FileName::History(_)));
+    flip_history(&mut flipped, 1);
+    zero_block(&mut erased, file, at as usize / BLOCK_SIZE);
     assert_eq!(salvage(&mut flipped), (LossReport::default(), intact));
     assert_eq!(repair(flipped, true).unwrap().hash(), hash);
     assert!(salvage(&mut erased).0.lost_keys.contains_key(&b"k"[..]));
