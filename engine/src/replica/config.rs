@@ -95,9 +95,12 @@ pub struct Config {
     /// The most memory for the [kept rows](crate::mvcc::kept_rows), in bytes. If they need more, the hash of every
     /// compaction scans the whole index.
     pub kept_rows_bytes_max: u64,
-    /// The member counts as idle when it has applied nothing for this long. An idle member writes a
-    /// checkpoint if the last one is out of date, and frees cached history.
+    /// The member counts as idle when it has applied nothing for this long. An idle member frees cached
+    /// history, and may write a checkpoint.
     pub checkpoint_idle: Duration,
+    /// An idle member writes a checkpoint if the writes since it last did so have reached this percentage of those
+    /// that make one due under load.
+    pub checkpoint_idle_percent: u64,
     /// A checkpoint is due when an applied entry has been in none for this long, however few entries there are. `None`
     /// means no limit.
     pub checkpoint_interval: Option<Duration>,
@@ -156,6 +159,7 @@ impl Config {
             checkpoint_dirty_bytes: u64::MAX,
             kept_rows_bytes_max: u64::MAX,
             checkpoint_idle: Duration::from_secs(5),
+            checkpoint_idle_percent: 25,
             checkpoint_interval: None,
             reclaim_bytes_per_second: 64 << 20,
             scrub_interval: Some(Duration::from_secs(24 * 3600)),

@@ -8,8 +8,11 @@ use storage::disk::file::FileDisk;
 use storage::disk::record::{Recorder, RecordingDisk};
 use storage::disk::{Disk, DiskError, FileName, IoLimiter, Outcome};
 
+/// The longest time for which the WAL holds a member's only copy of a write, however few writes there are.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(3600);
+
 /// The checkpoint interval of a member whose WAL is on another disk than its data. Under light writes, nothing else
-/// would sync the data disk for hours, so neither its latency nor its failure would be noticed. These syncs do not
+/// would sync the data disk for an hour, so neither its latency nor its failure would be noticed. These syncs do not
 /// delay the WAL.
 const SEPARATE_DISK_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -49,9 +52,9 @@ impl BlockingIo {
         self.is_wal_on_data_disk
     }
 
-    /// Returns the time after which even a few writes need a checkpoint, or `None` if they never do.
-    pub(crate) fn checkpoint_interval(&self) -> Option<Duration> {
-        (!self.is_wal_on_data_disk).then_some(SEPARATE_DISK_CHECKPOINT_INTERVAL)
+    /// Returns the time after which even a few writes need a checkpoint.
+    pub(crate) fn checkpoint_interval(&self) -> Duration {
+        if self.is_wal_on_data_disk { CHECKPOINT_INTERVAL } else { SEPARATE_DISK_CHECKPOINT_INTERVAL }
     }
 
     /// Returns a handle for use on the current thread.

@@ -221,7 +221,7 @@ fn open_storage(
     let blocking_io = BlockingIo::new(data_dir, wal_dir, recorder.clone(), config.test.stall_reads)?;
     let mut settings = replica_config(config, dir.identity(), backend.wal_config(config));
     host_limits::limit_quota(&mut settings, log);
-    settings.checkpoint_interval = blocking_io.checkpoint_interval();
+    settings.checkpoint_interval = Some(blocking_io.checkpoint_interval());
     let is_initialized = first_start.is_none();
     settings.has_served = is_initialized;
     if first_start == Some(FirstStart::AfterDataLoss) {

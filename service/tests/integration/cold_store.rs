@@ -15,6 +15,8 @@ const KEY_COUNTS: [usize; 2] = [500, 2000];
 
 fn configure(config: &mut engine::replica::Config) {
     no_cache(config);
+    // A restart must have nothing to replay, however small the store is.
+    config.checkpoint_idle_percent = 0;
     config.history.chunk_bytes = CHUNK_BYTES;
 }
 

@@ -321,6 +321,8 @@ impl Settings {
         config.checkpoint_entries = self.checkpoint_entries;
         config.checkpoint_log_bytes = 64 << 10;
         config.checkpoint_idle = self.checkpoint_idle;
+        // A run is short, so every pause should lead to a checkpoint that faults can interrupt.
+        config.checkpoint_idle_percent = 0;
         config.trim_interval = self.checkpoint_idle;
         config.lease_checkpoint_interval =
             self.clients.is_multiple_of(2).then_some(LEASE_CHECKPOINT_INTERVAL);

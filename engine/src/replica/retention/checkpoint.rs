@@ -9,6 +9,9 @@
 //! 3. The history must be durable, because the index refers to its records.
 //! 4. A background thread writes the pages. One write of a meta page then switches to the new checkpoint.
 //! 5. Only then are WAL segments released. They are reused once the following checkpoint is durable too.
+//!
+//! An idle member writes a checkpoint only after many writes, when that returns memory and shortens a restart. A
+//! file-by-file copy of the directory cannot start if it spans a checkpoint, so a few writes must not cause one.
 
 use std::time::{Duration, Instant};
 
@@ -107,6 +110,8 @@ pub(crate) struct CheckpointStatus {
     pub frees_space: bool,
     /// Whether all hash parts have been written, but some are in no checkpoint.
     pub has_new_hash_parts: bool,
+    /// Whether the disk is nearly full, so that even a little WAL is worth releasing.
+    pub is_space_scarce: bool,
 }
 
 /// The state machine that takes one checkpoint at a time through its steps.
@@ -115,6 +120,7 @@ pub(crate) struct Checkpointer {
     entries_threshold: u64,
     bytes_threshold: u64,
     dirty_threshold: u64,
+    idle_percent: u64,
     interval: Option<Duration>,
     /// When `interval` will have passed since the first entry that no checkpoint includes was published.
     due_at: Option<Instant>,
@@ -124,6 +130,8 @@ pub(crate) struct Checkpointer {
     durable: EntryId,
     /// The totals when the last checkpoint began.
     totals_at_begin: WriteTotals,
+    /// The totals when a checkpoint last began on an idle member. Only such a checkpoint returns memory.
+    totals_at_idle: WriteTotals,
 }
 
 #[derive(Debug)]
@@ -146,16 +154,19 @@ enum Phase {
 impl Checkpointer {
     /// Creates an idle checkpointer for an index file that includes the entries up to `durable`.
     pub(crate) fn new(config: &Config, durable: EntryId) -> Checkpointer {
+        let totals = WriteTotals { entries: durable.index, ..WriteTotals::default() };
         Checkpointer {
             entries_threshold: config.checkpoint_entries,
             bytes_threshold: config.checkpoint_log_bytes,
             dirty_threshold: config.checkpoint_dirty_bytes,
+            idle_percent: config.checkpoint_idle_percent,
             interval: config.checkpoint_interval,
             due_at: None,
             stagger: Stagger::default(),
             phase: Phase::Idle,
             durable,
-            totals_at_begin: WriteTotals { entries: durable.index, ..WriteTotals::default() },
+            totals_at_begin: totals,
+            totals_at_idle: totals,
         }
     }
 
@@ -179,10 +190,18 @@ impl Checkpointer {
     pub(crate) fn is_due(&self, status: &CheckpointStatus) -> bool {
         // Reclaim modifies pages even if no entry is applied.
         let is_too_dirty = status.totals.dirty_bytes >= self.dirty_threshold;
-        if status.frees_space || is_too_dirty || status.is_idle && status.has_new_hash_parts {
+        if status.frees_space || is_too_dirty {
             return true;
         }
-        status.published != self.durable && (status.is_idle || status.is_drained)
+        if status.published == self.durable {
+            return status.is_idle && status.has_new_hash_parts;
+        }
+        let is_worthwhile = || {
+            status.is_space_scarce
+                || self.has_filled_files(status, self.idle_percent)
+                || self.has_grown(self.totals_at_idle, status.totals, self.idle_percent)
+        };
+        status.is_drained || status.is_idle && is_worthwhile()
     }
 
     /// Returns whether the writes have made a checkpoint due, and it need not wait for another member's.
@@ -192,35 +211,37 @@ impl Checkpointer {
         status: &CheckpointStatus,
         shared: &SharedState,
     ) -> bool {
-        let has_full_files = status.wal_file_bytes >= WAL_FILE_BYTES_FACTOR * self.bytes_threshold;
+        let has_grown = |percent| self.has_grown(self.totals_at_begin, status.totals, percent);
         status.published != self.durable
-            && (has_full_files || self.has_grown(status.totals, 100))
-            && self.stagger.is_turn(now, self.has_grown(status.totals, OVERDUE_PERCENT), shared)
+            && (self.has_filled_files(status, 100) || has_grown(100))
+            && self.stagger.is_turn(now, has_grown(OVERDUE_PERCENT), shared)
     }
 
     pub(crate) fn urgency(&self, stopping: bool, totals: WriteTotals) -> Urgency {
         if stopping {
             Urgency::Shutdown
-        } else if self.has_grown(totals, URGENT_PERCENT) {
+        } else if self.has_grown(self.totals_at_begin, totals, URGENT_PERCENT) {
             Urgency::High
         } else {
             Urgency::Low
         }
     }
 
-    /// Returns whether the writes since the last checkpoint began have reached `percent` of a threshold.
-    fn has_grown(&self, totals: WriteTotals, percent: u64) -> bool {
-        let before = self.totals_at_begin;
+    /// Returns whether the WAL files have reached `percent` of the size that makes a checkpoint due.
+    fn has_filled_files(&self, status: &CheckpointStatus, percent: u64) -> bool {
+        reaches(status.wal_file_bytes, WAL_FILE_BYTES_FACTOR * self.bytes_threshold, percent)
+    }
+
+    /// Returns whether the writes from `before` to `totals` have reached `percent` of a threshold.
+    fn has_grown(&self, before: WriteTotals, totals: WriteTotals, percent: u64) -> bool {
         assert!(
             totals.entries >= before.entries && totals.wal_bytes >= before.wal_bytes,
             "the totals went back from {before:?} to {totals:?}"
         );
         let bytes = (totals.wal_bytes - before.wal_bytes).max(totals.put_bytes - before.put_bytes);
-        let reaches =
-            |amount: u64, threshold: u64| amount.saturating_mul(100) >= threshold.saturating_mul(percent);
-        reaches(totals.entries - before.entries, self.entries_threshold)
-            || reaches(bytes, self.bytes_threshold)
-            || reaches(totals.dirty_bytes, self.dirty_threshold)
+        reaches(totals.entries - before.entries, self.entries_threshold, percent)
+            || reaches(bytes, self.bytes_threshold, percent)
+            || reaches(totals.dirty_bytes, self.dirty_threshold, percent)
     }
 
     /// Pins the current version for a checkpoint. The store must be fully published, and `position` must be
@@ -257,6 +278,9 @@ impl Checkpointer {
         let job = Box::new(CheckpointJob { checkpoint, applied: status.published, is_idle: status.is_idle });
         self.phase = Phase::AwaitingDurability { job, position };
         self.totals_at_begin = status.totals;
+        if status.is_idle {
+            self.totals_at_idle = status.totals;
+        }
         self.due_at = None;
         self.stagger.reset();
         Ok(())
@@ -341,6 +365,10 @@ impl Checkpointer {
     }
 }
 
+fn reaches(amount: u64, threshold: u64, percent: u64) -> bool {
+    amount.saturating_mul(100) >= threshold.saturating_mul(percent)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -376,8 +404,8 @@ mod tests {
     #[test]
     fn checkpoint_is_due_at_once_when_idle_or_to_free_space() {
         let checkpointer = checkpointer();
-        assert!(!checkpointer.is_due(&status_after(1)));
-        assert!(checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(1) }));
+        assert!(!checkpointer.is_due(&status_after(25)));
+        assert!(checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(25) }));
         assert!(!checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(0) }));
         assert!(checkpointer.is_due(&CheckpointStatus { frees_space: true, ..status_after(0) }));
         let with_parts = CheckpointStatus { has_new_hash_parts: true, ..status_after(0) };
@@ -385,6 +413,35 @@ mod tests {
         assert!(checkpointer.is_due(&CheckpointStatus { is_idle: true, ..with_parts }));
         let totals = WriteTotals { dirty_bytes: 8192, ..status_after(0).totals };
         assert!(checkpointer.is_due(&CheckpointStatus { totals, ..status_after(0) }));
+    }
+
+    #[test]
+    fn few_writes_make_a_checkpoint_due_only_if_their_wal_matters_or_at_shutdown() {
+        let quiet = CheckpointStatus { is_idle: true, has_new_hash_parts: true, ..status_after(24) };
+        assert!(!checkpointer().is_due(&quiet));
+        for status in [
+            CheckpointStatus { is_space_scarce: true, ..quiet },
+            CheckpointStatus { wal_file_bytes: config().checkpoint_log_bytes, ..quiet },
+            CheckpointStatus { is_drained: true, ..quiet },
+        ] {
+            assert!(checkpointer().is_due(&status), "{status:?}");
+        }
+    }
+
+    /// A burst may end just after a checkpoint, which has not returned the memory.
+    #[test]
+    fn writes_count_towards_an_idle_checkpoint_until_one_has_begun() {
+        for is_idle in [false, true] {
+            let (mut checkpointer, status) =
+                (checkpointer(), CheckpointStatus { is_idle, ..status_after(100) });
+            checkpointer
+                .begin(&status, LogPosition(0), &mut empty_store(), &mut ViewPublisher::default())
+                .unwrap();
+            assert_eq!(
+                checkpointer.is_due(&CheckpointStatus { is_idle: true, ..status_after(101) }),
+                !is_idle
+            );
+        }
     }
 
     #[test]

@@ -129,6 +129,7 @@ impl Retention {
                 frees_space: space.needs_checkpoint()
                     || reclaim::needs_checkpoint(is_reclaim_done, space.is_scarce(), store),
                 has_new_hash_parts: is_reclaim_done && reclaim.has_parts_to_save(store.history()),
+                is_space_scarce: space.is_scarce(),
             };
             if self.checkpointer.is_due(&status)
                 || self.checkpointer.is_turn(now, &status, shared)
