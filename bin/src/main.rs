@@ -26,9 +26,11 @@ fn main() -> ExitCode {
 }
 
 fn run_server(args: Vec<OsString>) -> ExitCode {
+    // Go's syntax allows one or two dashes before any flag.
+    let help_flag = if args.iter().any(|arg| arg == "-h" || arg == "--h") { "-h" } else { "--help" };
     match lifecycle::load_config(args) {
         Loaded::Serve(config) => lifecycle::run(*config),
-        Loaded::Help => cli::run(["kontiki", "--help"]),
+        Loaded::Help => cli::run(["kontiki", help_flag]),
         Loaded::EarlyExit(exit) => exit.print(),
         Loaded::Failed(error, log_options) => {
             match Logger::open(&log_options) {

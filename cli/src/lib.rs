@@ -83,6 +83,20 @@ Examples:
   kontiki --version                         Print the version.
   kontiki help utl snapshot restore         Show the help of a command.";
 
+/// The end of `kontiki -h`, whose whole output must fit on two screens of 24 lines.
+const COMMON_FLAGS: &str = "\
+Common server flags:
+  --name NAME                          Name of this member
+  --data-dir DIR                       Directory that holds this member's data
+  --listen-client-urls URLS            URLs on which to listen for clients
+  --advertise-client-urls URLS         URLs at which clients reach this member
+  --listen-peer-urls URLS              URLs on which to listen for the other members
+  --initial-advertise-peer-urls URLS   URLs at which the other members reach this member
+  --initial-cluster NAME=URL,...       Names and peer URLs of all members, for the first start
+  --initial-cluster-state STATE        `new` to create a cluster, or `existing` to join one
+
+Run 'kontiki --help' to list all server flags, including those for TLS.";
+
 const COMPLETION_EXAMPLES: &str = "\
 Examples:
   kontiki completion bash > ~/.local/share/bash-completion/completions/kontiki
@@ -317,8 +331,9 @@ pub fn run(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> ExitCode {
 }
 
 fn parse(args: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Command, clap::Error> {
-    let after_help = format!("{EXAMPLES}\n\n{}\n\n{}", exit::HELP, server::config::flags::help_text());
-    let matches = Cli::command().after_help(after_help).try_get_matches_from(args)?;
+    let long_help = format!("{EXAMPLES}\n\n{}\n\n{}", exit::HELP, server::config::flags::help_text());
+    let command = Cli::command().after_help(format!("{EXAMPLES}\n\n{COMMON_FLAGS}"));
+    let matches = command.after_long_help(long_help).try_get_matches_from(args)?;
     Ok(Cli::from_arg_matches(&matches)?.command)
 }
 

@@ -73,12 +73,26 @@ fn examples_of_subcommands_are_valid_command_lines() {
 
 #[test]
 fn main_help_lists_the_commands_before_the_server_flags() {
-    for line in ["--help", "-h", "help"] {
+    for line in ["--help", "help"] {
         let help = help(line);
         let parts =
             ["\n  utl ", "\n  tune ", "\n  bench ", exit::HELP, "\n  --name ", "\n  --unsafe-no-fsync "];
         assert!(parts.map(|part| help.find(part).expect(part)).is_sorted(), "{help}");
     }
+}
+
+#[test]
+fn short_help_fits_on_two_screens_and_names_every_command() {
+    let help = help("-h");
+    assert!(help.lines().count() <= 48 && help.lines().all(|line| line.len() <= 100), "{help}");
+    for command in Cli::command().get_subcommands() {
+        assert!(help.contains(&format!("\n  {} ", command.get_name())), "{help}");
+    }
+    for line in help.lines().filter_map(|line| line.strip_prefix("  --")) {
+        let name = line.split(' ').next().unwrap();
+        assert!(server::config::flags::all_flags().any(|flag| flag.name == name), "{line}");
+    }
+    assert!(help.contains("kontiki --help"), "{help}");
 }
 
 #[test]
