@@ -231,6 +231,7 @@ pub struct PendingResponse {
 enum Continuation {
     Health,
     Checks(PendingChecks),
+    DowngradeEnabled,
 }
 
 const PLAIN: &str = "text/plain; charset=utf-8";
@@ -274,7 +275,7 @@ impl Port {
         }
         let request = &Request { path: &path::decode(request.path), ..*request };
         match self {
-            Port::Peer => Reply::Done(peer::respond(request, probe)),
+            Port::Peer => peer::respond(request, probe),
             _ => route(request, probe, is_client),
         }
     }
@@ -367,12 +368,17 @@ fn unhealthy(reason: &str) -> Response {
 }
 
 impl PendingResponse {
+    /// The response of the peer port to `/downgrade/enabled`.
+    pub(super) const DOWNGRADE_ENABLED: PendingResponse =
+        PendingResponse { cors: None, continuation: Continuation::DowngradeEnabled };
+
     /// Builds the response from the result of the linearizable read.
     pub fn resume(self, read: Result<(), ApiError>, probe: &impl Probe) -> Response {
         let read = read.map_err(|error| with_cause(error.text(), probe));
         let response = match self.continuation {
             Continuation::Health => health_after_read(read),
             Continuation::Checks(pending) => pending.resume(read, probe),
+            Continuation::DowngradeEnabled => peer::downgrade_enabled(read, probe),
         };
         response.with_cors(self.cors)
     }

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `/members` | The members, with the cluster ID in a header. A joining member bootstraps from this. |
 //! | `/version` | The same as on the client port. |
-//! | `/downgrade/enabled` | `false`. An etcd member requests this before it joins. |
+//! | `/downgrade/enabled` | `false`, after a linearizable read. `--force-new-cluster` relies on that read. |
 //! | `/raft` and below | An error that tells an etcd member that it is incompatible with this cluster. |
 //!
 //! The endpoints that etcd members use only among themselves (`/members/promote`, `/members/hashkv` and
@@ -19,7 +19,7 @@
 use engine::types::Member;
 use serde::Serialize;
 
-use super::endpoints::{Probe, Request, Response, method_not_allowed, version};
+use super::endpoints::{PendingResponse, Probe, Reply, Request, Response, method_not_allowed, version};
 
 /// The value of the `Server` header in every response on the peer port.
 pub const SERVER: &str = "Kontiki";
@@ -51,17 +51,17 @@ impl<'a> From<&'a Member> for MemberJson<'a> {
     }
 }
 
-pub(super) fn respond(request: &Request<'_>, probe: &impl Probe) -> Response {
+pub(super) fn respond(request: &Request<'_>, probe: &impl Probe) -> Reply {
     let is_get = request.method == "GET";
     let response = match request.path {
         "/members" | "/version" | "/downgrade/enabled" if !is_get => method_not_allowed(),
         "/members" => members(probe),
-        "/downgrade/enabled" => downgrade_enabled(probe),
+        "/downgrade/enabled" => return Reply::NeedsRead(PendingResponse::DOWNGRADE_ENABLED),
         "/version" => version(probe),
         path if path == "/raft" || path.starts_with("/raft/") => reject_etcd_member(probe),
         _ => Response::text(404, "404 page not found"),
     };
-    response.with("server", SERVER)
+    Reply::Done(response.with("server", SERVER))
 }
 
 fn members(probe: &impl Probe) -> Response {
@@ -73,11 +73,14 @@ fn members(probe: &impl Probe) -> Response {
         .with("x-etcd-cluster-id", format!("{:x}", cluster.id))
 }
 
-/// Reports that no downgrade is in progress. Kontiki never has a downgrade job.
-fn downgrade_enabled(probe: &impl Probe) -> Response {
-    Response::new(200, "false".to_owned())
-        .with("content-type", "text/plain")
-        .with("x-etcd-cluster-id", format!("{:x}", probe.cluster().id))
+/// Reports that no downgrade is in progress, unless the linearizable `read` has failed. Kontiki never has a
+/// downgrade job.
+pub(super) fn downgrade_enabled(read: Result<(), String>, probe: &impl Probe) -> Response {
+    let response = match read {
+        Ok(()) => Response::new(200, "false").with("content-type", "text/plain"),
+        Err(error) => Response::text(500, &format!("failed linearized read: {error}")),
+    };
+    response.with("x-etcd-cluster-id", format!("{:x}", probe.cluster().id)).with("server", SERVER)
 }
 
 /// Rejects an etcd member. etcd reads the reason only from a 412 response that has a version header.
@@ -89,11 +92,13 @@ fn reject_etcd_member(probe: &impl Probe) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::http::endpoints::tests::FakeProbe;
-    use crate::http::endpoints::{Port, Reply};
+    use engine::error::ApiError;
 
-    fn send(method: &str, path: &str) -> Response {
+    use super::*;
+    use crate::http::endpoints::Port;
+    use crate::http::endpoints::tests::FakeProbe;
+
+    fn reply(method: &str, path: &str) -> Reply {
         let request = Request {
             method,
             path,
@@ -102,7 +107,11 @@ mod tests {
             initiator: Default::default(),
             accept_encoding: "",
         };
-        match Port::Peer.respond(&request, &FakeProbe::default()) {
+        Port::Peer.respond(&request, &FakeProbe::default())
+    }
+
+    fn send(method: &str, path: &str) -> Response {
+        match reply(method, path) {
             Reply::Done(response) => response,
             reply => panic!("{path} must be answered at once, but needs more: {reply:?}"),
         }
@@ -123,8 +132,12 @@ mod tests {
     /// The expected response was recorded from etcd 3.6.16, except for the `Server` header. A joining etcd
     /// logs a warning for any other response.
     #[test]
-    fn downgrade_is_reported_as_disabled() {
-        let response = send("GET", "/downgrade/enabled");
+    fn downgrade_is_reported_as_disabled_after_a_linearizable_read() {
+        let Reply::NeedsRead(pending) = reply("GET", "/downgrade/enabled") else {
+            panic!("no read is needed")
+        };
+        assert_eq!(pending.clone().resume(Err(ApiError::Timeout), &FakeProbe::default()).status, 500);
+        let response = pending.resume(Ok(()), &FakeProbe::default());
         assert_eq!((response.status, response.body_text()), (200, "false"));
         let headers: Vec<_> = response.headers.iter().map(|(name, value)| (*name, value.as_ref())).collect();
         assert_eq!(
