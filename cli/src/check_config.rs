@@ -20,6 +20,9 @@ Examples:
   kontiki check-config --config-file /etc/kontiki/kontiki.yaml
   kontiki check-config --name m1 --data-dir /var/lib/kontiki/data";
 
+const FORCE_WARNING: &str =
+    "--force-new-cluster removes all other members at every start, unless they have a leader";
+
 #[derive(Debug, Args)]
 pub(crate) struct CheckConfigArgs {
     /// The flags with which the server would be started
@@ -76,8 +79,9 @@ fn summary(config: &Config, found: &DryRun) -> String {
     ];
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let expiry = found.first_expiry.as_ref().map(|expiry| ("Next expiry", expiry.describe(now)));
+    let warning = config.force_new_cluster.then(|| ("Warning", FORCE_WARNING.to_owned()));
     let line = |(label, value): (&str, String)| format!("  {label:<16}{}\n", printable(value.as_bytes()));
-    let rows: String = rows.into_iter().chain(expiry).map(line).collect();
+    let rows: String = rows.into_iter().chain(warning).chain(expiry).map(line).collect();
     let verdict = match found.certificate_problems.is_empty() {
         true => "The configuration is valid.",
         false => "A server would start, but its TLS connections would fail.",

@@ -185,6 +185,44 @@ fn survivor_forces_a_new_cluster() -> Result<()> {
     put(clients[0], "written", "by one")
 }
 
+/// Checks that a member which has just been killed can force a new cluster if its peer has no quorum without it,
+/// although that peer still names a leader.
+#[test]
+#[ignore = "waits five seconds for a leader, three times"]
+fn member_whose_peer_has_no_quorum_forces_a_new_cluster() -> Result<()> {
+    let binary = &subject::kontiki()?;
+    for (voters, kills_leader) in [(2, true), (2, false), (1, true)] {
+        let scratch = Scratch::new("bootstrap")?;
+        let mut cluster = Cluster::start(binary, Network::Loopback, scratch.path(), voters)?;
+        if voters == 1 {
+            let learner = cluster.add_without_waiting(None, true)?;
+            cluster.wait_ready(learner)?;
+        }
+        let leader = cluster.wait_leader()?;
+        let forced = if kills_leader { leader } else { 1 - leader };
+        cluster.kill(forced)?;
+        cluster.use_binary(binary.clone().with_flags(&["--force-new-cluster"]));
+        cluster.launch(forced)?;
+        cluster.wait_ready(forced)?;
+        assert_eq!(members_of(cluster.clients()[forced])?.len(), 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn forced_start_finds_a_working_majority_over_mutual_tls() -> Result<()> {
+    let (binary, scratch) = (&subject::kontiki()?, Scratch::new("bootstrap")?);
+    let mut cluster = Cluster::start_with_tls(binary, Network::Loopback, scratch.path(), 3)?;
+    let leader = cluster.wait_leader()?;
+    cluster.kill(leader)?;
+    cluster.wait_leader()?;
+    cluster.use_binary(binary.clone().with_flags(&["--force-new-cluster"]));
+    cluster.launch(leader)?;
+    let process = cluster.members()[leader].process().expect("the member was just launched");
+    assert!(process.wait_for_line("the members of a working cluster", HANG_TIMEOUT), "{:?}", process.lines());
+    Ok(())
+}
+
 /// Checks that Kontiki exits and logs the reason if one of its initial peers is etcd.
 #[test]
 fn kontiki_does_not_join_an_etcd_cluster() -> Result<()> {

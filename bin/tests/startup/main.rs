@@ -12,6 +12,7 @@ mod clients;
 mod cluster;
 mod exit_status;
 mod flags;
+mod force_new_cluster;
 mod formats;
 mod frontend_threads;
 mod hosts;

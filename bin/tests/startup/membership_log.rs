@@ -16,10 +16,10 @@ const OTHER_CLUSTER: &str = r#""error":"cluster ID mismatch""#;
 const FATAL: &str = r#""level":"fatal""#;
 
 /// A directory for the data and the Unix sockets of members.
-struct Site(TempDir);
+pub(crate) struct Site(pub TempDir);
 
 impl Site {
-    fn new() -> Site {
+    pub(crate) fn new() -> Site {
         Site(tempfile::tempdir().unwrap())
     }
 
@@ -40,7 +40,7 @@ impl Site {
         (command, flags)
     }
 
-    fn launch(&self, name: char, data: &str, cluster: &str, more: &[&str]) -> Server {
+    pub(crate) fn launch(&self, name: char, data: &str, cluster: &str, more: &[&str]) -> Server {
         let (command, flags) = self.command(name, data, cluster);
         let flags: Vec<&str> = flags.iter().map(String::as_str).chain(more.iter().copied()).collect();
         Server::launch(command, &flags)
@@ -52,11 +52,11 @@ impl Site {
     }
 }
 
-fn url(name: char) -> String {
+pub(crate) fn url(name: char) -> String {
     format!("unix://localhost:{}", u32::from(name))
 }
 
-fn ready(mut server: Server) -> Server {
+pub(crate) fn ready(mut server: Server) -> Server {
     let log = server.wait_for("serving client traffic");
     server.address = log.rsplit_once(r#""address":""#).unwrap().1.split('"').next().unwrap().to_owned();
     server

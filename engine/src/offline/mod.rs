@@ -3,6 +3,7 @@
 //! - [`verify`] checks all files for damage.
 //! - [`export`] writes the member's data as an etcd snapshot file.
 //! - [`rollback`] reads the state from which etcd can continue as the member.
+//! - [`peers`] finds the URLs of the other members.
 //!
 //! All block on a [`Disk`](storage::disk::Disk), which they only list and read. They run the server's startup
 //! code on an [`OverlayDisk`](storage::disk::overlay::OverlayDisk), and therefore see the state that the server
@@ -11,6 +12,7 @@
 mod changes;
 pub mod export;
 mod pages;
+pub mod peers;
 mod replay;
 pub mod rollback;
 mod salvaged;

@@ -1,7 +1,7 @@
 //! The first start of a member: determines its identity and the cluster that it creates or joins.
 //!
 //! The steps, the checks and their messages are etcd's (`etcdserver/bootstrap.go`, `config/config.go`). On a
-//! restart the identity is read from the data directory, and this module is not used.
+//! restart the identity is read from the data directory, and only the check in `forced` may be needed.
 //!
 //! - With `--initial-cluster-state=new`, the members come from `--initial-cluster` or from discovery, and all
 //!   IDs are derived from their peer URLs. The other members are queried only to find out whether this
@@ -18,6 +18,7 @@
 mod addresses;
 mod discovery;
 mod error;
+mod forced;
 mod initial;
 mod remote;
 
@@ -25,7 +26,6 @@ use std::cmp::Reverse;
 use std::io;
 use std::time::{Duration, Instant};
 
-use client::Endpoint;
 use engine::replica::handshake::Listing;
 use engine::types::{Member, MemberId};
 use net::gocompat::url::{self, Url};
@@ -34,11 +34,12 @@ use crate::config::flags::{DeferredLog, StartupError};
 use crate::config::{ClusterState, Config, Discovery};
 use crate::datadir::Identity;
 use crate::telemetry::logging::{self, Level, Logger};
-use crate::tls::{TlsConfigs, TlsError};
+use crate::tls::TlsConfigs;
 pub use addresses::default_address;
-use addresses::{RESOLVE_TIMEOUT, Resolve, check_resolves, resolve_with_system, same_addresses};
+use addresses::{RESOLVE_TIMEOUT, Resolve, resolve_with_system, same_addresses};
 use discovery::srv::{SrvLookup, SrvSearch, look_up_with_system};
-use error::{AddressError, BootstrapError, InvalidUrl, LookupError, MembershipError, PeerRequestError};
+use error::{AddressError, BootstrapError, InvalidUrl, LookupError, MembershipError};
+pub(crate) use forced::ForcedMember;
 use initial::InitialCluster;
 use remote::{HttpGet, PeerClient, RemoteCluster};
 
@@ -49,10 +50,6 @@ const NEW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member that joins a running cluster waits for each of the others. The value is etcd's.
 /// The request timeout, which grows with the election timeout, applies if it is longer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The least time that a request to another member allows for the lookup of its name. The system resolver
-/// repeats a lost query after five seconds.
-const LOOKUP_TIMEOUT_MIN: Duration = Duration::from_secs(6);
 
 /// The network operations and the logger that a first start uses. Tests substitute their own functions.
 #[derive(Clone, Copy)]
@@ -83,18 +80,7 @@ pub fn bootstrap(
 ) -> Result<(Identity, Vec<Member>), StartupError> {
     let deadline = Instant::now() + RESOLVE_TIMEOUT;
     let resolve = |host: &str| resolve_with_system(host, deadline);
-    let http_get = |url: &Url, path: &str, timeout: Duration| {
-        let (endpoint, tls) = (Endpoint::from(url), peer_tls.map(|configs| &configs.client));
-        if !endpoint.is_unix {
-            // The name of a lost member must not keep this one from asking the others.
-            check_resolves(&endpoint.address, timeout.max(LOOKUP_TIMEOUT_MIN))
-                .map_err(client::Error::Connect)?;
-        }
-        client::block_on(client::http_get(&endpoint, tls, path, timeout)).map_err(|error| match error {
-            client::Error::TlsNotConfigured => PeerRequestError::Tls(TlsError::PeerCaMissing),
-            error => PeerRequestError::Request(error),
-        })
-    };
+    let http_get = |url: &Url, path: &str, timeout| remote::http_get(url, path, timeout, peer_tls);
     let io = BootstrapIo { resolve: &resolve, http_get: &http_get, look_up: &look_up_with_system, log };
     listing.map_or_else(|| plan(config, io), |listing| Ok(rejoin_as(config, listing, io)))
 }

@@ -4,18 +4,42 @@
 use std::fmt;
 use std::time::Duration;
 
-use client::HttpResponse;
+use client::{Endpoint, HttpResponse};
 use engine::types::{Member, MemberId};
 use net::gocompat::url::Url;
 use serde::Deserialize;
 use service::http::peer::SERVER;
 
+use super::addresses::check_resolves;
 use super::error::{ClusterInfoError, InvalidUrl, PeerRequestError};
 use crate::telemetry::logging::Logger;
+use crate::tls::{TlsConfigs, TlsError};
 use crate::version::EtcdVersion;
+
+/// The least time that a request to another member allows for the lookup of its name. The system resolver
+/// repeats a lost query after five seconds.
+const LOOKUP_TIMEOUT_MIN: Duration = Duration::from_secs(6);
 
 /// A function that sends a GET request for a path to a peer URL, with a timeout, and blocks for the response.
 pub(super) type HttpGet<'a> = &'a dyn Fn(&Url, &str, Duration) -> Result<HttpResponse, PeerRequestError>;
+
+/// Implements [`HttpGet`] on the network. `tls` is used for a URL with a secure scheme.
+pub(super) fn http_get(
+    url: &Url,
+    path: &str,
+    timeout: Duration,
+    tls: Option<&TlsConfigs>,
+) -> Result<HttpResponse, PeerRequestError> {
+    let (endpoint, tls) = (Endpoint::from(url), tls.map(|configs| &configs.client));
+    if !endpoint.is_unix {
+        // The name of a lost member must not keep this one from asking the others.
+        check_resolves(&endpoint.address, timeout.max(LOOKUP_TIMEOUT_MIN)).map_err(client::Error::Connect)?;
+    }
+    client::block_on(client::http_get(&endpoint, tls, path, timeout)).map_err(|error| match error {
+        client::Error::TlsNotConfigured => PeerRequestError::Tls(TlsError::PeerCaMissing),
+        error => PeerRequestError::Request(error),
+    })
+}
 
 /// A running cluster, as reported by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +106,13 @@ impl PeerClient<'_> {
             }
         }
         Err(failure)
+    }
+
+    /// Returns the cluster as reported by `url`, if a quorum has just confirmed its leader. Both Kontiki and etcd
+    /// make a linearizable read before they respond at `/downgrade/enabled`.
+    pub(super) fn cluster_with_leader(&self, url: &Url) -> Option<RemoteCluster> {
+        (self.http_get)(url, "/downgrade/enabled", self.timeout).ok().filter(|read| read.status == 200)?;
+        self.members(url).ok()
     }
 
     fn members(&self, url: &Url) -> Result<RemoteCluster, PeerRequestError> {

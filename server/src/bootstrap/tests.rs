@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use client::HttpResponse;
 
+use super::error::PeerRequestError;
 use super::*;
 use crate::config::flags::Invocation;
 use crate::config::{self, HostInfo, Loaded};

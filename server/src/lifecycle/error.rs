@@ -62,6 +62,14 @@ pub(super) enum RunError {
     CannotLock(CannotLock),
     #[error("--force-new-cluster: {0}")]
     ForceNewCluster(Cause),
+    /// The field is the peer URL of a member that has responded.
+    #[error(
+        "--force-new-cluster would remove the members of a working cluster: the member at {0} has a leader, and \
+         lists this member's peer URL. Remove the flag from the command line, the configuration file or the \
+         environment (ETCD_FORCE_NEW_CLUSTER), and start again. If you do mean to discard the other members and \
+         their newer writes, stop them first"
+    )]
+    ClusterIsWorking(String),
     #[error("cannot start the WAL writer thread: {0}")]
     WalThread(io::Error),
     #[error("cannot start the thread that exports traces: {0}")]

@@ -3,12 +3,15 @@
 //! [`prepare`] lists them in order. They use blocking calls on the main thread, and acquire everything that
 //! the server needs to run: credentials, ports, the data directory and the recovered replica.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use engine::offline::peers::read_peer_urls;
 use engine::replica;
 use engine::replica::open::OpenedReplica;
 use engine::types::Member;
 use service::jwt::{Jwt, SignError};
+use storage::disk::file::FileDisk;
 use storage::disk::record::Recorder;
 use storage::pager::check_smallest_index_lockable;
 
@@ -17,12 +20,12 @@ use super::host_limits;
 use super::io_backend::IoBackend;
 use super::listeners::{BoundListener, bind, bind_clients};
 use super::open_replica::{ReplicaOpener, supports_mmap};
-use super::reexec::inherited_listing;
+use super::reexec::{inherited_listing, was_reexeced};
 use super::settings::{apply_limits, replica_config};
 use super::signals::Signals;
-use crate::bootstrap::bootstrap;
+use crate::bootstrap::{ForcedMember, bootstrap};
 use crate::config::{Config, TlsInfo};
-use crate::datadir::import::import;
+use crate::datadir::import::{ImportPreview, import};
 use crate::datadir::{self, DataDir, DirState, Identity, LOCK_WAIT};
 use crate::disk_io::{BlockingIo, WalIo};
 use crate::telemetry::cluster_events::log_data_loss;
@@ -88,10 +91,25 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let client = bind_clients(&config.listen_client_urls, config)?;
     let client_http = bind_clients(&config.listen_client_http_urls, config)?;
 
+    let peer_tls = credentials.peer_tls.as_ref().map(|(_, configs)| configs);
+    let mut must_ask_peers = config.force_new_cluster && is_initialized && !was_reexeced();
     if state == DirState::Etcd {
+        // After an interrupted import, etcd's files may be gone. The peers are then asked once it is complete.
+        if must_ask_peers
+            && let Ok(etcd) =
+                ImportPreview::read(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config))
+        {
+            let local = ForcedMember::new(config, etcd.cluster_id(), etcd.member_id());
+            check_may_force(&local, &etcd.peer_urls(), peer_tls, log)?;
+            must_ask_peers = false;
+        }
         // A signal may terminate the process at any point of the import, which the next start then repeats.
         import(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config), LOCK_WAIT, log)
             .map_err(|error| RunError::Import(error.into()))?;
+    }
+    if must_ask_peers {
+        let (local, peers) = read_forced_member(config)?;
+        check_may_force(&local, &peers, peer_tls, log)?;
     }
 
     // Bootstrap comes before the peer port is bound. Otherwise members that are starting at the same time
@@ -99,7 +117,6 @@ pub(super) fn prepare(config: &Config, log: &Logger, signals: &Signals) -> Resul
     let (new_identity, existing_members) = if is_initialized {
         (None, Vec::new())
     } else {
-        let peer_tls = credentials.peer_tls.as_ref().map(|(_, configs)| configs);
         let (identity, members) =
             bootstrap(config, peer_tls, inherited_listing(), log).map_err(RunError::Bootstrap)?;
         // A member that joins a running cluster has no initial members, and gets the cluster's data.
@@ -192,6 +209,27 @@ pub(super) fn load_jwt(config: &Config, log: &Logger) -> Result<Option<Arc<Jwt>>
         Err(error) => log.warn("no user can log in with a password", &[("error", &error.to_string())]),
     }
     Ok(Some(Arc::new(jwt)))
+}
+
+/// Returns the member in the data directory and the URLs of its peers, without changing a file.
+fn read_forced_member(config: &Config) -> Result<(ForcedMember, BTreeSet<String>), RunError> {
+    let dir =
+        DataDir::open(&config.data_dir, config.wal_dir.as_deref(), LOCK_WAIT).map_err(RunError::data_dir)?;
+    let (identity, mut disk) = (dir.identity(), FileDisk::read_only(dir.path(), dir.wal_dir()));
+    let peers = read_peer_urls(&identity.offline_config(0), &mut disk)?;
+    Ok((ForcedMember::new(config, identity.cluster_id, identity.member_id), peers))
+}
+
+/// Fails if `--force-new-cluster` would remove `peers` although they still form a working cluster with `local`.
+fn check_may_force(
+    local: &ForcedMember,
+    peers: &BTreeSet<String>,
+    tls: Option<&TlsConfigs>,
+    log: &Logger,
+) -> Result<(), RunError> {
+    let found =
+        local.find_working_peer(peers, tls, log).map_err(|error| RunError::ForceNewCluster(error.into()))?;
+    found.map_or(Ok(()), |url| Err(RunError::ClusterIsWorking(url.to_string())))
 }
 
 /// Locks the existing data directory, or creates one for `new_identity`.

@@ -41,6 +41,27 @@ fn authentication_holds_across_a_switch_under_load(etcd: &Binary) -> Result<()> 
     run(etcd, Switch::with_auth)
 }
 
+test_each_release!(forced_start_beside_a_working_etcd_cluster_imports_nothing);
+
+fn forced_start_beside_a_working_etcd_cluster_imports_nothing(etcd: &Binary) -> Result<()> {
+    run(etcd, |Switch { cluster, etcd, subject }| {
+        let follower = (cluster.wait_leader()? + 1) % 3;
+        cluster.kill(follower)?;
+        cluster.use_binary(subject.clone().with_flags(&["--force-new-cluster"]));
+        cluster.launch(follower)?;
+        let process = cluster.members()[follower].process().context("the member was just launched")?;
+        assert!(
+            process.wait_for_line("the members of a working cluster", HANG_TIMEOUT),
+            "{:?}",
+            process.lines()
+        );
+        process.wait(HANG_TIMEOUT)?;
+        cluster.use_binary(etcd.clone());
+        cluster.launch(follower)?;
+        Ok(cluster.wait_ready(follower)?)
+    })
+}
+
 /// Runs `scenario` on a new cluster of three etcd members. The data and logs of a failure are kept.
 fn run(etcd: &Binary, scenario: fn(&mut Switch) -> Result<()>) -> Result<()> {
     let (etcd, subject) = (etcd.clone().with_flags(&FLAGS), subject::kontiki()?.with_flags(&FLAGS));

@@ -52,8 +52,8 @@ use crate::request::AlarmKind;
 use crate::snapshot::transfer::install;
 use crate::types::{LeaseId, Seq};
 
-pub(crate) use repair::check_formats;
 pub use repair::open_or_repair;
+pub(crate) use repair::{check_formats, read_members, recover_without_index};
 
 /// The reason why a data directory cannot be opened. Each message is meant for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

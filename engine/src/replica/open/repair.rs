@@ -230,7 +230,8 @@ fn with_older_entries(config: &Config, disk: &mut dyn Disk, recovered: &Recovere
     Some(longer)
 }
 
-fn recover_without_index(config: &Config, disk: &mut dyn Disk) -> Result<Recovered, Error> {
+/// Recovers the WAL from the checkpoint on if that is readable, and otherwise from its oldest entry.
+pub(crate) fn recover_without_index(config: &Config, disk: &mut dyn Disk) -> Result<Recovered, Error> {
     let identity = wal::Identity { cluster: config.cluster, member: config.member };
     // If the checkpoint's applied entry is still readable, corruption of the WAL before it does no harm.
     let payload = pager::read_checkpoint_payload(disk).ok().flatten();
@@ -276,8 +277,8 @@ fn open_quarantined(
     Ok(OpenedReplica { warnings, discarded, damage: Some(marker.reason), replayed: 0, ..opened })
 }
 
-/// Returns the membership as of the quarantined index's checkpoint, if the damage has spared it.
-fn read_members(config: &Config, disk: &mut dyn Disk) -> Option<ClusterMembers> {
+/// Returns the membership as of the checkpoint, if there is one and no damage affects it.
+pub(crate) fn read_members(config: &Config, disk: &mut dyn Disk) -> Option<ClusterMembers> {
     // Opening the index rewrites its meta pages, and the quarantined file must not change.
     let disk = &mut OverlayDisk::new(disk).ok()?;
     let opened = pager::open(disk, None, config.index_limits).ok()?;

@@ -402,7 +402,8 @@ pub const SECTIONS: &[(&str, &[Flag])] = &[
     ("Unsafe", &[
         define("force-new-cluster", Bool, "false", Supported,
             "Remove all other members at startup and continue as a single-member cluster with this \
-             member's data. Use it only to recover from a permanent loss of quorum."),
+             member's data. Use it only to recover from a permanent loss of quorum, and remove it afterwards. \
+             The start fails if those members have a leader and list this member's peer URL."),
         define("unsafe-no-fsync", Bool, "false", Supported,
             "Do not sync writes to disk. A crash may lose acknowledged writes."),
     ]),

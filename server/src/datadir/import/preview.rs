@@ -4,10 +4,12 @@
 //! locks the segments of its WAL when it deletes them. The files change while they are read, so a read can
 //! fail without any fault. An error therefore counts only if it is the same several times in a row.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use engine::membership::record::Row;
+use engine::offline::peers::peer_urls;
 use engine::snapshot::bbolt::read::Database;
 use engine::snapshot::bbolt::restore::RestorePlan;
 use engine::types::{Member, MemberId};
@@ -77,6 +79,11 @@ impl ImportPreview {
             Row::Member(member) => Some(member),
             _ => None,
         })
+    }
+
+    /// Returns the peer URLs of the other members, including those that only the WAL has.
+    pub fn peer_urls(&self) -> BTreeSet<String> {
+        peer_urls(self.member_id(), self.members(), &self.source.entries)
     }
 
     /// Returns etcd's cluster version, such as `3.6.0`, or an empty string if the database has none.
