@@ -162,14 +162,19 @@ impl NewMember {
         };
         // Reading the snapshot may have taken long enough for a server to start there.
         check_destination_is_unused(&config)?;
-        let state = remove_on_failure(&config, || {
+        let (state, store_bytes) = remove_on_failure(&config, || {
             let dir = DataDir::begin_restoring(&config.data_dir, config.wal_dir.as_deref(), identity)?;
             let mut disk = FileDisk::with_wal_dir(dir.path(), dir.wal_dir())?;
             let nonce = u64::from_le_bytes(server::lifecycle::random());
-            let state = restore::restore(&plan, &target, &mut disk, nonce)?;
+            let restored = restore::restore(&plan, &target, &mut disk, nonce)?;
             dir.end_restoring()?;
-            Ok(state)
+            Ok(restored)
         })?;
+        // This command does not know the quota, but one that held the snapshot's database holds any smaller store.
+        if store_bytes >> 20 > database.size_bytes() >> 20 {
+            let advice = format!("give every member a --quota-backend-bytes of {} or more", 2 * store_bytes);
+            note(format_args!("warning: the restored store is larger than its snapshot; {advice}"));
+        }
         Ok(format!(
             "Restored {} into {} at revision {}, as member {:x} of cluster {:x}.\n",
             name.display(),

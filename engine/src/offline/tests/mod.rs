@@ -173,7 +173,7 @@ fn restore_file(file: &[u8]) -> MemDisk {
     let identity = Identity { cluster: 0xc1, member: MemberId(1) };
     let target = RestoreTarget { identity, initial_members: config().initial_members, wal: config().wal };
     let mut disk = MemDisk::new();
-    let state = restore(&RestorePlan::new(&database, 0).unwrap(), &target, &mut disk, 1 << 40).unwrap();
+    let (state, _) = restore(&RestorePlan::new(&database, 0).unwrap(), &target, &mut disk, 1 << 40).unwrap();
     assert_eq!(status(&database).unwrap().revision, state.revision.0);
     assert_eq!(run_verify(&mut disk).problems, []);
     disk

@@ -55,6 +55,12 @@ impl StoreBuilder {
         self.index.get(key).expect("all pages of a new index are in memory").map(|entry| entry.seq)
     }
 
+    /// Returns the size in bytes of the index so far. Its pages are all in memory, and none counts as live until it
+    /// is finished.
+    pub fn index_bytes(&self) -> u64 {
+        u64::from(self.index.pages().usage().resident) * pager::page::PAGE_SIZE as u64
+    }
+
     /// Adds a row to a metadata table.
     pub fn put_row(&mut self, table: Table, key: &[u8], value: &[u8]) {
         self.index.put_row(table, key, value).expect("all pages of a new index are in memory");

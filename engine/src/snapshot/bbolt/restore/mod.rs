@@ -13,7 +13,8 @@ mod founding;
 mod plan;
 
 use raft::ConfState;
-use storage::disk::{Disk, Durability, Op};
+use storage::disk::mem::MemDisk;
+use storage::disk::{Disk, DiskError, Durability, Op};
 use storage::pager;
 use storage::wal::recover::{RecoverError, Voters};
 use storage::wal::{self, EntryId, Identity};
@@ -72,7 +73,8 @@ fn store_error_message(error: &install::Error) -> String {
     }
 }
 
-/// Carries out `plan` in the empty data directory `disk`. Returns the current and compaction revisions.
+/// Carries out `plan` in the empty data directory `disk`. Returns the current and compaction revisions, and the
+/// [size of the store](measure_store) in bytes.
 ///
 /// This function blocks on the disk. `nonce` is a random number for the new WAL.
 ///
@@ -85,7 +87,7 @@ pub fn restore(
     target: &RestoreTarget,
     disk: &mut dyn Disk,
     nonce: u64,
-) -> Result<StoreState, Error> {
+) -> Result<(StoreState, u64), Error> {
     let state = plan.state;
     let founding = founding::derive(plan.database, target.identity.cluster, state)?;
     let attributes = ClusterAttributes { founding: Some(founding), ..ClusterAttributes::default() };
@@ -94,17 +96,18 @@ pub fn restore(
     let applied = EntryId { index: target.initial_members.len() as u64, term: BOOTSTRAP_TERM };
     let voters = target.initial_members.iter().map(|initial_member| initial_member.id);
     let members = IndexedConfState { conf_state: ConfState::new(voters, []), index: applied.index };
-    build_store(plan, &member_rows, applied, &members, disk)?;
+    let store_bytes = build_store(plan, &member_rows, applied, &members, disk)?;
     disk.run(Op::Create { file: founding.file_name(), len: 0 }).map_err(install::Error::from)?;
     // The new member has not acknowledged any entry or vote, so an empty WAL does not indicate data loss.
     let mut log = wal::recover(disk, target.identity, applied, Voters::Single).map_err(Error::Wal)?;
     log.hard_state.term = BOOTSTRAP_TERM;
     wal::open(disk, &log, target.wal, nonce).map_err(Error::Wal)?;
-    Ok(state)
+    Ok((state, store_bytes))
 }
 
 /// Writes the history and the index of `plan` to the empty data directory `disk`, as a checkpoint at the entry
 /// `applied`. `member_rows` and `members` are the membership at that entry. The caller must create the WAL.
+/// Returns the [size of the store](measure_store) in bytes.
 ///
 /// # Errors
 ///
@@ -115,26 +118,32 @@ pub fn build_store(
     applied: EntryId,
     members: &IndexedConfState,
     disk: &mut dyn Disk,
-) -> Result<(), Error> {
-    let opened = pager::open_for_rebuild(disk, pager::Limits::default()).map_err(install::Error::Index)?;
-    let state = plan.state;
-    let mut importer = KeyImporter::new(StoreBuilder::begin(opened.writer, state.compacted));
-    plan.for_each_version(|row| {
-        importer.add(row)?;
-        importer.flush(disk)
-    })?;
-    importer.seal(true)?;
-    importer.history.end();
-    importer.flush(disk)?;
+) -> Result<u64, Error> {
+    let mut importer = KeyImporter::open(disk, plan.state.compacted)?;
+    let store_bytes = importer.import(plan, &mut |op| disk.run(op).map(drop))?;
     let KeyImporter { mut builder, history, .. } = importer;
-    for (table, key, value) in &plan.table_rows {
-        builder.put_row(*table, key, value);
-    }
     for row in member_rows {
         builder.put_row(Table::Member, &row.key(), &row.encode());
     }
-    Ok(builder.finish(disk, history.chunks(), state, applied, members)?)
+    builder.finish(disk, history.chunks(), plan.state, applied, members)?;
+    Ok(store_bytes)
 }
+
+/// Returns the size in bytes that the store of `plan` counts against the quota, without writing a file.
+///
+/// The size of the index depends on the order and the common prefixes of the keys, so no formula predicts it.
+/// This function therefore builds the index in memory, and discards the history as it is produced. The result
+/// leaves out the few rows that describe the members and the chunks.
+///
+/// # Errors
+///
+/// Returns an [`Error`] if the snapshot cannot be read.
+pub fn measure_store(plan: &RestorePlan<'_>) -> Result<u64, Error> {
+    KeyImporter::open(&mut MemDisk::new(), plan.state.compacted)?.import(plan, &mut |_| Ok(()))
+}
+
+/// A function that carries out a disk operation of the history.
+type RunOp<'a> = &'a mut dyn FnMut(Op) -> Result<(), DiskError>;
 
 /// Converts the rows of etcd's `key` bucket, in order, into history records and index entries.
 struct KeyImporter {
@@ -149,17 +158,36 @@ struct KeyImporter {
 }
 
 impl KeyImporter {
-    fn new(builder: StoreBuilder) -> KeyImporter {
+    /// Begins an empty index on `disk`, for a store whose compaction revision is `compacted`.
+    fn open(disk: &mut dyn Disk, compacted: Revision) -> Result<KeyImporter, Error> {
+        let opened =
+            pager::open_for_rebuild(disk, pager::Limits::default()).map_err(install::Error::Index)?;
         // Write through the page cache, because the clients of a restored cluster start by listing their
         // keys.
         let history = HistoryImporter::new(history::Config::default(), 1, Durability::Cached);
-        KeyImporter {
-            builder,
+        Ok(KeyImporter {
+            builder: StoreBuilder::begin(opened.writer, compacted),
             history,
             jumps: JumpTable::default(),
             unsealed: Vec::new(),
             last_main: Revision(0),
+        })
+    }
+
+    /// Imports all rows of `plan`. Returns the size of the index and the history in bytes.
+    fn import(&mut self, plan: &RestorePlan<'_>, run: RunOp<'_>) -> Result<u64, Error> {
+        plan.for_each_version(|row| {
+            self.add(row)?;
+            self.flush(run)
+        })?;
+        self.seal(true)?;
+        self.history.end();
+        self.flush(run)?;
+        for (table, key, value) in &plan.table_rows {
+            self.builder.put_row(*table, key, value);
         }
+        let history_bytes: u64 = self.history.chunks().iter().map(|chunk| u64::from(chunk.region)).sum();
+        Ok(self.builder.index_bytes() + history_bytes)
     }
 
     /// Imports one version of a key.
@@ -200,10 +228,9 @@ impl KeyImporter {
     }
 
     /// Writes the history chunks that are complete.
-    fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), Error> {
+    fn flush(&mut self, run: RunOp<'_>) -> Result<(), Error> {
         while let Some(op) = self.history.poll() {
-            disk.run(op)
-                .map_err(|error| if error.is_full() { install::Error::DiskFull } else { error.into() })?;
+            run(op).map_err(|error| if error.is_full() { install::Error::DiskFull } else { error.into() })?;
         }
         Ok(())
     }

@@ -54,7 +54,7 @@ fn restore_bumped(file: &[u8], target: &RestoreTarget, bump: i64) -> Result<(Mem
     };
     let database = Database::open(&read, file.len() as u64, true)?;
     let mut disk = MemDisk::new();
-    let state = restore(&RestorePlan::new(&database, bump)?, target, &mut disk, 1 << 40)?;
+    let (state, _) = restore(&RestorePlan::new(&database, bump)?, target, &mut disk, 1 << 40)?;
     Ok((disk, state))
 }
 
@@ -441,6 +441,27 @@ fn file_of_rows(rows: &[TestRow], compacted: i64) -> Vec<u8> {
     let mark = RowKey::new(Revision(compacted), 0, false);
     let meta: &[Pair<'_>] = if compacted > 0 { &[(b"scheduledCompactRev", &mark)] } else { &[] };
     file_of(&[("key", &rows), ("lease", &[(&7i64.to_be_bytes(), b"\x08\x07\x10\x3c")]), ("meta", meta)])
+}
+
+#[test]
+fn measured_size_is_the_one_that_counts_against_the_quota() {
+    // The longest keys need overflow pages, and a compaction leaves only the newer version of each key.
+    for (key_bytes, lease, compacted) in [(8, 0, 0), (90, 7, 0), (90, 7, 1001), (1100, 7, 0)] {
+        let key = |number: i64| &*format!("{:x<key_bytes$}", number * 7919 % 500).into_bytes().leak();
+        let mut rows: Vec<_> = (0..1000).map(|n| row(n + 2, key(n), n % 500 + 2, n / 500 + 1)).collect();
+        rows.iter_mut().for_each(|row| row.kv.lease = lease);
+        let (file, target) = (file_of_rows(&rows, compacted), restore_target(1));
+        let read = |buffer: &mut [u8], at: u64| {
+            buffer.copy_from_slice(&file[at as usize..][..buffer.len()]);
+            Ok(())
+        };
+        let database = Database::open(&read, file.len() as u64, true).unwrap();
+        let measured = measure_store(&RestorePlan::new(&database, 0).unwrap()).unwrap();
+        let member = RestoredMember::open(restore_file(&file, &target).unwrap().0, &target);
+        let size = member.replica.store().db_size();
+        // The rows of the members and the chunks may split a page.
+        assert!((measured..=measured + 8192).contains(&size), "{key_bytes}: {measured} and {size} bytes");
+    }
 }
 
 #[test]
