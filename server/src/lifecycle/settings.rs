@@ -44,6 +44,7 @@ pub(super) fn apply_limits(config: &Config) -> ApplyLimits {
     ApplyLimits {
         learners_max: settings.learners_max,
         lease_ttl_min_seconds: settings.lease_ttl_min_seconds(),
+        quota_bytes: settings.quota_bytes,
     }
 }
 

@@ -35,13 +35,16 @@ pub(in crate::datadir) const MEMBERSHIP_CHANGE: u64 = 1;
 const ID_FIELD: i32 = 1;
 const HEADER_FIELD: i32 = 100;
 
-/// The settings that etcd takes from its flags when it applies an entry. Kontiki's entries carry them.
+/// The settings that etcd takes from its flags when it applies an entry. Kontiki's entries carry them, except for the
+/// quota.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyLimits {
     /// The value of `--max-learners`.
     pub learners_max: u16,
     /// The TTL to which a shorter lease is raised, in seconds.
     pub lease_ttl_min_seconds: i64,
+    /// The storage quota in bytes, or `None` if it is disabled. The imported store must fit within it.
+    pub quota_bytes: Option<u64>,
 }
 
 /// The reason why an entry has no equivalent in Kontiki's log.

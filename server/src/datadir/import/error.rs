@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use engine::snapshot::bbolt::restore;
 use storage::disk::DiskError;
 
+use super::quota::QuotaUsage;
 use crate::datadir::DataDirError;
 
 /// The remedy for a state that etcd leaves behind only when it is killed.
@@ -98,6 +99,9 @@ pub enum ImportError {
         /// The space that is available.
         free_bytes: u64,
     },
+    /// The store leaves too little room within the storage quota.
+    #[error("cannot import etcd's data: {0}. etcd's files are unchanged")]
+    Quota(QuotaUsage),
     /// The index, the history or the start of the WAL could not be written.
     #[error("cannot import etcd's data: {0}; etcd's files are unchanged")]
     Store(#[from] restore::Error),

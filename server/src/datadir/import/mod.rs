@@ -18,6 +18,7 @@ mod error;
 mod fields;
 mod pinned;
 mod preview;
+mod quota;
 mod source;
 mod wal;
 
@@ -43,6 +44,7 @@ pub use self::entry::ApplyLimits;
 pub(super) use self::entry::{MEMBERSHIP_CHANGE, REQUEST};
 pub use self::error::ImportError;
 pub use self::preview::{DatabaseSummary, ImportPreview};
+pub use self::quota::QuotaUsage;
 use self::source::{DatabaseFile, EtcdMember, EtcdState};
 pub(super) use self::wal::{CHECKSUM, ENTRY, METADATA, SNAPSHOT, STATE};
 use super::handover::{KeptFiles, Paths};
@@ -59,6 +61,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The space that a WAL needs in addition to its entries: its first segment and the preallocated ones.
 const WAL_OVERHEAD_BYTES: u64 = 32 << 20;
+
+/// The percentage of the quota at which a store is refused, because it would soon raise the NOSPACE alarm.
+const QUOTA_PERCENT_MAX: u64 = 95;
 
 /// Returns whether etcd can start on `data_dir`, which it cannot from the commit point of an import on.
 pub fn is_owned_by_etcd(data_dir: &Path) -> bool {
@@ -84,8 +89,8 @@ pub fn check_snap_is_movable(data_dir: &Path) -> Result<(), DataDirError> {
 ///
 /// # Errors
 ///
-/// Returns an [`ImportError`] if etcd is still running, if its data is damaged or unsupported, or if the new
-/// files cannot be written. etcd's files are never modified.
+/// Returns an [`ImportError`] if etcd is still running, if its data is damaged, unsupported or too large for the
+/// quota, or if the new files cannot be written. etcd's files are never modified.
 pub fn import(
     data_dir: &Path,
     wal_dir: Option<&Path>,
@@ -129,7 +134,7 @@ fn read_source(paths: &Paths, limits: ApplyLimits, state: EtcdState) -> Result<E
     EtcdMember::read(&paths.member.join(GUARD), &paths.etcd_wal, limits, state)
 }
 
-/// Performs steps 1 and 2. If writing fails, the new files are removed again.
+/// Performs steps 1 and 2. If writing fails or the store is too large, the new files are removed again.
 fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> Result<(), ImportError> {
     let source = read_source(paths, limits, EtcdState::Stopped)?;
     log.info(
@@ -169,7 +174,11 @@ fn convert(paths: &Paths, limits: ApplyLimits, wait: Duration, log: &Logger) -> 
         log.warn(warning, &[]);
     }
     progress.begin("converting etcd's database", database.size_bytes());
-    write_own_files(paths, &source, &plan).inspect_err(|_| {
+    let check_quota = |store_bytes| {
+        let usage = QuotaUsage { store_bytes, quota_bytes: limits.quota_bytes };
+        if usage.percent() < QUOTA_PERCENT_MAX { Ok(()) } else { Err(ImportError::Quota(usage)) }
+    };
+    write_own_files(paths, &source, &plan).and_then(check_quota).inspect_err(|_| {
         // The first error is the one to report. The next start removes whatever is left.
         let _ = remove_own_files(paths, Evidence::UnfinishedCopy);
     })
@@ -218,8 +227,7 @@ fn check_import_space(
     source: &EtcdMember,
     database_bytes: u64,
 ) -> Result<(u64, bool), ImportError> {
-    let entry_bytes: u64 = source.entries.iter().map(|entry| entry.data.len() as u64).sum();
-    let wal_bytes = 2 * entry_bytes + WAL_OVERHEAD_BYTES;
+    let wal_bytes = 2 * source.entry_bytes() + WAL_OVERHEAD_BYTES;
     let is_data_known = check_space(&paths.member, database_bytes + wal_bytes)?;
     let is_wal_known = check_space(&paths.etcd_wal, wal_bytes)?;
     Ok((database_bytes + wal_bytes, is_data_known && is_wal_known))
@@ -235,8 +243,8 @@ fn check_space(dir: &Path, needed_bytes: u64) -> Result<bool, ImportError> {
     }
 }
 
-/// Performs step 2.
-fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -> Result<(), ImportError> {
+/// Performs step 2. Returns the size in bytes that the store will have when the entries are applied.
+fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -> Result<u64, ImportError> {
     let Paths { member, wal, .. } = paths;
     // Like a member that has joined a cluster, an imported one finds the membership in its index and its log.
     let (cluster_id, member_id) = (source.identity.cluster, source.identity.member);
@@ -250,14 +258,13 @@ fn write_own_files(paths: &Paths, source: &EtcdMember, plan: &RestorePlan<'_>) -
     stamp::renew(member, wal)?;
     let mut disk = FileDisk::with_wal_dir(member, wal)?;
     let members = IndexedConfState { conf_state: source.conf_state.clone(), index: source.applied.index };
-    let last = source.entries.last().map_or(source.applied, |entry| entry.id());
-    let founding =
-        restore::import_founding(plan, cluster_id, last).map_err(|error| source.database.error(error))?;
+    let founding = source.founding(plan)?;
     let attributes = ClusterAttributes { founding: Some(founding), ..ClusterAttributes::default() };
     let rows = [&[Row::Cluster(attributes)], source.member_rows.as_slice()].concat();
-    restore::build_store(plan, &rows, source.applied, &members, &mut disk)?;
+    let store_bytes = restore::build_store(plan, &rows, source.applied, &members, &mut disk)?;
     write_wal(source, &members, &mut disk)?;
-    Ok(markers::mark_imported(&mut disk)?)
+    markers::mark_imported(&mut disk)?;
+    Ok(store_bytes + source.entry_bytes())
 }
 
 /// Creates Kontiki's WAL with the hard state and the entries of `source`.

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use engine::membership::attributes::FoundingId;
 use engine::membership::record::Row;
 use engine::offline::peers::peer_urls;
 use engine::snapshot::bbolt::read::Database;
-use engine::snapshot::bbolt::restore::RestorePlan;
+use engine::snapshot::bbolt::restore::{RestorePlan, measure_store};
 use engine::types::{Member, MemberId};
 
 use super::entry::ApplyLimits;
@@ -39,6 +40,12 @@ pub struct ImportPreview {
 pub struct DatabaseSummary {
     /// The size of the pages in use, in bytes.
     pub size_bytes: u64,
+    /// The size of the store in Kontiki's format, in bytes. It includes the entries that the database lacks.
+    pub store_bytes: u64,
+    /// The provisional identifier of the founding that the import gives the member.
+    pub founding: FoundingId,
+    /// The index of the newest entry that the member knows to be committed.
+    pub commit_index: u64,
     /// Whether an alarm is active.
     pub has_alarm: bool,
     /// A message for each item that the import leaves out.
@@ -96,7 +103,7 @@ impl ImportPreview {
         &self.source.warnings
     }
 
-    /// Reads and checks every row of the database. The names of all keys are held in memory meanwhile.
+    /// Reads and checks every row of the database. Kontiki's index of all keys is held in memory meanwhile.
     ///
     /// # Errors
     ///
@@ -106,7 +113,7 @@ impl ImportPreview {
         let open = || DatabaseFile::open(path.clone(), EtcdState::Running);
         confirm(path, ATTEMPT_PAUSE, || {
             let file = open()?;
-            summarize(&file).or_else(|error| {
+            summarize(&self.source, &file).or_else(|error| {
                 // Only a compaction frees pages that are not pinned.
                 let is_consistent = file.is_newest()
                     || finished_compaction(&file)?.is_some_and(|before| {
@@ -129,14 +136,19 @@ impl ImportPreview {
     }
 }
 
-fn summarize(file: &DatabaseFile) -> Result<DatabaseSummary, ImportError> {
+fn summarize(source: &EtcdMember, file: &DatabaseFile) -> Result<DatabaseSummary, ImportError> {
     let read_at = |buffer: &mut [u8], offset: u64| file.read_at(buffer, offset);
-    let summary = Database::open(&read_at, file.len, true).and_then(|database| {
-        let warnings = RestorePlan::new(&database, 0)?.warnings().to_vec();
-        let has_alarm = !database.rows("alarm")?.is_empty();
-        Ok(DatabaseSummary { size_bytes: database.size_bytes(), has_alarm, warnings })
-    });
-    summary.map_err(|error| file.error(error))
+    let damaged = |error| file.error(error);
+    let database = Database::open(&read_at, file.len, true).map_err(damaged)?;
+    let plan = RestorePlan::new(&database, 0).map_err(damaged)?;
+    Ok(DatabaseSummary {
+        size_bytes: database.size_bytes(),
+        store_bytes: measure_store(&plan)? + source.entry_bytes(),
+        founding: source.founding(&plan)?.id,
+        commit_index: source.hard_state.commit,
+        has_alarm: !database.rows("alarm").map_err(damaged)?.is_empty(),
+        warnings: plan.warnings().to_vec(),
+    })
 }
 
 /// Returns the encoded revision of the last compaction, which is empty if there has been none. Returns `None`

@@ -5,8 +5,10 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use engine::membership::MemberChange;
+use engine::membership::attributes::Founding;
 use engine::membership::record::Row;
 use engine::snapshot::bbolt::read::{self, Database};
+use engine::snapshot::bbolt::restore::{RestorePlan, import_founding};
 use engine::types::Member;
 use raft::{ConfState, MemberId};
 use rustix::fs::{FlockOperation, fcntl_lock};
@@ -295,6 +297,17 @@ impl EtcdMember {
             is_torn,
             warnings,
         })
+    }
+
+    /// Returns the size of the converted entries in bytes, which is about what they add to the store.
+    pub(super) fn entry_bytes(&self) -> u64 {
+        self.entries.iter().map(|entry| entry.data.len() as u64).sum()
+    }
+
+    /// Returns the founding that the member gets when it is imported with the store in `plan`.
+    pub(super) fn founding(&self, plan: &RestorePlan<'_>) -> Result<Founding, ImportError> {
+        let last = self.entries.last().map_or(self.applied, Entry::id);
+        import_founding(plan, self.identity.cluster, last).map_err(|error| self.database.error(error))
     }
 }
 

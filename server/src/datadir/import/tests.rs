@@ -24,7 +24,7 @@ use crate::datadir::{DirState, INDEX, inspect, member_dir};
 use crate::telemetry::logging::Options;
 use crate::version::EtcdVersion;
 
-const LIMITS: ApplyLimits = ApplyLimits { learners_max: 1, lease_ttl_min_seconds: 2 };
+const LIMITS: ApplyLimits = ApplyLimits { learners_max: 1, lease_ttl_min_seconds: 2, quota_bytes: None };
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
 /// Encodes a protobuf message from its integer fields and its other fields.
@@ -359,8 +359,12 @@ impl EtcdDir {
     }
 
     fn import(&self) -> Result<(), ImportError> {
+        self.import_within(None)
+    }
+
+    fn import_within(&self, quota_bytes: Option<u64>) -> Result<(), ImportError> {
         let log = Logger::open(&Options { outputs: Vec::new(), ..Options::default() }).unwrap();
-        import(self.0.path(), None, LIMITS, Duration::ZERO, &log)
+        import(self.0.path(), None, ApplyLimits { quota_bytes, ..LIMITS }, Duration::ZERO, &log)
     }
 
     fn roll_back(&self) -> Result<RollbackOutcome, RollbackError> {
@@ -502,6 +506,21 @@ fn preview_fails_with_the_error_of_the_import() {
             ImportPreview::read(dir.0.path(), None, LIMITS).and_then(|preview| preview.check_database());
         assert_eq!(preview.unwrap_err().to_string(), dir.import().unwrap_err().to_string());
     }
+}
+
+#[test]
+fn store_that_nearly_fills_the_quota_is_refused_and_leaves_no_trace() {
+    let dir = EtcdDir::new(&database(3, 2, &[]), &Segment::new().puts(1..=103, 2));
+    let preview = ImportPreview::read(dir.0.path(), None, LIMITS).unwrap();
+    let (store_bytes, before) = (preview.check_database().unwrap().store_bytes, dir.contents());
+    assert!(store_bytes > 100 * 700, "{store_bytes} bytes must include the unapplied puts");
+    for quota_bytes in [1, store_bytes, store_bytes * 100 / 96] {
+        let error = dir.import_within(Some(quota_bytes)).unwrap_err();
+        assert!(matches!(&error, ImportError::Quota(usage) if usage.store_bytes == store_bytes), "{error}");
+        assert!(error.to_string().contains("--quota-backend-bytes=262144 "), "{error}");
+        assert!(dir.contents() == before, "the directory changed: {error}");
+    }
+    dir.import_within(Some(store_bytes * 100 / 94)).unwrap();
 }
 
 #[test]

@@ -1,0 +1,28 @@
+//! Compares the size that etcd's store has in Kontiki's format with the storage quota.
+//!
+//! The quota of each server applies to its own files. Kontiki keeps its index there and etcd does not, so a store
+//! of many small values grows when it is imported. One member that reaches its quota stops the writes of all.
+
+/// The part of the quota that an imported store fills. Its text is the advice for a store that leaves too little room.
+///
+/// The suggested quota lets the store double. It is a power of two, so that members whose sizes differ slightly
+/// usually name the same one.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the store takes {} MiB in Kontiki's format, which is {} % of the quota. To avoid the NOSPACE alarm, start \
+     Kontiki with --quota-backend-bytes={} or more on every member, or first delete keys and compact with etcd",
+    store_bytes.div_ceil(1 << 20), self.percent(), (2 * store_bytes).next_power_of_two()
+)]
+pub struct QuotaUsage {
+    /// The size of the store in bytes, including the entries that etcd's database lacks.
+    pub store_bytes: u64,
+    /// The quota in bytes, or `None` if it is disabled.
+    pub quota_bytes: Option<u64>,
+}
+
+impl QuotaUsage {
+    /// Returns the percentage of the quota that the store fills, which is 0 if the quota is disabled.
+    pub fn percent(&self) -> u64 {
+        self.quota_bytes.and_then(|quota| (self.store_bytes * 100).checked_div(quota)).unwrap_or(0)
+    }
+}
