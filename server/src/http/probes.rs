@@ -129,7 +129,8 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
     }
 
     fn cluster(&self) -> Cluster {
-        Cluster { id: self.status.cluster_id, members: self.status.members.clone() }
+        let ReplicaStatus { cluster_id, members, founding, .. } = &self.status;
+        Cluster { id: *cluster_id, members: members.clone(), founding: *founding }
     }
 
     fn metrics(&self) -> Box<dyn FnOnce() -> String + Send> {

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use engine::membership::attributes::Founding;
 use engine::replica::{CatchUpStats, Condition, Replica, ScrubStatus, StuckCause, TransferProgress};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId, Revision};
@@ -15,6 +16,7 @@ use service::{Dispatcher, health_report};
 pub(crate) struct ReplicaStatus {
     pub cluster_id: u64,
     pub member_id: MemberId,
+    pub founding: Option<Founding>,
     /// All members, in ascending order of ID.
     pub members: Vec<Member>,
     /// The active alarms, each with the ID of the member that it applies to, in ascending order of ID.
@@ -108,6 +110,7 @@ impl ReplicaStatus {
         ReplicaStatus {
             cluster_id: replica.config().cluster,
             member_id: replica.member(),
+            founding: replica.peers().founding(),
             members: replica.members().members().cloned().collect(),
             alarms: store.alarms().collect(),
             raft: raft.status(),

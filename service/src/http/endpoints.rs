@@ -22,6 +22,7 @@
 use std::borrow::Cow;
 
 use engine::error::ApiError;
+use engine::membership::attributes::Founding;
 use engine::replica::StuckCause;
 use engine::request::AlarmKind;
 use engine::types::Member;
@@ -100,6 +101,8 @@ pub struct Cluster {
     pub id: u64,
     /// The members, ordered by ID.
     pub members: Vec<Member>,
+    /// The founding of this member's log, if it is known.
+    pub founding: Option<Founding>,
 }
 
 /// The role of a listener, which determines the endpoints that it serves.
@@ -484,7 +487,7 @@ pub(crate) mod tests {
                 Member { id: MemberId(id), name: name.into(), peer_urls, client_urls, is_learner: false };
             let peer_urls = vec!["http://127.0.0.1:2390".into()];
             let other = Member { id: MemberId(id + 1), peer_urls, is_learner: true, ..Member::default() };
-            Cluster { id: 0xcdf8a0b1, members: vec![own, other] }
+            Cluster { id: 0xcdf8a0b1, members: vec![own, other], founding: None }
         }
 
         fn metrics(&self) -> Box<dyn FnOnce() -> String + Send> {

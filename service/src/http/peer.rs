@@ -16,6 +16,7 @@
 //! `/leases`) do not exist. Because the responses otherwise look like etcd's, a joining member relies on the
 //! [`SERVER`] header to recognize a Kontiki cluster.
 
+use engine::membership::attributes::{Founding, Origin};
 use engine::types::Member;
 use serde::Serialize;
 
@@ -23,6 +24,12 @@ use super::endpoints::{PendingResponse, Probe, Reply, Request, Response, method_
 
 /// The value of the `Server` header in every response on the peer port.
 pub const SERVER: &str = "Kontiki";
+
+/// The header of `/members` from which `kontiki migrate check` learns whether an imported member could join this one.
+///
+/// It has two hexadecimal numbers, separated by a space: the identifier of the founding, and the index of the entry
+/// that settled it or 0. A member that knows no founding omits the header.
+pub const FOUNDING_HEADER: &str = "x-kontiki-founding";
 
 /// The body with which etcd rejects a peer of an incompatible version.
 ///
@@ -68,9 +75,12 @@ fn members(probe: &impl Probe) -> Response {
     let cluster = probe.cluster();
     let rows: Vec<MemberJson<'_>> = cluster.members.iter().map(MemberJson::from).collect();
     let body = serde_json::to_string(&rows).expect("integers and strings always serialize to JSON");
-    Response::new(200, body + "\n")
+    let response = Response::new(200, body + "\n")
         .with("content-type", "application/json")
-        .with("x-etcd-cluster-id", format!("{:x}", cluster.id))
+        .with("x-etcd-cluster-id", format!("{:x}", cluster.id));
+    let Some(Founding { id, origin }) = cluster.founding else { return response };
+    let settled_index = if let Origin::Restore { settled_index } = origin { settled_index } else { 0 };
+    response.with(FOUNDING_HEADER, format!("{id} {settled_index:x}"))
 }
 
 /// Reports that no downgrade is in progress, unless the linearizable `read` has failed. Kontiki never has a

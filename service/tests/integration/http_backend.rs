@@ -80,7 +80,7 @@ impl Probe for Member {
     }
 
     fn cluster(&self) -> Cluster {
-        Cluster { id: 1, members: Vec::new() }
+        Cluster { id: 1, members: Vec::new(), founding: None }
     }
 
     fn metrics(&self) -> Box<dyn FnOnce() -> String + Send> {

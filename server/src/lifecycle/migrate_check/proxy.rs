@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use client::HttpResponse;
 use engine::types::Member;
 use net::gocompat::url::{Scheme, Url};
-use service::http::peer::SERVER;
+use service::http::peer::{FOUNDING_HEADER, SERVER};
 
 use super::report::{CheckResult, ReportCheck};
 use crate::config::Config;
@@ -100,7 +100,7 @@ fn foreign_header(response: &HttpResponse) -> Option<&str> {
     let is_foreign = |name: &str, value: &str| match name {
         "server" => !value.starts_with(SERVER),
         "via" => true,
-        "x-content-type-options" => false,
+        "x-content-type-options" | FOUNDING_HEADER => false,
         _ => name.starts_with("x-") && !name.starts_with("x-etcd-"),
     };
     response.headers.iter().find(|(name, value)| is_foreign(name, value)).map(|(name, _)| name.as_str())
@@ -208,6 +208,7 @@ mod tests {
     fn only_headers_that_the_servers_do_not_send_are_foreign() {
         for (name, value, is_foreign) in [
             ("x-etcd-cluster-id", "1", false),
+            (FOUNDING_HEADER, "1 0", false),
             ("server", SERVER, false),
             ("server", "nginx", true),
             ("via", "1.1 proxy", true),
