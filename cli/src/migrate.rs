@@ -23,9 +23,9 @@ pub(crate) enum Command {
     /// Check whether an etcd member can be switched to Kontiki, while etcd is still serving.
     ///
     /// Run the command on every node, with etcd's flags, ETCD_* variables or --config-file, and with
-    /// its proxy variables. It checks the flags, etcd's version, the WAL, the whole database, the free
-    /// space and the file system. It also contacts every member at its peer URL, and warns about HTTP
-    /// proxies. It changes nothing and takes no lock.
+    /// its proxy variables. It checks the flags, etcd's version, the WAL, the whole database, the quota,
+    /// the free space and the file system. It also contacts every member at its peer URL, checks the
+    /// quorum, and warns about HTTP proxies. It changes nothing and takes no lock.
     ///
     /// The exit status is 1 if a check fails, and otherwise 3 if one could not be made.
     #[command(verbatim_doc_comment, after_help = EXAMPLES)]

@@ -5,12 +5,19 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use anyhow::Result;
+use kontiki_tests::harness::client::{Client, expect_ok};
+use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::model::verify_inserted;
+use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb as pb;
+use kontiki_tests::harness::requests::{op, put};
+use kontiki_tests::harness::rollback::{minor_version, roll_back};
+use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::{Binary, Server, Site};
 use kontiki_tests::harness::wait::{HANG_TIMEOUT, wait_until};
 use kontiki_tests::harness::workload::{ClientOptions, RetryPolicy, Session, Workload};
 
-use super::{FLAGS, as_strs, etcd_tool, run_tool, state};
+use super::{FLAGS, WAITING, as_strs, etcd_tool, run_tool, save_snapshot, state};
 use crate::subject;
 
 /// The exit status and the output of one run of the command.
@@ -38,8 +45,11 @@ impl Outcome {
 
 /// Runs the command with the flags of the member at `site`, followed by `flags`.
 fn check(site: &Site, flags: &[&str], env: &[(&str, &str)]) -> Result<Outcome> {
-    let own = site.flags();
-    let args = [&["migrate", "check"][..], &as_strs(&own), &FLAGS, flags].concat();
+    check_with(&site.flags(), flags, env)
+}
+
+fn check_with(own: &[String], flags: &[&str], env: &[(&str, &str)]) -> Result<Outcome> {
+    let args = [&["migrate", "check"][..], &as_strs(own), &FLAGS, flags].concat();
     let exit = subject::kontiki()?.run_with_env(&args, env, HANG_TIMEOUT)?;
     Ok(Outcome { code: exit.status.code(), lines: exit.output })
 }
@@ -67,6 +77,7 @@ test_each_release!(member_under_load_passes_and_is_then_imported);
 fn member_under_load_passes_and_is_then_imported(etcd: &Binary) -> Result<()> {
     let server = Server::start(etcd, &[&FLAGS[..], &["--snapshot-count=50"]].concat())?;
     wait_until_accepted(server.site());
+    let is_3_5 = minor_version(etcd)? == "3.5";
     let clients = [ClientOptions { policy: RetryPolicy::Sticky, user: None }; 2];
     let workload = Workload::start(&[server.client()], state::MIX, clients, subject::seed()?);
     for _ in 0..3 {
@@ -75,6 +86,7 @@ fn member_under_load_passes_and_is_then_imported(etcd: &Binary) -> Result<()> {
         outcome.assert(0, "This member can be switched", "");
         outcome.assert(0, "ok", "the import accepts its contents");
         outcome.assert(0, "ok", "(m0) runs etcd 3.");
+        assert_eq!(outcome.has_line("WARNING", "only to etcd 3.6 or 3.7"), is_3_5, "{:#?}", outcome.lines);
     }
     workload.wait_for_more_writes(50)?;
     let calls = workload.stop()?.calls;
@@ -176,4 +188,102 @@ fn damage_in_the_wal_of_a_serving_member_fails_the_check() -> Result<()> {
     file.write_all_at(&[byte[0] ^ 1], 38)?;
     check(server.site(), &[], &[])?.assert(1, "FAILED", "has a wrong checksum");
     state::insert(&mut client, 2).map(drop)
+}
+
+/// Keys of more than 1 KiB take overflow pages in the index, and again in the list of their lease.
+#[test]
+fn store_that_outgrows_the_quota_is_refused_until_the_named_one_is_set() -> Result<()> {
+    const QUOTA: &str = "--quota-backend-bytes=3000000";
+    const NAMED: &str = "--quota-backend-bytes=8388608";
+    let (etcd, binary) = (Binary::etcd()?, subject::kontiki()?);
+    let flags = |quota| [&FLAGS[..], &[quota]].concat();
+    let server = Server::start(&etcd, &flags(QUOTA))?;
+    let mut client = Client::open(server.client())?;
+    expect_ok::<()>(
+        client.call("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { id: 1, ttl: 3600 }),
+    )?;
+    for batch in 0..3 {
+        let leased = |number| op(pb::PutRequest { lease: 1, ..put(format!("{batch}/{number:x<1100}"), "") });
+        expect_ok(
+            client.txn(&pb::TxnRequest { success: (0..120).map(leased).collect(), ..Default::default() }),
+        )?;
+    }
+    // A snapshot makes etcd write its database.
+    let snapshot = server.site().data_dir().with_file_name("snapshot.db");
+    save_snapshot(&etcd, server.client(), &snapshot)?;
+    check(server.site(), &[QUOTA], &[])?.assert(1, "FAILED", NAMED);
+    check(server.site(), &["--quota-backend-bytes=5000000"], &[])?.assert(0, "WARNING", NAMED);
+    for quota in [NAMED, "--quota-backend-bytes=0", "--quota-backend-bytes=-1"] {
+        check(server.site(), &[quota], &[])?.assert(0, "ok", "MiB fits");
+    }
+    let restored = format!("--data-dir={}", snapshot.with_file_name("restored").display());
+    let exit =
+        binary.run(&["utl", "snapshot", "restore", &snapshot.to_string_lossy(), &restored], HANG_TIMEOUT)?;
+    assert!(exit.status.success() && exit.output.concat().contains("--quota-backend-bytes"), "{exit:?}");
+
+    let site = server.kill()?;
+    let exit = binary.run(&[as_strs(&site.flags()), flags(QUOTA)].concat(), HANG_TIMEOUT)?;
+    assert!(!exit.status.success() && exit.output.concat().contains(NAMED), "{exit:?}");
+    assert_eq!(names(&site.member_dir())?, ["snap", "wal"]);
+    let mut site = site;
+    for (program, quota) in [(&etcd, QUOTA), (&binary, NAMED)] {
+        let server = Server::start_at(program, site, &flags(quota)).map_err(|(error, _)| error)?;
+        expect_ok(Client::open(server.client())?.put(b"key", b"value"))?;
+        site = server.kill()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn active_alarm_fails_the_check() -> Result<()> {
+    let etcd = Binary::etcd()?;
+    let server = Server::start(&etcd, &[&FLAGS[..], &["--quota-backend-bytes=100000"]].concat())?;
+    assert!(Client::open(server.client())?.put(b"key", &vec![0; 100_000])?.is_err());
+    save_snapshot(&etcd, server.client(), &server.site().data_dir().with_file_name("snapshot.db"))?;
+    check(server.site(), &[], &[])?.assert(1, "FAILED", "etcdctl alarm list");
+    Ok(())
+}
+
+#[test]
+fn switch_is_refused_until_a_rollback_is_complete() -> Result<()> {
+    let (etcd, binary) = (Binary::etcd()?.with_flags(&FLAGS), subject::kontiki()?.with_flags(&FLAGS));
+    let scratch = Scratch::new("check-rollback")?;
+    let mut cluster = Cluster::start(&etcd, Network::Loopback, scratch.path(), 3)?;
+    let flags: Vec<_> = cluster.members().iter().map(|member| member.flags()).collect();
+    // A member that has just been launched may not listen yet.
+    let expect = |index: usize, code, status, text| {
+        let run = || check_with(&flags[index], &[], &[]);
+        wait_until(HANG_TIMEOUT, || {
+            run().is_ok_and(|found| found.code == Some(code) && found.has_line(status, text))
+        });
+        run().map(|outcome| outcome.assert(code, status, text))
+    };
+    let change = |cluster: &mut Cluster, index: usize, to: &Binary| -> Result<()> {
+        if to.path == etcd.path {
+            cluster.stop(index)?;
+            roll_back(&binary, &etcd, &flags[index])?;
+        } else {
+            cluster.kill(index)?;
+        }
+        cluster.use_binary(to.clone());
+        Ok(cluster.launch(index)?)
+    };
+    expect(0, 0, "ok", "etcd has 2 and Kontiki 1 of 3")?;
+    change(&mut cluster, 0, &binary)?;
+    assert!(
+        cluster.members()[0].process().is_some_and(|process| process.wait_for_line(WAITING, HANG_TIMEOUT))
+    );
+    expect(1, 0, "ok", "etcd has 1 and Kontiki 2 of 3")?;
+    change(&mut cluster, 1, &binary)?;
+    [0, 1].into_iter().try_for_each(|index| cluster.wait_ready(index))?;
+    expect(2, 0, "ok", "etcd has 0 and Kontiki 3 of 3")?;
+    change(&mut cluster, 2, &binary)?;
+    cluster.wait_ready(2)?;
+
+    change(&mut cluster, 0, &etcd)?;
+    expect(0, 1, "FAILED", "stop etcd here")?;
+    change(&mut cluster, 1, &etcd)?;
+    expect(0, 1, "FAILED", r#"Kontiki on "m2" would reject this member"#)?;
+    change(&mut cluster, 2, &etcd)?;
+    expect(0, 0, "ok", "etcd has 2 and Kontiki 1 of 3")
 }

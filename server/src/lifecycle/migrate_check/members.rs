@@ -10,11 +10,12 @@ use client::{Endpoint, HttpResponse};
 use engine::types::Member;
 use net::gocompat::url::Url;
 use serde::Deserialize;
-use service::http::peer::SERVER;
+use service::http::peer::{FOUNDING_HEADER, SERVER};
 
+use super::quorum::{self, Side};
 use super::report::{CheckResult, ReportCheck};
 use crate::config::Config;
-use crate::datadir::import::ImportPreview;
+use crate::datadir::import::{DatabaseSummary, ImportPreview};
 use crate::lifecycle::startup::load_tls;
 use crate::telemetry::logging::Logger;
 use crate::tls::{self, TlsConfigs};
@@ -59,9 +60,12 @@ struct VersionJson {
 }
 
 /// Reports on each member of the cluster. Returns the responses to `/members` that arrived, with their URLs.
+///
+/// The quorum is checked only if there is a `summary`, which has the founding of the imported member.
 pub(super) fn check(
     config: &Config,
     preview: &ImportPreview,
+    summary: Option<DatabaseSummary>,
     log: &Logger,
     report: ReportCheck<'_>,
 ) -> Vec<(Url, HttpResponse)> {
@@ -71,14 +75,19 @@ pub(super) fn check(
     let mut client = MemberClient {
         tls: tls.map(|(_, configs)| configs),
         cluster_id: preview.cluster_id(),
+        summary,
         responses: Vec::new(),
     };
+    let mut sides = Vec::new();
     for member in preview.members() {
         let is_local = member.id == preview.member_id();
         let name =
             format!("{:x} ({})", member.id, if member.name.is_empty() { "unstarted" } else { &member.name });
-        report(match client.find_server(member) {
-            Ok(server) => CheckResult::passed(SUBJECT, format!("{name} runs {server}")),
+        let found = client.find_server(member);
+        let side = found.as_ref().map_or(Side::Unknown, |(side, _)| *side);
+        sides.push((member, if is_local { Side::Kontiki } else { side }));
+        report(match found {
+            Ok((_, server)) => CheckResult::passed(SUBJECT, format!("{name} runs {server}")),
             // The local etcd may have been stopped already, and a learner is not needed for a quorum.
             Err(error) if error.is_unreachable() && (is_local || member.is_learner) => {
                 CheckResult::warning(SUBJECT, format!("{name} {error}"))
@@ -108,18 +117,22 @@ pub(super) fn check(
         )),
         Some(_) => {}
     }
+    if client.summary.is_some() {
+        report(quorum::check(&sides));
+    }
     client.responses
 }
 
 struct MemberClient {
     tls: Option<TlsConfigs>,
     cluster_id: u64,
+    summary: Option<DatabaseSummary>,
     responses: Vec<(Url, HttpResponse)>,
 }
 
 impl MemberClient {
     /// Describes the server at the first peer URL of `member` that works.
-    fn find_server(&mut self, member: &Member) -> Result<String, MemberError> {
+    fn find_server(&mut self, member: &Member) -> Result<(Side, String), MemberError> {
         let mut outcome = Err(MemberError::NoUrl);
         for url in &member.peer_urls {
             outcome =
@@ -128,22 +141,23 @@ impl MemberClient {
         outcome
     }
 
-    fn describe_server(&mut self, url: &Url) -> Result<String, MemberError> {
+    fn describe_server(&mut self, url: &Url) -> Result<(Side, String), MemberError> {
         let response = self.get(url, "/members")?;
         let cluster_id = response.header("x-etcd-cluster-id").and_then(|id| u64::from_str_radix(id, 16).ok());
         let is_kontiki = response.header("server").is_some_and(|server| server.starts_with(SERVER));
+        let side = Side::of_kontiki(response.header(FOUNDING_HEADER), self.summary.as_ref());
         self.responses.push((url.clone(), response));
         if cluster_id != Some(self.cluster_id) {
             return Err(MemberError::OtherServer(url.clone()));
         } else if is_kontiki {
-            return Ok(format!("Kontiki at {url}"));
+            return Ok((side.unwrap_or(Side::Unknown), format!("Kontiki at {url}")));
         }
         let version = serde_json::from_slice::<VersionJson>(&self.get(url, "/version")?.body);
         let version = version.map_err(|_| MemberError::OtherServer(url.clone()))?.etcdserver;
         if !SUPPORTED_RELEASES.iter().any(|release| version.starts_with(release)) {
             return Err(MemberError::Version(version));
         }
-        Ok(format!("etcd {version} at {url}"))
+        Ok((Side::Etcd, format!("etcd {version} at {url}")))
     }
 
     fn get(&self, url: &Url, path: &str) -> Result<HttpResponse, MemberError> {

@@ -3,10 +3,12 @@
 //!
 //! Once a majority has been switched, the way back costs a second pause. These checks find what would otherwise
 //! fail only then. They change nothing. The configuration is checked by `dry_run`, and the data by the code
-//! of the import. `members` contacts the peer URLs, and `proxy` looks for an HTTP proxy in front of them.
+//! of the import. `members` contacts the peer URLs, `proxy` looks for an HTTP proxy in front of them, and `quorum`
+//! works out which server has a majority after the switch.
 
 mod members;
 mod proxy;
+mod quorum;
 mod report;
 
 use std::os::unix::fs::MetadataExt;
@@ -23,7 +25,9 @@ use super::error::RunError;
 use super::settings::apply_limits;
 use crate::config::Config;
 use crate::config::flags::{FURTHER_DOCUMENTS, LogField, UNKNOWN_KEY};
-use crate::datadir::import::{ImportError, ImportPreview, check_snap_is_movable};
+use crate::datadir::import::{
+    DatabaseSummary, ImportError, ImportPreview, QuotaUsage, check_snap_is_movable,
+};
 use crate::datadir::{self, DataDirError, DirState, member_dir};
 use crate::telemetry::logging::Logger;
 
@@ -34,6 +38,14 @@ const MANAGERS: [(&str, &str); 4] = [
     ("rke2/server/db/etcd", "RKE2"),
     ("k0s/etcd", "k0s"),
 ];
+
+/// The percentage of the quota at which a store fails the check. It is lower than that of the import, because the
+/// store grows until the switch, and a refused import prolongs the pause.
+const QUOTA_PERCENT_MAX: u64 = 90;
+
+/// The percentage of the quota at which a store causes a warning. The check may run just after a compaction, and the
+/// history can then double the store.
+const QUOTA_WARNING_PERCENT: u64 = 50;
 
 /// Checks whether the etcd member that runs with `config` can be switched to Kontiki, and passes each result
 /// to `report`. A check is left out if one that it depends on has failed. The warnings that a start would log
@@ -65,7 +77,8 @@ pub fn check_migration(config: &Config, log: &Logger, report: ReportCheck<'_>) {
         report(CheckResult::failed("Manager", detail));
     }
     let preview = check_data(config, report);
-    let responses = preview.as_ref().map(|preview| members::check(config, preview, log, report));
+    let summary = preview.as_ref().and_then(|preview| check_rows(config, preview, report));
+    let responses = preview.as_ref().map(|preview| members::check(config, preview, summary, log, report));
     let members = preview.iter().flat_map(ImportPreview::members);
     let environment = proxy::ProxyEnvironment::read(|name| std::env::var(name).ok());
     proxy::check(config, members, &responses.unwrap_or_default(), &environment, report);
@@ -170,7 +183,7 @@ fn manager_of(data_dir: &Path) -> Option<&'static str> {
     MANAGERS.iter().find(|(path, _)| data_dir.ends_with(path)).map(|(_, name)| *name)
 }
 
-/// Makes the checks of the import. Returns the member if its WAL and its membership could be read.
+/// Checks the WAL, the version and the membership as the import does. Returns the member if they are accepted.
 fn check_data(config: &Config, report: ReportCheck<'_>) -> Option<ImportPreview> {
     let preview = match ImportPreview::read(&config.data_dir, config.wal_dir.as_deref(), apply_limits(config))
     {
@@ -187,35 +200,38 @@ fn check_data(config: &Config, report: ReportCheck<'_>) -> Option<ImportPreview>
         "etcd version",
         format!("the cluster version is {version}, and no downgrade is enabled"),
     ));
+    if !["3.6.", "3.7."].iter().any(|release| version.starts_with(release)) {
+        let detail = "after the trial, the way back leads only to etcd 3.6 or 3.7, and not to 3.5";
+        report(CheckResult::warning("etcd version", detail));
+    }
     let (member, cluster) = (preview.member_id(), preview.cluster_id());
     report(CheckResult::passed(
         "Raft state",
         format!("the import accepts member {member:x} of cluster {cluster:x}"),
     ));
     preview.warnings().iter().for_each(|warning| report(CheckResult::warning("Raft state", warning)));
-    check_database(config, &preview, report);
     Some(preview)
 }
 
-fn check_database(config: &Config, preview: &ImportPreview, report: ReportCheck<'_>) {
+fn check_rows(config: &Config, preview: &ImportPreview, report: ReportCheck<'_>) -> Option<DatabaseSummary> {
     const SUBJECT: &str = "Database";
     let mebibytes = |bytes: u64| bytes.div_ceil(1 << 20);
-    let summary = match preview.check_database() {
-        Ok(summary) => summary,
-        Err(error) => return report(CheckResult::failed(SUBJECT, error)),
-    };
+    let checked = preview.check_database();
+    let summary = checked.map_err(|error| report(CheckResult::failed(SUBJECT, error))).ok()?;
     let size = mebibytes(summary.size_bytes);
     report(CheckResult::passed(SUBJECT, format!("the import accepts its contents of {size} MiB")));
     summary.warnings.iter().for_each(|warning| report(CheckResult::warning(SUBJECT, warning)));
     if summary.has_alarm {
-        let detail = "an alarm is active, and stays so after the switch; see `etcdctl alarm list`";
-        report(CheckResult::warning(SUBJECT, detail));
+        let detail = "an alarm stops the writes; see `etcdctl alarm list`, remove its cause, and disarm it";
+        report(CheckResult::failed(SUBJECT, detail));
     }
-    if config.quota_backend_bytes.is_some_and(|quota| summary.size_bytes > quota) {
-        let detail = "it is larger than --quota-backend-bytes, so Kontiki may reject writes";
-        report(CheckResult::warning(SUBJECT, detail));
-    }
-    report(match preview.check_space(summary.size_bytes) {
+    let usage = QuotaUsage { store_bytes: summary.store_bytes, quota_bytes: config.quota_backend_bytes };
+    report(match usage.percent() {
+        QUOTA_PERCENT_MAX.. => CheckResult::failed("Quota", usage),
+        QUOTA_WARNING_PERCENT.. => CheckResult::warning("Quota", usage),
+        _ => CheckResult::passed("Quota", format!("the store of {} MiB fits", mebibytes(usage.store_bytes))),
+    });
+    report(match preview.check_space(summary.size_bytes.max(summary.store_bytes)) {
         Ok((needed, false)) => CheckResult::unchecked(
             "Free space",
             format!(
@@ -229,6 +245,7 @@ fn check_database(config: &Config, preview: &ImportPreview, report: ReportCheck<
         ),
         Err(error) => CheckResult::failed("Free space", error),
     });
+    Some(summary)
 }
 
 #[cfg(test)]
