@@ -107,6 +107,8 @@ api_errors! {
     Repairing, Unavailable, "etcdserver: member is repairing its data from its peers; use another member";
     /// The member was imported from etcd and has not verified its data yet. etcd has no such error.
     Switching, Unavailable, "etcdserver: member is being switched from etcd; use another member";
+    /// The member has not caught up with its cluster since its process started. etcd has no such error.
+    Starting, Unavailable, "etcdserver: member has not caught up since it started; use another member";
     /// The member is stuck and sends its clients to the others. The service layer appends the cause. etcd has no
     /// such error.
     Stuck, Unavailable, "etcdserver: member is stuck; use another member";

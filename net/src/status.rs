@@ -36,6 +36,8 @@ pub struct StatusReport {
     pub members: Vec<MemberReport>,
     /// The reason why this member sends its clients to the other members, if it does.
     pub shedding: Option<StuckReport>,
+    /// Whether this member serves no keys yet, because it has not caught up since it started.
+    pub is_starting: bool,
     /// The active alarms of all members.
     pub alarms: Vec<AlarmReport>,
     /// The size of the store.
@@ -74,12 +76,16 @@ pub struct HealthSummary {
     /// The reason why this member sends its clients to the other members, if it does. It continues to do so while it
     /// catches up after it was stuck.
     pub shedding: Option<StuckReport>,
+    /// Whether this member serves no keys yet, because it has not caught up since it started.
+    #[serde(default)]
+    pub is_starting: bool,
 }
 
 impl From<StatusReport> for HealthSummary {
-    fn from(StatusReport { name, member_id, members, shedding, .. }: StatusReport) -> HealthSummary {
+    fn from(report: StatusReport) -> HealthSummary {
+        let StatusReport { name, member_id, members, shedding, is_starting, .. } = report;
         let stuck = members.into_iter().find(|member| member.id == member_id).and_then(|own| own.stuck);
-        HealthSummary { name, member_id, stuck, shedding }
+        HealthSummary { name, member_id, stuck, shedding, is_starting }
     }
 }
 

@@ -134,7 +134,7 @@ fn end_waiting_calls(cause: StuckCause, looks_gone: bool, open: &mut OpenCalls) 
                 | CallState::Ready(_)
                 | CallState::Password(_)
                 | CallState::AwaitingAuth(_),
-            ) => _ = open.with_call(call_key, |open, server| open.refuse(call_key, cause, server)),
+            ) => _ = open.with_call(call_key, |open, server| open.refuse(call_key, Some(cause), server)),
             Some(CallState::KeepAlive(_) | CallState::HealthWatch(_)) if !looks_gone => {}
             Some(CallState::Watch(_) | CallState::KeepAlive(_) | CallState::HealthWatch(_)) => {
                 seeded!(KeepStreamsWhileShedding, continue);
@@ -163,7 +163,7 @@ fn end_overdue_call(call_key: CallKey, cause: StuckCause, open: &mut OpenCalls) 
     }
     match open.calls.get(call_key) {
         Some(CallState::Held(_) | CallState::Scanning { .. }) => {
-            open.with_call(call_key, |open, server| open.refuse(call_key, cause, server));
+            open.with_call(call_key, |open, server| open.refuse(call_key, Some(cause), server));
         }
         _ => open.cut_short(call_key, &RpcError::with_cause(ApiError::TimeoutStuck, cause).into()),
     }

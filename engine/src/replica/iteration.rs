@@ -227,6 +227,7 @@ impl Replica {
     pub fn inherit(&mut self, now: Instant, old: &mut Replica) {
         self.health.inherit(now, &mut old.health);
         self.shared.views.inherit(&mut old.shared.views);
+        self.shared.startup = old.shared.startup;
         if (self.auth().enabled, self.auth().revision) == (old.auth().enabled, old.auth().revision) {
             self.tokens.inherit(&old.tokens);
         }

@@ -115,7 +115,7 @@ use retention::Retention;
 use shared::SharedState;
 use snapshot::repair::Repair;
 use snapshot::send::SnapshotSender;
-use view::{MemberStatus, ReadView};
+use view::{MemberStatus, ReadView, StartupPhase};
 
 pub use crate::auth::tokens::TokenLookup;
 pub use crate::caller::{CallId, Caller, InternalCall};
@@ -311,6 +311,12 @@ impl Replica {
         self.shared.is_removed
     }
 
+    /// Sets [`MemberStatus::startup`]. The read views see the new phase when they are next pinned.
+    pub fn set_startup_phase(&mut self, phase: StartupPhase) {
+        self.shared.startup = phase;
+        self.shared.views.set_status(self.status());
+    }
+
     /// Returns the member's IDs, term, leader and role.
     #[inline]
     pub fn status(&self) -> MemberStatus {
@@ -326,6 +332,8 @@ impl Replica {
             is_repairing: self.mode().is_quarantined()
                 || (self.integrity.is_verifying_repair() && !raft.is_recovering()),
             is_unverified: self.integrity.is_verifying_import(),
+            lacks_data: raft.is_recovering() || self.members().is_empty(),
+            startup: self.shared.startup,
             is_auth_changing: self.is_auth_changing(),
             shedding: self.health.shedding(),
             is_replaceable: self.health.is_replaceable(),

@@ -18,7 +18,7 @@ use super::markers::Markers;
 use super::message::Outbox;
 use super::read_index::{ReadStart, Reads};
 use super::snapshot::receive::SnapshotReceiver;
-use super::view::{MemberStatus, ViewPublisher};
+use super::view::{MemberStatus, StartupPhase, ViewPublisher};
 use super::{Caller, Config, Event, Fatal, WritableStore};
 use crate::error::ApiError;
 
@@ -81,6 +81,8 @@ pub(super) struct SharedState {
     pub is_stopping: bool,
     /// Whether this member has been removed from the cluster. That is final, because member IDs are never reused.
     pub is_removed: bool,
+    /// The phase that the driver has set. The replica only passes it on.
+    pub startup: StartupPhase,
 }
 
 impl SharedState {
@@ -114,6 +116,7 @@ impl SharedState {
             next_tick: now + config.heartbeat,
             is_stopping: false,
             is_removed: false,
+            startup: StartupPhase::Serving,
             config,
         }
     }

@@ -21,8 +21,8 @@ use crate::tls::TlsAcceptor;
 /// Delay after a failed `accept`. Without it, a persistent error would keep the thread busy.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Delay between two checks of whether an imported store has been verified.
-const VERIFICATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay between two checks of whether a held HTTP/2 handshake may be answered.
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of connections after which the accepting task yields, so that a flood of them cannot occupy the thread.
 const ACCEPTS_BEFORE_YIELD: usize = 32;
@@ -155,7 +155,7 @@ async fn serve_stream<H: ConnectionHandler>(
         (Protocol::Http2, Some(kind)) => {
             // The dispatcher enforces the timeouts of HTTP/2 connections.
             drop(deadline);
-            let held = Box::pin(hold_until_verified(&*handler, &mut stream, &mut head));
+            let held = Box::pin(hold_handshake(&*handler, &mut stream, &mut head));
             permit.unless_displaced(held).await.ok_or(io::ErrorKind::ConnectionAborted)??;
             http2::serve(handler, stream, permit, port, kind, head).await
         }
@@ -175,18 +175,17 @@ async fn serve_stream<H: ConnectionHandler>(
     }
 }
 
-/// Leaves the handshake of a gRPC client unanswered while the member's imported store is unverified, as etcd does until
-/// it is ready. The client uses its other endpoints meanwhile. Further input is appended to `head`.
-async fn hold_until_verified(
+/// Leaves the handshake of a gRPC client unanswered while the member is not ready for it, as etcd does. The
+/// client uses its other endpoints meanwhile. Further input is appended to `head`.
+async fn hold_handshake(
     handler: &impl ConnectionHandler,
     stream: &mut Stream,
     head: &mut Vec<u8>,
 ) -> io::Result<()> {
     let connections = handler.connections();
-    while connections.is_store_unverified() && awaits_settings(head) {
+    while connections.holds_handshakes() && awaits_settings(head) {
         let mut chunk = [0; LINE_LEN_MAX];
-        let read =
-            connections.context.runtime.timeout(VERIFICATION_POLL_INTERVAL, stream.receive(&mut chunk));
+        let read = connections.context.runtime.timeout(HOLD_POLL_INTERVAL, stream.receive(&mut chunk));
         match read.await.transpose()? {
             Some(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             len => head.extend_from_slice(&chunk[..len.unwrap_or(0)]),

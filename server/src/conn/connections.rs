@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use engine::replica::Fatal;
-use engine::replica::view::{ReadStore, StoreHandle};
+use engine::replica::view::{ReadStore, StartupPhase, StoreHandle};
 use net::h2::Reason;
 use service::{ConnId, ConnKind};
 
@@ -111,11 +111,13 @@ impl<S: StoreHandle> Connections<S> {
         Rc::clone(&self.opening)
     }
 
-    /// Returns whether the member has imported its store from etcd, and may not serve it yet.
-    pub(super) fn is_store_unverified(&self) -> bool {
+    /// Returns whether gRPC clients must not see this member yet. That is so during a normal start, and for as long as a
+    /// store that was imported from etcd is unverified, because the etcd members serve all clients in the meantime.
+    pub(super) fn holds_handshakes(&self) -> bool {
         // The event loop releases what the pin takes.
         self.context.wake();
-        self.context.state.borrow_mut().store.pin().status().is_unverified
+        let status = self.context.state.borrow_mut().store.pin().status();
+        status.startup == StartupPhase::Starting || status.is_unverified
     }
 
     /// See [`Dispatcher::looks_gone`](service::Dispatcher::looks_gone).

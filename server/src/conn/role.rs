@@ -35,7 +35,7 @@ impl ListenerRole {
     }
 
     /// Returns whether the listener serves clients, rather than peers or metrics.
-    pub(crate) fn is_for_clients(&self) -> bool {
+    pub(super) fn is_for_clients(&self) -> bool {
         matches!(self.plain, Port::Client(..))
     }
 }

@@ -108,8 +108,9 @@ impl<H: ConnectionHandler> Probe for StatusProbe<'_, H> {
         shedding.or_else(|| stuck_cause(&self.status))
     }
 
-    fn is_outpaced(&self) -> bool {
-        self.status.is_outpaced
+    fn unready_reason(&self) -> Option<ApiError> {
+        let starting = self.status.is_starting.then_some(ApiError::Starting);
+        self.status.is_outpaced.then_some(ApiError::Stuck).or(starting)
     }
 
     fn serializable_read(&self) -> Result<(), ApiError> {

@@ -97,6 +97,7 @@ impl StatusSource {
             },
             members: status.members.iter().map(member).collect(),
             shedding: status.shedding.map(stuck_report),
+            is_starting: status.is_starting,
             alarms: alarms
                 .map(|(id, kind)| AlarmReport { member_id: hex(id), kind: kind.name().into() })
                 .collect(),

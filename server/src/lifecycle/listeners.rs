@@ -25,7 +25,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before each check of whether the accept queues are empty at shutdown.
 const QUEUE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Maximum number of such checks. A member that is not ready does not accept clients at all.
+/// Maximum number of such checks. A frontend thread that has not started yet does not accept clients at all.
 const QUEUE_CHECKS_MAX: u32 = 50;
 
 /// The description of a listener in log messages.

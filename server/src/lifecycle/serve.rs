@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use engine::error::ApiError;
+use engine::replica::view::StartupPhase;
 use engine::types::MemberId;
 use futures_lite::future;
 use net::gocompat::url::{Scheme, Url};
@@ -36,7 +37,7 @@ use crate::damage::DamageHandler;
 use crate::http::{ProbeTimeouts, StatusSource};
 use crate::runtime::Runtime;
 use crate::tasks::rolling_switch::wait_for_verification;
-use crate::tasks::{free_space, maintenance};
+use crate::tasks::{free_space, maintenance, readiness};
 use crate::telemetry::logging::{Logger, Value};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::repairs::{self, RepairKind};
@@ -48,9 +49,6 @@ use crate::threads::{
 };
 use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
 
-/// Delay between two checks of whether a client listener may start accepting.
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// Starts the member, serves until there is a reason to exit, and shuts down.
 pub(super) async fn serve(
     config: &Config,
@@ -59,7 +57,7 @@ pub(super) async fn serve(
     prepared: Prepared,
 ) -> Result<ExitReason, RunError> {
     // `dir` keeps the data directory locked until this function returns.
-    let Prepared { credentials, listeners, existing_members, dir, backend, storage } = prepared;
+    let Prepared { credentials, listeners, existing_members, dir, backend, mut storage } = prepared;
     let dir = Arc::new(dir);
     let (runtime, identity) = (backend.runtime, dir.identity());
     let is_repairing = storage.opened.replica.status().is_repairing;
@@ -110,6 +108,7 @@ pub(super) async fn serve(
     };
 
     // Start the event loop.
+    storage.opened.replica.set_startup_phase(StartupPhase::Starting);
     let (client_acceptor, _) =
         tls::open(runtime, log, ConnectionKind::Client, credentials.client_tls.clone());
     let handshake_max = peer::connections::Timeouts::new(config.election_timeout).handshake_max();
@@ -133,6 +132,7 @@ pub(super) async fn serve(
     runtime.spawn_local(maintenance::run(context, config.auto_compaction));
     runtime.spawn_local(reopener.run(Rc::clone(&replica)));
     runtime.spawn_local(free_space::report(Rc::clone(replica.context()), Arc::clone(&dir)));
+    runtime.spawn_local(readiness::watch_for_leader(Rc::clone(replica.context()), config.election_timeout));
     if is_unverified {
         runtime.spawn_local(wait_for_verification(Rc::clone(replica.context())));
     }
@@ -150,24 +150,13 @@ pub(super) async fn serve(
         log.print_on_terminal("Waiting for a majority of the members.");
     }
 
-    // Join the cluster. The corruption check needs the peers, and must pass before clients are served.
+    // Join the cluster.
     let mut ports = Ports { replica: Rc::clone(&replica), guards: Vec::new() };
     for peer in ports.accept(listeners.peer, &peer_acceptor, |_| Port::Peer) {
         log.info("serving peer traffic", &[("address", &peer.address)]);
     }
-    if config.initial_corrupt_check
-        && !storage.opened.is_new
-        && !is_repairing
-        && !is_unverified
-        && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
-    {
-        if replica.context().is_store_closed.get() {
-            shutdown::abandon_installation(log, signal);
-        }
-        return Ok(ExitReason::Signal(signal));
-    }
 
-    // Serve clients and metrics.
+    // Answer probes and scrapes. The calls of clients wait until the member has caught up.
     let traffic = if listeners.client_http.is_empty() { Traffic::Both } else { Traffic::Grpc };
     let client_port = |is_tls| Port::Client(http_access(config, is_tls), traffic);
     let http_port = |is_tls| Port::Client(http_access(config, is_tls), Traffic::Http);
@@ -184,6 +173,20 @@ pub(super) async fn serve(
     for metrics in ports.accept(listeners.metrics, &client_acceptor, |_| Port::Metrics) {
         log.info("serving metrics", &[("address", &metrics.address)]);
     }
+
+    // The corruption check needs the peers, and must pass before clients are served.
+    if config.initial_corrupt_check
+        && !storage.opened.is_new
+        && !is_repairing
+        && !is_unverified
+        && let Some(signal) = check_for_corruption(&replica, identity.member_id, signals).await?
+    {
+        if replica.context().is_store_closed.get() {
+            shutdown::abandon_installation(log, signal);
+        }
+        return Ok(ExitReason::Signal(signal));
+    }
+
     let addresses = [(traffic, client_addresses), (Traffic::Http, http_addresses)];
     let (is_reachable, election_timeout) = (is_reachable(config), config.election_timeout);
     runtime.spawn_local(announce_when_ready(Rc::clone(&replica), addresses, is_reachable, election_timeout));
@@ -249,9 +252,8 @@ struct Ports {
 }
 
 impl Ports {
-    /// Accepts connections on `listeners` on the replica thread, and returns their addresses. Client
-    /// listeners start accepting only when the member is ready. `port` says what a listener serves, given
-    /// whether it uses TLS.
+    /// Accepts connections on `listeners` on the replica thread, and returns their addresses. `port` says what a
+    /// listener serves, given whether it uses TLS.
     fn accept(
         &mut self,
         listeners: Vec<BoundListener>,
@@ -263,20 +265,15 @@ impl Ports {
         for BoundListener { address, listener, guard } in listeners {
             self.guards.push(guard);
             let listener = runtime.listen(listener);
-            let (replica, acceptor) = (Rc::clone(&self.replica), tls_acceptor.clone());
             let role = ListenerRole::new(address.schemes, &port);
-            runtime.spawn_local(async move {
-                while role.is_for_clients() && !replica.readiness.may_serve_clients() {
-                    runtime.sleep(READY_POLL_INTERVAL).await;
-                }
-                conn::accept(Rc::clone(&replica.handler), listener, acceptor, role).await;
-            });
+            let handler = Rc::clone(&self.replica.handler);
+            runtime.spawn_local(conn::accept(handler, listener, tls_acceptor.clone(), role));
             addresses.push(address);
         }
         addresses
     }
 
-    /// Arranges for `count` frontend threads to start when the member is ready, and returns the addresses of
+    /// Arranges for `count` frontend threads to start, and returns the addresses of
     /// `listeners`. Every thread accepts on its own duplicate of each listening socket.
     fn accept_on_frontends(
         &mut self,
@@ -361,7 +358,7 @@ async fn announce_when_ready(
     is_reachable: bool,
     election_timeout: Duration,
 ) {
-    replica.readiness.catch_up(is_reachable, election_timeout).await;
+    readiness::catch_up(replica.context(), is_reachable, election_timeout).await;
     let log = &replica.context().log;
     log.announce("ready to serve client requests", &[]);
     for (traffic, addresses) in &addresses {

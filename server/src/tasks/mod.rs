@@ -3,7 +3,7 @@
 //! - `free_space` reports the free disk space to the replica.
 //! - `maintenance` runs the automatic compactions that `auto_compaction` schedules.
 //! - `monitor` derives log messages and the status value from the replica's state.
-//! - `readiness` decides when clients may connect after startup.
+//! - `readiness` decides when clients are served after startup.
 //! - `rolling_switch` reports the progress of a member that was imported from etcd.
 //! - `service_jobs` runs password hashing and the Lock and Election calls for the dispatcher.
 
@@ -11,10 +11,9 @@ mod auto_compaction;
 pub(crate) mod free_space;
 pub(crate) mod maintenance;
 mod monitor;
-mod readiness;
+pub(crate) mod readiness;
 pub(crate) mod rolling_switch;
 mod service_jobs;
 
 pub(crate) use monitor::ReplicaMonitor;
-pub(crate) use readiness::Readiness;
 pub(crate) use service_jobs::ServiceJobs;

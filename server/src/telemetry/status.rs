@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use engine::membership::attributes::Founding;
+use engine::replica::view::StartupPhase;
 use engine::replica::{CatchUpStats, Condition, Replica, ScrubStatus, StuckCause, TransferProgress};
 use engine::request::AlarmKind;
 use engine::types::{Member, MemberId, Revision};
@@ -34,6 +35,8 @@ pub(crate) struct ReplicaStatus {
     pub conditions: Vec<(MemberId, Condition)>,
     /// The reason why this member sends its clients elsewhere, if it does.
     pub shedding: Option<StuckCause>,
+    /// Whether this member has not caught up since it started.
+    pub is_starting: bool,
     /// Whether this member is stuck while a majority does better without it.
     pub is_outpaced: bool,
     /// Peer messages that were rejected because their term was too far ahead.
@@ -121,6 +124,7 @@ impl ReplicaStatus {
             inactive_followers: replica.peers().inactive_followers(Instant::now()),
             conditions: health_report::conditions(replica),
             shedding: replica.health().shedding(),
+            is_starting: replica.status().startup != StartupPhase::Serving,
             is_outpaced: replica.health().is_outpaced(),
             terms_rejected: stats.rejected_terms,
             snapshot_transfers: replica.snapshot_transfers(Instant::now()).collect(),

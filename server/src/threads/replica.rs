@@ -29,7 +29,7 @@ use crate::disk_io::{BlockingIo, DiskIo, WalIo};
 use crate::http::Gateway;
 use crate::runtime::wall_clock;
 use crate::stopwatch::Stopwatch;
-use crate::tasks::{Readiness, ReplicaMonitor, ServiceJobs};
+use crate::tasks::{ReplicaMonitor, ServiceJobs};
 use crate::tls::TlsConnector;
 use crate::transport::{Transport, TransportConfig, TransportDeps};
 
@@ -56,7 +56,6 @@ pub(crate) struct ReplicaDeps {
 pub(crate) struct ReplicaThread {
     pub handler: Rc<ReplicaHandler>,
     pub disk_io: Rc<DiskIo>,
-    pub readiness: Readiness,
     pub frontends: FrontendHandles,
     pub(super) frontend_queues: FrontendQueues,
     event_loop: EventLoop<Replica>,
@@ -114,7 +113,6 @@ impl ReplicaThread {
                 deps.blocking_io,
                 deps.inline_read_files_max,
             )),
-            readiness: Readiness::new(context()),
             frontends: FrontendHandles::default(),
             frontend_queues: FrontendQueues::default(),
             peers: PeerSender::new(transport),

@@ -16,7 +16,7 @@ use crate::runtime::CpuClock;
 /// Delay between two checks of whether the frontend thread can be started.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Waits until the member may serve clients, then starts a frontend thread. Must run on the replica thread.
+/// Waits until the replica can provide a read view, then starts a frontend thread. Must run on the replica thread.
 /// Exits the process if the thread cannot be started.
 pub(crate) async fn spawn_frontend_when_ready(replica: Rc<ReplicaThread>, deps: FrontendDeps) {
     let context = replica.context();
@@ -25,7 +25,7 @@ pub(crate) async fn spawn_frontend_when_ready(replica: Rc<ReplicaThread>, deps: 
             // The request to drain has already been sent, so a thread started now would never receive it.
             return;
         }
-        if replica.readiness.may_serve_clients() && !replica.is_suspended() {
+        if !replica.is_suspended() {
             let added = context.state.borrow_mut().store.add_read_view();
             if let Some(view) = added.unwrap_or_else(|fatal| context.exit_fatal(&fatal)) {
                 break view;

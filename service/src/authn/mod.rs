@@ -29,7 +29,7 @@ use crate::route::Method;
 pub(crate) struct Credentials {
     token: Option<String>,
     /// Common name in the client certificate of the call's connection.
-    common_name: Option<String>,
+    pub common_name: Option<String>,
     /// Whether the member itself makes the call. Nothing that a client sends can set this.
     is_member: bool,
     /// Whether a frontend thread has found the token to be invalid, so that the replica thread need not

@@ -119,10 +119,12 @@ impl OpenCalls {
         self.with_call(call_key, |_, server| server.finish(call_key.call, status));
     }
 
-    /// Releases a call that has had no effect and no response, and tells its client to use another member.
+    /// Releases a call that has had no effect and no response, and tells its client to use another member. `cause` says
+    /// why the member is stuck. Without one, the member has not caught up since it started.
     #[cold]
-    pub(crate) fn refuse(&mut self, call_key: CallKey, cause: StuckCause, server: &mut Transport) {
-        let status = RpcError::with_cause(ApiError::Stuck, cause).into();
+    pub(crate) fn refuse(&mut self, call_key: CallKey, cause: Option<StuckCause>, server: &mut Transport) {
+        let stuck = cause.map(|cause| RpcError::with_cause(ApiError::Stuck, cause));
+        let status = stuck.unwrap_or_else(|| ApiError::Starting.into()).into();
         self.audit_status(call_key, &status);
         self.release(call_key);
         server.refuse(call_key.call, &status);

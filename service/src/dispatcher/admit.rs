@@ -1,14 +1,40 @@
 //! The checks that a new call must pass before it is forwarded or authenticated.
+//!
+//! The checks include the rules for a member that has not caught up since it started. Depending on the
+//! [`StartupPhase`], calls wait as in a suspended dispatcher, or are refused as by a member that sheds its clients.
 
 use engine::error::ApiError;
-use engine::replica::view::ReadStore;
+use engine::replica::view::{MemberStatus, ReadStore, StartupPhase};
 use net::grpc::{Metadata, MethodId};
 
 use super::Dispatcher;
+use super::step::Step;
+use crate::authn::Credentials;
 use crate::connections::Transport;
 use crate::ids::CallKey;
 use crate::route::{self, Method};
 use crate::rpc::{self, StreamAction};
+
+/// Returns the error for a call of `method` if the store must not be served. The calls that may report on a waiting member
+/// are left to [`needs_catch_up`].
+#[inline]
+pub(super) fn rejection(method: Method, status: &MemberStatus) -> Option<ApiError> {
+    let may_report =
+        status.startup == StartupPhase::Waiting && matches!(method, Method::Status | Method::MemberList);
+    status.rejection().filter(|_| !may_report)
+}
+
+/// Returns whether a new request cannot be served before the member has caught up. The member's own requests can, because
+/// it catches up by means of them.
+#[cold]
+pub(super) fn needs_catch_up(step: Step<'_>, credentials: &Credentials, status: &MemberStatus) -> bool {
+    let is_report = match step.method {
+        Method::MemberList => matches!(rpc::cluster::decode_member_list(step.message), Ok(false)),
+        method => method == Method::Status,
+    };
+    !(credentials.is_member()
+        || (is_report && status.reports_while_waiting(credentials.common_name.as_deref())))
+}
 
 impl Dispatcher {
     /// Applies the checks that precede every handler: the state of the member, the restrictions on learners,
@@ -25,7 +51,7 @@ impl Dispatcher {
         store: &impl ReadStore,
     ) -> Result<(), ApiError> {
         let (status, method) = (store.status(), route::method_of(id));
-        status.rejection().map_or(Ok(()), Err)?;
+        rejection(method, &status).map_or(Ok(()), Err)?;
         if self.is_stopping && (self.is_suspended || matches!(method, Method::Watch | Method::LeaseKeepAlive))
         {
             return Err(ApiError::Stopped);
@@ -40,6 +66,11 @@ impl Dispatcher {
             if is_refused || (self.looks_gone() && !is_internal) {
                 return Err(ApiError::Stuck);
             }
+        }
+        // Clients open these streams again by themselves, so they need not wait.
+        if status.startup != StartupPhase::Serving && matches!(method, Method::Watch | Method::LeaseKeepAlive)
+        {
+            return Err(ApiError::Stuck);
         }
         if is_internal {
             return Ok(());
@@ -56,10 +87,10 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Ends a new call that has not been admitted because of `error`.
+    /// Ends a new call that has not been admitted because of `error`. [`ApiError::Stuck`] stands for a refusal.
     pub(super) fn reject(&mut self, call_key: CallKey, error: ApiError, server: &mut Transport) {
-        match self.shedding.cause() {
-            Some(cause) if error == ApiError::Stuck => self.open.refuse(call_key, cause, server),
+        match error {
+            ApiError::Stuck => self.open.refuse(call_key, self.shedding.cause(), server),
             _ => self.open.apply(call_key, StreamAction::fail(error), server),
         }
     }

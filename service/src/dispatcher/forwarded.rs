@@ -8,9 +8,11 @@
 use std::time::Instant;
 
 use engine::error::ApiError;
+use engine::replica::view::StartupPhase;
 use engine::replica::{Fatal, Replica};
 
 use super::Dispatcher;
+use super::admit::rejection;
 use super::step::Step;
 use crate::connections::Transport;
 use crate::forward::{ForwardedRequest, RequestBatch};
@@ -77,7 +79,7 @@ impl Dispatcher {
         let (id, frontend) = (call_key.call, server.frontend());
         let action = match request {
             ForwardedRequest::Unary { head, .. } | ForwardedRequest::Open(head)
-                if let Some(error) = replica.status().rejection() =>
+                if let Some(error) = rejection(route::method_of(head.method), &replica.status()) =>
             {
                 frontend.open(id, head, data);
                 StreamAction::fail(error)
@@ -85,7 +87,8 @@ impl Dispatcher {
             ForwardedRequest::Unary { mut head, is_validated } => {
                 let method = route::method_of(head.method);
                 let step = Step::new(now, call_key, method, data, head.source);
-                let caller = head.take_caller(replica.auth()).filter(|_| !self.is_suspended);
+                let is_serving = !self.is_suspended && replica.status().startup == StartupPhase::Serving;
+                let caller = head.take_caller(replica.auth()).filter(|_| is_serving);
                 frontend.open(id, head, data);
                 if !self.ready.admits(step.source.client) {
                     self.postpone(call_key, step.source.client, step.hold_new(), server, replica);

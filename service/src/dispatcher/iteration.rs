@@ -24,7 +24,7 @@
 use std::time::Instant;
 
 use engine::error::ApiError;
-use engine::replica::view::{ReadStore, ReadView};
+use engine::replica::view::{ReadStore, ReadView, StartupPhase};
 use engine::replica::{CallId, Event, Fatal, Replica};
 use engine::types::Revision;
 use net::h2::abuse;
@@ -228,7 +228,8 @@ impl Dispatcher {
     }
 
     /// Continues the scans and the watches, and responds to the calls for which reclaim has finished. While the
-    /// member sends its clients elsewhere, it first ends the calls that would wait for a long time.
+    /// member sends its clients elsewhere, it first ends the calls that would wait for a long time. It also continues the
+    /// requests that have waited for the end of [`StartupPhase::Starting`].
     fn serve_reads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.respond_to_reclaim_waiters(now, store);
         let status = store.status();
@@ -241,6 +242,11 @@ impl Dispatcher {
             self.deliver(call_key, reply, store);
         }
         if !self.is_suspended {
+            if status.startup != StartupPhase::Starting && std::mem::take(&mut self.has_startup_calls) {
+                for call_key in self.open.calls.select(|state| matches!(state, CallState::Suspended(_))) {
+                    self.resume_call(now, call_key, Ok(None), store)?;
+                }
+            }
             self.open.watches.advance(now, store)?;
             self.open.check_leader(now, self.config.no_leader_timeout, store);
             self.open.wake_watches();

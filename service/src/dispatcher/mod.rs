@@ -22,7 +22,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use engine::error::ApiError;
-use engine::replica::view::ReadStore;
+use engine::replica::view::{ReadStore, StartupPhase};
 use engine::replica::{Fatal, Replica};
 use engine::types::Revision;
 use net::grpc::Status;
@@ -102,6 +102,8 @@ pub struct Dispatcher {
     concurrency_calls: VecDeque<ConcurrencyCall>,
     /// Whether the store is being replaced; see [`Dispatcher::suspend`].
     is_suspended: bool,
+    /// Whether requests may be waiting for the end of [`StartupPhase::Starting`].
+    has_startup_calls: bool,
     /// Whether [`Dispatcher::shutdown`] has been called.
     is_stopping: bool,
 }
@@ -126,6 +128,7 @@ impl Dispatcher {
             decoded_units: 0,
             concurrency_calls: VecDeque::new(),
             is_suspended: false,
+            has_startup_calls: false,
             is_stopping: false,
             config,
         }
@@ -261,7 +264,7 @@ impl Dispatcher {
     ///
     /// Returns the error with which an administrative gRPC call would be rejected. It also fails while
     /// `store` cannot be trusted to say whether authentication is enabled, for example because it is
-    /// quarantined.
+    /// quarantined, and while the member catches up after its start.
     pub fn check_root(
         &mut self,
         now: Instant,
@@ -269,9 +272,11 @@ impl Dispatcher {
         common_name: Option<&str>,
         store: &impl ReadStore,
     ) -> Result<RootCheck, ApiError> {
-        if let Some(error) =
-            self.is_suspended.then_some(ApiError::Reopening).or_else(|| store.status().rejection())
-        {
+        let status = store.status();
+        let starting = (status.startup != StartupPhase::Serving).then_some(ApiError::Starting);
+        let rejection =
+            status.rejection().or(starting).filter(|_| !status.reports_while_waiting(common_name));
+        if let Some(error) = self.is_suspended.then_some(ApiError::Reopening).or(rejection) {
             return Err(error);
         }
         let credentials = Credentials::from_parts(token, common_name);

@@ -13,7 +13,7 @@ use engine::lease::lessor::RenewalBlocker;
 use engine::membership::MemberChange;
 use engine::replica::WriteTimings;
 use engine::replica::message::LeaseTimes;
-use engine::replica::view::ReadStore;
+use engine::replica::view::{ReadStore, StartupPhase};
 use engine::replica::{Event, Fatal, ReadStart, Replica};
 use engine::request::Write;
 use engine::response::Response;
@@ -26,6 +26,7 @@ use net::h2::ConnectionError;
 use net::pb::wire::Malformed;
 use storage::sched::BYTES_PER_UNIT;
 
+use super::admit::{needs_catch_up, rejection};
 use super::step::{Outcome, Step, is_checked_reconfiguration};
 use super::{ConcurrencyCall, Dispatcher};
 use crate::authn::passwords::PasswordResult;
@@ -279,14 +280,17 @@ impl Dispatcher {
         on_caller: impl FnOnce(&Caller),
     ) -> Result<Outcome, Fatal> {
         let Step { now, call_key, method, .. } = step;
-        if self.is_suspended && !method.is_health_check() {
-            if self.shedding.cause().is_some() {
+        let startup = store.status().startup;
+        let is_early = startup != StartupPhase::Serving && needs_catch_up(step, credentials, &store.status());
+        if is_early || (self.is_suspended && !method.is_health_check()) {
+            if self.shedding.cause().is_some() || (is_early && startup == StartupPhase::Waiting) {
                 return Ok(Outcome::Refused);
             }
             // A probe must report the interruption instead of waiting for its end.
             if credentials.is_member() {
                 return Ok(ApiError::Reopening.into());
             }
+            self.has_startup_calls |= is_early;
             self.open.calls.insert(call_key, CallState::Suspended(step.hold_new()));
             return Ok(Outcome::Waiting(None));
         }
@@ -558,7 +562,9 @@ impl Dispatcher {
             Outcome::Reply(reply) => {
                 return self.responder.reply(call_key, reply, &mut self.open, server, store);
             }
-            Outcome::Refused => return self.reject(call_key, ApiError::Stuck, server),
+            Outcome::Refused => {
+                return self.reject(call_key, store.status().rejection().unwrap_or(ApiError::Stuck), server);
+            }
             Outcome::Waiting(slowed_by) => {
                 self.open.charge(call_key, server);
                 set_slowed(server, call_key.call, slowed_by);
@@ -767,7 +773,7 @@ impl Dispatcher {
                 }
                 Err(error) => error.into(),
             }
-        } else if let Some(error) = store.status().rejection() {
+        } else if let Some(error) = rejection(method, &store.status()) {
             error.into()
         } else {
             let request = self.classify(method, message);

@@ -8,7 +8,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use engine::error::ApiError;
 use engine::replica::ReadStart;
-use engine::replica::view::ReadStore;
+use engine::replica::view::{ReadStore, StartupPhase};
 use net::grpc::stats::Resource;
 use net::pb::wire::Malformed;
 use storage::seeded;
@@ -103,11 +103,10 @@ impl Dispatcher {
         store: &mut impl ReadStore,
     ) -> Option<Outcome> {
         let Step { now, call_key, .. } = step;
+        let is_refusing = self.shedding.cause().is_some() || store.status().startup == StartupPhase::Waiting;
         match freshness {
             Freshness::Local => return None,
-            Freshness::IfInDoubt | Freshness::Always if self.shedding.cause().is_some() => {
-                return Some(Outcome::Refused);
-            }
+            Freshness::IfInDoubt | Freshness::Always if is_refusing => return Some(Outcome::Refused),
             _ => {}
         }
         if is_checked_reconfiguration(step.method, store)

@@ -50,10 +50,11 @@ pub trait Probe {
         None
     }
 
-    /// Returns whether this member is stuck while a majority does better without it. That fails the checks which need a
-    /// linearizable read, so that load balancers move new clients before the member has to refuse them.
-    fn is_outpaced(&self) -> bool {
-        false
+    /// Returns the error with which the checks that need a linearizable read fail at once, so that load balancers keep new
+    /// clients away. There is one if this member has not caught up since it started, or is stuck while a majority does
+    /// better without it.
+    fn unready_reason(&self) -> Option<ApiError> {
+        None
     }
 
     /// Checks that this member can serve a read from its local state.

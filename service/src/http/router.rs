@@ -4,7 +4,6 @@
 //! [`respond`] is the only way to an endpoint. It needs the [`RequestCall`] of the request, so a new endpoint
 //! is charged to its client without doing anything itself.
 
-use engine::error::ApiError;
 use net::grpc::{LocalCall, Status, gzip};
 
 use super::access::AccessPolicy;
@@ -114,7 +113,9 @@ async fn call_endpoint(
         Err(error) => Response::text(503, &error.to_string()),
         Ok(probe) => match port.respond(request, &probe) {
             Reply::Done(response) => response,
-            Reply::NeedsRead(pending) if probe.is_outpaced() => pending.resume(Err(ApiError::Stuck), &probe),
+            Reply::NeedsRead(pending) if let Some(error) = probe.unready_reason() => {
+                pending.resume(Err(error), &probe)
+            }
             Reply::NeedsRead(pending) => pending.resume(backend.linearizable_read().await, &probe),
             Reply::NeedsMetrics(head) => {
                 let (render, is_compressed) = (probe.metrics(), request.prefers_gzip());

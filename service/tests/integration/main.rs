@@ -36,6 +36,7 @@ mod node;
 mod quota;
 mod shedding;
 mod shutdown;
+mod startup;
 mod suspend;
 mod urgent_reclaim;
 mod usage;

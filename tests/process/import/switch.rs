@@ -11,7 +11,9 @@ use anyhow::Result;
 use kontiki_tests::harness::client::{Client, expect_ok, http_get};
 use kontiki_tests::harness::cluster::Cluster;
 use kontiki_tests::harness::network::Network;
+use kontiki_tests::harness::proto::etcdserverpb::RangeRequest;
 use kontiki_tests::harness::random::Random;
+use kontiki_tests::harness::requests::get;
 use kontiki_tests::harness::rollback::roll_back;
 use kontiki_tests::harness::scratch::Scratch;
 use kontiki_tests::harness::server::Binary;
@@ -219,7 +221,11 @@ impl Switch<'_> {
             let response = http_get(cluster.clients()[index], path)?;
             assert!(response.contains(status), "{path} of a waiting member returned {response}");
         }
-        assert!(cluster.status(index).is_none(), "waiting member {index} served a client");
+        let read = RangeRequest { serializable: true, ..get("k") };
+        assert!(
+            Client::open(cluster.clients()[index])?.range(&read)?.is_err(),
+            "waiting member {index} served a key"
+        );
         Ok(())
     }
 

@@ -17,6 +17,20 @@ use crate::types::{MemberId, Revision};
 
 use super::{ReadGuard, ReadView};
 
+/// How far a member has come since its process started. This decides what happens to the calls of its clients.
+///
+/// Until a member has caught up, its data can be as old as its last checkpoint, so it serves no keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StartupPhase {
+    /// The member expects to catch up soon, and requests wait for that.
+    Starting,
+    /// The member has been without a leader for too long. It refuses calls, except those that report on it.
+    Waiting,
+    /// The member has caught up. A replica is in this phase unless its driver sets another.
+    #[default]
+    Serving,
+}
+
 /// The identity and current role of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberStatus {
@@ -37,6 +51,10 @@ pub struct MemberStatus {
     /// Whether the member's data was imported from etcd and is not verified yet. If so, every client request
     /// must be rejected.
     pub is_unverified: bool,
+    /// Whether the member has lost a part of its log, or has joined its cluster and received nothing yet.
+    pub lacks_data: bool,
+    /// The phase that the driver has set with [`Replica::set_startup_phase`].
+    pub startup: StartupPhase,
     /// Whether the member's log holds a change of users or roles that it has not applied. Another member may have
     /// acknowledged that change already, so a decision that depends on them needs a read index.
     pub is_auth_changing: bool,
@@ -56,6 +74,19 @@ impl MemberStatus {
             return Some(ApiError::Switching);
         }
         self.is_repairing.then_some(ApiError::Repairing)
+    }
+
+    /// Returns whether the member reports on itself although it has not caught up, provided that the caller also passes
+    /// the usual checks. `common_name` is the user of the caller's certificate.
+    ///
+    /// A member that has found a leader does not, because it would look like one that serves. A member that cannot trust
+    /// its copy of the users may not know that authentication is enabled. Such a member reports only to the user `root`,
+    /// because that user has the permission in any case.
+    pub fn reports_while_waiting(&self, common_name: Option<&str>) -> bool {
+        let knows_users = !(self.is_repairing || self.lacks_data || self.is_auth_changing);
+        self.startup == StartupPhase::Waiting
+            && self.leader.is_none()
+            && (knows_users || common_name == Some("root"))
     }
 }
 

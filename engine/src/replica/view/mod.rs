@@ -46,6 +46,6 @@ mod publisher;
 mod reader;
 mod recent_auth;
 
-pub use backend::{MemberStatus, ReadStore, StoreHandle};
+pub use backend::{MemberStatus, ReadStore, StartupPhase, StoreHandle};
 pub(super) use publisher::ViewPublisher;
 pub use reader::{ReadGuard, ReadView};

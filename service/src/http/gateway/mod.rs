@@ -119,8 +119,9 @@ pub enum GatewayResponse<H: Host> {
 impl<H: Host> GatewayResponse<H> {
     /// Returns the outcome of a call that has failed with `status`, which `describe` turns into a response.
     fn failed(status: &Status, describe: fn(&Status) -> Response) -> GatewayResponse<H> {
+        use ApiError::{Repairing, Starting, Stuck, Switching, TimeoutStuck};
         match RpcError::parse(&status.message) {
-            Some(ApiError::Stuck | ApiError::TimeoutStuck | ApiError::Switching | ApiError::Repairing) => {
+            Some(Stuck | TimeoutStuck | Switching | Repairing | Starting) => {
                 GatewayResponse::Withheld(describe(status))
             }
             _ => GatewayResponse::Complete(describe(status)),

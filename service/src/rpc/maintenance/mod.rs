@@ -74,6 +74,7 @@ pub(super) fn status(
         raft_applied_index: raft.applied_index().0,
         is_learner: replica.status().is_learner,
         alarms: replica.store().alarms().collect(),
+        rejection: replica.status().rejection(),
     };
     let mut response = encode_status(Header::current(replica), &info);
     if FoundingRequest::decode(message).is_ok_and(|request| request.wants_founding) {
@@ -196,6 +197,8 @@ pub struct StatusInfo {
     pub is_learner: bool,
     /// The active alarms as pairs of member ID and kind, in ascending order.
     pub alarms: Vec<(MemberId, AlarmKind)>,
+    /// The error with which the member rejects other calls, if its store is quarantined or unverified.
+    pub rejection: Option<ApiError>,
 }
 
 /// Encodes a `Status` response.
@@ -228,7 +231,7 @@ fn status_errors(info: &StatusInfo) -> Vec<String> {
         let member = if member == MemberId(0) { String::new() } else { format!("memberID:{member} ") };
         format!("{member}alarm:{}{end}", alarm.alarm().as_str_name())
     });
-    no_leader.into_iter().chain(alarms).collect()
+    no_leader.into_iter().chain(alarms).chain(info.rejection.map(|error| error.text().to_owned())).collect()
 }
 
 /// Decodes an `Alarm` request.

@@ -1,0 +1,134 @@
+//! Tests what clients see of a member that has not caught up since it started.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+use engine::error::ApiError;
+use engine::replica::Config;
+use engine::replica::view::{MemberStatus, StartupPhase};
+use engine::types::{Member, MemberId};
+use net::h2::Reason;
+use net::pb::etcdserverpb as pb;
+use test_client::StreamEnd;
+
+use super::node::{Node, ON_FRONTEND};
+use super::{PUT, RANGE, WINDOW, failure, get, put};
+use service::{MemberCall, RootCheck};
+
+const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
+const STREAMS: [&str; 2] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"];
+const REFUSED: Option<StreamEnd> = Some(StreamEnd::Reset(Reason::RefusedStream as u32));
+
+/// Runs `test` with a member in the first phase and a client of it, on the replica thread and on a frontend thread.
+fn on_both_threads(open: impl Fn() -> Node, test: impl Fn(Node, usize)) {
+    for on_frontend in [false, true] {
+        ON_FRONTEND.set(on_frontend);
+        let mut node = open();
+        enter(&mut node, StartupPhase::Starting);
+        let client = node.connect(WINDOW);
+        test(node, client);
+    }
+}
+
+fn enter(node: &mut Node, phase: StartupPhase) {
+    node.replica.set_startup_phase(phase);
+    node.run_until_idle();
+}
+
+fn without_quorum(config: &mut Config) {
+    config.initial_members =
+        [config.member, MemberId(99)].map(|id| Member { id, ..Member::default() }).to_vec();
+}
+
+fn local_get() -> pb::RangeRequest {
+    pb::RangeRequest { serializable: true, ..get("a") }
+}
+
+fn check_root(node: &mut Node) -> Result<RootCheck, ApiError> {
+    node.dispatcher.check_root(node.now, None, None, &node.replica)
+}
+
+#[test]
+fn requests_wait_until_the_member_has_caught_up() {
+    on_both_threads(Node::new, |mut node, client| {
+        let read = node.send(client, RANGE, &local_get());
+        let streams = STREAMS.map(|path| node.open_stream(client, path, &[]));
+        let mut own = MemberCall::linearizable_read(node.dispatcher.connections_mut(), node.now);
+        node.run_until_idle();
+        assert_eq!(Pin::new(&mut own).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())));
+        assert_eq!(check_root(&mut node), Err(ApiError::Starting));
+        assert!(streams.iter().all(|stream| node.stream(client, *stream).end == REFUSED));
+        // A snapshot from the leader does not end the wait.
+        node.dispatcher.suspend();
+        assert!(node.dispatcher.resume(node.now, &mut node.replica).unwrap());
+        let write = node.send(client, PUT, &put("b", "1"));
+        node.run_until_idle();
+        assert!([read, write].iter().all(|stream| node.stream(client, *stream).end.is_none()));
+        assert_eq!(node.replica.view().revision.0, 1);
+
+        enter(&mut node, StartupPhase::Serving);
+        node.take_response::<pb::PutResponse>(client, write).unwrap();
+        node.take_response::<pb::RangeResponse>(client, read).unwrap();
+    });
+}
+
+#[test]
+fn waiting_member_reports_on_itself_and_refuses_other_calls() {
+    on_both_threads(
+        || Node::with(without_quorum),
+        |mut node, client| {
+            let (held, status) = (node.send(client, RANGE, &local_get()), node.send(client, STATUS, &()));
+            node.run_until_idle();
+            assert_eq!(node.stream(client, status).end, None);
+            enter(&mut node, StartupPhase::Waiting);
+            assert_eq!(node.take_response::<pb::StatusResponse>(client, status).unwrap().leader, 0);
+            let list: pb::MemberListResponse = node.call(client, MEMBER_LIST, &()).unwrap();
+            assert_eq!((list.members.len(), check_root(&mut node)), (2, Ok(RootCheck::Allowed)));
+            let refused = [
+                held,
+                node.send(client, RANGE, &local_get()),
+                node.send(client, PUT, &put("a", "1")),
+                node.send(client, MEMBER_LIST, &pb::MemberListRequest { linearizable: true }),
+                node.send(client, "/etcdserverpb.Maintenance/Snapshot", &()),
+                node.send(client, "/grpc.health.v1.Health/Check", &()),
+                node.open_stream(client, STREAMS[0], &[]),
+                node.open_stream(client, STREAMS[1], &[]),
+            ];
+            node.run_until_idle();
+            assert_eq!(refused.map(|stream| node.stream(client, stream).end == REFUSED), [true; 8]);
+        },
+    );
+}
+
+#[test]
+fn member_in_its_trial_says_so_and_serves_no_keys() {
+    on_both_threads(
+        || Node::imported(without_quorum),
+        |mut node, client| {
+            let switching = failure(14, ApiError::Switching.text());
+            assert_eq!(node.call::<()>(client, STATUS, &()), Err(switching.clone()));
+            enter(&mut node, StartupPhase::Waiting);
+            let status: pb::StatusResponse = node.call(client, STATUS, &()).unwrap();
+            assert_eq!(status.errors, [ApiError::NoLeader.text(), ApiError::Switching.text()]);
+            assert_eq!(check_root(&mut node), Ok(RootCheck::Allowed));
+            assert_eq!(node.call::<()>(client, RANGE, &local_get()), Err(switching.clone()));
+            let linearizable = pb::MemberListRequest { linearizable: true };
+            assert_eq!(node.call::<()>(client, MEMBER_LIST, &linearizable), Err(switching));
+        },
+    );
+}
+
+#[test]
+fn member_that_may_not_know_its_users_reports_only_to_root() {
+    let waiting = MemberStatus { startup: StartupPhase::Waiting, ..MemberStatus::default() };
+    let reports = |status: MemberStatus| {
+        [None, Some("ann"), Some("root")].map(|user| status.reports_while_waiting(user))
+    };
+    assert_eq!(reports(waiting), [true; 3]);
+    assert_eq!(reports(MemberStatus { is_repairing: true, ..waiting }), [false, false, true]);
+    assert_eq!(reports(MemberStatus { lacks_data: true, ..waiting }), [false, false, true]);
+    assert_eq!(reports(MemberStatus { is_auth_changing: true, ..waiting }), [false, false, true]);
+    assert_eq!(reports(MemberStatus { leader: Some(MemberId(1)), ..waiting }), [false; 3]);
+    assert_eq!(reports(MemberStatus { startup: StartupPhase::Starting, ..waiting }), [false; 3]);
+}
