@@ -49,6 +49,8 @@ pub(crate) enum CommandError {
         .0.join("\n")
     )]
     LoginStalled(Vec<String>),
+    #[error("no endpoint lists the members; add the client URL of an intact voter to --endpoints")]
+    NoMemberList,
     /// The lines give the reason for each member.
     #[error("no member has reported its traffic:\n{}", .0.join("\n"))]
     NoUsageReport(Vec<String>),
@@ -82,7 +84,7 @@ pub(crate) struct RequestError {
 const ADVICE: [(&str, &str); 18] = [
     (
         REFUSED_STREAM,
-        "The member may be stuck. Run `kontiki status` to see why, or add another member to --endpoints.",
+        "The member may be stuck or lack a quorum. Run `kontiki status` to see why, or add another member to --endpoints.",
     ),
     ("user name is empty", "The cluster requires authentication. Give a user with --user."),
     ("authentication failed", "Check the name and the password in --user and --password."),
@@ -124,8 +126,8 @@ impl RequestError {
         RequestError { endpoint: endpoint.clone(), error, refusal: None, http_member: None }
     }
 
-    /// Asks the member over HTTP/1.1 whether the request failed because it is stuck. A refused stream carries no
-    /// reason. A member that has not responded is not waited for again.
+    /// Asks the member over HTTP/1.1 whether the request failed because it is stuck or has not caught up. A refused
+    /// stream carries no reason. A member that has not responded is not waited for again.
     pub(crate) async fn explained(self, client: &Client) -> RequestError {
         if matches!(self.error.cause(), client::Error::Timeout(_)) {
             return self;
@@ -133,24 +135,24 @@ impl RequestError {
         let report = own_health(client, &self.endpoint).await;
         let http_member = report.as_ref().and_then(|report| u64::from_str_radix(&report.member_id, 16).ok());
         let http_member = http_member.filter(|_| !self.is_from_server());
-        RequestError {
-            refusal: report.filter(|report| report.shedding.is_some()).map(Box::new),
-            http_member,
-            ..self
-        }
+        let is_denied = self.is_from_server() && self.is_rejection();
+        let refusal = report.filter(|report| report.shedding.is_some() || (report.is_starting && !is_denied));
+        RequestError { refusal: refusal.map(Box::new), http_member, ..self }
     }
 
     /// Returns the endpoint and the error on one line, without advice.
     pub(crate) fn summary(&self) -> String {
         let reason = match self.refusal.as_deref() {
-            None => self.error.cause().to_string(),
             Some(HealthSummary { name, stuck: Some(stuck), .. }) => {
                 format!(
                     "member {name} refuses calls, because it is stuck: {}. {}",
                     stuck.description, stuck.remedy
                 )
             }
-            Some(HealthSummary { name, .. }) => format!("member {name} refuses calls until it has caught up"),
+            Some(HealthSummary { name, .. }) if !self.is_from_server() => {
+                format!("member {name} refuses calls until it has caught up")
+            }
+            _ => self.error.cause().to_string(),
         };
         printable(format!("{}: {reason}", self.endpoint).as_bytes())
     }
@@ -158,14 +160,6 @@ impl RequestError {
     /// Returns whether the member responded with one of etcd's errors, which shows that the connection works.
     pub(crate) fn is_from_server(&self) -> bool {
         self.error.server_message().is_some_and(|message| message.starts_with("etcdserver: "))
-    }
-
-    /// Returns whether nothing has accepted the connection or responded on it.
-    pub(crate) fn is_unanswered(&self) -> bool {
-        match self.error.cause() {
-            client::Error::Connect(error) => error.kind() == io::ErrorKind::ConnectionRefused,
-            error => matches!(error, client::Error::Timeout(_)),
-        }
     }
 
     /// Returns whether the member `id` has said that it refuses calls at this endpoint.
@@ -277,14 +271,14 @@ pub(crate) fn quota_bytes(status: &StatusResponse) -> Option<u64> {
 /// reports no health.
 pub(crate) async fn member_health(
     connection: &mut Connection,
-) -> Result<(StatusResponse, Vec<MemberHealth>), RequestError> {
+) -> Result<(StatusResponse, HealthResponse), RequestError> {
     let request = HealthRequest { wants_health: true };
     let StatusWithHealth(status, health) =
         call(connection, "/etcdserverpb.Maintenance/Status", request).await?;
-    Ok((status, health.members))
+    Ok((status, health))
 }
 
-/// A response to `Status` with the field that Kontiki adds.
+/// A response to `Status` with the fields that Kontiki adds.
 #[derive(Debug, Default)]
 struct StatusWithHealth(StatusResponse, HealthResponse);
 
@@ -355,7 +349,7 @@ pub(crate) async fn connect(client: &Client) -> Result<Connection, CommandError>
             Ok((status, health))
                 if status.leader != 0
                     && !status.is_learner
-                    && health.first().is_none_or(MemberHealth::is_working) =>
+                    && health.members.first().is_none_or(MemberHealth::is_working) =>
             {
                 return Ok(connection);
             }
@@ -478,8 +472,11 @@ mod tests {
     fn one_response_has_the_status_and_the_health() {
         use prost::Message;
         let status = StatusResponse { leader: 7, errors: vec!["error".into()], ..StatusResponse::default() };
-        let health =
-            HealthResponse { members: vec![MemberHealth { member_id: 7, ..MemberHealth::default() }] };
+        let health = HealthResponse {
+            members: vec![MemberHealth { member_id: 7, ..MemberHealth::default() }],
+            process_id: 1,
+            founding_id: 2,
+        };
         let both =
             StatusWithHealth::decode(&[status.encode_to_vec(), health.encode_to_vec()].concat()[..]).unwrap();
         assert_eq!((both.0, both.1), (status, health));

@@ -182,8 +182,9 @@ enum Command {
     /// Show the state of each member, and whether the cluster is healthy.
     ///
     /// One endpoint is enough to find all members. The exit status is 1 if a member does not
-    /// respond, has no leader, is stuck or is repairing its data, or if an alarm is active. The
-    /// command also says how many more members the cluster can lose.
+    /// respond, has no leader, is stuck or is repairing its data, or if an alarm is active. It is
+    /// also 1 if an endpoint does not lead to a member of that one cluster. The command also says
+    /// how many more members the cluster can lose.
     ///
     /// With --web, the command instead serves the members' status pages to a browser on this host,
     /// until you press Ctrl-C. It prints a secret URL, which gives read-only access to those pages

@@ -77,7 +77,7 @@ impl Membership {
         let (status, health) = member_health(&mut connection).await.ok()?;
         let id = status.header?.member_id;
         let ready = self.client.http(endpoint, "/readyz?exclude=non_learner", None, None).await.ok()?;
-        plan::is_healthy(id, ready.status == 200, &health).then_some(id)
+        plan::is_healthy(id, ready.status == 200, &health.members).then_some(id)
     }
 
     /// Makes `change`, and logs it.

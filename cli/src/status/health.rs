@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use engine::error::ApiError;
 use net::pb::member_health::StuckReport;
 use net::tls::expiry::ExpiryState;
 
@@ -9,12 +10,20 @@ use super::survey::{MemberReport, NoStatus, Survey};
 use crate::cluster::NoClientUrl;
 use crate::output::{counted, printable};
 
-/// The entry in the `errors` of a status with which a member says that it has no leader.
-const NO_LEADER: &str = "etcdserver: no leader";
+/// The entries in the `errors` of a status that are reported in other words.
+const KNOWN_ERRORS: [ApiError; 3] = [ApiError::NoLeader, ApiError::Switching, ApiError::Repairing];
 
-/// The advice for a member that accepts no clients. One that runs does so until it has joined its peers.
-const MAY_BE_RUNNING: &str = "If it is running, it is catching up or its peers reject it. \
-                              Read its log before you restart or replace it.";
+/// The advice for a cluster that has a quorum and a bad member.
+const REPAIR: &str = "Start a member that is only stopped. If it is running, read its log, because it may be catching up.\n\
+                      If its data is lost or damaged, follow \"Repair a member\" in the disaster recovery guide.";
+
+/// The advice for a cluster without a quorum.
+const RESTORE: &str = "First start the members that are only stopped.\n\
+                       If no majority can run with its data, follow \"Restore the cluster\" in the disaster recovery guide.";
+
+/// The advice for endpoints that do not form one cluster.
+const REUNITE: &str = "Check --endpoints. If these members should be one cluster, stop their clients, whose writes diverge.\n\
+                       In the disaster recovery guide, follow \"Repair a member\" if a majority agrees, or else \"Restore the cluster\".";
 
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +50,9 @@ impl Alarm {
                  or compact the history (`etcdctl compaction`, then `etcdctl defrag`), or raise \
                  --quota-backend-bytes. Then run `etcdctl alarm disarm`."
             }
-            "CORRUPT" => "\nReplace that member, and then run `etcdctl alarm disarm`.",
+            "CORRUPT" => {
+                "\nFollow \"Repair a member\" in the recovery guide, then run `etcdctl alarm disarm`."
+            }
             _ => "",
         }
     }
@@ -51,9 +62,11 @@ impl Alarm {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Impairment<'a> {
     Stuck(&'a StuckReport),
-    /// The member was stuck, and refuses calls until it has caught up.
+    /// The member has started or was stuck, and refuses calls until it has caught up.
     CatchingUp,
     Repairing,
+    /// The member has been imported from etcd, and waits for a majority of imported members.
+    Trial,
 }
 
 impl Impairment<'_> {
@@ -63,9 +76,11 @@ impl Impairment<'_> {
                 let [description, remedy] = [description, remedy].map(|text| printable(text.as_bytes()));
                 format!("Member {name} is stuck: {description}.\n{remedy}")
             }
-            Impairment::CatchingUp => {
-                format!("Member {name} was stuck, and refuses calls until it has caught up.")
-            }
+            Impairment::CatchingUp => format!("Member {name} refuses calls until it has caught up."),
+            Impairment::Trial => format!(
+                "Member {name} waits in its trial until a majority has been switched from etcd.\n\
+                 Switch the other members, or roll this one back."
+            ),
             Impairment::Repairing => format!(
                 "Member {name} is repairing or verifying its data.\n\
                  Do not count on it for a quorum in the meantime."
@@ -96,9 +111,12 @@ impl Voters {
     pub(super) fn describe(self) -> String {
         let (spare, quorum) = (counted(self.failure_tolerance(), "more member"), self.quorum());
         let (working, total) = (self.working, counted(self.total, "voter"));
-        format!(
-            "The cluster can lose {spare}: {working} of {total} can store and apply, and a quorum needs {quorum}."
-        )
+        let verdict = if working < quorum {
+            "No quorum was found".into()
+        } else {
+            format!("The cluster can lose {spare}")
+        };
+        format!("{verdict}: {working} of {total} can store and apply, and a quorum needs {quorum}.")
     }
 }
 
@@ -111,13 +129,35 @@ impl MemberReport {
         }
     }
 
+    fn has_leader(&self) -> bool {
+        self.status.as_ref().is_ok_and(|status| status.leader != 0)
+    }
+
+    /// Returns why the member refuses calls, if it has said so in its status or when it refused that call.
+    fn refusal(&self) -> Option<Impairment<'_>> {
+        let says = |error: ApiError| match &self.status {
+            Ok(status) => status.errors.iter().any(|text| text == error.text()),
+            Err(NoStatus::Failed(failure)) => failure.error.server_message() == Some(error.text()),
+            Err(_) => false,
+        };
+        match &self.status {
+            _ if says(ApiError::Switching) => Some(Impairment::Trial),
+            _ if says(ApiError::Repairing) => Some(Impairment::Repairing),
+            Err(NoStatus::Failed(failure)) if failure.is_refusal_by(self.member.id) => Some(
+                failure.refusal.as_ref()?.stuck.as_ref().map_or(Impairment::CatchingUp, Impairment::Stuck),
+            ),
+            _ => None,
+        }
+    }
+
     pub(super) fn role(&self) -> &'static str {
         match &self.status {
+            _ if matches!(self.refusal(), Some(Impairment::Stuck(_))) => "shedding",
+            _ if self.refusal().is_some() => "waiting",
             Ok(status) if status.leader == self.member.id => "leader",
             Ok(status) if status.is_learner => "learner",
             Ok(_) => "follower",
             Err(NoStatus::NoUrl(NoClientUrl::NotStarted)) => "unstarted",
-            Err(NoStatus::Failed(failure)) if failure.is_refusal_by(self.member.id) => "shedding",
             Err(_) => "unreachable",
         }
     }
@@ -141,15 +181,11 @@ impl Survey {
     /// Returns why a quorum cannot count on the member of `report`, if it has said so. Its own response is newer
     /// than what its peers have heard.
     pub(super) fn impairment<'a>(&'a self, report: &'a MemberReport) -> Option<Impairment<'a>> {
-        let id = report.member.id;
-        if let Err(NoStatus::Failed(failure)) = &report.status
-            && failure.is_refusal_by(id)
-        {
-            let stuck = failure.refusal.as_ref()?.stuck.as_ref();
-            return Some(stuck.map_or(Impairment::CatchingUp, Impairment::Stuck));
+        if let Some(refusal) = report.refusal() {
+            return Some(refusal);
         }
         let heard = self.members.iter().flat_map(|peer| &peer.health);
-        let health = report.health.iter().chain(heard).find(|health| health.member_id == id)?;
+        let health = report.health.iter().chain(heard).find(|health| health.member_id == report.member.id)?;
         health.stuck.as_ref().map(Impairment::Stuck).or(health.is_repairing.then_some(Impairment::Repairing))
     }
 
@@ -157,12 +193,10 @@ impl Survey {
         let count = |holds: &dyn Fn(&MemberReport) -> bool| {
             self.members.iter().filter(|report| !report.member.is_learner && holds(report)).count() as u64
         };
-        let has_leader =
-            |report: &MemberReport| report.status.as_ref().is_ok_and(|status| status.leader != 0);
         Voters {
             total: count(&|_| true),
             responding: count(&|report| report.status.is_ok()),
-            working: count(&|report| has_leader(report) && self.impairment(report).is_none()),
+            working: count(&|report| report.has_leader() && self.impairment(report).is_none()),
         }
     }
 
@@ -186,9 +220,6 @@ impl Survey {
                     ));
                 }
                 Err(_) if impairment.is_some() => {}
-                Err(reason @ NoStatus::Failed(failure)) if failure.is_unanswered() => {
-                    problems.push(format!("Member {name} is {}: {reason}\n{MAY_BE_RUNNING}", report.role()));
-                }
                 Err(reason) => problems.push(format!("Member {name} is {}: {reason}", report.role())),
                 Ok(status) => {
                     if status.leader == 0 {
@@ -198,10 +229,9 @@ impl Survey {
                         let advice = Alarm { member_id: 0, kind: "NOSPACE".into() }.advice();
                         problems.push(format!("Member {name} is above its quota.{advice}"));
                     }
-                    let others = status
-                        .errors
-                        .iter()
-                        .filter(|text| *text != NO_LEADER && Alarm::parse(text).is_none());
+                    let is_known = |text: &str| KNOWN_ERRORS.iter().any(|error| error.text() == text);
+                    let others =
+                        status.errors.iter().filter(|text| !is_known(text) && Alarm::parse(text).is_none());
                     problems.extend(
                         others.map(|text| format!("Member {name} reports: {}", printable(text.as_bytes()))),
                     );
@@ -218,11 +248,22 @@ impl Survey {
             self.certificates.iter().filter(|file| file.expiry.is_leaf && file.state == ExpiryState::Expired);
         problems
             .extend(expired.map(|file| format!("{}\nNew connections that use it fail.", file.description)));
-        let foreign = self.foreign_endpoints.iter();
-        problems.extend(
-            foreign.map(|endpoint| format!("The endpoint {endpoint} belongs to a different cluster.")),
-        );
         problems
+            .extend(self.mismatches.iter().map(|(endpoint, why)| format!("The endpoint {endpoint} {why}.")));
+        problems
+    }
+
+    /// Returns the route of the disaster recovery guide that the problems lead to, if they may need one. A member that has
+    /// a leader shows that there is a quorum, even if this host cannot reach the others.
+    pub(super) fn advice(&self) -> Option<&'static str> {
+        let is_bad = |report: &MemberReport| {
+            let is_recovering =
+                self.impairment(report).is_some() || self.snapshots.contains_key(&report.member.id);
+            !report.has_leader() && !is_recovering && report.role() != "unstarted"
+        };
+        let route = if self.members.iter().any(MemberReport::has_leader) { REPAIR } else { RESTORE };
+        let needs_route = route == RESTORE || self.members.iter().any(is_bad);
+        if self.is_split() { Some(REUNITE) } else { needs_route.then_some(route) }
     }
 }
 
@@ -237,6 +278,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::RequestError;
+    use crate::status::survey::Mismatch;
 
     /// Returns three healthy members, `m1` to `m3`, of which `m1` is the leader.
     fn healthy() -> Survey {
@@ -281,12 +323,42 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_member_may_be_running_without_having_joined() {
+    fn advice_leads_to_a_repair_with_a_quorum_and_otherwise_to_a_restore() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused).into();
         for error in [refused, client::Error::Timeout(std::time::Duration::ZERO)] {
             let (mut survey, endpoint) = (healthy(), Endpoint::parse("a:1", false));
+            assert_eq!(survey.advice(), None);
             survey.members[2].status = Err(NoStatus::Failed(RequestError::new(&endpoint, error).into()));
-            assert!(survey.problems()[0].ends_with(MAY_BE_RUNNING), "{:?}", survey.problems());
+            assert_eq!(survey.advice(), Some(REPAIR));
+            // The leader reaches a member that this host does not.
+            survey.members[1].status = closed(None);
+            assert_eq!(survey.advice(), Some(REPAIR));
+            survey.members[0].status.as_mut().unwrap().leader = 0;
+            assert_eq!(survey.advice(), Some(RESTORE));
+            assert!(survey.voters().describe().starts_with("No quorum was found: 0 of 3 voters"));
+        }
+    }
+
+    #[test]
+    fn a_member_that_waits_is_neither_unreachable_nor_in_need_of_a_repair() {
+        let reported = |error: ApiError| {
+            let errors = [ApiError::NoLeader, error].map(|error| error.text().to_owned()).to_vec();
+            Ok(StatusResponse { errors, ..StatusResponse::default() })
+        };
+        let starting = HealthSummary { member_id: "3".into(), is_starting: true, ..HealthSummary::default() };
+        for (status, start) in [
+            (reported(ApiError::Switching), "Member m3 waits in its trial"),
+            (reported(ApiError::Repairing), "Member m3 is repairing"),
+            (closed(Some(starting)), "Member m3 refuses calls until it has caught up"),
+        ] {
+            let mut survey = healthy();
+            survey.members[2].status = status;
+            let problems = survey.problems();
+            assert!(
+                problems[0].starts_with(start) && !problems.concat().contains("reports:"),
+                "{problems:?}"
+            );
+            assert_eq!((survey.members[2].role(), survey.advice()), ("waiting", None));
         }
     }
 
@@ -336,7 +408,7 @@ mod tests {
         assert!(survey.problems().is_empty());
         survey.members[1].status =
             closed(Some(HealthSummary { member_id: "2".into(), ..HealthSummary::default() }));
-        assert_eq!(survey.problems(), ["Member m2 was stuck, and refuses calls until it has caught up."]);
+        assert_eq!(survey.problems(), ["Member m2 refuses calls until it has caught up."]);
     }
 
     #[test]
@@ -413,14 +485,16 @@ mod tests {
     fn a_missing_leader_an_unknown_error_and_a_second_cluster_are_problems() {
         let mut survey = healthy();
         let status = survey.members[1].status.as_mut().unwrap();
-        (status.leader, status.errors) = (0, vec![NO_LEADER.into(), "new\nerror".into()]);
-        survey.foreign_endpoints.push(Endpoint::parse("a:1", false));
+        (status.leader, status.errors) = (0, vec![ApiError::NoLeader.text().into(), "new\nerror".into()]);
+        let [foreign, reference] = ["a:1", "b:1"].map(|address| Endpoint::parse(address, false));
+        survey.mismatches.push((foreign, Mismatch::OtherCluster(reference)));
+        assert_eq!(survey.advice(), Some(REUNITE));
         assert_eq!(
             first_lines(&survey),
             [
                 "Member m2 has no leader.",
                 "Member m2 reports: new\\nerror",
-                "The endpoint http://a:1 belongs to a different cluster."
+                "The endpoint http://a:1 belongs to a different cluster than http://b:1."
             ]
         );
     }

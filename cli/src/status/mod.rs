@@ -61,7 +61,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     })?;
     problems.extend(survey.problems());
     let printed = match args.output.format {
-        Format::Json => print_line(to_json(&survey)),
+        Format::Json => print_line(to_json(&survey, problems.is_empty())),
         Format::Table if problems.is_empty() => {
             print_line(format_args!("{}\n\nThe cluster is healthy.", to_table(&survey)))
         }
@@ -76,6 +76,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     for problem in problems {
         note(format_args!("- {}", problem.replace('\n', "\n  ")));
     }
+    survey.advice().into_iter().for_each(note);
     Ok(ExitCode::FAILURE)
 }
 
@@ -88,6 +89,7 @@ async fn survey_even_without_login(client: &Client) -> Result<(Survey, Vec<Strin
     let has_stalled = |failure: &RequestError| {
         matches!(failure.error, client::Error::Timeout(_))
             || (failure.is_from_server() && !failure.is_rejection() && failure.refusal.is_none())
+            || failure.refusal.as_ref().is_some_and(|summary| summary.is_starting)
     };
     match survey(client).await {
         Err(CommandError::Request(failures))
@@ -160,11 +162,16 @@ fn to_table(survey: &Survey) -> String {
     let snapshots = survey.members.iter().filter_map(|report| {
         Some(format!("\n\n{}", describe_snapshot(&report.name(), survey.snapshots.get(&report.member.id)?)))
     });
+    let verdict = if survey.is_split() {
+        "The endpoints do not form one cluster.".into()
+    } else {
+        survey.voters().describe()
+    };
     table(&header, &[4, 5, 6], survey.members.iter().map(row))
         + &snapshots.collect::<String>()
         + &describe_certificates(survey)
         + "\n\n"
-        + &survey.voters().describe()
+        + &verdict
 }
 
 /// Returns a paragraph with the certificates that need to be replaced, or else with the one that expires first.
@@ -186,8 +193,9 @@ fn describe_snapshot(name: &str, snapshot: &SnapshotReport) -> String {
 }
 
 /// Returns the array of `etcdctl endpoint status -w json`, with more fields besides `Endpoint` and `Status`.
-/// `FailureTolerance` describes the cluster, and is the same in every element.
-fn to_json(survey: &Survey) -> Value {
+/// `FailureTolerance` and `IsClusterHealthy` describe the cluster, and are the same for every member. Each endpoint that
+/// does not fit into the cluster follows with its `Error`.
+fn to_json(survey: &Survey, is_healthy: bool) -> Value {
     let element = |report: &MemberReport| {
         let certificates = survey.certificates.iter().filter(|file| file.member_id == report.member.id);
         let impairment = survey.impairment(report);
@@ -206,8 +214,12 @@ fn to_json(survey: &Survey) -> Value {
             "Alarms": alarms_of(survey, report),
             "Stuck": stuck,
             "IsRepairing": impairment == Some(Impairment::Repairing),
-            "FailureTolerance": survey.voters().failure_tolerance(),
+            "FailureTolerance": if survey.is_split() { 0 } else { survey.voters().failure_tolerance() },
+            "IsClusterHealthy": is_healthy,
         })
     };
-    survey.members.iter().map(element).collect()
+    let mismatches = survey.mismatches.iter().map(|(endpoint, why)| {
+        json!({ "Endpoint": endpoint.to_string(), "Error": format!("the endpoint {why}"), "IsClusterHealthy": false })
+    });
+    survey.members.iter().map(element).chain(mismatches).collect()
 }

@@ -2,14 +2,19 @@
 //!
 //! No request here needs a quorum, except the one that exchanges a password for a token. A stuck member may
 //! refuse gRPC, so its cause is taken from its peers, or from the member itself over HTTP/1.1.
+//!
+//! Each endpoint is asked on one connection, because a load balancer may send the next one to another member. One
+//! response is chosen as the *reference*, whose members are surveyed, and all others are compared with it.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use client::{AuthToken, Client, Endpoint};
-use futures_util::future::{join, join_all};
-use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, StatusResponse};
-use net::pb::member_health::MemberHealth;
+use futures_util::future::{FutureExt, TryFutureExt, join, join_all};
+use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, ResponseHeader, StatusResponse};
+use net::pb::member_health::{HealthResponse, MemberHealth};
 use net::tls::expiry::{CertificateExpiry, ExpiryState};
 use serde::Deserialize;
 use service::http::status::{DATA_PATH, SnapshotReport, StatusReport};
@@ -17,13 +22,16 @@ use service::http::status::{DATA_PATH, SnapshotReport, StatusReport};
 use crate::cluster::{self, CommandError, NoClientUrl, RequestError};
 use crate::output::printable;
 
+/// The delay before endpoints that disagree are asked again. It lets an election or a change of members finish.
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
+
 /// The status reports of the members of one cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
     /// The members, sorted by name.
     pub(crate) members: Vec<MemberReport>,
-    /// The given endpoints that lead to a different cluster than the first one that responded.
-    pub(crate) foreign_endpoints: Vec<Endpoint>,
+    /// The endpoints that do not fit into the cluster that `members` describes.
+    pub(crate) mismatches: Vec<(Endpoint, Mismatch)>,
     /// The given endpoints that serve only HTTP, by member ID. They are those of `--listen-client-http-urls`.
     pub(crate) http_endpoints: BTreeMap<u64, Endpoint>,
     /// The token with which the members were asked, if the client has logged in.
@@ -46,6 +54,11 @@ pub(crate) struct MemberCertificate {
 }
 
 impl Survey {
+    /// Returns whether the endpoints that responded do not form one cluster.
+    pub(super) fn is_split(&self) -> bool {
+        self.mismatches.iter().any(|(_, mismatch)| !matches!(mismatch, Mismatch::Unknown(_)))
+    }
+
     /// Adds what etcd's API does not report: the snapshots and certificates. A member is left out if it
     /// is etcd, or if the client may not read its status page.
     pub(super) async fn read_status_pages(&mut self, client: &Client) {
@@ -55,7 +68,8 @@ impl Survey {
             let endpoint = self.http_endpoints.get(&report.member.id).or(report.endpoint.as_ref());
             let endpoint = endpoint.filter(|_| has_page)?;
             let response = client.http(endpoint, DATA_PATH, token, None).await.ok()?;
-            serde_json::from_slice::<StatusReport>(&response.body).ok()
+            let page = serde_json::from_slice::<StatusReport>(&response.body).ok();
+            page.filter(|page| page.member_id == format!("{:x}", report.member.id))
         };
         let pages = join_all(self.members.iter().map(&read)).await;
         for (report, page) in self.members.iter().zip(pages) {
@@ -105,13 +119,71 @@ pub(crate) enum NoStatus {
     OtherMember(Endpoint),
 }
 
-/// One given endpoint's view of its cluster.
+/// The reason why an endpoint does not fit into the surveyed cluster. Its text continues a sentence about the endpoint.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Mismatch {
+    #[error("belongs to a different cluster than {0}")]
+    OtherCluster(Endpoint),
+    #[error("has the same cluster ID and member ID as {0}, but is a different process")]
+    Twin(Endpoint),
+    #[error("leads to the member {0:x}, which is not in the member list of {1}")]
+    NotListed(u64, Endpoint),
+    #[error("has a different leader than {0}")]
+    OtherLeader(Endpoint),
+    /// The endpoint has failed with this error, and no member was looked for there.
+    #[error("cannot be matched with a member: {}", printable(.0.error.cause().to_string().as_bytes()))]
+    Unknown(Arc<RequestError>),
+}
+
+/// One endpoint's view of its cluster.
+#[derive(Clone)]
 struct Contact {
     endpoint: Endpoint,
     cluster_id: u64,
     member_id: u64,
+    status: StatusResponse,
+    health: HealthResponse,
+    /// The member list. It is empty for a learner, for etcd's gRPC proxy, and for a member that has no data yet.
     members: Vec<Member>,
     token: Option<AuthToken>,
+}
+
+impl Contact {
+    /// Compares this contact with the `reference`, and with the `earlier` contacts. Two members with the same leader share
+    /// a log, so a difference between their member lists only shows that one of them lags.
+    fn mismatch(&self, reference: &Contact, earlier: &[Contact]) -> Option<Mismatch> {
+        let differ = |a: u64, b: u64| a != 0 && b != 0 && a != b;
+        // etcd has no process ID, but each process writes its own client URLs into its list.
+        let is_twin = |other: &&Contact| {
+            let lists_differ =
+                !other.members.is_empty() && !self.members.is_empty() && other.members != self.members;
+            (other.cluster_id, other.member_id) == (self.cluster_id, self.member_id)
+                && (lists_differ || differ(other.health.process_id, self.health.process_id))
+        };
+        let at = reference.endpoint.clone();
+        if let Some(twin) = earlier.iter().find(is_twin) {
+            Some(Mismatch::Twin(twin.endpoint.clone()))
+        } else if self.cluster_id != reference.cluster_id
+            || differ(self.health.founding_id, reference.health.founding_id)
+        {
+            Some(Mismatch::OtherCluster(at))
+        } else if !reference.members.iter().any(|member| member.id == self.member_id) {
+            Some(Mismatch::NotListed(self.member_id, at))
+        } else {
+            differ(self.status.leader, reference.status.leader).then_some(Mismatch::OtherLeader(at))
+        }
+    }
+}
+
+/// Moves the reference to the front of `contacts`. The first contact with a member list decides the cluster ID. Within that
+/// cluster, a member that has a leader is preferred, and then the one with the newest list.
+fn put_reference_first(contacts: &mut [Contact]) -> Result<(), CommandError> {
+    let first = contacts.iter().find(|contact| !contact.members.is_empty());
+    let id = first.ok_or(CommandError::NoMemberList)?.cluster_id;
+    contacts.sort_by_key(|Contact { cluster_id, members, status, .. }| {
+        (*cluster_id != id, members.is_empty(), status.leader == 0, Reverse(status.raft_applied_index))
+    });
+    Ok(())
 }
 
 /// Asks the endpoints of `client` for the list of members, and then all members at once for their status.
@@ -120,45 +192,64 @@ struct Contact {
 ///
 /// Fails only if no endpoint returns the list of members.
 pub(crate) async fn survey(client: &Client) -> Result<Survey, CommandError> {
-    let (contacts, failures) = contact_all(client, &client.endpoints).await;
-    let Some(cluster_id) = contacts.first().map(|contact| contact.cluster_id) else {
+    let survey = survey_once(client).await?;
+    if !survey.is_split() {
+        return Ok(survey);
+    }
+    tokio::time::sleep(RECHECK_DELAY).await;
+    survey_once(client).await
+}
+
+async fn survey_once(client: &Client) -> Result<Survey, CommandError> {
+    let (mut contacts, mut failures) = contact_all(client, &client.endpoints).await;
+    if contacts.is_empty() {
         return Err(CommandError::Request(failures));
-    };
-    let (contacts, foreign): (Vec<_>, Vec<_>) =
-        contacts.into_iter().partition(|c| c.cluster_id == cluster_id);
+    }
+    put_reference_first(&mut contacts)?;
     // A token is valid on all members, including learners and members without a leader, which issue none.
     let token = contacts[0].token.clone();
     // A login that returns no token shows that authentication is disabled, so no member needs the password.
     let credentials = client.credentials.clone().filter(|_| token.is_some());
     let client = Client { token, credentials, ..client.clone() };
-    let known = Known {
-        http_endpoints: failures
-            .iter()
-            .filter_map(|failure| Some((failure.http_member?, failure.endpoint.clone())))
-            .collect(),
-        unreachable: failures
-            .into_iter()
-            .filter(|failure| !failure.is_from_server() || failure.refusal.is_some())
-            .map(Into::into)
-            .collect(),
-        client,
-        contacts,
-    };
-    let mut members = join_all(known.contacts[0].members.iter().map(|member| known.ask(member))).await;
+    // The members that run are asked again, because they may only have been unable to check the password.
+    let running = failures.extract_if(.., |failure| failure.is_from_server() || failure.refusal.is_some());
+    let running: Vec<_> = running.map(|failure| failure.endpoint).collect();
+    let (more_contacts, more_failures) = contact_all(&client, &running).await;
+    contacts.extend(more_contacts);
+    let failures: Vec<_> = failures.into_iter().chain(more_failures).map(Arc::new).collect();
+    let http = failures.iter().filter_map(|failure| Some((failure.http_member?, failure.endpoint.clone())));
+    let known = Known { http_endpoints: http.collect(), failures, client, contacts };
+
+    let reports = join_all(known.contacts[0].members.iter().map(|member| known.ask(member))).await;
+    let (mut members, found): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
     members.sort_by(|a, b| a.member.name.cmp(&b.member.name));
-    let foreign_endpoints = foreign.into_iter().map(|contact| contact.endpoint).collect();
-    let Known { client, http_endpoints, .. } = known;
-    Ok(Survey { members, foreign_endpoints, http_endpoints, token: client.token, ..Survey::default() })
+    let Known { client, mut contacts, failures, http_endpoints } = known;
+    contacts.extend(found.into_iter().flatten().filter(|found| !client.endpoints.contains(&found.endpoint)));
+    let mismatches = find_mismatches(&contacts, &failures, &members);
+    Ok(Survey { members, mismatches, http_endpoints, token: client.token, ..Survey::default() })
 }
 
-/// Asks all `endpoints` at once for the list of members.
-async fn contact_all(client: &Client, endpoints: &[Endpoint]) -> (Vec<Contact>, Vec<RequestError>) {
-    let attempt = async |endpoint| match contact(client, endpoint).await {
-        Ok(contact) => Ok(contact),
-        Err(failure) => Err(failure.explained(client).await),
+/// Returns the `contacts` that disagree with the first one, and the `failures` that concern none of the `members`.
+fn find_mismatches(
+    contacts: &[Contact],
+    failures: &[Arc<RequestError>],
+    members: &[MemberReport],
+) -> Vec<(Endpoint, Mismatch)> {
+    let disagreeing = contacts.iter().enumerate().filter_map(|(at, contact)| {
+        Some((contact.endpoint.clone(), contact.mismatch(&contacts[0], &contacts[..at])?))
+    });
+    let is_of = |failure: &RequestError, report: &MemberReport| {
+        report.endpoint.as_ref() == Some(&failure.endpoint) || failure.http_member == Some(report.member.id)
     };
+    let unknown = failures.iter().filter(|failure| !members.iter().any(|report| is_of(failure, report)));
+    let unknown = unknown.map(|failure| (failure.endpoint.clone(), Mismatch::Unknown(failure.clone())));
+    disagreeing.chain(unknown).collect()
+}
+
+/// Contacts all `endpoints` at once.
+async fn contact_all(client: &Client, endpoints: &[Endpoint]) -> (Vec<Contact>, Vec<RequestError>) {
     let (mut contacts, mut failures) = (Vec::new(), Vec::new());
-    for result in join_all(endpoints.iter().map(attempt)).await {
+    for result in join_all(endpoints.iter().map(|endpoint| contact(client, endpoint))).await {
         match result {
             Ok(contact) => contacts.push(contact),
             Err(failure) => failures.push(failure),
@@ -168,89 +259,74 @@ async fn contact_all(client: &Client, endpoints: &[Endpoint]) -> (Vec<Contact>, 
 }
 
 async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, RequestError> {
-    let mut connection =
-        client.connect(endpoint).await.map_err(|error| RequestError::new(endpoint, error))?;
-    let request = MemberListRequest { linearizable: false };
-    let list: MemberListResponse =
-        cluster::call(&mut connection, "/etcdserverpb.Cluster/MemberList", request).await?;
-    let header = list.header.unwrap_or_default();
-    Ok(Contact {
-        endpoint: endpoint.clone(),
-        cluster_id: header.cluster_id,
-        member_id: header.member_id,
-        members: list.members,
-        token: connection.token().map(|token| AuthToken(token.to_owned())),
-    })
+    let ask = async {
+        let mut connection =
+            client.connect(endpoint).await.map_err(|error| RequestError::new(endpoint, error))?;
+        let (status, health) = cluster::member_health(&mut connection).await?;
+        let ResponseHeader { cluster_id, member_id, .. } = status.header.unwrap_or_default();
+        let request = MemberListRequest { linearizable: false };
+        let list = connection.unary("/etcdserverpb.Cluster/MemberList", request).await.ok();
+        // etcd's gRPC proxy lists itself, without a header.
+        let members =
+            list.filter(|list: &MemberListResponse| list.header.is_some()).unwrap_or_default().members;
+        let token = connection.token().map(|token| AuthToken(token.to_owned()));
+        Ok(Contact { endpoint: endpoint.clone(), cluster_id, member_id, status, health, members, token })
+    };
+    ask.or_else(|failure: RequestError| failure.explained(client).map(Err)).await
 }
 
 /// The combined responses of the given endpoints.
 struct Known {
     client: Client,
-    /// The endpoints that responded. There is at least one.
+    /// The endpoints that responded, starting with the reference.
     contacts: Vec<Contact>,
-    /// The endpoints that did not respond. They are not waited for a second time.
-    unreachable: Vec<Arc<RequestError>>,
+    /// The endpoints that failed. They are not waited for a second time.
+    failures: Vec<Arc<RequestError>>,
     /// The given endpoints that respond only to HTTP, by member ID.
     http_endpoints: BTreeMap<u64, Endpoint>,
 }
 
 impl Known {
     /// Asks `member` at a given endpoint if one leads to it, because its advertised URLs may not work from this
-    /// host, and otherwise at each of those URLs in turn.
-    async fn ask(&self, member: &Member) -> MemberReport {
-        let given = self.contacts.iter().find(|contact| contact.member_id == member.id);
-        let refused = self.unreachable.iter().find(|failure| failure.is_refusal_by(member.id));
-        let endpoints =
-            match given.map(|contact| &contact.endpoint).or(refused.map(|failure| &failure.endpoint)) {
-                Some(endpoint) => Ok(vec![endpoint.clone()]),
-                None => cluster::advertised_endpoints(&self.client, member),
-            };
-        // The first attempt replaces this status, if there is an endpoint.
-        let status =
+    /// host, and otherwise at each of those URLs in turn. Also returns the response, if there is one.
+    async fn ask(&self, member: &Member) -> (MemberReport, Option<Contact>) {
+        let advertised = cluster::advertised_endpoints(&self.client, member);
+        let ids = (self.contacts[0].cluster_id, member.id);
+        let given = self.contacts.iter().filter(|contact| (contact.cluster_id, contact.member_id) == ids);
+        let refused = self.failures.iter().filter(|failure| failure.is_refusal_by(member.id));
+        let given = given.map(|contact| &contact.endpoint).chain(refused.map(|failure| &failure.endpoint));
+        // An endpoint that the member does not advertise may be a load balancer.
+        let given = given.min_by_key(|given| !advertised.iter().flatten().any(|own| own == *given));
+        let endpoints = given.map_or(advertised, |endpoint| Ok(vec![endpoint.clone()]));
+        // The first attempt replaces this outcome, if there is an endpoint.
+        let mut outcome =
             Err(NoStatus::NoUrl(endpoints.as_ref().err().copied().unwrap_or(NoClientUrl::NotStarted)));
-        let mut report = MemberReport {
-            member: member.clone(),
-            endpoint: None,
-            status,
-            health: Vec::new(),
-            kontiki_version: None,
-        };
+        let (mut asked, mut kontiki_version) = (None, None);
         for endpoint in endpoints.unwrap_or_default() {
             let http = self.http_endpoints.get(&member.id).unwrap_or(&endpoint);
-            let (response, kontiki_version) =
-                match self.unreachable.iter().find(|failure| failure.endpoint == endpoint) {
+            (outcome, kontiki_version) =
+                match self.failures.iter().find(|failure| failure.endpoint == endpoint) {
                     Some(failure) => (Err(NoStatus::Failed(failure.clone())), None),
-                    None => join(self.status(member.id, &endpoint), self.kontiki_version(http)).await,
+                    None => join(self.contact(member.id, &endpoint), self.kontiki_version(http)).await,
                 };
-            (report.status, report.health) = match response {
-                Ok((status, health)) => (Ok(status), health),
-                Err(reason) => (Err(reason), Vec::new()),
-            };
-            (report.endpoint, report.kontiki_version) = (Some(endpoint), kontiki_version);
-            if report.status.is_ok() {
+            asked = Some(endpoint);
+            if outcome.is_ok() {
                 break;
             }
         }
-        report
+        let contact = outcome.clone().ok();
+        let health = contact.iter().flat_map(|contact| contact.health.members.clone()).collect();
+        let status = outcome.map(|contact| contact.status);
+        (MemberReport { member: member.clone(), endpoint: asked, status, health, kontiki_version }, contact)
     }
 
-    async fn status(
-        &self,
-        member_id: u64,
-        endpoint: &Endpoint,
-    ) -> Result<(StatusResponse, Vec<MemberHealth>), NoStatus> {
-        let ask = async {
-            let connection = self.client.connect(endpoint).await;
-            let mut connection = connection.map_err(|error| RequestError::new(endpoint, error))?;
-            cluster::member_health(&mut connection).await
+    /// Returns the response of the member `id` at `endpoint`, which is asked unless it has responded already.
+    async fn contact(&self, id: u64, endpoint: &Endpoint) -> Result<Contact, NoStatus> {
+        let found = match self.contacts.iter().find(|contact| contact.endpoint == *endpoint) {
+            Some(found) => found.clone(),
+            None => contact(&self.client, endpoint).await.map_err(Arc::new).map_err(NoStatus::Failed)?,
         };
-        match ask.await {
-            Ok((status, health)) if status.header.is_some_and(|header| header.member_id == member_id) => {
-                Ok((status, health))
-            }
-            Ok(_) => Err(NoStatus::OtherMember(endpoint.clone())),
-            Err(failure) => Err(NoStatus::Failed(failure.explained(&self.client).await.into())),
-        }
+        if found.member_id == id { Ok(found) } else { Err(NoStatus::OtherMember(endpoint.clone())) }
     }
 
     async fn kontiki_version(&self, endpoint: &Endpoint) -> Option<String> {
@@ -260,5 +336,90 @@ impl Known {
         }
         let response = self.client.http(endpoint, "/version", None, None).await.ok()?;
         serde_json::from_slice::<Versions>(&response.body).ok().map(|versions| versions.kontiki)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the response of the member `id` at the endpoint `m<id>`, which follows `leader` and lists `members`.
+    fn view(id: u64, leader: u64, members: &[u64]) -> Contact {
+        Contact {
+            endpoint: Endpoint::parse(&format!("m{id}:1"), false),
+            cluster_id: 7,
+            member_id: id,
+            status: StatusResponse { leader, ..StatusResponse::default() },
+            health: HealthResponse { process_id: id, founding_id: 9, ..HealthResponse::default() },
+            members: members.iter().map(|&id| Member { id, ..Member::default() }).collect(),
+            token: None,
+        }
+    }
+
+    fn with(mut contact: Contact, change: impl FnOnce(&mut Contact)) -> Contact {
+        change(&mut contact);
+        contact
+    }
+
+    fn mismatches(contacts: &mut [Contact]) -> Vec<String> {
+        put_reference_first(contacts).unwrap();
+        find_mismatches(contacts, &[], &[]).iter().map(|(_, mismatch)| mismatch.to_string()).collect()
+    }
+
+    #[test]
+    fn endpoints_that_do_not_form_one_cluster_are_found() {
+        let (first, second) = (view(1, 1, &[1, 2]), view(2, 1, &[1, 2]));
+        let etcd_twin =
+            with(first.clone(), |twin| (twin.health.process_id, twin.members[0].name) = (0, "b".into()));
+        for (other, expected) in [
+            (with(second.clone(), |other| other.cluster_id = 8), "belongs to a different cluster"),
+            (with(second, |other| other.health.founding_id = 8), "belongs to a different cluster"),
+            (with(first.clone(), |twin| twin.health.process_id = 8), "is a different process"),
+            (etcd_twin, "is a different process"),
+            (view(3, 0, &[1, 2, 3]), "member 3, which is not in the member list of http://m1:1"),
+            (view(2, 2, &[2]), "has a different leader than http://m1:1"),
+        ] {
+            let found = mismatches(&mut [first.clone(), other]);
+            assert!(matches!(&found[..], [text] if text.contains(expected)), "{expected}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn second_urls_learners_and_members_that_lag_are_no_mismatch() {
+        let first = view(1, 1, &[1, 2]);
+        for other in [
+            with(first.clone(), |alias| alias.endpoint = Endpoint::parse("balancer:1", false)),
+            with(first.clone(), |proxy| (proxy.members, proxy.health) = Default::default()),
+            view(2, 1, &[]),
+            view(2, 0, &[2, 5]),
+            with(view(3, 1, &[1, 2, 3]), |added| added.status.raft_applied_index = 1),
+        ] {
+            assert_eq!(mismatches(&mut [first.clone(), other.clone()]), [""; 0]);
+            assert_eq!(mismatches(&mut [other, first.clone()]), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn failed_endpoint_is_a_mismatch_unless_it_is_that_of_a_member() {
+        let failure = |address: &str, http_member| {
+            let error = client::Error::Timeout(Duration::ZERO);
+            Arc::new(RequestError {
+                http_member,
+                ..RequestError::new(&Endpoint::parse(address, false), error)
+            })
+        };
+        let failures = [failure("down:1", None), failure("http:1", Some(1)), failure("other:1", Some(2))];
+        let member = MemberReport {
+            member: Member { id: 1, ..Member::default() },
+            endpoint: Some(failures[0].endpoint.clone()),
+            status: Err(NoStatus::Failed(failures[0].clone())),
+            health: Vec::new(),
+            kontiki_version: None,
+        };
+        let found = find_mismatches(&[], &failures, &[member]);
+        assert!(
+            matches!(&found[..], [(at, Mismatch::Unknown(_))] if *at == failures[2].endpoint),
+            "{found:?}"
+        );
     }
 }

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use client::{Client, Credentials, Endpoint, HttpResponse};
+use engine::error::ApiError;
 use futures_util::future::join_all;
 use net::pb::etcdserverpb::Member;
 use serde::Deserialize;
@@ -53,7 +54,8 @@ impl UpstreamError {
             Ok(rejection) => printable(rejection.message.as_bytes()),
             Err(_) => printable(body.trim_ascii()),
         };
-        if message == "etcdserver: no leader" || message.starts_with("etcdserver: request timed out") {
+        let stalls = [ApiError::NoLeader, ApiError::Timeout, ApiError::Starting];
+        if stalls.iter().any(|error| message.starts_with(error.text())) {
             UpstreamError::LoginStalled(endpoint.clone(), message)
         } else {
             UpstreamError::Login(endpoint.clone(), message)

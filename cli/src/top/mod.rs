@@ -111,10 +111,10 @@ pub(crate) fn run(args: &TopArgs) -> Result<ExitCode, CommandError> {
         if missing > 0 {
             note(format_args!("warning: the report lacks the traffic of {}", counted(missing, "member")));
         }
-        for endpoint in &members.foreign_endpoints {
-            note(format_args!("warning: the report lacks {endpoint}, which belongs to a different cluster"));
+        for (endpoint, mismatch) in &members.mismatches {
+            note(format_args!("warning: the endpoint {endpoint} {mismatch}"));
         }
-        Ok(exit::complete_if(missing == 0 && members.foreign_endpoints.is_empty()))
+        Ok(exit::complete_if(missing == 0 && members.mismatches.is_empty()))
     })
 }
 
@@ -193,7 +193,7 @@ enum FetchError {
     NotRoot,
     #[error("{DATA_PATH} responded with status {0}: {1}")]
     Rejected(u16, String),
-    #[error("{DATA_PATH} did not return a valid report; check that no proxy is in the way")]
+    #[error("{DATA_PATH} did not return a valid report of this member; check that no proxy is in the way")]
     Malformed,
 }
 
@@ -215,9 +215,10 @@ async fn fetch(client: &Client, survey: &Survey, member: &MemberReport) -> Resul
         FetchError::Unreachable(printable(format!("{endpoint}: {}", http_failure(&error)).as_bytes()))
     })?;
     match response.status {
-        200 => serde_json::from_slice::<StatusReport>(&response.body)
-            .map(|report| report.usage)
-            .map_err(|_| FetchError::Malformed),
+        200 => match serde_json::from_slice::<StatusReport>(&response.body) {
+            Ok(report) if report.member_id == format!("{:x}", member.member.id) => Ok(report.usage),
+            _ => Err(FetchError::Malformed),
+        },
         401 | 403 => Err(FetchError::NotRoot),
         404 => Err(FetchError::Unsupported),
         status => Err(FetchError::Rejected(

@@ -10,17 +10,23 @@ use serde::{Deserialize, Serialize};
 /// A `StatusRequest` with one more field.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct HealthRequest {
-    /// Whether the response should have [`HealthResponse::members`].
+    /// Whether the response should have the fields of [`HealthResponse`].
     #[prost(bool, tag = "1001")]
     pub wants_health: bool,
 }
 
-/// The field that is added to a `StatusResponse`.
+/// The fields that are added to a `StatusResponse`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct HealthResponse {
     /// The responding member, and each peer from which it has a recent report. etcd lists none.
     #[prost(message, repeated, tag = "1001")]
     pub members: Vec<MemberHealth>,
+    /// A random number that tells two processes with the same member ID apart. It is 0 for etcd.
+    #[prost(fixed64, tag = "1002")]
+    pub process_id: u64,
+    /// The identifier of the cluster's [`founding`](super::founding), or 0 if it is unknown or not settled yet.
+    #[prost(fixed64, tag = "1003")]
+    pub founding_id: u64,
 }
 
 /// The health that one member has reported about itself.
