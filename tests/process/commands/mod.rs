@@ -37,8 +37,10 @@ mod bench;
 mod keys;
 mod members;
 mod security;
+mod split;
 mod terminal;
 mod undo;
+mod waiting;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
