@@ -97,7 +97,9 @@ fn export_replaces_nothing_without_the_flag_and_doubts_a_store_without_keys() {
     shell.start_server().stop();
     shell.expect(export, 1, "has never stored a key");
     assert_eq!(shell.names(), ["data"]);
-    shell.expect(&format!("{export} --accept-data-loss"), 3, "has never stored a key");
+    let output = shell.command(&format!("{export} --accept-data-loss")).output().unwrap();
+    let summary = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.code() == Some(3) && summary.contains("has never stored a key"), "{output:?}");
 
     let server = shell.start_server();
     server.put().unwrap();
