@@ -45,7 +45,7 @@ pub(crate) enum CommandError {
     /// The lines say what is known about each endpoint.
     #[error(
         "the cluster has probably lost its quorum, because no member could check the password:\n{}\n\
-         Start the missing members. To see the status without a quorum, authenticate with --cert and --key.",
+         To see the status without a quorum, authenticate with --cert and --key.",
         .0.join("\n")
     )]
     LoginStalled(Vec<String>),

@@ -18,12 +18,13 @@ const REPAIR: &str = "Start a member that is only stopped. If it is running, rea
                       If its data is lost or damaged, follow \"Repair a member\" in the disaster recovery guide.";
 
 /// The advice for a cluster without a quorum.
-const RESTORE: &str = "First start the members that are only stopped.\n\
+pub(super) const RESTORE: &str = "First start the members that are only stopped.\n\
                        If no majority can run with its data, follow \"Restore the cluster\" in the disaster recovery guide.";
 
 /// The advice for endpoints that do not form one cluster.
 const REUNITE: &str = "Check --endpoints. If these members should be one cluster, stop their clients, whose writes diverge.\n\
-                       In the disaster recovery guide, follow \"Repair a member\" if a majority agrees, or else \"Restore the cluster\".";
+                       If a majority agrees and has your newest data, follow \"Repair a member\" in the disaster recovery guide.\n\
+                       Otherwise follow \"Restore the cluster\". Members that have started empty also agree with each other.";
 
 /// An active alarm.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -487,14 +488,14 @@ mod tests {
         let status = survey.members[1].status.as_mut().unwrap();
         (status.leader, status.errors) = (0, vec![ApiError::NoLeader.text().into(), "new\nerror".into()]);
         let [foreign, reference] = ["a:1", "b:1"].map(|address| Endpoint::parse(address, false));
-        survey.mismatches.push((foreign, Mismatch::OtherCluster(reference)));
+        survey.mismatches.push((foreign, Mismatch::OtherLeader(reference)));
         assert_eq!(survey.advice(), Some(REUNITE));
         assert_eq!(
             first_lines(&survey),
             [
                 "Member m2 has no leader.",
                 "Member m2 reports: new\\nerror",
-                "The endpoint http://a:1 belongs to a different cluster than http://b:1."
+                "The endpoint http://a:1 has a different leader than http://b:1."
             ]
         );
     }

@@ -13,6 +13,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use client::Client;
+use engine::error::ApiError;
 use futures_util::future::join_all;
 use net::tls::expiry::ExpiryState;
 use serde_json::{Value, json};
@@ -23,7 +24,7 @@ use crate::connection::ConnectionArgs;
 use crate::json;
 use crate::output::{Format, OutputArgs, note, print_line, printable, size, table};
 
-use health::Impairment;
+use health::{Impairment, RESTORE};
 pub(crate) use survey::{MemberReport, NoStatus, Survey, survey};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -54,11 +55,18 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     if args.web {
         return client::block_on(web::serve(client, args.web_port));
     }
-    let (survey, mut problems) = client::block_on(async {
+    let surveyed = client::block_on(async {
         let (mut survey, problems) = survey_even_without_login(&client).await?;
         survey.read_status_pages(&client).await;
-        Ok::<_, CommandError>((survey, problems))
-    })?;
+        Ok((survey, problems))
+    });
+    let (survey, mut problems) = match surveyed {
+        Err(error) if suggests_lost_quorum(&error) => {
+            note(format_args!("error: {error}\n{RESTORE}"));
+            return Ok(ExitCode::FAILURE);
+        }
+        result => result?,
+    };
     problems.extend(survey.problems());
     let printed = match args.output.format {
         Format::Json => print_line(to_json(&survey, problems.is_empty())),
@@ -78,6 +86,18 @@ pub(crate) fn run(args: &StatusArgs) -> Result<ExitCode, CommandError> {
     }
     survey.advice().into_iter().for_each(note);
     Ok(ExitCode::FAILURE)
+}
+
+/// Returns whether a survey has failed with `error` although members run, because none of them has a quorum or its data.
+fn suggests_lost_quorum(error: &CommandError) -> bool {
+    let is_unable = |failure: &RequestError| {
+        failure.refusal.as_ref().is_some_and(|summary| summary.is_starting)
+            || failure.error.server_message() == Some(ApiError::Repairing.text())
+    };
+    match error {
+        CommandError::Request(failures) => failures.iter().any(is_unable),
+        error => matches!(error, CommandError::LoginStalled(_) | CommandError::NoMemberList),
+    }
 }
 
 /// Surveys the cluster, and returns any problem with logging in.

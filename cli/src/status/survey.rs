@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{AuthToken, Client, Endpoint};
+use engine::membership::attributes::FoundingId;
 use futures_util::future::{FutureExt, TryFutureExt, join, join_all};
 use net::pb::etcdserverpb::{Member, MemberListRequest, MemberListResponse, ResponseHeader, StatusResponse};
 use net::pb::member_health::{HealthResponse, MemberHealth};
@@ -122,8 +123,11 @@ pub(crate) enum NoStatus {
 /// The reason why an endpoint does not fit into the surveyed cluster. Its text continues a sentence about the endpoint.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Mismatch {
-    #[error("belongs to a different cluster than {0}")]
-    OtherCluster(Endpoint),
+    /// The revisions show which side has started empty.
+    #[error(
+        "is at revision {revision}, and belongs to a different cluster than {other}, which is at {other_revision}"
+    )]
+    OtherCluster { revision: i64, other: Endpoint, other_revision: i64 },
     #[error("has the same cluster ID and member ID as {0}, but is a different process")]
     Twin(Endpoint),
     #[error("leads to the member {0:x}, which is not in the member list of {1}")]
@@ -141,6 +145,7 @@ struct Contact {
     endpoint: Endpoint,
     cluster_id: u64,
     member_id: u64,
+    revision: i64,
     status: StatusResponse,
     health: HealthResponse,
     /// The member list. It is empty for a learner, for etcd's gRPC proxy, and for a member that has no data yet.
@@ -160,13 +165,19 @@ impl Contact {
             (other.cluster_id, other.member_id) == (self.cluster_id, self.member_id)
                 && (lists_differ || differ(other.health.process_id, self.health.process_id))
         };
+        let foundings =
+            FoundingId::decode(self.health.founding_id).zip(FoundingId::decode(reference.health.founding_id));
         let at = reference.endpoint.clone();
         if let Some(twin) = earlier.iter().find(is_twin) {
             Some(Mismatch::Twin(twin.endpoint.clone()))
         } else if self.cluster_id != reference.cluster_id
-            || differ(self.health.founding_id, reference.health.founding_id)
+            || foundings.is_some_and(|(own, other)| !own.is_related_to(other))
         {
-            Some(Mismatch::OtherCluster(at))
+            Some(Mismatch::OtherCluster {
+                revision: self.revision,
+                other: at,
+                other_revision: reference.revision,
+            })
         } else if !reference.members.iter().any(|member| member.id == self.member_id) {
             Some(Mismatch::NotListed(self.member_id, at))
         } else {
@@ -263,14 +274,23 @@ async fn contact(client: &Client, endpoint: &Endpoint) -> Result<Contact, Reques
         let mut connection =
             client.connect(endpoint).await.map_err(|error| RequestError::new(endpoint, error))?;
         let (status, health) = cluster::member_health(&mut connection).await?;
-        let ResponseHeader { cluster_id, member_id, .. } = status.header.unwrap_or_default();
+        let ResponseHeader { cluster_id, member_id, revision, .. } = status.header.unwrap_or_default();
         let request = MemberListRequest { linearizable: false };
         let list = connection.unary("/etcdserverpb.Cluster/MemberList", request).await.ok();
         // etcd's gRPC proxy lists itself, without a header.
         let members =
             list.filter(|list: &MemberListResponse| list.header.is_some()).unwrap_or_default().members;
         let token = connection.token().map(|token| AuthToken(token.to_owned()));
-        Ok(Contact { endpoint: endpoint.clone(), cluster_id, member_id, status, health, members, token })
+        Ok(Contact {
+            endpoint: endpoint.clone(),
+            cluster_id,
+            member_id,
+            revision,
+            status,
+            health,
+            members,
+            token,
+        })
     };
     ask.or_else(|failure: RequestError| failure.explained(client).map(Err)).await
 }
@@ -349,8 +369,9 @@ mod tests {
             endpoint: Endpoint::parse(&format!("m{id}:1"), false),
             cluster_id: 7,
             member_id: id,
+            revision: 10 * id as i64,
             status: StatusResponse { leader, ..StatusResponse::default() },
-            health: HealthResponse { process_id: id, founding_id: 9, ..HealthResponse::default() },
+            health: HealthResponse { process_id: id, founding_id: 5 << 32 | 9, ..HealthResponse::default() },
             members: members.iter().map(|&id| Member { id, ..Member::default() }).collect(),
             token: None,
         }
@@ -373,7 +394,12 @@ mod tests {
             with(first.clone(), |twin| (twin.health.process_id, twin.members[0].name) = (0, "b".into()));
         for (other, expected) in [
             (with(second.clone(), |other| other.cluster_id = 8), "belongs to a different cluster"),
-            (with(second, |other| other.health.founding_id = 8), "belongs to a different cluster"),
+            (
+                with(second.clone(), |other| other.health.founding_id = 5 << 32 | 8),
+                "is at revision 20, and belongs",
+            ),
+            // This member was restored from another file, and has never had a leader.
+            (with(second, |other| other.health.founding_id = 6 << 32), "than http://m1:1, which is at 10"),
             (with(first.clone(), |twin| twin.health.process_id = 8), "is a different process"),
             (etcd_twin, "is a different process"),
             (view(3, 0, &[1, 2, 3]), "member 3, which is not in the member list of http://m1:1"),
@@ -391,6 +417,7 @@ mod tests {
             with(first.clone(), |alias| alias.endpoint = Endpoint::parse("balancer:1", false)),
             with(first.clone(), |proxy| (proxy.members, proxy.health) = Default::default()),
             view(2, 1, &[]),
+            with(view(2, 0, &[1, 2]), |restored| restored.health.founding_id = 5 << 32),
             view(2, 0, &[2, 5]),
             with(view(3, 1, &[1, 2, 3]), |added| added.status.raft_applied_index = 1),
         ] {

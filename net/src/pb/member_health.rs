@@ -24,7 +24,7 @@ pub struct HealthResponse {
     /// A random number that tells two processes with the same member ID apart. It is 0 for etcd.
     #[prost(fixed64, tag = "1002")]
     pub process_id: u64,
-    /// The identifier of the cluster's [`founding`](super::founding), or 0 if it is unknown or not settled yet.
+    /// The identifier of the cluster's [`founding`](super::founding), which may be provisional, or 0 if it is unknown.
     #[prost(fixed64, tag = "1003")]
     pub founding_id: u64,
 }

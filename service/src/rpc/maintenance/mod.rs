@@ -77,15 +77,15 @@ pub(super) fn status(
         rejection: replica.status().rejection(),
     };
     let mut response = encode_status(Header::current(replica), &info);
-    let founding = replica.members().attributes().founding_id().filter(|id| !id.is_provisional());
-    let founding_id = FoundingId::encode(founding);
+    let founding = replica.members().attributes().founding_id();
     if FoundingRequest::decode(message).is_ok_and(|request| request.wants_founding) {
+        let founding_id = FoundingId::encode(founding.filter(|id| !id.is_provisional()));
         response.extend(FoundingResponse { founding_id, ..FoundingResponse::default() }.encode_to_vec());
     }
     if HealthRequest::decode(message).is_ok_and(|request| request.wants_health) {
         let members = conditions(replica).into_iter().map(member_health).collect();
         // Each process draws its own seed, which affects nothing but the election timeouts.
-        let process_id = replica.config().raft.seed;
+        let (process_id, founding_id) = (replica.config().raft.seed, FoundingId::encode(founding));
         response.extend(HealthResponse { members, process_id, founding_id }.encode_to_vec());
     }
     Ok(Action::message(response))
