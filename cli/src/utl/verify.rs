@@ -71,6 +71,7 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         lines.push(format!("The same files have {} more problems.", report.omitted_problems));
     }
     let is_exportable = matches!(summary, Some(Ok(_)));
+    let is_empty = matches!(summary, Some(Err(ExportToolError::NothingLeft(_))));
     lines.extend(summary.map(|summary| match summary {
         Ok(summary) => summary.to_string(),
         Err(ExportToolError::NothingLeft(_)) => "No data can be exported from this directory.".into(),
@@ -91,6 +92,10 @@ fn verify_member(dirs: &DirArgs) -> Result<ToolReport, VerifyError> {
         )
     } else if let Some(problem) = &lost_identity {
         format!("DAMAGED {problem}:\n  kontiki utl snapshot export {dirs} rescued.db")
+    } else if is_empty {
+        "If the other members have a quorum, follow \"Repair a member\" in the disaster recovery guide. Otherwise \
+         follow \"Restore the cluster\" with another source."
+            .into()
     } else {
         next_step(report.severity(), dirs)
     });
