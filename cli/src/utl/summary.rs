@@ -13,7 +13,7 @@ use engine::snapshot::bbolt::restore::RestorePlan;
 use engine::types::Revision;
 use storage::wal::EntryId;
 
-/// What a restore from one source yields.
+/// The state that a restore from one source yields.
 #[derive(Debug)]
 pub(crate) struct SourceSummary {
     /// The cluster that has written the data. A snapshot of etcd does not record it.

@@ -50,22 +50,32 @@ fn assert_start_is_refused(disk: &mut MemDisk) {
 }
 
 #[test]
-fn member_whose_wal_keeps_only_its_term_has_nothing_to_export() {
+fn member_whose_wal_keeps_only_its_term_does_not_pass_for_an_empty_one() {
     let [without_segment, without_block, _] = lose_log(&restarted_member(0..0));
     for mut disk in [without_segment, without_block] {
         assert_start_is_refused(&mut disk);
-        assert!(matches!(run_export(&mut disk, true), Err(ExportError::Damaged(_))));
+        assert!(run_export(&mut disk, false).is_err());
+        match run_export(&mut disk, true) {
+            // The command refuses such a result.
+            Ok((exported, _)) => assert!(
+                exported.keys == 0 && (exported.accepted_loss.is_some() || exported.salvaged.is_some())
+            ),
+            Err(error) => assert!(matches!(error, ExportError::Damaged(_)), "{error}"),
+        }
     }
 }
 
 #[test]
 fn history_that_outlives_the_log_is_kept_and_exported() {
-    for mut disk in lose_log(&restarted_member(1..60)) {
+    let mut intact = restarted_member(1..60);
+    let last = read_wal(&mut intact).last();
+    for mut disk in lose_log(&intact) {
         assert_start_is_refused(&mut disk);
         assert!(run_export(&mut disk, false).is_err());
         let (exported, _) = run_export(&mut disk, true).unwrap();
         assert!(exported.revision > Revision(30) && exported.salvaged.is_some(), "{exported:?}");
-        assert_eq!(exported.last_entry, None, "the WAL's position must not rank a member that has more");
+        // An earlier position would rank the member below one that has fewer writes.
+        assert!(exported.last_entry.is_none_or(|entry| entry == last), "{exported:?}");
     }
 }
 

@@ -27,8 +27,8 @@ pub const BUCKETS: [&str; 8] =
 
 /// The row of the bucket `meta` that records the [`SourceCluster`]. etcd has no such row, and ignores it.
 ///
-/// Its value is the cluster ID, the founding or 0, and the applied index, each in 8 bytes, big endian. `etcdutl` keeps
-/// the row in a restore but resets the index, which shows that the row no longer applies.
+/// The value of the row has three big-endian numbers of 8 bytes: the cluster ID, the founding or 0, and the applied index.
+/// `etcdutl` keeps the row in a restore but resets the index, which shows that the row no longer applies.
 const SOURCE_ROW: &[u8] = b"kontikiSource";
 
 /// The cluster from which a snapshot was taken. Only data of the same founding can be compared by its age.
