@@ -111,13 +111,13 @@ impl<S: StoreHandle> Connections<S> {
         Rc::clone(&self.opening)
     }
 
-    /// Returns whether gRPC clients must not see this member yet. That is so during a normal start, and for as long as a
-    /// store that was imported from etcd is unverified, because the etcd members serve all clients in the meantime.
+    /// Returns whether gRPC clients must not see this member yet, because it has not caught up since it started, or has not
+    /// verified the store that it has imported from etcd. A client would send it a share of its calls.
     pub(super) fn holds_handshakes(&self) -> bool {
         // The event loop releases what the pin takes.
         self.context.wake();
         let status = self.context.state.borrow_mut().store.pin().status();
-        status.startup == StartupPhase::Starting || status.is_unverified
+        status.startup != StartupPhase::Serving || status.is_unverified
     }
 
     /// See [`Dispatcher::looks_gone`](service::Dispatcher::looks_gone).

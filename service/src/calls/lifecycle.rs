@@ -264,7 +264,7 @@ impl OpenCalls {
             | CallState::Concurrency { .. }
             | CallState::Forwarded(_) => false,
             CallState::Ready(request) => !request.is_new,
-            CallState::AwaitingAuth(_) => !was_suspended,
+            CallState::AwaitingAuth(stream) => !was_suspended && !stream.is_early,
             CallState::Watch(call) => call.is_sending() || !call.deferred.is_empty(),
             _ => true,
         });

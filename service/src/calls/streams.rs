@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use engine::error::ApiError;
 use engine::replica::message::LeaseTimes;
-use engine::replica::view::ReadStore;
+use engine::replica::view::{ReadStore, StartupPhase};
 use engine::replica::{Fatal, ReadStart};
 use net::grpc::{Code, Status};
 
@@ -48,7 +48,9 @@ impl<S: ReadStore> StreamStep<'_, S> {
     /// authenticated.
     pub(crate) fn open(&mut self, method: Method, credentials: Credentials) {
         let StreamStep { now, call_key, config, is_suspended, .. } = *self;
+        let is_early = self.store.status().startup != StartupPhase::Serving;
         let must_wait = is_suspended
+            || is_early
             || self.authn.authenticate(now, method, &credentials, config, self.store)
                 == Ok(AuthnResult::NeedsReadIndex)
                 && self
@@ -63,6 +65,7 @@ impl<S: ReadStore> StreamStep<'_, S> {
             credentials,
             messages: DeferredRequests::default(),
             half_closed: false,
+            is_early,
         };
         self.open.calls.insert(call_key, CallState::AwaitingAuth(Box::new(stream)));
     }
@@ -187,7 +190,11 @@ impl<S: ReadStore> StreamStep<'_, S> {
                 }
                 self.renew_queued(server)?;
             }
-            (Ok(_), _) => self.replay(server)?,
+            (Ok(_), _) => match self.store.status().startup {
+                StartupPhase::Starting => {}
+                StartupPhase::Waiting => self.open.refuse(call_key, None, server),
+                StartupPhase::Serving => self.replay(server)?,
+            },
         }
         Ok(())
     }

@@ -117,6 +117,8 @@ pub(crate) struct StreamAwaitingAuth {
     pub credentials: Credentials,
     pub messages: DeferredRequests,
     pub half_closed: bool,
+    /// Whether the call has arrived before the member had caught up, and waits for that instead.
+    pub is_early: bool,
 }
 
 /// How a call continues when the replica reports the event that it waits for.

@@ -67,8 +67,7 @@ impl Dispatcher {
                 return Err(ApiError::Stuck);
             }
         }
-        // Clients open these streams again by themselves, so they need not wait.
-        if status.startup != StartupPhase::Serving && matches!(method, Method::Watch | Method::LeaseKeepAlive)
+        if status.startup == StartupPhase::Waiting && matches!(method, Method::Watch | Method::LeaseKeepAlive)
         {
             return Err(ApiError::Stuck);
         }

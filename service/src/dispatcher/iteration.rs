@@ -24,7 +24,7 @@
 use std::time::Instant;
 
 use engine::error::ApiError;
-use engine::replica::view::{ReadStore, ReadView, StartupPhase};
+use engine::replica::view::{ReadStore, ReadView};
 use engine::replica::{CallId, Event, Fatal, Replica};
 use engine::types::Revision;
 use net::h2::abuse;
@@ -229,7 +229,7 @@ impl Dispatcher {
 
     /// Continues the scans and the watches, and responds to the calls for which reclaim has finished. While the
     /// member sends its clients elsewhere, it first ends the calls that would wait for a long time. It also continues the
-    /// requests that have waited for the end of [`StartupPhase::Starting`].
+    /// calls that have waited for the member's start.
     fn serve_reads(&mut self, now: Instant, store: &mut impl ReadStore) -> Result<(), Fatal> {
         self.respond_to_reclaim_waiters(now, store);
         let status = store.status();
@@ -242,8 +242,12 @@ impl Dispatcher {
             self.deliver(call_key, reply, store);
         }
         if !self.is_suspended {
-            if status.startup != StartupPhase::Starting && std::mem::take(&mut self.has_startup_calls) {
-                for call_key in self.open.calls.select(|state| matches!(state, CallState::Suspended(_))) {
+            if std::mem::replace(&mut self.startup, status.startup) != status.startup {
+                let is_early = |state: &mut CallState| match state {
+                    CallState::AwaitingAuth(stream) => stream.is_early,
+                    state => matches!(state, CallState::Suspended(_)),
+                };
+                for call_key in self.open.calls.select(is_early) {
                     self.resume_call(now, call_key, Ok(None), store)?;
                 }
             }

@@ -102,8 +102,8 @@ pub struct Dispatcher {
     concurrency_calls: VecDeque<ConcurrencyCall>,
     /// Whether the store is being replaced; see [`Dispatcher::suspend`].
     is_suspended: bool,
-    /// Whether requests may be waiting for the end of [`StartupPhase::Starting`].
-    has_startup_calls: bool,
+    /// The phase in which the calls that wait for the member's start were last continued.
+    startup: StartupPhase,
     /// Whether [`Dispatcher::shutdown`] has been called.
     is_stopping: bool,
 }
@@ -128,7 +128,7 @@ impl Dispatcher {
             decoded_units: 0,
             concurrency_calls: VecDeque::new(),
             is_suspended: false,
-            has_startup_calls: false,
+            startup: StartupPhase::Starting,
             is_stopping: false,
             config,
         }

@@ -290,7 +290,6 @@ impl Dispatcher {
             if credentials.is_member() {
                 return Ok(ApiError::Reopening.into());
             }
-            self.has_startup_calls |= is_early;
             self.open.calls.insert(call_key, CallState::Suspended(step.hold_new()));
             return Ok(Outcome::Waiting(None));
         }

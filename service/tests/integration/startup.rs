@@ -9,6 +9,7 @@ use engine::replica::view::{MemberStatus, StartupPhase};
 use engine::types::{Member, MemberId};
 use net::h2::Reason;
 use net::pb::etcdserverpb as pb;
+use net::pb::etcdserverpb::watch_request::RequestUnion::CreateRequest;
 use test_client::StreamEnd;
 
 use super::node::{Node, ON_FRONTEND};
@@ -54,22 +55,31 @@ fn requests_wait_until_the_member_has_caught_up() {
     on_both_threads(Node::new, |mut node, client| {
         let read = node.send(client, RANGE, &local_get());
         let streams = STREAMS.map(|path| node.open_stream(client, path, &[]));
+        node.send_message(
+            client,
+            streams[0],
+            &pb::WatchRequest { request_union: Some(CreateRequest(Default::default())) },
+        );
+        node.send_message(client, streams[1], &pb::LeaseKeepAliveRequest { id: 7 });
         let mut own = MemberCall::linearizable_read(node.dispatcher.connections_mut(), node.now);
         node.run_until_idle();
         assert_eq!(Pin::new(&mut own).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(())));
         assert_eq!(check_root(&mut node), Err(ApiError::Starting));
-        assert!(streams.iter().all(|stream| node.stream(client, *stream).end == REFUSED));
         // A snapshot from the leader does not end the wait.
         node.dispatcher.suspend();
         assert!(node.dispatcher.resume(node.now, &mut node.replica).unwrap());
         let write = node.send(client, PUT, &put("b", "1"));
         node.run_until_idle();
-        assert!([read, write].iter().all(|stream| node.stream(client, *stream).end.is_none()));
+        for stream in [read, write, streams[0], streams[1]] {
+            let stream = node.stream(client, stream);
+            assert!(stream.end.is_none() && stream.body.is_empty());
+        }
         assert_eq!(node.replica.view().revision.0, 1);
 
         enter(&mut node, StartupPhase::Serving);
         node.take_response::<pb::PutResponse>(client, write).unwrap();
         node.take_response::<pb::RangeResponse>(client, read).unwrap();
+        assert_eq!(streams.map(|stream| node.messages::<()>(client, stream).len()), [1; 2]);
     });
 }
 
@@ -79,6 +89,7 @@ fn waiting_member_reports_on_itself_and_refuses_other_calls() {
         || Node::with(without_quorum),
         |mut node, client| {
             let (held, status) = (node.send(client, RANGE, &local_get()), node.send(client, STATUS, &()));
+            let held_streams = STREAMS.map(|path| node.open_stream(client, path, &[]));
             node.run_until_idle();
             assert_eq!(node.stream(client, status).end, None);
             enter(&mut node, StartupPhase::Waiting);
@@ -87,6 +98,8 @@ fn waiting_member_reports_on_itself_and_refuses_other_calls() {
             assert_eq!((list.members.len(), check_root(&mut node)), (2, Ok(RootCheck::Allowed)));
             let refused = [
                 held,
+                held_streams[0],
+                held_streams[1],
                 node.send(client, RANGE, &local_get()),
                 node.send(client, PUT, &put("a", "1")),
                 node.send(client, MEMBER_LIST, &pb::MemberListRequest { linearizable: true }),
@@ -96,7 +109,7 @@ fn waiting_member_reports_on_itself_and_refuses_other_calls() {
                 node.open_stream(client, STREAMS[1], &[]),
             ];
             node.run_until_idle();
-            assert_eq!(refused.map(|stream| node.stream(client, stream).end == REFUSED), [true; 8]);
+            assert_eq!(refused.map(|stream| node.stream(client, stream).end == REFUSED), [true; 10]);
         },
     );
 }

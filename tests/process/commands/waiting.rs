@@ -1,6 +1,7 @@
 //! Checks what probes, clients and the diagnostic commands see of a member that starts without a quorum.
 
 use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -20,10 +21,17 @@ use super::{Tools, without_fsync};
 
 /// Returns whether a client that waits for the server's HTTP/2 settings, as gRPC does, would use the member.
 fn completes_handshake(cluster: &Cluster, index: usize) -> Result<bool> {
-    let mut socket = std::net::TcpStream::connect(cluster.clients()[index])?;
-    socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
-    socket.set_read_timeout(Some(Duration::from_millis(200)))?;
-    Ok(socket.read(&mut [0]).is_ok())
+    fn answers(socket: &TcpStream, mut stream: impl Read + Write) -> Result<bool> {
+        stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")?;
+        stream.flush()?;
+        socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+        Ok(stream.read(&mut [0]).is_ok())
+    }
+    let socket = TcpStream::connect(cluster.clients()[index])?;
+    match cluster.tls_client_as("root", &["h2"]) {
+        Some(tls) => answers(&socket, HttpsConn::handshake(&socket, &tls)?.into_stream()),
+        None => answers(&socket, &socket),
+    }
 }
 
 fn local_get() -> pb::RangeRequest {
@@ -61,6 +69,7 @@ fn member_without_a_quorum_reports_to_root_and_serves_no_keys(binary: &Binary) -
     // This request waits until the member gives up waiting for a leader.
     let refusal = Client::open(address)?.range(&local_get()).expect_err("the member has served old data");
     assert_eq!(refusal.kind(), ErrorKind::ConnectionAborted, "{refusal}");
+    assert!(!completes_handshake(&cluster, 0)?, "a client with all endpoints would send calls here");
     let (mut gateway, mut answer) = (connect("root")?.into_stream(), Vec::new());
     gateway.write_all(b"POST /v3/kv/range HTTP/1.0\r\nContent-Length: 14\r\n\r\n{\"key\":\"aw==\"}")?;
     let end = gateway.read_to_end(&mut answer).map_err(|error| error.kind());
