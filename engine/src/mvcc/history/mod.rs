@@ -504,6 +504,11 @@ impl History {
         mark
     }
 
+    /// Returns whether the active chunk has records that only [`History::begin_checkpoint`] would write before it is full.
+    pub fn has_unwritten_records(&self) -> bool {
+        self.records.active.as_ref().is_some_and(|active| active.filled() > self.submitted)
+    }
+
     /// Returns whether everything up to the last [`HistoryMark`] has been synced to disk.
     pub fn is_stable(&self) -> bool {
         !self.write_queue.has_barrier()

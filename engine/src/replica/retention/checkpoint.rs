@@ -12,6 +12,7 @@
 //!
 //! An idle member writes a checkpoint only after many writes, when that returns memory and shortens a restart. A
 //! file-by-file copy of the directory cannot start if it spans a checkpoint, so a few writes must not cause one.
+//! The member then only syncs the history.
 
 use std::time::{Duration, Instant};
 
