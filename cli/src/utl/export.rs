@@ -202,7 +202,8 @@ fn export_member(
     let losses = losses.into_iter().flatten().map(String::from);
     let losses = losses.chain(exported.salvaged.iter().flat_map(LossReport::summary)).collect();
     let Exported { source, last_entry, revision, keys, .. } = exported;
-    Ok((exported, SourceSummary { cluster: Some(source), last_entry, revision, keys, losses }))
+    let confirmed = Some(exported.confirmed_revision);
+    Ok((exported, SourceSummary { cluster: Some(source), last_entry, revision, confirmed, keys, losses }))
 }
 
 fn write_list(loss: &LossReport, file: &File) -> io::Result<()> {

@@ -21,6 +21,8 @@ pub(crate) struct SourceSummary {
     /// The last Raft entry that the data includes, if it is known.
     pub last_entry: Option<EntryId>,
     pub revision: Revision,
+    /// The highest revision that is known to be committed, if later ones may not be.
+    pub confirmed: Option<Revision>,
     /// The number of keys that exist at `revision`.
     pub keys: u64,
     /// Complete sentences about data that the source has had, and may lack now.
@@ -44,7 +46,14 @@ impl SourceSummary {
         };
         let (plan, (cluster, last_entry)) =
             (RestorePlan::new(&database, 0)?, read_source(&database.rows("meta")?));
-        Ok(SourceSummary { cluster, last_entry, revision: plan.revision(), keys: plan.key_count(), losses })
+        Ok(SourceSummary {
+            cluster,
+            last_entry,
+            revision: plan.revision(),
+            confirmed: None,
+            keys: plan.key_count(),
+            losses,
+        })
     }
 }
 
@@ -58,9 +67,12 @@ impl fmt::Display for SourceSummary {
             true => "nothing that it had received".into(),
             false => self.losses.join("\n            "),
         };
+        // This matters only if the revision of another source can lie between the two.
+        let confirmed = self.confirmed.filter(|confirmed| confirmed.0 + 1 < self.revision.0);
+        let confirmed = confirmed.map(|revision| format!(", confirmed up to {revision}")).unwrap_or_default();
         writeln!(f, "Cluster:    {cluster}")?;
         writeln!(f, "Last entry: {last_entry}")?;
-        writeln!(f, "Revision:   {}", self.revision)?;
+        writeln!(f, "Revision:   {}{confirmed}", self.revision)?;
         writeln!(f, "Keys:       {}", self.keys)?;
         write!(f, "Lost:       {losses}")
     }

@@ -59,7 +59,9 @@ pub struct Exported {
     pub source: SourceCluster,
     /// The current revision of the exported store.
     pub revision: Revision,
-    /// The number of keys that exist at that revision.
+    /// The highest revision that the member knew to be committed. A later leader may have replaced those above it.
+    pub confirmed_revision: Revision,
+    /// The number of keys that exist at `revision`.
     pub keys: u64,
     /// The size of the file in bytes, or 0 if none was written.
     pub bytes: u64,
@@ -345,6 +347,7 @@ impl Exporter<'_, '_> {
         Ok(Exported {
             source,
             revision: state.revision,
+            confirmed_revision: applied.confirmed,
             keys: member.store.published_root().live,
             bytes: member.write_image(
                 Image::new(metadata, state.revision),

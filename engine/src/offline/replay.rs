@@ -31,6 +31,8 @@ pub(super) struct Replayed {
     pub last: EntryId,
     /// The number of entries that were applied.
     pub count: u64,
+    /// The highest revision that is known to be committed.
+    pub confirmed: Revision,
     /// The users and roles to export.
     pub auth: Auth,
     /// The keys that exist although an unchecked request may have deleted them.
@@ -48,7 +50,7 @@ pub(super) fn replay(
     on_progress: OnProgress<'_>,
 ) -> Result<Replayed, Fatal> {
     let last = log.last();
-    let LogRemains { mut entries, boundary, is_complete, .. } = log;
+    let LogRemains { mut entries, boundary, commit, is_complete, .. } = log;
     let mut rest = std::mem::take(&mut later.entries);
     rest.retain(|entry| entry.index > last.index && entry.term >= last.term);
     // The same leader has appended both entries, so the lost blocks have not changed the log.
@@ -56,12 +58,24 @@ pub(super) fn replay(
     let consecutive = (1..).zip(&rest).take_while(|(n, entry)| continues && entry.index - last.index == *n);
     entries.extend(rest.drain(..consecutive.count()));
     let unchecked = UncheckedRequests::new(entries.iter().chain(&rest));
-    let mut replay = Replay { member, later, auth, unchecked, loss, last: boundary, count: 0, writer: None };
+    let confirmed = member.store.applied_revision();
+    let mut replay = Replay {
+        member,
+        later,
+        auth,
+        unchecked,
+        loss,
+        last: boundary,
+        count: 0,
+        commit,
+        confirmed,
+        writer: None,
+    };
     replay.apply_all(&entries, on_progress)?;
     if !is_complete {
         replay.continue_after_loss(&rest, on_progress)?;
     }
-    let Replay { auth: remains, unchecked, last, count, .. } = replay;
+    let Replay { auth: remains, unchecked, last, count, confirmed, .. } = replay;
     let kept_keys = unchecked.keep_deleted_keys(member)?;
     member.retry(WritableStore::publish)?;
     loss.is_replay_uncertain |= !loss.unchecked_requests.is_empty();
@@ -72,7 +86,7 @@ pub(super) fn replay(
         auth.enabled = has_root && !remains.is_disabled();
         loss.may_have_disabled_auth = !has_root && !remains.is_disabled();
     }
-    Ok(Replayed { last, count, auth, kept_keys })
+    Ok(Replayed { last, count, confirmed, auth, kept_keys })
 }
 
 struct Replay<'a, 'd> {
@@ -83,6 +97,9 @@ struct Replay<'a, 'd> {
     loss: &'a mut LossReport,
     last: EntryId,
     count: u64,
+    /// The highest index that the member knew to be committed.
+    commit: u64,
+    confirmed: Revision,
     /// The latest result of [`Replay::has_later_writer`]: a revision, and the entry that may have written it.
     writer: Option<(Revision, Option<u64>)>,
 }
@@ -98,6 +115,9 @@ impl Replay<'_, '_> {
             match salvage::command_of(entry) {
                 Some(command) => self.apply(entry, &command, &entries[done + 1..])?,
                 None => self.member.apply(entry.clone())?,
+            }
+            if entry.index <= self.commit {
+                self.confirmed = self.member.store.applied_revision();
             }
             (self.last, self.count) = (entry.id(), self.count + 1);
         }
@@ -172,7 +192,7 @@ impl Replay<'_, '_> {
         let copied = self.copy_history()?;
         if let Some((first, last)) = copied.first().zip(copied.last()) {
             self.loss.revisions_from_history = Some(first.main..=last.main);
-            self.loss.is_replay_uncertain = true;
+            (self.loss.is_replay_uncertain, self.confirmed) = (true, last.main);
             let (covered, following) = split_at_history_end(rest, &copied);
             rest = &rest[covered.len() + following.len()..];
             if self.auth.is_none()

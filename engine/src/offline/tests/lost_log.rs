@@ -201,3 +201,34 @@ fn export_without_a_checkpoint_keeps_the_entries_that_have_filled_a_gap() {
     let (exported, file) = run_export(&mut disk, true).unwrap();
     assert_eq!((exported.last_entry, restored_hash(&file)), (Some(leader.last()), hash));
 }
+
+#[test]
+fn export_tells_which_revisions_are_known_to_be_committed() {
+    let mut leader = member_that_needs_both_history_and_wal();
+    let (mut disk, (committed, _)) = (leader.disk.clone(), leader.hash());
+    (3..8).for_each(|n| leader.put(b"c", n));
+    let (own, mut fetched) = (read_wal(&mut disk), read_wal(&mut leader.disk));
+    fetched.hard_state.commit = own.last().index;
+    let writer = wal::open(&mut disk, &own, config().wal, 9 << 40).unwrap();
+    fetch(&mut disk, writer, &fetched, own.entries.len());
+    let (exported, _) = run_export(&mut disk, false).unwrap();
+    assert_eq!((exported.confirmed_revision, exported.revision), (committed, leader.hash().0));
+}
+
+#[test]
+fn quiet_member_has_its_values_outside_the_wal_without_a_checkpoint() {
+    // The last value fills the active chunk to different degrees.
+    for count in 1..40 {
+        let mut member = Member::start(MemDisk::new(), 1);
+        for n in 0..count {
+            member.write(&Write::Put(Put { key: &[n], value: &[n; 500], ..Put::default() }));
+        }
+        member.now += config().checkpoint_idle;
+        (0..10).for_each(|_| member.run_once());
+        let (hash, mut disk) = (member.hash(), member.disk);
+        assert_eq!(crate::salvage::newest_checkpoint(&mut disk), Ok(None));
+        assert_eq!(Member::start(disk.clone(), 2).hash(), hash);
+        let [.., mut without_wal] = lose_log(&disk);
+        assert_eq!(run_export(&mut without_wal, true).unwrap().0.keys, u64::from(count));
+    }
+}

@@ -42,8 +42,13 @@ pub struct SourceCluster {
 
 impl fmt::Display for SourceCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let founding = self.founding.map_or("unknown".into(), |founding| founding.to_string());
-        write!(f, "{:x}, founding {founding}", self.id)
+        write!(f, "{:x}, founding ", self.id)?;
+        match self.founding {
+            None => f.write_str("unknown"),
+            // The first leader chooses the remaining digits.
+            Some(id) if id.is_provisional() => write!(f, "{:x}*", FoundingId::encode(Some(id)) >> 32),
+            Some(id) => write!(f, "{id}"),
+        }
     }
 }
 
