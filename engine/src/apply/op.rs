@@ -178,7 +178,7 @@ impl DeleteTask {
         }
     }
 
-    /// Collects the next batch of keys to delete. A tombstone costs as much budget as a live key.
+    /// Collects the next batch of keys to delete.
     fn collect_batch<W: WritePages>(
         &mut self,
         store: &Store<W>,
@@ -190,6 +190,7 @@ impl DeleteTask {
             None => index.scan(delete.keys),
             Some(last) => index.scan_after(delete.keys, last),
         };
+        scan.skip_tombstones();
         while self.batch.len() < DELETE_BATCH && budget.spend() {
             let Some((key, entry)) = scan.next()? else {
                 self.exhausted = true;

@@ -14,16 +14,22 @@ use crate::mvcc::view::{ReadPoint, View};
 use crate::request::KeyRange;
 use crate::types::Seq;
 
-/// Maximum number of later changes to examine. If there are more, the range is counted by scanning it.
-const CHANGES_MAX: u64 = 16 * 1024;
+/// The number of keys that a scan counts in the time that it takes to look up one record, apart from its bytes.
+const KEYS_PER_RECORD: u32 = 4;
 
 /// The progress of counting the keys in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Count {
     /// The final count.
     Known(i64),
-    /// A provisional count, and the sequence numbers of the changes that have yet to be undone in it.
-    Correcting(i64, RangeInclusive<u64>),
+    /// The count at a later revision, which is being corrected.
+    Correcting {
+        count: i64,
+        /// The sequence numbers of the changes that have yet to be undone in `count`.
+        changes: RangeInclusive<u64>,
+        /// The work that the correction may still take before a scan would have been cheaper.
+        allowance: Budget,
+    },
     /// The count is not cheap to compute. The caller must count the keys while it scans the range.
     Unknown,
 }
@@ -44,12 +50,11 @@ impl Count {
             return Ok(Count::Known(count as i64));
         }
         let newest = view.now()?.last;
-        // Examining one change costs about as much as scanning one key, so scan if there are more changes
-        // than keys.
-        Ok(match newest.0 - at.last.0 > CHANGES_MAX.min(count) {
-            true => Count::Unknown,
-            false => Count::Correcting(count as i64, at.last.0 + 1..=newest.0),
-        })
+        if (newest.0 - at.last.0) * u64::from(KEYS_PER_RECORD) > count {
+            return Ok(Count::Unknown);
+        }
+        let allowance = Budget(u32::try_from(count).unwrap_or(u32::MAX));
+        Ok(Count::Correcting { count: count as i64, changes: at.last.0 + 1..=newest.0, allowance })
     }
 
     /// Continues the correction. `keys` must be the range passed to [`Count::new`]. Returns `false` if the
@@ -60,20 +65,22 @@ impl Count {
         keys: KeyRange<'_>,
         budget: &mut Budget,
     ) -> bool {
-        let Count::Correcting(count, changes) = self else { return true };
+        let Count::Correcting { count, changes, allowance } = self else { return true };
         while !changes.is_empty() {
             if !budget.spend() {
                 return false;
             }
             let seq = Seq(changes.next().expect("the loop condition checked that a change remains"));
-            let Ok(record) = view.history.record(seq) else {
-                // Loading cold records is not cheap, and they might not all fit in the cold record cache.
+            let Some(Ok(record)) = (allowance.0 > 0).then(|| view.history.record(seq)) else {
+                // The records are large, or they are cold and might not all fit in the cold record cache.
                 *self = Count::Unknown;
                 return true;
             };
             let record = record.expect("records newer than a readable revision are not reclaimed");
             // Looking up a mapped record verifies all of its bytes.
             budget.charge(record.bytes().len());
+            allowance.charge(record.bytes().len());
+            allowance.pay(KEYS_PER_RECORD);
             let kv = record.fields();
             if keys.contains(kv.key) {
                 // A tombstone means that the key existed before the change, and version 1 means that it did
@@ -98,6 +105,7 @@ impl Count {
 mod tests {
     use super::*;
     use crate::apply::tests::world::World;
+    use crate::mvcc::range::{Progress, RangeTask};
     use crate::request::{DeleteRange, Put, Range, Write};
     use crate::types::Revision;
 
@@ -121,7 +129,7 @@ mod tests {
         let view = world.store.view();
         let count_at = |keys: KeyRange<'_>, at: ReadPoint| {
             let (mut count, mut slices) = (Count::new(&view, keys, at).unwrap(), 1);
-            while !count.advance(&view, keys, &mut Budget(10)) {
+            while !count.advance(&view, keys, &mut Budget(3)) {
                 slices += 1;
             }
             (count.known(), slices)
@@ -137,10 +145,9 @@ mod tests {
         };
         for revision in 1..=view.revision.0 {
             let at = view.at(Revision(revision)).unwrap();
-            // The correction is used only if there are no more later changes than keys in the range.
             let tail = view.revision.0 - revision;
-            let (known, slices) = match tail <= 40 {
-                true => (Some(expected(revision)), (tail as usize).div_ceil(10).max(1)),
+            let (known, slices) = match tail * i64::from(KEYS_PER_RECORD) <= 40 {
+                true => (Some(expected(revision)), (tail as usize).div_ceil(3).max(1)),
                 false => (None, 1),
             };
             assert_eq!(count_at(all, at), (known, slices), "at {revision}");
@@ -150,20 +157,51 @@ mod tests {
     }
 
     #[test]
-    fn count_falls_back_to_a_scan_when_later_changes_are_cold() {
+    fn count_falls_back_to_a_scan_when_later_changes_are_cold_or_large() {
         let mut world = World::new(1, 1000, 0, 0);
-        let value = vec![b'v'; 10_000];
+        let value = vec![b'v'; 100_000];
         for n in 0..100 {
             let key = format!("k{n:02}");
             world.run(&Write::Put(Put { key: key.as_bytes(), value: &value, ..Put::default() })).unwrap();
         }
         let all = KeyRange::new(b"k", b"l");
         let view = world.store.view();
-        let mut count = Count::new(&view, all, view.at(Revision(60)).unwrap()).unwrap();
+        let mut count = Count::new(&view, all, view.at(Revision(78)).unwrap()).unwrap();
+        assert!(matches!(count, Count::Correcting { .. }));
         assert!(count.advance(&view, all, &mut Budget(100)));
         assert_eq!(count, Count::Unknown);
-        let range = Range { revision: 60, count_only: true, ..Range::of(all) };
-        assert_eq!(world.range(&range).unwrap().to_string(), "range@101 59");
+        let range = Range { revision: 78, count_only: true, ..Range::of(all) };
+        assert_eq!(world.range(&range).unwrap().to_string(), "range@101 77");
         assert!(world.history_misses > 0);
+    }
+
+    #[test]
+    fn work_of_a_page_at_an_old_revision_does_not_depend_on_the_changes_to_the_other_keys() {
+        let value = vec![b'v'; 16 << 10];
+        for (keys, changed, updates) in [(200, 200, 3), (2000, 2000, 1), (2000, 400, 1)] {
+            let mut world = World::in_memory();
+            let mut put = |n: i64, value| {
+                world
+                    .run(&Write::Put(Put { key: format!("k{n:04}").as_bytes(), value, ..Put::default() }))
+                    .unwrap();
+            };
+            (0..keys).for_each(|n| put(n, &[]));
+            (0..changed * updates).for_each(|n| put(n % changed, &value));
+            let view = world.store.view();
+            for (limit, count_only) in [(0, true), (3, false)] {
+                let range =
+                    Range { revision: keys + 1, limit, count_only, ..Range::of(KeyRange::new(b"k", b"l")) };
+                let (mut task, mut budget) =
+                    (RangeTask::new(&view, &range).unwrap().unwrap(), Budget(u32::MAX));
+                let Ok(Progress::Done(response)) = task.advance(&view, &mut budget) else {
+                    panic!("{range:?}")
+                };
+                let units = i64::from(u32::MAX - budget.0);
+                assert!(
+                    response.count == keys && units <= 2 * keys + 100,
+                    "{units} units for {keys} keys: {range:?}"
+                );
+            }
+        }
     }
 }

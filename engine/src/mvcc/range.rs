@@ -6,7 +6,7 @@
 //! a key or to sort by value.
 //!
 //! As in etcd, the response's `count` ignores the limit and the filters. If the count cannot be computed
-//! cheaply, the whole range is scanned even when the limit has been reached.
+//! cheaply, the index entries of the whole range are scanned even when the limit has been reached.
 
 use storage::pager::page::ReadPages;
 use storage::sched::Budget;
@@ -265,20 +265,22 @@ impl RangeTask {
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<bool, CacheMiss> {
-        let (plan, matches, has_count) = (&self.plan, &mut self.matches, self.count.known().is_some());
-        let wants_list = !plan.count_only;
-        if !wants_list && has_count {
-            return Ok(true);
-        }
-        let fetch_max = plan.fetch_max();
-        self.scan.advance(view, budget, |key, found, kept, budget| {
-            if wants_list && kept && fetch_max.is_none_or(|max| matches.kept < max) {
-                matches.add(view, plan, key, &found, budget)?;
+        let (plan, matches) = (&self.plan, &mut self.matches);
+        let fetch_max = if plan.count_only { Some(0) } else { plan.fetch_max() };
+        let wants_more = |matches: &Matches| fetch_max.is_none_or(|max| matches.kept < max);
+        if wants_more(matches) {
+            let has_stopped = self.scan.advance(view, budget, |key, found, kept, budget| {
+                if kept {
+                    matches.add(view, plan, key, &found, budget)?;
+                }
+                matches.counted += 1;
+                Ok(wants_more(matches))
+            })?;
+            if wants_more(matches) {
+                return Ok(has_stopped);
             }
-            matches.counted += 1;
-            // If the count is unknown, the scan must continue past the limit to compute it.
-            Ok(!has_count || fetch_max.is_none_or(|max| matches.kept < max))
-        })
+        }
+        Ok(self.count.known().is_some() || self.scan.count(view, budget, &mut matches.counted)?)
     }
 
     fn finish(&mut self) -> RangeResponse {

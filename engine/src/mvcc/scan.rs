@@ -6,6 +6,7 @@
 use storage::pager::page::ReadPages;
 
 use crate::mvcc::CacheMiss;
+use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::request::{Filter, KeyRange};
 use crate::types::Revision;
@@ -81,11 +82,54 @@ impl KeyScan {
         budget: &mut Budget,
         mut each: impl FnMut(&[u8], KeyVersion, bool, &mut Budget) -> Result<bool, CacheMiss>,
     ) -> Result<bool, CacheMiss> {
+        let (at, filter) = (self.at, self.filter);
+        self.visit_entries(view, budget, |key, entry, budget| {
+            match find_version(view, key, entry, at, budget)? {
+                None => Ok(true),
+                Some(found) => each(key, found, filter.matches(found.modified.0, found.created.0), budget),
+            }
+        })
+    }
+
+    /// Adds the next existing keys to `count`, whether they pass the filter or not. Returns `true` if the range has ended,
+    /// and `false` if the budget ran out.
+    ///
+    /// Unlike [`KeyScan::advance`], this reads the history only for keys that were created at the scan's revision or later.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`CacheMiss`] from the store. The next call visits the same key again.
+    pub fn count<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+        count: &mut i64,
+    ) -> Result<bool, CacheMiss> {
+        let at = self.at;
+        self.visit_entries(view, budget, |key, entry, budget| {
+            // A tombstone that has come from a snapshot has the create revision 0.
+            let spans_revision = entry.seq > at.last && (1..at.revision.0).contains(&entry.created.0);
+            *count += i64::from(spans_revision || find_version(view, key, entry, at, budget)?.is_some());
+            Ok(true)
+        })
+    }
+
+    /// Calls `each` for the next index entries of keys that may exist at the scan's revision. The results are those of
+    /// [`KeyScan::advance`].
+    fn visit_entries<R: ReadPages>(
+        &mut self,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+        mut each: impl FnMut(&[u8], &KeyEntry, &mut Budget) -> Result<bool, CacheMiss>,
+    ) -> Result<bool, CacheMiss> {
         let keys = self.keys.as_range();
         let mut scan = match &self.after {
             None => view.index.scan(keys),
             Some(last) => view.index.scan_after(keys, last),
         };
+        if view.revision == self.at.revision && view.now()? == self.at {
+            scan.skip_tombstones();
+        }
         let after = &mut self.after;
         loop {
             let Some((key, entry)) = scan.next()? else { return Ok(true) };
@@ -93,15 +137,7 @@ impl KeyScan {
                 return Ok(false);
             }
             budget.charge(key.len());
-            if entry.seq.0 > self.at.last.0 {
-                budget.pay(Budget::OLD_VERSION_UNITS);
-            }
-            let should_continue = match view.version_at(key, &entry, self.at)? {
-                None => true,
-                Some(found) => {
-                    each(key, found, self.filter.matches(found.modified.0, found.created.0), budget)?
-                }
-            };
+            let should_continue = each(key, &entry, budget)?;
             let last = after.get_or_insert_default();
             last.clear();
             last.extend_from_slice(key);
@@ -110,6 +146,21 @@ impl KeyScan {
             }
         }
     }
+}
+
+/// Calls [`View::version_at`], and charges `budget` if that searches the history.
+#[inline]
+fn find_version<R: ReadPages>(
+    view: &View<'_, R>,
+    key: &[u8],
+    newest: &KeyEntry,
+    at: ReadPoint,
+    budget: &mut Budget,
+) -> Result<Option<KeyVersion>, CacheMiss> {
+    if newest.seq > at.last {
+        budget.pay(Budget::OLD_VERSION_UNITS);
+    }
+    view.version_at(key, newest, at)
 }
 
 #[cfg(test)]
@@ -212,6 +263,29 @@ mod tests {
         let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), before, Filter::default());
         assert_eq!(scan.advance(&view, &mut budget, |_, _, _, _| Ok(true)), Ok(true));
         assert_eq!(1000 - budget.0, 10 + 3 * Budget::OLD_VERSION_UNITS);
+    }
+
+    #[test]
+    fn work_for_the_first_key_does_not_grow_with_the_deleted_keys_before_it() {
+        for deleted in [1_000, 10_000] {
+            let mut world = World::in_memory();
+            (0..deleted + 2).for_each(|n| put(&mut world, &format!("k{n:05}")));
+            let head = format!("k{deleted:05}");
+            let delete = DeleteRange { keys: KeyRange::new(b"k", head.as_bytes()), prev_kv: false };
+            world.run(&Write::DeleteRange(delete)).unwrap();
+            let (view, mut budget) = (world.store.view(), Budget(10));
+            let mut scan = KeyScan::new(KeyRange::new(b"k", b"l"), view.now().unwrap(), Filter::default());
+            let leaves = crate::steps::measure(|| {
+                assert_eq!(
+                    scan.advance(&view, &mut budget, |key, _, _, _| Ok(key != head.as_bytes())),
+                    Ok(true)
+                );
+            });
+            assert!(
+                leaves <= 2 && budget == Budget(9),
+                "{leaves} leaves, {budget:?}, {deleted} deleted keys"
+            );
+        }
     }
 
     #[test]

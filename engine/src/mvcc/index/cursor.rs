@@ -34,6 +34,8 @@ pub struct Cursor<'a, R> {
     /// Whether the scan continues after `key` rather than at it.
     is_after_key: bool,
     end: Option<Vec<u8>>,
+    /// Whether entries that are not live are passed over.
+    is_live_only: bool,
 }
 
 struct Leaf<'a> {
@@ -76,7 +78,13 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
             key: key.to_vec(),
             is_after_key: after,
             end: end.map(<[u8]>::to_vec),
+            is_live_only: false,
         }
+    }
+
+    /// Makes the cursor return only live entries. It then does not enter a subtree that has none.
+    pub fn skip_tombstones(&mut self) {
+        self.is_live_only = true;
     }
 
     /// Returns the next entry, or `None` at the end of the range.
@@ -89,13 +97,19 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         if self.leaf.is_none() && !self.start()? {
             return Ok(None);
         }
-        while self.leaf.as_ref().is_some_and(|leaf| leaf.next >= leaf.end) {
-            if !self.next_leaf()? {
+        let entry = loop {
+            let Some(Leaf { node, next, end, .. }) = &mut self.leaf else { return Ok(None) };
+            if next < end {
+                let entry = node.entry(*next)?;
+                if entry.payload.live || !self.is_live_only {
+                    break entry;
+                }
+                *next += 1;
+            } else if !self.next_leaf()? {
                 return Ok(None);
             }
-        }
+        };
         let Some(Leaf { page_no, node, next, entered, .. }) = &mut self.leaf else { return Ok(None) };
-        let entry = node.entry(*next)?;
         // Do everything that can fail before changing the cursor, so that a miss leaves its position intact.
         let value = found(self.pages, *page_no, entry.payload)?;
         let mut tail = Vec::new();
@@ -152,22 +166,34 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         let mut page_no = loop {
             let Some(PathStep { page, slot }) = path.pop() else { return Ok(false) };
             let inner = open(self.pages, page, false)?;
-            if slot + 1 < inner.count() {
-                path.push(PathStep { page, slot: slot + 1 })?;
-                break inner.child(slot + 1)?.page;
+            if let Some(slot) = self.first_child(&inner, slot + 1)? {
+                path.push(PathStep { page, slot })?;
+                break inner.child(slot)?.page;
             }
         };
         while path.len() + 1 < self.root.height as usize {
             let inner = open(self.pages, page_no, false)?;
-            path.push(PathStep { page: page_no, slot: 0 })?;
-            page_no = inner.child(0)?.page;
+            let slot = self.first_child(&inner, 0)?.unwrap_or(0);
+            path.push(PathStep { page: page_no, slot })?;
+            page_no = inner.child(slot)?.page;
         }
         self.enter(path, page_no, open(self.pages, page_no, true)?, 0)?;
         Ok(true)
     }
 
+    /// Returns the slot of the first child of `inner`, from the slot `from` on, that the scan must enter.
+    fn first_child(&self, inner: &Node<'_>, from: usize) -> Result<Option<usize>, Error> {
+        for slot in from..inner.count() {
+            if !self.is_live_only || inner.child(slot)?.live > 0 {
+                return Ok(Some(slot));
+            }
+        }
+        Ok(None)
+    }
+
     /// Makes `node` the current leaf, positioned at slot `next`.
     fn enter(&mut self, path: Path, page_no: PageNo, node: Node<'a>, next: usize) -> Result<(), Error> {
+        crate::steps::count();
         let end = match &self.end {
             None => node.count(),
             Some(end) => node.search(self.pages, end)?.unwrap_or_else(|insert_at| insert_at),

@@ -414,6 +414,11 @@ pub struct EntryScan<'a, R> {
 }
 
 impl<R: ReadPages> EntryScan<'_, R> {
+    /// Makes the scan return only live keys. Each then takes O(log n) time at most, however many tombstones precede it.
+    pub fn skip_tombstones(&mut self) {
+        self.cursor.skip_tombstones();
+    }
+
     /// Returns the next key and its newest version, or `None` at the end of the range.
     ///
     /// # Errors
