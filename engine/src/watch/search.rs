@@ -83,8 +83,8 @@ pub(super) fn next<'a, R: ReadPages>(
 
 /// Finds the oldest version of `key` with a sequence number of at least `at`.
 ///
-/// The search follows the version chain back from the newest version, and takes a jump pointer whenever it
-/// does not lead before `at`. The target of a jump can be reclaimed even though the watcher needs the
+/// The search follows the version chain back from the nearest version that an earlier search has passed, and takes a
+/// jump pointer whenever it does not lead before `at`. The target of a jump can be reclaimed even though the watcher needs the
 /// versions after it: if the compaction revision both put and deleted the key, only the tombstone is kept.
 /// The search then follows `prev` instead.
 fn next_of_key<'a, R: ReadPages>(
@@ -104,22 +104,29 @@ fn next_of_key<'a, R: ReadPages>(
     if newest.seq < at {
         return Ok(SearchResult::End);
     }
-    let history = view.history;
-    history.search_first_from(key, newest.seq, at, |start| {
-        let Some(mut found) = history.record(start)? else { return Ok(missing) };
-        loop {
-            budget.spend();
-            let mut older = [found.jump(), found.prev()].into_iter().flatten().filter(|older| *older >= at);
-            found = loop {
-                let Some(older) = older.next() else { return Ok(SearchResult::Found(found)) };
-                match history.record(older)? {
-                    Some(record) => break record,
-                    None if gaps == GapPolicy::Fail => return Ok(SearchResult::Gap),
-                    None => {}
-                }
-            };
+    let (history, known) = (view.history, view.history.known_versions(key));
+    let mut found = loop {
+        let start = known.first_from(at).map_or(newest.seq, |known| known.min(newest.seq));
+        match history.record(start)? {
+            Some(record) => break record,
+            None if start == newest.seq => return Ok(missing),
+            None => known.remove(start),
         }
-    })
+    };
+    loop {
+        budget.spend();
+        let mut older = [found.jump(), found.prev()].into_iter().flatten().filter(|older| *older >= at);
+        found = loop {
+            let Some(older) = older.next() else { return Ok(SearchResult::Found(found)) };
+            // After a cache miss, the next search continues here, even if the newer records have been evicted.
+            known.insert(older);
+            match history.record(older)? {
+                Some(record) => break record,
+                None if gaps == GapPolicy::Fail => return Ok(SearchResult::Gap),
+                None => {}
+            }
+        };
+    }
 }
 
 /// Finds the first record in `at..=limit` whose key is in the range `keys`, by examining every record.

@@ -81,6 +81,7 @@ use record::{Change, CorruptRecord, NewRecord, Record};
 use rewrite::{LoadedChunk, Rewrites};
 use segments::SegmentTable;
 
+pub use bookmarks::KnownVersions;
 pub use records::Records;
 pub use rewrite::{ChunkReader, RecordSummary};
 

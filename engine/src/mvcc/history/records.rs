@@ -5,7 +5,7 @@
 
 use storage::seeded;
 
-use super::bookmarks::{Bookmarks, SearchId, Target};
+use super::bookmarks::{Bookmarks, KnownVersions, SearchId};
 use super::chunk::ActiveChunk;
 use super::cold::ColdRecords;
 use super::directory::{ChunkDirectory, ChunkInfo, FinishedChunk};
@@ -182,7 +182,7 @@ impl Records {
         if self.walk(&mut at, last, STEPS_WITHOUT_BOOKMARK_MAX) == Ok(true) {
             return Ok(at);
         }
-        let search = SearchId::new(key, Target::CurrentAt(last));
+        let search = SearchId::new(key, last);
         at = at.map(|at| self.bookmarks.get(search).map_or(at, |saved| saved.min(at)));
         let result = self.walk(&mut at, last, usize::MAX);
         // A finished search keeps its bookmark, because the caller may still miss the version itself.
@@ -191,35 +191,9 @@ impl Records {
         result.map(|_| at.filter(|at| *at != Seq(0)))
     }
 
-    /// Runs a search for the oldest version of `key` whose sequence number is at least `first`.
-    ///
-    /// `walk` follows the version chain from the record that it is given. That is `newest`, or the record at
-    /// which the same search last had a cache miss.
-    ///
-    /// # Errors
-    ///
-    /// Returns the cache miss of `walk`. The next call for the same key and `first` continues at the missed
-    /// record, even if the records before it have been evicted.
-    pub fn search_first_from<T>(
-        &self,
-        key: &[u8],
-        newest: Seq,
-        first: Seq,
-        mut walk: impl FnMut(Seq) -> Result<T, CacheMiss>,
-    ) -> Result<T, CacheMiss> {
-        let mut result = walk(newest);
-        let Err(CacheMiss::Record(missed)) = result else { return result };
-        let search = SearchId::new(key, Target::FirstFrom(first));
-        // A missed record can turn out to be reclaimed. The search then starts again, and no longer misses
-        // that record, because the table of its chunk stays in memory.
-        let is_further = |saved: &Seq| *saved < missed && !matches!(self.record(*saved), Ok(None));
-        if let Some(saved) = self.bookmarks.get(search).filter(is_further) {
-            result = walk(saved);
-        }
-        if let Err(CacheMiss::Record(missed)) = result {
-            self.bookmarks.save(search, missed);
-        }
-        result
+    /// Returns the versions of `key` that earlier searches on this thread have passed.
+    pub fn known_versions(&self, key: &[u8]) -> KnownVersions<'_> {
+        self.bookmarks.known_versions(key)
     }
 
     /// Moves `at` along a version chain until it is at or before `last`, or is `None` because the chain has

@@ -527,6 +527,30 @@ fn progress_and_cancel_requests_do_not_visit_the_other_watchers_of_the_stream() 
     assert_eq!(progress, Some(messages.len() - 1));
 }
 
+/// The larger sizes exceed the number of versions that a thread remembers.
+#[test]
+fn work_for_each_replayed_version_of_a_key_does_not_grow_with_their_number() {
+    for versions in [100, 1_000, 10_000] {
+        let mut world = World::in_memory();
+        for _ in 0..versions {
+            world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
+        }
+        let (mut watchers, id) = watching(&world, KeyRange::new(b"k", b""), 1, Options::default());
+        let (view, mut budget, mut received) = (world.store.view(), Budget(u32::MAX), 0);
+        while let Poll::Message(message) = watchers.poll(id, &view, &mut budget).unwrap() {
+            let Message::Events(mut batch) = message else { continue };
+            while let Next::Event(_) = batch.events.next(&view, &mut budget).unwrap() {
+                received += 1;
+            }
+        }
+        let records_read = u32::MAX - budget.0;
+        assert!(
+            received == versions && records_read <= 5 * versions,
+            "{records_read} reads for {received} events"
+        );
+    }
+}
+
 #[test]
 fn closed_stream_is_not_reported_as_ready_even_if_its_id_is_reused() {
     let world = World::in_memory();
