@@ -64,14 +64,17 @@ fn compaction_clears_an_alarm_that_was_imported_from_etcd() -> Result<()> {
     let (quota, value) = ("--quota-backend-bytes=8000000", vec![b'v'; 100_000]);
     let etcd = Server::start(&Binary::etcd()?, &[quota])?;
     let mut client = Client::open(etcd.client())?;
-    let written = (0..1000).map_while(|_| expect_ok(client.put(b"k", &value)).ok()).count();
+    // The import refuses a store that fills its quota, so this one stays just below that.
+    let written = 73;
+    (0..written).try_for_each(|_| expect_ok(client.put(b"k", &value)).map(drop))?;
+    set_active(&mut client, true)?;
     drop(client);
     let flags = [quota, "--kontiki-auto-clear-nospace"];
     let server =
         Server::start_at(&subject::kontiki()?, etcd.terminate()?.1, &flags).map_err(|(error, _)| error)?;
     let mut client = Client::open(server.client())?;
     assert!(is_active(&mut client)?);
-    expect_ok(client.compact(written as i64, false))?;
+    expect_ok(client.compact(written, false))?;
     assert!(wait_until(HANG_TIMEOUT, || !is_active(&mut client).unwrap()).is_some(), "the alarm stays");
     Ok(())
 }
