@@ -5,6 +5,7 @@
 //! index is reached. By then this member knows every token that existed when the stream was opened.
 //!
 //! A message of an open stream waits in the same way while the member's log holds a change of users or roles.
+//! A new stream also waits in that state until a starting member has caught up.
 
 use std::time::Instant;
 
