@@ -3,7 +3,6 @@
 //!
 //! Watchers of exactly the same keys form a group, so a thousand of them cost only one lookup.
 
-use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -37,16 +36,6 @@ impl Keys {
             Keys::Range(first, End::Unbounded) => **first <= *key,
         }
     }
-
-    /// Returns whether `key` is before the covered keys, among them, or after them.
-    pub(super) fn compare(&self, key: &[u8]) -> Ordering {
-        match self {
-            Keys::One(one) => key.cmp(one),
-            Keys::Range(first, _) if *key < **first => Ordering::Less,
-            Keys::Range(_, End::Before(end)) if *key >= **end => Ordering::Greater,
-            Keys::Range(..) => Ordering::Equal,
-        }
-    }
 }
 
 /// The watchers, by slot, that cover exactly the same keys.
@@ -59,7 +48,7 @@ struct Group {
 /// A watcher's group and its position in that group, which allow removal in constant time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Membership {
-    group: u32,
+    pub group: u32,
     position: u32,
 }
 
@@ -104,6 +93,12 @@ impl KeyIndex {
     pub(super) fn stab(&self, key: &[u8], found: &mut Vec<u32>) {
         found.clear();
         found.extend(self.single_keys.get(key));
+        self.ranges.stab(key, found);
+    }
+
+    /// Works like [`KeyIndex::stab`], but omits the watchers of single keys.
+    pub(super) fn stab_ranges(&self, key: &[u8], found: &mut Vec<u32>) {
+        found.clear();
         self.ranges.stab(key, found);
     }
 

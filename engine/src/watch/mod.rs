@@ -13,9 +13,10 @@
 //!   watchers (`keys`, `intervals`), and a reference to it is queued on the stream of each watcher that
 //!   covers its key (`stream`).
 //! - An *unsynced* watcher is only a cursor into the history. It searches for its events when its client is
-//!   ready to read (`search`, `poll`), and becomes synced when it catches up. A watcher is unsynced if it was
-//!   created with a past revision, if its stream's queue was full when an event arrived, or if its queued
-//!   events were discarded because the queues of all streams together were full (`backlog`).
+//!   ready to read (`search`, `poll`), together with other watchers if it covers a range (`passes`), and becomes
+//!   synced when it catches up. A watcher is unsynced if it was created with a past revision, if its stream's queue
+//!   was full when an event arrived, or if its queued events were discarded because the queues of all streams
+//!   together were full (`backlog`).
 //!
 //! A slow client therefore uses bounded memory and does not delay other streams. It also loses no events,
 //! because reclaim waits for it, unless it exceeds the lag limits (`lag`) and a compaction passes it.
@@ -33,6 +34,7 @@ mod backlog;
 mod intervals;
 mod keys;
 mod lag;
+mod passes;
 mod poll;
 mod progress;
 mod rebase;
@@ -57,6 +59,7 @@ use crate::request::{KeyRange, RangeEnd};
 use crate::types::{Revision, Seq};
 use keys::{KeyIndex, Keys};
 use lag::{HistoryPosition, LagTracker};
+use passes::Passes;
 use stream::{QueueItem, Stream};
 use tracking::TrackedStreams;
 use watcher::{UnsyncedWatcher, Watcher, WatcherState, WatcherTable};
@@ -170,6 +173,7 @@ pub struct Watchers {
     /// A reusable buffer for the watcher groups that match a record.
     groups: Vec<u32>,
     catch_up_cache: Option<poll::CatchUpCache>,
+    passes: Passes,
 }
 
 /// Number of watchers that can be checked for one unit of [`Budget`].
@@ -201,6 +205,7 @@ impl Watchers {
             oldest: None,
             groups: Vec::new(),
             catch_up_cache: None,
+            passes: Passes::default(),
         }
     }
 
@@ -608,6 +613,7 @@ impl Watchers {
             WatcherState::Unsynced(_) => {
                 self.unsynced -= 1;
                 self.stream(stream).unsynced.remove(slot);
+                self.passes.leave((membership.group, slot));
             }
             WatcherState::Removed => unreachable!("watcher {id} was removed twice"),
         }

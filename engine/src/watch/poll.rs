@@ -12,7 +12,7 @@ use storage::sched::Budget;
 use super::keys::Keys;
 use super::search::{self, Events, GapPolicy, SearchResult};
 use super::stream::QueueItem;
-use super::watcher::{PendingEvents, Watcher, WatcherState};
+use super::watcher::{BatchLimits, PendingEvents, UnsyncedWatcher, Watcher, WatcherState};
 use super::{ALL_WATCHERS_ID, CreateError, Filter, StreamId, Watchers};
 use crate::mvcc::CacheMiss;
 use crate::mvcc::history::prefetch::Prefetch;
@@ -82,7 +82,7 @@ pub struct Batch {
 pub enum Poll {
     /// Send this response, and then poll again.
     Message(Message),
-    /// The budget is used up. Poll again in the next event-loop iteration.
+    /// The budget is used up, or other streams should be polled first. Poll again in the stream's next turn.
     More,
     /// There is nothing to send until [`Watchers::poll_ready`] returns the stream again.
     Idle,
@@ -92,18 +92,18 @@ pub enum Poll {
 enum CatchUpStep {
     /// The watcher produced a response.
     Message(Message),
-    /// The budget ran out.
+    /// The stream's turn ends.
     More,
-    /// The watcher caught up without finding events, and is now synced.
-    Synced,
+    /// The watcher has joined a pass, or has become synced without finding events. The next one can advance.
+    Continue,
     /// No watcher can advance: there is none, or the next one waits for its queued items to be sent or for a
     /// revision to be matched completely.
     Blocked,
 }
 
-/// The result of the last search that reached the end of the history in a single step.
+/// The result of the last search for a single key that reached the end of the history in one step.
 ///
-/// Watchers of the same keys tend to become unsynced at the same record, so the first one's result can be
+/// Watchers of the same key tend to become unsynced at the same record, so the first one's result can be
 /// reused by the rest.
 #[derive(Debug)]
 pub(super) struct CatchUpCache {
@@ -111,7 +111,7 @@ pub(super) struct CatchUpCache {
     filter: Filter,
     /// The records that the search covered.
     seqs: Range<Seq>,
-    found: Option<PendingEvents>,
+    found: Option<Box<PendingEvents>>,
 }
 
 impl Watchers {
@@ -135,7 +135,7 @@ impl Watchers {
             let first = self.stream(id.0).alternate().then(|| self.poll_unsynced(id.0, view, budget));
             // Serve the queue unless an unsynced watcher made progress. In particular, a cache miss or an
             // exhausted budget of an unsynced watcher must not delay the synced ones.
-            if !matches!(first, Some(Ok(CatchUpStep::Message(_) | CatchUpStep::Synced)))
+            if !matches!(first, Some(Ok(CatchUpStep::Message(_) | CatchUpStep::Continue)))
                 && let Some(message) = self.poll_queue(id.0, view)
             {
                 return Ok(Poll::Message(message));
@@ -143,7 +143,7 @@ impl Watchers {
             return match first.unwrap_or_else(|| self.poll_unsynced(id.0, view, budget))? {
                 CatchUpStep::Message(message) => Ok(Poll::Message(message)),
                 CatchUpStep::More => Ok(Poll::More),
-                CatchUpStep::Synced => continue,
+                CatchUpStep::Continue => continue,
                 CatchUpStep::Blocked => {
                     self.park(id.0);
                     Ok(Poll::Idle)
@@ -181,7 +181,7 @@ impl Watchers {
                         return at;
                     }
                     budget.charge(record.bytes().len());
-                    at = Seq(record.seq().0 + 1);
+                    at = events.after(record.seq());
                 }
                 Ok(SearchResult::Stopped(stopped)) => return stopped,
                 Err(CacheMiss::Run(first)) => {
@@ -239,14 +239,14 @@ impl Watchers {
                 self.cancel_compacted(watcher, view)
             }
             QueueItem::Events { watcher, revision, first, last } => {
-                self.batch(watcher, revision, revision, (first, last), view)
+                self.batch(watcher, (revision, revision), (first, last), Vec::new(), view)
             }
         })
     }
 
     /// Returns whether a watcher that continues at record `first` of revision `from` may have lost events,
     /// because they are both compacted and before the lag cutoff.
-    fn is_lost<R: ReadPages>(&self, first: Seq, from: Revision, view: &View<'_, R>) -> bool {
+    pub(super) fn is_lost<R: ReadPages>(&self, first: Seq, from: Revision, view: &View<'_, R>) -> bool {
         from < view.compacted && first < self.lag.cutoff().seq
     }
 
@@ -264,9 +264,9 @@ impl Watchers {
     fn batch<R: ReadPages>(
         &mut self,
         slot: u32,
-        header: Revision,
-        from: Revision,
+        (header, from): (Revision, Revision),
         (first, last): (Seq, Seq),
+        skips: Vec<Range<Seq>>,
         view: &View<'_, R>,
     ) -> Message {
         let watcher = self.table.get_mut(slot);
@@ -279,6 +279,7 @@ impl Watchers {
             prev_kv: options.prev_kv,
             at: first,
             last,
+            skips: (!skips.is_empty()).then(|| skips.into()),
             compacted: view.compacted,
             starts_uncompacted: from >= view.compacted,
         };
@@ -303,9 +304,9 @@ impl Watchers {
             return Ok(CatchUpStep::More);
         }
         let start = self.locate(slot, view)?;
-        let unsynced =
-            *self.table.get_mut(slot).unsynced_mut().expect("the list holds only unsynced watchers");
-        if self.is_lost(unsynced.found.map_or(start, |found| found.first), unsynced.from, view) {
+        let unsynced = self.unsynced_mut(slot);
+        let (first, from) = (unsynced.found.as_ref().map_or(start, |found| found.first), unsynced.from);
+        if self.is_lost(first, from, view) {
             return Ok(CatchUpStep::Message(self.cancel_compacted(slot, view)));
         }
         let step = self.advance(slot, start, view, budget)?;
@@ -316,16 +317,20 @@ impl Watchers {
         Ok(step)
     }
 
-    /// Returns the record at which an unsynced watcher continues, and looks it up from the watcher's revision
-    /// if it is not known yet.
+    fn unsynced_mut(&mut self, slot: u32) -> &mut UnsyncedWatcher {
+        self.table.get_mut(slot).unsynced_mut().expect("the watcher is unsynced")
+    }
+
+    /// Returns the record at which an unsynced watcher continues. It is taken from the watcher's pass if there is one,
+    /// and is looked up from the watcher's revision if it is not known yet.
     fn locate<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<Seq, CacheMiss> {
-        let unsynced =
-            self.table.get_mut(slot).unsynced_mut().expect("the list holds only unsynced watchers");
-        if unsynced.at.is_none() {
-            let before = view.history.last_seq_at(Revision(unsynced.from.0 - 1))?;
-            unsynced.at = Some(Seq(before.0 + 1));
-        }
-        Ok(unsynced.at.expect("the position was just set"))
+        let shared = self.passes.position(slot);
+        let unsynced = self.unsynced_mut(slot);
+        let at = match shared.or(unsynced.at) {
+            Some(at) => at,
+            None => Seq(view.history.last_seq_at(Revision(unsynced.from.0 - 1))?.0 + 1),
+        };
+        Ok(*unsynced.at.insert(at))
     }
 
     /// Searches for an unsynced watcher's events from record `at` on, until a response is full, the budget is
@@ -333,62 +338,81 @@ impl Watchers {
     fn advance<R: ReadPages>(
         &mut self,
         slot: u32,
-        mut at: Seq,
+        at: Seq,
         view: &View<'_, R>,
         budget: &mut Budget,
     ) -> Result<CatchUpStep, CacheMiss> {
-        let (limit, revisions_max) = (self.complete.seq, self.config.batch_revisions_max);
+        let Watcher { stream, membership, .. } = *self.table.get(slot);
+        if at <= self.complete.seq && self.unsynced_mut(slot).following().is_none() {
+            if matches!(self.index.keys(membership), Keys::One(_)) {
+                self.search_key(slot, at, view, budget)?;
+            } else if self.passes.position(slot).is_none() {
+                let from = self.unsynced_mut(slot).from;
+                self.passes.join((membership.group, slot), at, from);
+                self.stream(stream).has_joined = true;
+                self.stream(stream).unsynced.rotate();
+                budget.spend();
+                return Ok(CatchUpStep::Continue);
+            } else if std::mem::take(&mut self.stream(stream).has_joined) {
+                // The watchers of the other streams get a turn to join as well, before the pass moves away from them.
+                return Ok(CatchUpStep::More);
+            } else {
+                self.sweep(slot, view, budget)?;
+            }
+        }
+        let at = self.locate(slot, view)?;
+        if let Some(following) = self.unsynced_mut(slot).following() {
+            return Ok(CatchUpStep::Message(self.emit_pending(slot, following, at, view)));
+        }
+        if at <= self.complete.seq {
+            return Ok(CatchUpStep::More);
+        }
+        self.passes.leave((membership.group, slot));
+        self.reach_end(slot, view)
+    }
+
+    /// Collects the events of a watcher of a single key from record `at` on, and moves its position.
+    fn search_key<R: ReadPages>(
+        &mut self,
+        slot: u32,
+        mut at: Seq,
+        view: &View<'_, R>,
+        budget: &mut Budget,
+    ) -> Result<(), CacheMiss> {
+        let limit = self.complete.seq;
+        let limits = BatchLimits { revisions_max: self.config.batch_revisions_max, skips_max: None };
         let watcher = self.table.get_mut(slot);
         let (keys, filter) = (self.index.keys(watcher.membership), watcher.options.filter);
-        let WatcherState::Unsynced(unsynced) = &mut watcher.state else {
-            unreachable!("the watcher is unsynced")
-        };
+        let unsynced = watcher.unsynced_mut().expect("the watcher is unsynced");
         // The cache applies only above the compaction revision. Nothing is reclaimed there, so repeating a
         // search gives the same result.
-        let start = (unsynced.found.is_none() && unsynced.from > view.compacted && at <= limit).then_some(at);
+        let start = (unsynced.found.is_none() && unsynced.from > view.compacted).then_some(at);
         if let Some(cache) = &self.catch_up_cache
             && (Some(cache.seqs.start), cache.filter, &cache.keys) == (start, filter, keys)
         {
             budget.spend();
             at = cache.seqs.end;
-            (unsynced.found, unsynced.at) = (cache.found, Some(at));
+            (unsynced.found, unsynced.at) = (cache.found.clone(), Some(at));
         }
         loop {
-            match search::next(view, keys, filter, (at, limit), GapPolicy::Skip, budget)? {
-                SearchResult::Found(record) => {
-                    let main = record.main();
-                    let is_new = unsynced.found.is_none_or(|found| found.newest < main);
-                    if is_new && unsynced.found.is_some_and(|found| found.revisions == revisions_max) {
-                        return Ok(CatchUpStep::Message(self.emit_pending(slot, main, record.seq(), view)));
-                    }
-                    let found = unsynced.found.get_or_insert(PendingEvents {
-                        first: record.seq(),
-                        last: record.seq(),
-                        newest: main,
-                        revisions: 0,
-                    });
-                    (found.last, found.newest) = (record.seq(), main);
-                    found.revisions += u32::from(is_new);
-                    at = Seq(record.seq().0 + 1);
-                }
-                SearchResult::Stopped(stopped) => {
-                    unsynced.at = Some(stopped);
-                    return Ok(CatchUpStep::More);
-                }
+            at = match search::next(view, keys, filter, (at, limit), GapPolicy::Skip, budget)? {
+                SearchResult::Found(record) if !unsynced.collect(&record, limits) => return Ok(()),
+                SearchResult::Found(record) => Seq(record.seq().0 + 1),
+                SearchResult::Stopped(stopped) => stopped,
                 SearchResult::End => break,
                 SearchResult::Gap => unreachable!("this search skips gaps"),
-            }
+            };
             unsynced.at = Some(at);
             if budget.0 == 0 {
-                return Ok(CatchUpStep::More);
+                return Ok(());
             }
         }
+        let end = *unsynced.at.insert(Seq(limit.0 + 1));
         if let Some(start) = start {
-            let seqs = start..Seq(limit.0 + 1);
-            self.catch_up_cache =
-                Some(CatchUpCache { keys: keys.clone(), filter, seqs, found: unsynced.found });
+            let found = unsynced.found.clone();
+            self.catch_up_cache = Some(CatchUpCache { keys: keys.clone(), filter, seqs: start..end, found });
         }
-        self.reach_end(slot, view)
+        Ok(())
     }
 
     /// Handles an unsynced watcher that has searched all completely matched revisions.
@@ -398,7 +422,7 @@ impl Watchers {
     fn reach_end<R: ReadPages>(&mut self, slot: u32, view: &View<'_, R>) -> Result<CatchUpStep, CacheMiss> {
         let (complete, is_at_revision_boundary) = (self.complete, self.matched == self.complete.seq);
         let stream = self.table.get(slot).stream;
-        let unsynced = self.table.get_mut(slot).unsynced_mut().expect("the watcher is unsynced");
+        let unsynced = self.unsynced_mut(slot);
         let has_events = unsynced.found.is_some();
         let next = Seq(complete.seq.0 + 1);
         if has_events {
@@ -408,14 +432,13 @@ impl Watchers {
             }
             return Ok(CatchUpStep::Message(message));
         }
-        // The watcher may start later than the matching has reached, so its position must not move backwards.
-        let at = unsynced.at.map_or(next, |at| at.max(next));
-        (unsynced.from, unsynced.at) = (unsynced.from.max(complete.revision.next()), Some(at));
+        // The watcher may start later than the matching has reached, so its revision must not move backwards.
+        unsynced.from = unsynced.from.max(complete.revision.next());
         if !is_at_revision_boundary {
             return Ok(CatchUpStep::Blocked);
         }
         self.mark_synced(slot, stream);
-        Ok(CatchUpStep::Synced)
+        Ok(CatchUpStep::Continue)
     }
 
     /// Makes a watcher that has caught up synced, and takes it off its stream's list of unsynced watchers.
@@ -445,6 +468,6 @@ impl Watchers {
         self.stream(stream).unsynced.rotate();
         // As in etcd, the header carries the current revision even if more responses with older events
         // follow.
-        self.batch(slot, self.complete.revision, batch_from, (found.first, found.last), view)
+        self.batch(slot, (self.complete.revision, batch_from), (found.first, found.last), found.skips, view)
     }
 }

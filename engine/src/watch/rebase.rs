@@ -7,6 +7,7 @@ use storage::pager::page::ReadPages;
 
 use super::Watchers;
 use super::lag::{HistoryPosition, LagTracker};
+use super::passes::Passes;
 use super::round_robin::RoundRobin;
 use super::stream::QueueItem;
 use super::watcher::{UnsyncedWatcher, WatcherState};
@@ -32,7 +33,7 @@ impl Watchers {
             }
         }
         (self.matched, self.lag) = (last, LagTracker::new(self.config.lag));
-        (self.oldest, self.catch_up_cache) = (None, None);
+        (self.oldest, self.catch_up_cache, self.passes) = (None, None, Passes::default());
         self.on_revision_complete(HistoryPosition { seq: last, revision: view.revision });
         Ok(())
     }

@@ -1,12 +1,15 @@
 //! Reads the events of one watcher from the history.
 //!
 //! The events of a single key are found by following the key's version chain, so the cost does not depend on
-//! how much was written to other keys. The events of a range are found by examining every record, unless
-//! the keys of its chunk are cached. Both searches go from one event to the next and keep no state except a
-//! position.
+//! how much was written to other keys. The events of a range are found by examining every record. Both searches go
+//! from one event to the next and keep no state except a position.
 //!
 //! A search runs twice for an unsynced watcher: once to decide what a response contains, and again
-//! through [`Events`] when the response is encoded.
+//! through [`Events`] when the response is encoded. For a range, the first search is [shared](super::passes), and the
+//! second one skips the long runs of records in which the first found nothing.
+
+use std::ops::Range;
+use std::sync::Arc;
 
 use storage::pager::page::ReadPages;
 use storage::sched::Budget;
@@ -60,7 +63,9 @@ pub(super) fn next<'a, R: ReadPages>(
     while at <= limit {
         let result = match keys {
             Keys::One(key) => next_of_key(view, key, at, gaps, budget),
-            Keys::Range(..) => next_in_range(view.history, keys, (at, limit), gaps, budget),
+            Keys::Range(..) => {
+                find_record(view.history, (at, limit), gaps, budget, |record, _| keys.contains(record.key()))
+            }
         };
         let found = match result {
             Ok(SearchResult::Found(record)) if record.seq() > limit => return Ok(SearchResult::End),
@@ -129,29 +134,23 @@ fn next_of_key<'a, R: ReadPages>(
     }
 }
 
-/// Finds the first record in `at..=limit` whose key is in the range `keys`, by examining every record.
+/// Calls `is_wanted` once for each record in `at..=limit`, until it returns `true`.
 ///
 /// The history is read a chunk at a time, because each cache miss costs a disk read and, on a frontend
 /// thread, also a request to the replica thread.
-fn next_in_range<'a>(
+///
+/// # Errors
+///
+/// Returns a [`CacheMiss`] if part of the history must be loaded before any record can be examined.
+pub(super) fn find_record<'a>(
     history: &'a Records,
-    keys: &Keys,
     (at, limit): (Seq, Seq),
     gaps: GapPolicy,
     budget: &mut Budget,
+    mut is_wanted: impl FnMut(&Record<'a>, &mut Budget) -> bool,
 ) -> Result<SearchResult<'a>, CacheMiss> {
     let mut next = at;
     while next <= limit {
-        if gaps == GapPolicy::Skip {
-            let candidate = history.skip_other_keys(next, |key| keys.compare(key), budget);
-            if candidate > next {
-                next = candidate;
-                if budget.0 == 0 && next <= limit {
-                    return Ok(SearchResult::Stopped(next));
-                }
-                continue;
-            }
-        }
         let run = match history.run(next) {
             Ok(Some(run)) => run,
             Ok(None) => break,
@@ -174,7 +173,7 @@ fn next_in_range<'a>(
             if !budget.spend() {
                 return Ok(SearchResult::Stopped(record.seq()));
             }
-            if keys.contains(record.key()) {
+            if is_wanted(&record, budget) {
                 return Ok(SearchResult::Found(record));
             }
             if is_mapped {
@@ -230,6 +229,8 @@ pub struct Events {
     pub(super) at: Seq,
     /// The record of the last event.
     pub(super) last: Seq,
+    /// Runs of records that hold no event, in ascending order.
+    pub(super) skips: Option<Arc<[Range<Seq>]>>,
     /// The compaction revision when the response was built. Previous values from before it are not sent.
     pub(super) compacted: Revision,
     /// Whether the events start at or after `compacted`.
@@ -281,8 +282,14 @@ impl Events {
             SearchResult::Gap => return Ok(Next::Lost),
             SearchResult::End | SearchResult::Stopped(_) => None,
         };
-        self.at = Seq(record.seq().0 + 1);
+        self.at = self.after(record.seq());
         Ok(Next::Event(Event { record, prev }))
+    }
+
+    /// Returns the first record after the event `seq` that may be another event.
+    pub(super) fn after(&self, seq: Seq) -> Seq {
+        let (next, skips) = (Seq(seq.0 + 1), self.skips.as_deref().unwrap_or_default());
+        skips.binary_search_by_key(&next, |skip| skip.start).map_or(next, |found| skips[found].end)
     }
 
     /// Returns whether a missing record can be skipped or means that events are lost.

@@ -47,6 +47,8 @@ pub(super) struct Stream {
     progress: usize,
     /// The slots of the unsynced watchers, which are served round robin from the front.
     pub unsynced: RoundRobin,
+    /// Whether a watcher has joined a [pass](super::passes) since the stream last waited for others to join.
+    pub has_joined: bool,
     /// The start revisions and slots of the watchers that were created with a start revision.
     pub starts: BTreeSet<(Revision, u32)>,
     /// The first revision of the response that is being sent. It must not be reclaimed.
@@ -77,6 +79,7 @@ impl Stream {
             events: 0,
             progress: 0,
             unsynced: RoundRobin::default(),
+            has_joined: false,
             starts: BTreeSet::new(),
             sending: None,
             ready: false,

@@ -1,5 +1,7 @@
 //! The options and state of a single watcher, and the table that stores all watchers of a thread.
 
+use std::ops::Range;
+
 use super::keys::Membership;
 use crate::mvcc::history::record::Record;
 use crate::request::KeyRange;
@@ -86,18 +88,19 @@ pub(super) enum WatcherState {
 }
 
 /// The position of an unsynced watcher in the history.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct UnsyncedWatcher {
     /// The first revision that has not been delivered or queued.
     pub from: Revision,
-    /// The next record to examine, or `None` if it has not been looked up from `from` yet.
+    /// The next record to examine, or `None` if it has not been looked up from `from` yet. It is out of date while
+    /// the watcher is in a [pass](super::passes).
     pub at: Option<Seq>,
     /// The events that have been found for the next response.
-    pub found: Option<PendingEvents>,
+    pub found: Option<Box<PendingEvents>>,
 }
 
 /// The extent of the events that an unsynced watcher has collected for one response.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct PendingEvents {
     /// The record of the first event.
     pub first: Seq,
@@ -107,6 +110,53 @@ pub(super) struct PendingEvents {
     pub newest: Revision,
     /// Number of distinct revisions among the events.
     pub revisions: u32,
+    /// The long runs of records between the events, in ascending order. The response is encoded without examining them
+    /// again.
+    pub skips: Vec<Range<Seq>>,
+    /// The revision of the first event that did not fit, if the response is full.
+    pub following: Option<Revision>,
+}
+
+/// The limits of one response to an unsynced watcher.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BatchLimits {
+    pub revisions_max: u32,
+    /// The maximum number of [`PendingEvents::skips`], or `None` if the watcher's search needs none.
+    pub skips_max: Option<usize>,
+}
+
+/// The number of records between two events from which they are skipped.
+const SKIPPED_RECORDS_MIN: u64 = 4;
+
+impl UnsyncedWatcher {
+    /// Adds the event `record` to the next response. Returns `false` if the response is full, in which case the watcher
+    /// continues at `record` afterwards. A revision is never split.
+    pub(super) fn collect(&mut self, record: &Record<'_>, limits: BatchLimits) -> bool {
+        let (seq, main) = (record.seq(), record.main());
+        let found = self.found.get_or_insert_with(|| {
+            let (skips, following) = (Vec::new(), None);
+            Box::new(PendingEvents { first: seq, last: seq, newest: main, revisions: 1, skips, following })
+        });
+        let is_far = seq.0 > found.last.0 + SKIPPED_RECORDS_MIN;
+        let can_skip = limits.skips_max.filter(|_| is_far).map(|max| found.skips.len() < max);
+        if main > found.newest {
+            if found.revisions == limits.revisions_max || can_skip == Some(false) {
+                (found.following, self.at) = (Some(main), Some(seq));
+                return false;
+            }
+            found.revisions += 1;
+        }
+        if can_skip == Some(true) {
+            found.skips.push(Seq(found.last.0 + 1)..seq);
+        }
+        (found.last, found.newest) = (seq, main);
+        true
+    }
+
+    /// Returns the revision after the next response, if that response is full.
+    pub(super) fn following(&self) -> Option<Revision> {
+        self.found.as_ref()?.following
+    }
 }
 
 impl Watcher {

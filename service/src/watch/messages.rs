@@ -6,13 +6,14 @@
 //! that are measured with an [`EventSizer`] and written incrementally with [`EventSlices`].
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use engine::error::ApiError;
 use engine::mvcc::CacheMiss;
 use engine::mvcc::scan::Budget;
 use engine::mvcc::view::View;
 use engine::request::KeyRange;
-use engine::types::Revision;
+use engine::types::{Revision, Seq};
 use engine::watch::{Batch, CreateError, CreateRequest, Event, Events, Filter, Message, Next, Options};
 use net::pb::wire::{Fields, Malformed, len_field_len, put_len_prefix, put_varint_field, varint_len};
 use storage::pager::page::ReadPages;
@@ -205,6 +206,8 @@ pub(super) struct EventSlices<'a> {
     heads: [Vec<u8>; 2],
     /// The stored bytes of `kv` and `prev_kv`.
     wires: [&'a [u8]; 2],
+    /// The records of `kv` and `prev_kv`.
+    seqs: [Option<Seq>; 2],
 }
 
 impl<'a> EventSlices<'a> {
@@ -217,7 +220,21 @@ impl<'a> EventSlices<'a> {
         if event.prev.is_some() {
             put_len_prefix(&mut prev_head, field::EVENT_PREV_KV, prev.len() as u64);
         }
-        EventSlices { heads: [head, prev_head], wires: [wire, prev] }
+        let seqs = [Some(event.record.seq()), event.prev.map(|prev| prev.seq())];
+        EventSlices { heads: [head, prev_head], wires: [wire, prev], seqs }
+    }
+
+    /// Returns the record within which the first `sent` bytes of the event end, and the range of its stored bytes that
+    /// follows them.
+    pub(super) fn started_record(&self, mut sent: usize) -> Option<(Seq, Range<usize>)> {
+        for ((head, wire), seq) in self.heads.iter().zip(self.wires).zip(self.seqs) {
+            sent = sent.checked_sub(head.len())?;
+            if sent < wire.len() {
+                return Some((seq?, sent..wire.len()));
+            }
+            sent -= wire.len();
+        }
+        None
     }
 
     /// Appends up to `max` bytes of the event, starting at offset `skip`. Returns the number of bytes

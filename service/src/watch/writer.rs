@@ -3,8 +3,11 @@
 //! A small response is encoded in one step. A large one is measured first, because gRPC sends the length
 //! before the message, and is then encoded incrementally like any streamed response.
 
+use std::ops::Range;
+
 use engine::mvcc::CacheMiss;
 use engine::replica::view::ReadStore;
+use engine::types::Seq;
 use engine::watch::{Batch, Events, Message, Next, Poll};
 use net::grpc;
 use net::grpc::frame::PREFIX_LEN;
@@ -30,7 +33,7 @@ pub(super) enum OutgoingBatch {
     /// several messages.
     Measuring { batch: Batch, sizer: EventSizer, fragmented: bool },
     /// The events of one message are being sent. `more` is set if another fragment follows.
-    SendPosition { batch: Batch, left: Events, count: u64, skip: usize, more: bool },
+    Sending { batch: Batch, position: SendPosition, more: bool },
 }
 
 impl OutgoingBatch {
@@ -39,7 +42,7 @@ impl OutgoingBatch {
         match self {
             OutgoingBatch::New(batch) => (batch.id, &batch.events),
             OutgoingBatch::Measuring { batch, sizer, .. } => (batch.id, sizer.cursor()),
-            OutgoingBatch::SendPosition { batch, left, .. } => (batch.id, left),
+            OutgoingBatch::Sending { batch, position, .. } => (batch.id, &position.left),
         }
     }
 }
@@ -148,17 +151,15 @@ impl WatchWriter<'_> {
             OutgoingBatch::Measuring { batch, sizer, fragmented } => {
                 self.measure(batch, sizer, fragmented, slot, watches, store)
             }
-            OutgoingBatch::SendPosition { batch, left, count, skip, more } => {
-                let mut position = SendPosition { left, count, skip };
+            OutgoingBatch::Sending { batch, mut position, more } => {
                 let sent = self.send(&mut position, watches, store);
-                let SendPosition { left, count, skip } = position;
-                *slot = match (&sent, count) {
+                *slot = match (&sent, position.count) {
                     (Ok(()), 0) if more => {
-                        let sizer = EventSizer::new(left);
+                        let sizer = EventSizer::new(position.left);
                         Some(OutgoingBatch::Measuring { batch, sizer, fragmented: true })
                     }
                     (Ok(()), 0) => None,
-                    _ => Some(OutgoingBatch::SendPosition { batch, left, count, skip, more }),
+                    _ => Some(OutgoingBatch::Sending { batch, position, more }),
                 };
                 sent
             }
@@ -241,7 +242,8 @@ impl WatchWriter<'_> {
         }
         self.server.push_chunk(self.call, |out| out.extend_from_slice(scratch));
         self.capacity = self.capacity.saturating_sub(PREFIX_LEN + scratch.len());
-        *slot = Some(OutgoingBatch::SendPosition { batch, left: from, count: sizer.count, skip: 0, more });
+        let position = SendPosition { left: from, count: sizer.count, skip: 0, record: None };
+        *slot = Some(OutgoingBatch::Sending { batch, position, more });
         Ok(())
     }
 
@@ -256,6 +258,20 @@ impl WatchWriter<'_> {
         while position.count > 0 {
             if self.capacity == 0 {
                 return Err(StopReason::Full);
+            }
+            // Finding and verifying the event again for each part of a large record would take quadratic time.
+            if let Some((seq, unsent)) = &mut position.record
+                && self.capacity < unsent.len()
+                && let Some(wire) = view
+                    .history
+                    .unverified_wire(*seq, unsent.end)
+                    .or_else(|| Some(view.history.record(*seq).ok()??.wire()))
+            {
+                let part = &wire[unsent.start..][..self.capacity];
+                self.server.push_chunk(self.call, |out| out.extend_from_slice(part));
+                (self.capacity, unsent.start) = (0, unsent.start + part.len());
+                position.skip += part.len();
+                continue;
             }
             let mut next = position.left.clone();
             let event = match next.next(&view, &mut watches.budget)? {
@@ -275,6 +291,7 @@ impl WatchWriter<'_> {
                 return Err(StopReason::Lost);
             }
             (self.capacity, position.skip) = (self.capacity - written, position.skip + written);
+            position.record = slices.started_record(position.skip);
             if position.skip as u64 == wire::event_len(&event) {
                 (position.left, position.skip, position.count) = (next, 0, position.count - 1);
                 watches.events_sent += 1;
@@ -285,9 +302,12 @@ impl WatchWriter<'_> {
 }
 
 /// The position within a message whose events are being sent.
-struct SendPosition {
+#[derive(Debug)]
+pub(super) struct SendPosition {
     left: Events,
     count: u64,
     /// Bytes of the next event that have already been sent.
     skip: usize,
+    /// The record of that event which has been partly sent, and the rest of its encoded `KeyValue`.
+    record: Option<(Seq, Range<usize>)>,
 }

@@ -34,6 +34,7 @@ mod members;
 mod memory;
 mod node;
 mod quota;
+mod read_cost;
 mod shedding;
 mod shutdown;
 mod startup;

@@ -29,7 +29,7 @@
 //!   be deleted.
 //! - [`Records`] looks up single records, `batch` looks up many, and [`run`] reads them sequentially.
 //! - [`chunk_cache`], [`cold`] and `buffer_pool` manage the memory for chunks and records.
-//! - [`prefetch`] overlaps the loads of a reader, and `key_cache` lets watchers share a pass over a chunk.
+//! - [`prefetch`] overlaps the loads of a reader.
 //! - [`delta`] keeps the copies on frontend threads up to date.
 //! - [`import`] builds a new history from a snapshot.
 //! - `rewrite` provides the operations that [reclaim](crate::mvcc::reclaim) needs.
@@ -47,7 +47,6 @@ pub mod directory;
 pub mod flush;
 pub mod import;
 pub mod jump;
-mod key_cache;
 pub mod prefetch;
 pub mod record;
 mod records;

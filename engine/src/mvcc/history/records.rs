@@ -9,7 +9,6 @@ use super::bookmarks::{Bookmarks, KnownVersions, SearchId};
 use super::chunk::ActiveChunk;
 use super::cold::ColdRecords;
 use super::directory::{ChunkDirectory, ChunkInfo, FinishedChunk};
-use super::key_cache::KeyCache;
 use super::record::{HEADER_LEN, Record};
 use crate::mvcc::CacheMiss;
 use crate::types::{Revision, Seq};
@@ -27,7 +26,6 @@ pub struct Records {
     pub(super) last_main: Revision,
     pub(super) cold: ColdRecords,
     pub(super) bookmarks: Bookmarks,
-    pub(super) key_cache: KeyCache,
 }
 
 impl Default for Records {
@@ -40,7 +38,6 @@ impl Default for Records {
             last_main: Revision::INITIAL,
             cold: ColdRecords::default(),
             bookmarks: Bookmarks::default(),
-            key_cache: KeyCache::default(),
         }
     }
 }

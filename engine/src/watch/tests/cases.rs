@@ -4,7 +4,7 @@ use super::*;
 use crate::mvcc::reclaim::ReclaimBudget;
 
 /// Compacts at `watermark` and runs reclaim until it has nothing left to do.
-fn compact(world: &mut World, watermark: Revision) {
+pub(super) fn compact(world: &mut World, watermark: Revision) {
     world.run(&Write::Compact(Compact { revision: watermark.0, physical: false })).unwrap();
     world.publish();
     let mut reclaim =
@@ -20,7 +20,7 @@ fn compact(world: &mut World, watermark: Revision) {
 }
 
 #[allow(clippy::disallowed_methods, reason = "only a reference point; results do not depend on real time")]
-fn origin() -> Instant {
+pub(super) fn origin() -> Instant {
     Instant::now()
 }
 
@@ -379,10 +379,9 @@ fn lagging_watcher_does_not_delay_other_watchers_on_its_stream() {
             CreateRequest { keys: KeyRange::new(b"k", b""), start, id: 0, options: Options::default() };
         watchers.create(id, &create, &world.store.view());
     }
-    let created = poll_iteration(&mut watchers, id, &world, 10);
-    assert!(created.iter().all(|received| matches!(received, Message::Created { .. })), "{created:?}");
-    let past = poll_iteration(&mut watchers, id, &world, 10);
-    assert!(matches!(past[..], [Message::Events(_)]), "{past:?}");
+    let past = Vec::from_iter((0..2).flat_map(|_| poll_iteration(&mut watchers, id, &world, 10)));
+    let events = past.iter().filter(|received| matches!(received, Message::Events(_))).count();
+    assert_eq!((past.len(), events), (4, 1), "three creations and one past event: {past:?}");
     put(&mut world, b"k", 6);
     watchers.on_published(origin(), &world.store.view(), &mut Budget(u32::MAX)).unwrap();
     let synced = poll_iteration(&mut watchers, id, &world, 10);
@@ -427,27 +426,32 @@ fn lag_byte_limit_applies_when_the_only_watcher_is_unsynced() {
 
 #[test]
 fn identical_unsynced_watchers_share_one_search() {
-    let mut world = World::new(1, 20, usize::MAX, 1 << 20);
-    for key in 0..100_u8 {
-        world.run(&Write::Put(Put { key: &[b'k', key], ..Put::default() })).unwrap();
+    for (keys, other_keys) in [((b"k", &b"l"[..]), (b"l", &b"m"[..])), ((b"k", b""), (b"l", b""))] {
+        let mut world = World::new(1, 20, usize::MAX, 1 << 20);
+        for _ in 0..100 {
+            world.run(&Write::Put(Put { key: b"k", ..Put::default() })).unwrap();
+        }
+        world.publish();
+        let (keys, options) = (KeyRange::new(keys.0, keys.1), Options::default());
+        let (mut watchers, id) = watching(&world, keys, 2, options);
+        let mut create = |keys, options| {
+            watchers.create(id, &CreateRequest { keys, start: 2, id: 0, options }, &world.store.view());
+        };
+        (1..50).for_each(|_| create(keys, options));
+        // These two differ in filter or keys, and must find nothing.
+        create(keys, Options { filter: Filter { no_put: true, no_delete: false }, ..options });
+        create(KeyRange::new(other_keys.0, other_keys.1), options);
+        let (mut batches, mut budget) = (Vec::new(), Budget(1000));
+        loop {
+            match watchers.poll(id, &world.store.view(), &mut budget).unwrap() {
+                Poll::Message(Message::Events(batch)) => batches.push((batch.events.at, batch.events.last)),
+                Poll::Idle => break,
+                _ => assert!(budget.0 > 0, "the budget was enough for {} watchers", batches.len()),
+            }
+        }
+        assert_eq!(batches, [(Seq(1), Seq(100)); 50]);
+        assert_eq!(watchers.counts().unsynced, 0);
     }
-    world.publish();
-    let (keys, options) = (KeyRange::new(b"k", b"l"), Options::default());
-    let (mut watchers, id) = watching(&world, keys, 2, options);
-    let mut create = |keys, options| {
-        watchers.create(id, &CreateRequest { keys, start: 2, id: 0, options }, &world.store.view());
-    };
-    (1..50).for_each(|_| create(keys, options));
-    // These two differ in filter or keys, so they must run their own searches, which find nothing.
-    create(keys, Options { filter: Filter { no_put: true, no_delete: false }, ..options });
-    create(KeyRange::new(b"l", b"m"), options);
-    let batches =
-        poll_iteration(&mut watchers, id, &world, 600).into_iter().filter_map(|message| match message {
-            Message::Events(batch) => Some((batch.events.at, batch.events.last)),
-            _ => None,
-        });
-    assert_eq!(batches.collect::<Vec<_>>(), [(Seq(1), Seq(100)); 50]);
-    assert_eq!(watchers.counts().unsynced, 0);
 }
 
 /// The cache holds a single load here.

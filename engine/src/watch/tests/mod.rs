@@ -5,6 +5,7 @@
 
 mod backlog;
 mod cases;
+mod passes;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -353,6 +354,7 @@ impl Model {
         let counts = self.watchers.counts();
         assert_eq!((counts.watchers, counts.unsynced, counts.queued), (total, 0, 0));
         assert_eq!(self.watchers.table.len(), total);
+        assert!(self.watchers.passes.is_empty(), "{:?}", self.watchers.passes);
         for client in &self.clients {
             self.watchers.close(client.id);
         }
@@ -394,6 +396,11 @@ proptest! {
     #[test]
     fn every_watcher_receives_exactly_its_events(seed: u64, queue_max in 1..20usize, batch in 1..5u32) {
         run(seed, 1500, config(queue_max, batch));
+    }
+
+    #[test]
+    fn long_responses_skip_only_the_records_between_their_events(seed: u64, queue_max in 1..5usize) {
+        run(seed, 1500, Config { total_queued_max: 8, ..config(queue_max, 1000) });
     }
 
     #[test]
