@@ -6,6 +6,7 @@
 use storage::pager::page::ReadPages;
 
 use crate::mvcc::CacheMiss;
+use crate::mvcc::index::EntryScan;
 use crate::mvcc::index::entry::KeyEntry;
 use crate::mvcc::view::{KeyVersion, ReadPoint, View};
 use crate::request::{Filter, KeyRange};
@@ -82,13 +83,27 @@ impl KeyScan {
         budget: &mut Budget,
         mut each: impl FnMut(&[u8], KeyVersion, bool, &mut Budget) -> Result<bool, CacheMiss>,
     ) -> Result<bool, CacheMiss> {
-        let (at, filter) = (self.at, self.filter);
-        self.visit_entries(view, budget, |key, entry, budget| {
-            match find_version(view, key, entry, at, budget)? {
-                None => Ok(true),
-                Some(found) => each(key, found, filter.matches(found.modified.0, found.created.0), budget),
+        let mut scan = self.entries(view);
+        if view.revision == self.at.revision && view.now()? == self.at {
+            scan.skip_tombstones();
+        }
+        loop {
+            let Some((key, entry)) = scan.next()? else { return Ok(true) };
+            if !budget.spend() {
+                return Ok(false);
             }
-        })
+            budget.charge(key.len());
+            let should_continue = match find_version(view, key, &entry, self.at, budget)? {
+                None => true,
+                Some(found) => {
+                    each(key, found, self.filter.matches(found.modified.0, found.created.0), budget)?
+                }
+            };
+            self.move_past(key);
+            if !should_continue {
+                return Ok(true);
+            }
+        }
     }
 
     /// Adds the next existing keys to `count`, whether they pass the filter or not. Returns `true` if the range has ended,
@@ -105,46 +120,45 @@ impl KeyScan {
         budget: &mut Budget,
         count: &mut i64,
     ) -> Result<bool, CacheMiss> {
-        let at = self.at;
-        self.visit_entries(view, budget, |key, entry, budget| {
-            // A tombstone that has come from a snapshot has the create revision 0.
-            let spans_revision = entry.seq > at.last && (1..at.revision.0).contains(&entry.created.0);
-            *count += i64::from(spans_revision || find_version(view, key, entry, at, budget)?.is_some());
-            Ok(true)
-        })
+        let (at, mut scan) = (self.at, self.entries(view));
+        // A tombstone that has come from a snapshot has the create revision 0.
+        let existed = |entry: &KeyEntry| match entry.seq <= at.last {
+            true => Some(entry.is_live()),
+            false => (1..at.revision.0).contains(&entry.created.0).then_some(true),
+        };
+        while budget.spend() {
+            // The skipped keys are added together with the next one, because the scan can only resume after that.
+            let mut skipped = 0;
+            scan.skip_some(|entry| {
+                existed(entry)
+                    .filter(|_| budget.spend())
+                    .inspect(|existed| skipped += i64::from(*existed))
+                    .is_some()
+            });
+            let Some((key, entry)) = scan.next()? else { return Ok(true) };
+            budget.charge(key.len());
+            let is_counted = match existed(&entry) {
+                Some(existed) => existed,
+                None => find_version(view, key, &entry, at, budget)?.is_some(),
+            };
+            *count += skipped + i64::from(is_counted);
+            self.move_past(key);
+        }
+        Ok(false)
     }
 
-    /// Calls `each` for the next index entries of keys that may exist at the scan's revision. The results are those of
-    /// [`KeyScan::advance`].
-    fn visit_entries<R: ReadPages>(
-        &mut self,
-        view: &View<'_, R>,
-        budget: &mut Budget,
-        mut each: impl FnMut(&[u8], &KeyEntry, &mut Budget) -> Result<bool, CacheMiss>,
-    ) -> Result<bool, CacheMiss> {
-        let keys = self.keys.as_range();
-        let mut scan = match &self.after {
-            None => view.index.scan(keys),
-            Some(last) => view.index.scan_after(keys, last),
-        };
-        if view.revision == self.at.revision && view.now()? == self.at {
-            scan.skip_tombstones();
+    /// Returns the index entries of the keys that have not been visited.
+    fn entries<'a, R: ReadPages>(&self, view: &View<'a, R>) -> EntryScan<'a, R> {
+        match &self.after {
+            None => view.index.scan(self.keys()),
+            Some(last) => view.index.scan_after(self.keys(), last),
         }
-        let after = &mut self.after;
-        loop {
-            let Some((key, entry)) = scan.next()? else { return Ok(true) };
-            if !budget.spend() {
-                return Ok(false);
-            }
-            budget.charge(key.len());
-            let should_continue = each(key, &entry, budget)?;
-            let last = after.get_or_insert_default();
-            last.clear();
-            last.extend_from_slice(key);
-            if !should_continue {
-                return Ok(true);
-            }
-        }
+    }
+
+    fn move_past(&mut self, key: &[u8]) {
+        let last = self.after.get_or_insert_default();
+        last.clear();
+        last.extend_from_slice(key);
     }
 }
 

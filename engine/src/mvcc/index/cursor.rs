@@ -129,6 +129,21 @@ impl<'a, R: ReadPages> Cursor<'a, R> {
         Ok(Some(Item { page: *page_no, key: &self.key, value: value.value, live: value.live }))
     }
 
+    /// Passes over the next entries while `is_skipped` returns `true` for their values, without assembling their keys.
+    ///
+    /// It stops before the last entry of the current leaf, and before an entry that is invalid or has an overflow chain.
+    /// [`Cursor::resume`] reflects the skipped entries only after [`Cursor::next`] has returned another one.
+    pub fn skip_in_leaf(&mut self, mut is_skipped: impl FnMut(&[u8]) -> bool) {
+        let Some(Leaf { node, next, end, .. }) = &mut self.leaf else { return };
+        while *next + 1 < *end
+            && let Ok(entry) = node.entry(*next)
+            && !entry.payload.chained
+            && is_skipped(entry.payload.bytes)
+        {
+            *next += 1;
+        }
+    }
+
     /// Returns the position from which a new cursor would continue this scan.
     pub fn resume(&self) -> StartBound<'_> {
         if self.is_after_key { StartBound::After(&self.key) } else { StartBound::At(&self.key) }

@@ -67,6 +67,7 @@ impl KeyEntry {
 
     /// Decodes the result of [`KeyEntry::encode`]. Returns `None` for any bytes that `encode` would not
     /// produce.
+    #[inline(always)]
     pub fn decode(bytes: &[u8]) -> Option<KeyEntry> {
         let (&flags, mut rest) = bytes.split_first()?;
         let seq = Seq(varint(&mut rest)?);
@@ -121,6 +122,7 @@ impl std::ops::Deref for EncodedEntry {
 
 /// Decodes and consumes the varint at the start of `bytes`. Returns `None` if it is truncated, too large or
 /// not in its shortest form.
+#[inline(always)]
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for (i, &byte) in bytes.iter().take(VARINT_MAX).enumerate() {

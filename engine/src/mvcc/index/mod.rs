@@ -419,6 +419,12 @@ impl<R: ReadPages> EntryScan<'_, R> {
         self.cursor.skip_tombstones();
     }
 
+    /// Passes over some of the next keys, for all of whose newest versions `is_skipped` returns `true`. This takes a
+    /// fraction of the time of [`EntryScan::next`].
+    pub fn skip_some(&mut self, mut is_skipped: impl FnMut(&KeyEntry) -> bool) {
+        self.cursor.skip_in_leaf(|value| KeyEntry::decode(value).is_some_and(|entry| is_skipped(&entry)));
+    }
+
     /// Returns the next key and its newest version, or `None` at the end of the range.
     ///
     /// # Errors
