@@ -4,7 +4,7 @@
 //!
 //! - [`probe`] queries the kernel and measures the disk, with one submodule for each property.
 //! - [`profile`] turns the results into settings, each with the reason for its value.
-//! - [`wal_sizes`] chooses the settings that depend on the disk's latency and capacity.
+//! - [`wal_sizes`] chooses the settings that depend on the disk's latency.
 //!
 //! The `kontiki tune` command uses these:
 //!

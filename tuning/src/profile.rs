@@ -57,8 +57,6 @@ pub struct Host {
     pub disk_interrupt: Option<DiskInterrupt>,
     /// The latency of durable writes, or `None` if it was not measured or the measurement failed.
     pub flush: Option<FlushTimes>,
-    /// The size of the WAL's file system in bytes, if it is known.
-    pub disk_bytes: Option<u64>,
 }
 
 impl Host {
@@ -75,7 +73,6 @@ impl Host {
             parallelism: std::thread::available_parallelism().map_or(1, Into::into),
             disk_interrupt: cpus::disk_interrupt(log_dir),
             flush: direct_unit.is_ok().then(|| flush::measure(log_dir, FLUSH_BUDGET).ok()).flatten(),
-            disk_bytes: disk_bytes(log_dir),
             direct_unit,
         }
     }
@@ -158,7 +155,7 @@ pub struct Profile {
     pub replica_cpu: Setting<Option<usize>>,
     /// The method for making WAL blocks durable.
     pub wal_sync: Setting<WalSync>,
-    /// The write depth, block size and segment size of the WAL.
+    /// The write depth and block size of the WAL.
     pub wal_sizes: Setting<WalSizes>,
     /// Whether WAL writes bypass the page cache.
     pub direct_io: Setting<bool>,
@@ -179,7 +176,7 @@ pub fn decide(host: &Host, requested: Option<IoBackendKind>) -> Result<Profile, 
     Ok(Profile {
         replica_cpu: replica_cpu(&host.cpus, host.disk_interrupt),
         wal_sync: wal_sync(host, backend.value, None),
-        wal_sizes: wal_sizes(host.flush, host.disk_bytes),
+        wal_sizes: wal_sizes(host.flush),
         direct_io: match &host.direct_unit {
             Ok(unit) => Setting::new(true, format!("direct I/O works with an alignment of {unit} bytes")),
             Err(error) => Setting::new(false, error.0.clone()),
@@ -260,12 +257,6 @@ pub fn wal_sync(host: &Host, backend: IoBackendKind, requested: Option<WalSync>)
     )
 }
 
-/// Returns the size in bytes of the file system that contains `dir`, or `None` if it reports none.
-fn disk_bytes(dir: &Path) -> Option<u64> {
-    let stats = rustix::fs::statvfs(dir).ok()?;
-    Some(stats.f_blocks.saturating_mul(stats.f_frsize)).filter(|bytes| *bytes > 0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -281,7 +272,6 @@ mod tests {
             parallelism: 2,
             disk_interrupt: Some(DiskInterrupt { cpu: 1, queues: 1 }),
             flush: None,
-            disk_bytes: None,
         }
     }
 
@@ -376,10 +366,5 @@ mod tests {
         );
         // A low limit on open files is a problem for either backend.
         assert_eq!(Host { open_files: Some(100), ..host() }.errors().len(), 1);
-    }
-
-    #[test]
-    fn file_system_that_reports_no_size_is_not_small() {
-        assert_eq!(disk_bytes(Path::new("/proc")), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Chooses the write depth, the maximum block size and the maximum segment size of the WAL for a disk.
+//! Chooses the write depth and the maximum block size of the WAL for a disk.
 //!
 //! The hardware is not identified. The disk is put in a *latency class* according to the fastest durable
 //! write that the startup probe measured, whether that used `O_DSYNC` or `fdatasync`:
@@ -29,48 +29,39 @@ pub struct WalSizes {
     pub depth: usize,
     /// The maximum size of one write in bytes, unless a single entry is larger.
     pub block_bytes: usize,
-    /// The maximum size of one WAL segment file, in bytes. A new WAL starts with smaller segments.
-    pub segment_bytes: u64,
 }
 
-/// Chooses the WAL sizes for a disk with the write latencies `times` and a file system of `disk_bytes` bytes.
+/// Chooses the WAL sizes for a disk with the write latencies `times`.
 ///
 /// The lower of the two latencies decides the latency class. If `times` is `None`, the class is low latency.
-/// Segments grow to at most 16 MiB on a file system smaller than 4 GiB, and to at most 64 MiB otherwise.
-pub fn wal_sizes(times: Option<FlushTimes>, disk_bytes: Option<u64>) -> Setting<WalSizes> {
+pub fn wal_sizes(times: Option<FlushTimes>) -> Setting<WalSizes> {
     let (class, depth, block_bytes) = match times.map(|times| times.dsync.min(times.fdatasync)) {
         Some(time) if time > MEDIUM_LATENCY_MAX => ("high latency", 4, 1 << 20),
         Some(time) if time > LOW_LATENCY_MAX => ("medium latency", 8, 256 << 10),
         _ => ("low latency", 4, 256 << 10),
     };
-    // The WAL keeps three or four spare segments, so a small file system needs smaller ones.
-    let (segment_bytes, size_note) = match disk_bytes {
-        Some(bytes) if bytes < SMALL_DISK_BYTES => (16 << 20, ", small file system"),
-        _ => (64 << 20, ""),
-    };
-    Setting::new(WalSizes { depth, block_bytes, segment_bytes }, format!("{class}{size_note}"))
+    Setting::new(WalSizes { depth, block_bytes }, class)
 }
 
 const LOW_LATENCY_MAX: Duration = Duration::from_micros(600);
 const MEDIUM_LATENCY_MAX: Duration = Duration::from_millis(3);
-const SMALL_DISK_BYTES: u64 = 4 << 30;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn wal_sizes_follow_disk_latency_and_capacity() {
-        for (micros, gib, class, sizes) in [
-            (80, 1000, "low latency", (4, 256 << 10, 64 << 20)),
-            (1_000, 2, "medium latency, small file system", (8, 256 << 10, 16 << 20)),
-            (6_000, 500, "high latency", (4, 1 << 20, 64 << 20)),
+    fn wal_sizes_follow_disk_latency() {
+        for (micros, class, sizes) in [
+            (80, "low latency", (4, 256 << 10)),
+            (1_000, "medium latency", (8, 256 << 10)),
+            (6_000, "high latency", (4, 1 << 20)),
         ] {
             let time = Duration::from_micros(micros);
             let times = FlushTimes { dsync: time, fdatasync: 2 * time, samples: 9 };
-            let Setting { value, reason } = wal_sizes(Some(times), Some(gib << 30));
-            assert_eq!((&*reason, (value.depth, value.block_bytes, value.segment_bytes)), (class, sizes));
+            let Setting { value, reason } = wal_sizes(Some(times));
+            assert_eq!((&*reason, (value.depth, value.block_bytes)), (class, sizes));
         }
-        assert_eq!(wal_sizes(None, None).reason, "low latency");
+        assert_eq!(wal_sizes(None).reason, "low latency");
     }
 }

@@ -73,6 +73,9 @@ pub struct Config {
     pub response_bytes_max: usize,
     /// The configuration of the WAL.
     pub wal: wal::Config,
+    /// The target size of the WAL for the smallest stores, in bytes. The target grows with the store, and a checkpoint
+    /// is due when the needed segments reach it.
+    pub wal_target_bytes_min: u64,
     /// Maximum size of the WAL segments that are kept only so that followers can catch up, in bytes. Less is
     /// kept if the disk is short of space. With zero, the leader does not wait for a lagging follower before
     /// it compacts the Raft log.
@@ -149,6 +152,7 @@ impl Config {
             scheduling: Policy::DEFAULT,
             response_bytes_max: 128 << 20,
             wal: wal::Config::default(),
+            wal_target_bytes_min: 16 << 20,
             catch_up_wal_bytes: 2 << 30,
             history: history::Config::default(),
             history_unwritten_max: 64 << 20,

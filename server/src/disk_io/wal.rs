@@ -25,6 +25,11 @@ impl WalIo {
     /// Starts a write or sync of a WAL segment. The dedicated thread receives the operation before this
     /// function returns. With io_uring, it is submitted when the future is first polled.
     pub(super) fn run(&self, op: Op) -> impl Future<Output = Outcome> + use<> {
+        if let Op::Write { file: FileName::Wal(number), offset: 0, .. } = op {
+            // A segment begins, and only its predecessor may still be written or synced. Hundreds of older segments may
+            // be kept for a follower, and they must not each hold a file descriptor.
+            self.forget(FileName::Wal(number.saturating_sub(2)));
+        }
         let pending = match self {
             WalIo::Uring(files) => PendingOp::Uring(Rc::clone(files), op),
             WalIo::Thread(thread) => {
@@ -52,7 +57,7 @@ impl WalIo {
         }
     }
 
-    /// Drops any cached handle of `file`, which is about to be renamed or removed.
+    /// Drops any cached handle of `file`, which is complete or is about to be renamed or removed.
     pub(super) fn forget(&self, file: FileName) {
         match self {
             WalIo::Uring(files) => files.forget(file),

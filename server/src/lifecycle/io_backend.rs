@@ -98,9 +98,9 @@ impl IoBackend {
     /// Returns the WAL's sizes and sync mode for this host. The caller still has to adjust the sizes to the
     /// maximum request size.
     pub(super) fn wal_config(&self, config: &Config) -> wal::Config {
-        let WalSizes { depth, block_bytes, segment_bytes } = self.profile.wal_sizes.value;
+        let WalSizes { depth, block_bytes } = self.profile.wal_sizes.value;
         let mode = self.wal_mode(config, depth);
-        wal::Config { mode, block_bytes_max: block_bytes, segment_bytes, ..wal::Config::default() }
+        wal::Config { mode, block_bytes_max: block_bytes, ..wal::Config::default() }
     }
 
     /// Returns the mode that tells the WAL which completions make a block durable.

@@ -42,6 +42,7 @@ mod suspend;
 mod urgent_reclaim;
 mod usage;
 mod version;
+mod wal_size;
 mod watch;
 
 use std::time::Duration;

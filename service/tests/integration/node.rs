@@ -18,7 +18,7 @@ use net::grpc;
 use net::h2;
 use prost::Message;
 use storage::disk::mem::MemDisk;
-use storage::disk::{Disk, Op, Owner, Token};
+use storage::disk::{Disk, FileName, Op, Owner, Token};
 use storage::sched::{Class, Scheduler, Wakeup};
 use test_client::frame::{self, FRAME_SIZE_MAX, FrameKind, setting};
 use test_client::grpc::frame_message;
@@ -523,6 +523,12 @@ impl Node {
     /// Returns the total size of all files in bytes.
     pub(crate) fn disk_bytes(&mut self) -> u64 {
         self.disk.list().unwrap().iter().map(|(_, len)| len).sum()
+    }
+
+    /// Returns the total size of the WAL's segments and spares in bytes.
+    pub(crate) fn wal_bytes(&mut self) -> u64 {
+        let is_wal = |file: &FileName| matches!(file, FileName::Wal(_) | FileName::WalSpare(_));
+        self.disk.list().unwrap().iter().filter(|(file, _)| is_wal(file)).map(|(_, len)| len).sum()
     }
 
     /// Advances the simulated clock and runs the timers.

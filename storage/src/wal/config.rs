@@ -35,7 +35,7 @@ pub struct Config {
     /// overhead of the command encoding and of Raft. Larger entries from a leader with a higher limit are
     /// still accepted.
     pub entry_bytes_max: usize,
-    /// The size of a segment once the WAL has grown, in bytes.
+    /// The size of a segment once the WAL of a large store has grown, in bytes.
     pub segment_bytes: u64,
     /// The size of the first segment of a new WAL, in bytes. Later segments double in size up to
     /// `segment_bytes`.
@@ -54,7 +54,7 @@ impl Default for Config {
             block_bytes_max: 256 << 10,
             batch_bytes: 16 << 10,
             entry_bytes_max: (1536 << 10) + (512 << 10),
-            segment_bytes: 64 << 20,
+            segment_bytes: 16 << 20,
             segment_bytes_first: 4 << 20,
             preallocated_bytes_min: 8 << 20,
             seal_after: Duration::from_millis(100),

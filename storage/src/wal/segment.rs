@@ -6,7 +6,8 @@
 //! Creating and deleting files keeps the disk busy and delays clients. A segment that is no longer needed is
 //! therefore renamed to a *spare* and reused. Enough spares are kept for the data written between two
 //! checkpoints, so under a steady load no files are created or deleted. PostgreSQL recycles its WAL files by
-//! a similar estimate (see `max_wal_size`).
+//! a similar estimate (see `max_wal_size`). The caller's *target size* for the WAL limits both the length of a
+//! segment and the spares, so that a small store has small files.
 //!
 //! Only one file operation is in flight at a time, so a power failure never leaves a gap in the sequence of
 //! segments. The order of the operations keeps the [manifest](super::manifest) true at all times: a segment
@@ -25,6 +26,9 @@ use crate::seeded;
 /// Each checkpoint lowers the estimate of the space between two checkpoints by at most itself divided by this.
 /// Reclaim causes checkpoints in quick succession, and the spares must outlast them.
 const CYCLE_DECAY_DIVISOR: u64 = 64;
+
+/// The target size holds at least this many segments, unless they would be shorter than the first one.
+const SEGMENTS_PER_TARGET_MIN: u64 = 4;
 
 /// A WAL segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,8 +66,11 @@ pub(super) struct ReusableFiles {
 /// Manages the files of an open WAL. It performs no I/O itself, and returns the operations to execute from
 /// [`SegmentAllocator::poll`].
 pub(super) struct SegmentAllocator {
-    segment_bytes: u64,
+    segment_bytes_first: u64,
+    segment_bytes_max: u64,
     min_segment_bytes: u64,
+    /// The size that the needed segments are expected to stay below, in bytes.
+    target_bytes: u64,
     preallocated_bytes_min: u64,
     /// The segment that is being written.
     active: Segment,
@@ -126,7 +133,7 @@ enum FileOp {
     Recycle(Spare),
     /// Deletes a segment that is no longer needed.
     Remove,
-    /// Deletes a spare that is too small, or that is surplus while disk space is low.
+    /// Deletes a spare that is too small, or that is surplus.
     Discard,
 }
 
@@ -161,7 +168,9 @@ impl SegmentAllocator {
             segments: retained.iter().chain([&active]).map(|segment| (segment.number, segment.len)).collect(),
         };
         SegmentAllocator {
-            segment_bytes: config.segment_bytes,
+            segment_bytes_first: config.segment_bytes_first,
+            segment_bytes_max: config.segment_bytes,
+            target_bytes: u64::MAX,
             min_segment_bytes: config.min_segment_bytes(),
             preallocated_bytes_min: config.preallocated_bytes_min,
             active,
@@ -224,9 +233,14 @@ impl SegmentAllocator {
         let shortest = config::segment_bytes_for_block(len);
         if shortest > self.min_segment_bytes {
             self.min_segment_bytes = shortest;
-            self.segment_bytes = self.segment_bytes.max(shortest);
             self.preallocated_bytes_min = self.preallocated_bytes_min.max(shortest);
         }
+    }
+
+    /// Sets the size that the needed segments are expected to stay below, in bytes.
+    #[inline]
+    pub(super) fn set_target_bytes(&mut self, bytes: u64) {
+        self.target_bytes = bytes;
     }
 
     /// Allocates `len` bytes in the active segment for a block whose last entry is `max_index`. Returns the
@@ -296,15 +310,16 @@ impl SegmentAllocator {
             return Some(self.write_manifest(may_recycle));
         }
         let (preallocated, target) = (self.preallocated_bytes(), self.preallocation_target());
-        if self.cycle_bytes.is_none() {
-            let surplus = preallocated.saturating_sub(target);
-            if let Some(spare) = self.spares.pop_front_if(|spare| spare.len <= surplus) {
-                return Some((FileOp::Discard, remove_spare(spare)));
-            }
+        let surplus = preallocated.saturating_sub(self.discard_limit());
+        if let Some(spare) = self.spares.pop_front_if(|spare| spare.len <= surplus) {
+            return Some((FileOp::Discard, remove_spare(spare)));
         }
         if let Some(free) = free {
             let evidence = if self.unused.is_empty() { Evidence::Checkpoint } else { Evidence::RaftLog };
-            if preallocated >= self.recycle_limit(free) || !free.is_reusable(self.min_segment_bytes) {
+            // If disk space is low, there may be no room to replace a file that is too long.
+            let is_too_long = free.len > self.segment_bytes() && self.cycle_bytes.is_some();
+            let is_useful = free.is_reusable(self.min_segment_bytes) && !is_too_long;
+            if preallocated >= self.recycle_limit(free) || !is_useful {
                 return Some((FileOp::Remove, deletion::remove(FileName::Wal(free.number), evidence)));
             }
             let spare = self.new_spare(free.len);
@@ -476,7 +491,25 @@ impl SegmentAllocator {
     }
 
     fn preallocation_target_max(&self) -> u64 {
-        self.preallocated_bytes_min.max(2 * self.segment_bytes)
+        self.preallocated_bytes_min.max(2 * self.segment_bytes())
+    }
+
+    /// Returns the length of a full segment. It changes only when the target size crosses a power of two, so that a
+    /// store of a steady size keeps its files.
+    fn segment_bytes(&self) -> u64 {
+        let share = 1 << (self.target_bytes / SEGMENTS_PER_TARGET_MIN).max(1).ilog2();
+        self.segment_bytes_max.min(share).max(self.segment_bytes_first).max(self.min_segment_bytes)
+    }
+
+    /// Returns the amount of preallocated space beyond which spares are deleted. It allows for a checkpoint that is
+    /// late by half of the target size.
+    fn discard_limit(&self) -> u64 {
+        match self.cycle_bytes {
+            Some(_) => {
+                self.preallocation_target_max().saturating_add(self.target_bytes.saturating_mul(3) / 2)
+            }
+            None => self.preallocation_target(),
+        }
     }
 
     /// Returns the amount of preallocated space at which the segment `free` is deleted instead of recycled.
@@ -495,10 +528,10 @@ impl SegmentAllocator {
         self.retained.iter().map(|segment| segment.len).sum()
     }
 
-    /// Returns the size for a new spare: twice that of the largest segment, up to the configured size.
+    /// Returns the size for a new spare: twice that of the largest segment, up to that of a full segment.
     fn len_to_create(&self) -> u64 {
         let largest = self.retained.iter().map(|segment| segment.len).max().unwrap_or(0).max(self.active.len);
-        (2 * largest).min(self.segment_bytes).max(self.min_segment_bytes)
+        (2 * largest).min(self.segment_bytes()).max(self.min_segment_bytes)
     }
 
     fn new_spare(&mut self, len: u64) -> Spare {
@@ -727,6 +760,26 @@ mod tests {
         let busy_bytes = allocator.total_bytes();
         run(&mut allocator, &[40; 100]);
         assert!(allocator.total_bytes() < busy_bytes * 3 / 4, "{} of {busy_bytes}", allocator.total_bytes());
+    }
+
+    #[test]
+    fn smaller_target_deletes_spares_at_once_and_long_segments_after_their_use() {
+        let (mut allocator, mut index) = (new_allocator(), 0);
+        let mut run = |allocator: &mut SegmentAllocator, blocks: u64| {
+            for _ in 0..blocks {
+                append_block(allocator, &mut index);
+                complete_all(allocator);
+            }
+            (0..2).for_each(|_| allocator.release(index, false));
+            complete_all(allocator);
+        };
+        run(&mut allocator, 1000);
+        assert!(allocator.total_bytes() > 4000 * KIB, "{}", allocator.total_bytes());
+        allocator.set_target_bytes(256 * KIB);
+        complete_all(&mut allocator);
+        assert!(allocator.total_bytes() <= 1024 * KIB, "{}", allocator.total_bytes());
+        (0..10).for_each(|_| run(&mut allocator, 60));
+        assert!(allocator.spares.iter().all(|spare| spare.len == 64 * KIB), "{:?}", allocator.spares);
     }
 
     #[test]

@@ -30,9 +30,9 @@ use crate::replica::view::ViewPublisher;
 use crate::replica::{Config, WritableStore};
 use crate::types::Revision;
 
-/// A checkpoint is due when the WAL files take this multiple of `checkpoint_log_bytes`. A block may hold only
-/// one small entry, and each process run starts a new segment. A member that is repeatedly killed before its
-/// first checkpoint would otherwise fill the disk with nearly empty segments.
+/// A checkpoint is due when the WAL files take this multiple of `checkpoint_log_bytes`, however large their target size
+/// is. A block may hold only one small entry, and each process run starts a new segment. A member that is repeatedly
+/// killed before its first checkpoint would otherwise fill the disk with nearly empty segments.
 const WAL_FILE_BYTES_FACTOR: u64 = 4;
 
 /// A running checkpoint becomes urgent when this percentage of the writes that make the next one due has happened.
@@ -102,6 +102,8 @@ pub(crate) struct CheckpointStatus {
     pub totals: WriteTotals,
     /// Bytes of the WAL segments before the active one that are still needed.
     pub wal_file_bytes: u64,
+    /// The [target size](super::wal_target) for `wal_file_bytes`.
+    pub wal_target_bytes: u64,
     /// Whether nothing has been applied recently.
     pub is_idle: bool,
     /// Whether the member is shutting down and has nothing left to apply.
@@ -213,9 +215,11 @@ impl Checkpointer {
         shared: &SharedState,
     ) -> bool {
         let has_grown = |percent| self.has_grown(self.totals_at_begin, status.totals, percent);
+        let has_reached =
+            |percent| has_grown(percent) || reaches(status.wal_file_bytes, status.wal_target_bytes, percent);
         status.published != self.durable
-            && (self.has_filled_files(status, 100) || has_grown(100))
-            && self.stagger.is_turn(now, has_grown(OVERDUE_PERCENT), shared)
+            && (self.has_filled_files(status, 100) || has_reached(100))
+            && self.stagger.is_turn(now, has_reached(OVERDUE_PERCENT), shared)
     }
 
     pub(crate) fn urgency(&self, stopping: bool, totals: WriteTotals) -> Urgency {
@@ -228,7 +232,7 @@ impl Checkpointer {
         }
     }
 
-    /// Returns whether the WAL files have reached `percent` of the size that makes a checkpoint due.
+    /// Returns whether the WAL files have reached `percent` of the size that makes a checkpoint of any store due.
     fn has_filled_files(&self, status: &CheckpointStatus, percent: u64) -> bool {
         reaches(status.wal_file_bytes, WAL_FILE_BYTES_FACTOR * self.bytes_threshold, percent)
     }
@@ -387,11 +391,11 @@ mod tests {
     fn status_after(entries: u64) -> CheckpointStatus {
         let published = EntryId { index: DURABLE.index + entries, ..DURABLE };
         let totals = WriteTotals { entries: published.index, ..WriteTotals::default() };
-        CheckpointStatus { published, totals, ..CheckpointStatus::default() }
+        CheckpointStatus { published, totals, wal_target_bytes: 1000, ..CheckpointStatus::default() }
     }
 
     #[test]
-    fn checkpoint_after_enough_entries_waits_for_its_turn_until_it_is_overdue() {
+    fn checkpoint_after_enough_writes_waits_for_its_turn_until_it_is_overdue() {
         let now = Clock::new().at(0);
         let mut shared = shared_state(config(), follower(), now);
         shared.scheduler.begin(now, 1);
@@ -399,6 +403,9 @@ mod tests {
             shared.config.member = raft::MemberId(id);
             let is_turn = |entries: &u64| checkpointer().is_turn(now, &status_after(*entries), &shared);
             assert_eq!((0..200).find(is_turn), Some(entries_min));
+            let status = |bytes| CheckpointStatus { wal_file_bytes: bytes, ..status_after(1) };
+            let is_turn = |bytes: &u64| checkpointer().is_turn(now, &status(*bytes), &shared);
+            assert_eq!((0..2000).find(is_turn), Some(10 * entries_min), "the WAL's target size");
         }
     }
 
@@ -420,6 +427,7 @@ mod tests {
     fn few_writes_make_a_checkpoint_due_only_if_their_wal_matters_or_at_shutdown() {
         let quiet = CheckpointStatus { is_idle: true, has_new_hash_parts: true, ..status_after(24) };
         assert!(!checkpointer().is_due(&quiet));
+        assert!(!checkpointer().is_due(&CheckpointStatus { wal_file_bytes: 999, ..quiet }));
         for status in [
             CheckpointStatus { is_space_scarce: true, ..quiet },
             CheckpointStatus { wal_file_bytes: config().checkpoint_log_bytes, ..quiet },

@@ -5,6 +5,7 @@
 //! | `checkpoint` | make the index durable, so that old WAL segments can be released |
 //! | `reclaim` | free the data that compactions have made obsolete |
 //! | `wal` | compact the Raft log, and keep the WAL that lagging followers need |
+//! | `wal_target` | size the WAL by the store |
 //! | `trim_memory` | return unused memory to the operating system |
 //!
 //! Apart from writing a checkpoint's pages, all of this runs on the replica thread, in the slices that
@@ -14,6 +15,7 @@ pub(super) mod checkpoint;
 mod reclaim;
 mod trim_memory;
 mod wal;
+mod wal_target;
 
 use std::time::Instant;
 
@@ -33,6 +35,7 @@ use checkpoint::{CheckpointJob, CheckpointStatus, Checkpointer, Urgency, WriteTo
 use reclaim::{ReclaimInput, ReclaimTask};
 use trim_memory::MemoryTrimmer;
 use wal::WalRetention;
+use wal_target::WalTarget;
 
 /// The part of a replica that owns the checkpoints, reclaim, and the length of the Raft log.
 #[derive(Debug)]
@@ -40,6 +43,7 @@ pub(super) struct Retention {
     checkpointer: Checkpointer,
     reclaim: ReclaimTask,
     wal: WalRetention,
+    wal_target: WalTarget,
     trimmer: MemoryTrimmer,
 }
 
@@ -50,6 +54,7 @@ impl Retention {
             checkpointer: Checkpointer::new(config, checkpointed),
             reclaim: ReclaimTask::new(config.reclaim_bytes_per_second),
             wal: WalRetention::new(config, LogIndex(checkpointed.index)),
+            wal_target: WalTarget::new(config, now),
             trimmer: MemoryTrimmer::new(now, config.trim_interval),
         }
     }
@@ -117,6 +122,8 @@ impl Retention {
         space: &Space,
     ) -> Result<(), Fatal> {
         let store = &shared.store;
+        let wal_target_bytes = self.wal_target.update(now, store);
+        shared.log.wal_mut().set_target_bytes(wal_target_bytes);
         if self.checkpointer.is_idle() && store.history().is_stable() && shared.applies.is_fully_published() {
             let reclaim = store.reclaim_state();
             let is_reclaim_done = !shared.is_stopping && reclaim.is_done(self.reclaim_limit(needed, shared));
@@ -124,6 +131,7 @@ impl Retention {
                 published: shared.applies.published(),
                 totals: write_totals(shared),
                 wal_file_bytes: shared.log.wal().retained_bytes(),
+                wal_target_bytes,
                 is_idle: shared.applies.is_idle(now),
                 is_drained: shared.is_stopping && !has_pending_writes && !shared.applies.has_work(),
                 frees_space: space.needs_checkpoint()

@@ -410,6 +410,13 @@ impl Writer {
         self.allocator.release(upto, low_on_space);
     }
 
+    /// Sets the size in bytes that checkpoints are expected to keep [`Writer::retained_bytes`] below. The length of
+    /// new segments and the number of spares follow it, within the limits of the [`Config`].
+    #[inline]
+    pub fn set_target_bytes(&mut self, bytes: u64) {
+        self.allocator.set_target_bytes(bytes);
+    }
+
     /// Keeps the segments with entries after `index` although checkpoints have released them, up to a total
     /// of `bytes_max` bytes. Beyond that, the oldest are freed. The limits hold until the next call, and
     /// cannot bring back a segment that is already free.
