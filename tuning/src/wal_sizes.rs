@@ -6,16 +6,13 @@
 //! | Class | Latency | Typical disk | Writes in flight | Maximum block size |
 //! |---|---|---|---|---|
 //! | low latency | up to 0.6 ms | local NVMe | 4 | 256 KiB |
-//! | medium latency | up to 3 ms | cloud volume | 8 | 256 KiB |
-//! | high latency | above 3 ms | laptop disk | 4 | 1 MiB |
+//! | high latency | above 0.6 ms | cloud volume | 2 | 1 MiB |
 //!
-//! The first row was measured: depths of 1 and 8 both wrote fewer records per second. The other rows are
-//! based only on reasoning about their typical disks:
+//! On a local disk, depths of 1 and 8 both wrote fewer records per second than a depth of 4.
 //!
-//! - The latency of a cloud volume comes from the network, so writes overlap well. Larger writes are counted
-//!   as several operations, so larger blocks gain nothing.
-//! - The latency of a laptop disk comes from flushing its cache. Flushes run one after another, so each
-//!   should carry as much data as possible.
+//! A cloud volume limits the operations per second, and a disk that must flush a cache does so for one write after
+//! another. Further writes in flight then only wait in the disk's queue, where they cannot be merged, and each adds its
+//! turn to the latency of every request. A second write still hides the round trip, and large blocks keep the throughput.
 
 use std::time::Duration;
 
@@ -36,15 +33,13 @@ pub struct WalSizes {
 /// The lower of the two latencies decides the latency class. If `times` is `None`, the class is low latency.
 pub fn wal_sizes(times: Option<FlushTimes>) -> Setting<WalSizes> {
     let (class, depth, block_bytes) = match times.map(|times| times.dsync.min(times.fdatasync)) {
-        Some(time) if time > MEDIUM_LATENCY_MAX => ("high latency", 4, 1 << 20),
-        Some(time) if time > LOW_LATENCY_MAX => ("medium latency", 8, 256 << 10),
+        Some(time) if time > LOW_LATENCY_MAX => ("high latency", 2, 1 << 20),
         _ => ("low latency", 4, 256 << 10),
     };
     Setting::new(WalSizes { depth, block_bytes }, class)
 }
 
 const LOW_LATENCY_MAX: Duration = Duration::from_micros(600);
-const MEDIUM_LATENCY_MAX: Duration = Duration::from_millis(3);
 
 #[cfg(test)]
 mod tests {
@@ -54,8 +49,8 @@ mod tests {
     fn wal_sizes_follow_disk_latency() {
         for (micros, class, sizes) in [
             (80, "low latency", (4, 256 << 10)),
-            (1_000, "medium latency", (8, 256 << 10)),
-            (6_000, "high latency", (4, 1 << 20)),
+            (1_000, "high latency", (2, 1 << 20)),
+            (6_000, "high latency", (2, 1 << 20)),
         ] {
             let time = Duration::from_micros(micros);
             let times = FlushTimes { dsync: time, fdatasync: 2 * time, samples: 9 };

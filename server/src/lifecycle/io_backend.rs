@@ -26,7 +26,7 @@ const THREADS_MAX: usize = 32;
 
 /// The cost of the epoll backend, for the fallback warning.
 const FALLBACK_COST: &str =
-    "only one WAL write can be in flight instead of four, which lowers write throughput";
+    "only one WAL write can be in flight instead of several, which lowers write throughput";
 
 /// The remedy, for the fallback warning.
 const FALLBACK_REMEDY: &str = "remove the cause given in the reason field (see docs/guides/tuning.md; if io_uring is blocked, \
