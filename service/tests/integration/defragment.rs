@@ -56,7 +56,8 @@ fn defragment_fails_on_a_follower_whose_full_disk_keeps_it_from_the_compaction()
     let writer = cluster.connect(0);
     cluster.nodes[2].fill_disk();
     let mut last = 0;
-    for _ in 0..30 {
+    // This is more than the follower's whole disk and the leader's window of 16 MiB can hold together.
+    for _ in 0..48 {
         let written = cluster.call::<pb::PutResponse>(0, writer, PUT, &put("a", &"v".repeat(1 << 20)));
         last = written.unwrap().header.unwrap().revision;
         cluster.run_for(Duration::from_millis(100));
