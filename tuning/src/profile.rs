@@ -12,7 +12,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::ProbeError;
-use crate::probe::cpus::{self, DiskInterrupt};
 use crate::probe::file_system::FileSystem;
 use crate::probe::flush::{self, FlushTimes};
 use crate::probe::{direct, limits, ring};
@@ -48,13 +47,8 @@ pub struct Host {
     pub direct_unit: Result<usize, ProbeError>,
     /// The file system of the WAL directory.
     pub file_system: FileSystem,
-    /// The CPUs on which this process may run.
-    pub cpus: Vec<usize>,
-    /// The number of CPUs that the process can use at once. A container's CPU quota can make this smaller
-    /// than `cpus.len()`.
+    /// The number of CPUs that the process can use at once, given its CPU affinity and a container's CPU quota.
     pub parallelism: usize,
-    /// The CPU that handles the interrupts of the WAL's disk, if it is known.
-    pub disk_interrupt: Option<DiskInterrupt>,
     /// The latency of durable writes, or `None` if it was not measured or the measurement failed.
     pub flush: Option<FlushTimes>,
 }
@@ -69,9 +63,7 @@ impl Host {
             memlock_bytes: limits::memlock_bytes(),
             open_files: limits::open_files(),
             file_system: FileSystem::of(log_dir),
-            cpus: cpus::allowed(),
             parallelism: std::thread::available_parallelism().map_or(1, Into::into),
-            disk_interrupt: cpus::disk_interrupt(log_dir),
             flush: direct_unit.is_ok().then(|| flush::measure(log_dir, FLUSH_BUDGET).ok()).flatten(),
             direct_unit,
         }
@@ -151,8 +143,6 @@ pub struct Profile {
     pub io_backend: Setting<IoBackendKind>,
     /// The number of event-loop threads, including the replica thread.
     pub threads: Setting<usize>,
-    /// The CPU to which the replica thread is pinned, or `None` to leave it unpinned.
-    pub replica_cpu: Setting<Option<usize>>,
     /// The method for making WAL blocks durable.
     pub wal_sync: Setting<WalSync>,
     /// The write depth and block size of the WAL.
@@ -172,9 +162,8 @@ pub struct Profile {
 /// too much, or does not support direct I/O in the WAL directory.
 pub fn decide(host: &Host, requested: Option<IoBackendKind>) -> Result<Profile, ProbeError> {
     let backend = io_backend(host, requested)?;
-    let threads = threads(host.cpus.len().min(host.parallelism));
+    let threads = threads(host.parallelism);
     Ok(Profile {
-        replica_cpu: replica_cpu(&host.cpus, host.disk_interrupt),
         wal_sync: wal_sync(host, backend.value, None),
         wal_sizes: wal_sizes(host.flush),
         direct_io: match &host.direct_unit {
@@ -215,23 +204,6 @@ fn threads(cpus: usize) -> Setting<usize> {
     }
 }
 
-/// Pins the replica thread to the CPU that handles the disk's interrupts, if there is a single such CPU and
-/// the process may use it.
-fn replica_cpu(cpus: &[usize], interrupt: Option<DiskInterrupt>) -> Setting<Option<usize>> {
-    match interrupt {
-        None => Setting::new(None, "the CPU that handles disk interrupts is unknown"),
-        Some(disk) if disk.queues >= cpus.len() && cpus.len() > 1 => Setting::new(
-            None,
-            format!("the disk has {} queues, so each CPU handles its own interrupts", disk.queues),
-        ),
-        Some(disk) if !cpus.contains(&disk.cpu) => Setting::new(
-            None,
-            format!("CPU {} handles disk interrupts, but this process may not run on it", disk.cpu),
-        ),
-        Some(disk) => Setting::new(Some(disk.cpu), format!("CPU {} handles disk interrupts", disk.cpu)),
-    }
-}
-
 /// Chooses the method that makes WAL writes durable. `requested` is the operator's choice, if there is one.
 ///
 /// On a file system that is not known to make `O_DSYNC` writes durable, the result is `fdatasync`, whatever
@@ -268,19 +240,16 @@ mod tests {
             open_files: Some(1024),
             direct_unit: Ok(512),
             file_system: FileSystem { name: "ext4".to_owned(), has_durable_dsync: true },
-            cpus: vec![0, 1],
             parallelism: 2,
-            disk_interrupt: Some(DiskInterrupt { cpu: 1, queues: 1 }),
             flush: None,
         }
     }
 
     #[test]
-    fn two_cpu_host_uses_io_uring_and_one_pinned_thread() {
+    fn two_cpu_host_uses_io_uring_and_one_thread() {
         let profile = decide(&host(), None).unwrap();
         assert_eq!(profile.io_backend.value, IoBackendKind::IoUring);
         assert_eq!(profile.threads.value, 1);
-        assert_eq!(profile.replica_cpu.value, Some(1));
         assert_eq!(profile.wal_sync.value, WalSync::Dsync);
         assert_eq!(host().errors(), []);
     }
@@ -289,27 +258,10 @@ mod tests {
     fn thread_count_follows_the_cpu_count() {
         for (cpus, threads) in [(1, 1), (3, 1), (4, 3), (8, 7), (64, 8)] {
             assert_eq!(
-                decide(&Host { cpus: (0..cpus).collect(), parallelism: cpus, ..host() }, None)
-                    .unwrap()
-                    .threads
-                    .value,
+                decide(&Host { parallelism: cpus, ..host() }, None).unwrap().threads.value,
                 threads,
                 "{cpus}"
             );
-        }
-    }
-
-    #[test]
-    fn replica_thread_is_pinned_to_the_disk_interrupt_cpu() {
-        let interrupt = |cpu, queues| Some(DiskInterrupt { cpu, queues });
-        for (cpus, disk, cpu) in [
-            (vec![0, 1], None, None),
-            (vec![0, 1], interrupt(1, 1), Some(1)),
-            (vec![0, 1], interrupt(1, 2), None),
-            (vec![0, 1], interrupt(5, 1), None),
-            (vec![3], interrupt(3, 1), Some(3)),
-        ] {
-            assert_eq!(replica_cpu(&cpus, disk).value, cpu, "{cpus:?} {disk:?}");
         }
     }
 

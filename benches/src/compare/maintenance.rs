@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use kontiki_tests::differential::http1;
 use kontiki_tests::harness::client::Client;
 use kontiki_tests::harness::proto::etcdserverpb as pb;
-use kontiki_tests::harness::remote_clients::{AffinityGuard, use_idle_priority};
+use kontiki_tests::harness::remote_clients::use_idle_priority;
 use kontiki_tests::harness::requests::del_range;
 use kontiki_tests::harness::wire::{Conn, Request};
 
@@ -53,7 +53,6 @@ pub(super) fn run_maintenance(
     fill(&running, options)?;
     let (address, target, processes) = (running.server.client(), running.target(), [running.server.id()]);
     let plan = options.constant_rate_plan(RATE, round as u64);
-    let _affinity = AffinityGuard::avoid_process(running.server.id())?;
     thread::sleep(SETTLE_TIME);
     wait_for_checkpoint(address)?;
     results.add_outcome(NO_MAINTENANCE, measure_usage(&processes, NO_MAINTENANCE, running.prepare(plan)?)?);

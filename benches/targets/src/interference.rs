@@ -16,9 +16,7 @@ use kontiki_tests::harness::client::{Client, expect_ok};
 use kontiki_tests::harness::latency::LatencySummary;
 use kontiki_tests::harness::random::Random;
 use kontiki_tests::harness::range_reader;
-use kontiki_tests::harness::remote_clients::{
-    AffinityGuard, CpuQuota, use_idle_priority, with_realtime_priority,
-};
+use kontiki_tests::harness::remote_clients::{CpuQuota, use_idle_priority, with_realtime_priority};
 use kontiki_tests::harness::requests::{get, op, put, range};
 use kontiki_tests::harness::server::{Binary, Server};
 use kontiki_tests::scenarios::floods::{FLOODS, FloodedServer};
@@ -71,7 +69,6 @@ pub(crate) fn lists(binary: &Binary, full: bool, report: &mut Report) -> Result<
     let server = Server::start(binary, &[LARGE_QUOTA])?;
     let (key, value) = (|number: u64| format!("lists/{number:010}"), [b'v'; LISTED_VALUE_LEN]);
     bulk::apply(server.client(), (0..objects).map(|number| op(put(key(number), value))))?;
-    let _affinity = AffinityGuard::avoid_process(server.id())?;
     let (mut client, mut random) = (Client::open(server.client())?, Random::new(1));
     let mut writer = TimedClient {
         request: || Ok(expect_ok(client.put(key(random.below(objects)).as_bytes(), &value)).map(drop)?),
@@ -111,7 +108,6 @@ pub(crate) fn run_listing_clients(address: SocketAddr) -> Result<()> {
 pub(crate) fn floods(binary: &Binary, full: bool, report: &mut Report) -> Result<()> {
     let duration = Duration::from_secs(if full { 30 } else { 2 });
     let flooded = FloodedServer::start(binary)?;
-    let _affinity = AffinityGuard::avoid_process(flooded.server.id())?;
     let mut client = TimedClient { request: flooded.well_behaved_client()?, pause: Duration::ZERO };
     let baseline = client.measure_for(duration)?;
     println!("  baseline: {baseline}");

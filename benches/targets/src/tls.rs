@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use kontiki_tests::harness::certificates::{self, CertificateAuthority};
 use kontiki_tests::harness::client::{Client, expect_ok};
-use kontiki_tests::harness::remote_clients::AffinityGuard;
 use kontiki_tests::harness::secure::{HttpsConn, connect_from};
 use kontiki_tests::harness::server::Binary;
 use kontiki_tests::harness::tls_server::TlsServer;
@@ -29,7 +28,6 @@ pub(crate) fn run(binary: &Binary, full: bool, report: &mut Report) -> Result<()
     let _ = connect_from([127, 0, 0, 1].into(), tls.tls_address)?.read_to_end(&mut Vec::new());
     report.at_most("time until an idle connection is closed", started.elapsed(), CLOSE_TARGET);
 
-    let _affinity = AffinityGuard::avoid_process(tls.server.id())?;
     let mut client = Client::open(tls.server.client())?;
     let request = || Ok(expect_ok(client.put(b"key", b"value")).map(drop)?);
     let mut writer = TimedClient { request, pause: Duration::ZERO };

@@ -9,6 +9,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::sched_getaffinity;
 
 use crate::process::kontiki;
 
@@ -212,5 +213,17 @@ fn acknowledged_auth_changes_are_in_effect_on_all_frontend_threads() {
         read(200, &ann);
         expect(200, &root, "auth/user/delete", r#"{"name":"ann"}"#);
         read(401, &ann);
+    }
+}
+
+/// Regression test: all members on a host pinned their replica thread to the same CPU.
+#[test]
+fn every_thread_may_run_on_all_cpus_of_the_process() {
+    let server = Server::start();
+    let allowed = sched_getaffinity(None).unwrap();
+    for thread in std::fs::read_dir(format!("/proc/{}/task", server.process.id())).unwrap() {
+        let id = thread.unwrap().file_name().to_str().unwrap().parse().unwrap();
+        // The call fails for a thread that has ended in the meantime.
+        assert!(sched_getaffinity(Pid::from_raw(id)).ok().is_none_or(|cpus| cpus == allowed), "thread {id}");
     }
 }

@@ -115,8 +115,7 @@ impl IoBackend {
         }
     }
 
-    /// Creates the WAL writer. This must be called before the replica thread is pinned, because a new thread
-    /// inherits the CPU affinity of its creator.
+    /// Creates the WAL writer.
     pub(super) fn open_wal(
         &self,
         config: &Config,

@@ -116,6 +116,5 @@ fn run_member(config: &Config, log: &Logger) -> Result<ExitReason, RunError> {
     let signals = Signals::install().map_err(RunError::SignalHandlers)?;
     bus_error::install(&config.data_dir).map_err(RunError::SignalHandlers)?;
     let prepared = startup::prepare(config, log, &signals)?;
-    let (runtime, profile) = (prepared.backend.runtime, prepared.backend.profile.clone());
-    runtime.run(&profile, serve::serve(config, log, &signals, prepared)).map_err(RunError::Executor)?
+    prepared.backend.runtime.run(serve::serve(config, log, &signals, prepared)).map_err(RunError::Executor)?
 }

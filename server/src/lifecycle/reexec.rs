@@ -19,7 +19,6 @@ use engine::types::MemberId;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::runtime::listen::close_on_exec;
-use crate::runtime::reset_affinity;
 
 /// The environment variable that marks a process started by [`reexec`], so that one-time actions such as
 /// `--force-new-cluster` are not repeated.
@@ -71,7 +70,6 @@ pub(super) fn inherited_listing() -> Option<Listing> {
 }
 
 fn execute(mut command: Command) -> io::Error {
-    reset_affinity();
     let config = CONFIG.get();
     match close_on_exec().and_then(|()| config.map(|config| pass_config(&mut command, config)).transpose()) {
         Ok(_copy) => command.exec(),

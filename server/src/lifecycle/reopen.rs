@@ -31,7 +31,7 @@ use super::open_replica::ReplicaOpener;
 use super::reexec::reexec;
 use crate::datadir::DataDir;
 use crate::disk_io::BlockingIo;
-use crate::runtime::{CpuClock, run_off_replica_cpu};
+use crate::runtime::CpuClock;
 use crate::telemetry::logging::Logger;
 use crate::threads::ReplicaThread;
 
@@ -118,7 +118,7 @@ impl Reopener {
             }
             thread.disk_io.close_files();
             let (this, opening) = (Arc::clone(self), Arc::clone(&opening));
-            runtime.spawn_blocking(move || run_off_replica_cpu(|| this.open(&opening))).await
+            runtime.spawn_blocking(move || this.open(&opening)).await
         });
         let mut logged_at = started_at;
         let replica = loop {

@@ -6,6 +6,7 @@
 //! [`BlockingPool::look_up`]. Within a kind, the clients for which the jobs run take turns.
 
 use std::sync::Arc;
+use std::thread::available_parallelism;
 use std::time::Duration;
 
 use service::ClientId;
@@ -14,7 +15,6 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 
 use super::Runtime;
-use super::affinity::{half_of_cpus, reset_affinity, run_off_replica_cpu};
 use super::slots::{FairSlots, SlotPermit};
 
 /// A kind of job that may occupy only a part of the pool.
@@ -82,6 +82,11 @@ thread_local! {
     });
 }
 
+/// Returns half the number of CPUs available to the process, and at least 1.
+fn half_of_cpus() -> usize {
+    available_parallelism().map_or(1, |count| (count.get() / 2).max(1))
+}
+
 /// The time for which an idle blocking thread is kept, which is for the life of the process.
 ///
 /// The pool then always has a thread for queued work, whatever the host allows later.
@@ -91,11 +96,7 @@ const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
 /// pool.
 pub(super) fn pool_builder(threads_max: usize) -> Builder {
     let mut builder = Builder::new_current_thread();
-    builder
-        .max_blocking_threads(threads_max)
-        .thread_keep_alive(THREAD_KEEP_ALIVE)
-        .thread_name("background")
-        .on_thread_start(reset_affinity);
+    builder.max_blocking_threads(threads_max).thread_keep_alive(THREAD_KEEP_ALIVE).thread_name("background");
     builder
 }
 
@@ -139,8 +140,7 @@ impl BlockingPool {
             let ((sender, receiver), lookup) = (oneshot::channel(), lookup.clone());
             // If the thread cannot be started, the sender is dropped.
             let _ = std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
-                reset_affinity();
-                let _ = sender.send(run_off_replica_cpu(lookup));
+                let _ = sender.send(lookup());
                 drop(permit);
             });
             if let Ok(outcome) = receiver.await {
@@ -158,24 +158,23 @@ impl BlockingPool {
     /// Waits for a free slot of `kind` in the turn of `client`. Dropping the future leaves the queue.
     pub(crate) async fn reserve_for(kind: JobKind, client: ClientId) -> BlockingSlot {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
-        BlockingSlot { kind, permit: slots.acquire(client).await }
+        BlockingSlot { permit: slots.acquire(client).await }
     }
 
     /// Returns a slot of `kind` if one is free now.
     pub(crate) fn try_reserve(kind: JobKind) -> Option<BlockingSlot> {
         let slots = SLOTS.with(|slots| Arc::clone(&slots[kind as usize]));
-        Some(BlockingSlot { kind, permit: slots.try_acquire()? })
+        Some(BlockingSlot { permit: slots.try_acquire()? })
     }
 }
 
 /// The right to run one job on the pool.
 pub(crate) struct BlockingSlot {
-    kind: JobKind,
     permit: SlotPermit,
 }
 
 impl BlockingSlot {
-    /// Runs `job` on a blocking thread. Except for a disk operation, it stays away from the replica thread's CPU.
+    /// Runs `job` on a blocking thread.
     ///
     /// Dropping the future does not cancel a job that has started. The job keeps its slot until it finishes.
     pub(crate) async fn run<T: Send + 'static>(
@@ -183,11 +182,9 @@ impl BlockingSlot {
         runtime: Runtime,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let BlockingSlot { kind, permit } = self;
         let job = move || {
-            let is_disk = matches!(kind, JobKind::ColdRead | JobKind::FileWrite);
-            let done = if is_disk { job() } else { run_off_replica_cpu(job) };
-            drop(permit);
+            let done = job();
+            drop(self.permit);
             done
         };
         runtime.spawn_blocking(job).await

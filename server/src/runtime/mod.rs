@@ -8,7 +8,6 @@
 //! operation costs a branch instead of a virtual call. Both backends run all tasks of an executor on one
 //! thread, in the order in which they were woken, so they batch requests in the same way.
 
-mod affinity;
 mod blocking;
 mod cpu_clock;
 pub(crate) mod dial;
@@ -27,9 +26,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_lite::future;
-use tuning::profile::Profile;
 
-pub(crate) use affinity::{reset_affinity, run_off_replica_cpu};
 pub(crate) use blocking::{BlockingPool, BlockingSlot, FRONTEND_POOL_SIZE, JobKind, REPLICA_POOL_SIZE};
 pub(crate) use cpu_clock::CpuClock;
 pub(crate) use notify::LocalNotify;
@@ -54,28 +51,21 @@ pub enum Runtime {
 
 impl Runtime {
     /// Turns the current thread into the replica thread and runs `main` to completion, together with the
-    /// tasks that it spawns. The thread is pinned to a CPU if `profile` names one.
+    /// tasks that it spawns.
     ///
     /// # Errors
     ///
     /// Fails if the operating system does not provide the resources that the executor needs.
-    pub fn run<T>(self, profile: &Profile, main: impl Future<Output = T>) -> io::Result<T> {
-        affinity::record(profile.replica_cpu.value);
-        self.block_on(REPLICA_POOL_SIZE, async {
-            // The threads that an executor starts at once exist by now, so they do not inherit the affinity.
-            affinity::pin_replica_thread();
-            main.await
-        })
+    pub fn run<T>(self, main: impl Future<Output = T>) -> io::Result<T> {
+        self.block_on(REPLICA_POOL_SIZE, main)
     }
 
-    /// Turns the current thread into a frontend thread and runs `main` to completion. The thread may run on
-    /// any CPU of the process.
+    /// Turns the current thread into a frontend thread and runs `main` to completion.
     ///
     /// # Errors
     ///
     /// Fails if the operating system does not provide the resources that the executor needs.
     pub fn run_frontend<T>(self, main: impl Future<Output = T>) -> io::Result<T> {
-        reset_affinity();
         self.block_on(FRONTEND_POOL_SIZE, main)
     }
 
@@ -168,45 +158,6 @@ impl Runtime {
         match self {
             Runtime::Uring => Ok(Stream::Uring(uring::Socket::new(socket.into_socket()))),
             Runtime::Epoll => epoll::dial(socket.into_std()?),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rustix::thread::{CpuSet, sched_getaffinity};
-    use tuning::profile::{Host, Setting, decide};
-
-    use super::*;
-
-    fn current_affinity() -> CpuSet {
-        sched_getaffinity(None).unwrap()
-    }
-
-    /// Regression test: frontend threads inherited the replica thread's affinity, so all ran on one CPU.
-    #[test]
-    fn only_the_replica_thread_is_pinned_to_one_cpu() {
-        let host = Host::probe(&std::env::temp_dir());
-        for runtime in [Runtime::Epoll, Runtime::Uring] {
-            let all_cpus = current_affinity();
-            let one = (0..CpuSet::MAX_CPU).find(|cpu| all_cpus.is_set(*cpu));
-            let profile =
-                Profile { replica_cpu: Setting::new(one, "a test"), ..decide(&host, None).unwrap() };
-            let ran = std::thread::spawn(move || {
-                runtime.run(&profile, async move {
-                    let frontend =
-                        std::thread::spawn(move || runtime.run_frontend(async { current_affinity() }));
-                    let computing = runtime.spawn_blocking(|| run_off_replica_cpu(current_affinity)).await;
-                    assert_eq!(computing.count(), (all_cpus.count() - 1).max(1));
-                    (current_affinity().count(), frontend.join().unwrap().unwrap())
-                })
-            });
-            match ran.join().unwrap() {
-                Ok((count, frontend)) => assert_eq!((count, frontend), (1, all_cpus), "{runtime:?}"),
-                Err(error) => {
-                    assert_eq!(runtime, Runtime::Uring, "only io_uring may be unavailable: {error}")
-                }
-            }
         }
     }
 }

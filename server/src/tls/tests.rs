@@ -99,10 +99,12 @@ fn on_both_io_backends(test: impl AsyncFn(Runtime, (TlsFiles, TlsConfigs), &Logg
     let (protocol, _) = Protocol::new(&TlsOptions::default()).unwrap();
     for backend in [IoBackendKind::Epoll, IoBackendKind::IoUring] {
         // Some hosts do not allow io_uring.
-        let Ok(profile) = profile::decide(&profile::Host::probe(dir.path()), Some(backend)) else { continue };
+        if profile::decide(&profile::Host::probe(dir.path()), Some(backend)).is_err() {
+            continue;
+        }
         let runtime = if backend == IoBackendKind::IoUring { Runtime::Uring } else { Runtime::Epoll };
         let files = TlsFiles::open(&security, &protocol, &log).unwrap();
-        runtime.run(&profile, test(runtime, files, &log)).unwrap();
+        runtime.run(test(runtime, files, &log)).unwrap();
     }
 }
 

@@ -52,7 +52,7 @@ use net::gocompat::url::Url;
 use peer::connections::{Connections, Timeouts};
 use peer::{self, HandshakeError, Hello, HelloResponse, Lane, NotAdmitted};
 
-use crate::runtime::{Runtime, Stream, random, reset_affinity};
+use crate::runtime::{Runtime, Stream, random};
 use crate::telemetry::logging::Logger;
 use crate::telemetry::metrics::PeerMetrics;
 use crate::telemetry::rate_limit::{LogRateLimiter, OTHER_CLUSTER, OTHER_FOUNDING, RejectionLog};
@@ -272,11 +272,6 @@ impl<P: PeerSink> Transport<P> {
     pub(crate) async fn serve_peer(&self, peer: AcceptedPeer) -> io::Error {
         let AcceptedPeer { handshake, remote, hello, state } = peer;
         let shared = &self.driver.shared;
-        if remote.is_none_or(|remote| remote.ip().is_loopback()) {
-            // The peer runs on this host. All members on one host pin their replica thread to the same CPU,
-            // the one that handles the disk's interrupts, so pinning would make them compete for it.
-            reset_affinity();
-        }
         let (version, liveness) = (shared.local.etcd_version.release().to_owned(), shared.local.liveness);
         let response = HelloResponse::Accepted { version, state, liveness };
         self.driver.run_accepted(handshake, remote, &hello, &response).await

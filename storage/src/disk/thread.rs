@@ -55,7 +55,7 @@ enum Job {
 impl WalThread {
     /// Starts a thread that writes to the WAL segments in `directory`.
     ///
-    /// The thread inherits the caller's CPU affinity. If a `recorder` is given, every operation is recorded.
+    /// If a `recorder` is given, every operation is recorded.
     ///
     /// # Errors
     ///

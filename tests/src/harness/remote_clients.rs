@@ -1,16 +1,15 @@
 //! Limits how much test clients interfere with the server that they measure.
 //!
 //! In production, clients run on other machines. In tests they share a few CPUs with the server, so a latency
-//! measurement would mostly reflect the kernel's scheduler. This module adjusts the priority, CPU affinity
-//! and CPU usage of client threads to approximate remote clients.
+//! measurement would mostly reflect the kernel's scheduler. This module adjusts the priority and
+//! CPU usage of client threads to approximate remote clients.
 
-use std::io;
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, nice};
-use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
+use rustix::process::nice;
+use rustix::thread::gettid;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Lets this thread, and the threads that it later spawns, run only when a CPU is otherwise idle.
@@ -44,39 +43,6 @@ fn set_scheduling_policy(policy: &str, priority: u8) -> bool {
     let thread = gettid().as_raw_nonzero().to_string();
     let changed = Command::new("chrt").args([policy, "--pid", &priority.to_string(), &thread]).output();
     changed.is_ok_and(|output| output.status.success())
-}
-
-/// A guard that keeps this thread, and the threads that it spawns, off the CPUs to which a server is pinned.
-///
-/// Dropping the guard restores this thread's CPU affinity.
-#[derive(Debug)]
-pub struct AffinityGuard {
-    before: CpuSet,
-}
-
-impl AffinityGuard {
-    /// Avoids the CPUs of the process with ID `server`. Does nothing if that would leave no CPU.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the CPU affinity cannot be read or set.
-    pub fn avoid_process(server: u32) -> io::Result<AffinityGuard> {
-        let (before, server_cpus) =
-            (sched_getaffinity(None)?, sched_getaffinity(Pid::from_raw(server as i32))?);
-        let mut remaining = before;
-        (0..CpuSet::MAX_CPU).filter(|cpu| server_cpus.is_set(*cpu)).for_each(|cpu| remaining.unset(cpu));
-        if remaining.count() > 0 {
-            sched_setaffinity(None, &remaining)?;
-        }
-        Ok(AffinityGuard { before })
-    }
-}
-
-impl Drop for AffinityGuard {
-    fn drop(&mut self) {
-        // This mask was valid when the guard was created, so the call is not expected to fail.
-        let _ = sched_setaffinity(None, &self.before);
-    }
 }
 
 /// Limits this process to a share of one CPU.

@@ -6,7 +6,6 @@
 //! - [`memory`]: the amount of memory available to the process.
 //! - [`file_system`]: the type of a directory's file system, and the disk below it.
 //! - [`direct`]: whether a directory supports direct I/O, and with which alignment.
-//! - [`cpus`]: the usable CPUs, and the one that handles the disk's interrupts.
 //! - [`flush`]: the latency of a durable write, with `O_DSYNC` and with `fdatasync`.
 
 pub mod ring;
@@ -20,8 +19,6 @@ pub mod threads;
 pub mod file_system;
 
 pub mod direct;
-
-pub mod cpus;
 
 pub mod flush;
 

@@ -126,7 +126,6 @@ pub(super) fn run<T>(blocking_threads: usize, main: impl Future<Output = T>) -> 
 /// Builds an executor. glommio's own conversion to `io::Error` would produce debug text.
 fn make_executor() -> io::Result<LocalExecutor> {
     check_memlock(memlock_bytes()).map_err(io::Error::other)?;
-    // glommio's own pinning is not used, because it depends on the CPU topology in sysfs.
     let builder = LocalExecutorBuilder::new(Placement::Unbound)
         .io_memory(0)
         .ring_depth(UNUSED_RING_ENTRIES)

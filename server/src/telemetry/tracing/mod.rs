@@ -25,7 +25,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::logging::Logger;
 use super::metrics::Metrics;
-use crate::runtime::{Runtime, run_off_replica_cpu};
+use crate::runtime::Runtime;
 use crate::version::EtcdVersion;
 use export::Exporter;
 use spans::SampledCall;
@@ -77,7 +77,7 @@ impl Tracer {
                 task.await;
                 Ok::<(), client::Error>(())
             };
-            if let Err(error) = run_off_replica_cpu(|| client::block_on(task)) {
+            if let Err(error) = client::block_on(task) {
                 thread_log.error(
                     "cannot export traces until the member is restarted",
                     &[("error", &error.to_string())],
