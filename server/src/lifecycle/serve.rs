@@ -47,7 +47,7 @@ use crate::telemetry::usage::UsageHistory;
 use crate::threads::{
     Disconnector, FrontendDeps, ReplicaDeps, ReplicaThread, ThreadSettings, spawn_frontend_when_ready,
 };
-use crate::tls::{self, ConnectionKind, TlsAcceptor, TlsConfigs, TlsFiles};
+use crate::tls::{self, ConnectionKind, TlsAcceptor};
 
 /// Starts the member, serves until there is a reason to exit, and shuts down.
 pub(super) async fn serve(
@@ -109,8 +109,7 @@ pub(super) async fn serve(
 
     // Start the event loop.
     storage.opened.replica.set_startup_phase(StartupPhase::Starting);
-    let (client_acceptor, _) =
-        tls::open(runtime, log, ConnectionKind::Client, credentials.client_tls.clone());
+    let (client_acceptor, _) = tls::open(runtime, log, ConnectionKind::Client, credentials.client_tls);
     let handshake_max = peer::connections::Timeouts::new(config.election_timeout).handshake_max();
     let (peer_acceptor, peer_connector) =
         tls::open_with_timeout(runtime, log, ConnectionKind::Peer, credentials.peer_tls, handshake_max);
@@ -164,10 +163,13 @@ pub(super) async fn serve(
     let http_addresses = ports.accept(listeners.client_http, &client_acceptor, http_port);
     let client_addresses = match thread_count {
         ..=1 => ports.accept(listeners.client, &client_acceptor, client_port),
-        _ => {
-            let tls = &credentials.client_tls;
-            ports.accept_on_frontends(listeners.client, tls, client_port, thread_count - 1, &template)?
-        }
+        _ => ports.accept_on_frontends(
+            listeners.client,
+            &client_acceptor,
+            client_port,
+            thread_count - 1,
+            &template,
+        )?,
     };
     let client_guards = first_client_guard..ports.guards.len();
     for metrics in ports.accept(listeners.metrics, &client_acceptor, |_| Port::Metrics) {
@@ -278,7 +280,7 @@ impl Ports {
     fn accept_on_frontends(
         &mut self,
         listeners: Vec<BoundListener>,
-        tls: &Option<(TlsFiles, TlsConfigs)>,
+        tls_acceptor: &TlsAcceptor,
         port: impl Fn(bool) -> Port,
         count: usize,
         template: &ThreadTemplate<'_>,
@@ -296,7 +298,12 @@ impl Ports {
         for (listeners, balancer) in
             per_thread.into_iter().zip(AcceptBalancer::for_threads(count, Instant::now()))
         {
-            let deps = FrontendDeps { settings: template.settings(), listeners, balancer, tls: tls.clone() };
+            let deps = FrontendDeps {
+                settings: template.settings(),
+                listeners,
+                balancer,
+                tls: tls_acceptor.configs(),
+            };
             template.runtime.spawn_local(spawn_frontend_when_ready(Rc::clone(&self.replica), deps));
         }
         template.log.info("using frontend threads for client connections", &[("count", &count)]);

@@ -62,9 +62,9 @@ pub(crate) const REPLICA_POOL_SIZE: usize = {
     size
 };
 
-/// Size of each frontend thread's pool. Two threads are left for certificate reloads.
+/// Size of each frontend thread's pool.
 pub(crate) const FRONTEND_POOL_SIZE: usize =
-    LIMITS[JobKind::ClientHandshake as usize].1 + LIMITS[JobKind::JsonConversion as usize].1 + 2;
+    LIMITS[JobKind::ClientHandshake as usize].1 + LIMITS[JobKind::JsonConversion as usize].1;
 
 /// Time for which a lookup waits for a slot before it gets a thread of its own. Lookups that succeed free
 /// their slots sooner than that.

@@ -25,7 +25,7 @@ use crate::context::LoopState;
 use crate::http::Gateway;
 use crate::runtime::{CpuClock, wall_clock};
 use crate::stopwatch::Stopwatch;
-use crate::tls::{self, ConnectionKind, TlsConfigs, TlsFiles};
+use crate::tls::{SharedConfigs, TlsAcceptor};
 
 /// How often a frontend thread adds its counts to the shared metrics, and checks that the replica thread runs.
 const SLOW_TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,7 +37,7 @@ pub(crate) struct FrontendDeps {
     pub listeners: Vec<(crate::runtime::listen::Listener, conn::ListenerRole)>,
     pub balancer: AcceptBalancer,
     /// The certificates and TLS configuration for the listeners that use TLS.
-    pub tls: Option<(TlsFiles, TlsConfigs)>,
+    pub tls: Option<SharedConfigs>,
 }
 
 /// The components of a frontend thread.
@@ -61,7 +61,7 @@ impl FrontendThread {
         let (runtime, budget) = (settings.runtime, settings.connection_budget);
         let gateway = Gateway::new(settings.gateway_request_bytes_max);
         let (status, probe_timeouts) = (Arc::clone(&settings.status), settings.probe_timeouts);
-        let (tls_acceptor, _) = tls::open(runtime, &settings.log, ConnectionKind::Client, tls);
+        let tls_acceptor = TlsAcceptor::for_frontend(runtime, &settings.log, tls);
         let event_loop = EventLoop::new(settings, view);
         let context = Rc::clone(&event_loop.context);
         context.state.borrow_mut().dispatcher.start_forwarding();

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use net::tls::expiry::CertificateExpiry;
 use net::tls::names::CertNames;
 
-use super::handshake::{self, HandshakeFailure, timed_out};
+use super::handshake::{self, HANDSHAKE_TIMEOUT, HandshakeFailure, timed_out};
 use super::san_check;
-use super::state::{ConnectionKind, TlsState};
-use crate::runtime::Stream;
-use crate::telemetry::logging::Value;
+use super::state::{ConnectionKind, SharedConfigs, TlsState};
+use crate::runtime::{Runtime, Stream};
+use crate::telemetry::logging::{Logger, Value};
 
 /// The time limit for the DNS lookups that match a peer's address to its certificate. It is about as long as
 /// the system resolver waits for a name server that is down.
@@ -35,9 +35,22 @@ impl TlsAcceptor {
         TlsAcceptor { state: Some(Rc::clone(state)) }
     }
 
+    /// Returns the configurations for [`TlsAcceptor::for_frontend`], or `None` if TLS is not configured.
+    pub fn configs(&self) -> Option<SharedConfigs> {
+        self.state.as_ref().map(|tls| tls.configs.clone())
+    }
+
+    /// Creates the acceptor of client connections for the calling thread. It uses the `configs` of another thread's
+    /// acceptor, and that thread reloads the files for both.
+    pub fn for_frontend(runtime: Runtime, log: &Logger, configs: Option<SharedConfigs>) -> TlsAcceptor {
+        let open =
+            |configs| TlsState::new(runtime, log.clone(), ConnectionKind::Client, configs, HANDSHAKE_TIMEOUT);
+        TlsAcceptor { state: configs.map(open).map(Rc::new) }
+    }
+
     /// Returns the expiry of each certificate file that new connections use.
     pub fn expiries(&self) -> Vec<CertificateExpiry> {
-        self.state.as_ref().map(|tls| tls.configs.borrow().expiries.clone()).unwrap_or_default()
+        self.state.as_ref().map(|tls| tls.configs.current().expiries.clone()).unwrap_or_default()
     }
 
     /// Runs the handshake on `stream` and returns the stream to use from now on. `head` is the start of the
@@ -72,7 +85,8 @@ async fn check_address(
     stream: &Stream,
     remote: Option<SocketAddr>,
 ) -> Result<(), HandshakeFailure> {
-    let (true, Some(remote), Some(certificate)) = (tls.checks_addresses, remote, stream.peer_certificate())
+    let (true, Some(remote), Some(certificate)) =
+        (tls.configs.checks_addresses, remote, stream.peer_certificate())
     else {
         return Ok(());
     };

@@ -143,7 +143,7 @@ pub(super) async fn accept(
     };
     let hello = accepted.client_hello();
     let server_name = hello.server_name().unwrap_or_default().to_owned();
-    let config = tls.configs.borrow().server.as_ref().map(|server| server.config_for(&hello));
+    let config = tls.configs.current().server.as_ref().map(|server| server.config_for(&hello));
     let config = config
         .expect("a TLS listener always has a server certificate, because a failed reload keeps the old one");
     let outcome = match steps.run(&socket, move || accepted.into_connection(config)).await {
@@ -159,7 +159,7 @@ pub(super) async fn accept(
 
 /// Runs the client side of the handshake with the server `host`.
 pub(super) async fn connect(tls: &TlsState, socket: Stream, host: &str) -> Result<Stream, HandshakeFailure> {
-    let session = tls.configs.borrow().client.connect(host).map_err(io::Error::other)?;
+    let session = tls.configs.current().client.connect(host).map_err(io::Error::other)?;
     finish(&Steps::new(tls, false), socket, Connection::Client(session)).await
 }
 

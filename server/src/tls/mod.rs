@@ -28,7 +28,7 @@ pub use error::TlsError;
 pub(crate) use expiry::ExpiryLog;
 pub use reload::{TlsConfigs, TlsFiles, system_cas};
 pub use self_signed::is_generated;
-pub use state::ConnectionKind;
+pub use state::{ConnectionKind, SharedConfigs};
 
 use crate::runtime::Runtime;
 use crate::telemetry::logging::Logger;
@@ -57,9 +57,8 @@ pub fn open_with_timeout(
     handshake_timeout: Duration,
 ) -> (TlsAcceptor, TlsConnector) {
     let Some((files, configs)) = files else { return (TlsAcceptor::plain(), TlsConnector::plain()) };
-    let checks_addresses = files.checks_addresses();
-    let state =
-        Rc::new(TlsState::new(runtime, log.clone(), kind, configs, checks_addresses, handshake_timeout));
+    let configs = SharedConfigs::new(configs, files.checks_addresses());
+    let state = Rc::new(TlsState::new(runtime, log.clone(), kind, configs, handshake_timeout));
     runtime.spawn_local(Rc::clone(&state).reload_forever(files));
     (TlsAcceptor::with_tls(&state), TlsConnector::with_tls(&state))
 }

@@ -1,7 +1,9 @@
-//! The state that the acceptor, the connector and the reload task of one thread share.
+//! The state that the acceptor and the connector of one thread share, and the task that reloads the files for all
+//! threads.
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use super::reload::{TlsConfigs, TlsFiles};
@@ -22,15 +24,35 @@ pub enum ConnectionKind {
     Peer,
 }
 
+/// The configurations for new connections of one kind. Clones share them, also between threads.
+#[derive(Clone, Debug)]
+pub struct SharedConfigs {
+    current: Arc<RwLock<TlsConfigs>>,
+    /// Whether the address of an incoming connection must match its certificate.
+    pub(super) checks_addresses: bool,
+}
+
+impl SharedConfigs {
+    pub(super) fn new(configs: TlsConfigs, checks_addresses: bool) -> SharedConfigs {
+        SharedConfigs { current: Arc::new(RwLock::new(configs)), checks_addresses }
+    }
+
+    /// Returns the configurations that were last loaded. The result must not be held across an `await`.
+    pub(super) fn current(&self) -> RwLockReadGuard<'_, TlsConfigs> {
+        self.current.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn replace(&self, configs: TlsConfigs) {
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = configs;
+    }
+}
+
 /// The TLS state of one kind of connection on one thread.
 pub(super) struct TlsState {
     pub runtime: Runtime,
     pub log: Logger,
     pub kind: ConnectionKind,
-    /// The configurations for new connections. They are replaced when the files change.
-    pub configs: RefCell<TlsConfigs>,
-    /// Whether the address of an incoming connection must match its certificate.
-    pub checks_addresses: bool,
+    pub configs: SharedConfigs,
     /// The time limit for one handshake, incoming or outgoing.
     pub handshake_timeout: Duration,
     /// The kind of job that a step of a handshake is.
@@ -44,16 +66,14 @@ impl TlsState {
         runtime: Runtime,
         log: Logger,
         kind: ConnectionKind,
-        configs: TlsConfigs,
-        checks_addresses: bool,
+        configs: SharedConfigs,
         handshake_timeout: Duration,
     ) -> TlsState {
         TlsState {
             runtime,
             log,
             kind,
-            configs: RefCell::new(configs),
-            checks_addresses,
+            configs,
             handshake_timeout,
             step_kind: match kind {
                 ConnectionKind::Client => JobKind::ClientHandshake,
@@ -77,7 +97,7 @@ impl TlsState {
             match reloaded {
                 None => {}
                 Some(Ok(configs)) => {
-                    *self.configs.borrow_mut() = configs;
+                    self.configs.replace(configs);
                     let msg = "reloaded the TLS files; new connections use them";
                     self.log.info(msg, &[("tls-info", &files.to_string())]);
                 }

@@ -208,7 +208,8 @@ fn no_step_starts_after_the_time_limit() {
     on_both_io_backends(async |runtime, (_, configs), log| {
         let hello = client_hello(&configs);
         let (listener, server) = listen_on_loopback(runtime);
-        let tls = TlsState::new(runtime, log.clone(), ConnectionKind::Client, configs, false, Duration::ZERO);
+        let configs = SharedConfigs::new(configs, false);
+        let tls = TlsState::new(runtime, log.clone(), ConnectionKind::Client, configs, Duration::ZERO);
         let mut client = connect(runtime, server).await;
         write(&mut client, &hello).await;
         let failure = handshake::accept(&tls, listener.accept().await.unwrap(), &[]).await.unwrap_err();
@@ -235,6 +236,19 @@ fn alert_of_a_client_that_has_disconnected_is_reported() {
         let (accepted, ()) =
             future::zip(acceptor.accept(listener.accept().await.unwrap(), &[]), reject).await;
         assert_eq!(accepted.unwrap_err().to_string(), "remote error: tls: unknown certificate authority");
+    });
+}
+
+#[test]
+fn acceptor_of_a_frontend_thread_follows_the_reloads_of_another() {
+    on_both_io_backends(async |runtime, files, log| {
+        let mut reloaded = files.1.clone();
+        reloaded.expiries.push(net::tls::expiry::CertificateExpiry::default());
+        let (acceptor, _) = open(runtime, log, ConnectionKind::Client, Some(files));
+        let frontend = TlsAcceptor::for_frontend(runtime, log, acceptor.configs());
+        assert_ne!(frontend.expiries(), reloaded.expiries);
+        acceptor.configs().unwrap().replace(reloaded.clone());
+        assert_eq!(frontend.expiries(), reloaded.expiries);
     });
 }
 
