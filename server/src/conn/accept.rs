@@ -51,7 +51,7 @@ pub(crate) async fn accept<H: ConnectionHandler>(
             context.runtime.yield_to_io().await;
             accepts_since_yield = 0;
         }
-        handler.wait_to_accept().await;
+        handler.wait_to_accept(&listener).await;
         match listener.accept().await {
             Ok(stream) => {
                 let remote = stream.peer_addr();

@@ -2,13 +2,18 @@
 //!
 //! All frontend threads accept on the same listening sockets, and the kernel tends to wake the same thread
 //! every time. A thread therefore stops accepting while it has noticeably more connections than another one.
-//! Stalled threads are left out of the comparison, so that they cannot block new connections.
+//!
+//! A stalled thread must not block new connections. An idle thread shows no sign of life either, so threads count as
+//! stalled only when they have left a connection waiting. They are then left out of the comparison until they report.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
+use futures_lite::future;
 use tokio::sync::Notify;
+
+use crate::runtime::{Listener, Runtime};
 
 /// One frontend thread's handle to the load figures of all frontend threads.
 #[derive(Debug)]
@@ -16,66 +21,79 @@ pub(crate) struct AcceptBalancer {
     loads: Arc<[ThreadLoad]>,
     /// The index of this thread in `loads`.
     index: usize,
-    epoch: Instant,
 }
 
-/// The load that one thread last reported. Relaxed ordering is enough: `changed` orders the accesses that
-/// matter, and every thread checks again on each timer tick.
+/// The load that one thread last reported. Relaxed ordering is enough, because `changed` orders the accesses that
+/// matter.
 #[derive(Debug, Default)]
 struct ThreadLoad {
     connections: AtomicU64,
-    /// The time at which the report becomes stale, in milliseconds since [`AcceptBalancer::epoch`].
-    valid_until_ms: AtomicU64,
+    /// Whether the thread has started, and has not been found stalled since its last report.
+    is_running: AtomicBool,
     changed: Notify,
 }
 
 impl AcceptBalancer {
-    /// Creates the handles for `count` threads. `epoch` must not be later than any time passed to them.
-    pub(crate) fn for_threads(count: usize, epoch: Instant) -> impl Iterator<Item = AcceptBalancer> {
+    /// Creates the handles for `count` threads.
+    pub(crate) fn for_threads(count: usize) -> impl Iterator<Item = AcceptBalancer> {
         let loads: Arc<[ThreadLoad]> = (0..count).map(|_| ThreadLoad::default()).collect();
-        (0..count).map(move |index| AcceptBalancer { loads: Arc::clone(&loads), index, epoch })
+        (0..count).map(move |index| AcceptBalancer { loads: Arc::clone(&loads), index })
     }
 
     /// Reports that this thread is running and has `connections` open connections. Call this before each
-    /// accept and on every timer tick.
-    pub(crate) fn report(&self, now: Instant, connections: u64) {
+    /// accept and on every tick.
+    pub(crate) fn report(&self, connections: u64) {
         let load = &self.loads[self.index];
-        load.valid_until_ms.store(self.millis_since_epoch(now + STALLED_AFTER), Ordering::Relaxed);
-        if load.connections.swap(connections, Ordering::Relaxed) == connections {
-            load.changed.notify_waiters();
-        } else {
+        load.is_running.store(true, Ordering::Relaxed);
+        if load.connections.swap(connections, Ordering::Relaxed) != connections {
             self.loads.iter().for_each(|load| load.changed.notify_waiters());
         }
     }
 
-    /// Waits until this thread may accept another connection.
-    pub(crate) async fn wait(&self) {
-        loop {
-            let notified = self.loads[self.index].changed.notified();
-            if !self.is_ahead(Instant::now()) {
-                return;
+    /// Waits until this thread may accept another connection from `listener`.
+    pub(crate) async fn wait(&self, runtime: Runtime, listener: &Listener) {
+        let left_waiting = async {
+            loop {
+                listener.wait_for_connection().await;
+                runtime.sleep(STALLED_AFTER).await;
+                if listener.has_connection() {
+                    return;
+                }
             }
-            notified.await;
-        }
+        };
+        self.wait_unless(left_waiting).await;
     }
 
-    fn is_ahead(&self, now: Instant) -> bool {
-        let connections = |load: &ThreadLoad| load.connections.load(Ordering::Relaxed);
-        let running = self
-            .loads
-            .iter()
-            .filter(|load| load.valid_until_ms.load(Ordering::Relaxed) > self.millis_since_epoch(now));
-        running
-            .map(connections)
-            .any(|other| connections(&self.loads[self.index]) > other + other / SLACK_DIVISOR)
+    /// Waits until this thread is not ahead of another. If `left_waiting` completes first, the threads that should
+    /// have accepted the connection count as stalled.
+    async fn wait_unless(&self, left_waiting: impl Future<Output = ()>) {
+        let caught_up = async {
+            loop {
+                let notified = self.loads[self.index].changed.notified();
+                if self.threads_behind().next().is_none() {
+                    return;
+                }
+                notified.await;
+            }
+        };
+        let stalled = async {
+            left_waiting.await;
+            self.threads_behind().for_each(|load| load.is_running.store(false, Ordering::Relaxed));
+        };
+        future::or(caught_up, stalled).await;
     }
 
-    fn millis_since_epoch(&self, time: Instant) -> u64 {
-        time.saturating_duration_since(self.epoch).as_millis() as u64
+    /// Returns the running threads that have noticeably fewer connections than this one.
+    fn threads_behind(&self) -> impl Iterator<Item = &ThreadLoad> {
+        let own = self.loads[self.index].connections.load(Ordering::Relaxed);
+        self.loads.iter().filter(move |load| {
+            let other = load.connections.load(Ordering::Relaxed);
+            own > other + other / SLACK_DIVISOR && load.is_running.load(Ordering::Relaxed)
+        })
     }
 }
 
-/// A thread that has not reported for this long, which is two timer ticks, is considered stalled.
+/// The time for which a connection may wait for the threads that should accept it.
 const STALLED_AFTER: Duration = Duration::from_millis(100);
 
 /// A thread may exceed another thread's connection count by that count divided by this. The slack lets a
@@ -84,23 +102,21 @@ const SLACK_DIVISOR: u64 = 16;
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-    use std::task::{Context, Waker};
+    use std::future::{pending, ready};
 
     use super::*;
+    use crate::runtime::listen;
+
+    fn may_accept(thread: &AcceptBalancer) -> bool {
+        future::block_on(future::poll_once(thread.wait_unless(pending()))).is_some()
+    }
 
     #[test]
     fn connections_are_spread_evenly_although_the_kernel_prefers_one_thread() {
-        let epoch = Instant::now();
-        let threads: Vec<AcceptBalancer> = AcceptBalancer::for_threads(2, epoch).collect();
-        // The reports are dated in the future, so that neither thread can appear stalled.
-        let reported_at = epoch + Duration::from_secs(3600);
-        let may_accept = |thread: &AcceptBalancer| {
-            pin!(thread.wait()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
-        };
+        let threads: Vec<AcceptBalancer> = AcceptBalancer::for_threads(2).collect();
         let mut connections = [0, 0];
         for _ in 0..8 {
-            threads.iter().zip(connections).for_each(|(thread, count)| thread.report(reported_at, count));
+            threads.iter().zip(connections).for_each(|(thread, count)| thread.report(count));
             connections[threads.iter().position(may_accept).expect("no thread accepts")] += 1;
         }
         assert_eq!(connections, [4, 4]);
@@ -108,18 +124,42 @@ mod tests {
 
     #[test]
     fn busier_thread_waits_unless_the_others_have_stalled() {
-        let now = Instant::now();
-        let threads: Vec<AcceptBalancer> = AcceptBalancer::for_threads(2, now).collect();
+        let threads: Vec<AcceptBalancer> = AcceptBalancer::for_threads(2).collect();
+        threads[0].report(1);
+        assert!(may_accept(&threads[0]), "the other thread has not started");
         for (connections, ahead) in [
             ([0, 0], [false, false]),
             ([1, 2], [false, true]),
             ([170, 160], [false, false]),
             ([171, 160], [true, false]),
         ] {
-            threads.iter().zip(connections).for_each(|(thread, count)| thread.report(now, count));
-            assert_eq!([0, 1].map(|thread| threads[thread].is_ahead(now)), ahead, "{connections:?}");
+            threads.iter().zip(connections).for_each(|(thread, count)| thread.report(count));
+            assert_eq!([0, 1].map(|thread| !may_accept(&threads[thread])), ahead, "{connections:?}");
         }
-        threads[0].report(now + STALLED_AFTER, 171);
-        assert!(!threads[0].is_ahead(now + STALLED_AFTER));
+        future::block_on(threads[0].wait_unless(ready(())));
+        threads[0].report(172);
+        assert!(may_accept(&threads[0]), "a stalled thread delays only one connection");
+        threads[1].report(160);
+        assert!(!may_accept(&threads[0]), "the other thread has recovered");
+    }
+
+    #[test]
+    fn connection_that_a_stalled_thread_leaves_waiting_is_accepted_by_a_busier_one() {
+        for runtime in [Runtime::Epoll, Runtime::Uring] {
+            let threads: Vec<AcceptBalancer> = AcceptBalancer::for_threads(2).collect();
+            threads.iter().zip([1, 0]).for_each(|(thread, count)| thread.report(count));
+            let ran = runtime.run_frontend(async {
+                let listener = listen::Listener::bind("127.0.0.1:0".parse().unwrap(), false).unwrap();
+                let address = listener.local_address().unwrap();
+                let listener = runtime.listen(listener);
+                let mut waiting = std::pin::pin!(threads[0].wait(runtime, &listener));
+                assert!(future::poll_once(waiting.as_mut()).await.is_none());
+                let _client = std::net::TcpStream::connect(address).unwrap();
+                waiting.await;
+                listener.accept().await.unwrap();
+                assert!(!listener.has_connection());
+            });
+            assert!(ran.is_ok() || runtime == Runtime::Uring, "only io_uring may be unavailable: {ran:?}");
+        }
     }
 }

@@ -208,10 +208,10 @@ impl<S: StoreHandle> Connections<S> {
         self.flush_count.get()
     }
 
-    /// Returns the time until the earliest timer of an HTTP/2 connection is due.
-    pub(crate) fn next_timeout(&self) -> Option<Duration> {
-        let due = self.table.borrow().next_timer()?;
-        Some(due.saturating_duration_since(Instant::now()))
+    /// Returns when the earliest timer of an HTTP/2 connection or of a local call is due.
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
+        let local = self.context.state.borrow().dispatcher.connections().local().next_deadline();
+        self.table.borrow().next_timer().into_iter().chain(local).min()
     }
 
     /// Runs the connection timers that are due, and closes the connections that have timed out.

@@ -12,7 +12,7 @@ use service::http::endpoints::Port;
 use super::connections::Connections;
 use super::http1::Http1Deadline;
 use super::limits::ConnectionPermit;
-use crate::runtime::Stream;
+use crate::runtime::{Listener, Stream};
 
 /// Serves the traffic that is not gRPC, on the thread that accepted the connection.
 pub(crate) trait ConnectionHandler: 'static {
@@ -22,8 +22,8 @@ pub(crate) trait ConnectionHandler: 'static {
     /// Returns the connections of this thread.
     fn connections(&self) -> &Connections<Self::Store>;
 
-    /// Waits until this thread should accept another connection.
-    async fn wait_to_accept(&self) {}
+    /// Waits until this thread should accept another connection from `listener`.
+    async fn wait_to_accept(&self, _listener: &Listener) {}
 
     /// Serves an HTTP/1 connection until it closes.
     async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()>;

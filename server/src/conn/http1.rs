@@ -1,7 +1,7 @@
 //! Serves HTTP/1 connections, and enforces timeouts on connections that are not (or not yet) HTTP/2.
 //!
 //! The dispatcher has timers for HTTP/2 connections. Every other connection, including one whose protocol is
-//! still unknown, has an [`Http1Deadline`]. The thread's timer task scans these periodically and notifies
+//! still unknown, has an [`Http1Deadline`]. The thread scans these when its timers run, and notifies
 //! the ones that have expired. The connection's own task then closes it.
 
 use std::cell::{Cell, RefCell};

@@ -295,9 +295,7 @@ impl Ports {
             }
             addresses.push(address);
         }
-        for (listeners, balancer) in
-            per_thread.into_iter().zip(AcceptBalancer::for_threads(count, Instant::now()))
-        {
+        for (listeners, balancer) in per_thread.into_iter().zip(AcceptBalancer::for_threads(count)) {
             let deps = FrontendDeps {
                 settings: template.settings(),
                 listeners,

@@ -116,8 +116,7 @@ impl Listener {
 
     /// Returns whether a connection is waiting to be accepted.
     pub fn has_queued_connections(&self) -> bool {
-        let mut sockets = [PollFd::new(&self.0, PollFlags::IN)];
-        poll(&mut sockets, Some(&Timespec::default())).is_ok() && sockets[0].revents().contains(PollFlags::IN)
+        has_queued_connections(&self.0)
     }
 
     /// Makes a TCP socket and all its duplicates refuse new connections, and resets queued ones. Pending and
@@ -166,6 +165,12 @@ pub(super) async fn wait_with_epoll(listener: &Socket) -> io::Result<()> {
     // SAFETY: The registration holds a borrow of the descriptor, which therefore stays open and unchanged.
     let registered = unsafe { AsyncFd::register_with_interest(listener.as_fd(), Interest::READABLE) }?;
     registered.readable().await.map(drop)
+}
+
+/// Returns whether connections wait to be accepted on `listener`.
+pub(super) fn has_queued_connections(listener: &Socket) -> bool {
+    let mut sockets = [PollFd::new(listener, PollFlags::IN)];
+    poll(&mut sockets, Some(&Timespec::default())).is_ok() && sockets[0].revents().contains(PollFlags::IN)
 }
 
 /// Calls `bind` with `address`. A wildcard is replaced by `[::]`, and by `0.0.0.0` if IPv6 is unavailable.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_io::{AsyncRead, AsyncWrite};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 use socket2::SockRef;
 use tokio::io::{AsyncWrite as _, ReadBuf};
 
@@ -40,6 +41,26 @@ impl Listener {
             }
             Listener::Epoll(listener) => accept_with_epoll(listener).await,
         }
+    }
+
+    /// Returns whether a connection waits to be accepted.
+    pub fn has_connection(&self) -> bool {
+        listen::has_queued_connections(match self {
+            Listener::Uring(listener) => listener.inner(),
+            Listener::Epoll(listener) => listener,
+        })
+    }
+
+    /// Waits until a connection may have arrived, without accepting it.
+    pub async fn wait_for_connection(&self) {
+        // An error only ends the wait early.
+        let _ = match self {
+            Listener::Uring(listener) => {
+                let check = || if self.has_connection() { Ok(()) } else { Err(Errno::AGAIN) };
+                poll_fn(|context| listener.poll_input(context, check)).await
+            }
+            Listener::Epoll(listener) => listen::wait_with_epoll(listener).await,
+        };
     }
 }
 

@@ -1,7 +1,7 @@
 //! Collects the busiest clients and key prefixes of all threads over the last few seconds.
 //!
-//! Each thread counts its own traffic without a lock (see `net::usage`). About once per second, its timer task
-//! moves the counts to the [`UsageHistory`] of the process, from which any thread can build a report.
+//! Each thread counts its own traffic without a lock (see `net::usage`). About once per second, it moves the
+//! counts to the [`UsageHistory`] of the process, from which any thread can build a report.
 
 use std::cell::Cell;
 use std::collections::VecDeque;

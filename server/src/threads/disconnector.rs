@@ -4,6 +4,9 @@
 //! cannot send its clients elsewhere, and their watches would stay silent. The same disk can block every loop, so the
 //! check has its own thread, which touches no data. As with all shedding, the clients are disconnected only if the
 //! member was replaceable when the loop last ran.
+//!
+//! The disconnector also tells the frontend threads that the replica thread is blocked, so that they can sleep until
+//! then.
 
 use std::io;
 use std::sync::Arc;
@@ -12,20 +15,27 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
+use tokio::sync::watch;
+
 use super::watchdog::Watchdog;
 use crate::runtime::{CpuClock, SharedSockets};
 use crate::telemetry::logging::Logger;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A handle to the thread that checks all event loops.
 #[derive(Clone, Debug)]
-pub(crate) struct Disconnector(Sender<Arc<WatchedLoop>>);
+pub(crate) struct Disconnector {
+    added: Sender<Arc<WatchedLoop>>,
+    /// Whether the replica thread is blocked. The value is sent after every check while it is true.
+    pub(super) is_replica_blocked: watch::Receiver<bool>,
+}
 
 /// The state that one event loop shares with the [`Disconnector`].
 #[derive(Debug)]
 pub(super) struct WatchedLoop {
     sockets: SharedSockets,
+    is_replica: bool,
     clock: Option<CpuClock>,
     tick_count: AtomicU64,
     is_replaceable: AtomicBool,
@@ -38,17 +48,25 @@ impl Disconnector {
     ///
     /// Fails if the thread cannot be created.
     pub(crate) fn start(log: Logger, stuck_timeout: Duration) -> io::Result<Disconnector> {
-        let (sender, added) = mpsc::channel();
-        thread::Builder::new().name("disconnector".into()).spawn(move || run(&added, &log, stuck_timeout))?;
-        Ok(Disconnector(sender))
+        let ((added, loops), (replica_blocked, is_replica_blocked)) =
+            (mpsc::channel(), watch::channel(false));
+        thread::Builder::new()
+            .name("disconnector".into())
+            .spawn(move || run(&loops, &replica_blocked, &log, stuck_timeout))?;
+        Ok(Disconnector { added, is_replica_blocked })
     }
 
     /// Begins to check the event loop of the calling thread, whose client connections are `sockets`.
-    pub(super) fn watch_current_thread(&self, sockets: SharedSockets) -> Arc<WatchedLoop> {
+    pub(super) fn watch_current_thread(&self, sockets: SharedSockets, is_replica: bool) -> Arc<WatchedLoop> {
         let clock = CpuClock::of_current_thread();
-        let watched =
-            Arc::new(WatchedLoop { sockets, clock, tick_count: 0.into(), is_replaceable: false.into() });
-        self.0.send(Arc::clone(&watched)).expect("the thread runs until the process exits");
+        let watched = Arc::new(WatchedLoop {
+            sockets,
+            is_replica,
+            clock,
+            tick_count: 0.into(),
+            is_replaceable: false.into(),
+        });
+        self.added.send(Arc::clone(&watched)).expect("the thread runs until the process exits");
         watched
     }
 }
@@ -61,7 +79,12 @@ impl WatchedLoop {
     }
 }
 
-fn run(added: &Receiver<Arc<WatchedLoop>>, log: &Logger, stuck_timeout: Duration) -> ! {
+fn run(
+    added: &Receiver<Arc<WatchedLoop>>,
+    replica_blocked: &watch::Sender<bool>,
+    log: &Logger,
+    stuck_timeout: Duration,
+) -> ! {
     let mut loops = Vec::new();
     loop {
         thread::sleep(CHECK_INTERVAL);
@@ -69,7 +92,11 @@ fn run(added: &Receiver<Arc<WatchedLoop>>, log: &Logger, stuck_timeout: Duration
         for (watched, watchdog) in &mut loops {
             let cpu_time = watched.clock.and_then(CpuClock::read);
             let activity = cpu_time.map(|time| (time, watched.tick_count.load(Ordering::Relaxed)));
-            if watchdog.tick(CHECK_INTERVAL, activity)
+            let is_blocked = watchdog.tick(CHECK_INTERVAL, activity);
+            if watched.is_replica {
+                replica_blocked.send_if_modified(|old| std::mem::replace(old, is_blocked) || is_blocked);
+            }
+            if is_blocked
                 && watched.is_replaceable.load(Ordering::Relaxed)
                 && let count @ 1.. = watched.sockets.shut_down_all()
             {

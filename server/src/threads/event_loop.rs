@@ -23,8 +23,8 @@ use crate::telemetry::slow_requests::{SlowRequestLog, SlowThresholds};
 use crate::telemetry::tracing::Tracer;
 use crate::telemetry::usage::{ThreadUsage, UsageHistory};
 
-/// Maximum time between two timer ticks of a busy thread. A deadline that is set between two ticks is handled
-/// at most this late.
+/// Maximum time between two timer ticks of a busy replica thread, and between two runs of the timers of a frontend
+/// thread that is closing its connections.
 pub(super) const TICK_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// Minimum time between two timer ticks.
@@ -113,8 +113,7 @@ impl<S> EventLoop<S> {
         yield_now().await;
     }
 
-    /// Shares this thread's busiest clients and prefixes with the other threads. The timer task calls this on every
-    /// tick.
+    /// Shares this thread's busiest clients and prefixes with the other threads. Call it on every tick.
     pub(super) fn report_usage(&self, now: Instant) {
         self.context
             .usage

@@ -7,28 +7,28 @@
 
 use std::cell::Cell;
 use std::future::pending;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use engine::replica::Fatal;
 use engine::replica::view::{ReadStore, ReadView};
+use futures_lite::future;
 use storage::sched::Wakeup;
 
+use super::disconnector::WatchedLoop;
 use super::event_loop::{EventLoop, TICK_INTERVAL_MAX, TICK_INTERVAL_MIN, ThreadSettings};
 use super::forward::ReplicaHandle;
 use super::frontend_handles::{FrontendSignals, StoreChange};
 use super::handlers::FrontendHandler;
-use super::watchdog::Watchdog;
+use super::ticks::TickSchedule;
 use crate::conn::{self, AcceptBalancer, Connections};
 use crate::context::LoopState;
 use crate::http::Gateway;
-use crate::runtime::{CpuClock, wall_clock};
+use crate::runtime::wall_clock;
 use crate::stopwatch::Stopwatch;
 use crate::tls::{SharedConfigs, TlsAcceptor};
-
-/// How often a frontend thread adds its counts to the shared metrics, and checks that the replica thread runs.
-const SLOW_TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Everything that startup provides for one frontend thread.
 pub(crate) struct FrontendDeps {
@@ -45,6 +45,7 @@ pub(super) struct FrontendThread {
     event_loop: EventLoop<ReadView>,
     handler: Rc<FrontendHandler>,
     signals: Arc<FrontendSignals>,
+    watched: Arc<WatchedLoop>,
     /// Whether the view has been replaced and the dispatcher has not resumed yet.
     is_resuming: Cell<bool>,
 }
@@ -55,7 +56,7 @@ impl FrontendThread {
         deps: FrontendDeps,
         view: ReadView,
         signals: Arc<FrontendSignals>,
-        (replica, replica_clock): (ReplicaHandle, Option<CpuClock>),
+        replica: ReplicaHandle,
     ) {
         let FrontendDeps { settings, listeners, balancer, tls } = deps;
         let (runtime, budget) = (settings.runtime, settings.connection_budget);
@@ -66,16 +67,18 @@ impl FrontendThread {
         let context = Rc::clone(&event_loop.context);
         context.state.borrow_mut().dispatcher.start_forwarding();
         let connections = Connections::new(Rc::clone(&context), budget);
+        let watched = event_loop.disconnector.watch_current_thread(connections.client_sockets.clone(), false);
         let handler =
             Rc::new(FrontendHandler { connections, gateway, status, probe_timeouts, balancer, replica });
         let thread = Rc::new(FrontendThread {
             event_loop,
             handler: Rc::clone(&handler),
             signals,
+            watched,
             is_resuming: Cell::new(false),
         });
         runtime.spawn_local(Rc::clone(&thread).run());
-        runtime.spawn_local(Rc::clone(&thread).run_timers(replica_clock));
+        runtime.spawn_local(Rc::clone(&thread).follow_replica_thread());
         runtime.spawn_local(Rc::clone(&thread).handle_signals());
         context.wake();
         for (listener, role) in listeners {
@@ -85,20 +88,52 @@ impl FrontendThread {
         pending().await
     }
 
-    /// Runs the event loop until the process exits.
+    /// Runs the event loop and its timers until the process exits.
     async fn run(self: Rc<Self>) {
         let context = &self.event_loop.context;
-        let mut wakeup = Wakeup::Never;
+        let sleep_until = |due: Instant| async move {
+            context.runtime.sleep(due.saturating_duration_since(Instant::now())).await;
+        };
+        let (mut wakeup, mut ticks) = (Wakeup::Never, TickSchedule::new(Instant::now()));
+        // The timer outlives the iterations, so that a busy thread does not create one for each of them.
+        let mut timer_due = ticks.due();
+        let mut timer = pin!(sleep_until(timer_due));
         loop {
-            self.event_loop.wait_for_work(wakeup, None).await;
+            future::or(self.event_loop.wait_for_work(wakeup, None), timer.as_mut()).await;
             let now = Instant::now();
-            wakeup = self.run_once(now).unwrap_or_else(|fatal| context.exit_fatal(&fatal));
+            let has_expired = now >= timer_due;
+            if has_expired {
+                // JWTs expire by the system clock, which may have been set in the meantime.
+                context.state.borrow_mut().dispatcher.set_clock(wall_clock());
+                self.handler.connections.handle_timeouts(now);
+            }
+            let is_tick = now >= ticks.due();
+            wakeup = self.run_once(now, &mut ticks).unwrap_or_else(|fatal| context.exit_fatal(&fatal));
             self.event_loop.record_completed_calls(now);
+            if is_tick {
+                self.report_counts(now);
+            }
+            if has_expired && context.is_draining.get() && self.handler.connections.is_drained() {
+                self.signals.report_drained();
+            }
+            let due = self.next_timeout(now, ticks.due());
+            if has_expired || due < timer_due {
+                timer_due = due;
+                timer.set(sleep_until(due));
+            }
         }
     }
 
-    /// Runs one iteration, and returns when the next one is due.
-    fn run_once(&self, now: Instant) -> Result<Wakeup, Fatal> {
+    /// Returns when the timers must run next, if the next tick is due at `tick_due`.
+    fn next_timeout(&self, now: Instant, tick_due: Instant) -> Instant {
+        let connections = &self.handler.connections;
+        let is_closing = self.event_loop.context.is_draining.get() || connections.looks_gone();
+        let due = if is_closing { tick_due.min(now + TICK_INTERVAL_MAX) } else { tick_due };
+        connections.next_timeout().map_or(due, |timeout| timeout.min(due)).max(now + TICK_INTERVAL_MIN)
+    }
+
+    /// Runs one iteration, and returns when the next one is due. It also updates `ticks`.
+    fn run_once(&self, now: Instant, ticks: &mut TickSchedule) -> Result<Wakeup, Fatal> {
         let mut state = self.event_loop.context.state.borrow_mut();
         let LoopState { store: view, dispatcher } = &mut *state;
         self.handler.replica.receive_responses(now, dispatcher);
@@ -129,6 +164,15 @@ impl FrontendThread {
         stopwatch.stop(state.store.scheduler());
 
         let LoopState { store: view, dispatcher } = &mut *state;
+        if now < ticks.due() {
+            ticks.on_iteration(now);
+        } else if dispatcher.is_suspended() {
+            ticks.on_tick(now, Wakeup::Now);
+        } else {
+            let pinned = view.pin();
+            self.watched.on_tick(pinned.status().is_replaceable);
+            ticks.on_tick(now, dispatcher.next_tick(now, &pinned));
+        }
         let wakeup = dispatcher.finish_view_iteration(now, view);
         if view.flush_requests() {
             self.handler.replica.wake();
@@ -138,38 +182,22 @@ impl FrontendThread {
         Ok(wakeup.or_now(has_batches || connections.has_unblocked()))
     }
 
-    /// Runs the connection timers and the periodic reports to other threads until the process exits.
-    async fn run_timers(self: Rc<Self>, replica_clock: Option<CpuClock>) {
-        let (context, connections) = (&self.event_loop.context, &self.handler.connections);
-        let mut slow_tick_at = Instant::now();
-        let watched = self.event_loop.disconnector.watch_current_thread(connections.client_sockets.clone());
-        let mut watchdog = Watchdog::new(self.handler.probe_timeouts.stuck);
-        loop {
-            let wait = connections.next_timeout().unwrap_or(TICK_INTERVAL_MAX);
-            context.runtime.sleep(wait.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX)).await;
-            let now = Instant::now();
-            // JWTs expire by the system clock, which may have been set since the previous tick.
-            context.state.borrow_mut().dispatcher.set_clock(wall_clock());
-            connections.handle_timeouts(now);
-            self.event_loop.report_usage(now);
-            self.handler.balancer.report(now, connections.client_count());
-            if now >= slow_tick_at + SLOW_TICK_INTERVAL {
-                slow_tick_at = now;
-                let cpu_time = replica_clock.and_then(CpuClock::read);
-                let activity = cpu_time.map(|time| (time, self.signals.replica_tick_count()));
-                self.set_replica_blocked(watchdog.tick(SLOW_TICK_INTERVAL, activity));
-                if !context.state.borrow().dispatcher.is_suspended() {
-                    watched.on_tick(context.state.borrow_mut().store.pin().status().is_replaceable);
-                }
-                context.metrics.flush_scheduler(context.state.borrow_mut().store.scheduler());
-                context.metrics.flush(&context.state.borrow().dispatcher);
-                // Watch progress notifications are sent by iterations, so one must run even on an idle
-                // thread.
-                context.wake();
-            }
-            if context.is_draining.get() && connections.is_drained() {
-                self.signals.report_drained();
-            }
+    /// Shares this thread's metrics, usage and number of connections with the other threads.
+    fn report_counts(&self, now: Instant) {
+        let context = &self.event_loop.context;
+        self.event_loop.report_usage(now);
+        self.handler.balancer.report(self.handler.connections.client_count());
+        context.metrics.flush_scheduler(context.state.borrow_mut().store.scheduler());
+        context.metrics.flush(&context.state.borrow().dispatcher);
+    }
+
+    /// Acts for the replica thread while the disconnector finds it blocked.
+    async fn follow_replica_thread(self: Rc<Self>) {
+        let mut is_blocked = self.event_loop.disconnector.is_replica_blocked.clone();
+        while is_blocked.changed().await.is_ok() {
+            let is_blocked = *is_blocked.borrow_and_update();
+            self.set_replica_blocked(is_blocked);
+            self.event_loop.context.wake();
         }
     }
 

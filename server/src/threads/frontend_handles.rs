@@ -1,7 +1,7 @@
 //! The signals with which the replica thread wakes and drains the frontend threads.
 
 use std::cell::RefCell;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use engine::replica::view::ReadView;
@@ -14,8 +14,6 @@ pub(super) struct FrontendSignals {
     pub wake: Arc<Notify>,
     drain_requested: AtomicBool,
     drained: AtomicBool,
-    /// The number of times that the timers of the replica thread have run.
-    replica_tick_count: AtomicU64,
     store_change: Mutex<Option<StoreChange>>,
     /// Whether `store_change` may be set. The frontend thread is woken for every write while it has watchers,
     /// and this saves it the lock.
@@ -35,10 +33,6 @@ impl FrontendSignals {
     /// Waits until the replica thread wakes this thread.
     pub(super) async fn woken(&self) {
         self.wake.notified().await;
-    }
-
-    pub(super) fn replica_tick_count(&self) -> u64 {
-        self.replica_tick_count.load(Ordering::Relaxed)
     }
 
     /// Returns whether the server is shutting down.
@@ -94,11 +88,9 @@ impl FrontendHandles {
         }
     }
 
-    /// Shows the frontend threads that the replica thread runs.
-    pub(super) fn on_tick(&self) {
-        for handle in self.handles.borrow().iter() {
-            handle.replica_tick_count.fetch_add(1, Ordering::Relaxed);
-        }
+    /// Makes every frontend thread run an iteration.
+    pub(super) fn wake_all(&self) {
+        self.handles.borrow().iter().for_each(|handle| handle.wake.notify_one());
     }
 
     /// Returns the number of frontend threads that have been started.

@@ -7,7 +7,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
 
 use engine::replica::Replica;
 use engine::replica::view::ReadView;
@@ -21,6 +20,7 @@ use crate::conn::{AcceptBalancer, ConnectionHandler, ConnectionPermit, Connectio
 use crate::http::{
     Gateway, GatewayHost, HealthProbes, ProbeTimeouts, ReplicaQueries, StatusSource, serve_http2_request,
 };
+use crate::runtime::Listener;
 use crate::tasks::ReplicaMonitor;
 use crate::telemetry::status::ReplicaStatus;
 
@@ -126,9 +126,9 @@ impl ConnectionHandler for FrontendHandler {
         &self.connections
     }
 
-    async fn wait_to_accept(&self) {
-        self.balancer.report(Instant::now(), self.connections.client_count());
-        self.balancer.wait().await;
+    async fn wait_to_accept(&self, listener: &Listener) {
+        self.balancer.report(self.connections.client_count());
+        self.balancer.wait(self.connections.context.runtime, listener).await;
     }
 
     async fn serve_http1(self: &Rc<Self>, conn: SniffedConn) -> io::Result<()> {

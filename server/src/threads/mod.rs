@@ -6,8 +6,9 @@
 //!
 //! `event_loop` has the steps that both loops share, and `handlers` has each thread's treatment of traffic
 //! that is not gRPC. `peers` connects the replica to the transport. The replica thread starts frontend threads
-//! with `spawn` and controls them through `frontend_handles`. `disconnector` closes the connections of a
-//! blocked loop. `docs/internals/threading.md` describes the design.
+//! with `spawn` and controls them through `frontend_handles`. `ticks` decides how long an idle one sleeps.
+//! `disconnector` notices a blocked loop and closes its connections. `docs/internals/threading.md` describes the
+//! design.
 
 mod batch_queue;
 mod disconnector;
@@ -20,6 +21,7 @@ mod notices;
 mod peers;
 mod replica;
 mod spawn;
+mod ticks;
 mod watchdog;
 
 pub(crate) use disconnector::Disconnector;

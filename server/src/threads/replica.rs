@@ -33,8 +33,7 @@ use crate::tasks::{ReplicaMonitor, ServiceJobs};
 use crate::tls::TlsConnector;
 use crate::transport::{Transport, TransportConfig, TransportDeps};
 
-/// Maximum time between two timer ticks while the thread is idle. These wake-ups are the only CPU cost of an
-/// idle server.
+/// Maximum time between two timer ticks while the thread is idle.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Everything that is needed to build a [`ReplicaThread`].
@@ -282,15 +281,16 @@ impl ReplicaThread {
     /// Runs the timers of the replica and of the connections until the process exits.
     async fn run_timers(self: Rc<Self>) {
         let (context, connections) = (self.context(), &self.handler.connections);
-        let watched = self.event_loop.disconnector.watch_current_thread(connections.client_sockets.clone());
+        let watched =
+            self.event_loop.disconnector.watch_current_thread(connections.client_sockets.clone(), true);
         let (mut replica_due, mut iterations_before) = (Instant::now(), 0);
         loop {
             // Each tick can cause one iteration itself, which does not count as activity.
             let iterations = connections.flush_count();
             let is_idle = iterations <= std::mem::replace(&mut iterations_before, iterations) + 1;
             let interval_max = if is_idle { IDLE_TICK_INTERVAL } else { TICK_INTERVAL_MAX };
-            let wait = replica_due.saturating_duration_since(Instant::now());
-            let wait = connections.next_timeout().map_or(wait, |timeout| timeout.min(wait));
+            let due = connections.next_timeout().map_or(replica_due, |due| due.min(replica_due));
+            let wait = due.saturating_duration_since(Instant::now());
             context.runtime.sleep(wait.clamp(TICK_INTERVAL_MIN, interval_max)).await;
             let now = Instant::now();
             if context.is_store_closed.get() {
@@ -303,7 +303,10 @@ impl ReplicaThread {
             connections.handle_timeouts(now);
             self.event_loop.report_usage(now);
             self.disk_io.update_checkpoint_urgency();
-            self.frontends.on_tick();
+            if context.state.borrow().dispatcher.config().client_memory.is_exceeded() {
+                // The thread that has the largest client must act, and it may be asleep.
+                self.frontends.wake_all();
+            }
             watched.on_tick(ReadStore::status(&context.state.borrow().store).is_replaceable);
             context.signal_tick();
         }

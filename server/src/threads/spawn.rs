@@ -11,7 +11,6 @@ use super::forward::{ForwardReceiver, StatusQuery};
 use super::frontend::{FrontendDeps, FrontendThread};
 use super::replica::ReplicaThread;
 use crate::http::ReplicaQueries;
-use crate::runtime::CpuClock;
 
 /// Delay between two checks of whether the frontend thread can be started.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -47,7 +46,6 @@ fn spawn_frontend(replica: &ReplicaThread, view: ReadView, deps: FrontendDeps) -
         .frontend_queues
         .add(&mut replica.context().state.borrow_mut().dispatcher, Arc::clone(&signals.wake));
     let (runtime, log) = (deps.settings.runtime, deps.settings.log.clone());
-    let handle = (handle, CpuClock::of_current_thread());
     std::thread::Builder::new().name("frontend".into()).spawn(move || {
         if let Err(error) = runtime.run_frontend(FrontendThread::serve(deps, view, signals, handle)) {
             log.exit("cannot start the executor of a frontend thread", &[("error", &error)]);

@@ -97,6 +97,11 @@ impl LocalCalls {
         self.ready.pop().map(|key| ConnId(Key::from_u64(key)))
     }
 
+    /// Returns the earliest deadline of a call.
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
     /// Returns the next call whose deadline has passed.
     pub(crate) fn poll_expired(&mut self, now: Instant) -> Option<ConnId> {
         self.deadlines.first().filter(|(deadline, _)| *deadline <= now)?;

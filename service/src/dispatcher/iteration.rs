@@ -141,6 +141,19 @@ impl Dispatcher {
         wakeup.or_now(may_have_missed_update || view.has_events())
     }
 
+    /// Returns when a frontend thread needs an iteration for the timers that [`Dispatcher::finish_view_iteration`]
+    /// leaves out, because they may be late by a fraction of a second. [`Wakeup::Now`] asks for regular iterations.
+    ///
+    /// The result holds until the thread is woken. A suspended dispatcher always needs regular iterations.
+    pub fn next_tick(&mut self, now: Instant, store: &impl ReadStore) -> Wakeup {
+        let (status, revision) = (store.status(), store.view().revision);
+        // Readers and watchers that hold up reclaim have time limits.
+        let is_behind = self.oldest_pin(now).is_some_and(|pinned| pinned < revision);
+        let is_serving = status.leader.is_some() && status.shedding.is_none();
+        let needs_ticks = is_behind || !is_serving || self.open.connections.admission().needs_ticks();
+        self.open.watches.next_tick().or_now(needs_ticks)
+    }
+
     /// Reports the dispatcher's backlog to the scheduler, and returns when the dispatcher or the scheduler
     /// needs the next iteration.
     pub fn finish_iteration(&mut self, scheduler: &mut Scheduler) -> Wakeup {

@@ -63,6 +63,11 @@ impl ClientMemory {
         self.used_bytes.load(Relaxed)
     }
 
+    /// Returns whether the clients of all threads hold more than the limit.
+    pub fn is_exceeded(&self) -> bool {
+        self.used_bytes() > self.limit_bytes
+    }
+
     fn excess(&self) -> MutexGuard<'_, Excess> {
         self.excess.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -243,6 +243,11 @@ impl Watches {
         self.watchers.next_tracking_timeout().filter(|_| !self.is_suspended).map_or(Wakeup::Never, Wakeup::At)
     }
 
+    /// Returns when the next periodic progress notifications are due.
+    pub(crate) fn next_tick(&self) -> Wakeup {
+        self.watchers.next_timeout().map_or(Wakeup::Never, Wakeup::At)
+    }
+
     /// Returns the next call that has new responses to send.
     pub(crate) fn poll_ready(&mut self) -> Option<CallKey> {
         self.watchers.poll_ready().map(|stream| self.call_keys[&stream])

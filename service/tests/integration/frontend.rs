@@ -54,6 +54,8 @@ fn watches_work_on_a_frontend_thread() {
         past_events_arrive_in_batches_of_a_thousand_revisions,
         filters_drop_events_and_large_responses_are_fragmented,
         progress_is_reported_on_request_and_for_idle_watchers,
+        thread_with_idle_watchers_needs_no_tick_before_their_progress_notification,
+        thread_needs_regular_ticks_while_a_watcher_holds_up_reclaim,
         half_closed_watch_stream_keeps_receiving_events,
         slow_watch_client_uses_bounded_memory_and_misses_no_event,
         shutdown_ends_watch_streams,

@@ -541,6 +541,12 @@ impl Node {
         }
     }
 
+    /// Returns when the dispatcher of the clients needs its next tick.
+    pub(crate) fn next_tick(&mut self) -> Wakeup {
+        let now = self.now;
+        with_dispatcher!(self, |dispatcher, store| dispatcher.next_tick(now, store))
+    }
+
     /// Runs event-loop iterations until there is no more progress.
     pub(crate) fn run_until_idle(&mut self) {
         while self.run_once() {}

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use net::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use net::pb::mvccpb::Event;
+use storage::sched::Wakeup;
 
 use super::node::Node;
 use super::{COMPACT, DELETE, PUT, TXN, WINDOW, put, put_op};
@@ -234,6 +235,42 @@ pub(crate) fn progress_is_reported_on_request_and_for_idle_watchers() {
     assert!(watch.responses().is_empty(), "a recent event replaces the progress notification");
     watch.create(pb::WatchCreateRequest { start_revision: 99, ..key("a") });
     assert!(watch.progress().is_empty(), "a watcher of a future revision suppresses progress");
+}
+
+#[test]
+pub(crate) fn thread_with_idle_watchers_needs_no_tick_before_their_progress_notification() {
+    let mut node = Node::new();
+    node.connect(WINDOW);
+    assert_eq!(node.next_tick(), Wakeup::Never, "an idle connection needs no tick");
+
+    let mut watch = WatchClient::new();
+    watch.create(pb::WatchCreateRequest { progress_notify: true, ..key("a") });
+    watch.put("b", "");
+    watch.node.advance_time(Duration::from_secs(1));
+    let Wakeup::At(due) = watch.node.next_tick() else { panic!("no progress notification is scheduled") };
+    watch.node.advance_time(due - watch.node.now - Duration::from_millis(1));
+    assert!(watch.responses().is_empty());
+    watch.node.advance_time(Duration::from_millis(1));
+    assert_eq!(watch.responses().len(), 1);
+}
+
+#[test]
+pub(crate) fn thread_needs_regular_ticks_while_a_watcher_holds_up_reclaim() {
+    let mut watch = WatchClient::new();
+    watch.create(key("a"));
+    let writer = watch.node.connect(WINDOW);
+    watch.node.set_window_updates(watch.client, false);
+    for _ in 0..50 {
+        watch.node.call::<pb::PutResponse>(writer, PUT, &put("a", &"v".repeat(10_000))).unwrap();
+    }
+    watch.node.advance_time(Duration::from_secs(1));
+    assert_eq!(watch.node.next_tick(), Wakeup::Now);
+    watch.node.set_window_updates(watch.client, true);
+    watch.node.open_windows(watch.client, watch.stream, 1 << 26);
+    watch.responses();
+    watch.node.advance_time(Duration::from_secs(2));
+    watch.responses();
+    assert!(matches!(watch.node.next_tick(), Wakeup::At(_)));
 }
 
 #[test]

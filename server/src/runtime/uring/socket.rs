@@ -70,7 +70,7 @@ impl Socket {
     }
 
     /// Calls `read` unless the socket is known to have no input.
-    fn poll_input<T>(
+    pub(in crate::runtime) fn poll_input<T>(
         &self,
         context: &mut Context<'_>,
         read: impl FnOnce() -> Result<T, Errno>,

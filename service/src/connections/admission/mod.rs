@@ -171,6 +171,11 @@ impl Admission {
         for_credit.min(self.deadlocks.next_wakeup())
     }
 
+    /// Returns whether an upload is being timed, or whether connections may wait for memory that other threads free.
+    pub(crate) fn needs_ticks(&self) -> bool {
+        self.stalls.is_measuring() || self.credit.has_waiting() || self.memory.is_short()
+    }
+
     /// Makes a new connection one of its client.
     pub(super) fn on_opened(&mut self, connection: &mut Connection) {
         connection.share.client = Some(self.clients.join(connection.owner()));

@@ -43,6 +43,11 @@ impl Stalls {
         self.count
     }
 
+    /// Returns whether a later [`Stalls::check`] has a connection to check.
+    pub(super) fn is_measuring(&self) -> bool {
+        self.due.is_some()
+    }
+
     /// Returns when [`Stalls::check`] must be called if that cannot wait for a timer tick.
     pub(super) fn next_wakeup(&self) -> Wakeup {
         self.due.filter(|_| self.has_short_period).map_or(Wakeup::Never, Wakeup::At)

@@ -15,7 +15,7 @@ use super::{Process, ProcessEvent, RunError, World};
 use crate::coverage::CoveragePoint;
 use crate::scheduler_checker::SchedulerChecker;
 
-/// The maximum time between two iterations of an idle frontend thread, apart from the random delay.
+/// The time between two ticks of a frontend thread, apart from the random delay. The server's idle threads skip some.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The capacity of each queue between a frontend thread and the replica thread. It is smaller than in the
